@@ -69,7 +69,7 @@ async fn acquire_and_hold(process: &Process, claim: &Claim) -> Held {
                     _ => continue,
                 }
             }
-            Some(Err(error)) if !error.is_transient() => break,
+            Some(Err(error)) if !error.is_transient() || error.needs_new_claim() && chance(0.7) => break,
             other => {
                 is_suspect |= other.is_none_or(|it| it.is_err_and(|it| it.kind() == ErrorKind::Unknown));
                 continue;
@@ -112,7 +112,13 @@ async fn release_in_flight(process: &Rc<Process>, claim: &Claim) {
         trace!("releases {}", short(held.id));
         until_answered(|| process.store.release(&held)).await;
     });
+    // A second acquire must wait for the first, or be refused.
+    let again = async {
+        if chance(0.3) {
+            drop(process.store.acquire(claim).now_or_never());
+        }
+    };
     let acquire = async { if let Some(reply) = early { reply } else { acquire.await } };
-    let (reply, ()) = join(acquire, release).await;
+    let (reply, ()) = join(acquire, async { join(again, release).await.1 }).await;
     trace!("gets {}", describe(&reply));
 }

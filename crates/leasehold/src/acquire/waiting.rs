@@ -13,7 +13,8 @@ use crate::keeper::{Keeper, ReceivedGrant};
 use crate::observe::Attempt;
 use crate::store::Woken;
 use crate::store::lease::valid_until;
-use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Held, Holder, Owner, Result, Ticket};
+use crate::store::ledger::{ClaimState, Standing};
+use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Holder, Owner, Result, Ticket};
 
 /// How often a claim is submitted in a row when the replies are lost, or arrive after the lease has expired.
 const MAX_SUBMISSIONS: u32 = 3;
@@ -102,8 +103,8 @@ impl Outage {
     }
 }
 
-/// Submits `claim` until it is granted, the deadline passes, or the policy runs out. Its id is replaced if
-/// the store requires that.
+/// Submits `claim` until it is granted, the deadline passes, or the policy runs out. Its id is replaced
+/// whenever a release of it may have been sent.
 ///
 /// Cancel-safe: the keeper releases anything that may have been granted.
 pub(crate) async fn acquire(
@@ -160,6 +161,8 @@ pub(crate) async fn acquire(
             return Outage::end(outage, options, holder);
         };
         if holder.is_some() {
+            // A store with several nodes may have released some of them.
+            pending.replace_id();
             options.attempt.waits(holder.as_ref(), None);
         }
         // Retry no later than when the holder's lease expires.
@@ -193,12 +196,7 @@ fn policy_span(waits: &mut Waits, step: Duration) -> Option<Duration> {
 struct PendingClaim<'a> {
     keeper: &'a Keeper,
     claim: &'a mut Claim,
-    /// Whether a request went unanswered, and may still arrive.
-    suspect: bool,
-    /// Whether a reply is outstanding.
-    in_flight: bool,
-    /// The session on which the claim was queued.
-    queued: Option<u64>,
+    state: ClaimState,
     /// The position and holder last passed to the callback.
     reported: Option<(Option<u64>, Option<ClaimId>)>,
     /// Set once a claim with an owner is queued.
@@ -209,16 +207,7 @@ struct PendingClaim<'a> {
 
 impl<'a> PendingClaim<'a> {
     fn new(keeper: &'a Keeper, claim: &'a mut Claim) -> Self {
-        Self {
-            keeper,
-            claim,
-            suspect: false,
-            in_flight: false,
-            queued: None,
-            reported: None,
-            detector: None,
-            policy: None,
-        }
+        Self { keeper, claim, state: ClaimState::default(), reported: None, detector: None, policy: None }
     }
 
     /// Waits for a hand-off or the end of the wait. Returns `None` if the claim must be submitted again.
@@ -288,12 +277,11 @@ impl<'a> PendingClaim<'a> {
     /// Leaves the queue before a timeout is reported, so that an unlock right afterwards does not hand the
     /// lock to this claim. If this is slow or cancelled, the keeper takes over.
     async fn leave(&mut self) {
-        let Some(session) = self.queued.filter(|_| !self.suspect) else { return };
-        let held = Held::queued(self.claim, session);
+        let Some(held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else { return };
         let left = self.keeper.store().release(&held);
         let clock = self.keeper.clock();
         if let Some(Ok(_)) = clock.timeout_at(clock.now().plus(LEAVE_TIMEOUT), left).await {
-            self.disarm();
+            self.state = ClaimState::default();
         }
     }
 
@@ -303,55 +291,50 @@ impl<'a> PendingClaim<'a> {
         loop {
             tries += 1;
             let sent = self.keeper.clock().read();
-            self.in_flight = true;
+            self.state.submit(self.claim)?;
             let reply = self.keeper.store().acquire(self.claim).await;
-            match reply {
-                Ok(Acquired::Granted(grant)) => {
-                    if valid_until(sent.boot, grant.ttl) > self.keeper.clock().now() {
-                        return Ok((Acquired::Granted(grant), sent));
-                    }
-                    // The lease expired before the reply arrived. Ask for the current state.
-                    self.suspect = true;
-                    if tries >= MAX_SUBMISSIONS {
-                        return Err(self.too_slow());
-                    }
+            self.state.answered(&reply);
+            let error = match reply {
+                // The lease expired before the reply arrived. Ask for the current state.
+                Ok(Acquired::Granted(grant))
+                    if valid_until(sent.boot, grant.ttl) <= self.keeper.clock().now() =>
+                {
+                    self.too_slow()
                 }
-                Ok(Acquired::Busy(holder)) => {
-                    self.in_flight = false;
-                    self.queued = None;
-                    return Ok((Acquired::Busy(holder), sent));
-                }
-                Ok(Acquired::Queued(ticket)) => {
-                    self.in_flight = false;
-                    // No position means that the request to join the queue went unanswered.
-                    self.suspect |= ticket.is_queued() && ticket.ahead().is_none();
-                    self.queued = Some(ticket.session);
-                    return Ok((Acquired::Queued(ticket), sent));
-                }
-                // A claim that does not wait would find the lock busy with its predecessor.
-                Err(error) if error.needs_new_claim() && self.claim.queue && tries < MAX_SUBMISSIONS => {
-                    self.suspect = true;
-                    self.release();
-                    host::reached(Branch::NewId);
-                    (self.claim.id, self.detector) = (clock::claim_id(), None);
-                }
-                Err(error) if error.kind() == ErrorKind::Unknown => {
-                    self.suspect = true;
-                    if tries >= MAX_SUBMISSIONS {
-                        return Err(error.for_name(&self.claim.name));
-                    }
-                }
-                Err(error) => {
-                    self.in_flight = false;
-                    return Err(self.qualify(error));
-                }
+                Ok(reply) => return Ok((reply, sent)),
+                // Boxed to keep the common future small.
+                Err(error) if error.needs_new_claim() => Box::pin(self.start_over(error)).await?,
+                Err(error) if error.kind() == ErrorKind::Unknown => error.for_name(&self.claim.name),
+                Err(error) => return Err(self.qualify(error)),
+            };
+            if tries >= MAX_SUBMISSIONS {
+                return Err(error);
             }
         }
     }
 
+    /// Takes a new id because of `error`, and returns what to report if that does not help.
+    async fn start_over(&mut self, error: Error) -> Result<Error> {
+        host::reached(Branch::NewId);
+        // A claim that does not wait would find the lock busy with its predecessor.
+        if let Some(held) = self.state.to_release(self.claim).filter(|_| !self.claim.queue) {
+            self.keeper.store().release(&held).await.map_err(|error| self.qualify(error))?;
+            self.state.forget();
+        }
+        let error = self.qualify(error.for_new_claim());
+        self.replace_id();
+        Ok(error)
+    }
+
+    fn replace_id(&mut self) {
+        self.release();
+        (self.claim.id, self.detector) = (clock::claim_id(), None);
+    }
+
     /// `Unavailable` promises that nothing happened, which is not certain after an unanswered request.
     fn qualify(&self, error: Error) -> Error {
-        if self.suspect && error.kind() == ErrorKind::Unavailable {
+        let may_hold = self.state.is_suspect() || matches!(self.state.standing(), Standing::Granted(..));
+        if may_hold && error.kind() == ErrorKind::Unavailable {
             return Error::new(ErrorKind::Unknown, "the store became unreachable before it replied")
                 .for_name(&self.claim.name)
                 .caused_by(error)
@@ -380,28 +363,17 @@ impl<'a> PendingClaim<'a> {
 
     /// From here on the caller is responsible for the release.
     fn granted(&mut self, grant: Grant, sent: Now) -> Outcome<ReceivedGrant> {
-        let received =
-            ReceivedGrant { grant, sent, suspect: self.suspect, was_hand_off: self.queued.is_some() };
-        self.disarm();
-        Outcome::Granted(received)
-    }
-
-    fn disarm(&mut self) {
-        self.suspect = false;
-        self.in_flight = false;
-        self.queued = None;
+        let state = std::mem::take(&mut self.state);
+        let (suspect, was_hand_off) = (state.is_suspect(), state.has_queued());
+        Outcome::Granted(ReceivedGrant { grant, sent, suspect, was_hand_off })
     }
 
     /// Leaves whatever the store may have of the claim to the keeper.
     fn release(&mut self) {
-        let held = match self.queued {
-            _ if self.suspect || self.in_flight => Held::unanswered(self.claim),
-            Some(session) => Held::queued(self.claim, session),
-            None => return,
-        };
-        let until = self.keeper.clock().now().plus(self.claim.ttl).plus(Duration::from_secs(1));
-        self.keeper.post_release(held, until, None);
-        self.disarm();
+        if let Some(held) = std::mem::take(&mut self.state).to_release(self.claim) {
+            let until = self.keeper.clock().now().plus(self.claim.ttl).plus(Duration::from_secs(1));
+            self.keeper.post_release(held, until, None);
+        }
     }
 }
 

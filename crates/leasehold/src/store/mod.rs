@@ -15,6 +15,7 @@ pub mod fence;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 pub(crate) mod lease;
+pub(crate) mod ledger;
 pub(crate) mod note;
 #[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
 pub(crate) mod tls;
@@ -68,6 +69,16 @@ pub enum Woken {
     Look,
 }
 
+impl Woken {
+    /// Records a grant in the store's ledger, or withholds it if the claim has been released.
+    pub(crate) fn checked(self, ledger: &ledger::Ledger, ticket: &Ticket) -> Self {
+        match &self {
+            Self::Granted { grant, .. } if !ledger.accept(ticket.id, grant) => Self::Look,
+            _ => self,
+        }
+    }
+}
+
 /// How often a waiter must refresh its queue entry: every third of its TTL, and at least every 3 s.
 pub fn refresh_interval(ttl: Duration) -> Duration {
     (ttl / 3).clamp(Duration::from_millis(3), Duration::from_secs(3))
@@ -100,10 +111,12 @@ pub fn alive_for(ttl: Duration) -> Duration {
 #[async_trait]
 pub trait Store: Any + Debug + Send + Sync + 'static {
     /// Submits a claim, in one round trip. Idempotent: a resent claim keeps its grant or queue position.
+    /// Rely only on the latest reply: a call that fails may have given up an earlier grant.
     ///
     /// # Errors
     /// `Unavailable` if the request was not sent, `Unknown` if no reply came. `QueueFull`, `Rejected` and
-    /// `Invalid` are final.
+    /// `Invalid` are final. After an error that [needs a new claim](Error::needs_new_claim), release this one
+    /// and submit another.
     async fn acquire(&self, claim: &Claim) -> Result<Acquired>;
 
     /// Waits until a queued claim is granted or should be resent. May return spuriously.

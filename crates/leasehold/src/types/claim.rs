@@ -31,6 +31,11 @@ impl ClaimId {
             .flatten()
     }
 
+    /// Whether this may be the id of one of a quorum's attempts for `claim`, which differ in the second half.
+    pub(crate) fn is_attempt_of(self, claim: Self) -> bool {
+        self.0[..8] == claim.0[..8]
+    }
+
     /// The 16 bytes.
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0

@@ -120,22 +120,42 @@ impl Error {
 
     /// The error for a request that arrives after its claim was released.
     pub(crate) fn withdrawn_claim() -> Self {
-        Self::new(ErrorKind::Rejected, "this claim was withdrawn").advise("use a new claim")
+        Self::new(ErrorKind::Rejected, "this claim was withdrawn").advise("use a new claim").with_new_claim()
     }
 
     /// The error for a claim that must never be granted again, because a late release could undo the grant.
     pub(crate) fn spent_claim() -> Self {
-        let mut error = Self::new(ErrorKind::Unknown, "an earlier release of this claim went unanswered");
-        error.0.needs_new_claim = true;
-        error.advise("try again with a new claim")
+        Self::new(ErrorKind::Unknown, "a release of this claim may still be in flight")
+            .advise("try again with a new claim")
+            .with_new_claim()
     }
 
-    pub(crate) fn released_in_flight() -> Self {
-        Self::new(ErrorKind::Rejected, "the claim was released while it was in flight")
+    /// Tells the caller of [`Store::acquire`](crate::store::Store::acquire) to release its claim and to submit
+    /// one with a new id. A store does so once a release of the id may have been sent.
+    ///
+    /// ```
+    /// use leasehold::{Error, ErrorKind};
+    /// assert!(Error::new(ErrorKind::Rejected, "the claim was withdrawn").with_new_claim().needs_new_claim());
+    /// ```
+    #[must_use]
+    pub fn with_new_claim(mut self) -> Self {
+        self.0.needs_new_claim = true;
+        self
     }
 
-    pub(crate) fn needs_new_claim(&self) -> bool {
+    /// Whether the claim's id must not be submitted again: see [`with_new_claim`](Self::with_new_claim).
+    /// [`Locks`](crate::Locks) takes a new id by itself, and never returns such an error.
+    pub fn needs_new_claim(&self) -> bool {
         self.0.needs_new_claim
+    }
+
+    /// The error once the claim has a new id, with which a retry may succeed.
+    pub(crate) fn for_new_claim(mut self) -> Self {
+        self.0.needs_new_claim = false;
+        if self.is_transient() {
+            return self;
+        }
+        Self::new(ErrorKind::Unavailable, "the store has already seen this attempt released")
     }
 
     /// Adds the store's URL, which must not contain secrets.

@@ -39,6 +39,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
+use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Result, Revoked,
@@ -68,6 +69,7 @@ const MAX_ATTEMPTS: usize = 4;
 /// ```
 #[derive(Debug)]
 pub struct ConsulStore {
+    ledger: Ledger,
     /// For acquiring and inspecting. Each client has a separate concurrency limit.
     client: Arc<Client>,
     renew_client: Client,
@@ -97,6 +99,7 @@ impl ConsulStore {
         let guarantees = agent::guarantees(&client, config.lock_delay).await?;
         let renew_client = client.with_limit(connection::MAX_CONCURRENT_RENEWALS);
         let store = Arc::new(Self {
+            ledger: Ledger::default(),
             keyspace: Keyspace::new(&config.prefix),
             sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
             claims: Claims::default(),
@@ -129,9 +132,12 @@ impl Drop for ConsulStore {
 #[async_trait]
 impl Store for ConsulStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.acquire_claim(claim)
-            .await
-            .map_err(|error| error.for_name(&claim.name).on_store(&self.client.location))
+        let call = self.ledger.acquire(claim).await?;
+        call.answered(
+            self.acquire_claim(claim)
+                .await
+                .map_err(|error| error.for_name(&claim.name).on_store(&self.client.location)),
+        )
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -157,9 +163,13 @@ impl Store for ConsulStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.release_claim(held)
+        let call = self.ledger.release(held);
+        let held = &call.held;
+        let reply = self
+            .release_claim(held)
             .await
-            .map_err(|error| error.for_name(&held.name).on_store(&self.client.location))
+            .map_err(|error| error.for_name(&held.name).on_store(&self.client.location));
+        call.answered(reply)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -39,6 +39,7 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Result,
@@ -69,6 +70,7 @@ const SLACK: Duration = Duration::from_secs(2);
 /// ```
 #[derive(Debug)]
 pub struct EtcdStore {
+    ledger: Ledger,
     /// For background tasks, which must not keep the store alive.
     this: Weak<Self>,
     client: Arc<Client>,
@@ -113,6 +115,7 @@ impl EtcdStore {
         guarantees.slack = SLACK;
         leases.revoke(&probe);
         let store = Arc::new_cyclic(|this| Self {
+            ledger: Ledger::default(),
             this: this.clone(),
             keyspace: Keyspace::new(&config.prefix),
             watches: Watches::new(client.clone()),
@@ -149,11 +152,14 @@ impl EtcdStore {
 #[async_trait]
 impl Store for EtcdStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.acquire_claim(claim).await.map_err(|error| self.with_location(error).for_name(&claim.name))
+        let call = self.ledger.acquire(claim).await?;
+        call.answered(
+            self.acquire_claim(claim).await.map_err(|error| self.with_location(error).for_name(&claim.name)),
+        )
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.wait(ticket).await
+        self.wait(ticket).await.checked(&self.ledger, ticket)
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
@@ -170,7 +176,11 @@ impl Store for EtcdStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.release_claim(held).await.map_err(|error| self.with_location(error).for_name(&held.name))
+        let call = self.ledger.release(held);
+        let held = &call.held;
+        let reply =
+            self.release_claim(held).await.map_err(|error| self.with_location(error).for_name(&held.name));
+        call.answered(reply)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -13,6 +13,7 @@ use super::engine::{self, Change, Hold, Outcome, Position, TOMBSTONE_TTL};
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{Clock, Instant, Now};
+use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, alive_for, check_mode, check_ttl, refresh_interval};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Fencing, FencingToken, Finding, Grant, Guarantees, Held,
@@ -74,6 +75,7 @@ pub enum Fault {
 /// ```
 #[derive(Debug)]
 pub struct MemoryStore {
+    ledger: Ledger,
     state: Mutex<State>,
     location: Arc<str>,
     clock: Clock,
@@ -169,7 +171,7 @@ impl MemoryStore {
 
     pub(crate) fn with_clock(clock: Clock) -> Self {
         let state = State { clock: clock.clone(), ..State::default() };
-        Self { state: Mutex::new(state), location: Arc::from("memory:"), clock }
+        Self { ledger: Ledger::default(), state: Mutex::new(state), location: Arc::from("memory:"), clock }
     }
 
     /// Makes the next calls of `verb` fail, with one fault each.
@@ -410,7 +412,8 @@ impl Store for MemoryStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         check_ttl(&self.guarantees(), claim.ttl).map_err(|error| error.on_store(&self.location))?;
         check_mode(claim.mode).map_err(|error| error.on_store(&self.location))?;
-        self.call(Verb::Acquire, &claim.name, || Late::Acquire(claim.clone()), |state| state.acquire(claim))
+        let (call, late) = (self.ledger.acquire(claim).await?, || Late::Acquire(claim.clone()));
+        call.answered(self.call(Verb::Acquire, &claim.name, late, |state| state.acquire(claim)))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -434,7 +437,7 @@ impl Store for MemoryStore {
         match lease.filter(|lease| lease.expires > self.clock.now()) {
             Some(Lease { hold, sent, .. }) => {
                 let grant = Grant { token: hold.token, ttl: hold.remaining, session: 0 };
-                Woken::Granted { grant, sent: *sent }
+                Woken::Granted { grant, sent: *sent }.checked(&self.ledger, ticket)
             }
             None => Woken::Look,
         }
@@ -449,7 +452,11 @@ impl Store for MemoryStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.call(Verb::Release, &held.name, || Late::Release(held.clone()), |state| state.release(held))
+        let call = self.ledger.release(held);
+        let held = &call.held;
+        let reply =
+            self.call(Verb::Release, &held.name, || Late::Release(held.clone()), |state| state.release(held));
+        call.answered(reply)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -29,6 +29,7 @@ use tokio::runtime::Handle;
 
 use crate::clock;
 use crate::clock::task::{RemoteTask, spawn_on};
+use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
 use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
@@ -54,6 +55,7 @@ use shared::SharedState;
 /// ```
 #[derive(Debug)]
 pub struct PostgresStore {
+    ledger: Ledger,
     shared: Arc<SharedState>,
     batcher: Batcher,
     guarantees: Guarantees,
@@ -78,7 +80,13 @@ impl PostgresStore {
         let guarantees = guarantees::read(&shared).await?;
         let runtime = &shared.connector.runtime;
         let tasks = [spawn_on(runtime, listener.run()), spawn_on(runtime, heartbeat::run(shared.clone()))];
-        Ok(Self { batcher: Batcher::start(&shared), shared, guarantees, _tasks: tasks })
+        Ok(Self {
+            ledger: Ledger::default(),
+            batcher: Batcher::start(&shared),
+            shared,
+            guarantees,
+            _tasks: tasks,
+        })
     }
 
     fn check(&self, claim: &Claim) -> Result<()> {
@@ -101,6 +109,7 @@ impl PostgresStore {
 impl Store for PostgresStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.check(claim)?;
+        let call = self.ledger.acquire(claim).await?;
         let (waiters, sent) = (&self.shared.waiters, clock::read());
         let _active = claim.queue.then(|| waiters.register(claim, sent));
         let result = match self.batcher.submit(Request::acquire(claim, &self.shared.channel, sent.boot)).await
@@ -116,11 +125,11 @@ impl Store for PostgresStore {
             Ok(Acquired::Queued(ticket)) => waiters.queued(ticket),
             _ => waiters.forget(claim.id),
         }
-        result
+        call.answered(result)
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.shared.waiters.wait_for_grant(ticket.id).await
+        self.shared.waiters.wait_for_grant(ticket.id).await.checked(&self.ledger, ticket)
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -128,13 +137,15 @@ impl Store for PostgresStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
+        let call = self.ledger.release(held);
         self.shared.waiters.forget(held.id);
-        match self.batcher.submit(Request::release(held)).await {
+        let reply = match self.batcher.submit(Request::release(&call.held)).await {
             Ok(Reply::Released) => Ok(Released::Released),
             Ok(Reply::NotHeld) => Ok(Released::NotHeld),
             Ok(Reply::HeldByOther) => Ok(Released::HeldByOther),
             other => Err(self.failure(other, &held.name)),
-        }
+        };
+        call.answered(reply)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -1,10 +1,10 @@
-//! Released locks that a minority of the nodes may still have.
+//! Released locks and failed attempts that a minority of the nodes may still have.
 //!
 //! A release returns once a majority has confirmed it, so the next claim can reach a slow node first. If one
 //! more node then fails, that claim lacks a majority. It must not report the released lock as the holder.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
@@ -33,6 +33,9 @@ impl Leftovers {
         locked(&self.0).get(name).cloned().unwrap_or_default()
     }
 }
+
+/// The entry of one attempt, once it has one. The attempt shares it with its deferred releases.
+pub(super) type Listing = Arc<OnceLock<Leftover>>;
 
 /// See [`Leftovers::add`].
 #[derive(Debug)]

@@ -111,9 +111,9 @@ impl QuorumStore {
 #[async_trait]
 impl Store for QuorumStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        let mine = claim.clone();
+        let (call, mine) = (self.0.ledger.acquire(claim).await?, claim.clone());
         let reply = self.0.spawn_on(claim.id, |quorum| async move { quorum.acquire(&mine).await });
-        reply.await.map_err(|error| error.for_name(&claim.name).on_store(&self.0.location))
+        call.answered(reply.await).map_err(|error| error.for_name(&claim.name).on_store(&self.0.location))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -128,9 +128,10 @@ impl Store for QuorumStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let mine = held.clone();
+        let call = self.0.ledger.release(held);
+        let mine = call.held.clone();
         let reply = self.0.spawn_on(held.id, |quorum| async move { quorum.release(&mine).await });
-        reply.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
+        call.answered(reply.await).map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 
     fn shown_id(&self, held: &Held) -> ClaimId {

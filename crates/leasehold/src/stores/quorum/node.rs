@@ -11,8 +11,9 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use super::leftovers::Listing;
 use crate::clock::host::{self, Branch};
-use crate::clock::task::{locked, spawn_boxed};
+use crate::clock::task::{join_all, locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::Store;
 use crate::types::{
@@ -25,6 +26,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of deferred releases per node. Further locks are left to expire.
 const MAX_BACKLOG: usize = 100_000;
+/// How many of them are sent at once.
+const FLUSH_BATCH: usize = 64;
 
 /// A future that opens a node's store.
 pub type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
@@ -101,7 +104,7 @@ struct State {
     reason: String,
     probing: bool,
     /// Deferred releases, each with the time after which it is no longer needed.
-    backlog: VecDeque<(Held, Instant)>,
+    backlog: VecDeque<(Held, Instant, Listing)>,
 }
 
 impl Node {
@@ -233,6 +236,7 @@ impl Node {
     /// service.
     fn update_health(self: &Arc<Self>, error: Option<&Error>) {
         match error {
+            Some(error) if error.needs_new_claim() => {}
             Some(error) if error.is_transient() || self.opened().is_none() => {
                 self.set_aside(&error.to_string());
             }
@@ -273,12 +277,12 @@ impl Node {
     }
 
     /// Retries a failed release in the background until `until`.
-    pub(super) fn defer_release(self: &Arc<Self>, held: Held, until: Instant) {
+    pub(super) fn defer_release(self: &Arc<Self>, held: Held, until: Instant, listing: Listing) {
         host::reached(Branch::DeferredRelease);
         {
             let mut state = self.state();
             if state.backlog.len() < MAX_BACKLOG {
-                state.backlog.push_back((held, until));
+                state.backlog.push_back((held, until, listing));
             }
         }
         self.start_probing();
@@ -301,23 +305,33 @@ impl Node {
         }
     }
 
-    /// Sends the deferred releases. Returns `false` if the node stops responding.
+    /// Sends the releases that have been deferred so far. Returns `false` if the node stops responding.
     async fn flush_backlog(self: &Arc<Self>) -> bool {
-        loop {
-            let now = clock::now();
-            let next = {
-                let mut state = self.state();
-                state.backlog.retain(|(_, until)| *until > now);
-                state.backlog.pop_front()
-            };
-            let Some((held, until)) = next else { return true };
-            let Ok(store) = self.store().await else { return false };
+        let Some(store) = self.opened() else { return false };
+        let batches = {
+            let (now, mut state) = (clock::now(), self.state());
+            // A lock expires, but the node's client keeps a waiter until it is released.
+            state.backlog.retain(|(held, until, _)| *until > now || held.waiting);
+            state.backlog.len().div_ceil(FLUSH_BATCH)
+        };
+        let send = |(held, until, listing): (Held, Instant, Listing)| async move {
             let reply = clock::timeout_at(clock::now().plus(PROBE_TIMEOUT), store.release(&held)).await;
-            if reply.is_none_or(|reply| reply.is_err_and(|error| error.is_transient())) {
-                self.defer_release(held, until);
+            let is_answered = reply.is_some_and(|reply| !reply.is_err_and(|error| error.is_transient()));
+            if !is_answered {
+                self.defer_release(held, until, listing);
+            }
+            is_answered
+        };
+        for _ in 0..batches {
+            let batch: Vec<_> = {
+                let backlog = &mut self.state().backlog;
+                backlog.drain(..FLUSH_BATCH.min(backlog.len())).collect()
+            };
+            if join_all(batch.into_iter().map(send).collect()).await.contains(&false) {
                 return false;
             }
         }
+        true
     }
 }
 
@@ -330,14 +344,14 @@ async fn probe_until_back(node: Weak<Node>) {
         if !(healthy && node.flush_backlog().await) {
             continue;
         }
-        let mut state = node.state();
-        // Send releases deferred in the meantime too. Once `probing` is cleared, a failure starts a new task.
-        if !state.backlog.is_empty() {
-            continue;
-        }
-        state.probing = false;
-        drop(state);
+        // Releases are deferred for as long as it is set aside, so the backlog may never be empty before this.
         node.return_to_service();
-        return;
+        node.flush_backlog().await;
+        let mut state = node.state();
+        // Once `probing` is cleared, a failure starts a new task.
+        if state.backlog.is_empty() && node.is_in_service() {
+            state.probing = false;
+            return;
+        }
     }
 }

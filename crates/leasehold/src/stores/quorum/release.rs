@@ -35,10 +35,7 @@ impl Quorum {
                 if held.binding == Binding::Expiry {
                     // Another process may have renewed by handle and topped up other nodes.
                     let others = self.nodes.iter().filter(|node| !involved.contains(&node.index));
-                    calls.extend(others.map(by_handle));
-                    if involved.len() < nodes {
-                        attempt.mark_tombstone();
-                    }
+                    calls.extend(others.inspect(|node| attempt.retire_at(node.index)).map(by_handle));
                     wait_for = nodes;
                 } else {
                     by_other = attempt.busy_count(&involved);
@@ -73,10 +70,10 @@ impl Quorum {
         Ok(released)
     }
 
-    /// Marks a claim as released. Returns its attempt and the nodes involved, if there are any.
+    /// Ends a claim. Returns its attempt and the nodes involved, if there are any.
     fn begin_release(&self, id: ClaimId) -> Option<(Arc<Attempt>, Vec<usize>)> {
-        let attempt = self.claims.mark_released(id)?;
-        let involved = attempt.involved();
+        let attempt = self.claims.end(id)?;
+        let involved = attempt.end();
         if involved.is_empty() {
             self.claims.forget(id);
             return None;
@@ -95,9 +92,9 @@ impl Quorum {
         let all_needed = self.targets().len() == self.nodes.len();
         let call = |index: &usize| {
             let node = &self.nodes[*index];
-            let (work, quorum) = (attempt.release(node, until, all_needed), self.clone());
-            Call::new(node, async move {
-                let reply = work.await;
+            let (attempt, quorum) = (attempt.clone(), self.clone());
+            Call::with(node, |node| async move {
+                let reply = attempt.release(&node, until, all_needed).await;
                 quorum.claims.forget(id);
                 reply
             })
@@ -114,7 +111,7 @@ fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Relea
             Err(Error::new(ErrorKind::Unavailable, format!("set aside ({})", node.reason())))
         };
         if matches!(&reply, Err(error) if error.is_transient()) {
-            node.defer_release(Held { suspect: true, ..held }, until);
+            node.defer_release(Held { suspect: true, ..held }, until, Arc::default());
         }
         reply
     })

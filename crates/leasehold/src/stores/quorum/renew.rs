@@ -166,7 +166,7 @@ impl Quorum {
             let replies = node.renew(&held).await;
             for ((attempt, held), reply) in attempts.iter().zip(&held).zip(&replies) {
                 if let (Some(attempt), Ok(Renewal::Lost)) = (attempt, reply) {
-                    attempt.clear(index, held.token);
+                    attempt.record_loss(index, held.token);
                 }
             }
             positions.into_iter().zip(replies).collect()

@@ -189,7 +189,7 @@ fn revoke_at(node: &Arc<Node>, seen: Seen, held: &Held, by: &Claim) -> Call<Resu
         if matches!(reply, Ok(Revoked::Revoked(_))) {
             let tombstone = Held { suspect: true, ..held };
             if node.release(&tombstone).await.is_err() {
-                node.defer_release(tombstone, clock::now().plus(TOMBSTONE_RETRY_WINDOW));
+                node.defer_release(tombstone, clock::now().plus(TOMBSTONE_RETRY_WINDOW), Arc::default());
             }
         }
         reply

@@ -14,6 +14,7 @@ use super::node::{Node, NodeSource};
 use super::race::{Call, Race};
 use super::turns::Turns;
 use crate::clock::{self, task::locked};
+use crate::store::ledger::Ledger;
 use crate::types::{BALLOT_AHEAD, ClaimId, Error, ErrorKind, FencingToken, Guarantees, Result};
 
 /// How long to wait for a node's reply. A slower node is set aside and probed about once a second.
@@ -31,6 +32,7 @@ pub(super) struct Quorum {
     pub(super) majority: usize,
     pub(super) runtime: Handle,
     turns: Turns,
+    pub(super) ledger: Ledger,
     pub(super) claims: ClaimTable,
     pub(super) leftovers: Leftovers,
     pub(super) ballots: Ballots,
@@ -76,6 +78,7 @@ impl Quorum {
             majority: nodes.len() / 2 + 1,
             runtime,
             turns: Turns::default(),
+            ledger: Ledger::default(),
             claims: ClaimTable::default(),
             leftovers: Leftovers::default(),
             ballots: Ballots::default(),

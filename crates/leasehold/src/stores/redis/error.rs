@@ -193,10 +193,6 @@ pub(super) fn no_reply<T>() -> Result<T> {
     Err(Error::new(ErrorKind::Unknown, "no reply for this lock"))
 }
 
-pub(super) fn releasing_orphan() -> Error {
-    Error::new(ErrorKind::Unavailable, "an abandoned grant of this claim is still being released")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -84,11 +84,12 @@ impl RedisStore {
 #[async_trait]
 impl Store for RedisStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.annotate(&claim.name, self.acquire_once(claim, Routing::default()).await)
+        let call = self.context.shared.ledger.acquire(claim).await?;
+        call.answered(self.annotate(&claim.name, self.acquire_once(claim, Routing::default()).await))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.waiting.wait_for_grant(ticket).await
+        self.waiting.wait_for_grant(ticket).await.checked(&self.context.shared.ledger, ticket)
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
@@ -100,7 +101,10 @@ impl Store for RedisStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        self.annotate(&held.name, self.release_once(held, false).await)
+        let call = self.context.shared.ledger.release(held);
+        let held = &call.held;
+        let reply = self.annotate(&held.name, self.release_once(held, false).await);
+        call.answered(reply)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

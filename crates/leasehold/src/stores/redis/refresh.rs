@@ -86,7 +86,6 @@ async fn release_orphan(store: Arc<RedisStore>, name: Name, id: ClaimId) {
     let held = Held::queued(&Claim::new(name, id, MIN_TTL), 0);
     let mut may_arrive_late = false;
     for _ in 0..3 {
-        // No tombstone: if the caller returns, the claim may queue again.
         match store.send_release(&held, false, false).await {
             Err(error) if error.is_transient() => {
                 may_arrive_late |= error.kind() == ErrorKind::Unknown;

@@ -1,12 +1,16 @@
 //! What all connections of one store have in common.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use tokio::sync::Notify;
 
+use crate::store::ledger::Ledger;
+
 /// State shared by all connections of a store, across all nodes of a cluster.
 #[derive(Debug, Default)]
 pub(super) struct SharedState {
+    pub(super) ledger: Arc<Ledger>,
     /// The number of connections opened so far.
     pub(super) generations: AtomicU64,
     /// Signalled when a connection breaks or is replaced.

@@ -193,19 +193,6 @@ impl RingStore {
         let lacking = self.nodes.iter().find(|node| !node.store.guarantees().all_modes);
         lacking.map_or(Ok(()), |node| Err(Error::only_exclusive().for_name(name).on_store(&node.identity)))
     }
-
-    /// Releases migrating locks that were lost on one node but may still be held on the other.
-    async fn release_lost(&self, lost: Vec<Held>) {
-        let releases = lost.iter().filter_map(|held| match self.placement(&held.name) {
-            Placement::Migrating(from, to) => Some(self.migrations.release(self.pair(from, to), held)),
-            Placement::At(_) => None,
-        });
-        for reply in join_all(releases.collect()).await {
-            if let Err(error) = reply {
-                tracing::debug!(%error, "could not release the rest of a lost lock; it will expire");
-            }
-        }
-    }
 }
 
 /// The ring's URL: `ring:?node=URL&node=URL`.
@@ -271,9 +258,11 @@ impl Store for RingStore {
         for (at, item) in held.iter().enumerate() {
             match self.placement(&item.name) {
                 Placement::At(node) => batches[node].push((at, item.clone())),
-                Placement::Migrating(from, to) => match self.migrations.legs(item) {
-                    Legs::Gone => replies[at].push(Ok(Renewal::Lost)),
-                    Legs::Both(old, new) => {
+                Placement::Migrating(from, to) => match self.migrations.legs(self.pair(from, to), item).await
+                {
+                    Err(error) => replies[at].push(Err(error)),
+                    Ok(Legs::Gone) => replies[at].push(Ok(Renewal::Lost)),
+                    Ok(Legs::Both(old, new)) => {
                         batches[from].push((at, old));
                         batches[to].push((at, new));
                     }
@@ -290,26 +279,22 @@ impl Store for RingStore {
                 replies[at].push(renewal);
             }
         }
-        let (mut all, mut lost) = (Vec::with_capacity(held.len()), Vec::new());
-        for (item, replies) in held.iter().zip(replies) {
+        let merge = |(item, replies): (&Held, _)| {
             let reply = migration::merge_renewals(replies);
-            if matches!(self.placement(&item.name), Placement::Migrating(..))
-                && self.migrations.renewed(item, &reply)
+            if let (Placement::Migrating(..), Ok(Renewal::Renewed(left))) =
+                (self.placement(&item.name), &reply)
             {
-                lost.push(item.clone());
+                self.migrations.renewed(item.id, *left);
             }
-            all.push(reply);
-        }
-        if !lost.is_empty() {
-            self.release_lost(lost).await;
-        }
-        all
+            reply
+        };
+        held.iter().zip(replies).map(merge).collect()
     }
 
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
         match self.placement(&held.name) {
             Placement::At(node) => self.nodes[node].store.replicate(held, replication).await,
-            Placement::Migrating(from, to) => match self.migrations.legs(held) {
+            Placement::Migrating(from, to) => match self.migrations.legs(self.pair(from, to), held).await? {
                 Legs::Gone => Err(Error::new(ErrorKind::Lost, "the lock was lost").for_name(&held.name)),
                 Legs::Both(old, new) => {
                     let pair = self.pair(from, to);

@@ -33,6 +33,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::clock;
+use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record};
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, Fencing, Finding, Guarantees, Held, LockView, Page, Persistence,
@@ -68,6 +69,7 @@ const RENEWALS_PER_TRANSACTION: usize = 64;
 /// ```
 #[derive(Debug)]
 pub struct SqliteStore {
+    ledger: Ledger,
     worker: Worker,
     location: Arc<str>,
     guarantees: Guarantees,
@@ -101,7 +103,14 @@ impl SqliteStore {
         };
         let (worker, (location, liveness_file, waiters)) =
             Worker::start(path.to_owned(), options.clone(), parts).await?;
-        Ok(Self { worker, location, guarantees: guarantees(), liveness_file, waiters })
+        Ok(Self {
+            ledger: Ledger::default(),
+            worker,
+            location,
+            guarantees: guarantees(),
+            liveness_file,
+            waiters,
+        })
     }
 
     fn check(&self, claim: &Claim) -> Result<()> {
@@ -163,12 +172,13 @@ fn guarantees() -> Guarantees {
 impl Store for SqliteStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.check(claim)?;
+        let call = self.ledger.acquire(claim).await?;
         let (asked, sent) = (claim.clone(), clock::read());
-        self.worker.transact(move |database| database.acquire(&asked, sent)).await
+        call.answered(self.worker.transact(move |database| database.acquire(&asked, sent)).await)
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.waiters.wait_for_grant(ticket).await
+        self.waiters.wait_for_grant(ticket).await.checked(&self.ledger, ticket)
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -189,8 +199,9 @@ impl Store for SqliteStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let held = held.clone();
-        self.worker.transact(move |database| database.release(&held)).await
+        let call = self.ledger.release(held);
+        let held = call.held.clone();
+        call.answered(self.worker.transact(move |database| database.release(&held)).await)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -244,7 +244,8 @@ async fn weakest_guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
 #[async_trait]
 impl Store for ClusterStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.acquire_routed(claim).await.map_err(|error| self.annotate(error, &claim.name))
+        let call = self.nodes.shared().ledger.acquire(claim).await?;
+        call.answered(self.acquire_routed(claim).await.map_err(|error| self.annotate(error, &claim.name)))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -253,7 +254,7 @@ impl Store for ClusterStore {
         if matches!(woken, Woken::Granted { .. }) {
             self.queued().remove(&ticket.id);
         }
-        woken
+        woken.checked(&self.nodes.shared().ledger, ticket)
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
@@ -283,13 +284,15 @@ impl Store for ClusterStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
+        let call = self.nodes.shared().ledger.release(held);
+        let held = &call.held;
         let release = |store: Arc<RedisStore>, asking| async move { store.release_once(held, asking).await };
         let result = self.at_lock(&held.name, self.deadline(None), release).await;
         if held.waiting {
             self.nodes.forget_elsewhere(held.id, None);
             self.queued().remove(&held.id);
         }
-        result
+        call.answered(result)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -33,7 +33,10 @@ pub(crate) struct ServerContext {
 
 impl ServerContext {
     pub(crate) fn new(config: RedisConfig, runtime: Handle, shared: Arc<SharedState>) -> Arc<Self> {
-        let waiting = Arc::new(WaiterTable::new(if shared.is_cluster { "node" } else { "push" }));
+        let waiting = Arc::new(WaiterTable::new(
+            if shared.is_cluster { "node" } else { "push" },
+            shared.ledger.clone(),
+        ));
         Arc::new(Self {
             location: config.location(),
             config,

@@ -291,7 +291,7 @@ impl Connector {
             let deadline = sent.plus(this.context.timeout().min(MAX_CHECK_TIMEOUT));
             let generation = listener.state.generation;
             match clock::timeout_at(deadline, listener.subscribe(&channel)).await {
-                Some(Ok(())) => this.context.waiting.listener_checked(generation, sent),
+                Some(Ok(())) => {}
                 failed => {
                     tracing::debug!(store = %this.context.location, ?failed, "the subscription was lost");
                     connection.listener_slot().take();

@@ -7,14 +7,10 @@ use super::waiter::Event;
 use super::{Attempt, WaiterTable};
 use crate::clock::{self, Instant, Now};
 use crate::store::alive_for;
-use crate::stores::engine::TOMBSTONE_TTL;
 use crate::types::{ClaimId, Grant, Name};
 
 /// The maximum delay before a failed refresh is retried.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a grant's message is still expected after a reply has reported the grant. It normally follows
-/// immediately: newer servers send a script's messages after its reply.
-const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(60);
 
 /// A due refresh of all waiters for one lock.
 #[derive(Debug)]
@@ -61,7 +57,7 @@ impl WaiterTable {
             for id in gone {
                 let Some(waiter) = table.waiters.get_mut(&id) else { continue };
                 waiter.dormant = true;
-                if let Some(Event::Granted(..)) = waiter.event.take() {
+                if matches!(waiter.event.take(), Some(Event::Granted(..))) && self.ledger.reap(id, true) {
                     table.new_orphans.push(id);
                     table.orphans.insert(id, name.clone());
                 }
@@ -86,18 +82,6 @@ impl WaiterTable {
             due.push(DueRefresh { name: name.clone(), attempt, sent, claims, ttl: queue.ttl });
         }
         table.queues.retain(|_, queue| !queue.claims.is_empty());
-        let (listener, used_plain_channel) = (table.listener, table.used_plain_channel);
-        table.granted_by_reply.retain(|_, granted_at| {
-            let plain_may_arrive = now.since(*granted_at) < MAX_MESSAGE_DELAY;
-            match listener {
-                // A sharded message arrives before the reply to any later health check. That reply says
-                // nothing about plain messages.
-                Some((_, checked_at)) => {
-                    *granted_at >= checked_at || (used_plain_channel && plain_may_arrive)
-                }
-                None => plain_may_arrive,
-            }
-        });
         let orphans = std::mem::take(&mut table.new_orphans).into_iter();
         let orphans: Vec<_> = orphans.filter_map(|id| Some((table.orphans.get(&id)?.clone(), id))).collect();
         let next = table.queues.values().filter(|queue| !queue.in_flight).map(|queue| queue.due).min();
@@ -109,13 +93,8 @@ impl WaiterTable {
 
     /// Records that the release of an orphan has finished, successfully or not.
     pub(crate) fn orphan_released(&self, id: ClaimId, may_arrive_late: bool) {
-        let mut table = self.table();
-        table.orphans.remove(&id);
-        if may_arrive_late {
-            let now = clock::now();
-            table.spent.retain(|_, since| now.since(*since) < TOMBSTONE_TTL);
-            table.spent.insert(id, now);
-        }
+        self.table().orphans.remove(&id);
+        self.ledger.reaped(id, !may_arrive_late);
         self.wake.notify_one();
     }
 
@@ -131,13 +110,9 @@ impl WaiterTable {
 
     /// Delivers a grant found by a refresh sent at `sent`. Its message was lost or is still in flight.
     pub(crate) fn holds(&self, id: ClaimId, grant: Grant, sent: Now) {
-        let mut guard = self.table();
-        let table = &mut *guard;
-        if let Some(waiter) = table.waiters.get_mut(&id)
+        if let Some(waiter) = self.table().waiters.get_mut(&id)
             && !matches!(waiter.event, Some(Event::Granted(..)))
-            && waiter.revived_at.is_none_or(|revived_at| revived_at <= sent.boot)
         {
-            table.granted_by_reply.insert(id, clock::now());
             waiter.notify(Event::Granted(grant, sent));
         }
     }

@@ -25,12 +25,8 @@ pub(super) struct LocalWaiter {
     pub(super) since: u64,
     /// The channel it was last submitted with.
     pub(super) channel: Option<Arc<str>>,
-    /// Whether it was submitted more than once.
-    pub(super) resubmitted: bool,
     /// Whether it seems abandoned. It may still be queued, so it must not join twice if its caller returns.
     pub(super) dormant: bool,
-    /// When its caller last returned after it was dormant. Earlier grants may have been released.
-    pub(super) revived_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -52,9 +48,7 @@ impl LocalWaiter {
             acknowledged: attempt,
             since: 0,
             channel: None,
-            resubmitted: false,
             dormant: false,
-            revived_at: None,
         }
     }
 

@@ -1,0 +1,86 @@
+//! The claims of one client that are worth remembering. No I/O: the time is an argument.
+
+use std::time::Duration;
+
+use super::claim::{ClaimState, Standing};
+use crate::clock::Instant;
+use crate::clock::collections::HashMap;
+use crate::types::ClaimId;
+
+/// How long a claim is remembered beyond its TTL.
+const RETENTION: Duration = Duration::from_secs(60);
+/// The same while a request or a message about it may arrive. Tombstones last as long.
+const LONG_RETENTION: Duration = Duration::from_secs(3600);
+/// Old entries are not removed until there are this many.
+const MIN_SWEEP_SIZE: usize = 256;
+
+#[derive(Debug)]
+struct Entry {
+    state: ClaimState,
+    until: Instant,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Table {
+    entries: HashMap<ClaimId, Entry>,
+    /// The size at which old entries are next removed.
+    sweep_at: usize,
+}
+
+impl Table {
+    pub(super) fn get(&self, id: ClaimId) -> Option<&ClaimState> {
+        self.entries.get(&id).map(|entry| &entry.state)
+    }
+
+    /// The state of a claim, to begin a call. A claim is kept while a call is in flight.
+    pub(super) fn begin(&mut self, id: ClaimId) -> &mut ClaimState {
+        let new = Entry { state: ClaimState::default(), until: Instant::since_boot(Duration::ZERO) };
+        &mut self.entries.entry(id).or_insert(new).state
+    }
+
+    /// Applies `change`, and then forgets the claim or sets how long it is kept.
+    pub(super) fn update<T>(
+        &mut self,
+        (id, ttl): (ClaimId, Duration),
+        now: Instant,
+        change: impl FnOnce(&mut ClaimState) -> T,
+    ) -> T {
+        let entry = self.entries.entry(id).or_insert(Entry { state: ClaimState::default(), until: now });
+        let output = change(&mut entry.state);
+        let state = entry.state;
+        if state.is_blank() {
+            self.entries.remove(&id);
+            return output;
+        }
+        let expects_more = state.is_spent() || state.is_suspect() || !state.is_clear() && state.has_queued();
+        let kept_for = if expects_more { LONG_RETENTION } else { RETENTION };
+        entry.until = now.plus(kept_for).plus(if state.is_clear() { Duration::ZERO } else { ttl });
+        if self.entries.len() >= self.sweep_at.max(MIN_SWEEP_SIZE) {
+            let is_in_use = |state: &ClaimState| state.is_in_flight() || state.is_being_released();
+            self.entries.retain(|_, entry| entry.until > now || is_in_use(&entry.state));
+            self.sweep_at = 2 * self.entries.len();
+        }
+        output
+    }
+
+    /// Begins a release on the store's own initiative, unless the caller may rely on the lock or is releasing
+    /// it. A live claim is released only if it `is_abandoned`, and is then retired.
+    pub(super) fn reap(&mut self, id: ClaimId, is_abandoned: bool) -> bool {
+        let is_live = self.get(id).is_some_and(ClaimState::is_live);
+        let state = self.begin(id);
+        let is_granted = matches!(state.standing(), Standing::Granted(..));
+        if state.is_being_released() || is_live && (is_granted || !is_abandoned) {
+            return false;
+        }
+        if is_live {
+            state.retire();
+        }
+        state.release(false);
+        true
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+}
