@@ -74,6 +74,11 @@ impl ClaimState {
         self.requests != Requests::Answered
     }
 
+    /// Like [`is_suspect`](Self::is_suspect), but ignores the request in flight.
+    pub(crate) fn is_doubtful(&self) -> bool {
+        matches!(self.requests, Requests::Doubtful | Requests::InFlightAndDoubtful)
+    }
+
     /// Whether the store is known to have queued it at some time.
     pub(crate) fn has_queued(&self) -> bool {
         self.exposure == Exposure::Queued

@@ -104,6 +104,11 @@ impl Ledger {
         self.update(id, Duration::ZERO, ClaimState::retire);
     }
 
+    /// Whether an acquire that has ended went unanswered, and may still arrive.
+    pub(crate) fn is_doubtful(&self, id: ClaimId) -> bool {
+        self.book().table.get(id).is_some_and(ClaimState::is_doubtful)
+    }
+
     /// Decides whether to release a grant that no waiter wants. If so, call [`reaped`](Self::reaped) afterwards.
     ///
     /// A message about a claim proves nothing if the claim is live, unless it `is_abandoned` and has never been

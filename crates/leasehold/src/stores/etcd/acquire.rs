@@ -7,12 +7,14 @@ use super::EtcdStore;
 use super::claims::Entry;
 use super::error::CallError;
 use super::keys::{Position, claim_in, holder, token};
-use super::leases::Lease;
+use super::leases::{Lease, Term};
 use super::messages::{Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
 use super::queue::{Ahead, MAX_TRACKED, Queue};
+use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
+use crate::store::ledger::Ledger;
 use crate::store::{HAND_OFF_TTL, check_mode, check_record, check_ttl};
-use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Result, Ticket};
+use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Result, Ticket};
 
 /// An attempt is repeated if its lease expired or the keys of nested names interfered.
 const MAX_ATTEMPTS: usize = 8;
@@ -49,6 +51,12 @@ pub(super) struct QueueInfo {
     pub(super) count: Option<i64>,
     /// The whole queue, if it is short.
     pub(super) queue: Option<Arc<Queue>>,
+}
+
+/// The lease on which a claim was submitted, and its term before that.
+struct Basis {
+    lease: Arc<Lease>,
+    term: Term,
 }
 
 /// Where a claim is in the queue.
@@ -88,35 +96,34 @@ impl EtcdStore {
         let ttl = if claim.queue { claim.ttl.min(HAND_OFF_TTL) } else { claim.ttl };
         let deadline = self.client.deadline(Some(ttl));
         let entry = self.claims.get_or_insert(claim);
-        if entry.state().is_spent {
+        if !entry.extend(started.plus(ttl)) {
             return Err(Error::spent_claim());
         }
-        if !entry.extend(started.plus(ttl)) {
-            return Err(claim_expired());
-        }
-        let reply = self.submit(claim, &entry, ttl, deadline).await;
-        match reply {
-            Ok((outcome, lease)) => {
-                let reply = self.finish_acquire(claim, &entry, &lease, outcome, started, deadline).await;
-                if !matches!(reply, Ok(Acquired::Granted(_) | Acquired::Queued(_))) {
-                    self.forget_unless_in_doubt(&entry);
-                }
-                reply
+        let (reply, may_have_key) = match self.submit(claim, &entry, ttl, deadline).await {
+            Ok((outcome, basis)) => {
+                let reply = self.finish_acquire(claim, &entry, &basis, outcome, started, deadline).await;
+                let has_key = matches!(reply, Ok(Acquired::Granted(_) | Acquired::Queued(_)));
+                (reply, has_key)
             }
-            Err(error) => {
-                // A resubmitted claim still has its key, which nothing would delete if it were forgotten.
-                if error.kind() != ErrorKind::Unknown && entry.state().created.is_none() {
-                    self.forget_unless_in_doubt(&entry);
-                }
-                Err(error)
-            }
+            // A resubmitted claim still has its key, which nothing would delete if it were forgotten.
+            Err(error) => (Err(error), entry.state().created.is_some()),
+        };
+        if !may_have_key && !reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unknown) {
+            self.forget_unless_doubtful(&entry);
         }
+        reply
     }
 
-    fn forget_unless_in_doubt(&self, entry: &Arc<Entry>) {
-        if !entry.state().is_in_doubt {
-            self.forget(entry);
+    /// Fails if the claim is being released, or has been. Call it once the entry has the key that is about to
+    /// be created: a release that begins later then finds that key.
+    fn check_live(&self, entry: &Arc<Entry>) -> Result<()> {
+        let is_live = self.ledger.check_live(entry.id);
+        if self.claims.contains(entry) {
+            return is_live;
         }
+        // It may have taken a lease since it was forgotten.
+        self.forget(entry);
+        is_live.and_then(|()| Err(Error::spent_claim()))
     }
 
     /// Returns the claim's lease, after taking a new one if it has none or that has expired.
@@ -130,17 +137,16 @@ impl EtcdStore {
         if let Some(lease) = entry.lease().filter(|lease| !lease.remaining(clock::now()).is_zero()) {
             return Ok(lease);
         }
-        let may_have_key = {
-            let state = entry.state();
-            state.is_in_doubt || state.created.is_some()
-        };
+        let may_have_key = self.ledger.is_doubtful(entry.id) || entry.state().created.is_some();
+        let may_have_key = may_have_key && entry.key(&self.keyspace).is_some();
         if may_have_key {
             // The server may still have the lease and the key, and the claim would wait behind itself.
-            self.withdraw_if(entry, Vec::new(), deadline).await?;
+            self.withdraw(entry, deadline).await?;
         }
         let lease = self.leases.take(&entry.reservation, ttl, claim.renewed, deadline).await?;
         if may_have_key {
             // Reuse the key, so that a request still in flight cannot create a second one.
+            host::reached(Branch::EtcdReusedKey);
             entry.reuse_key(&lease);
         } else {
             entry.use_new_key(&lease);
@@ -155,11 +161,11 @@ impl EtcdStore {
         entry: &Arc<Entry>,
         ttl: Duration,
         deadline: Instant,
-    ) -> Result<(Outcome, Arc<Lease>)> {
+    ) -> Result<(Outcome, Basis)> {
         for _ in 0..MAX_ATTEMPTS {
             let lease = self.live_lease(claim, entry, ttl, deadline).await?;
-            // If this future is dropped before the reply, the key may or may not exist.
-            let was_in_doubt = std::mem::replace(&mut entry.state().is_in_doubt, true);
+            self.check_live(entry)?;
+            let term = lease.term();
             let outcome = if !entry.mode.is_exclusive() {
                 Box::pin(self.join(entry, claim.queue, self.client.deadline(Some(ttl)))).await
             } else if claim.queue {
@@ -168,51 +174,45 @@ impl EtcdStore {
                 self.acquire_if_free(entry, deadline).await
             };
             match outcome {
-                Ok(Outcome::KeyInUse) if !entry.mode.is_exclusive() => {
-                    if was_in_doubt {
-                        // A request still in flight could take the old slot later, as a second key.
-                        return Err(Error::spent_claim());
-                    }
-                    entry.state().is_in_doubt = false;
-                    entry.use_other_slot();
+                Ok(Outcome::KeyInUse) => Box::pin(self.use_other_key(claim, entry, ttl, deadline)).await?,
+                Ok(Outcome::Obscured) => {}
+                Ok(Outcome::Stale) => self.withdraw(entry, deadline).await?,
+                Ok(outcome) => return Ok((outcome, Basis { lease, term })),
+                Err(CallError::NoLease) => self.lease_expired(&lease),
+                // The write that exceeds the quota is reported as failed but still applied. A key that the
+                // claim already had must stay, because its caller may hold the lock.
+                Err(CallError::Full(error)) if entry.state().created.is_none() => {
+                    return self.withdraw(entry, deadline).await.and(Err(error));
                 }
-                Ok(Outcome::KeyInUse) => {
-                    entry.state().is_in_doubt = was_in_doubt;
-                    // The name stays reserved on the old lease, because its key exists.
-                    let lease = self.leases.take(&claim.name, ttl, claim.renewed, deadline).await?;
-                    entry.state().naming_lease = None;
-                    entry.use_new_key(&lease);
-                }
-                Ok(Outcome::Obscured) => entry.state().is_in_doubt = was_in_doubt,
-                Ok(Outcome::Stale) => {
-                    self.withdraw(entry, deadline).await?;
-                    entry.state().is_in_doubt = was_in_doubt;
-                }
-                Ok(outcome) => {
-                    // An earlier unanswered request may still be in flight and arrive after the release.
-                    entry.state().is_in_doubt = was_in_doubt;
-                    return Ok((outcome, lease));
-                }
-                Err(CallError::NoLease) => {
-                    entry.state().is_in_doubt = was_in_doubt;
-                    self.lease_expired(&lease);
-                }
-                Err(CallError::Full(error)) => {
-                    // The write that exceeds the quota is reported as failed but still applied.
-                    self.withdraw(entry, deadline).await?;
-                    entry.state().is_in_doubt = was_in_doubt;
-                    return Err(error);
-                }
-                Err(CallError::Denied(error) | CallError::Failed(error)) => {
-                    if error.kind() != ErrorKind::Unknown {
-                        entry.state().is_in_doubt = was_in_doubt;
-                    }
-                    return Err(error);
-                }
+                Err(error) => return Err(error.into()),
             }
         }
         let message = "the keys of nested names change too quickly to read the lock";
         Err(Error::new(ErrorKind::Unavailable, message).advise("do not nest the names of busy locks"))
+    }
+
+    /// Gives up a key that belongs to another claim.
+    async fn use_other_key(
+        &self,
+        claim: &Claim,
+        entry: &Entry,
+        ttl: Duration,
+        deadline: Instant,
+    ) -> Result<()> {
+        host::reached(Branch::EtcdKeyInUse);
+        if self.ledger.is_doubtful(entry.id) {
+            // A request still in flight could take the old key later, as a second one.
+            return Err(Error::spent_claim());
+        }
+        if !entry.mode.is_exclusive() {
+            entry.use_other_slot();
+            return Ok(());
+        }
+        // The name stays reserved on the old lease, because its key exists.
+        let lease = self.leases.take(&claim.name, ttl, claim.renewed, deadline).await?;
+        entry.state().naming_lease = None;
+        entry.use_new_key(&lease);
+        Ok(())
     }
 
     /// Returns the claim's key, the operation that creates it, and its lease's TTL.
@@ -332,21 +332,21 @@ impl EtcdStore {
         &self,
         claim: &Claim,
         entry: &Arc<Entry>,
-        lease: &Arc<Lease>,
+        basis: &Basis,
         outcome: Outcome,
         started: Instant,
         deadline: Instant,
     ) -> Result<Acquired> {
         match outcome {
-            Outcome::Holds(created) => grant(entry, lease, created, started).map(Acquired::Granted),
+            Outcome::Holds(created) => grant(entry, basis, created, started).map(Acquired::Granted),
             // A holder remains one, and must not be withdrawn because the queue cannot be read.
             Outcome::Queued(created, _) if entry.state().granted == Some(created) => {
-                grant(entry, lease, created, started).map(Acquired::Granted)
+                grant(entry, basis, created, started).map(Acquired::Granted)
             }
             Outcome::Queued(created, info) => {
-                entry.state().created = Some(created);
+                entry.state().place_at(created);
                 // Boxed to keep the common future small.
-                Box::pin(self.finish_queued(claim, entry, lease, (created, info), started, deadline)).await
+                Box::pin(self.finish_queued(claim, entry, basis, (created, info), started, deadline)).await
             }
             Outcome::Busy(first) => Ok(Acquired::Busy(holder(&first))),
             Outcome::Withdrawn => Err(Error::withdrawn_claim()),
@@ -360,13 +360,13 @@ impl EtcdStore {
         &self,
         claim: &Claim,
         entry: &Arc<Entry>,
-        lease: &Arc<Lease>,
+        basis: &Basis,
         (created, info): (i64, QueueInfo),
         started: Instant,
         deadline: Instant,
     ) -> Result<Acquired> {
-        let ticket = Ticket::new(claim).with_session(lease.id.cast_unsigned());
-        let own = entry.state().position().ok_or_else(claim_expired)?;
+        let ticket = Ticket::new(claim).with_session(basis.lease.id.cast_unsigned());
+        let own = entry.state().position().ok_or_else(Error::spent_claim)?;
         let is_member_try = !claim.queue && !entry.mode.is_exclusive();
         let placement = if is_member_try {
             self.hold_or_withdraw(entry, own, info, deadline).await
@@ -378,11 +378,11 @@ impl EtcdStore {
             // The claim is queued even though its position is unknown.
             Err(error) if error.is_transient() && claim.queue => return Ok(Acquired::Queued(ticket)),
             // The key must not stay behind on a lease that other claims keep alive.
-            Err(error) => return self.withdraw_if(entry, Vec::new(), deadline).await.and(Err(error)),
+            Err(error) => return self.withdraw(entry, deadline).await.and(Err(error)),
         };
         let Some(waiters) = placement.waiters else {
             // The claims ahead are compatible, or have left in the meantime.
-            return grant(entry, lease, created, started).map(Acquired::Granted);
+            return grant(entry, basis, created, started).map(Acquired::Granted);
         };
         let (waiters, holder) = (waiters as u64, placement.holder.as_ref().map(holder));
         if is_member_try {
@@ -462,12 +462,10 @@ impl EtcdStore {
 
     /// Deletes a claim's key without writing a tombstone.
     pub(super) async fn withdraw(&self, entry: &Entry, deadline: Instant) -> Result<()> {
-        self.withdraw_if(entry, Vec::new(), deadline).await?;
-        entry.state().is_in_doubt = false;
-        Ok(())
+        self.withdraw_if(entry, Vec::new(), deadline).await.map(drop)
     }
 
-    /// Like [`withdraw`](Self::withdraw), but only if `compare` holds. A claim that was in doubt remains so.
+    /// Like [`withdraw`](Self::withdraw), but only if `compare` holds.
     pub(super) async fn withdraw_if(
         &self,
         entry: &Entry,
@@ -477,38 +475,49 @@ impl EtcdStore {
         let Some(key) = entry.key(&self.keyspace) else { return Ok(TxnResponse::default()) };
         compare.push(Compare::has_value(&key, &entry.value));
         let request = TxnRequest { compare, success: vec![RequestOp::delete(&key)], failure: Vec::new() };
-        let was_in_doubt = std::mem::replace(&mut entry.state().is_in_doubt, true);
-        let was_spent = std::mem::replace(&mut entry.state().is_spent, true);
+        let withdrawal = Withdrawal { ledger: &self.ledger, id: entry.id };
         let reply = self.client.write(request, deadline).await.map_err(withdrawal_failed)?;
-        let mut state = entry.state();
-        (state.is_in_doubt, state.is_spent) = (was_in_doubt, was_spent);
+        withdrawal.answered();
         Ok(reply)
     }
 }
 
+/// A withdrawal in flight. Without an answer it retires the ID, because it could delete a later grant's key.
+struct Withdrawal<'a> {
+    ledger: &'a Ledger,
+    id: ClaimId,
+}
+
+impl Withdrawal<'_> {
+    fn answered(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Withdrawal<'_> {
+    fn drop(&mut self) {
+        host::reached(Branch::EtcdUnansweredWithdrawal);
+        self.ledger.retire(self.id);
+    }
+}
+
 /// Builds the grant for a claim that holds the lock. Resubmitting a claim does not extend its lease.
-fn grant(entry: &Entry, lease: &Lease, created: i64, started: Instant) -> Result<Grant> {
+fn grant(entry: &Entry, Basis { lease, term }: &Basis, created: i64, started: Instant) -> Result<Grant> {
     {
         let mut state = entry.state();
         (state.created, state.granted, state.ahead) = (Some(created), Some(created), None);
         state.subscription = None;
     }
-    if !entry.extend(lease.sent().boot.plus(lease.ttl())) {
-        return Err(claim_expired());
+    if !entry.extend(term.end()) {
+        return Err(Error::spent_claim());
     }
-    let full_ttl = lease.ttl();
-    let remaining = lease.remaining(started).min(full_ttl);
+    let remaining = term.rest(started);
     // Round down, so that locks acquired in quick succession get the same TTL and are renewed together.
-    let step = u64::try_from((full_ttl / GRANT_STEPS).as_nanos()).unwrap_or(u64::MAX).max(1);
+    let step = u64::try_from((term.ttl / GRANT_STEPS).as_nanos()).unwrap_or(u64::MAX).max(1);
     let excess = u64::try_from(remaining.as_nanos()).unwrap_or_default() % step;
     let ttl =
         if lease.is_shared { remaining.saturating_sub(Duration::from_nanos(excess)) } else { remaining };
     Ok(Grant { token: token(created), ttl, session: lease.id.cast_unsigned() })
-}
-
-/// The error for a claim that is resubmitted while the store is reaping it.
-fn claim_expired() -> Error {
-    Error::new(ErrorKind::Unavailable, "the claim has expired and its key is being deleted")
 }
 
 /// After a failed withdrawal the key may still exist, so the outcome of the acquire is unknown.

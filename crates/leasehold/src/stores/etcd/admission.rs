@@ -9,15 +9,15 @@ use tokio::sync::{mpsc, watch};
 use super::EtcdStore;
 use super::claims::Entry;
 use super::holders::LiveQueue;
-use super::keys::{Position, token};
+use super::keys::Position;
 use super::messages::{KeyValue, RangeRequest};
 use super::queue::{Subscriber, Subscription};
-use super::waiting::{next_poll, pause_before_retry};
+use super::waiting::{hand_off, next_poll, pause_before_retry};
 use crate::clock;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::store::Woken;
 use crate::stores::lease_pool::runtime_shut_down;
-use crate::types::{Error, Grant, Name, Result};
+use crate::types::{Error, Name, Result};
 
 impl EtcdStore {
     /// Waits until a member holds the lock. Returns `None` if its claim must be resubmitted.
@@ -43,24 +43,16 @@ impl EtcdStore {
             }
         }
         // Events can be late, so confirm that the key still exists.
-        let found = loop {
-            let request = RangeRequest::one(&key);
-            match self
-                .client
-                .read(request, self.client.deadline(Some(lease.ttl())))
-                .await
-                .map_err(Error::from)
-            {
+        loop {
+            let (deadline, term) = (self.client.deadline(Some(lease.ttl())), lease.term());
+            match self.client.read(RangeRequest::one(&key), deadline).await.map_err(Error::from) {
                 Err(error) if error.is_transient() => pause_before_retry().await,
-                reply => break reply.ok()?.into_first(),
+                reply => {
+                    let is_held = reply.ok()?.into_first().is_some_and(is_own);
+                    return is_held.then(|| hand_off(entry, own, lease.id, term));
+                }
             }
-        };
-        if !found.is_some_and(is_own) {
-            return None;
         }
-        entry.state().granted = Some(own.created);
-        let grant = Grant { token: token(own.created), ttl: lease.ttl(), session: lease.id.cast_unsigned() };
-        Some(Woken::Granted { grant, sent: lease.sent() })
     }
 
     /// Registers a waiter with the lock's task, starting that if necessary.

@@ -1,15 +1,17 @@
 //! The local state of each submitted claim: its key and its lease.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Waker;
 use std::time::Duration;
 
+use super::attention::{Attention, Response};
 use super::keys::{self, Keyspace, Position};
 use super::leases::{Lease, seconds};
 use super::queue::{Ahead, QueueCache, Queues, Subscription};
 use super::suffix;
 use super::watches::Watch;
 use crate::clock::collections::HashMap;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::stores::lease_pool::SharedLease as _;
@@ -27,12 +29,17 @@ pub(super) struct Entry {
     /// The value of the claim's key.
     pub(super) value: Vec<u8>,
     state: Mutex<State>,
-    /// The number of tasks waiting for the grant.
-    waiters: AtomicUsize,
+}
+
+/// How long a claim lasts, even if other claims keep its lease alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Life {
+    Until(Instant),
+    /// Its key is being deleted. It must not be granted or renewed.
+    Over,
 }
 
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct State {
     /// The lease that the key is named after.
     pub(super) naming_lease: Option<Arc<Lease>>,
@@ -59,14 +66,9 @@ pub(super) struct State {
     pub(super) has_holder_hint: bool,
     /// The claim's [`Keyspace::wait`] key, and the create revision that it refers to.
     pub(super) announced: Option<(Vec<u8>, i64)>,
-    /// Whether a request went unanswered, so the key may exist or appear later.
-    pub(super) is_in_doubt: bool,
-    /// Whether a withdrawal is in flight or went unanswered. It would delete the key of a later grant too.
-    pub(super) is_spent: bool,
-    /// When the claim expires, even if other claims keep its lease alive.
-    pub(super) expires_at: Instant,
-    /// The claim has expired and its key is being deleted. It must not be granted or renewed.
-    pub(super) is_expired: bool,
+    pub(super) life: Life,
+    /// The tasks that wait for the grant.
+    waiters: Vec<Arc<Attention>>,
 }
 
 impl State {
@@ -74,6 +76,33 @@ impl State {
     fn reset_position(&mut self) {
         (self.created, self.granted, self.ahead, self.watching) = (None, None, None, None);
         self.subscription = None;
+    }
+
+    /// Records the key's create revision. What was known about an earlier key does not apply to a new one.
+    pub(super) fn place_at(&mut self, created: i64) {
+        if self.created != Some(created) {
+            self.reset_position();
+            self.created = Some(created);
+        }
+    }
+
+    fn extend(&mut self, until: Instant) {
+        if let Life::Until(end) = &mut self.life {
+            *end = until.max(*end);
+        }
+    }
+
+    fn extend_by_one_lease(&mut self, now: Instant) {
+        self.extend(now.plus(self.lease.as_ref().map_or(Duration::ZERO, |lease| lease.ttl())));
+    }
+
+    /// Whether the claim's life has ended by `then`, unless it is extended.
+    fn ends_by(&self, then: Instant) -> bool {
+        !matches!(self.life, Life::Until(end) if end > then)
+    }
+
+    fn is_waiting(&self) -> bool {
+        !self.waiters.is_empty() && self.life != Life::Over
     }
 
     pub(super) fn suffix(&self) -> Option<i64> {
@@ -104,10 +133,8 @@ impl State {
             queue: None,
             has_holder_hint: false,
             announced: None,
-            is_in_doubt: false,
-            is_spent: false,
-            expires_at,
-            is_expired: false,
+            life: Life::Until(expires_at),
+            waiters: Vec::new(),
         }
     }
 }
@@ -117,7 +144,7 @@ impl Entry {
         let own = if mode.is_exclusive() { None } else { Name::new(id.to_string()).ok() };
         let reservation = own.unwrap_or_else(|| name.clone());
         let (name, state) = (name.clone(), Mutex::new(state));
-        Arc::new(Self { name, id, mode, reservation, value, state, waiters: AtomicUsize::new(0) })
+        Arc::new(Self { name, id, mode, reservation, value, state })
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -214,20 +241,27 @@ impl Entry {
     }
 
     pub(super) fn is_waiting(&self) -> bool {
-        self.waiters.load(Ordering::Acquire) > 0
+        self.state().is_waiting()
     }
 
-    /// Marks the claim expired if it is overdue on a shared lease, where the server will not expire it. No
-    /// renewal succeeds afterwards. Returns whether the claim is expired.
+    /// Ends the claim's life if it is overdue and the server will not expire it: its lease is shared, or is
+    /// kept alive for a waiter that is no longer polled. Returns whether its life is over.
     pub(super) fn expire_if_overdue(&self, now: Instant) -> bool {
         let mut state = self.state();
-        if !self.is_waiting()
-            && state.expires_at <= now
-            && state.lease.as_ref().is_some_and(|lease| lease.is_shared)
-        {
-            state.is_expired = true;
+        let mut is_attended = false;
+        for at in 0..state.waiters.len() {
+            let response = state.waiters[at].check();
+            if response == Response::Woken {
+                state.extend_by_one_lease(now);
+            }
+            is_attended |= response != Response::Overdue;
         }
-        state.is_expired
+        let is_kept_alive = state.is_waiting() || state.lease.as_ref().is_some_and(|lease| lease.is_shared);
+        if is_kept_alive && !is_attended && state.ends_by(now) {
+            host::reached(if state.is_waiting() { Branch::EtcdUnpolledWaiter } else { Branch::EtcdReap });
+            state.life = Life::Over;
+        }
+        state.life == Life::Over
     }
 
     /// Whether the lease, and with it the key, had expired at `then`.
@@ -235,12 +269,20 @@ impl Entry {
         let state = self.state();
         let has_expired = match &state.lease {
             Some(lease) => lease.had_expired_at(then),
-            None => state.expires_at <= then,
+            None => state.ends_by(then),
         };
-        has_expired && !self.is_waiting()
+        has_expired && !state.is_waiting()
     }
 
-    /// The argument for releasing this claim.
+    /// How much longer the claim lasts on a lease that stays alive.
+    pub(super) fn remaining(&self, now: Instant) -> Duration {
+        match self.state().life {
+            Life::Until(end) => end.since(now),
+            Life::Over => Duration::ZERO,
+        }
+    }
+
+    /// The argument for releasing this claim. The ledger knows whether it is suspect.
     pub(super) fn as_held(&self) -> Held {
         let state = self.state();
         Held {
@@ -251,40 +293,50 @@ impl Entry {
             extend: None,
             binding: Binding::Process,
             session: 0,
-            suspect: state.is_in_doubt,
+            suspect: false,
             waiting: true,
         }
     }
 
-    /// Extends the claim to at least `expires_at`. Returns false if it has already expired.
-    pub(super) fn extend(&self, expires_at: Instant) -> bool {
+    /// Extends the claim to at least `until`. Returns false if its life is already over.
+    pub(super) fn extend(&self, until: Instant) -> bool {
         let mut state = self.state();
-        state.expires_at = state.expires_at.max(expires_at);
-        !state.is_expired
+        state.extend(until);
+        state.life != Life::Over
     }
 
-    /// Keeps the claim alive until the guard is dropped. Returns `None` if it has expired.
+    /// Keeps the claim alive while the guard exists and its task is polled. Returns `None` if its life is over.
     pub(super) fn start_waiting(self: &Arc<Self>) -> Option<WaitGuard> {
-        let state = self.state();
-        if state.is_expired {
+        let (attention, mut state) = (Arc::<Attention>::default(), self.state());
+        if state.life == Life::Over {
             return None;
         }
-        self.waiters.fetch_add(1, Ordering::AcqRel);
+        state.waiters.push(attention.clone());
         drop(state);
-        Some(WaitGuard(self.clone()))
+        Some(WaitGuard { entry: self.clone(), attention })
     }
 }
 
 /// Held by a task while it waits for the claim's grant.
 #[derive(Debug)]
-pub(super) struct WaitGuard(Arc<Entry>);
+pub(super) struct WaitGuard {
+    entry: Arc<Entry>,
+    attention: Arc<Attention>,
+}
+
+impl WaitGuard {
+    /// Records a poll by `task`. Returns the waker to wait with, or `None` if the poll comes too late.
+    pub(super) fn polled(&self, task: &Waker) -> Option<Waker> {
+        let is_too_late = self.attention.polled(task) && self.entry.state().life == Life::Over;
+        (!is_too_late).then(|| self.attention.clone().into())
+    }
+}
 
 impl Drop for WaitGuard {
     fn drop(&mut self) {
-        let mut state = self.0.state();
-        let ttl = state.lease.as_ref().map_or(Duration::ZERO, |lease| lease.ttl());
-        state.expires_at = state.expires_at.max(clock::now().plus(ttl));
-        self.0.waiters.fetch_sub(1, Ordering::AcqRel);
+        let mut state = self.entry.state();
+        state.extend_by_one_lease(clock::now());
+        state.waiters.retain(|other| !Arc::ptr_eq(other, &self.attention));
     }
 }
 
@@ -318,6 +370,10 @@ impl Claims {
 
     pub(super) fn get(&self, name: &Name, id: ClaimId) -> Option<Arc<Entry>> {
         locked(&self.0).get(&id).filter(|entry| entry.name == *name).cloned()
+    }
+
+    pub(super) fn contains(&self, entry: &Arc<Entry>) -> bool {
+        locked(&self.0).get(&entry.id).is_some_and(|known| Arc::ptr_eq(known, entry))
     }
 
     /// Forgets a claim whose key is gone. Returns the dedicated leases that are now unused.

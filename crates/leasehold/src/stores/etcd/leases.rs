@@ -14,6 +14,7 @@ use super::stream::{Outbox, Protocol};
 use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant, Now};
+use crate::store::drift;
 use crate::stores::lease_pool::{LeasePool, SharedLease, runtime_shut_down};
 use crate::types::{Error, ErrorKind, Name, Result};
 
@@ -53,6 +54,29 @@ struct State {
     last_used: Instant,
 }
 
+/// A period that a lease is certain to last.
+///
+/// A claim may rely on it only if it was read *before* the request that found the claim's key on the lease.
+/// Other claims keep a shared lease alive even after that key has been revoked.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Term {
+    pub(super) sent: Now,
+    pub(super) ttl: Duration,
+}
+
+impl Term {
+    pub(super) fn end(self) -> Instant {
+        self.sent.boot.plus(self.ttl)
+    }
+
+    /// The TTL to report to a caller who counts from `from`. The caller's margin for clock drift covers only
+    /// that TTL, so the margin for the part that has already passed is deducted here.
+    pub(super) fn rest(self, from: Instant) -> Duration {
+        let passed = from.since(self.sent.boot);
+        self.ttl.saturating_sub(passed + drift(passed).saturating_sub(drift(Duration::ZERO)))
+    }
+}
+
 impl Lease {
     /// A lease granted in reply to a request sent at `sent`.
     fn new(id: i64, ttl: Duration, sent: Now, is_shared: bool) -> Arc<Self> {
@@ -80,9 +104,10 @@ impl Lease {
         if state.is_expired { Duration::ZERO } else { state.expires_at().since(now) }
     }
 
-    /// When the latest confirmed keep-alive was sent.
-    pub(super) fn sent(&self) -> Now {
-        self.state().sent
+    /// What the latest confirmed keep-alive promises. It has no time once the lease is reported expired.
+    pub(super) fn term(&self) -> Term {
+        let state = self.state();
+        Term { sent: state.sent, ttl: if state.is_expired { Duration::ZERO } else { state.ttl } }
     }
 
     /// Records that the server no longer has the lease. Returns false if that was already known.

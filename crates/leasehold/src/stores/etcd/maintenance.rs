@@ -13,6 +13,7 @@ use super::leases::Lease;
 use crate::clock::collections::HashMap;
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
+use crate::types::{Released, Result};
 
 /// Bounds on the pause between keep-alive rounds.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
@@ -24,6 +25,14 @@ impl EtcdStore {
     pub(super) fn start_maintenance(self: &Arc<Self>) {
         spawn_boxed(&self.client.runtime, keep_leases_alive(Arc::downgrade(self)));
         spawn_boxed(&self.client.runtime, reap(Arc::downgrade(self)));
+    }
+
+    /// Releases a claim whose caller may still know it, and so must take a new ID.
+    async fn reap_claim(&self, entry: &Entry) -> Result<Released> {
+        self.ledger.retire(entry.id);
+        let call = self.ledger.release(&entry.as_held());
+        let reply = self.release_claim(&call.held).await;
+        call.answered(reply)
     }
 
     async fn send_keep_alive(&self, lease: &Arc<Lease>) {
@@ -68,7 +77,7 @@ async fn reap(store: Weak<EtcdStore>) {
         let releases = stream::iter(overdue).for_each_concurrent(MAX_CONCURRENT_REAPS, |entry| {
             let store = &store;
             async move {
-                if let Err(error) = store.release_claim(&entry.as_held()).await {
+                if let Err(error) = store.reap_claim(&entry).await {
                     tracing::debug!(lock = %entry.name, claim = %entry.id, %error, "could not reap a claim");
                 }
             }

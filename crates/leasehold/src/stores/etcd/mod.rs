@@ -5,6 +5,7 @@
 
 mod acquire;
 mod admission;
+mod attention;
 mod claims;
 mod config;
 mod connection;

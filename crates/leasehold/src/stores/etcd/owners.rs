@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 
 use super::EtcdStore;
-use super::claims::Entry;
+use super::claims::{Entry, Life};
 use super::connection::MAX_BATCH;
 use super::error::CallError;
 use super::keys::{Position, Value, Wait, holder, mode_of, token, waiter};
@@ -54,7 +54,7 @@ impl EtcdStore {
             let mut state = entry.state();
             let position = state.position()?;
             let announced = Some((key.clone(), position.created));
-            if state.is_expired || state.announced == announced {
+            if state.life == Life::Over || state.announced == announced {
                 return None;
             }
             // Recorded before sending, so that a release deletes the key.

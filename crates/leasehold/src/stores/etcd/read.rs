@@ -9,7 +9,9 @@ use super::keys::{Position, claim_in, mode_of, suffix_of};
 use super::leases::Lease;
 use super::messages::{KeyValue, RangeRequest, RequestOp, TxnResponse};
 use super::queue::{Queue, QueueCache};
+use crate::clock::task::spawn_on;
 use crate::clock::{self, Instant};
+use crate::stores::lease_pool::runtime_shut_down;
 use crate::types::{ClaimId, Error, ErrorKind, Held, Name, Result};
 
 /// Keys per page. A key can be up to a kilobyte long.
@@ -54,21 +56,30 @@ impl EtcdStore {
         entry
     }
 
-    /// Returns a snapshot taken at `revision` or later. Concurrent callers share one read.
+    /// Returns a snapshot taken at `revision` or later. Concurrent callers share one read. It is spawned
+    /// because the others wait for it even if this caller is no longer polled.
     pub(super) async fn queue_at(
         &self,
-        cache: &QueueCache,
+        cache: &Arc<QueueCache>,
         revision: i64,
         deadline: Instant,
     ) -> Result<Arc<Queue>> {
-        let timed_out = || Error::new(ErrorKind::Unavailable, "timed out reading the lock's queue");
-        let _reading = clock::timeout_at(deadline, cache.reading.lock()).await.ok_or_else(timed_out)?;
-        if let Some(known) = cache.last().filter(|known| known.revision >= revision) {
+        let known = move |cache: &QueueCache| cache.last().filter(|known| known.revision >= revision);
+        if let Some(known) = known(cache) {
             return Ok(known);
         }
-        let read = Arc::new(self.read_queue(&cache.name, deadline).await?);
-        cache.update(read.clone());
-        Ok(read)
+        let (store, cache) = (self.this.upgrade().ok_or_else(runtime_shut_down)?, cache.clone());
+        let read = spawn_on(&self.client.runtime, async move {
+            let timed_out = || Error::new(ErrorKind::Unavailable, "timed out reading the lock's queue");
+            let _reading = clock::timeout_at(deadline, cache.reading.lock()).await.ok_or_else(timed_out)?;
+            if let Some(known) = known(&cache) {
+                return Ok(known);
+            }
+            let read = Arc::new(store.read_queue(&cache.name, deadline).await?);
+            cache.update(read.clone());
+            Ok::<_, Error>(read)
+        });
+        read.await.map_err(|_| runtime_shut_down())?
     }
 
     /// Tries to find the holder's key without reading the queue: either `held`, an earlier holder, or the key

@@ -26,8 +26,8 @@ impl EtcdStore {
     pub(super) async fn release_claim(&self, held: &Held) -> Result<Released> {
         let deadline = self.client.deadline(None);
         let known = self.claims.get(&held.name, held.id);
-        // A cancelled acquire request may still be in flight.
-        let is_suspect = held.suspect || known.as_ref().is_some_and(|entry| entry.state().is_in_doubt);
+        // The ledger sets this if an acquire is in flight or went unanswered.
+        let is_suspect = held.suspect;
         let entry = if known.is_some() {
             known
         } else {
@@ -35,7 +35,9 @@ impl EtcdStore {
                 // Before the read, so that a late request cannot create the key in between.
                 self.write_tombstone(held, deadline).await?;
             }
-            self.entry_of(held, deadline).await?
+            // A late request may have created the key again, with another token.
+            let held = Held { token: held.token.filter(|_| !is_suspect), ..held.clone() };
+            self.entry_of(&held, deadline).await?
         };
         let keyed = entry.as_ref().and_then(|entry| Some((entry.clone(), entry.key(&self.keyspace)?)));
         let Some((entry, key)) = keyed else {
@@ -58,6 +60,13 @@ impl EtcdStore {
     pub(super) fn forget(&self, entry: &Arc<Entry>) {
         for lease in self.claims.forget(entry) {
             self.leases.revoke(&lease);
+        }
+    }
+
+    /// Forgets a claim whose key is gone, unless a late request may create it again.
+    pub(super) fn forget_unless_doubtful(&self, entry: &Arc<Entry>) {
+        if !self.ledger.is_doubtful(entry.id) {
+            self.forget(entry);
         }
     }
 

@@ -10,7 +10,7 @@ use super::claims::Entry;
 use super::connection::MAX_BATCH;
 use super::error::CallError;
 use super::keys::{claim_in, token};
-use super::leases::{Lease, seconds};
+use super::leases::{Lease, Term, seconds};
 use super::messages::{Compare, KeyValue, PutRequest, RangeRequest, TxnRequest};
 use crate::clock::collections::HashMap;
 use crate::clock::{self, Instant};
@@ -24,6 +24,8 @@ struct Item<'a> {
     entry: Arc<Entry>,
     key: Vec<u8>,
     lease: Arc<Lease>,
+    /// That lease's term before the renewal.
+    term: Term,
     /// Other leases that the key may be attached to.
     pending_moves: Vec<Arc<Lease>>,
 }
@@ -105,7 +107,7 @@ impl EtcdStore {
             held.token.zip(state.created).is_some_and(|(held, created)| held != token(created));
         let key = entry.key(&self.keyspace);
         let (Some(key), Some(lease), false) = (key, state.lease, is_other_grant) else { return Ok(None) };
-        Ok(Some(Item { held, entry, key, lease, pending_moves: state.pending_moves }))
+        Ok(Some(Item { held, entry, key, term: lease.term(), lease, pending_moves: state.pending_moves }))
     }
 
     /// Reads each lock's key. `None` means that it was deleted or recreated.
@@ -129,43 +131,32 @@ impl EtcdStore {
         let Item { held, entry, .. } = item;
         // A key that was overwritten without a lease is no longer a lock.
         let Some(key) = read?.filter(|key| key.lease != 0) else {
-            self.forget(entry);
+            self.forget_unless_doubtful(entry);
             return Ok(Renewal::Lost);
         };
         if item.is_revoked(&key) {
-            self.forget(entry);
+            self.forget_unless_doubtful(entry);
             return Ok(Renewal::Lost);
         }
         let lease = &self.observe_lease(item, key.lease);
         if held.extend.is_none() {
-            return Ok(Renewal::Renewed(self.remaining(entry, lease, deadline).await));
+            return self.confirm(item, lease, deadline).await;
         }
-        match keep_alives.get(&lease.id) {
-            Some(Ok(true)) => {}
-            Some(Err(error)) => return Err(error.clone()),
-            Some(Ok(false)) => {
-                let message = "the lock's lease has expired, and etcd is about to delete its key";
-                return Err(Error::new(ErrorKind::Unknown, message));
-            }
-            // The next renewal will keep the new lease alive.
-            None => {
-                let message = "another process moved the lock to a lease that this store has not renewed yet";
-                return Err(Error::new(ErrorKind::Unknown, message));
-            }
-        }
+        item.check_keep_alives(lease, keep_alives)?;
         let wanted = held.extend.unwrap_or_default();
         let is_too_short = seconds(wanted) > seconds(lease.ttl());
         // A lock that is left to expire must leave the shared lease, which others keep alive.
         let must_unshare = held.binding == Binding::Expiry && lease.is_shared;
         if is_too_short || must_unshare {
             let ttl = wanted.max(lease.ttl());
-            let Some(lease) = self.move_key(item, lease, &key, ttl, !must_unshare, deadline).await? else {
+            let Some((lease, term)) = self.move_key(item, lease, &key, ttl, !must_unshare, deadline).await?
+            else {
                 return Ok(Renewal::Lost);
             };
             // The new lease may be a shared one that has less than its full TTL left.
             let now = clock::now();
             let until = if lease.is_shared { now.plus(wanted) } else { Instant::FAR };
-            let remaining = lease.remaining(now).min(until.since(now));
+            let remaining = term.rest(now).min(until.since(now));
             return Ok(if entry.extend(until) { Renewal::Renewed(remaining) } else { Renewal::Lost });
         }
         let now = clock::now();
@@ -174,19 +165,24 @@ impl EtcdStore {
         }
         // The caller counts from before the keep-alive was sent. Locks with the same TTL get the same value,
         // which keeps them in one renewal batch.
-        let until = entry.state().expires_at.since(now);
-        Ok(Renewal::Renewed(lease.ttl().min(until)))
+        Ok(Renewal::Renewed(lease.ttl().min(entry.remaining(now))))
     }
 
-    /// The remaining time of a lock that is confirmed but not extended.
-    async fn remaining(&self, entry: &Entry, lease: &Lease, deadline: Instant) -> Duration {
+    /// Reports the remaining time of a lock that is not extended, and whose key was just seen on `lease`.
+    async fn confirm(&self, item: &Item<'_>, lease: &Lease, deadline: Instant) -> Result<Renewal> {
         let now = clock::now();
-        if lease.ttl().is_zero() {
-            // A foreign lease: only the server knows.
-            return self.leases.time_to_live(lease.id, deadline).await.unwrap_or_default();
+        let limit = if lease.is_shared { item.entry.remaining(now) } else { Duration::MAX };
+        if lease.id == item.lease.id && !item.term.ttl.is_zero() {
+            return Ok(Renewal::Renewed(item.term.rest(now).min(limit)));
         }
-        let remaining = lease.remaining(now);
-        if lease.is_shared { remaining.min(entry.state().expires_at.since(now)) } else { remaining }
+        // Only the server knows. Its answer counts only if the key is still on the lease afterwards.
+        let remaining = self.leases.time_to_live(lease.id, deadline).await.unwrap_or_default();
+        let found = self.client.read(RangeRequest::one(&item.key), deadline).await?.into_first();
+        match item.granted_key(found).filter(|key| !item.is_revoked(key)) {
+            Some(key) if key.lease == lease.id => Ok(Renewal::Renewed(remaining.min(limit))),
+            Some(_) => Err(moved_concurrently()),
+            None => Ok(Renewal::Lost),
+        }
     }
 
     /// Records that the key was seen on lease `id`, and returns that lease.
@@ -207,18 +203,15 @@ impl EtcdStore {
         }
     }
 
-    /// Moves the key to another lease, preserving its create revision. Returns `None` if the key is gone.
-    async fn move_key(
+    /// Returns a lease to move to. It lasts at least as long as the holder may already rely on `old`.
+    async fn prepare_move(
         &self,
-        item: &Item<'_>,
-        old: &Arc<Lease>,
-        seen: &KeyValue,
+        entry: &Entry,
+        old: &Lease,
         ttl: Duration,
         is_shared: bool,
         deadline: Instant,
-    ) -> Result<Option<Arc<Lease>>> {
-        let Item { entry, key, .. } = item;
-        let is_shared = is_shared && old.is_shared;
+    ) -> Result<Arc<Lease>> {
         let fits = |lease: &&Arc<Lease>| {
             let is_live = !lease.remaining(clock::now()).is_zero();
             lease.is_shared == is_shared && seconds(lease.ttl()) == seconds(ttl) && is_live
@@ -233,6 +226,30 @@ impl EtcdStore {
             entry.state().pending_moves.push(lease.clone());
             lease
         };
+        // A lease with a longer TTL may still have less time left.
+        let ends_sooner = lease.ttl() > old.ttl() && lease.remaining(clock::now()) < old.ttl();
+        if ends_sooner && !self.leases.keep_alive(&lease, deadline).await? {
+            self.lease_expired(&lease);
+            entry.cancel_move(&lease);
+            return Err(CallError::NoLease.into());
+        }
+        Ok(lease)
+    }
+
+    /// Moves the key to another lease, preserving its create revision. Returns that lease and its term before
+    /// the move, or `None` if the key is gone.
+    async fn move_key(
+        &self,
+        item: &Item<'_>,
+        old: &Arc<Lease>,
+        seen: &KeyValue,
+        ttl: Duration,
+        is_shared: bool,
+        deadline: Instant,
+    ) -> Result<Option<(Arc<Lease>, Term)>> {
+        let Item { entry, key, .. } = item;
+        let lease = self.prepare_move(entry, old, ttl, is_shared && old.is_shared, deadline).await?;
+        let term = lease.term();
         let put =
             PutRequest { key: key.clone(), lease: lease.id, ignore_value: true, ..PutRequest::default() };
         let request = TxnRequest {
@@ -245,14 +262,13 @@ impl EtcdStore {
         match reply {
             Ok(reply) if reply.succeeded => {
                 self.record_move(entry, old, &lease);
-                Ok(Some(lease))
+                Ok(Some((lease, term)))
             }
             Ok(reply) => {
                 if item.granted_key(reply.into_reads().next().flatten()).is_some() {
-                    let message = "the lock was concurrently moved to another lease";
-                    return Err(Error::new(ErrorKind::Unknown, message));
+                    return Err(moved_concurrently());
                 }
-                self.forget(entry);
+                self.forget_unless_doubtful(entry);
                 Ok(None)
             }
             Err(error) => {
@@ -267,7 +283,27 @@ impl EtcdStore {
     }
 }
 
+fn moved_concurrently() -> Error {
+    Error::new(ErrorKind::Unknown, "the lock was concurrently moved to another lease")
+}
+
 impl Item<'_> {
+    /// Fails unless the key's `lease` was kept alive, and every lease that a late request may move it to.
+    fn check_keep_alives(&self, lease: &Lease, replies: &HashMap<i64, Result<bool>>) -> Result<()> {
+        let mut targets = self.pending_moves.iter().filter(|_| lease.id == self.lease.id);
+        if let Some(error) = targets.find_map(|target| replies.get(&target.id)?.as_ref().err()) {
+            return Err(error.clone());
+        }
+        let message = match replies.get(&lease.id) {
+            Some(Ok(true)) => return Ok(()),
+            Some(Err(error)) => return Err(error.clone()),
+            Some(Ok(false)) => "the lock's lease has expired, and etcd is about to delete its key",
+            // The next renewal will keep the new lease alive.
+            None => "another process moved the lock to a lease that this store has not renewed yet",
+        };
+        Err(Error::new(ErrorKind::Unknown, message))
+    }
+
     fn expects_lease(&self, lease: i64) -> bool {
         self.lease.id == lease || self.pending_moves.iter().any(|known| known.id == lease)
     }

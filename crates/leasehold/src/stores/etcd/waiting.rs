@@ -1,12 +1,16 @@
 //! Waiting in a queue: watch the preceding key, and occasionally poll a few individual keys.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::EtcdStore;
 use super::claims::Entry;
 use super::error::CallError;
 use super::keys::{Position, token};
+use super::leases::Term;
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
 use super::queue::Ahead;
 use super::watches::Watch;
@@ -28,6 +32,17 @@ pub(super) fn next_poll() -> Instant {
     clock::now().plus(POLL_INTERVAL + clock::jitter(POLL_INTERVAL))
 }
 
+/// Hands the lock to a waiter. A read that began after `term` was taken has found its key on `lease`.
+pub(super) fn hand_off(entry: &Entry, own: Position, lease: i64, term: Term) -> Woken {
+    if !entry.extend(term.end()) {
+        return Woken::Look;
+    }
+    let mut state = entry.state();
+    (state.granted, state.ahead) = (Some(own.created), None);
+    let grant = Grant { token: token(own.created), ttl: term.ttl, session: lease.cast_unsigned() };
+    Woken::Granted { grant, sent: term.sent }
+}
+
 /// The result of reading a waiter's key and those ahead of it.
 struct Observation {
     own: Option<KeyValue>,
@@ -39,15 +54,27 @@ impl EtcdStore {
     /// Waits until the claim holds the lock.
     pub(super) async fn wait(&self, ticket: &Ticket) -> Woken {
         let Some(entry) = self.claims.get(&ticket.name, ticket.id) else { return Woken::Look };
-        // The lease is kept alive while this guard exists.
-        let Some(_guard) = entry.start_waiting() else { return Woken::Look };
+        // The lease is kept alive while this guard exists, unless a wake-up is ignored for a whole lease.
+        let Some(guard) = entry.start_waiting() else { return Woken::Look };
         self.new_waiter.notify_one();
         self.announce_owner(&entry);
-        if !entry.mode.is_exclusive() {
+        let mut woken = pin!(async {
+            if entry.mode.is_exclusive() {
+                return self.wait_for_turn(&entry).await;
+            }
             let woken = self.wait_for_admission(&entry).await;
             entry.state().subscription = None;
-            return woken.unwrap_or(Woken::Look);
-        }
+            woken.unwrap_or(Woken::Look)
+        });
+        poll_fn(|cx| match guard.polled(cx.waker()) {
+            Some(waker) => woken.as_mut().poll(&mut Context::from_waker(&waker)),
+            None => Poll::Ready(Woken::Look),
+        })
+        .await
+    }
+
+    /// Waits until no key is ahead of an exclusive claim.
+    async fn wait_for_turn(&self, entry: &Arc<Entry>) -> Woken {
         // The minimum revision of the next snapshot.
         let mut read_from = 0;
         loop {
@@ -58,9 +85,9 @@ impl EtcdStore {
                 return Woken::Look;
             };
             let own = Position { created, suffix: naming_lease.id };
-            let watch = self.wait_for_change(&entry, own, lease.id).await;
+            let watch = self.wait_for_change(entry, own, lease.id).await;
             let deleted = watch.as_ref().and_then(|watch| Some((watch.key.clone(), watch.deleted()?)));
-            let deadline = self.client.deadline(Some(lease.ttl()));
+            let (deadline, term) = (self.client.deadline(Some(lease.ttl())), lease.term());
             let seen = async {
                 let known = entry.state().ahead.clone();
                 let ahead = if let Some(ahead) = known {
@@ -69,7 +96,7 @@ impl EtcdStore {
                     let cache = entry.queue(&self.queues);
                     self.queue_at(&cache, created.max(read_from), deadline).await?.ahead_of(created)
                 };
-                self.read_ahead(&entry, own, ahead, deleted, deadline).await
+                self.read_ahead(entry, own, ahead, deleted, deadline).await
             };
             let seen = match seen.await {
                 Ok(seen) => seen,
@@ -85,10 +112,8 @@ impl EtcdStore {
                 return Woken::Look;
             }
             if seen.ahead.is_known_empty() {
-                self.record_hand_off(&entry, own, lease.id);
-                let grant =
-                    Grant { token: token(created), ttl: lease.ttl(), session: lease.id.cast_unsigned() };
-                return Woken::Granted { grant, sent: lease.sent() };
+                self.write_holder_hint(entry, own, lease.id);
+                return hand_off(entry, own, lease.id, term);
             }
             let Some(next) = seen.ahead.next() else {
                 // All tracked keys are gone, but there may be others.
@@ -192,12 +217,11 @@ impl EtcdStore {
         Ok(Observation { own, ahead, revision })
     }
 
-    /// Records a hand-off. After a long queue, also writes the holder hint in the background, so that the
-    /// next waiter and deadlock detection need not read the queue.
-    fn record_hand_off(&self, entry: &Arc<Entry>, own: Position, lease: i64) {
+    /// After a long queue, writes the holder hint in the background, so that the next waiter and deadlock
+    /// detection need not read the queue.
+    fn write_holder_hint(&self, entry: &Arc<Entry>, own: Position, lease: i64) {
         {
             let mut state = entry.state();
-            (state.granted, state.ahead) = (Some(own.created), None);
             if !state.joined_long_queue {
                 return;
             }
