@@ -58,8 +58,8 @@ impl Keyspace {
         from.map(|(_, kv)| kv).take_while(move |kv| is_in(&kv.key, start, end))
     }
 
-    fn header(&self) -> Option<Header> {
-        Some(Header { revision: self.revision, ..Header::default() })
+    fn header(&self) -> Header {
+        Header { revision: self.revision, ..Header::default() }
     }
 
     fn check_revision(&self, revision: i64) -> Result<(), Refusal> {
@@ -93,7 +93,7 @@ impl Keyspace {
         }
         let limit = usize::try_from(*limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let kvs = found.iter().take(limit).map(|kv| self.shown(kv, request.keys_only)).collect();
-        Ok(RangeResponse { header: self.header(), kvs, more: found.len() > limit, count })
+        Ok(RangeResponse { header: Some(self.header()), kvs, more: found.len() > limit, count })
     }
 
     fn shown(&self, kv: &KeyValue, keys_only: bool) -> KeyValue {
@@ -152,7 +152,7 @@ impl Keyspace {
             };
             responses.push(ResponseOp { response: Some(response) });
         }
-        Ok(TxnResponse { header: self.header(), succeeded, responses })
+        Ok(TxnResponse { header: Some(self.header()), succeeded, responses })
     }
 
     fn put(&mut self, request: &PutRequest, revision: i64) -> PutResponse {
