@@ -3,7 +3,8 @@
 //! - Redis: [`servers`], [`sentinel`] and [`cluster`].
 //! - Other servers: [`etcd`], [`consul`] and [`postgres`].
 //! - Faults: [`proxy`] for Redis, PostgreSQL and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
-//! - [`checker`] finds overlapping holds and tokens that do not grow.
+//! - [`checker`] finds overlapping holds and tokens that do not grow. [`history`] also knows modes, leases,
+//!   admitted exceptions and progress.
 //! - [`resp`] and [`http`] are minimal protocol implementations.
 //!
 //! Every server uses free loopback ports and a temporary directory, and dies with the test that started it.
@@ -19,6 +20,7 @@ pub mod cluster;
 pub mod consul;
 pub mod etcd;
 pub mod grpc;
+pub mod history;
 pub mod http;
 mod pgwire;
 pub mod postgres;

@@ -179,11 +179,16 @@ impl Injected {
             .wait_until("the message that a fault was injected for", |state| state.progress[&self.id].hit);
     }
 
+    /// Releases the held message, if any, without waiting.
+    pub fn let_go(&self) {
+        self.shared.mark(self.id, |progress| progress.released = true);
+    }
+
     /// Releases the held message. Waits until the server has replied to it or, for a reply, until it is
     /// forwarded.
     #[track_caller]
     pub fn release(&self) {
-        self.shared.mark(self.id, |progress| progress.released = true);
+        self.let_go();
         self.shared
             .wait_until("the held message to be forwarded", |state| state.progress[&self.id].forwarded);
     }

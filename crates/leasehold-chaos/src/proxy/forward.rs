@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::protocol::Incoming;
+use super::protocol::{Incoming, replace_ports};
 use super::state::{Command, Connection, Fault, PushFault, Shared};
 
 pub(super) fn accept(shared: &Arc<Shared>, client: TcpStream) {
@@ -125,7 +125,8 @@ fn forward_replies(shared: &Arc<Shared>, id: u64, mut server: &TcpStream, client
             Ok(read) => buffer.extend_from_slice(&chunk[..read]),
         }
         while let Some((incoming, range)) = protocol.parse_reply(&buffer) {
-            let reply: Vec<u8> = buffer.drain(range).collect();
+            let mut reply: Vec<u8> = buffer.drain(range).collect();
+            replace_ports(&mut reply, &shared.state().announced);
             let is_push = matches!(incoming, Incoming::Push(_));
             match record_message(shared, id, &incoming) {
                 Some((_, PushFault::Drop)) => continue,

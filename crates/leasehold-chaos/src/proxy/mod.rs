@@ -192,6 +192,13 @@ impl Proxy {
         self.shared.change(|state| state.upstream = port);
     }
 
+    /// Replaces the first port of each pair with the second wherever a Redis reply names a server. Clients of
+    /// Sentinel and Cluster then stay behind proxies, while the servers reach each other directly.
+    pub fn announce(&self, ports: &[(u16, u16)]) {
+        assert!(ports.iter().all(|(real, told)| *real.min(told) >= 10_000), "ports need five digits");
+        self.shared.change(|state| state.announced = ports.into());
+    }
+
     /// Closes the client side of every connection. The server still receives everything sent before.
     pub fn cut_all(&self) {
         for connection in self.shared.state().connections.values() {
@@ -243,14 +250,15 @@ impl Injected {
             .wait_until("the command that a fault was injected for", |state| state.progress[&self.id].hit);
     }
 
+    /// Releases the held message, if any, without waiting.
+    pub fn let_go(&self) {
+        self.shared.change(|state| state.progress.entry(self.id).or_default().released = true);
+    }
+
     /// Releases the held message. Waits until the server has run it or, for a reply, until it is forwarded.
     #[track_caller]
     pub fn release(&self) {
-        self.shared.change(|state| {
-            if let Some(progress) = state.progress.get_mut(&self.id) {
-                progress.released = true;
-            }
-        });
+        self.let_go();
         self.shared
             .wait_until("the held message to be forwarded", |state| state.progress[&self.id].forwarded);
     }

@@ -52,3 +52,34 @@ fn published(push: &Reply) -> Option<Vec<u8>> {
     let [Reply::Bulk(Some(kind)), _, Reply::Bulk(Some(message))] = parts.as_slice() else { return None };
     (kind == b"message" || kind == b"smessage").then(|| message.clone())
 }
+
+/// Replaces five-digit ports in a Redis reply. What precedes a port tells it from other numbers.
+pub(super) fn replace_ports(reply: &mut [u8], ports: &[(u16, u16)]) {
+    const BEFORE: [&str; 5] =
+        ["127.0.0.1:", "127.0.0.1 ", "127.0.0.1\r\n:", "127.0.0.1\r\n$5\r\n", "\nport\r\n$5\r\n"];
+    if ports.is_empty() {
+        return;
+    }
+    let Ok(text) = std::str::from_utf8(reply) else { return };
+    let places = BEFORE.iter().flat_map(|before| text.match_indices(before).map(|(at, it)| at + it.len()));
+    for at in places.collect::<Vec<_>>() {
+        if let Some((_, told)) =
+            ports.iter().find(|(real, _)| reply[at..].starts_with(real.to_string().as_bytes()))
+        {
+            reply[at..at + 5].copy_from_slice(told.to_string().as_bytes());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ports_are_replaced() {
+        let text = |port: u16| format!("-MOVED 12345 127.0.0.1:{port}\r\n127.0.0.1\r\n:{port}\r\n:12345\r\n");
+        let mut reply = text(12345).into_bytes();
+        replace_ports(&mut reply, &[(12345, 40000)]);
+        assert_eq!(reply, text(40000).as_bytes());
+    }
+}

@@ -112,6 +112,8 @@ pub(super) struct State {
     /// Connections up to this number forward nothing.
     pub(super) silenced: u64,
     pub(super) delay: Duration,
+    /// Ports that Redis replies announce, each with the port that the client is told instead.
+    pub(super) announced: Vec<(u16, u16)>,
     pub(super) log: Vec<Command>,
     pub(super) round_trips: u64,
     pub(super) accepted: u64,

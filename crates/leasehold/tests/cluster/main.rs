@@ -4,7 +4,6 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod failovers;
 mod helpers;
 mod messages;
 mod migration;

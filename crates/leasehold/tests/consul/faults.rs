@@ -8,9 +8,7 @@ use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
 use crate::common::{LONG, Ledger, TTL, Waiter, cluster, connect_to, proxied};
-use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent};
 use crate::support::faults::{connect, lock, ms, unlock};
-use crate::support::own_process::test_path;
 use crate::support::requests::consul::{acquires, key, watches};
 
 const KEEP_DEAD_SERVERS: &str = r#""autopilot": {"cleanup_dead_servers": false}"#;
@@ -338,86 +336,4 @@ fn lock_survives_a_temporary_loss_of_read_permission() {
     within(ms(20_000), "renewal works again", || block_on(guard.extend(ms(60_000))).is_ok());
     ledger.unlock(guard);
     ledger.unlock(kept);
-}
-
-/// Locks repeatedly until the stop file appears, recording each hold in the history.
-fn contend(url: &str, dir: &str) {
-    use leasehold_chaos::checker::{History, Hold, boot_nanos};
-    let path = std::path::Path::new(dir).join(std::process::id().to_string());
-    let mut history = History::append_to(&path).unwrap();
-    let locks = connect(url);
-    let mutex = locks.mutex("shared").ttl(ms(4_000));
-    send_to_parent("ready");
-    let mut turns = 0;
-    while !std::path::Path::new(dir).with_extension("stop").exists() {
-        let guard = match block_on(mutex.lock_for(ms(1_000))) {
-            Ok(Some(guard)) => guard,
-            Ok(None) => continue,
-            Err(error) => {
-                assert!(error.is_transient(), "{error}");
-                block_on(clock::sleep(ms(50)));
-                continue;
-            }
-        };
-        let start = boot_nanos();
-        block_on(clock::sleep(ms(2)));
-        // The hold ends now or when its lease expired, whichever is earlier.
-        let late = clock::now().since(guard.valid_until());
-        let end = boot_nanos().saturating_sub(u64::try_from(late.as_nanos()).unwrap()).max(start);
-        history.record(Hold { start, end, token: guard.fencing_token().get() }).unwrap();
-        turns += 1;
-        let _ = block_on(guard.unlock());
-    }
-    send_to_parent(&turns.to_string());
-}
-
-#[test]
-fn contending_processes_never_overlap_while_leaders_fail() {
-    use leasehold_chaos::checker::{first_overlap, first_token_regression, read_histories};
-    if let Some(url) = child_url() {
-        contend(&url, &std::env::var("LEASEHOLD_TEST_FOLDER").unwrap());
-        return;
-    }
-    // A lock that is held through a failed server must expire soon. Removing that server would free it too,
-    // but could leave too few voters for the next failure.
-    let builder = ConsulAgent::builder().session_ttl_min(ms(1_000)).setting(KEEP_DEAD_SERVERS);
-    let mut cluster = builder.start_cluster();
-    let dir = tempfile::tempdir().unwrap();
-    let histories = dir.path().join("histories");
-    std::fs::create_dir(&histories).unwrap();
-    let test = test_path!("contending_processes_never_overlap_while_leaders_fail");
-    let mut others: Vec<_> = (0..3)
-        .map(|number| {
-            let url = format!("{}?lock_delay=0s&timeout=2s", cluster.agents[number].url());
-            ClientProcess::start(test, &url, |command| {
-                command.env("LEASEHOLD_TEST_FOLDER", &histories);
-            })
-        })
-        .collect();
-    for other in &mut others {
-        assert_eq!(other.receive(), "ready");
-    }
-    let turns = || read_histories(&histories).unwrap().len();
-    let wait_for_turns = |more: usize| {
-        let before = turns();
-        within(LONG, "the contenders make progress", || turns() >= before + more);
-    };
-    wait_for_turns(50);
-    let first = cluster.leader();
-    cluster.agents[first].pause();
-    let second = cluster.leader_after(first);
-    wait_for_turns(20);
-    cluster.agents[first].resume();
-    cluster.agents[second].kill9();
-    cluster.leader_after(second);
-    wait_for_turns(20);
-    cluster.agents[second].restart();
-    wait_for_turns(50);
-    std::fs::write(histories.with_extension("stop"), "").unwrap();
-    for other in &mut others {
-        println!("turns: {}", other.receive());
-    }
-    let mut holds = read_histories(&histories).unwrap();
-    assert_eq!(first_overlap(&mut holds), None);
-    assert_eq!(first_token_regression(&mut holds), None);
 }

@@ -1,19 +1,16 @@
 //! The public API under etcd faults: failed leaders, partitions, lost events, and manually deleted leases and
 //! keys. Tokens must keep growing throughout.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use leasehold::{Guard, Locks, Loss, Released, Status, clock};
-use leasehold_chaos::checker::{Hold, boot_nanos, first_overlap, first_token_regression};
+use leasehold::{Guard, Loss, Released, Status, clock};
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy};
 use pollster::block_on;
 
 use crate::common::{
-    ProxiedCluster, ProxiedServer, Tokens, compact, keys, scan, url_via, wait_for_renewal, wait_until_free,
+    ProxiedCluster, ProxiedServer, Tokens, compact, keys, url_via, wait_for_renewal, wait_until_free,
 };
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
@@ -458,90 +455,4 @@ fn killed_waiters_delay_the_queue_by_at_most_one_lease() {
     println!("past twenty dead waiters after {waited:?}");
     assert!(waited < ms(12_000), "{waited:?}");
     unlock(next);
-}
-
-/// Locks repeatedly, and returns the periods in which the lock was certainly held.
-fn contend(locks: &Locks, stop: &AtomicBool, manual_removal: &AtomicBool) -> Vec<Hold> {
-    let mutex = locks.mutex("a").ttl(ms(6_000));
-    let mut holds = Vec::new();
-    while !stop.load(Ordering::Relaxed) {
-        let Ok(Some(guard)) = block_on(mutex.lock_for(ms(2_000))) else {
-            // Avoid spinning on immediate errors.
-            block_on(clock::sleep(ms(20)));
-            continue;
-        };
-        let (start, token) = (boot_nanos(), guard.fencing_token().get());
-        block_on(clock::sleep(ms(5)));
-        let end = boot_nanos();
-        let sure = guard.remaining() > ms(0);
-        let released = block_on(guard.unlock());
-        // A manually removed lock is granted again before its holder can know. In that phase only holds
-        // confirmed by their release count. Before it, every hold with a valid lease counts.
-        if sure && (!manual_removal.load(Ordering::Relaxed) || matches!(released, Ok(Released::Released))) {
-            holds.push(Hold { start, end, token });
-        }
-    }
-    holds
-}
-
-/// Waits for several hand-offs, each of which advances the store's revision.
-fn wait_for_progress(env: &ProxiedCluster) {
-    let member = env.cluster.leader();
-    let (_, before) = scan(&env.cluster.members[member], "");
-    eventually("the contenders make progress", || scan(&env.cluster.members[member], "").1 > before + 40);
-}
-
-#[test]
-fn holds_never_overlap_and_tokens_grow_through_a_series_of_faults() {
-    let mut env = ProxiedCluster::start();
-    let (stop, manual_removal) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let workers: Vec<_> = (0..4)
-        .map(|number| {
-            let locks = if number < 2 { env.locks.clone() } else { env.direct_client() };
-            let (stop, manual_removal) = (Arc::clone(&stop), Arc::clone(&manual_removal));
-            thread::spawn(move || contend(&locks, &stop, &manual_removal))
-        })
-        .collect();
-    wait_for_progress(&env);
-    for fault in 0..6 {
-        let leader = env.cluster.leader();
-        manual_removal.store(fault >= 4, Ordering::Relaxed);
-        match fault {
-            0 => env.cluster.members[leader].stop(),
-            1 => env.cluster.members[leader].kill9(),
-            2 => env.cluster.members[leader].pause(),
-            3 => env.proxies.iter().for_each(|proxy| proxy.black_hole(true)),
-            4 => {
-                for lease in env.cluster.etcdctl(&["lease", "list"]).lines().skip(1) {
-                    // The client may have revoked the lease since it was listed.
-                    let server = &env.cluster.members[leader];
-                    if let Err(why) = server.try_etcdctl(&["lease", "revoke", lease.trim()]) {
-                        assert!(why.contains("lease not found"), "{why}");
-                    }
-                }
-            }
-            _ => {
-                compact(&env.cluster.members[leader]);
-                env.cluster.etcdctl(&["del", "a/", "--prefix"]);
-            }
-        }
-        if fault < 3 {
-            env.cluster.leader_excluding(leader);
-            if fault == 2 {
-                env.cluster.members[leader].resume();
-            } else {
-                env.cluster.members[leader].restart();
-            }
-        }
-        env.cluster.wait_until_healthy();
-        wait_for_progress(&env);
-        env.proxies.iter().for_each(|proxy| proxy.black_hole(false));
-        wait_for_progress(&env);
-    }
-    stop.store(true, Ordering::Relaxed);
-    let mut holds: Vec<_> = workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect();
-    println!("{} holds", holds.len());
-    assert!(holds.len() > 100, "{} holds", holds.len());
-    assert_eq!(first_overlap(&mut holds), None);
-    assert_eq!(first_token_regression(&mut holds), None);
 }

@@ -5,9 +5,9 @@ mod support;
 
 mod breaking;
 mod conformance;
-mod counter;
 mod deadlock;
 mod faults;
+mod history;
 mod modes;
 mod network;
 mod proxied;

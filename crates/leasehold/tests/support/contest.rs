@@ -75,8 +75,3 @@ impl Contest {
         held.len()
     }
 }
-
-/// How many restarts or failovers a contest goes through.
-pub fn restart_rounds() -> usize {
-    std::env::var("LEASEHOLD_TEST_RESTARTS").map_or(5, |text| text.parse().unwrap())
-}

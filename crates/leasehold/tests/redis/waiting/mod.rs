@@ -1,6 +1,5 @@
 //! The queue of waiters on a single server.
 
-mod churn;
 mod cost;
 mod dead_waiters;
 mod edge_cases;

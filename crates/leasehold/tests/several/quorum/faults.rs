@@ -43,20 +43,6 @@ fn loss_of(guard: &Guard) -> Loss {
 }
 
 #[test]
-fn one_node_stopped_and_resumed() {
-    contend_during_fault(|nodes| nodes.servers[0].pause(), |nodes| nodes.servers[0].resume());
-}
-
-#[test]
-fn two_nodes_stopped_and_resumed() {
-    let both = [0, 1];
-    contend_during_fault(
-        |nodes| both.iter().for_each(|node| nodes.servers[*node].pause()),
-        |nodes| both.iter().for_each(|node| nodes.servers[*node].resume()),
-    );
-}
-
-#[test]
 fn two_nodes_killed_and_restarted_empty() {
     contend_during_fault(
         |nodes| nodes.servers[1..3].iter_mut().for_each(RedisServer::kill9),
@@ -67,20 +53,6 @@ fn two_nodes_killed_and_restarted_empty() {
 #[test]
 fn one_node_restarted_empty_twice() {
     contend_during_fault(|nodes| nodes.servers[4].restart(), |nodes| nodes.servers[4].restart());
-}
-
-#[test]
-fn two_nodes_slow_by_200_milliseconds() {
-    let slow = |nodes: &mut Nodes, by: Duration| {
-        nodes.proxies[..2].iter().for_each(|proxy| proxy.delay_replies(by));
-    };
-    contend_during_fault(|nodes| slow(nodes, ms(200)), |nodes| slow(nodes, Duration::ZERO));
-}
-
-#[test]
-fn two_nodes_behind_a_black_hole() {
-    let hole = |nodes: &mut Nodes, on: bool| nodes.proxies[..2].iter().for_each(|proxy| proxy.black_hole(on));
-    contend_during_fault(|nodes| hole(nodes, true), |nodes| hole(nodes, false));
 }
 
 #[test]

@@ -4,6 +4,5 @@ mod faults;
 mod helpers;
 mod modes;
 mod overlaps;
-mod restarts;
 mod reused_claims;
 mod store;
