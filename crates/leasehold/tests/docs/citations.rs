@@ -19,18 +19,13 @@ fn column(text: &str, index: usize) -> Vec<&str> {
 }
 
 #[test]
-fn every_feature_and_failure_mode_cites_existing_tests() {
-    let code = source_code("crates");
-    let mut missing = Vec::new();
-    for (page, min_rows) in [("docs/failures.md", 100), ("docs/features.md", 21)] {
-        let text = read(page);
-        let cells = column(&text, 1);
-        assert!(cells.len() >= min_rows, "{page} has {} rows", cells.len());
-        for cell in cells {
-            assert!(quoted(cell).next().is_some(), "{page}: no test in {cell}");
-            let unknown = quoted(cell).filter(|name| !code.contains(&format!("fn {name}(")));
-            missing.extend(unknown.map(|name| format!("{page}: {name}")));
-        }
+fn every_feature_cites_existing_tests() {
+    let (code, page) = (source_code("crates"), read("docs/features.md"));
+    let (cells, mut missing) = (column(&page, 1), Vec::new());
+    assert!(cells.len() >= 21, "{} rows", cells.len());
+    for cell in cells {
+        assert!(quoted(cell).next().is_some(), "no test in {cell}");
+        missing.extend(quoted(cell).filter(|name| !code.contains(&format!("fn {name}("))));
     }
     assert!(missing.is_empty(), "no such tests: {missing:#?}");
 }

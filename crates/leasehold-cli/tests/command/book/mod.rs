@@ -29,7 +29,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Run by the multi-user and terminal tests.
     ("docs/jobs.md", "sh", 2),
     // Takes many minutes.
-    ("docs/failovers.md", "sh,shown", 1),
+    ("docs/how-tested.md", "sh,shown", 1),
     // Run against PostgreSQL by the fencing tests.
     ("docs/fencing.md", "sh", 5),
     // Installation and builds.
