@@ -11,7 +11,8 @@ use leasehold::{Guard, Released, Status};
 
 use super::crowd::{Crowd, cancellable, check_error};
 use super::store::{trusted_until, until_answered};
-use crate::checks::{Belief, valid_until};
+use crate::backend::Layout;
+use crate::checks::{Belief, Excuse, excuse, valid_until};
 use crate::plan::{Feature, Weather, plan};
 use crate::process::Process;
 use crate::random::{chance, pick, span};
@@ -81,6 +82,12 @@ async fn use_handle(process: Rc<Process>, handle: Handle, belief: Belief) {
         sleep(span(plan.latency / 10, plan.storm / 30)).await;
     }
     drop(believed);
+    // The handle's id is looked up on each quorum, which may not show its holder while a node is faulty.
+    if matches!(&process.layout, Layout::Ring(old, _) if matches!(**old, Layout::Quorum(_)))
+        && plan.weather != Weather::Calm
+    {
+        excuse(Excuse::Leftovers);
+    }
     trace!("releases {} by its handle", short(handle.claim_id()));
     until_answered(|| process.locks.release(&handle)).await;
 }

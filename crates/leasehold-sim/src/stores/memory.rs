@@ -62,6 +62,12 @@ impl Memory {
         Rc::new(Self { machine: plan().machine(Role::Server), engine: Arc::default() })
     }
 
+    /// Forgets all locks and tokens.
+    pub fn lose_data(&self) {
+        trace!("{:?} loses its data", self.machine);
+        checks::losing_data(|| self.machine.enter(|| self.engine.forget_everything()));
+    }
+
     fn view(&self, name: &Name) -> LockView {
         let query = Query::One(name.clone());
         let page = atomically(|| self.machine.enter(|| ready(self.engine.inspect(&query))));
@@ -117,8 +123,7 @@ impl Backend for Memory {
         let outage = plan().long_delay();
         network::take_down(self.machine, outage);
         if chance(0.5) {
-            trace!("{:?} loses its data", self.machine);
-            checks::losing_data(|| self.machine.enter(|| self.engine.forget_everything()));
+            self.lose_data();
         }
         Box::pin(sleep(outage))
     }

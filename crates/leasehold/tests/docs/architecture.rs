@@ -40,6 +40,11 @@ const ON_SYSTEM_CLOCK: &[&str] = &["api/url", "api/blocking/"];
 const SYSTEM_CLOCK: &[&str] =
     &["now", "look", "read", "wall", "sleep", "sleep_until", "timeout_at", "jitter"];
 
+/// What the simulator could not control. Clippy forbids the types, and the clocks.
+const BYPASSES: &[&str] = &[".spawn(", "tokio::spawn", "spawn_blocking", ".lock().unwrap", "lookup_host"];
+/// The seams themselves, and the code with threads of its own. The keeper's thread has a seam beside it.
+const NOT_SIMULATED: &[&str] = &["clock/", "keeper/mod.rs", "api/keyed/table.rs", "stores/sqlite/"];
+
 const MAX_LINES: usize = 700;
 
 fn crates() -> PathBuf {
@@ -107,6 +112,26 @@ fn stray_cfgs(file: &str, text: &str) -> Vec<String> {
     let lines =
         code.lines().filter(|line| ["cfg(", "cfg!(", "cfg_attr("].iter().any(|cfg| line.contains(cfg)));
     lines.map(|line| format!("{file}: {} belongs in one of {CFG_HOMES:?}", line.trim())).collect()
+}
+
+/// Tasks, mutexes and random choices that do not pass through `clock`.
+fn bypasses(file: &str, text: &str) -> Vec<String> {
+    if NOT_SIMULATED.iter().any(|prefix| file.starts_with(prefix)) || file.ends_with("tests.rs") {
+        return Vec::new();
+    }
+    let code = production(text);
+    let is_random = code.split("select! {").skip(1).any(|rest| !rest.trim_start().starts_with("biased;"));
+    let found = BYPASSES.iter().copied().filter(|bypass| code.contains(bypass));
+    found.chain(is_random.then_some("select! without biased")).map(|it| format!("{file}: {it}")).collect()
+}
+
+#[test]
+fn nothing_bypasses_the_simulator() {
+    let planted = "runtime.spawn(work); tokio::select! {\n a = b => {} } tokio::select! {\n biased; }";
+    assert_eq!(bypasses("stores/redis/mod.rs", planted).len(), 2);
+    let sources = sources(&crates().join("leasehold/src"));
+    let wrong: Vec<_> = sources.iter().flat_map(|(file, text)| bypasses(file, text)).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]

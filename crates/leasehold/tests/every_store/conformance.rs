@@ -41,6 +41,8 @@ macro_rules! suite {
                 a_lock_is_revoked_from_one_grant_only a_hold_is_known_by_its_claim notes_are_not_locks
                 modes_let_readers_share modes_count_permits modes_keep_holders_apart
                 modes_expire_holders_separately modes_share_one_queue modes_do_not_starve_writers
+                a_late_release_undoes_no_grant overlapping_calls_leave_nothing
+                a_late_hand_off_changes_no_lease an_unpolled_waiter_loses_its_place
             }
         }
     };

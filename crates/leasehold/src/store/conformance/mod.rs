@@ -21,6 +21,7 @@ mod admin;
 mod helpers;
 mod holding;
 mod modes;
+mod overlaps;
 mod tokens;
 mod waiting;
 
@@ -33,6 +34,10 @@ pub use holding::{
 pub use modes::{
     modes_count_permits, modes_do_not_starve_writers, modes_expire_holders_separately,
     modes_keep_holders_apart, modes_let_readers_share, modes_share_one_queue,
+};
+pub use overlaps::{
+    a_late_hand_off_changes_no_lease, a_late_release_undoes_no_grant, an_unpolled_waiter_loses_its_place,
+    overlapping_calls_leave_nothing,
 };
 pub use tokens::tokens_grow;
 pub use waiting::{
@@ -96,4 +101,8 @@ clauses! {
     20 modes_expire_holders_separately,
     21 modes_share_one_queue,
     22 modes_do_not_starve_writers,
+    23 a_late_release_undoes_no_grant,
+    24 overlapping_calls_leave_nothing,
+    25 a_late_hand_off_changes_no_lease,
+    26 an_unpolled_waiter_loses_its_place,
 }

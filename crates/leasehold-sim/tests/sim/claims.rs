@@ -1,0 +1,297 @@
+//! Claims that are cancelled, unanswered, late or resent, each with its faults in a fixed order.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::any::Any;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use leasehold::clock::host::Branch;
+use leasehold::clock::{claim_id, now, sleep, timeout_at};
+use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store, Woken};
+use leasehold::stores::quorum::{NodeSource, QuorumStore};
+use leasehold::stores::redis::RedisStore;
+use leasehold::{Released, Status};
+use leasehold_sim::backend::{Backend as _, Layout, add};
+use leasehold_sim::checks::{self, Belief, Believed};
+use leasehold_sim::network::Direction::{Down, Up};
+use leasehold_sim::network::Fate::{Delivered, Lost, Refused, ReplyLost, Slow, SlowReply};
+use leasehold_sim::network::{self, script};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scheduler::Executor;
+use leasehold_sim::scripted;
+use leasehold_sim::stores::memory::Memory;
+use leasehold_sim::stores::redis::Redis;
+
+fn claim(name: &str, ttl: Duration) -> Claim {
+    Claim::new(Name::new(name).unwrap(), claim_id(), ttl)
+}
+
+fn nodes<const N: usize>() -> [Rc<Memory>; N] {
+    let nodes = [(); N].map(|()| Memory::start());
+    for node in &nodes {
+        add(node.clone());
+    }
+    nodes
+}
+
+fn quorum(first: usize) -> Layout {
+    Layout::Quorum((first..first + 3).map(Layout::Node).collect())
+}
+
+fn ring(old: usize) -> Layout {
+    Layout::ring(Layout::Node(old), Layout::Node(old + 1))
+}
+
+/// Runs `test` as a caller of a new process.
+async fn on<F: Future<Output = ()> + 'static>(layout: Layout, test: impl FnOnce(Rc<Process>) -> F + 'static) {
+    Process::start(layout).await.run(test).await;
+}
+
+/// Submits a claim. If it is granted, the checks make sure from then on that the servers back it.
+async fn rely_on(process: &Process, claim: &Claim) -> Option<(Held, Believed)> {
+    let sent = now();
+    let Ok(Acquired::Granted(grant)) = process.store.acquire(claim).await else { return None };
+    let (layout, until) = (process.layout.clone(), sent.plus(grant.ttl * 9 / 10));
+    let Claim { name, id, mode, .. } = claim.clone();
+    Some((Held::new(claim, &grant), Belief { layout, name, id, mode, token: grant.token, until }.grant()))
+}
+
+async fn take(store: &dyn Store, claim: &Claim) -> Held {
+    let Ok(Acquired::Granted(grant)) = store.acquire(claim).await else { panic!("not granted") };
+    Held::new(claim, &grant)
+}
+
+/// A busy process opens a direct socket.
+async fn open_direct_socket(process: &Process) -> network::Gate {
+    let before = network::connections(process.machine).len();
+    while network::connections(process.machine).len() == before {
+        process.store.release(&take(&*process.store, &claim("busy", secs(1))).await).await.unwrap();
+    }
+    sleep(ms(20)).await;
+    network::connections(process.machine)[before]
+}
+
+#[test]
+fn redis_keeps_a_lock_whose_grant_overtook_its_message() {
+    let report = scripted(async {
+        let layout = add(Redis::start());
+        let other = Process::start(layout.clone()).await.store.clone();
+        on(layout, async move |process| {
+            let (store, command) = (&process.store, network::connections(process.machine)[0]);
+            // Another waiter keeps the process subscribed.
+            take(&*other, &claim("b", secs(30))).await;
+            let second_name = process.locks.mutex("b");
+            let mut waiter = Box::pin(second_name.lock());
+            assert!(timeout_at(now().plus(ms(50)), &mut waiter).await.is_none());
+
+            let (mine, theirs) =
+                (claim("a", ms(1200)).with_queue(true), take(&*other, &claim("a", secs(30))).await);
+            let first = open_direct_socket(&process).await;
+            first.hold(Up);
+            assert!(timeout_at(now().plus(ms(10)), store.acquire(&mine)).await.is_none());
+            open_direct_socket(&process).await;
+            let Ok(Acquired::Queued(ticket)) = store.acquire(&mine).await else { panic!("not queued") };
+            let mut stalled = store.wait_for_grant(&ticket);
+            assert!((&mut stalled).now_or_never().is_none());
+            other.release(&theirs).await.unwrap();
+            sleep(ms(1300)).await;
+
+            // The hand-off has expired. The first request queues the claim again, and it is handed the lock.
+            let theirs = take(&*other, &claim("a", secs(30))).await;
+            command.hold(Down);
+            first.open(Up);
+            sleep(ms(10)).await;
+            other.release(&theirs).await.unwrap();
+            assert!(matches!(stalled.await, Woken::Granted { .. }));
+            let _holding = rely_on(&process, &mine).await.unwrap();
+            command.open(Down);
+            sleep(ms(50)).await;
+            assert!(matches!(other.acquire(&claim("a", secs(30))).await, Ok(Acquired::Busy(_))));
+        })
+        .await;
+    });
+    assert!(report.branches.contains_key(&Branch::StaleMessage));
+}
+
+#[test]
+fn cancelled_acquire_does_not_back_out_of_the_grant_to_its_successor() {
+    scripted(async {
+        let nodes = nodes::<6>();
+        on(Layout::Quorum(vec![ring(0), ring(2), ring(4)]), async move |process| {
+            script(nodes[0].machine, [SlowReply(ms(100))]);
+            script(nodes[1].machine, [Delivered, Refused]);
+            network::take_down(nodes[4].machine, secs(60));
+            let mine = claim("a", secs(30));
+            assert!(timeout_at(now().plus(ms(20)), process.store.acquire(&mine)).await.is_none());
+            let resent = rely_on(&process, &mine).await;
+            sleep(secs(2)).await;
+            assert!(resent.is_some() || rely_on(&process, &mine).await.is_some());
+        })
+        .await;
+    });
+}
+
+#[test]
+fn waiter_gets_the_lock_after_a_changing_ring_has_withdrawn_its_claim() {
+    let report = scripted(async {
+        let [_, new] = nodes();
+        let (changing, behind) = (Process::start(ring(0)).await, Process::start(Layout::Node(0)).await);
+        script(new.machine, [Lost, Lost, Refused]);
+        let waiting =
+            changing.run(async |it| it.locks.mutex("a").wait_for_store(true).lock().await.map(drop));
+        sleep(ms(3)).await;
+        let meanwhile = behind.run(async |it| it.locks.mutex("a").run(async |_| sleep(secs(1)).await).await);
+        meanwhile.await.unwrap();
+        waiting.await.unwrap();
+    });
+    assert!(report.branches.contains_key(&Branch::BackOut) && report.branches.contains_key(&Branch::NewId));
+}
+
+#[test]
+fn quorum_leaves_a_queue_that_it_joined_without_a_reply() {
+    scripted(async {
+        let nodes = nodes::<3>();
+        on(quorum(0), async move |process| {
+            let (theirs, mine) = (claim("a", secs(60)), claim("a", secs(60)).with_queue(true));
+            for node in &nodes {
+                take(&**node, &theirs).await;
+                script(node.machine, [Delivered, ReplyLost]);
+            }
+            let mut acquire = process.store.acquire(&mine);
+            while nodes.iter().all(|node| node.waiters(&mine.name).is_empty()) {
+                assert!(timeout_at(now().plus(ms(1)), &mut acquire).await.is_none());
+            }
+            drop(acquire.await);
+            drop(process.store.release(&Held::unanswered(&mine)).await);
+            sleep(secs(4)).await;
+            checks::nothing_is_left(|id| id == theirs.id);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn quorum_releases_a_grant_that_a_reordered_reply_contradicts() {
+    scripted(async {
+        let [_, _, slow] = nodes();
+        on(quorum(0), async move |process| {
+            let (theirs, mine) = (take(&*slow, &claim("a", secs(60))).await, claim("a", secs(60)));
+            script(slow.machine, [Slow(ms(40)), SlowReply(ms(80))]);
+            take(&*process.store, &mine).await;
+            let held = take(&*process.store, &mine).await;
+            sleep(ms(5)).await;
+            // Its reply may get the second fate.
+            drop(timeout_at(now().plus(ms(5)), slow.release(&theirs)).await);
+            sleep(ms(200)).await;
+            assert_eq!(slow.holds(&mine.name)[0].id, mine.id);
+            process.store.release(&held).await.unwrap();
+            sleep(secs(1)).await;
+            checks::nothing_is_left(|_| false);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn quorum_does_not_report_its_own_failed_attempt_as_the_holder() {
+    scripted(async {
+        let [first, second, third] = nodes();
+        on(quorum(0), async move |process| {
+            script(first.machine, [Delivered, Lost]);
+            script(second.machine, [Lost]);
+            network::take_down(third.machine, secs(60));
+            let failed = claim("a", secs(60));
+            assert!(process.store.acquire(&failed).await.is_err());
+            assert_eq!(first.holds(&failed.name).len(), 1);
+            let reply = process.store.acquire(&claim("a", secs(60))).await;
+            assert!(matches!(reply, Ok(Acquired::Granted(_))), "{reply:?}");
+        })
+        .await;
+    });
+}
+
+#[test]
+fn quorum_node_returns_to_service_while_releases_keep_being_deferred() {
+    scripted(async {
+        let [_, _, slow] = nodes();
+        on(quorum(0), async move |process| {
+            let store: Arc<dyn Any + Send + Sync> = process.store.clone();
+            let store = store.downcast::<QuorumStore>().unwrap();
+            script(slow.machine, [Refused].into_iter().chain([Slow(ms(50)); 1000]));
+            for round in 0..200 {
+                store.release(&Held::unanswered(&claim("a", secs(60)))).await.unwrap();
+                assert!(round > 0 || store.set_aside().len() == 1);
+                sleep(ms(15)).await;
+            }
+            assert_eq!(store.set_aside().len(), 0);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn quorum_node_forgets_a_waiter_however_long_it_was_away() {
+    scripted(async {
+        let (servers, runtime) = ([(); 3].map(|()| Redis::start()), Executor::Keeper.runtime());
+        let (theirs, mine) = (claim("a", secs(60)), claim("a", ms(600)).with_queue(true));
+        let mut stores = Vec::new();
+        for server in &servers {
+            stores.push(server.open(runtime.clone()).await.unwrap());
+            take(&*stores[stores.len() - 1], &theirs).await;
+        }
+        let sources = stores.iter().map(|store| NodeSource::over(store.location(), store.clone()));
+        let quorum = QuorumStore::connect(sources.collect(), runtime).await.unwrap();
+        let Ok(Acquired::Queued(ticket)) = quorum.acquire(&mine).await else { panic!("not queued") };
+        let at = servers.iter().position(|server| !server.waiters(&mine.name).is_empty()).unwrap();
+        network::take_down(servers[at].servers()[0], secs(5));
+        take(&*quorum, &claim("b", ms(600))).await;
+        sleep(ms(300)).await;
+        assert_eq!(quorum.set_aside().len(), 1);
+        quorum.release(&Held::queued(&mine, ticket.session)).await.unwrap();
+        sleep(secs(10)).await;
+        let node: Arc<dyn Any + Send + Sync> = stores.swap_remove(at);
+        assert_eq!(node.downcast::<RedisStore>().unwrap().remembered(), 0);
+    });
+}
+
+#[test]
+fn changing_ring_keeps_one_node_until_its_holder_knows_that_the_other_is_lost() {
+    scripted(async {
+        let [old, _] = nodes();
+        on(ring(0), async move |process| {
+            let guard = process.locks.mutex("a").ttl(secs(10)).lock().await.unwrap();
+            let believed = Belief::of(&guard, &process.layout).grant();
+            old.lose_data();
+            guard.changed().await;
+            assert_eq!(guard.status(), Status::Lost);
+            drop((believed, guard));
+            sleep(secs(1)).await;
+            checks::nothing_is_left(|_| false);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn handle_finds_a_later_attempt_on_a_changing_ring_of_quorums() {
+    scripted(async {
+        let (nodes, layout) = (nodes::<6>(), Layout::ring(quorum(0), quorum(3)));
+        let (first, second) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        script(nodes[1].machine, [Lost]);
+        script(nodes[2].machine, [Lost]);
+        let handing = first.run(async |it| it.locks.mutex("a").lock().await.unwrap().hand_over().await);
+        let handle = handing.await.unwrap();
+        assert_ne!(nodes[0].holds(handle.name())[0].id, handle.claim_id());
+        sleep(secs(3)).await;
+        let using = second.run(async move |it| {
+            assert!(matches!(it.locks.renew(&handle, secs(60)).await, Ok(Renewal::Renewed(_))));
+            it.locks.release(&handle).await
+        });
+        assert_eq!(using.await.unwrap(), Released::Released);
+        sleep(secs(1)).await;
+        checks::nothing_is_left(|_| false);
+    });
+}

@@ -1,0 +1,62 @@
+//! Fixed seeds on every store. `scripts/simulate` runs fresh ones, much faster.
+
+use std::process::Command;
+
+use leasehold_sim::simulate;
+use leasehold_sim::stores::STORES;
+
+/// The seeds for each store.
+const SEEDS: u64 = 32;
+
+/// Runs every other store, so that two processors share the work.
+fn fixed_seeds_pass(skipped: usize) {
+    for store in STORES.iter().skip(skipped).step_by(2) {
+        let mut grants = 0;
+        for seed in 0..SEEDS {
+            let report = simulate(store, seed);
+            assert_eq!(report.failure, None, "scripts/simulate --store {} --from {seed} --trace", store.name);
+            grants += report.grants;
+        }
+        assert!(grants > 3 * SEEDS, "{}: only {grants} grants", store.name);
+    }
+}
+
+#[test]
+fn fixed_seeds_pass_on_half_of_the_stores() {
+    fixed_seeds_pass(0);
+}
+
+#[test]
+fn fixed_seeds_pass_on_the_other_stores() {
+    fixed_seeds_pass(1);
+}
+
+#[test]
+fn same_seed_gives_the_same_history() {
+    for store in STORES {
+        let reports = [100, 101, 100].map(|seed| simulate(store, seed));
+        let alone = std::thread::spawn(|| simulate(store, 101)).join().expect("a report");
+        assert_eq!((&reports[0], &reports[1]), (&reports[2], &alone), "{}", store.name);
+        assert_ne!(reports[0].digest, reports[1].digest, "{}", store.name);
+    }
+}
+
+#[test]
+fn every_planted_bug_still_applies_and_names_its_store() {
+    let crate_folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut covered = Vec::new();
+    for entry in std::fs::read_dir(crate_folder.join("bugs")).expect("the bugs") {
+        let path = entry.expect("a bug").path();
+        let mut patch = Command::new("patch");
+        patch.args(["--dry-run", "--force", "--strip=1", "--input"]).arg(&path);
+        let applied = patch.current_dir(crate_folder.join("../..")).output().expect("the command `patch`");
+        assert!(applied.status.success(), "{}: {}", path.display(), String::from_utf8_lossy(&applied.stdout));
+        let text = std::fs::read_to_string(&path).expect("a patch");
+        covered.extend(text.lines().find_map(|line| line.strip_prefix("Store: ")).map(str::to_owned));
+    }
+    covered.sort();
+    covered.dedup();
+    let mut stores: Vec<_> = STORES.iter().map(|store| store.name).collect();
+    stores.sort_unstable();
+    assert_eq!(covered, stores);
+}
