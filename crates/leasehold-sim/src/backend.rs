@@ -101,6 +101,20 @@ impl Layout {
         }
     }
 
+    /// Like [`is_held`](Self::is_held), where the nodes may also have `lost` the lock for an admitted reason. A
+    /// ring that has lost one node releases the other.
+    pub(crate) fn is_backed(&self, has: &dyn Fn(usize) -> bool, lost: &dyn Fn(usize) -> bool) -> bool {
+        let is_backed = |part: &&Self| part.is_backed(has, lost);
+        match self {
+            Self::Node(node) => has(*node) || lost(*node),
+            Self::Quorum(parts) => parts.iter().filter(is_backed).count() > parts.len() / 2,
+            Self::Ring(old, new) => {
+                self.is_held(has)
+                    || [&**old, &**new].into_iter().filter(is_backed).any(|part| !part.is_held(has))
+            }
+        }
+    }
+
     pub(crate) fn open<'a>(&'a self, runtime: &'a Handle) -> LocalBoxFuture<'a, Result<Arc<dyn Store>>> {
         Box::pin(async move {
             Ok(match self {

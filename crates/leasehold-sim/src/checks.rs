@@ -183,7 +183,7 @@ impl Reliance {
 
     fn check_backing(&self) {
         let Belief { layout, name, id, .. } = &self.belief;
-        if !layout.is_held(&|node| self.has_hold(node, |_| true) || self.has_ghost(node)) {
+        if !layout.is_backed(&|node| self.has_hold(node, |_| true), &|node| self.has_ghost(node)) {
             let (machine, left) = (self.machine, self.until().saturating_sub(elapsed()));
             let holds: Vec<_> = backends().iter().map(|backend| backend.holds(name)).collect();
             let detail =

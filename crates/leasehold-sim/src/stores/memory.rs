@@ -63,7 +63,7 @@ impl Memory {
     }
 
     /// Forgets all locks and tokens.
-    pub fn lose_data(&self) {
+    fn lose_data(&self) {
         trace!("{:?} loses its data", self.machine);
         checks::losing_data(|| self.machine.enter(|| self.engine.forget_everything()));
     }

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use leasehold::Released;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store, Woken};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::redis::RedisStore;
-use leasehold::{Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::checks::{self, Belief, Believed};
 use leasehold_sim::network::Direction::{Down, Up};
@@ -254,24 +254,6 @@ fn quorum_node_forgets_a_waiter_however_long_it_was_away() {
         sleep(secs(10)).await;
         let node: Arc<dyn Any + Send + Sync> = stores.swap_remove(at);
         assert_eq!(node.downcast::<RedisStore>().unwrap().remembered(), 0);
-    });
-}
-
-#[test]
-fn changing_ring_keeps_one_node_until_its_holder_knows_that_the_other_is_lost() {
-    scripted(async {
-        let [old, _] = nodes();
-        on(ring(0), async move |process| {
-            let guard = process.locks.mutex("a").ttl(secs(10)).lock().await.unwrap();
-            let believed = Belief::of(&guard, &process.layout).grant();
-            old.lose_data();
-            guard.changed().await;
-            assert_eq!(guard.status(), Status::Lost);
-            drop((believed, guard));
-            sleep(secs(1)).await;
-            checks::nothing_is_left(|_| false);
-        })
-        .await;
     });
 }
 

@@ -193,6 +193,19 @@ impl RingStore {
         let lacking = self.nodes.iter().find(|node| !node.store.guarantees().all_modes);
         lacking.map_or(Ok(()), |node| Err(Error::only_exclusive().for_name(name).on_store(&node.identity)))
     }
+
+    /// Releases migrating locks that were lost on one node but may still be held on the other.
+    async fn release_lost(&self, lost: Vec<Held>) {
+        let releases = lost.iter().filter_map(|held| match self.placement(&held.name) {
+            Placement::Migrating(from, to) => Some(self.migrations.release(self.pair(from, to), held)),
+            Placement::At(_) => None,
+        });
+        for reply in join_all(releases.collect()).await {
+            if let Err(error) = reply {
+                tracing::debug!(%error, "could not release the rest of a lost lock; it will expire");
+            }
+        }
+    }
 }
 
 /// The ring's URL: `ring:?node=URL&node=URL`.
@@ -279,16 +292,20 @@ impl Store for RingStore {
                 replies[at].push(renewal);
             }
         }
-        let merge = |(item, replies): (&Held, _)| {
+        let (mut all, mut lost) = (Vec::with_capacity(held.len()), Vec::new());
+        for (item, replies) in held.iter().zip(replies) {
             let reply = migration::merge_renewals(replies);
-            if let (Placement::Migrating(..), Ok(Renewal::Renewed(left))) =
-                (self.placement(&item.name), &reply)
+            if matches!(self.placement(&item.name), Placement::Migrating(..))
+                && self.migrations.renewed(item, &reply)
             {
-                self.migrations.renewed(item.id, *left);
+                lost.push(item.clone());
             }
-            reply
-        };
-        held.iter().zip(replies).map(merge).collect()
+            all.push(reply);
+        }
+        if !lost.is_empty() {
+            self.release_lost(lost).await;
+        }
+        all
     }
 
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
