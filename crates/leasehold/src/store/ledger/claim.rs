@@ -1,6 +1,6 @@
 //! What a client knows about one claim at one store. No I/O.
 
-use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Result};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Released, Result};
 
 /// What the store's replies have shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -211,13 +211,13 @@ impl ClaimState {
         }
     }
 
-    /// Records the end of a release.
-    pub(crate) fn released(&mut self, is_answered: bool) {
+    /// Records the end of a release. It has no reply if it was cancelled.
+    pub(crate) fn released(&mut self, reply: Option<&Result<Released>>) {
         self.releases -= 1;
-        if is_answered {
-            self.forget();
-        } else {
-            self.retire();
+        match reply {
+            Some(Ok(_)) => self.forget(),
+            Some(Err(error)) if !error.is_transient() => {}
+            _ => self.retire(),
         }
     }
 

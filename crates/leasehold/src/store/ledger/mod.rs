@@ -75,7 +75,7 @@ impl Ledger {
         let state = book.table.begin(held.id);
         state.complete(&mut held);
         state.release(held.suspect);
-        Releasing { ledger: self, held, is_answered: false }
+        Releasing { ledger: self, held, reply: None }
     }
 
     /// Records a grant that was pushed to a waiter. Returns false if the waiter must not be given it.
@@ -162,21 +162,20 @@ pub(crate) struct Releasing<'a> {
     ledger: &'a Ledger,
     /// What to send.
     pub(crate) held: Held,
-    is_answered: bool,
+    reply: Option<Result<Released>>,
 }
 
 impl Releasing<'_> {
     /// Records the reply and returns it.
     pub(crate) fn answered(mut self, reply: Result<Released>) -> Result<Released> {
-        self.is_answered = reply.is_ok();
-        reply
+        self.reply.insert(reply).clone()
     }
 }
 
 impl Drop for Releasing<'_> {
     fn drop(&mut self) {
         let ttl = self.held.extend.unwrap_or_default();
-        self.ledger.update(self.held.id, ttl, |state| state.released(self.is_answered));
+        self.ledger.update(self.held.id, ttl, |state| state.released(self.reply.as_ref()));
     }
 }
 
