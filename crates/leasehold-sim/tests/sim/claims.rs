@@ -1,5 +1,4 @@
 //! Claims that are cancelled, unanswered, late or resent, each with its faults in a fixed order.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::any::Any;
 use std::rc::Rc;

@@ -1,4 +1,5 @@
 //! The tests of the simulator, and the cases that it has found.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod claims;
 mod etcd;
