@@ -3,6 +3,7 @@
 pub mod consul;
 pub mod etcd;
 pub mod memory;
+pub mod postgres;
 pub mod redis;
 
 use std::time::Duration;
@@ -39,6 +40,7 @@ pub static STORES: &[StoreKind] = &[
     StoreKind { name: "etcd", short_ttl: ms(2000), start: || add(etcd::Etcd::start()) },
     kind("sentinel", || add(redis::Sentinel::start())),
     kind("cluster", || add(redis::Cluster::start())),
+    kind("postgres", || add(postgres::Postgres::start())),
 ];
 
 fn memory_node() -> Layout {

@@ -5,3 +5,4 @@ mod claims;
 mod etcd;
 mod etcd_model;
 mod seeds;
+mod postgres;

@@ -1,0 +1,238 @@
+//! A primary and its standby: what each has on its disk, and their faults.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use leasehold::store::{ClaimId, Name};
+use tokio::sync::Notify;
+
+use super::recording;
+use super::rules::claim_id;
+use super::tables::{SECOND, Tables};
+use crate::backend::Hold;
+use crate::checks::{self, Excuse};
+use crate::machine::{Machine, Role, elapsed};
+use crate::network::{self, Connection};
+use crate::plan::plan;
+use crate::random::ms;
+use crate::trace;
+
+/// Within this time the server flushes a commit that did not wait for the disk.
+const WAL_WRITER_DELAY: Duration = ms(600);
+
+/// Whether there is a standby, and of which kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replication {
+    /// There is none.
+    None,
+    /// Commits that wait for the disk also wait for it.
+    Synchronous,
+    /// No commit waits for it.
+    Asynchronous,
+}
+
+/// The server process of one connection.
+#[derive(Debug)]
+pub(super) struct Process {
+    pub(super) machine: Machine,
+    pub(super) connection: Connection,
+    pub(super) channel: Option<String>,
+    pub(super) activity: Activity,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Activity {
+    /// A cancel request has no effect.
+    Idle,
+    WaitsForRows,
+    /// Its commit keeps its rows locked, which here stands for all rows.
+    WaitsForStandby,
+}
+
+#[derive(Debug, Default)]
+struct Copies {
+    current: Rc<Tables>,
+    flushed: Rc<Tables>,
+    replicated: Rc<Tables>,
+    last_commit: Duration,
+}
+
+/// The servers behind one URL.
+#[derive(Debug)]
+pub struct Cluster {
+    pub(super) replication: Replication,
+    pub(super) is_pooled: bool,
+    pub(super) machines: Vec<Machine>,
+    primary: Cell<usize>,
+    copies: RefCell<Copies>,
+    is_standby_cut_off: Cell<bool>,
+    pub(super) is_full: Cell<bool>,
+    /// By process id.
+    pub(super) processes: RefCell<BTreeMap<u32, Process>>,
+    pub(super) last_pid: Cell<u32>,
+    /// Signalled when a process may be able to continue.
+    pub(super) changed: Notify,
+}
+
+impl Cluster {
+    pub(super) fn new(replication: Replication, is_pooled: bool) -> Self {
+        let count = if replication == Replication::None { 1 } else { 2 };
+        Self {
+            replication,
+            is_pooled,
+            machines: (0..count).map(|_| plan().machine(Role::Server)).collect(),
+            primary: Cell::default(),
+            copies: RefCell::default(),
+            is_standby_cut_off: Cell::default(),
+            is_full: Cell::default(),
+            processes: RefCell::default(),
+            last_pid: Cell::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    pub(super) fn primary(&self) -> Machine {
+        self.machines[self.primary.get()]
+    }
+
+    /// The primary's wall clock.
+    pub(super) fn micros(&self) -> i64 {
+        self.primary().now().wall.as_micros().try_into().expect("a plausible time")
+    }
+
+    pub(super) fn tables(&self) -> Rc<Tables> {
+        self.copies.borrow().current.clone()
+    }
+
+    pub(super) fn holds(&self, name: &Name) -> Vec<Hold> {
+        let (tables, now) = (self.tables(), self.micros());
+        let holders = tables.locks.get(name.as_bytes()).into_iter().flat_map(|lock| lock.live_holders(now));
+        let hold = |id, left: i64| {
+            let until = self.primary().after(Duration::from_micros(left.unsigned_abs()));
+            Hold { id: claim_id(id), until, is_stale: false }
+        };
+        holders.map(|holder| hold(&holder.claim.id, holder.expires - now)).collect()
+    }
+
+    pub(super) fn waiters(&self, name: &Name) -> Vec<ClaimId> {
+        let tables = self.tables();
+        let waiters = tables.locks.get(name.as_bytes()).into_iter().flat_map(|lock| &lock.waiters);
+        waiters.map(|waiter| claim_id(&waiter.claim.id)).collect()
+    }
+
+    /// Changes the tables, without waiting for the disk.
+    pub(super) fn commit<T>(&self, change: impl FnOnce(&mut Tables) -> T) -> T {
+        self.run_wal_writer();
+        let mut copies = self.copies.borrow_mut();
+        copies.last_commit = elapsed();
+        change(Rc::make_mut(&mut copies.current))
+    }
+
+    pub(super) fn flush(&self) {
+        let mut copies = self.copies.borrow_mut();
+        copies.flushed = copies.current.clone();
+        if !self.is_standby_cut_off.get() {
+            copies.replicated = copies.flushed.clone();
+        }
+    }
+
+    fn run_wal_writer(&self) {
+        if elapsed() > self.copies.borrow().last_commit + WAL_WRITER_DELAY {
+            self.flush();
+        }
+    }
+
+    pub(super) fn lacks_required_standby(&self) -> bool {
+        self.replication == Replication::Synchronous && self.is_standby_cut_off.get()
+    }
+
+    /// Makes writes fail, or succeed again.
+    pub fn set_full(&self, is_full: bool) {
+        trace!("the disk is full: {is_full}");
+        self.is_full.set(is_full);
+    }
+
+    /// Stops or resumes the replication.
+    pub fn cut_off_standby(&self, is_cut_off: bool) {
+        trace!("the standby is cut off: {is_cut_off}");
+        self.run_wal_writer();
+        self.is_standby_cut_off.set(is_cut_off);
+        if !is_cut_off {
+            let mut copies = self.copies.borrow_mut();
+            copies.replicated = copies.flushed.clone();
+        }
+        self.changed.notify_waiters();
+    }
+
+    /// Crashes the primary, which is back after `outage` with what it has flushed.
+    pub fn restart(&self, outage: Duration) {
+        self.run_wal_writer();
+        self.stop(self.primary(), outage);
+        let flushed = self.copies.borrow().flushed.clone();
+        self.admitting_returns(|| self.go_back_to(flushed));
+    }
+
+    /// Crashes the primary and promotes the standby. The former is back after `outage`, as the standby.
+    pub fn fail_over(&self, outage: Duration) {
+        self.run_wal_writer();
+        self.stop(self.primary(), outage);
+        let (flushed, replicated) = {
+            let copies = self.copies.borrow();
+            (copies.flushed.clone(), copies.replicated.clone())
+        };
+        let promote = || self.primary.set(1 - self.primary.get());
+        if self.replication == Replication::Asynchronous && replicated != flushed {
+            trace!("the standby lacks commits");
+            checks::losing_data(|| {
+                self.go_back_to(replicated);
+                promote();
+            });
+        } else {
+            self.admitting_returns(|| {
+                self.go_back_to(replicated);
+                // Only the new primary's clock may cost a holder anything.
+                checks::servers_changed();
+                checks::shortening_leases(promote);
+            });
+        }
+        trace!("{:?} is promoted", self.primary());
+        self.cut_off_standby(false);
+    }
+
+    fn stop(&self, machine: Machine, outage: Duration) {
+        network::take_down(machine, outage);
+        self.processes.borrow_mut().retain(|_, process| process.machine != machine);
+        self.changed.notify_waiters();
+    }
+
+    fn go_back_to(&self, tables: Rc<Tables>) {
+        let mut copies = self.copies.borrow_mut();
+        if copies.current != tables {
+            recording::stop();
+        }
+        (copies.flushed, copies.current) = (tables.clone(), tables);
+    }
+
+    /// Excuses leftovers if `change` brings back a waiter, or a holder with at most 60 s of its lease left.
+    fn admitting_returns(&self, change: impl FnOnce()) {
+        let before = self.claims(i64::MAX);
+        change();
+        if self.claims(60 * SECOND).iter().any(|claim| !before.contains(claim)) {
+            checks::excuse(Excuse::Leftovers);
+        }
+        checks::servers_changed();
+    }
+
+    /// The waiters, and the holders whose lease ends within `span`.
+    fn claims(&self, span: i64) -> Vec<ClaimId> {
+        let (tables, now, mut claims) = (self.tables(), self.micros(), Vec::new());
+        for lock in tables.locks.values() {
+            let holders = lock.live_holders(now).filter(|holder| holder.expires - now <= span);
+            let all = holders.map(|it| &it.claim).chain(lock.waiters.iter().map(|it| &it.claim));
+            claims.extend(all.map(|claim| claim_id(&claim.id)));
+        }
+        claims
+    }
+}

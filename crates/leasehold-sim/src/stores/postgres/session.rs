@@ -1,0 +1,265 @@
+//! Serves one connection. A statement that the stand-in does not know is a panic.
+
+use std::rc::Rc;
+
+use bytes::Buf as _;
+use leasehold::clock::{Instant, now, timeout_at};
+use leasehold::stores::postgres::DEFAULT_TIMEOUT;
+use tokio::io::AsyncReadExt as _;
+
+use super::cluster::{Activity, Cluster, Process, Replication};
+use super::list;
+use super::recording::{self, Exchange};
+use super::rules::{Item, Transaction};
+use super::wire::Type::{Bool, Int4, Int8, Text};
+use super::wire::{self, Request, Table, completion, elements, int4, int8, message};
+use crate::checks::{self, Excuse};
+use crate::machine::Machine;
+use crate::network::Connection;
+use crate::plan::plan;
+use crate::random::chance;
+use crate::trace;
+
+const LOGIN: u32 = 3 << 16;
+const CANCEL: u32 = 80_877_102;
+
+const CALL: &str = "SELECT * FROM \"leasehold\".";
+const VERSION: &str = "SELECT version FROM \"leasehold\".leasehold_version ORDER BY 1 DESC";
+const PROBE: &str = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_channels()) AS is_listening";
+const NOTIFY: &str = "SELECT count(pg_notify(channel, message)) FROM unnest($1, $2) n (channel, message)";
+const SETUP: &str = "SELECT pg_is_in_recovery() AS standby,";
+const SETTINGS: &str = "SELECT split_part(current_setting('server_version'), ' ', 1) AS version,";
+const SUBMIT: &str = "submit($1::json, $2::regclass)";
+const RENEW: &str = "renew($1, $2, $3, $4)";
+const HEARTBEAT: &str = "heartbeat($1, $2, $3, $4, $5)";
+
+/// The server has crashed.
+struct Crashed;
+
+struct Session {
+    cluster: Rc<Cluster>,
+    pid: u32,
+    /// The transaction's status, as in `ReadyForQuery`.
+    status: u8,
+}
+
+pub(super) async fn serve(cluster: Rc<Cluster>, mut connection: Connection) -> Option<()> {
+    let mut startup = vec![0; connection.read_u32().await.ok()? as usize - 4];
+    connection.read_exact(&mut startup).await.ok()?;
+    let mut startup = &startup[..];
+    let code = startup.get_u32();
+    if code == CANCEL {
+        trace!("gets a cancel request");
+        cluster.processes.borrow_mut().get_mut(&startup.get_u32())?.activity = Activity::Idle;
+        cluster.changed.notify_waiters();
+        return None;
+    }
+    assert_eq!(code, LOGIN, "the stand-in has no TLS");
+    let (pid, machine) = (cluster.last_pid.get() + 1, Machine::current());
+    cluster.last_pid.set(pid);
+    let process = Process { machine, connection: connection.clone(), channel: None, activity: Activity::Idle };
+    cluster.processes.borrow_mut().insert(pid, process);
+    let key = [pid.to_be_bytes(), [0; 4]].concat();
+    connection.send(&[message(b'R', &[0; 4]), message(b'K', &key), message(b'Z', b"I")].concat());
+    let mut session = Session { cluster, pid, status: b'I' };
+    session.serve(&mut connection).await.ok()?;
+    session.cluster.processes.borrow_mut().remove(&pid).map(drop)
+}
+
+fn bigint(mut value: &[u8]) -> i64 {
+    value.get_i64()
+}
+
+impl Session {
+    async fn serve(&mut self, connection: &mut Connection) -> Result<(), Crashed> {
+        let mut input = Vec::with_capacity(1024);
+        while connection.read_buf(&mut input).await.is_ok_and(|len| len > 0) {
+            while let Some(requests) = Request::transaction(&input) {
+                let mut output = Vec::new();
+                for request in &requests {
+                    trace!("{:?}: {:.40}", connection.client(), request.sql.rsplit("; ").next().unwrap_or(""));
+                    output.extend(self.answer(request).await?);
+                }
+                connection.send(&output);
+                let len: usize = requests.iter().map(|request| request.bytes.len()).sum();
+                input.drain(..len);
+            }
+        }
+        Ok(())
+    }
+
+    fn process<T>(&self, work: impl FnOnce(&mut Process) -> T) -> Result<T, Crashed> {
+        self.cluster.processes.borrow_mut().get_mut(&self.pid).map(work).ok_or(Crashed)
+    }
+
+    /// Waits while `is_blocked`. Returns false if a cancel request or the deadline comes first.
+    async fn wait(
+        &self,
+        activity: Activity,
+        deadline: Instant,
+        is_blocked: impl Fn(&Cluster) -> bool,
+    ) -> Result<bool, Crashed> {
+        if !is_blocked(&self.cluster) {
+            return Ok(true);
+        }
+        self.process(|process| process.activity = activity)?;
+        trace!("   {activity:?}");
+        while self.process(|process| process.activity)? == activity
+            && is_blocked(&self.cluster)
+            && timeout_at(deadline, self.cluster.changed.notified()).await.is_some()
+        {}
+        self.process(|process| process.activity = Activity::Idle)?;
+        self.cluster.changed.notify_waiters();
+        Ok(!is_blocked(&self.cluster))
+    }
+
+    /// The error of a call that cannot begin.
+    async fn refusal(&self, call: &str) -> Result<Option<Vec<u8>>, Crashed> {
+        let are_rows_locked = |cluster: &Cluster| {
+            cluster.processes.borrow().values().any(|it| it.activity == Activity::WaitsForStandby)
+        };
+        let statement_timeout = now().plus(DEFAULT_TIMEOUT * 9 / 10);
+        if !self.wait(Activity::WaitsForRows, statement_timeout, are_rows_locked).await? {
+            return Ok(Some(wire::error("57014", "canceling statement")));
+        }
+        // Some rows still fit into pages that exist.
+        let fits = || plan().is_stormy() && chance(0.3);
+        if self.cluster.is_full.get() && [SUBMIT, RENEW, HEARTBEAT].contains(&call) && !fits() {
+            checks::excuse(Excuse::Rejections);
+            return Ok(Some(wire::error("53100", "could not extend file")));
+        }
+        Ok(None)
+    }
+
+    async fn answer(&mut self, request: &Request<'_>) -> Result<Vec<u8>, Crashed> {
+        let mut reply = Vec::new();
+        if let Some(signature) = request.signature {
+            reply = [message(b'1', b""), message(b'2', b""), message(b't', signature)].concat();
+        }
+        if let Some(call) = request.sql.strip_prefix(CALL)
+            && let Some(error) = self.refusal(call).await?
+        {
+            self.status = if self.status == b'T' { b'E' } else { b'I' };
+            return Ok([reply, error, message(b'Z', &[self.status])].concat());
+        }
+        let (session, now, bytes) = (self.pid, self.cluster.micros(), request.bytes.to_vec());
+        let mut exchange = Exchange { session, now, request: bytes, reply, ..Exchange::default() };
+        for sql in request.sql.split("; ") {
+            let reply = self.execute(sql, &request.parameters, &mut exchange)?;
+            exchange.reply.extend(reply);
+        }
+        checks::servers_changed();
+        // A lone server does not do what a standby or a pooler does.
+        let is_up_to_pooler = request.sql.contains("LISTEN") || request.sql.contains(SETUP);
+        if Machine::current() == self.cluster.primary() && !(self.cluster.is_pooled && is_up_to_pooler) {
+            recording::add(&exchange);
+        }
+        if exchange.needs_flush
+            && !self.wait(Activity::WaitsForStandby, Instant::FAR, Cluster::lacks_required_standby).await?
+        {
+            exchange.reply.extend(wire::unreplicated());
+        }
+        Ok([exchange.reply, message(b'Z', &[self.status])].concat())
+    }
+
+    fn execute(
+        &mut self,
+        sql: &str,
+        parameters: &[Option<&[u8]>],
+        exchange: &mut Exchange,
+    ) -> Result<Vec<u8>, Crashed> {
+        let (verb, rest) = sql.split_once(' ').unwrap_or((sql, ""));
+        // A backend that a pooler has lent listens for whichever client has it next.
+        let channel = (verb == "LISTEN" && !self.cluster.is_pooled).then(|| rest.to_owned());
+        self.process(|_| ())?;
+        match verb {
+            "SET" => {}
+            "BEGIN" => self.status = b'T',
+            "COMMIT" if std::mem::replace(&mut self.status, b'I') == b'E' => return Ok(completion("ROLLBACK")),
+            "COMMIT" => {}
+            "LISTEN" | "UNLISTEN" => self.process(|process| process.channel = channel)?,
+            _ => return Ok(self.select(sql, parameters, exchange).encode()),
+        }
+        Ok(completion(verb))
+    }
+
+    fn select(&self, sql: &str, parameters: &[Option<&[u8]>], exchange: &mut Exchange) -> Table {
+        let (cluster, parameter) = (&self.cluster, |at: usize| parameters[at].expect("a value"));
+        match sql {
+            "SELECT" => Table::of_row(&[], &[]),
+            VERSION => Table::of_row(&[("version", Int4)], &[&int4(1)]),
+            PROBE => {
+                self.notify(parameter(0), parameter(1), exchange);
+                Table::of_row(&[("pg_notify", Text), ("is_listening", Bool)], &[b"", &[0]])
+            }
+            NOTIFY => {
+                let (channels, payloads) = (elements(parameter(0)), elements(parameter(1)));
+                for (channel, payload) in channels.iter().flatten().zip(payloads.iter().flatten()) {
+                    self.notify(channel, payload, exchange);
+                }
+                Table::of_row(&[("count", Int8)], &[&int8(channels.len())])
+            }
+            _ if sql.starts_with(SETUP) => {
+                let is_standby = Machine::current() != cluster.primary();
+                let role = Some(vec![if is_standby { b't' } else { b'f' }]);
+                let direct = (!cluster.is_pooled).then(|| vec![b't']);
+                let columns = &[("standby", Bool), ("read_only", Bool), ("direct", Bool)];
+                Table { columns, rows: vec![vec![role.clone(), role, direct]] }
+            }
+            _ if sql.starts_with(SETTINGS) => Table::of_row(
+                &[("version", Text), ("fsync", Bool), ("is_asynchronous", Bool)],
+                &[b"15.0", &[1], &[u8::from(cluster.replication != Replication::Synchronous)]],
+            ),
+            _ => self.call(sql.strip_prefix(CALL).unwrap_or(sql), parameters, exchange),
+        }
+    }
+
+    fn call(&self, call: &str, parameters: &[Option<&[u8]>], exchange: &mut Exchange) -> Table {
+        assert_eq!(Machine::current(), self.cluster.primary(), "a standby is asked for {call}");
+        let (now, parameter) = (exchange.now, |at: usize| parameters[at].expect("a value"));
+        match call {
+            "list_one($1, $2::regclass)" => return list::one(&self.cluster.tables(), parameter(0), now),
+            "list_waits($1)" => return list::waits(&self.cluster.tables(), parameter(0), now),
+            _ => {}
+        }
+        let items = |tokens: Option<usize>, spans: usize| -> Vec<Item<'_>> {
+            let [names, ids, spans] = [0, 1, spans].map(|at| elements(parameter(at)));
+            let tokens = tokens.map_or(vec![None; ids.len()], |at| elements(parameter(at)));
+            let item = |at: usize| {
+                let token = tokens[at].map(bigint);
+                Some(Item { name: names[at]?, id: ids[at]?, token, span: bigint(spans[at]?) })
+            };
+            (0..ids.len()).map(|at| item(at).expect("an item")).collect()
+        };
+        let table = self.cluster.commit(|tables| {
+            let mut transaction = Transaction::new(tables, now);
+            let table = match call {
+                SUBMIT => transaction.submit(parameter(0)),
+                RENEW => transaction.renew(&items(Some(2), 3)),
+                HEARTBEAT => transaction.heartbeat(&items(None, 2), parameter(3), bigint(parameter(4))),
+                _ => panic!("the stand-in does not know the statement {call}"),
+            };
+            exchange.needs_flush = transaction.needs_flush;
+            // More often than a real server, so that short runs have it.
+            exchange.cleans_up = call == SUBMIT && fastrand::usize(..16) < table.rows.len();
+            if exchange.cleans_up {
+                tables.clean_up(now);
+            }
+            table
+        });
+        if exchange.needs_flush || plan().is_stormy() && chance(0.1) {
+            self.cluster.flush();
+        }
+        table
+    }
+
+    fn notify(&self, channel: &[u8], payload: &[u8], exchange: &mut Exchange) {
+        for (pid, process) in self.cluster.processes.borrow().iter() {
+            if process.channel.as_ref().is_some_and(|own| own.as_bytes() == channel) {
+                let notification = wire::notification(channel, payload);
+                process.connection.send(&notification);
+                exchange.notifications.push((*pid, notification));
+            }
+        }
+    }
+}

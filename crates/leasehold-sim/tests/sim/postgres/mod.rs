@@ -1,0 +1,3 @@
+//! The PostgreSQL client and its stand-in.
+
+mod replay;

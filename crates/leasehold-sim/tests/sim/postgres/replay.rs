@@ -1,0 +1,242 @@
+//! Sends the requests of simulated runs to a real server, one at a time, and compares all that they cause.
+
+use std::collections::BTreeMap;
+use std::io::{BufReader, Read as _, Write as _};
+use std::net::TcpStream;
+
+use leasehold::stores::postgres::{PostgresConfig, schema_sql};
+use leasehold_chaos::WAIT_TIMEOUT;
+use leasehold_chaos::postgres::{PostgresServer, Session};
+use leasehold_sim::simulate;
+use leasehold_sim::stores::STORES;
+use leasehold_sim::stores::postgres::{Exchange, message, next_message, next_text, record};
+
+/// The replay ends when it has seen all of these in requests or replies, and at least `EXCHANGES`.
+const VARIETY: [&str; 16] = [
+    "granted",
+    "queued",
+    "busy",
+    "withdrawn",
+    "released",
+    "not held",
+    "held by other",
+    r#""verb":"revoke""#,
+    r#""mode":"s""#,
+    r#""mode":"p2-3""#,
+    "renew(",
+    "heartbeat(",
+    "list_one(",
+    "list_waits(",
+    "count(pg_notify",
+    "BEGIN",
+];
+const EXCHANGES: usize = 5_000;
+
+/// Gives the test control of the time and the cleanup, and shows it which commits wait for the disk.
+const CONTROLS: &str = "
+    SET search_path = leasehold;
+    CREATE SEQUENCE now; CREATE SEQUENCE cleans_up MINVALUE 0; CREATE SEQUENCE flushes;
+    CREATE OR REPLACE FUNCTION clock() RETURNS bigint LANGUAGE sql AS 'SELECT last_value FROM now';
+    CREATE OR REPLACE FUNCTION require_flush() RETURNS text LANGUAGE sql AS $$ SELECT nextval('flushes')::text $$;
+    DO $$ BEGIN EXECUTE replace(pg_get_functiondef('submit'::regproc),
+      'random() * 64 < cardinality(replies)', '(SELECT last_value = 1 FROM cleans_up)'); END $$;
+    SELECT nextval('flushes')";
+const RESET: &str = "DELETE FROM lock; DELETE FROM holder; DELETE FROM tombstone; \
+    TRUNCATE waiter RESTART IDENTITY; UPDATE cleanup SET token_floor = 0";
+
+/// A message's kind, and its body without what only a real server knows.
+type Message = (char, String);
+
+#[derive(Debug, PartialEq, Eq)]
+struct Effects {
+    reply: Vec<Message>,
+    needs_flush: bool,
+    notifications: BTreeMap<u32, Vec<Message>>,
+}
+
+fn contains(bytes: &[u8], text: &str) -> bool {
+    String::from_utf8_lossy(bytes).contains(text)
+}
+
+fn messages(mut bytes: &[u8]) -> Vec<Message> {
+    let all = std::iter::from_fn(|| next_message(&mut bytes));
+    let comparable = |(kind, mut body): (u8, &[u8])| {
+        let mut text = String::new();
+        match kind {
+            b'T' => {
+                body = &body[2..];
+                while !body.is_empty() {
+                    let (name, field) = (next_text(&mut body), body.split_off(..18).unwrap());
+                    text = format!("{text}{name} {:?} ", &field[6..10]);
+                }
+            }
+            // Without the sender's process id.
+            b'A' => text = body[4..].escape_ascii().to_string(),
+            _ => text = body.escape_ascii().to_string(),
+        }
+        (char::from(kind), text)
+    };
+    all.map(comparable).collect()
+}
+
+/// Leaves out what the request does not determine.
+fn normalized(mut reply: Vec<Message>, request: &[u8]) -> Vec<Message> {
+    reply.retain(|(kind, _)| *kind != 'D' || !contains(request, "server_version"));
+    if contains(request, "renew(") || contains(request, "heartbeat(") {
+        // Their rows come from joins.
+        reply.sort();
+    }
+    reply
+}
+
+struct Backend(BufReader<TcpStream>);
+
+impl Backend {
+    fn connect(port: u16) -> Self {
+        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let mut backend = Self(BufReader::new(stream));
+        backend.call(&message(0, b"\0\x03\0\0user\0tester\0database\0postgres\0\0")[1..]);
+        backend
+    }
+
+    /// Returns the messages before `ReadyForQuery`.
+    fn call(&mut self, request: &[u8]) -> Vec<Message> {
+        self.0.get_mut().write_all(request).unwrap();
+        let mut reply = Vec::new();
+        loop {
+            let mut head = [0; 5];
+            self.0.read_exact(&mut head).unwrap();
+            let mut body = vec![0; u32::from_be_bytes(head[1..].try_into().unwrap()) as usize - 4];
+            self.0.read_exact(&mut body).unwrap();
+            match head[0] {
+                b'Z' => return messages(&reply),
+                // A setting has changed.
+                b'S' => {}
+                kind => reply.extend(message(kind, &body)),
+            }
+        }
+    }
+}
+
+/// The request for a server with other process ids, which may be slow.
+fn adapted(exchange: &Exchange) -> Vec<u8> {
+    let Some((b'Q', sql)) = next_message(&mut &exchange.request[..]) else { return exchange.request.clone() };
+    let sql = String::from_utf8_lossy(sql).replace("_timeout = ", "_timeout = 9999").replace("'1800'", "'0'");
+    message(b'Q', sql.replace(&format!("pg_backend_pid() = {} ", exchange.session), "true ").as_bytes())
+}
+
+struct Replayer {
+    control: Session,
+    flushes: String,
+    /// By the stand-in's process id.
+    sessions: BTreeMap<u32, Backend>,
+    idle: Vec<Backend>,
+    server: PostgresServer,
+}
+
+impl Replayer {
+    fn start() -> Self {
+        let server = PostgresServer::start();
+        let mut control = server.session();
+        control.sql(&schema_sql(&PostgresConfig::from_url(&server.url()).unwrap()));
+        let flushes = control.sql(CONTROLS);
+        Self { control, flushes, sessions: BTreeMap::new(), idle: Vec::new(), server }
+    }
+
+    /// Describes the first difference.
+    fn replay(&mut self, tape: &[Exchange]) -> Result<(), String> {
+        self.control.sql(RESET);
+        let mut last_use = BTreeMap::new();
+        for (at, exchange) in tape.iter().enumerate() {
+            let receivers = exchange.notifications.iter().map(|(session, _)| *session);
+            last_use.extend(receivers.chain([exchange.session]).map(|session| (session, at)));
+        }
+        for (at, exchange) in tape.iter().enumerate() {
+            let (real, simulated) = (self.send(exchange), recorded(exchange));
+            if real != simulated {
+                let request = exchange.request.escape_ascii();
+                return Err(format!("request {at}: {request}\n     real: {real:?}\nsimulated: {simulated:?}"));
+            }
+            for (session, _) in last_use.iter().filter(|(_, last)| **last == at) {
+                let Some(mut backend) = self.sessions.remove(session) else { continue };
+                backend.call(&message(b'Q', b"UNLISTEN *\0"));
+                self.idle.push(backend);
+            }
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, exchange: &Exchange) -> Effects {
+        let (now, cleans_up) = (exchange.now, u8::from(exchange.cleans_up));
+        self.control.sql(&format!("SELECT setval('now', {now}), setval('cleans_up', {cleans_up})"));
+        let connect = || self.idle.pop().unwrap_or_else(|| Backend::connect(self.server.port()));
+        let reply = self.sessions.entry(exchange.session).or_insert_with(connect).call(&adapted(exchange));
+        let (own, reply): (Vec<_>, _) = reply.into_iter().partition(|(kind, _)| *kind == 'A');
+        let mut notifications = BTreeMap::from([(exchange.session, own)]);
+        if contains(&exchange.request, "pg_notify") {
+            // A backend delivers its notifications before it ends a statement.
+            for (session, backend) in &mut self.sessions {
+                let received = backend.call(&message(b'Q', b"SELECT\0")).into_iter();
+                notifications.entry(*session).or_default().extend(received.filter(|(kind, _)| *kind == 'A'));
+            }
+        }
+        notifications.retain(|_, received| !received.is_empty());
+        let flushes = self.control.sql("SELECT last_value FROM flushes");
+        let needs_flush = std::mem::replace(&mut self.flushes, flushes) != self.flushes;
+        Effects { reply: normalized(reply, &exchange.request), needs_flush, notifications }
+    }
+}
+
+fn recorded(exchange: &Exchange) -> Effects {
+    let mut notifications = BTreeMap::<_, Vec<_>>::new();
+    for (session, notification) in &exchange.notifications {
+        notifications.entry(*session).or_default().extend(messages(notification));
+    }
+    let reply = normalized(messages(&exchange.reply), &exchange.request);
+    Effects { reply, needs_flush: exchange.needs_flush, notifications }
+}
+
+fn tape(seed: u64) -> Vec<Exchange> {
+    let store = STORES.iter().find(|store| store.name == "postgres").unwrap();
+    record(|| drop(simulate(store, seed)))
+}
+
+#[test]
+fn stand_in_does_what_a_real_server_does() {
+    let wanted = std::env::var("LEASEHOLD_REPLAY").map_or(EXCHANGES, |count| count.parse().unwrap());
+    let (mut replayer, mut unseen, mut count) = (Replayer::start(), VARIETY.to_vec(), 0);
+    for seed in 0.. {
+        assert!(seed < 500 + wanted as u64 / 10, "no run has {unseen:?}");
+        let (tape, unseen_before) = (tape(seed), unseen.len());
+        unseen.retain(|text| !tape.iter().any(|it| contains(&it.request, text) || contains(&it.reply, text)));
+        if count < wanted || unseen.len() < unseen_before {
+            replayer.replay(&tape).unwrap_or_else(|difference| panic!("seed {seed}, {difference}"));
+            count += tape.len();
+        }
+        if count >= wanted && unseen.is_empty() {
+            return println!("{count} requests had the same effects");
+        }
+    }
+}
+
+#[test]
+fn comparison_notices_a_falsified_reply_flush_or_notification() {
+    let hands_off = |it: &Exchange| contains(&it.request, "count(pg_notify") && !it.notifications.is_empty();
+    let grants = |it: &Exchange| contains(&it.reply, "granted");
+    let tape = (0..100).map(tape).find(|tape| tape.iter().any(hands_off)).unwrap();
+    let (grant, hand_off) = (tape.iter().position(grants).unwrap(), tape.iter().position(hands_off).unwrap());
+    let falsifications: [(usize, fn(&mut Exchange)); 3] = [
+        (grant, |exchange| exchange.now += 1),
+        (grant, |exchange| exchange.needs_flush = false),
+        (hand_off, |exchange| exchange.notifications[0].0 += 1000),
+    ];
+    let mut replayer = Replayer::start();
+    for (at, falsify) in falsifications {
+        let mut tape = tape.clone();
+        falsify(&mut tape[at]);
+        let difference = replayer.replay(&tape).unwrap_err();
+        assert!(difference.starts_with(&format!("request {at}:")), "{difference}");
+        replayer.sessions.clear();
+    }
+}
