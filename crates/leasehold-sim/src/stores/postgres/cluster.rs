@@ -166,6 +166,13 @@ impl Cluster {
         self.changed.notify_waiters();
     }
 
+    /// Cancels every statement that waits, like an operator with `pg_cancel_backend`.
+    pub fn cancel_statements(&self) {
+        trace!("an operator cancels all statements");
+        self.processes.borrow_mut().values_mut().for_each(|process| process.activity = Activity::Idle);
+        self.changed.notify_waiters();
+    }
+
     /// Crashes the primary, which is back after `outage` with what it has flushed.
     pub fn restart(&self, outage: Duration) {
         self.run_wal_writer();

@@ -90,6 +90,10 @@ impl Backend for Postgres {
             if has_standby && chance(0.6) {
                 cluster.cut_off_standby(true);
                 sleep(plan().long_delay()).await;
+                if chance(0.5) {
+                    cluster.cancel_statements();
+                    sleep(plan().long_delay()).await;
+                }
             }
             match fastrand::u8(..5) {
                 0 if has_standby => return cluster.cut_off_standby(false),

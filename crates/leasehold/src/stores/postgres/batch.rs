@@ -10,6 +10,7 @@ use tokio_postgres::types::Type;
 use super::request::Request;
 use super::rows::{Reply, malformed};
 use super::shared::SharedState;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::{shielded, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result};
@@ -51,6 +52,7 @@ async fn run(shared: Arc<SharedState>, mut queue: mpsc::UnboundedReceiver<Pendin
         if let Some(cause) = &outage {
             let overdue = clock::now().minus(shared.connector.config.timeout / 2);
             for pending in batch.extract_if(.., |pending| pending.queued_at < overdue) {
+                host::reached(Branch::UnsentRequest);
                 let error = Error::new(ErrorKind::Unavailable, "not sent, because an earlier request failed");
                 let _ = pending.caller.send(Err(error.caused_by(cause.clone())));
             }

@@ -94,10 +94,10 @@ impl Listener {
         let mut work = pin!(work);
         let output = loop {
             tokio::select! {
-            biased;
-                           output = &mut work => break output,
-                           Some(event) = self.events.recv() => self.dispatch(event),
-                       }
+                biased;
+                output = &mut work => break output,
+                Some(event) = self.events.recv() => self.dispatch(event),
+            }
         };
         while let Ok(event) = self.events.try_recv() {
             self.dispatch(event);

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 
 use super::rows::{HandOff, Reply, attempt};
 use crate::clock::collections::HashMap;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::{locked, shielded};
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, refresh_interval};
@@ -124,6 +125,10 @@ impl Waiters {
             Some(Woken::Granted { grant, sent }) if clock::now().since(sent.boot) < grant.ttl / 2 => {
                 Woken::Granted { grant, sent }
             }
+            Some(Woken::Granted { .. }) => {
+                host::reached(Branch::AgedHandOff);
+                Woken::Look
+            }
             _ => Woken::Look,
         };
         table.remove(&id);
@@ -134,6 +139,9 @@ impl Waiters {
         let Some(hand_off) = HandOff::parse(message) else { return };
         self.update(hand_off.claim, |waiter| {
             let is_current = hand_off.attempt >= attempt(waiter.confirmed.boot);
+            if !is_current {
+                host::reached(Branch::OvertakenHandOff);
+            }
             waiter.finish(is_current.then_some(hand_off.grant));
         });
     }
@@ -203,8 +211,12 @@ impl Waiters {
     pub(super) fn due(&self, now: Instant) -> Vec<Due> {
         let mut table = locked(&self.table);
         table.retain(|_, waiter| {
-            Arc::strong_count(&waiter.wake) > 1
-                || now.since(waiter.last_active) < refresh_interval(waiter.ttl)
+            let is_wanted = Arc::strong_count(&waiter.wake) > 1
+                || now.since(waiter.last_active) < refresh_interval(waiter.ttl);
+            if !is_wanted {
+                host::reached(Branch::AbandonedWaiter);
+            }
+            is_wanted
         });
         let overdue = table.values().filter(|waiter| waiter.due.is_some_and(|due| due <= now));
         let Some(interval) = overdue.map(|waiter| now.since(waiter.confirmed.boot)).max() else {

@@ -17,6 +17,7 @@ use tokio_postgres::{AsyncMessage, Client, Row, SimpleQueryMessage};
 
 use super::parameter::Parameter;
 use super::session::{self, Driver, Session};
+use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::stores::postgres::error;
@@ -169,7 +170,10 @@ async fn serve(
                 }
                 // A commit whose wait for a standby is cancelled succeeds, after a warning that has no code of
                 // its own. Closing before the reply is complete makes the outcome `Unknown`.
-                Some(Ok(AsyncMessage::Notice(notice))) if notice.file() == Some("syncrep.c") => break,
+                Some(Ok(AsyncMessage::Notice(notice))) if notice.file() == Some("syncrep.c") => {
+                    host::reached(Branch::UnreplicatedCommit);
+                    break;
+                }
                 Some(Ok(_)) => {}
                 Some(Err(_)) | None => break,
             },
