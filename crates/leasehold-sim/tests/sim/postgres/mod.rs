@@ -1,3 +1,4 @@
 //! The PostgreSQL client and its stand-in.
 
 mod replay;
+mod scripts;

@@ -1,0 +1,125 @@
+//! Faults in a fixed order.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use leasehold::clock::host::Branch;
+use leasehold::clock::{claim_id, now, sleep};
+use leasehold::store::{Acquired, Claim, Held, Name, Woken};
+use leasehold::{ErrorKind, Result};
+use leasehold_sim::backend::{Backend as _, Layout, add};
+use leasehold_sim::network::{Direction, Gate, connections};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scripted;
+use leasehold_sim::stores::postgres::{Postgres, Replication};
+
+async fn start(replication: Replication) -> (Rc<Postgres>, Rc<Process>, Rc<Process>) {
+    let postgres = Postgres::start_with(replication, false);
+    let layout: Layout = add(postgres.clone());
+    (postgres, Process::start(layout.clone()).await, Process::start(layout).await)
+}
+
+fn claim(ttl: Duration) -> Claim {
+    Claim::new(Name::new("a").unwrap(), claim_id(), ttl)
+}
+
+fn acquire(process: &Rc<Process>, claim: &Claim) -> impl Future<Output = Result<Acquired>> + use<> {
+    let claim = claim.clone();
+    process.run(async move |process| process.store.acquire(&claim).await)
+}
+
+async fn take(process: &Rc<Process>, claim: &Claim) -> Held {
+    let Ok(Acquired::Granted(grant)) = acquire(process, claim).await else { panic!("not granted") };
+    Held::new(claim, &grant)
+}
+
+async fn release(process: &Rc<Process>, held: Held) {
+    process.run(async move |process| process.store.release(&held).await).await.unwrap();
+}
+
+fn first_connection(process: &Process) -> Gate {
+    connections(process.machine)[0]
+}
+
+#[test]
+fn acquire_that_arrives_after_its_release_has_no_effect() {
+    scripted(async {
+        let (postgres, process, _) = start(Replication::None).await;
+        let claim = claim(secs(60));
+        first_connection(&process).hold(Direction::Up);
+        assert_eq!(acquire(&process, &claim).await.unwrap_err().kind(), ErrorKind::Unknown);
+        release(&process, Held::unanswered(&claim)).await;
+        first_connection(&process).open(Direction::Up);
+        sleep(secs(1)).await;
+        assert_eq!(postgres.holds(&claim.name), []);
+    });
+}
+
+#[test]
+fn lease_of_a_late_hand_off_ends_before_the_server_frees_the_lock() {
+    scripted(async {
+        let (postgres, holder, waiter) = start(Replication::None).await;
+        let (held, claim) = (take(&holder, &claim(secs(60))).await, claim(secs(20)).with_queue(true));
+        let Ok(Acquired::Queued(ticket)) = acquire(&waiter, &claim).await else { panic!("not queued") };
+        let woken = waiter.run(async move |process| process.store.wait_for_grant(&ticket).await);
+        first_connection(&waiter).hold(Direction::Down);
+        release(&holder, held).await;
+        sleep(secs(1)).await;
+        first_connection(&waiter).open(Direction::Down);
+        let Woken::Granted { grant, sent } = woken.await else { panic!("not granted") };
+        let end = waiter.machine.true_time(sent.boot.plus(grant.ttl));
+        assert!(end <= postgres.holds(&claim.name)[0].until);
+    });
+}
+
+#[test]
+fn grant_that_the_synchronous_standby_lacks_is_not_reported() {
+    let report = scripted(async {
+        let (postgres, process, other) = start(Replication::Synchronous).await;
+        postgres.cluster.cut_off_standby(true);
+        let reply = acquire(&process, &claim(secs(60)));
+        sleep(ms(100)).await;
+        postgres.cluster.cancel_statements();
+        assert_eq!(reply.await.unwrap_err().kind(), ErrorKind::Unknown);
+        postgres.cluster.fail_over(secs(10));
+        sleep(ms(100)).await;
+        take(&other, &claim(secs(60))).await;
+    });
+    assert_eq!(report.branches[&Branch::UnreplicatedCommit], 1);
+}
+
+#[test]
+fn crash_undoes_only_the_release_of_a_short_lease() {
+    for (ttl, holds) in [(secs(50), 1), (secs(70), 0)] {
+        scripted(async move {
+            let (postgres, process, _) = start(Replication::None).await;
+            let claim = claim(ttl);
+            release(&process, take(&process, &claim).await).await;
+            postgres.cluster.restart(ms(100));
+            assert_eq!(postgres.holds(&claim.name).len(), holds);
+        });
+    }
+}
+
+#[test]
+fn waiter_that_is_woken_and_not_polled_loses_the_lock_after_one_lease() {
+    scripted(async {
+        let (_, holder, waiter) = start(Replication::None).await;
+        let (held, hung) = (take(&holder, &claim(secs(60))).await, claim(secs(5)).with_queue(true));
+        let Ok(Acquired::Queued(ticket)) = acquire(&waiter, &hung).await else { panic!("not queued") };
+        let (resume, resumed) = tokio::sync::oneshot::channel();
+        let woken = waiter.run(async move |process| {
+            let mut wait = process.store.wait_for_grant(&ticket);
+            assert!(futures_util::FutureExt::now_or_never(&mut wait).is_none());
+            resumed.await.unwrap();
+            wait.await
+        });
+        release(&holder, held).await;
+        let released = now();
+        holder.run(async |process| drop(process.locks.mutex("a").lock().await.unwrap())).await;
+        assert!((ms(4900)..ms(5100)).contains(&now().since(released)));
+        resume.send(()).unwrap();
+        assert!(matches!(woken.await, Woken::Look));
+    });
+}
