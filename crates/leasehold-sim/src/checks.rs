@@ -62,6 +62,8 @@ struct State {
     /// By node, lock and claim: when the lease would have ended.
     ghosts: BTreeMap<(usize, Name, ClaimId), Duration>,
     breaking: Vec<(Name, ClaimId)>,
+    /// The claims that a server has again, although they had ended.
+    returned: BTreeSet<ClaimId>,
     excuses: BTreeSet<Excuse>,
 }
 
@@ -126,6 +128,12 @@ pub fn losing_data(change: impl FnOnce()) {
     if walls().min() <= last.map(|token| token.get().into()) {
         excuse(Excuse::TokenOrder);
     }
+}
+
+/// Admits that a server has a claim again that had ended. If it is resent, it gets its former token.
+pub fn claim_returns(id: ClaimId) {
+    excuse(Excuse::Leftovers);
+    STATE.with_borrow_mut(|state| state.returned.insert(id));
 }
 
 /// Announces that an operator is about to break this claim's lock. Its holds become ghosts when they vanish.
@@ -206,7 +214,8 @@ impl Reliance {
             *any = Some(*token).max(*any);
             last
         });
-        if last >= Some(*token) && !is_excused(Excuse::TokenOrder) {
+        let is_resumed = last == Some(*token) && STATE.with_borrow(|state| state.returned.contains(id));
+        if last >= Some(*token) && !is_resumed && !is_excused(Excuse::TokenOrder) {
             fail(Violation::TokenOrder, format!("{} got {token} after {last:?}", short(*id)));
         }
     }

@@ -12,7 +12,7 @@ use super::recording;
 use super::rules::claim_id;
 use super::tables::{SECOND, Tables};
 use crate::backend::Hold;
-use crate::checks::{self, Excuse};
+use crate::checks;
 use crate::machine::{Machine, Role, elapsed};
 use crate::network::{self, Connection};
 use crate::plan::plan;
@@ -197,12 +197,9 @@ impl Cluster {
                 promote();
             });
         } else {
-            self.admitting_returns(|| {
-                self.go_back_to(replicated);
-                // Only the new primary's clock may cost a holder anything.
-                checks::servers_changed();
-                checks::shortening_leases(promote);
-            });
+            self.admitting_returns(|| self.go_back_to(replicated));
+            // Only the new primary's clock may cost a holder anything.
+            self.admitting_returns(|| checks::losing_holds(promote));
         }
         trace!("{:?} is promoted", self.primary());
         self.cut_off_standby(false);
@@ -222,13 +219,14 @@ impl Cluster {
         (copies.flushed, copies.current) = (tables.clone(), tables);
     }
 
-    /// Excuses leftovers if `change` brings back a waiter, or a holder with at most 60 s of its lease left.
+    /// Lets `change` bring back a waiter, or a holder with at most 60 s of its lease left.
     fn admitting_returns(&self, change: impl FnOnce()) {
         let before = self.claims(i64::MAX);
         change();
-        if self.claims(60 * SECOND).iter().any(|claim| !before.contains(claim)) {
-            checks::excuse(Excuse::Leftovers);
-        }
+        self.claims(60 * SECOND)
+            .into_iter()
+            .filter(|id| !before.contains(id))
+            .for_each(checks::claim_returns);
         checks::servers_changed();
     }
 

@@ -44,10 +44,11 @@ fn entries(name: &[u8], lock: &Lock, waiters: &[&Waiter], now: i64) -> Vec<Vec<V
         [blob(kind), blob(name), int8(now), int8(waiters.len())].map(Some).into_iter().chain(rest).collect()
     };
     let mut rows = vec![entry("lock", [None, None, None, lock.last_token.map(int8), None, None, None])];
-    let holders = lock.live_holders(now).map(|it| {
-        ("holder", &it.claim, [None, Some(it.token), Some(it.expires - now), Some(it.since)])
-    });
-    let waiters = waiters.iter().map(|it| ("waiter", &it.claim, [Some(it.place), None, None, Some(it.since)]));
+    let holders = lock
+        .live_holders(now)
+        .map(|it| ("holder", &it.claim, [None, Some(it.token), Some(it.expires - now), Some(it.since)]));
+    let waiters =
+        waiters.iter().map(|it| ("waiter", &it.claim, [Some(it.place), None, None, Some(it.since)]));
     for (kind, claim, numbers) in holders.chain(waiters) {
         let [place, token, remaining, since] = numbers.map(|number| number.map(int8));
         let [id, mode, record] = [blob(&claim.id), blob(&claim.mode), blob(&claim.record)].map(Some);

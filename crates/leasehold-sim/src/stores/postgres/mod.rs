@@ -52,7 +52,8 @@ impl Postgres {
         let listen = |&machine: &Machine| {
             let cluster = cluster.clone();
             let serve = move |connection| session::serve(cluster.clone(), connection).map(drop);
-            network::listen(machine, move |connection| scheduler::spawn(machine, serve(connection))).to_string()
+            network::listen(machine, move |connection| scheduler::spawn(machine, serve(connection)))
+                .to_string()
         };
         let hosts: Vec<String> = cluster.machines.iter().map(listen).collect();
         Rc::new(Self { url: format!("postgres://app@{}/locks?sslmode=disable", hosts.join(",")), cluster })

@@ -108,7 +108,9 @@ impl<'a> Transaction<'a> {
         match verb {
             "release" => self.release(item, &claim.id, request["is_waiting"] == true),
             _ if self.tables.tombstones.contains_key(&key) => self.answer(item, "withdrawn", None, None),
-            "revoke" => self.revoke(item, claim, &bytea(&request["victim"]), request["victim_token"].as_i64()),
+            "revoke" => {
+                self.revoke(item, claim, &bytea(&request["victim"]), request["victim_token"].as_i64())
+            }
             "acquire" => {
                 let contact = request["channel"].as_str().map(|channel| Contact {
                     alive_until: self.now + number(&request["alive_for"]),
@@ -206,7 +208,9 @@ impl<'a> Transaction<'a> {
         trace!("      hands off to {}", short(id));
         let token = self.grant(Claim { ttl, ..claim });
         let mut row = vec![None; REPLY.len() - 2];
-        row.extend([blob(contact.channel), blob(format!("{id} {token} {ttl} {}", contact.attempt))].map(Some));
+        row.extend(
+            [blob(contact.channel), blob(format!("{id} {token} {ttl} {}", contact.attempt))].map(Some),
+        );
         self.rows.push(row);
     }
 

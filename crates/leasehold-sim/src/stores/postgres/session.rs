@@ -57,7 +57,8 @@ pub(super) async fn serve(cluster: Rc<Cluster>, mut connection: Connection) -> O
     assert_eq!(code, LOGIN, "the stand-in has no TLS");
     let (pid, machine) = (cluster.last_pid.get() + 1, Machine::current());
     cluster.last_pid.set(pid);
-    let process = Process { machine, connection: connection.clone(), channel: None, activity: Activity::Idle };
+    let process =
+        Process { machine, connection: connection.clone(), channel: None, activity: Activity::Idle };
     cluster.processes.borrow_mut().insert(pid, process);
     let key = [pid.to_be_bytes(), [0; 4]].concat();
     connection.send(&[message(b'R', &[0; 4]), message(b'K', &key), message(b'Z', b"I")].concat());
@@ -77,7 +78,11 @@ impl Session {
             while let Some(requests) = Request::transaction(&input) {
                 let mut output = Vec::new();
                 for request in &requests {
-                    trace!("{:?}: {:.40}", connection.client(), request.sql.rsplit("; ").next().unwrap_or(""));
+                    trace!(
+                        "{:?}: {:.40}",
+                        connection.client(),
+                        request.sql.rsplit("; ").next().unwrap_or("")
+                    );
                     output.extend(self.answer(request).await?);
                 }
                 connection.send(&output);
@@ -175,7 +180,9 @@ impl Session {
         match verb {
             "SET" => {}
             "BEGIN" => self.status = b'T',
-            "COMMIT" if std::mem::replace(&mut self.status, b'I') == b'E' => return Ok(completion("ROLLBACK")),
+            "COMMIT" if std::mem::replace(&mut self.status, b'I') == b'E' => {
+                return Ok(completion("ROLLBACK"));
+            }
             "COMMIT" => {}
             "LISTEN" | "UNLISTEN" => self.process(|process| process.channel = channel)?,
             _ => return Ok(self.select(sql, parameters, exchange).encode()),

@@ -156,7 +156,9 @@ impl Replayer {
             let (real, simulated) = (self.send(exchange), recorded(exchange));
             if real != simulated {
                 let request = exchange.request.escape_ascii();
-                return Err(format!("request {at}: {request}\n     real: {real:?}\nsimulated: {simulated:?}"));
+                return Err(format!(
+                    "request {at}: {request}\n     real: {real:?}\nsimulated: {simulated:?}"
+                ));
             }
             for (session, _) in last_use.iter().filter(|(_, last)| **last == at) {
                 let Some(mut backend) = self.sessions.remove(session) else { continue };

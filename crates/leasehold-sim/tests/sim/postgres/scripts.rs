@@ -103,6 +103,38 @@ fn crash_undoes_only_the_release_of_a_short_lease() {
 }
 
 #[test]
+fn claim_whose_release_was_undone_gets_its_former_token() {
+    scripted(async {
+        let (postgres, process, _) = start(Replication::Synchronous).await;
+        let claim = claim(secs(50));
+        let held = take(&process, &claim).await;
+        release(&process, held.clone()).await;
+        postgres.cluster.fail_over(secs(10));
+        sleep(ms(100)).await;
+        assert_eq!(take(&process, &claim).await.token, held.token);
+    });
+}
+
+#[test]
+fn answered_release_of_a_long_lease_survives_a_failover_although_its_first_commit_was_cancelled() {
+    scripted(async {
+        let (postgres, process, _) = start(Replication::Synchronous).await;
+        let claim = claim(secs(600));
+        let held = take(&process, &claim).await;
+        postgres.cluster.cut_off_standby(true);
+        let released = process.run(async move |process| {
+            while process.store.release(&held).await.is_err() {
+                sleep(ms(500)).await;
+            }
+        });
+        sleep(secs(10)).await;
+        postgres.cluster.fail_over(secs(10));
+        released.await;
+        assert_eq!(postgres.holds(&claim.name), []);
+    });
+}
+
+#[test]
 fn waiter_that_is_woken_and_not_polled_loses_the_lock_after_one_lease() {
     scripted(async {
         let (_, holder, waiter) = start(Replication::None).await;
