@@ -73,9 +73,10 @@ impl Ledger {
     pub(crate) fn release(&self, held: &Held) -> Releasing<'_> {
         let (mut held, mut book) = (held.clone(), self.book());
         let state = book.table.begin(held.id);
+        let is_repeated = state.is_spent() || state.is_being_released();
         state.complete(&mut held);
         state.release(held.suspect);
-        Releasing { ledger: self, held, reply: None }
+        Releasing { ledger: self, held, is_repeated, reply: None }
     }
 
     /// Records a grant that was pushed to a waiter. Returns false if the waiter must not be given it.
@@ -162,6 +163,9 @@ pub(crate) struct Releasing<'a> {
     ledger: &'a Ledger,
     /// What to send.
     pub(crate) held: Held,
+    /// Whether an earlier release of the claim has no answer.
+    #[allow(dead_code, reason = "only some stores need it")]
+    pub(crate) is_repeated: bool,
     reply: Option<Result<Released>>,
 }
 

@@ -137,7 +137,9 @@ impl Store for PostgresStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let call = self.ledger.release(held);
+        let mut call = self.ledger.release(held);
+        // The standby may lack the first release. A tombstone makes this one wait for it, whatever it finds.
+        call.held.suspect |= call.is_repeated;
         self.shared.waiters.forget(held.id);
         let reply = match self.batcher.submit(Request::release(&call.held)).await {
             Ok(Reply::Released) => Ok(Released::Released),
