@@ -4,5 +4,5 @@
 mod claims;
 mod etcd;
 mod etcd_model;
-mod seeds;
 mod postgres;
+mod seeds;

@@ -20,7 +20,8 @@ const ENTRY: &[Column] = &[
 
 pub(super) fn one(tables: &Tables, name: &[u8], now: i64) -> Table {
     let lock = tables.locks.get(name).cloned().unwrap_or_default();
-    Table { columns: ENTRY, rows: entries(name, &lock, &Vec::from_iter(lock.live_waiters(now)), now) }
+    let waiters: Vec<_> = lock.live_waiters(now).collect();
+    Table { columns: ENTRY, rows: entries(name, &lock, &waiters, now) }
 }
 
 pub(super) fn waits(tables: &Tables, pattern: &[u8], now: i64) -> Table {

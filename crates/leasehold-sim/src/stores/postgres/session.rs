@@ -178,12 +178,11 @@ impl Session {
         let channel = (verb == "LISTEN" && !self.cluster.is_pooled).then(|| rest.to_owned());
         self.process(|_| ())?;
         match verb {
-            "SET" => {}
             "BEGIN" => self.status = b'T',
             "COMMIT" if std::mem::replace(&mut self.status, b'I') == b'E' => {
                 return Ok(completion("ROLLBACK"));
             }
-            "COMMIT" => {}
+            "COMMIT" | "SET" => {}
             "LISTEN" | "UNLISTEN" => self.process(|process| process.channel = channel)?,
             _ => return Ok(self.select(sql, parameters, exchange).encode()),
         }

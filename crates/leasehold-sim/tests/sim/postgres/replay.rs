@@ -46,6 +46,7 @@ const RESET: &str = "DELETE FROM lock; DELETE FROM holder; DELETE FROM tombstone
 
 /// A message's kind, and its body without what only a real server knows.
 type Message = (char, String);
+type Falsify = fn(&mut Exchange);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Effects {
@@ -204,6 +205,7 @@ fn tape(seed: u64) -> Vec<Exchange> {
     record(|| drop(simulate(store, seed)))
 }
 
+/// `LEASEHOLD_REPLAY` sets another number of requests.
 #[test]
 fn stand_in_does_what_a_real_server_does() {
     let wanted = std::env::var("LEASEHOLD_REPLAY").map_or(EXCHANGES, |count| count.parse().unwrap());
@@ -228,7 +230,7 @@ fn comparison_notices_a_falsified_reply_flush_or_notification() {
     let grants = |it: &Exchange| contains(&it.reply, "granted");
     let tape = (0..100).map(tape).find(|tape| tape.iter().any(hands_off)).unwrap();
     let (grant, hand_off) = (tape.iter().position(grants).unwrap(), tape.iter().position(hands_off).unwrap());
-    let falsifications: [(usize, fn(&mut Exchange)); 3] = [
+    let falsifications: [(usize, Falsify); 3] = [
         (grant, |exchange| exchange.now += 1),
         (grant, |exchange| exchange.needs_flush = false),
         (hand_off, |exchange| exchange.notifications[0].0 += 1000),
