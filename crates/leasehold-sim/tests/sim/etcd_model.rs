@@ -38,7 +38,6 @@ impl Watches {
 
 impl Client {
     async fn connect(server: &EtcdServer) -> Self {
-        #[expect(clippy::disallowed_types, reason = "the server is real")]
         let stream = tokio::net::TcpStream::connect(("127.0.0.1", server.port())).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let (calls, connection) = h2::client::handshake(stream).await.unwrap();
