@@ -7,49 +7,60 @@ use std::time::Duration;
 
 use redis::Value;
 
-use tokio::runtime::Handle;
-
 use super::format::LockValue;
 use super::store::RedisStore;
 use crate::clock;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::types::{ClaimId, Name, Result};
 
 /// Locks read per pipeline.
 const BATCH: usize = 100;
-/// How long to keep retrying on a new master.
-const RETRY_FOR: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Backoff while the master is unreachable, or still has a released lock.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Starts the task that checks each new master for recently released claims.
 pub(super) fn spawn_cleanup(store: &Arc<RedisStore>) {
-    let mut masters = store.connector.address_changes();
-    masters.mark_unchanged();
-    let (weak, runtime) = (Arc::downgrade(store), &store.context.runtime);
-    spawn_boxed(runtime, async move {
-        while masters.changed().await.is_ok() {
-            let Some(store) = Weak::upgrade(&weak) else { return };
-            spawn_boxed(&Handle::current(), clean_up(store));
+    let (mut terms, weak) = (store.connector.terms(), Arc::downgrade(store));
+    spawn_boxed(&store.context.runtime, async move {
+        while terms.changed().await.is_ok() {
+            let mut pause = MIN_PAUSE;
+            // This ends at the latest when the releases are forgotten. A new term cuts a pause short.
+            while needs_another_round(&weak).await {
+                let _ = clock::timeout_at(clock::now().plus(pause), terms.changed()).await;
+                pause = (pause * 2).min(MAX_PAUSE);
+            }
         }
     });
 }
 
-/// Releases every lock that the master still attributes to a released claim.
-async fn clean_up(store: Arc<RedisStore>) {
-    let until = clock::now().plus(RETRY_FOR);
+/// Releases every lock that the master still attributes to a released claim. Returns false once it has none.
+async fn needs_another_round(store: &Weak<RedisStore>) -> bool {
+    let Some(store) = store.upgrade() else { return false };
+    let mut has_leftovers = false;
     for names in store.recent_releases.names().chunks(BATCH) {
-        while let Err(error) = store.release_leftovers(names).await {
-            tracing::debug!(%error, "could not check the new master for recently released locks");
-            if !error.is_transient() || clock::now() >= until {
-                break;
+        match store.release_leftovers(names).await {
+            Ok(has_some) => has_leftovers |= has_some,
+            Err(error) => {
+                tracing::debug!(%error, "could not check the new master for recently released locks");
+                if error.is_transient() {
+                    return true;
+                }
             }
-            clock::sleep(RETRY_DELAY).await;
         }
     }
+    has_leftovers
 }
 
 impl RedisStore {
-    async fn release_leftovers(&self, names: &[Name]) -> Result<()> {
+    /// Whether a failover can bring back a lock that was released.
+    pub(super) fn can_fail_over(&self) -> bool {
+        self.context.sentinels().is_some() || self.context.shared.is_cluster
+    }
+
+    /// Returns whether there were any.
+    async fn release_leftovers(&self, names: &[Name]) -> Result<bool> {
         let deadline = self.deadline(None);
         let connection = self.connector.connection(deadline).await?;
         let mut reads = redis::Pipeline::with_capacity(names.len());
@@ -57,23 +68,28 @@ impl RedisStore {
             reads.cmd("GET").arg(self.keyspace.keys(name)?.lock());
         }
         let replies = connection.send_all(&reads, deadline).await?;
+        let mut has_leftovers = false;
         for (name, reply) in names.iter().zip(replies) {
             let Value::BulkString(value) = reply else { continue };
             match LockValue::parse(&value) {
-                LockValue::Claim { id, .. } => self.release_if_leftover(name, id),
+                LockValue::Claim { id, .. } => has_leftovers |= self.release_if_leftover(name, id),
                 LockValue::Group => {
                     for id in self.members(name, false).await?.iter().filter_map(|member| member.id) {
-                        self.release_if_leftover(name, id);
+                        has_leftovers |= self.release_if_leftover(name, id);
                     }
                 }
                 LockValue::Newer(_) | LockValue::Foreign(_) => {}
             }
         }
-        Ok(())
+        Ok(has_leftovers)
     }
 
-    /// Schedules a release if `id`, seen holding the lock, was already released by this store.
-    pub(super) fn release_if_leftover(&self, name: &Name, id: ClaimId) {
-        self.recent_releases.if_released(id, || self.waiting.orphaned(name, id));
+    /// Schedules a release if `id`, seen holding the lock, was already released by this store. Returns whether
+    /// it was.
+    pub(super) fn release_if_leftover(&self, name: &Name, id: ClaimId) -> bool {
+        self.recent_releases.if_released(id, || {
+            host::reached(Branch::LostRelease);
+            self.waiting.orphaned(name, id);
+        })
     }
 }

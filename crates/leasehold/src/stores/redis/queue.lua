@@ -350,7 +350,8 @@ local function queue_of(lock, fence, now_text, is_basic)
       kept = {}
       -- A failed hand-off to the last waiter has cleared the fence's queue mark.
       mark()
-    elseif call('EXISTS', front) == 0 then
+    elseif pcall('EXISTS', front) == 0 then
+      -- That fails for a missing key of a migrating slot, which must not prevent a release.
       call('DEL', alive)
     end
     return winner, is_unfinished and queue.exists()
@@ -464,9 +465,12 @@ local function queue_of(lock, fence, now_text, is_basic)
 
   -- Blocks a claim for an hour and marks the fence. Returns an error, or nil.
   function queue.add_tombstone(claim)
+    local last, marks, is_corrupt = queue.last_token()
+    -- In a migrating slot the fence may still arrive, without the mark. A command with two keys then fails.
+    local probe = not last and pcall('EXISTS', lock, fence)
+    if type(probe) == 'table' then return probe end
     local set = pcall('SET', key('gone') .. ':' .. claim, '', 'PX', TOMBSTONE_TTL_MS)
     if set.err then return set end
-    local last, marks, is_corrupt = queue.last_token()
     if is_corrupt then return end
     local expires = TOMBSTONE_MARK .. integer(math.floor(now / 1000000) + 3601)
     local marked = integer(last or 0) .. (sub(marks, 1, 1) == QUEUE_MARK and QUEUE_MARK or '') .. expires

@@ -1,20 +1,21 @@
-//! Remembers recently released claims, so that they can be released again after a failover.
+//! Remembers recently released claims, because a failover can bring their locks back.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use crate::clock::collections::{HashMap, HashSet};
+use crate::clock::host::{self, Branch};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::types::{ClaimId, Held, Name};
+use crate::types::{ClaimId, FencingToken, Held, Name};
 
 /// A claim is remembered this long, or for its TTL if that is longer. A stale lock expires one TTL after its
 /// last renewal, but a stale queue may first hand the lock to the claim.
 const MIN_RETENTION: Duration = Duration::from_secs(60);
 const MAX_ENTRIES: usize = 16_384;
 
-/// The most recently released claims. Resubmitting a claim, as quorum and ring stores do, removes it.
+/// The most recently released claims.
 #[derive(Debug, Default)]
 pub(super) struct RecentReleases(Mutex<Entries>);
 
@@ -33,8 +34,23 @@ struct Entry {
     /// The key in `order`.
     number: u64,
     until: Instant,
-    /// Whether the release has finished.
-    is_released: bool,
+    stage: Stage,
+    /// The largest token that it has released.
+    token: Option<FencingToken>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Releasing,
+    Released,
+    /// It was submitted again, and so may hold the lock with a larger token.
+    Reused,
+}
+
+impl Entry {
+    fn is_released(&self, now: Instant) -> bool {
+        self.stage == Stage::Released && self.until >= now
+    }
 }
 
 impl Entries {
@@ -56,13 +72,15 @@ impl RecentReleases {
         let now = clock::now();
         let mut entries = self.entries();
         let earlier = entries.remove(held.id);
-        let is_released = earlier.as_ref().is_some_and(|earlier| earlier.is_released);
+        let is_released = earlier.as_ref().is_some_and(|earlier| earlier.stage == Stage::Released);
+        let stage = if is_released { Stage::Released } else { Stage::Releasing };
+        let token = earlier.as_ref().and_then(|earlier| earlier.token).max(held.token);
         let until = now.plus(held.extend.unwrap_or_default().max(MIN_RETENTION));
         let until = earlier.map_or(until, |earlier| earlier.until.max(until));
         entries.last += 1;
         let number = entries.last;
         entries.order.insert(number, held.id);
-        entries.claims.insert(held.id, Entry { name: held.name.clone(), number, until, is_released });
+        entries.claims.insert(held.id, Entry { name: held.name.clone(), number, until, stage, token });
         // Evict the oldest first; the newest is still being released.
         while let Some(oldest) = entries.order.first_key_value().map(|(_, id)| *id)
             && (entries.claims[&oldest].until < now || entries.order.len() > MAX_ENTRIES)
@@ -75,28 +93,40 @@ impl RecentReleases {
     /// if the claim was resubmitted since the release began.
     pub(super) fn end(&self, id: ClaimId) -> bool {
         let mut entries = self.entries();
-        let entry = entries.claims.get_mut(&id);
-        entry.map(|entry| entry.is_released = true).is_some()
+        let entry = entries.claims.get_mut(&id).filter(|entry| entry.stage != Stage::Reused);
+        entry.map(|entry| entry.stage = Stage::Released).is_some()
     }
 
-    /// Forgets a claim that is about to be submitted, and so may legitimately hold the lock again.
+    /// Forgets all but the token of a claim that is about to be submitted, and so may hold the lock again.
     pub(super) fn forget(&self, id: ClaimId) {
-        self.entries().remove(id);
+        let mut entries = self.entries();
+        match entries.claims.get_mut(&id) {
+            Some(entry) if entry.token.is_some() => entry.stage = Stage::Reused,
+            Some(_) => drop(entries.remove(id)),
+            None => {}
+        }
     }
 
-    /// Calls `then` if the claim was released. It cannot be resubmitted during the call.
-    pub(super) fn if_released(&self, id: ClaimId, then: impl FnOnce()) {
-        let entries = self.entries();
-        if entries.claims.get(&id).is_some_and(|entry| entry.is_released && entry.until >= clock::now()) {
-            then();
+    /// Whether a grant is one that its claim has released. Others may have had larger tokens since.
+    pub(super) fn is_revived(&self, id: ClaimId, token: FencingToken) -> bool {
+        let is_revived = self.entries().claims.get(&id).is_some_and(|entry| entry.token >= Some(token));
+        if is_revived {
+            host::reached(Branch::RevivedGrant);
         }
+        is_revived
+    }
+
+    /// Calls `then` and returns true if the claim was released. It cannot be resubmitted during the call.
+    pub(super) fn if_released(&self, id: ClaimId, then: impl FnOnce()) -> bool {
+        let entries = self.entries();
+        entries.claims.get(&id).is_some_and(|entry| entry.is_released(clock::now())).then(then).is_some()
     }
 
     /// The lock names of all released claims.
     pub(super) fn names(&self) -> Vec<Name> {
         let entries = self.entries();
         let now = clock::now();
-        let released = entries.claims.values().filter(|entry| entry.is_released && entry.until >= now);
+        let released = entries.claims.values().filter(|entry| entry.is_released(now));
         let names: HashSet<_> = released.map(|entry| &entry.name).collect();
         names.into_iter().cloned().collect()
     }

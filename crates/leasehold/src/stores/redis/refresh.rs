@@ -145,7 +145,11 @@ impl RedisStore {
         for holder in holder.iter().chain(&members) {
             let (Some(id), Some(token)) = (holder.id, holder.token) else { continue };
             // The message of a claim that was released meanwhile may have been lost, too.
-            self.release_if_leftover(name, id);
+            let is_leftover = self.release_if_leftover(name, id);
+            if !is_leftover && self.recent_releases.is_revived(id, token) {
+                // Its waiter is not in the queue, so it resubmits and gets the error.
+                continue;
+            }
             let ttl = holder.remaining.unwrap_or(MAX_TTL);
             self.waiting.holds(id, Grant { token, ttl, session: session | HANDED_OFF }, sent);
         }

@@ -20,18 +20,14 @@ const LEFT_UNFINISHED: i64 = 4;
 
 impl RedisStore {
     pub(super) async fn release_once(&self, held: &Held, asking: bool) -> Result<Released> {
-        let has_sentinels = self.context.sentinels().is_some();
-        let before = if has_sentinels { self.connector.generation() } else { None };
-        if has_sentinels {
+        let term = self.can_fail_over().then(|| {
             self.recent_releases.begin(held);
-        }
+            self.connector.term()
+        });
         let reply = self.send_release(held, true, asking).await;
-        if has_sentinels {
-            let is_released = self.recent_releases.end(held.id);
-            if is_released && reply.is_ok() && before.is_some() && before != self.connector.generation() {
-                // A former master replied, possibly after the new one was checked for recent releases.
-                let _ = Box::pin(self.send_release(held, true, asking)).await;
-            }
+        if term.is_some_and(|term| self.recent_releases.end(held.id) && term != self.connector.term()) {
+            // A former master may have replied after the new one was checked for recent releases.
+            self.connector.repeat_term();
         }
         if held.waiting {
             // Not earlier: this release also passed on any grant that arrived in the meantime.

@@ -20,7 +20,7 @@ impl RedisStore {
         let ttl = checked_ttl(by.ttl)?;
         check_record(by)?;
         let keys = self.keyspace.keys(&held.name)?;
-        if self.context.sentinels().is_some() {
+        if self.can_fail_over() {
             self.recent_releases.forget(by.id);
         }
         // The full timeout, as for a release: the caller has no lease that could expire meanwhile.

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use tokio::sync::Notify;
 
+use super::recent_releases::RecentReleases;
 use crate::store::ledger::Ledger;
 
 /// State shared by all connections of a store, across all nodes of a cluster.
@@ -18,6 +19,7 @@ pub(super) struct SharedState {
     /// Signalled when the slot map may be stale: in the same cases, and after a node's errors.
     pub(super) map_stale: Notify,
     pub(super) is_cluster: bool,
+    pub(super) recent_releases: Arc<RecentReleases>,
 }
 
 impl SharedState {

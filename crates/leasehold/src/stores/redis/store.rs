@@ -38,7 +38,7 @@ pub struct RedisStore {
     pub(super) guarantees: Guarantees,
     pub(super) waiting: Arc<WaiterTable>,
     pub(super) replica_waits: ReplicaWaits,
-    pub(super) recent_releases: RecentReleases,
+    pub(super) recent_releases: Arc<RecentReleases>,
 }
 
 impl RedisStore {
@@ -53,9 +53,9 @@ impl RedisStore {
             username,
             guarantees: Guarantees::strict(""),
             waiting: context.waiting.clone(),
+            recent_releases: context.shared.recent_releases.clone(),
             context,
             replica_waits: ReplicaWaits::default(),
-            recent_releases: RecentReleases::default(),
         }
     }
 

@@ -23,6 +23,7 @@ use super::guarantees;
 use super::keys::{self, Keyspace};
 use super::store::RedisStore;
 use crate::clock::collections::HashSet;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::{self, locked};
 use crate::clock::{self, Instant};
 use crate::store::{Store, Woken};
@@ -135,15 +136,18 @@ impl ClusterStore {
             };
             match redirect {
                 Redirect::Moved(moved, to) if hops < MAX_HOPS => {
+                    host::reached(Branch::SlotMoved);
                     hops += 1;
                     self.nodes.moved(moved, &to);
                     (node, asking) = (self.nodes.at(&to), false);
                 }
                 Redirect::Ask(to) if hops < MAX_HOPS => {
+                    host::reached(Branch::SlotImported);
                     hops += 1;
                     (node, asking) = (self.nodes.at(&to), true);
                 }
                 Redirect::TryAgain if clock::now().plus(pause) < deadline => {
+                    host::reached(Branch::SlotSplit);
                     clock::sleep(pause / 2 + clock::jitter(pause / 2)).await;
                     (node, asking) = (self.nodes.owner(slot)?, false);
                     (pause, hops) = ((pause * 2).min(MAX_PAUSE), 0);

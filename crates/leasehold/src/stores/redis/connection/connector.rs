@@ -7,6 +7,7 @@ use tokio::sync::watch;
 
 use super::Connection;
 use super::context::ServerContext;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::redis::address::Address;
@@ -30,8 +31,8 @@ pub(crate) struct Connector {
     pub(crate) context: Arc<ServerContext>,
     state: Mutex<State>,
     was_up: AtomicBool,
-    /// The address of the newest connection.
-    address: watch::Sender<Option<Address>>,
+    /// Grows whenever the server may have lost recent writes: with each connection and each failover.
+    term: watch::Sender<u64>,
     /// In a cluster, the slot of this node's push channel.
     pub(super) channel_slot: Mutex<Option<u16>>,
     /// Whether the user may publish. Otherwise a release could not wake a waiter.
@@ -44,7 +45,7 @@ impl Connector {
             context,
             state: Mutex::new(State::Down),
             was_up: AtomicBool::new(false),
-            address: watch::Sender::new(None),
+            term: watch::Sender::new(0),
             channel_slot: Mutex::default(),
             may_publish: AtomicBool::new(true),
         })
@@ -59,14 +60,22 @@ impl Connector {
         self.may_publish.store(false, Ordering::Relaxed);
     }
 
-    /// Signals when a new connection has a different address than the last.
-    pub(crate) fn address_changes(&self) -> watch::Receiver<Option<Address>> {
-        self.address.subscribe()
+    pub(crate) fn term(&self) -> u64 {
+        *self.term.borrow()
     }
 
-    /// The generation of the open connection, if any.
-    pub(crate) fn generation(&self) -> Option<u64> {
-        self.current().map(|connection| connection.generation)
+    /// Signals each new term.
+    pub(crate) fn terms(&self) -> watch::Receiver<u64> {
+        self.term.subscribe()
+    }
+
+    /// Signals the current term again.
+    pub(crate) fn repeat_term(&self) {
+        self.term.send_modify(|_| {});
+    }
+
+    fn begin_term(&self) {
+        self.term.send_modify(|term| *term += 1);
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -143,12 +152,8 @@ impl Connector {
                 Ok(connection) => State::Up(connection.clone()),
                 Err(_) => State::Down,
             };
-            if let Ok(connection) = &outcome {
-                this.address.send_if_modified(|address| {
-                    let is_other = address.as_ref() != Some(&connection.address);
-                    *address = Some(connection.address.clone());
-                    is_other
-                });
+            if outcome.is_ok() {
+                this.begin_term();
             }
             sender.send_replace(Some(outcome));
         });
@@ -189,13 +194,24 @@ impl Connector {
         };
         let stale = self.current();
         if let Some(connection) = &stale {
-            if connection.address == address || !is_stale(connection.epoch.load(Ordering::Relaxed)) {
+            if connection.address == address {
+                // It may have been a replica in between, and then has another server's data.
+                if connection.epoch.fetch_max(master.epoch, Ordering::Relaxed) < master.epoch {
+                    host::reached(Branch::MasterReturned);
+                    self.context.shared.request_revalidation();
+                    self.begin_term();
+                }
                 return;
             }
+            if !is_stale(connection.epoch.load(Ordering::Relaxed)) {
+                return;
+            }
+            host::reached(Branch::MasterReplaced);
             tracing::info!(store = %self.context.location, master = %master.host, "the master has changed");
             connection.abandon();
         }
         if stale.is_some() || has_changed {
+            self.begin_term();
             let this = self.clone();
             spawn_boxed(&self.context.runtime, async move {
                 if let Err(error) = this.connection(this.context.deadline()).await {
