@@ -4,5 +4,8 @@
 mod claims;
 mod etcd;
 mod etcd_model;
+mod failovers;
 mod postgres;
+mod redis_replay;
+mod redis_replies;
 mod seeds;

@@ -224,7 +224,9 @@ impl Backend for Cluster {
 
     fn holds(&self, name: &Name) -> Vec<Hold> {
         let mut holds = locks::holds(&self.shards.each_ref().map(|shard| &**shard.master()), name);
-        holds.extend(self.shards.iter().flat_map(|shard| shard.stale_holds(name)));
+        for shard in &self.shards {
+            shard.add_stale_holds(name, &mut holds);
+        }
         holds
     }
 

@@ -114,7 +114,9 @@ impl Backend for Sentinel {
     }
 
     fn holds(&self, name: &Name) -> Vec<Hold> {
-        [locks::holds(&[self.shard.master()], name), self.shard.stale_holds(name)].concat()
+        let mut holds = locks::holds(&[self.shard.master()], name);
+        self.shard.add_stale_holds(name, &mut holds);
+        holds
     }
 
     fn waiters(&self, name: &Name) -> Vec<ClaimId> {

@@ -143,18 +143,22 @@ impl Shard {
         trace!("{:?} becomes a replica", server.machine);
         let still: Vec<_> = checks::names().iter().flat_map(|name| locks::waiters(&server, name)).collect();
         self.stale_waiters.borrow_mut().extend(queued.into_iter().filter(|id| !still.contains(id)));
+        self.lose_tokens(&server);
         self.synchronise();
         server.writes.take().split_off(writes)
     }
 
-    /// The holds that only a replaced master has.
-    pub(super) fn stale_holds(&self, name: &Name) -> Vec<Hold> {
+    /// Adds the holds that only a replaced master has. If both masters have a hold of one claim, its caller may
+    /// have the token of either.
+    pub(super) fn add_stale_holds(&self, name: &Name, holds: &mut Vec<Hold>) {
         let deposed = self.deposed.borrow();
-        let Some(Deposed { server, replicated, .. }) = deposed.as_ref() else { return Vec::new() };
-        let own = locks::leases(server, &[server], name).into_iter();
-        own.filter(|(hold, end)| !replicated.contains(&(hold.id, *end)))
-            .map(|(hold, _)| Hold { is_stale: true, ..hold })
-            .collect()
+        let Some(Deposed { server, replicated, .. }) = deposed.as_ref() else { return };
+        for (hold, end) in locks::leases(server, &[server], name) {
+            if !replicated.contains(&(hold.id, end)) {
+                holds.push(hold);
+                holds.iter_mut().filter(|it| it.id == hold.id).for_each(|it| it.is_stale = true);
+            }
+        }
     }
 
     /// Whether a failover has brought this waiter back. It stays until it is served or expires.

@@ -1,0 +1,176 @@
+//! Failovers and slot migrations in a fixed order.
+
+use std::rc::Rc;
+
+use leasehold::clock::host::Branch;
+use leasehold::clock::{claim_id, sleep};
+use leasehold::store::{Acquired, Claim, Held, Name};
+use leasehold::{Guard, Status};
+use leasehold_sim::backend::{Backend, add};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::stores::redis::{Cluster, Sentinel, Shard, slot_of};
+use leasehold_sim::{network, scripted};
+
+fn name() -> Name {
+    Name::new("a").unwrap()
+}
+
+async fn lock(process: Rc<Process>) -> Guard {
+    process.locks.mutex("a").lock().await.unwrap()
+}
+
+/// Takes a lock, which is replicated, and releases it, which is not.
+async fn release_unreplicated(process: &Rc<Process>, shard: &Shard) -> Claim {
+    let claim = Claim::new(name(), claim_id(), secs(60));
+    let take = {
+        let claim = claim.clone();
+        async move |process: Rc<Process>| match process.store.acquire(&claim).await {
+            Ok(Acquired::Granted(grant)) => Held::new(&claim, &grant),
+            other => panic!("{other:?}"),
+        }
+    };
+    let held = process.run(take).await;
+    sleep(ms(100)).await;
+    shard.stall_replication();
+    process.run(async move |process| process.store.release(&held).await.map(drop).unwrap()).await;
+    claim
+}
+
+/// Whether a claim is granted within a few attempts.
+async fn is_granted(process: &Rc<Process>, claim: Claim) -> bool {
+    let submit = async move |process: Rc<Process>| {
+        for _ in 0..5 {
+            if let Ok(Acquired::Granted(_)) = process.store.acquire(&claim).await {
+                return true;
+            }
+            sleep(ms(100)).await;
+        }
+        false
+    };
+    process.run(submit).await
+}
+
+#[test]
+fn lost_release_is_repeated_when_the_same_server_is_the_master_again() {
+    scripted(async {
+        let sentinel = Sentinel::start();
+        let process = Process::start(add(sentinel.clone())).await;
+        release_unreplicated(&process, &sentinel.shard).await;
+        for number in [1, 0] {
+            sentinel.promote(number);
+            sentinel.demote();
+        }
+        assert_eq!(sentinel.holds(&name()).len(), 1, "the lock is back");
+        sentinel.announce();
+        sleep(secs(3)).await;
+        assert_eq!(sentinel.holds(&name()), []);
+    });
+}
+
+#[test]
+fn lost_release_is_repeated_when_the_new_master_is_unreachable_at_first() {
+    scripted(async {
+        let sentinel = Sentinel::start();
+        let process = Process::start(add(sentinel.clone())).await;
+        release_unreplicated(&process, &sentinel.shard).await;
+        sentinel.promote(1);
+        network::take_down(sentinel.shard.master().machine, secs(15));
+        sentinel.announce();
+        sentinel.demote();
+        sleep(secs(14)).await;
+        assert_eq!(sentinel.holds(&name()).len(), 1, "the lock is back");
+        sleep(secs(4)).await;
+        assert_eq!(sentinel.holds(&name()), []);
+    });
+}
+
+#[test]
+fn reused_claim_does_not_get_its_released_grant_back_from_a_new_master() {
+    let report = scripted(async {
+        let sentinel = Sentinel::start();
+        let process = Process::start(add(sentinel.clone())).await;
+        let claim = release_unreplicated(&process, &sentinel.shard).await;
+        sentinel.promote(1);
+        sentinel.demote();
+        sentinel.announce();
+        assert!(!is_granted(&process, claim).await);
+    });
+    assert!(report.branches.contains_key(&Branch::RevivedGrant));
+}
+
+#[test]
+fn reused_claim_does_not_get_its_released_grant_back_in_a_cluster() {
+    let report = scripted(async {
+        let cluster = Cluster::start();
+        let (process, number) = (Process::start(add(cluster.clone())).await, cluster.shard_of(slot_of(b"a")));
+        let claim = release_unreplicated(&process, &cluster.shards[number]).await;
+        cluster.promote(number);
+        cluster.demote(number);
+        cluster.announce(number).await;
+        assert!(!is_granted(&process, claim).await);
+    });
+    assert!(report.branches.contains_key(&Branch::RevivedGrant));
+}
+
+#[test]
+fn claim_withdrawn_during_a_migration_stays_withdrawn() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let layout = add(cluster.clone());
+        let (process, other) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        // This leaves the last token on the old node.
+        let cycle = async |it: Rc<Process>| drop(it.locks.mutex("a").lock().await.unwrap().unlock().await);
+        process.run(cycle).await;
+        let (migration, claim) =
+            (cluster.begin_move(slot_of(b"a"), 1), Claim::new(name(), claim_id(), secs(60)));
+        let held = Held::unanswered(&claim);
+        let release = process.run(async move |process| process.store.release(&held).await.map(drop));
+        sleep(ms(200)).await;
+        cluster.move_keys(migration, |_| true);
+        cluster.end_move(migration).await;
+        release.await.unwrap();
+        // The other process stands for a request that arrives late.
+        assert!(!is_granted(&other, claim).await);
+    });
+}
+
+#[test]
+fn held_lock_survives_a_migration_and_a_replicated_failover() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let process = Process::start(add(cluster.clone())).await;
+        let guard = process.run(async |it| it.locks.mutex("a").ttl(secs(3)).lock().await.unwrap()).await;
+        let migration = cluster.begin_move(slot_of(b"a"), 1);
+        cluster.move_keys(migration, |key| key == "a");
+        sleep(secs(5)).await;
+        cluster.move_keys(migration, |_| true);
+        cluster.end_move(migration).await;
+        cluster.shards[1].synchronise();
+        cluster.promote(1);
+        let stale: Vec<_> = cluster.holds(&name()).iter().map(|hold| hold.is_stale).collect();
+        assert_eq!(stale, [false], "the old master's copy is no excuse");
+        cluster.demote(1);
+        cluster.announce(1).await;
+        sleep(secs(5)).await;
+        assert_eq!(process.run(async move |_| guard.status()).await, Status::Held);
+    });
+}
+
+#[test]
+fn lock_with_a_waiter_is_released_before_its_keys_have_moved() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let process = Process::start(add(cluster.clone())).await;
+        let (guard, waiter) = (process.run(lock).await, process.run(lock));
+        sleep(ms(100)).await;
+        assert_eq!(cluster.waiters(&name()).len(), 1);
+        let migration = cluster.begin_move(slot_of(b"a"), 1);
+        process.run(async move |_| guard.unlock().await.map(drop).unwrap()).await;
+        assert_eq!(cluster.holds(&name()), []);
+        cluster.move_keys(migration, |_| true);
+        cluster.end_move(migration).await;
+        let guard = waiter.await;
+        process.run(async move |_| guard.unlock().await.map(drop).unwrap()).await;
+    });
+}
