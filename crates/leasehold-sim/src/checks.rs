@@ -65,6 +65,8 @@ struct State {
     /// The claims that a server has again, although they had ended.
     returned: BTreeSet<ClaimId>,
     excuses: BTreeSet<Excuse>,
+    /// The claims that may be left to expire.
+    leftovers: Vec<ClaimId>,
 }
 
 thread_local! {
@@ -83,6 +85,15 @@ pub(crate) fn names() -> Vec<Name> {
 pub fn excuse(excuse: Excuse) {
     trace!("excuses {excuse:?}");
     STATE.with_borrow_mut(|state| state.excuses.insert(excuse));
+}
+
+/// Admits that one claim may be left to expire.
+pub fn excuse_leftover(id: ClaimId) {
+    STATE.with_borrow_mut(|state| state.leftovers.push(id));
+}
+
+pub(crate) fn excused_leftovers() -> Vec<ClaimId> {
+    STATE.with_borrow(|state| state.leftovers.clone())
 }
 
 pub(crate) fn is_excused(excuse: Excuse) -> bool {
@@ -140,6 +151,11 @@ pub fn claim_returns(id: ClaimId) {
 pub fn breaking(name: &Name, id: ClaimId) {
     STATE.with_borrow_mut(|state| state.breaking.push((name.clone(), id)));
     servers_changed();
+}
+
+/// Announces that the attempt to break a lock can no longer take effect.
+pub fn done_breaking(id: ClaimId) {
+    STATE.with_borrow_mut(|state| state.breaking.retain(|(_, other)| *other != id));
 }
 
 /// Checks all beliefs against the servers. A stand-in calls it after every request.
@@ -295,12 +311,13 @@ impl Drop for Believed {
 
 /// Fails if a server still has a hold or a waiter, unless it `may_remain`.
 pub fn nothing_is_left(may_remain: impl Fn(ClaimId) -> bool) {
+    let is_excused = |id| excused_leftovers().iter().any(|other| is_same_claim(id, *other));
     for (node, backend) in backends().iter().enumerate() {
         for name in names() {
             let holds = backend.holds(&name).into_iter().filter(|hold| !hold.is_stale);
             let waiters = backend.waiters(&name).into_iter().map(|id| ("queues", id));
             let mut left = holds.map(|hold| ("holds", hold.id)).chain(waiters);
-            if let Some((verb, id)) = left.find(|(_, id)| !may_remain(*id)) {
+            if let Some((verb, id)) = left.find(|(_, id)| !may_remain(*id) && !is_excused(*id)) {
                 fail(Violation::Leak, format!("{} still {verb} on node {node}, lock {name}", short(id)));
             }
         }

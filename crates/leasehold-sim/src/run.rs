@@ -152,7 +152,8 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
     let plan = plan();
     let leases_remain = || {
         let causes = [Feature::Crashes, Feature::Hangs, Feature::Breaks];
-        plan.ttl < LONG_TTL || causes.iter().any(|cause| plan.has(*cause)) || is_excused(Excuse::Leftovers)
+        let has_leftovers = is_excused(Excuse::Leftovers) || !checks::excused_leftovers().is_empty();
+        plan.ttl < LONG_TTL || causes.iter().any(|cause| plan.has(*cause)) || has_leftovers
     };
     // A lease may have been extended to twice the TTL.
     let lease = operator.store.guarantees().free_after(plan.ttl * 2);

@@ -114,10 +114,10 @@ pub(super) fn check_error(error: &Error) {
     trace!("gets {error:?}");
     let is_explained = match error.kind() {
         ErrorKind::Unavailable | ErrorKind::Unknown | ErrorKind::Lost => plan().weather != Weather::Calm,
-        ErrorKind::Rejected => is_excused(Excuse::Rejections) && !error.to_string().contains("withdrawn"),
+        ErrorKind::Rejected => is_excused(Excuse::Rejections),
         _ => false,
     };
-    if !is_explained {
+    if !is_explained || error.needs_new_claim() {
         fail(Violation::NeedlessError, format!("{error:?}"));
     }
 }

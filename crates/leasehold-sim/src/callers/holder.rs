@@ -12,7 +12,7 @@ use leasehold::{Guard, Released, Status};
 use super::crowd::{Crowd, cancellable, check_error};
 use super::store::{trusted_until, until_answered};
 use crate::backend::Layout;
-use crate::checks::{Belief, Excuse, excuse, valid_until};
+use crate::checks::{Belief, excuse_leftover, valid_until};
 use crate::plan::{Feature, Weather, plan};
 use crate::process::Process;
 use crate::random::{chance, pick, span};
@@ -86,7 +86,7 @@ async fn use_handle(process: Rc<Process>, handle: Handle, belief: Belief) {
     if matches!(&process.layout, Layout::Ring(old, _) if matches!(**old, Layout::Quorum(_)))
         && plan.weather != Weather::Calm
     {
-        excuse(Excuse::Leftovers);
+        excuse_leftover(belief.id);
     }
     trace!("releases {} by its handle", short(handle.claim_id()));
     until_answered(|| process.locks.release(&handle)).await;

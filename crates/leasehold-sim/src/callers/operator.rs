@@ -6,11 +6,12 @@ use leasehold::admin::Broken;
 use leasehold::clock::sleep;
 use leasehold::store::Name;
 
+use crate::machine::Machine;
 use crate::plan::plan;
 use crate::process::Process;
 use crate::random::{chance, ms, pick, span};
 use crate::report::short;
-use crate::{checks, trace};
+use crate::{checks, scheduler, trace};
 
 /// Breaks random holders' locks until the storm is over.
 pub(crate) async fn break_locks(process: Rc<Process>) {
@@ -27,7 +28,14 @@ pub(crate) async fn break_locks(process: Rc<Process>) {
         trace!("breaks {}", short(id));
         checks::breaking(&name, id);
         let delay = pick(&[ms(0), ms(300)]);
-        match process.locks.break_lock(name.as_bytes(), token, "a test", delay).await {
+        let outcome = process.locks.break_lock(name.as_bytes(), token, "a test", delay).await;
+        // An earlier try may have gone unanswered, and still arrive.
+        let patience = plan.longest_delay * 4;
+        scheduler::spawn(Machine::HARNESS, async move {
+            sleep(patience).await;
+            checks::done_breaking(id);
+        });
+        match outcome {
             Ok(Broken::Broken(broken)) if chance(0.8) => drop(broken.pass_on().await),
             other => trace!("gets {:?}", other.map(drop)),
         }

@@ -200,8 +200,8 @@ pub(crate) async fn break_lock(
 /// Revokes, retrying once after a lost reply. Revocation is idempotent for the same `by`.
 async fn revoke(store: &dyn Store, held: &Held, by: &Claim) -> Result<Revoked> {
     let unknown = match store.revoke(held, by).await {
-        Err(error) if error.kind() == ErrorKind::Unknown => error,
-        reply => return reply,
+        Err(error) if error.kind() == ErrorKind::Unknown => error.for_new_claim(),
+        reply => return reply.map_err(Error::for_new_claim),
     };
     match store.revoke(held, by).await {
         Ok(Revoked::Revoked(remaining)) => Ok(Revoked::Revoked(remaining)),

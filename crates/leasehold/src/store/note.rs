@@ -73,7 +73,7 @@ pub(crate) async fn write(
             Ok(Acquired::Queued(_)) => break,
             // A lazy store has just connected and learned its real TTL range.
             Err(error) if error.kind() == ErrorKind::Invalid && allowed() != ttl => {}
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.for_new_claim()),
         }
     }
     let what = format!("other writers keep changing the note ({kind})");

@@ -151,8 +151,7 @@ impl Error {
 
     /// The error once the claim has a new id, with which a retry may succeed.
     pub(crate) fn for_new_claim(mut self) -> Self {
-        self.0.needs_new_claim = false;
-        if self.is_transient() {
+        if !std::mem::take(&mut self.0.needs_new_claim) || self.is_transient() {
             return self;
         }
         Self::new(ErrorKind::Unavailable, "the store has already seen this attempt released")

@@ -79,10 +79,13 @@ impl Ledger {
         Releasing { ledger: self, held, is_repeated, reply: None }
     }
 
-    /// Records a grant that was pushed to a waiter. Returns false if the waiter must not be given it.
+    /// Records a grant that was pushed to a waiter. Returns false if the waiter must resubmit instead: the claim
+    /// has been released, or has waited so long that it was forgotten, and so was not protected from [`reap`].
+    ///
+    /// [`reap`]: Self::reap
     pub(crate) fn accept(&self, id: ClaimId, grant: &Grant) -> bool {
         self.update(id, grant.ttl, |state| {
-            let is_live = state.is_live();
+            let is_live = state.is_live() && !state.is_clear();
             if is_live {
                 state.handed_off(grant);
             }

@@ -46,6 +46,7 @@ fn second_acquire_waits_for_the_first() {
 #[test]
 fn message_releases_only_a_claim_that_nobody_relies_on() {
     let (ledger, claim) = (Ledger::default(), claim());
+    assert!(!ledger.accept(claim.id, &GRANT), "an unknown claim may just have been reaped");
     let _ = begin(&ledger, &claim).unwrap().answered(Ok(queued(&claim))).unwrap();
     assert!(!ledger.reap(claim.id, false), "its caller still waits");
     assert!(ledger.accept(claim.id, &GRANT));

@@ -27,7 +27,8 @@ fn message_releases_a_grant_only_while_its_claim_is_not_in_use() {
     let grant = Grant { token: crate::types::FencingToken::new(7), ttl: claim.ttl, session: 1 };
     // The grant came in a reply, which overtook its message.
     waiting.forget(claim.id);
-    assert!(waiting.ledger.accept(claim.id, &grant));
+    let call = pollster::block_on(waiting.ledger.acquire(&claim)).unwrap();
+    assert!(call.answered(Ok(crate::types::Acquired::Granted(grant))).is_ok());
     push_grant(&waiting, 1, &claim);
     assert_eq!(waiting.remembered(), 0, "the message duplicates the reply");
     let release = waiting.ledger.release(&crate::types::Held::new(&claim, &grant));
