@@ -87,7 +87,9 @@ async fn storm(layout: Layout) {
         layouts[1] = layout.step(fastrand::bool());
     }
     let processes = join_all(layouts.into_iter().map(Process::start)).await;
-    processes.iter().for_each(|process| crowd.add(process.clone()));
+    for process in &processes {
+        crowd.add(process.clone());
+    }
     let operator = Process::start(layout).await;
     sleep(STORM_START.saturating_sub(elapsed())).await;
     for process in &processes {

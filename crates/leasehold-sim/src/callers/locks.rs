@@ -83,7 +83,7 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
             return !join_all(guards.into_iter().map(|it| hold(crowd, process, it))).await.contains(&false);
         }
         Some(Ok(_)) if is_free && style == Style::Try => {
-            fail(Violation::FalseBusy, format!("{name} is free"))
+            fail(Violation::FalseBusy, format!("{name} is free"));
         }
         Some(Ok(_)) => trace!("finds {name} busy"),
         Some(Err(error)) if error.kind() == ErrorKind::Unknown && style == Style::Limited => {}

@@ -219,7 +219,7 @@ fn quorum_node_returns_to_service_while_releases_keep_being_deferred() {
         on(quorum(0), async move |process| {
             let store: Arc<dyn Any + Send + Sync> = process.store.clone();
             let store = store.downcast::<QuorumStore>().unwrap();
-            script(slow.machine, [Refused].into_iter().chain([Slow(ms(50)); 1000]));
+            script(slow.machine, [Refused].into_iter().chain(vec![Slow(ms(50)); 1000]));
             for round in 0..200 {
                 store.release(&Held::unanswered(&claim("a", secs(60)))).await.unwrap();
                 assert!(round > 0 || store.set_aside().len() == 1);

@@ -112,7 +112,9 @@ fn compare(
         replayed
             .unwrap_or(Err("etcd sends fewer messages".into()))
             .map_err(|it| format!("seed {seed}: {it}"))?;
-        kinds.into_iter().for_each(|kind| *seen.entry(kind).or_default() += 1);
+        for kind in kinds {
+            *seen.entry(kind).or_default() += 1;
+        }
         if is_enough(&seen) {
             println!("identical: {seen:?}");
             return Ok(());

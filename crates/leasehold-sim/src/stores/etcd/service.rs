@@ -93,7 +93,9 @@ async fn watch(cluster: &Cluster, call: &mut Call) -> Result<(), Refusal> {
             Ok(None) => break Ok(()),
         }
     };
-    ids.into_values().for_each(|id| unwatch(cluster, id));
+    for id in ids.into_values() {
+        unwatch(cluster, id);
+    }
     outcome
 }
 

@@ -109,7 +109,7 @@ impl<'a> Transaction<'a> {
             "release" => self.release(item, &claim.id, request["is_waiting"] == true),
             _ if self.tables.tombstones.contains_key(&key) => self.answer(item, "withdrawn", None, None),
             "revoke" => {
-                self.revoke(item, claim, &bytea(&request["victim"]), request["victim_token"].as_i64())
+                self.revoke(item, claim, &bytea(&request["victim"]), request["victim_token"].as_i64());
             }
             "acquire" => {
                 let contact = request["channel"].as_str().map(|channel| Contact {

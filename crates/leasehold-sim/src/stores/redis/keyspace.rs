@@ -192,7 +192,7 @@ fn list(items: &mut Vec<Bytes>, verb: &[u8], words: &[Bytes]) -> Reply {
             Reply::count(items.len())
         }
         b"LSET" => {
-            items[index(&words[0])] = words[1].clone();
+            items[index(&words[0])].clone_from(&words[1]);
             Reply::ok()
         }
         b"LREM" => {

@@ -268,14 +268,13 @@ impl Server {
         let before = (recording::is_on() && self.is_like_a_single_server())
             .then(|| recording::dump(&self.keyspace.borrow()));
         request.script = Some(name);
-        let reply =
-            scripts::run(&digest, keys, arguments, &mut |command| match self.admit(command, request) {
-                Ok(()) => self.call(command, request),
-                Err(_) => {
-                    trace!("   refuses {}", lossy(&command.join(&b' ')));
-                    Refusal::to_script()
-                }
-            });
+        let reply = scripts::run(&digest, keys, arguments, &mut |command| {
+            if self.admit(command, request).is_ok() {
+                return self.call(command, request);
+            }
+            trace!("   refuses {}", lossy(&command.join(&b' ')));
+            Refusal::to_script()
+        });
         trace!(
             "   {:?}: {name} {} = {}",
             client.connection.client(),

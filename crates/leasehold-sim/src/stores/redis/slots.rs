@@ -113,7 +113,7 @@ impl View {
         assert_eq!(subject, b"SLOTS");
         let cuts: BTreeSet<u16> =
             self.moved.keys().flat_map(|slot| [*slot, slot + 1]).chain(BOUNDS).collect();
-        let is_edge = |at: &u16| *at % BOUNDS[3] == 0 || self.shard_of(at - 1) != self.shard_of(*at);
+        let is_edge = |at: &u16| at.is_multiple_of(BOUNDS[3]) || self.shard_of(at - 1) != self.shard_of(*at);
         let cuts: Vec<u16> = cuts.into_iter().filter(is_edge).collect();
         let node = |address: &SocketAddr| {
             let (host, id) = (Reply::text(address.ip().to_string()), format!("{:040x}", address.port()));

@@ -92,7 +92,7 @@ pub async fn an_unpolled_waiter_loses_its_place(store: &dyn Store) {
     let waiter = claim(&unique_name("unpolled"), ttl).with_queue(true).with_renewals(true);
     let (holder, ticket) = queued_behind(store, &waiter).await;
     let mut hung = ticket.as_ref().map(|ticket| store.wait_for_grant(ticket));
-    drop(hung.as_mut().map(|hung| hung.now_or_never()));
+    drop(hung.as_mut().map(futures_util::FutureExt::now_or_never));
     unlock(store, &holder).await;
     wait_for_expiry(store, &waiter.name, ttl * 2).await;
     drop(hung);
