@@ -7,6 +7,7 @@ mod support;
 mod common;
 mod faults;
 mod ingress;
+mod late_requests;
 mod lazy;
 mod modes;
 mod modes_acl;

@@ -541,8 +541,9 @@ async fn late_delete_by_the_reaper_does_not_undo_a_grant() {
         proxy.inject(Fault::HoldRequest, |command| command.contains("/txn") && command.contains("delete"));
     late.wait();
     late.cut_client();
-    let mut held = None;
-    eventually("the claim is granted", || {
+    assert!(store.acquire(&mine).await.unwrap_err().needs_new_claim());
+    let (mine, mut held) = (claim("a", TTL), None);
+    eventually("a new claim is granted", || {
         if let Ok(Acquired::Granted(grant)) = block_on(tokio::task::unconstrained(store.acquire(&mine))) {
             held = Some(Held::new(&mine, &grant));
         }

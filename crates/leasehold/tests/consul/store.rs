@@ -59,7 +59,7 @@ async fn acquire_waiting(store: &ConsulStore, claim: &Claim) -> Grant {
 }
 
 fn locks(command: &Command) -> bool {
-    command.contains("\"lock\"")
+    command.contains("\"lock\"") && command.contains("/.lock")
 }
 
 fn releases(command: &Command) -> bool {

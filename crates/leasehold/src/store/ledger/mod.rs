@@ -102,6 +102,11 @@ impl Ledger {
 /// Releases that a store makes on its own.
 #[allow(dead_code, reason = "only some stores make any")]
 impl Ledger {
+    /// What is known about a claim.
+    pub(crate) fn state(&self, id: ClaimId) -> ClaimState {
+        self.book().table.get(id).copied().unwrap_or_default()
+    }
+
     /// Forbids an id whose claim the store is about to release, whatever its caller believes. An acquire in
     /// flight then fails.
     pub(crate) fn retire(&self, id: ClaimId) {

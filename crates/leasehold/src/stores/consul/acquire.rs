@@ -69,7 +69,7 @@ impl ConsulStore {
             self.waiting.granted(&claim.name, claim.id, token.get());
             return Ok(Acquired::Granted(Grant { token, ttl: ttl.min(claim.ttl), session: 0 }));
         }
-        self.end_attempt(attempt);
+        self.end_attempt(attempt, outcome.as_ref().err());
         match outcome? {
             Outcome::Group => Box::pin(self.join(claim)).await,
             Outcome::Busy(holder, index) if claim.queue => {
@@ -100,9 +100,9 @@ impl ConsulStore {
     }
 
     /// Ends an attempt that was not granted.
-    pub(super) fn end_attempt(&self, attempt: Attempt<'_>) {
+    pub(super) fn end_attempt(&self, attempt: Attempt<'_>, error: Option<&Error>) {
         // A foreign session that holds nothing for this claim is left to its creator.
-        if let Some(session) = attempt.not_granted().filter(|session| !session.is_foreign) {
+        if let Some(session) = attempt.not_granted(error).filter(|session| !session.is_foreign) {
             self.sessions.recycle(session);
         }
     }
@@ -148,6 +148,7 @@ impl ConsulStore {
                 attempt.replace(self.sessions.for_claim(claim, timeout).await?);
             }
             let session = attempt.session.clone();
+            session.renew_if_old(&self.client, started, timeout).await?;
             let value = encode_value(claim.id, session.ttl, session.is_shared, None, &claim.record);
             let value = holder_value(claim.mode, &[], value);
             let unchanged = match unlocked {
@@ -155,10 +156,8 @@ impl ConsulStore {
                 Some(index) => Op::new("check-index", key).at(index),
             };
             let tombstone = self.keyspace.tombstone(claim.id, &session.id);
-            let mut ops = vec![unchanged, Op::new("lock", key).session(&session.id).with(&value, LOCK_FLAGS)];
-            if session.is_shared {
-                ops.push(Op::new("check-not-exists", &tombstone));
-            }
+            let lock = Op::new("lock", key).session(&session.id).with(&value, LOCK_FLAGS);
+            let ops = [unchanged, lock, Op::new("check-not-exists", &tombstone)];
             let errors = match attempt.write(&self.client, &ops, timeout).await? {
                 Txn::Conflict(errors) => errors,
                 Txn::Done(entries) => {
@@ -222,9 +221,7 @@ impl ConsulStore {
                     // Its creator will expire the claim at an unknown time. The next renewal moves the lock.
                     return Ok(Some(Outcome::Granted(token, version_of(entry), Duration::ZERO)));
                 }
-                if session.remaining(started) < session.ttl / 2
-                    && !session.renew(&self.client, timeout).await?
-                {
+                if !session.renew_if_old(&self.client, started, timeout).await? {
                     return Ok(None);
                 }
                 // A claim that has lost one of its permits has no lease.

@@ -1,4 +1,7 @@
-//! The local state of each claim: its session, its expiry, and whether a request may still be in flight.
+//! The sessions and the expiry of each claim. Whether a request or a release may still arrive is in the ledger.
+//!
+//! The ledger is read while the table is locked. A release enters the ledger first and reads the table second,
+//! so it sees every session that a live claim has recorded.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,17 +12,18 @@ use super::connection::Client;
 use super::leases::{Session, SessionRef};
 use super::messages::{Entry, Op, Txn, Version};
 use crate::clock::collections::HashMap;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
+use crate::store::ledger::Ledger;
 use crate::types::{Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Held, Mode, Name, Result};
 
-/// How long a withdrawn claim is rejected.
-const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
 /// The table is not swept while it is smaller than this.
 const MIN_SWEEP_SIZE: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Claims {
+    pub(super) ledger: Ledger,
     table: Mutex<Table>,
     /// Notified when a claim joins a shared session.
     pub(super) new_shared_claim: Arc<Notify>,
@@ -28,8 +32,6 @@ pub(super) struct Claims {
 #[derive(Debug, Default)]
 struct Table {
     tracked: HashMap<(Name, ClaimId), Tracked>,
-    /// Withdrawn claims, and until when they are rejected.
-    withdrawn: HashMap<ClaimId, Instant>,
     sweep_at: usize,
 }
 
@@ -41,23 +43,17 @@ struct Tracked {
     others: Vec<SessionRef>,
     token: Option<FencingToken>,
     version: Option<Version>,
-    /// The number of attempts in progress.
-    attempts: u32,
-    /// Whether a request that could take the lock went unanswered.
-    is_tainted: bool,
     /// When a claim on a shared session expires unless it is renewed. Otherwise `Instant::FAR`.
     expires_at: Instant,
     /// The lock was left to expire or handed over, so another process may be renewing it.
     is_detached: bool,
-    /// The claim has expired and is being released. It must not be granted or renewed.
-    is_expired: bool,
 }
 
-/// A snapshot of a claim's local state.
-#[derive(Clone, Debug)]
+/// A snapshot of a claim's local state. While it exists, no other claim gets its dedicated sessions.
+#[derive(Debug)]
 pub(super) struct ClaimState {
-    pub(super) session: Arc<Session>,
-    pub(super) others: Vec<Arc<Session>>,
+    pub(super) session: SessionRef,
+    pub(super) others: Vec<SessionRef>,
     pub(super) token: Option<FencingToken>,
     pub(super) version: Option<Version>,
     /// Whether every request of the claim has been answered.
@@ -68,21 +64,21 @@ pub(super) struct ClaimState {
 #[derive(Debug)]
 pub(super) struct Overdue {
     pub(super) held: Held,
-    pub(super) state: ClaimState,
-    /// Whether the claim was granted or withdrawn. Otherwise a waiter may still be using it.
+    /// Whether the claim was granted or released. Otherwise a waiter may still be using it.
     pub(super) is_final: bool,
 }
 
 impl ClaimState {
     pub(super) fn sessions(&self) -> impl Iterator<Item = &Arc<Session>> {
-        std::iter::once(&self.session).chain(&self.others)
+        std::iter::once(&self.session).chain(&self.others).map(SessionRef::session)
     }
 
     /// The session of this claim that holds the key, regardless of the key's value.
     pub(super) fn session_of(&self, entry: &Entry) -> Option<&Arc<Session>> {
         let session = self.session(entry.session()?)?;
-        // A shared session may hold the key for another claim.
-        let is_own = !session.is_shared || self.version.is_some_and(|version| version.matches(entry));
+        // A shared session may hold the key for another claim. So may a foreign one, which its creator reuses.
+        let is_own = !(session.is_shared || session.is_foreign)
+            || self.version.is_some_and(|version| version.matches(entry));
         is_own.then_some(session)
     }
 
@@ -95,13 +91,12 @@ impl Claims {
     /// Begins an attempt with the claim's existing session. Returns `None` if it has none.
     ///
     /// # Errors
-    /// `Rejected` if the claim was withdrawn, `Unavailable` while it is being reaped.
+    /// One that needs a new claim, if this one has been released.
     pub(super) fn resume(&self, claim: &Claim) -> Result<Option<Attempt<'_>>> {
         let mut table = locked(&self.table);
-        table.reject_if_withdrawn(claim)?;
         let Some(tracked) = table.tracked.get_mut(&(claim.name.clone(), claim.id)) else { return Ok(None) };
-        tracked.begin(claim)?;
-        Ok(Some(Attempt::new(self, claim, tracked.session.session().clone())))
+        self.ledger.check_live(claim.id)?;
+        Ok(Some(self.attempt(claim, tracked)))
     }
 
     /// Begins an attempt with the given session, unless the claim got another in the meantime.
@@ -110,21 +105,46 @@ impl Claims {
     /// See [`resume`](Self::resume). The caller must then recycle the session.
     pub(super) fn begin(&self, claim: &Claim, session_ref: SessionRef) -> Result<Attempt<'_>> {
         let mut table = locked(&self.table);
-        table.reject_if_withdrawn(claim)?;
-        table.sweep();
-        if session_ref.session().is_shared {
-            self.new_shared_claim.notify_one();
-        }
+        self.ledger.check_live(claim.id)?;
+        table.sweep(&self.ledger);
         let tracked = table
             .tracked
             .entry((claim.name.clone(), claim.id))
             .or_insert_with(|| Tracked::new(claim.mode, session_ref));
-        tracked.begin(claim)?;
-        Ok(Attempt::new(self, claim, tracked.session.session().clone()))
+        Ok(self.attempt(claim, tracked))
+    }
+
+    fn attempt(&self, claim: &Claim, tracked: &mut Tracked) -> Attempt<'_> {
+        self.start_lease(tracked, claim.ttl);
+        let (key, session) = ((claim.name.clone(), claim.id), tracked.session.session().clone());
+        Attempt { claims: self, key, ttl: claim.ttl, session }
+    }
+
+    /// Makes a claim on one of this store's shared sessions expire, but not before `ttl` has passed.
+    fn start_lease(&self, tracked: &mut Tracked, ttl: Duration) {
+        if !tracked.session.is_shared || tracked.session.is_foreign {
+            tracked.expires_at = Instant::FAR;
+        } else if tracked.expires_at == Instant::FAR {
+            tracked.expires_at = clock::now().plus(ttl);
+            self.new_shared_claim.notify_one();
+        } else {
+            tracked.expires_at = tracked.expires_at.max(clock::now().plus(ttl));
+        }
     }
 
     pub(super) fn state(&self, name: &Name, id: ClaimId) -> Option<ClaimState> {
-        locked(&self.table).tracked.get(&(name.clone(), id)).map(Tracked::state)
+        locked(&self.table).tracked.get(&(name.clone(), id)).map(|tracked| self.snapshot(id, tracked))
+    }
+
+    fn snapshot(&self, id: ClaimId, tracked: &Tracked) -> ClaimState {
+        let pin = |session: &SessionRef| SessionRef::new(session.session().clone());
+        ClaimState {
+            session: pin(&tracked.session),
+            others: tracked.others.iter().map(pin).collect(),
+            token: tracked.token,
+            version: tracked.version,
+            is_clean: tracked.others.is_empty() && !self.ledger.state(id).is_suspect(),
+        }
     }
 
     /// The claim's remaining time. Returns `None` unless only this process renews it.
@@ -138,26 +158,13 @@ impl Claims {
         (!tracked.is_detached && !session.is_foreign && !remaining.is_zero()).then_some(remaining)
     }
 
-    /// Rejects further attempts with this claim.
-    pub(super) fn withdraw(&self, id: ClaimId) {
-        let mut table = locked(&self.table);
-        table.withdrawn.insert(id, clock::now().plus(TOMBSTONE_TTL));
-        table.sweep();
-    }
-
     /// Forgets a claim that was released or lost.
     pub(super) fn forget(&self, name: &Name, id: ClaimId) {
         locked(&self.table).tracked.remove(&(name.clone(), id));
     }
 
-    /// Records that a request of the claim went unanswered.
-    pub(super) fn taint(&self, name: &Name, id: ClaimId) {
-        if let Some(tracked) = locked(&self.table).tracked.get_mut(&(name.clone(), id)) {
-            tracked.is_tainted = true;
-        }
-    }
-
-    /// Records that `session`, which may be foreign, holds the lock for the claim. Returns the new state.
+    /// Records that `session` holds the lock for the claim, unless a later version is known. Returns the new
+    /// state. A session that the claim has not recorded counts as foreign.
     pub(super) fn adopt(
         &self,
         held: &Held,
@@ -166,20 +173,23 @@ impl Claims {
         session: &Arc<Session>,
     ) -> ClaimState {
         let mut table = locked(&self.table);
-        table.sweep();
-        let fresh = || Tracked::new(held.mode, SessionRef::new(session.clone()));
+        table.sweep(&self.ledger);
+        let unknown = || SessionRef::new(Session::foreign(&session.id, session.ttl, session.is_shared));
+        let fresh = || Tracked::new(held.mode, unknown());
         let tracked = table.tracked.entry((held.name.clone(), held.id)).or_insert_with(fresh);
-        (tracked.token, tracked.version) = (Some(token), Some(version));
         tracked.is_detached |= held.binding == Binding::Expiry;
-        if !Arc::ptr_eq(tracked.session.session(), session) {
-            let old = std::mem::replace(&mut tracked.session, SessionRef::new(session.clone()));
-            if tracked.is_tainted {
-                tracked.others.push(old);
+        if tracked.version.is_none_or(|known| known.index <= version.index) {
+            (tracked.token, tracked.version) = (Some(token), Some(version));
+            if tracked.session.id != session.id {
+                let known = tracked.others.extract_if(.., |other| other.id == session.id).next();
+                let old = std::mem::replace(&mut tracked.session, known.unwrap_or_else(unknown));
+                if self.ledger.state(held.id).is_suspect() {
+                    tracked.others.push(old);
+                }
+                self.start_lease(tracked, session.ttl);
             }
-            tracked.expires_at = Instant::FAR;
         }
-        tracked.others.retain(|other| !Arc::ptr_eq(other.session(), session));
-        tracked.state()
+        self.snapshot(held.id, tracked)
     }
 
     /// Records that `session` may come to hold the lock for the claim.
@@ -198,47 +208,53 @@ impl Claims {
         }
     }
 
-    /// Extends a claim to at least `expires_at`. Returns its new expiry, or `None` if it has already expired.
+    /// Extends a claim to at least `expires_at`. Returns its new expiry, or `None` if it is being released.
     pub(super) fn extend(&self, held: &Held, expires_at: Instant) -> Option<Instant> {
         let mut table = locked(&self.table);
-        let tracked =
-            table.tracked.get_mut(&(held.name.clone(), held.id)).filter(|tracked| !tracked.is_expired)?;
+        let tracked = table.tracked.get_mut(&(held.name.clone(), held.id))?;
+        self.ledger.check_live(held.id).ok()?;
         tracked.expires_at = tracked.expires_at.max(expires_at);
         Some(tracked.expires_at)
     }
 
-    /// Marks the overdue claims on shared sessions as expired, so that they cannot be granted or renewed, and
-    /// returns them. Also returns whether any claim is on a shared session.
-    pub(super) fn expire_overdue(&self, now: Instant) -> (Vec<Overdue>, bool) {
-        let mut table = locked(&self.table);
-        let Table { tracked, withdrawn, .. } = &mut *table;
-        let mut overdue = Vec::new();
-        for ((name, id), tracked) in tracked.iter_mut() {
-            if tracked.expires_at <= now && tracked.attempts == 0 {
-                tracked.is_expired = true;
-                let is_final = tracked.token.is_some() || withdrawn.contains_key(id);
-                let held = Held {
-                    mode: tracked.mode,
-                    name: name.clone(),
-                    id: *id,
-                    token: tracked.token,
-                    extend: None,
-                    binding: Binding::Process,
-                    session: 0,
-                    suspect: false,
-                    waiting: false,
-                };
-                overdue.push(Overdue { held, state: tracked.state(), is_final });
-            }
-        }
-        let any_shared = tracked.values().any(|tracked| tracked.expires_at < Instant::FAR);
-        (overdue, any_shared)
+    /// The overdue claims on shared sessions, and whether any claim is on a shared session. A claim is overdue
+    /// even during an attempt, whose caller may have stopped polling it.
+    pub(super) fn overdue(&self, now: Instant) -> (Vec<Overdue>, bool) {
+        let table = locked(&self.table);
+        let overdue = table.tracked.iter().filter(|(_, tracked)| tracked.expires_at <= now);
+        let overdue = overdue.map(|((name, id), tracked)| {
+            let held = Held {
+                mode: tracked.mode,
+                name: name.clone(),
+                id: *id,
+                token: tracked.token,
+                extend: None,
+                binding: Binding::Process,
+                session: 0,
+                suspect: false,
+                waiting: false,
+            };
+            Overdue { held, is_final: tracked.token.is_some() || self.ledger.check_live(*id).is_err() }
+        });
+        (overdue.collect(), table.tracked.values().any(|tracked| tracked.expires_at < Instant::FAR))
     }
 
-    /// Makes an expired claim usable again, because a waiter may still submit it.
-    pub(super) fn revive(&self, held: &Held, expires_at: Instant) {
-        if let Some(tracked) = locked(&self.table).tracked.get_mut(&(held.name.clone(), held.id)) {
-            (tracked.is_expired, tracked.expires_at) = (false, expires_at);
+    /// Retires a claim that is still overdue, so that it is never granted or renewed again. Returns its state.
+    pub(super) fn expire(&self, held: &Held) -> Option<ClaimState> {
+        let table = locked(&self.table);
+        let tracked = table.tracked.get(&(held.name.clone(), held.id))?;
+        (tracked.expires_at <= clock::now()).then(|| {
+            self.ledger.retire(held.id);
+            self.snapshot(held.id, tracked)
+        })
+    }
+
+    /// Sets when to look again at an overdue claim that holds nothing.
+    pub(super) fn postpone(&self, held: &Held, expires_at: Instant) {
+        if let Some(tracked) = locked(&self.table).tracked.get_mut(&(held.name.clone(), held.id))
+            && tracked.expires_at <= clock::now()
+        {
+            tracked.expires_at = expires_at;
         }
     }
 
@@ -255,101 +271,61 @@ impl Tracked {
             others: Vec::new(),
             token: None,
             version: None,
-            attempts: 0,
-            is_tainted: false,
             expires_at: Instant::FAR,
             is_detached: false,
-            is_expired: false,
-        }
-    }
-
-    fn begin(&mut self, claim: &Claim) -> Result<()> {
-        if self.is_expired {
-            let message = "the claim has expired and is being released";
-            return Err(Error::new(ErrorKind::Unavailable, message));
-        }
-        let session = self.session.session();
-        if session.is_shared && !session.is_foreign {
-            let expires_at = clock::now().plus(claim.ttl);
-            self.expires_at =
-                if self.expires_at == Instant::FAR { expires_at } else { self.expires_at.max(expires_at) };
-        }
-        self.attempts += 1;
-        Ok(())
-    }
-
-    fn state(&self) -> ClaimState {
-        ClaimState {
-            session: self.session.session().clone(),
-            others: self.others.iter().map(|other| other.session().clone()).collect(),
-            token: self.token,
-            version: self.version,
-            is_clean: !self.is_tainted && self.attempts == 0 && self.others.is_empty(),
         }
     }
 }
 
 impl Table {
-    fn reject_if_withdrawn(&self, claim: &Claim) -> Result<()> {
-        if self.withdrawn.get(&claim.id).is_none_or(|expires_at| *expires_at <= clock::now()) {
-            return Ok(());
-        }
-        Err(Error::withdrawn_claim())
-    }
-
     /// Forgets claims that expired without a release. The margin is wide because Consul keeps a session for
     /// twice its TTL, and longer after a leader change.
-    fn sweep(&mut self) {
-        if self.tracked.len() + self.withdrawn.len() < self.sweep_at.max(MIN_SWEEP_SIZE) {
+    fn sweep(&mut self, ledger: &Ledger) {
+        if self.tracked.len() < self.sweep_at.max(MIN_SWEEP_SIZE) {
             return;
         }
         let now = clock::now();
-        self.withdrawn.retain(|_, expires_at| *expires_at > now);
-        self.tracked.retain(|_, tracked| {
-            let session = tracked.session.session();
-            tracked.attempts > 0 || tracked.expires_at < Instant::FAR || session.age(now) < session.ttl * 5
+        self.tracked.retain(|(_, id), Tracked { session, expires_at, .. }| {
+            *expires_at < Instant::FAR
+                || session.age(now) < session.ttl * 5
+                || ledger.state(*id).is_in_flight()
         });
-        self.sweep_at = 2 * (self.tracked.len() + self.withdrawn.len());
+        self.sweep_at = 2 * self.tracked.len();
     }
 }
 
-/// One submission of a claim. Dropping it while a reply is outstanding taints the claim, so that its
-/// dedicated session is never reused.
+/// One submission of a claim. If it is dropped, the claim keeps its session until it is released.
 #[derive(Debug)]
 pub(super) struct Attempt<'a> {
     claims: &'a Claims,
     key: (Name, ClaimId),
+    ttl: Duration,
     pub(super) session: Arc<Session>,
-    is_unanswered: bool,
 }
 
-impl<'a> Attempt<'a> {
-    fn new(claims: &'a Claims, claim: &Claim, session: Arc<Session>) -> Self {
-        Self { claims, key: (claim.name.clone(), claim.id), session, is_unanswered: false }
-    }
-
+impl Attempt<'_> {
     /// Sends a transaction that could take the lock.
-    pub(super) async fn write(&mut self, client: &Client, ops: &[Op<'_>], timeout: Duration) -> Result<Txn> {
-        self.track(client.write(ops, timeout)).await
+    pub(super) async fn write(&self, client: &Client, ops: &[Op<'_>], timeout: Duration) -> Result<Txn> {
+        self.check_live()?;
+        client.write(ops, timeout).await
     }
 
-    /// Awaits a transaction that could take the lock.
-    pub(super) async fn track(&mut self, txn: impl Future<Output = Result<Txn>>) -> Result<Txn> {
-        self.is_unanswered = true;
-        let reply = txn.await;
-        self.is_unanswered = match &reply {
-            Ok(Txn::Done(entries)) => entries.is_empty(),
-            Ok(Txn::Conflict(_)) => false,
-            Err(error) => error.kind() == ErrorKind::Unknown,
-        };
-        reply
+    /// Fails if the claim has been released. That release may not know the current session.
+    pub(super) fn check_live(&self) -> Result<()> {
+        self.claims.ledger.check_live(self.key.1)
     }
 
     /// Replaces a session that can no longer be used.
     pub(super) fn replace(&mut self, session_ref: SessionRef) {
+        host::reached(Branch::ConsulReplacedSession);
         self.session = session_ref.session().clone();
         if let Some(tracked) = locked(&self.claims.table).tracked.get_mut(&self.key) {
-            tracked.session = session_ref;
+            let old = std::mem::replace(&mut tracked.session, session_ref);
+            // It may be alive, if only the session of a further permit has ended.
+            if !old.is_foreign && self.claims.ledger.is_doubtful(self.key.1) {
+                tracked.others.push(old);
+            }
+            self.claims.start_lease(tracked, self.ttl);
         }
     }
 
@@ -371,23 +347,16 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Ends an attempt that was not granted. Returns the session for reuse if no request is in flight.
-    pub(super) fn not_granted(self) -> Option<Arc<Session>> {
+    /// Ends an attempt that was not granted, perhaps because of `error`. Returns the session for reuse if no
+    /// request may still arrive.
+    pub(super) fn not_granted(self, error: Option<&Error>) -> Option<Arc<Session>> {
         let mut table = locked(&self.claims.table);
         let tracked = table.tracked.get(&self.key)?;
-        let is_free = tracked.attempts == 1 && !tracked.is_tainted && !self.is_unanswered;
-        let is_free = is_free && tracked.token.is_none() && tracked.others.is_empty();
+        let is_doubtful = error.is_some_and(|error| error.kind() == ErrorKind::Unknown)
+            || self.claims.ledger.is_doubtful(self.key.1);
+        let is_free = !is_doubtful && tracked.token.is_none() && tracked.others.is_empty();
         let tracked = if is_free { table.tracked.remove(&self.key) } else { None };
         drop(table);
         tracked.map(|tracked| tracked.session.session().clone())
-    }
-}
-
-impl Drop for Attempt<'_> {
-    fn drop(&mut self) {
-        if let Some(tracked) = locked(&self.claims.table).tracked.get_mut(&self.key) {
-            tracked.attempts = tracked.attempts.saturating_sub(1);
-            tracked.is_tainted |= self.is_unanswered;
-        }
     }
 }

@@ -172,11 +172,13 @@ impl Group {
         }
     }
 
-    /// Wakes the local waiters that can enter. Returns whether there are any.
+    /// Wakes the local waiters that can enter, and gives each one lease to do so. Returns whether there are any.
     pub(super) fn wake_admitted(&self, snapshot: &Snapshot) -> bool {
-        let (waiters, mut has_woken) = (locked(&self.waiters), false);
+        let (mut waiters, mut has_woken) = (locked(&self.waiters), false);
         if !waiters.active.is_empty() {
-            for (place, _) in snapshot.admitted().filter_map(|waiter| waiters.active.get(&waiter.value.id)) {
+            for waiter in snapshot.admitted() {
+                let Some((place, expires_at)) = waiters.active.get_mut(&waiter.value.id) else { continue };
+                *expires_at = clock::now().plus(place.session.session().ttl).min(*expires_at);
                 place.wake.notify_one();
                 has_woken = true;
             }

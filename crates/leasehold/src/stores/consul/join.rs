@@ -53,7 +53,7 @@ impl ConsulStore {
             }
             (outcome, attempt) => {
                 if let Some(attempt) = attempt {
-                    self.end_attempt(attempt);
+                    self.end_attempt(attempt, outcome.as_ref().err());
                 }
                 outcome?;
                 let holder = self.with_remaining(&claim.name, join.editor.snapshot.obstacle());
@@ -141,10 +141,8 @@ impl Join<'_> {
             attempt.replace(store.sessions.for_claim(claim, editor.timeout).await?);
         }
         let session = attempt.session.clone();
-        if session.remaining(editor.started) < session.ttl / 2 {
-            // The claim has kept it since an unanswered request. If it has expired, the transaction says so.
-            session.renew(editor.client, editor.timeout).await?;
-        }
+        // If it has expired, the transaction says so.
+        session.renew_if_old(editor.client, editor.started, editor.timeout).await?;
         self.extra.fill(editor.client, claim.mode, session.ttl).await?;
         self.extra.may_hold = true;
         let new = store.new_holder(&self.key, claim, None, &session, &self.extra);

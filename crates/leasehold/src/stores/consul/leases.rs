@@ -4,6 +4,7 @@
 //! session, which is kept for reuse afterwards.
 
 use std::borrow::Borrow;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -45,12 +46,12 @@ pub(super) struct Session {
     pub(super) is_shared: bool,
     /// When the latest confirmed create or renew request was sent, if known.
     renewed: Mutex<Option<Instant>>,
-    /// The number of claims that use it.
+    /// The number of claims and operations that use it.
     claims: AtomicUsize,
     /// When a claim last joined it or, for a dedicated session, returned it.
     last_used: Mutex<Instant>,
     tombstones: AtomicUsize,
-    /// A closed shared session accepts no new claims, and is destroyed after its last one.
+    /// A closed session accepts no new claims, and is destroyed after its last one.
     is_closed: AtomicBool,
 }
 
@@ -88,6 +89,17 @@ impl Session {
         Ok(exists)
     }
 
+    /// Renews it if less than half its TTL is left at `now`, as when a claim has kept it since an unanswered
+    /// request. Returns false if it turns out to be gone.
+    pub(super) async fn renew_if_old(
+        &self,
+        client: &Client,
+        now: Instant,
+        timeout: Duration,
+    ) -> Result<bool> {
+        Ok(self.remaining(now) >= self.ttl / 2 || Box::pin(self.renew(client, timeout)).await?)
+    }
+
     /// Records that a renewal sent at `sent` succeeded.
     fn record_renewal(&self, sent: Instant) {
         let mut renewed = locked(&self.renewed);
@@ -101,7 +113,9 @@ impl Session {
 
     /// A lower bound on the remaining time.
     pub(super) fn remaining(&self, now: Instant) -> Duration {
-        self.ttl.saturating_sub(self.age(now))
+        // The server's clock may be 1 % faster. A caller allows for that only in the time that it is given.
+        let age = self.age(now);
+        self.ttl.saturating_sub(age).saturating_sub(age / 100)
     }
 
     pub(super) fn record_tombstone(&self) {
@@ -110,12 +124,17 @@ impl Session {
         }
     }
 
-    fn close(&self) {
+    pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
     }
 
     fn is_open_for(&self, ttl: Duration) -> bool {
         self.ttl == ttl && !self.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Whether a dedicated session is safe from the release of its last claim, which closes it to destroy it.
+    fn is_reusable(&self) -> bool {
+        self.claims.load(Ordering::Acquire) == 0 && !self.is_closed.load(Ordering::Relaxed)
     }
 
     /// Whether a new claim can use it without renewing it first.
@@ -161,7 +180,8 @@ impl SharedLease for Session {
     }
 }
 
-/// A claim's use of a session. A shared session is never destroyed while one of these exists.
+/// A claim's use of a session. While one of these exists, the pool does not destroy a shared session, and does
+/// not reuse a dedicated one.
 #[derive(Debug)]
 pub(super) struct SessionRef(Arc<Session>);
 
@@ -176,6 +196,14 @@ impl SessionRef {
     }
 }
 
+impl Deref for SessionRef {
+    type Target = Arc<Session>;
+
+    fn deref(&self) -> &Arc<Session> {
+        &self.0
+    }
+}
+
 impl Borrow<Arc<Session>> for SessionRef {
     fn borrow(&self) -> &Arc<Session> {
         &self.0
@@ -184,7 +212,7 @@ impl Borrow<Arc<Session>> for SessionRef {
 
 impl Drop for SessionRef {
     fn drop(&mut self) {
-        self.0.claims.fetch_sub(1, Ordering::Relaxed);
+        self.0.claims.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -212,7 +240,7 @@ impl Pool {
         let now = clock::now();
         let mut idle = locked(&self.idle);
         let sessions = idle.get_mut(&ttl)?;
-        let index = sessions.iter().rposition(|session| session.is_fresh(now))?;
+        let index = sessions.iter().rposition(|session| session.is_fresh(now) && session.is_reusable())?;
         Some(sessions.remove(index))
     }
 
@@ -558,6 +586,14 @@ mod tests {
         let now = clock::now();
         session.record_renewal(now.minus(TTL));
         assert!(session.remaining(now) > TTL / 2);
+    }
+
+    #[test]
+    fn lease_on_an_old_session_allows_for_drift_over_the_whole_ttl() {
+        let renewed = clock::now();
+        let (session, now) = (Session::new("one".into(), TTL, true, renewed), renewed.plus(TTL / 3));
+        let trusted = crate::store::lease::valid_until(now, session.remaining(now));
+        assert!(trusted <= renewed.plus(TTL * 99 / 100));
     }
 
     #[test]

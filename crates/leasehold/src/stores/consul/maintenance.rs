@@ -8,9 +8,12 @@ use tokio::sync::Notify;
 
 use super::ConsulStore;
 use super::claims::Overdue;
+use super::keys::Value;
 use super::release::Scope;
 use crate::clock;
+use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
+use crate::types::{Held, Result};
 
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 /// When to check again on an overdue claim that may still be waiting.
@@ -27,24 +30,32 @@ impl ConsulStore {
 
     /// Releases the overdue claims. Returns whether any claim is on a shared session.
     async fn reap_once(&self) -> bool {
-        let (overdue, any_shared) = self.claims.expire_overdue(clock::now());
-        let releases = overdue.iter().map(|Overdue { held, state, is_final }| async move {
-            let reply = if *is_final {
-                self.release_any(held, Some(state), Scope::KnownSessions).await.map(drop)
-            } else {
-                self.delete_key(held, Some(state), Scope::KnownSessions).await.map(drop)
-            };
-            match reply {
-                Ok(()) if !is_final => self.claims.revive(held, clock::now().plus(RECHECK_INTERVAL)),
-                Ok(()) => {}
-                // The claim stays expired: the delete could still arrive and undo a grant.
-                Err(error) => {
-                    tracing::debug!(lock = %held.name, claim = %held.id, %error, "could not reap a claim");
-                }
+        let (overdue, any_shared) = self.claims.overdue(clock::now());
+        let releases = overdue.iter().map(|overdue| async move {
+            if let Err(error) = self.reap_claim(overdue).await {
+                let Held { name, id, .. } = &overdue.held;
+                tracing::debug!(lock = %name, claim = %id, %error, "could not reap a claim");
             }
         });
         join_all(releases).await;
         any_shared
+    }
+
+    /// Retires and releases a claim, unless it holds nothing and may still be waiting.
+    async fn reap_claim(&self, Overdue { held, is_final }: &Overdue) -> Result<()> {
+        if !is_final {
+            let key = self.keyspace.holder_key(&held.name, held.id, held.mode);
+            let entry = self.release_client.entry(&key, self.client.timeout).await?;
+            if entry.as_ref().and_then(Value::of).is_none_or(|value| value.id != held.id) {
+                self.claims.postpone(held, clock::now().plus(RECHECK_INTERVAL));
+                return Ok(());
+            }
+        }
+        let Some(state) = self.claims.expire(held) else { return Ok(()) };
+        host::reached(Branch::ConsulReapedClaim);
+        let call = self.claims.ledger.release(held);
+        let reply = self.release_any(&call.held, Some(&state), Scope::KnownSessions).await;
+        call.answered(reply).map(drop)
     }
 }
 

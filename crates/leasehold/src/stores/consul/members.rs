@@ -109,8 +109,9 @@ impl ConsulStore {
                 );
                 return Ok(Txn::Done(vec![editor.snapshot.entry(&key).ok_or_else(missing_entry)?.clone()]));
             }
+            let is_withdrawn = errors.iter().any(|it| change.key_at(it.op_index) == Some(&*new.tombstone));
             extra.may_hold = false;
-            if mentions(&errors, "invalid session") {
+            if is_withdrawn || mentions(&errors, "invalid session") {
                 return Ok(Txn::Conflict(errors));
             }
             editor.after_conflict().await?;

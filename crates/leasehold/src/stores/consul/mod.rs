@@ -39,11 +39,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
-use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Result, Revoked,
-    Ticket,
+    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Result,
+    Revoked, Ticket,
 };
 use claims::Claims;
 use connection::Client;
@@ -69,7 +68,6 @@ const MAX_ATTEMPTS: usize = 4;
 /// ```
 #[derive(Debug)]
 pub struct ConsulStore {
-    ledger: Ledger,
     /// For acquiring and inspecting. Each client has a separate concurrency limit.
     client: Arc<Client>,
     renew_client: Client,
@@ -99,7 +97,6 @@ impl ConsulStore {
         let guarantees = agent::guarantees(&client, config.lock_delay).await?;
         let renew_client = client.with_limit(connection::MAX_CONCURRENT_RENEWALS);
         let store = Arc::new(Self {
-            ledger: Ledger::default(),
             keyspace: Keyspace::new(&config.prefix),
             sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
             claims: Claims::default(),
@@ -132,12 +129,15 @@ impl Drop for ConsulStore {
 #[async_trait]
 impl Store for ConsulStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        let call = self.ledger.acquire(claim).await?;
-        call.answered(
-            self.acquire_claim(claim)
-                .await
-                .map_err(|error| error.for_name(&claim.name).on_store(&self.client.location)),
-        )
+        let call = self.claims.ledger.acquire(claim).await?;
+        let reply = self.acquire_claim(claim).await;
+        let reply =
+            call.answered(reply).map_err(|error| error.for_name(&claim.name).on_store(&self.client.location));
+        if reply.as_ref().is_err_and(Error::needs_new_claim) {
+            // Its release may have ended before the claim became a waiter.
+            self.waiting.forget(&claim.name, claim.id);
+        }
+        reply
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -163,7 +163,7 @@ impl Store for ConsulStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let call = self.ledger.release(held);
+        let call = self.claims.ledger.release(held);
         let held = &call.held;
         let reply = self
             .release_claim(held)

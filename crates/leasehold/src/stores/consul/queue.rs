@@ -13,6 +13,7 @@ use super::keys::{WAITER, encode_value, waiter_value};
 use super::leases::whole_millis;
 use super::messages::mentions;
 use crate::clock;
+use crate::clock::host::{self, Branch};
 use crate::types::{Claim, ClaimId, ErrorKind, Result};
 
 impl ConsulStore {
@@ -36,6 +37,8 @@ impl ConsulStore {
         let change =
             Change::enqueue(&place.key, &session.id, value, &self.keyspace.tombstone(place.id, &session.id));
         let was_tainted = place.is_tainted.swap(true, Ordering::Relaxed);
+        // A release that began before the place was added has not seen it.
+        self.claims.ledger.check_live(claim.id).inspect_err(|_| drop(group.retire(claim.id)))?;
         let errors = editor.send(&change).await.inspect_err(|error| {
             // The key was never written, and deleting it would be denied again and again.
             if is_new && error.kind() == ErrorKind::Rejected {
@@ -118,6 +121,7 @@ impl ConsulStore {
             // A claim that is waiting for its turn is not abandoned.
             let _turn = group.cache.edit(&self.release_client, self.client.timeout).await?;
             for claim in group.expired() {
+                host::reached(Branch::ConsulReapedWaiter);
                 group.retire(claim);
             }
         }

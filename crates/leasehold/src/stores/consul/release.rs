@@ -8,6 +8,7 @@ use super::keys::{Occupant, SEMAPHORE_FLAGS, Value, is_member, version_of};
 use super::leases::Session;
 use super::messages::{Entry, Op, Txn, Version, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
+use crate::clock::host::{self, Branch};
 use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};
 
 /// Which sessions a claim's key may be released from.
@@ -20,9 +21,6 @@ pub(super) enum Scope {
 
 impl ConsulStore {
     pub(super) async fn release_claim(&self, held: &Held) -> Result<Released> {
-        if held.suspect {
-            self.claims.withdraw(held.id);
-        }
         if let Some(group) = self.groups.find(&held.name) {
             Box::pin(self.leave_queue(&group, held.id)).await?;
         }
@@ -57,9 +55,8 @@ impl ConsulStore {
 
     /// Releases a claim in any state, and ensures that none of its late requests can take the lock.
     ///
-    /// A shared session gets a tombstone first, so that no request can slip in after the key is read. A
-    /// dedicated session is destroyed last, because destroying it while it holds the key triggers the
-    /// lock-delay.
+    /// The tombstones come first, so that no request can slip in after the key is read. A dedicated session is
+    /// destroyed last, because destroying it while it holds the key starts the lock-delay.
     pub(super) async fn release_any(
         &self,
         held: &Held,
@@ -69,78 +66,74 @@ impl ConsulStore {
         if let Some(state) = state
             && (held.suspect || !state.is_clean)
         {
-            // A member that slipped in would leave its document behind.
-            let is_member = is_member(held.mode);
-            for session in state.sessions().filter(|it| (it.is_shared || is_member) && !it.is_foreign) {
+            for session in state.sessions().filter(|session| !session.is_foreign) {
                 self.write_tombstone(held.id, session).await?;
             }
         }
-        let released = self.delete_key(held, state, scope).await?;
+        // Keep tracking the claim on failure: a session may still hold the key, and only the key's version
+        // identifies the claim if the value was overwritten.
+        let (released, deleted) = self.delete_key(held, state, scope).await?;
+        let held_by = deleted.as_ref().and_then(Entry::session);
         for session in state.into_iter().flat_map(ClaimState::sessions).filter(|session| !session.is_shared) {
-            // If its creator already released the claim, the session may hold another lock by now.
-            if session.is_foreign && released != Some(Released::Released) {
+            // Once the claim has left it, its creator may use the session for another lock.
+            if session.is_foreign && held_by != Some(&*session.id) {
                 continue;
             }
+            // An attempt or a move may have returned it to the pool meanwhile.
+            session.close();
             let destroyed = self.release_client.destroy_session(&session.id, self.client.timeout).await;
             destroyed.map_err(|error| match released {
-                // The lock is released, but late requests are not blocked yet.
-                Some(Released::Released) => {
+                // `Unavailable` would promise that nothing happened.
+                Released::Released => {
                     let message = "the lock was released, but its session could not be destroyed";
                     Error::new(ErrorKind::Unknown, message).caused_by(error)
                 }
                 _ => error,
             })?;
         }
-        // Keep tracking the claim on failure: a shared session may still hold the key, and only the key's
-        // version identifies the claim if the value was overwritten.
-        let message = "the key kept changing while the lock was being released";
-        let released = released.ok_or_else(|| Error::new(ErrorKind::Unavailable, message))?;
+        if let Some(entry) = deleted.as_ref().filter(|_| state.is_none()) {
+            self.destroy_dedicated_session(entry);
+        }
         self.claims.forget(&held.name, held.id);
         Ok(released)
     }
 
-    /// Deletes the key if the claim holds it. Returns `None` if the key kept changing.
-    pub(super) async fn delete_key(
+    /// Deletes the key if the claim holds it. Also returns the deleted entry.
+    async fn delete_key(
         &self,
         held: &Held,
         state: Option<&ClaimState>,
         scope: Scope,
-    ) -> Result<Option<Released>> {
+    ) -> Result<(Released, Option<Entry>)> {
         let is_known = |session: &str| state.is_some_and(|state| state.session(session).is_some());
         let is_in_scope = |entry: &Entry| scope == Scope::AnySession || entry.session().is_some_and(is_known);
         if is_member(held.mode) {
-            let (released, deleted) = Box::pin(self.remove_holder(held, &is_in_scope)).await?;
-            if let Some(entry) = deleted.filter(|_| state.is_none()) {
-                self.destroy_dedicated_session(&entry);
-            }
-            return Ok(Some(released));
+            return Box::pin(self.remove_holder(held, &is_in_scope)).await;
         }
         let key = &self.keyspace.key(&held.name);
         for _ in 0..MAX_ATTEMPTS {
             let entry = self.release_client.entry(key, self.client.timeout).await?;
-            let Some(entry) = entry else { return Ok(Some(Released::NotHeld)) };
+            let Some(entry) = entry else { return Ok((Released::NotHeld, None)) };
             let is_ours = match Occupant::of(Some(&entry)) {
                 Occupant::Claim { value, .. } if value.id == held.id => true,
                 // The value was overwritten, but the session still identifies the holder.
                 _ => state.is_some_and(|state| state.session_of(&entry).is_some()),
             };
             if !is_ours || !is_in_scope(&entry) {
-                return Ok(Some(match entry.session() {
+                let released = match entry.session() {
                     Some(_) => Released::HeldByOther,
                     None if entry.flags == SEMAPHORE_FLAGS => {
                         Box::pin(self.remove_holder(held, &|_| false)).await?.0
                     }
                     None => Released::NotHeld,
-                }));
+                };
+                return Ok((released, None));
             }
             if self.delete_if_unchanged(held, version_of(&entry)).await? {
-                if state.is_none() {
-                    self.destroy_dedicated_session(&entry);
-                }
-                return Ok(Some(Released::Released));
+                return Ok((Released::Released, Some(entry)));
             }
         }
-        Ok(None)
+        Err(Error::new(ErrorKind::Unavailable, "the key kept changing while the lock was being released"))
     }
 
     /// Destroys the session of a deleted key if another process created it for that claim alone. That process
@@ -154,6 +147,7 @@ impl ConsulStore {
     /// Prevents the claim's late requests from locking with this session. Each of them checks that the
     /// tombstone does not exist. Consul deletes it with the session.
     pub(super) async fn write_tombstone(&self, claim: ClaimId, session: &Arc<Session>) -> Result<()> {
+        host::reached(Branch::ConsulTombstone);
         let key = self.keyspace.tombstone(claim, &session.id);
         let ops = [Op::new("lock", &key).session(&session.id).with("", 0)];
         match self.release_client.write(&ops, self.client.timeout).await? {
@@ -161,8 +155,11 @@ impl ConsulStore {
                 session.record_tombstone();
                 Ok(())
             }
-            // The session has expired, so it cannot lock anything.
-            Txn::Conflict(errors) if mentions(&errors, "invalid session") => {
+            // The session has ended, so it cannot lock anything. If it took an earlier tombstone with it, Consul
+            // reports that key's lock-delay instead.
+            Txn::Conflict(errors)
+                if mentions(&errors, "invalid session") || mentions(&errors, "lock delay") =>
+            {
                 self.sessions.forget(session);
                 Ok(())
             }

@@ -15,6 +15,7 @@ use super::leases::{Session, whole_millis};
 use super::members::Documents;
 use super::messages::{Entry, Txn};
 use crate::clock::collections::HashMap;
+use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
 use crate::types::{Binding, Claim, Error, ErrorKind, FencingToken, Held, Renewal, Result};
@@ -107,10 +108,8 @@ impl ConsulStore {
             self.forget_lost(held, known.as_ref());
             return None;
         };
-        let id = entry.session().unwrap_or_default();
-        let session = known.as_ref().and_then(|state| state.session(id).cloned());
         // An unknown session belongs to the process that handed the claim over.
-        let session = session.unwrap_or_else(|| Session::foreign(id, ttl, is_shared));
+        let session = Session::foreign(entry.session().unwrap_or_default(), ttl, is_shared);
         let state = self.claims.adopt(held, token, version_of(&entry), &session);
         Some(Confirmed { entry, token, state, record })
     }
@@ -140,7 +139,7 @@ impl ConsulStore {
         for (held, read) in held.iter().zip(reads) {
             let Ok(Some(Confirmed { state, .. })) = read else { continue };
             if matches!(action(held, &state.session, started), Action::Renew) {
-                due.insert(&state.session.id, &state.session);
+                due.insert(&state.session.id, state.session.session());
             }
         }
         let renewals = due.into_values().map(|session| async move {
@@ -250,14 +249,16 @@ impl ConsulStore {
         timeout: Duration,
     ) -> Result<Renewal> {
         check_ttl(&self.guarantees, ttl)?;
-        let old = &confirmed.state.session;
+        let old = confirmed.state.session.session();
         let new = self.session_outlasting(old, ttl, timeout).await?;
+        self.claims.add_session(held, &new);
         // Extend the claim first, or the reaper could release it during the move.
         if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
+            self.claims.remove_session(held, &new);
             self.sessions.recycle(new);
             return Ok(Renewal::Lost);
         }
-        self.claims.add_session(held, &new);
+        host::reached(Branch::ConsulMovedSession);
         match self.write_move(held, confirmed, &new, timeout).await {
             Ok(Txn::Done(entries)) => {
                 if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
@@ -283,9 +284,8 @@ impl ConsulStore {
                 ))
             }
             Err(error) => {
-                if error.kind() == ErrorKind::Unknown {
-                    self.claims.taint(&held.name, held.id);
-                } else {
+                // After an unanswered move, the claim keeps both sessions.
+                if error.kind() != ErrorKind::Unknown {
                     self.claims.remove_session(held, &new);
                     self.sessions.recycle(new);
                 }

@@ -10,10 +10,10 @@ use super::error::missing_entry;
 use super::extra_sessions::renew_extra;
 use super::keys::{Occupant, SEMAPHORE_FLAGS, Value, encode_value, holder_value, is_member, transfer};
 use super::leases::SessionRef;
-use super::messages::{Entry, Txn};
+use super::messages::{Entry, Op, Txn};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock;
-use crate::types::{Claim, Error, ErrorKind, FencingToken, Held, Result, Revoked};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Held, Holder, Result, Revoked};
 
 impl ConsulStore {
     pub(super) async fn revoke_claim(&self, held: &Held, by: &Claim) -> Result<Revoked> {
@@ -23,13 +23,15 @@ impl ConsulStore {
         }
         let timeout = self.client.timeout_for(ttl);
         let key = self.keyspace.key(&held.name);
+        let call = self.claims.ledger.acquire(by).await?;
         let mut attempt: Option<Attempt<'_>> = None;
         let reply = self.take_over(&key, held, by, ttl, timeout, &mut attempt).await;
         // After an unanswered request the session is kept, until the revoker releases it or it expires.
-        if let Some(session) = attempt.and_then(Attempt::not_granted) {
+        if let Some(session) = attempt.and_then(|attempt| attempt.not_granted(reply.as_ref().err())) {
             self.sessions.destroy_in_background(session);
         }
-        reply
+        // The ledger only has to know whether a request may still arrive.
+        call.answered(reply.clone().map(|_| Acquired::Busy(Holder::default()))).and(reply)
     }
 
     async fn take_over<'a>(
@@ -63,10 +65,14 @@ impl ConsulStore {
             let session = current.session.clone();
             // Conditional on the holder's write, so a late request has no effect.
             let reply = if is_member(by.mode) {
-                current.track(Box::pin(self.replace_member(entry, by, None, &session))).await?
+                current.check_live()?;
+                Box::pin(self.replace_member(entry, by, None, &session)).await?
             } else {
                 let value = holder_value(by.mode, &[], encode_value(by.id, ttl, false, None, &by.record));
-                current.write(&self.client, &transfer(entry, old, &session.id, &value), timeout).await?
+                let tombstone = self.keyspace.tombstone(by.id, &session.id);
+                let mut ops = Vec::from(transfer(entry, old, &session.id, &value));
+                ops.push(Op::new("check-not-exists", &tombstone));
+                current.write(&self.client, &ops, timeout).await?
             };
             if let Txn::Done(entries) = reply {
                 let version = entries.last().map(Entry::version).ok_or_else(missing_entry)?;

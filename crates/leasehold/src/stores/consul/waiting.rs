@@ -13,7 +13,7 @@ use reqwest::StatusCode;
 use tokio::sync::{Notify, Semaphore};
 
 use super::connection::{Client, Reply};
-use super::keys::has_queue;
+use super::keys::{Value, has_queue};
 use super::limiter::Limiter;
 use super::messages::Entry;
 use crate::clock::collections::HashMap;
@@ -199,6 +199,16 @@ impl Waiting {
         }
     }
 
+    /// Wakes a waiter for which a late request has taken the lock.
+    fn wake_holder(&self, name: &Name, id: ClaimId) {
+        let watches = locked(&self.watches);
+        if let Some(waiter) =
+            watches.get(name).and_then(|it| it.waiters.iter().find(|waiter| waiter.id == id))
+        {
+            waiter.notify.notify_one();
+        }
+    }
+
     /// Wakes every waiter during an outage, so that each can apply its own retry policy.
     fn wake_all(&self, name: &Name) {
         if let Some(watch) = locked(&self.watches).get_mut(name) {
@@ -353,7 +363,10 @@ impl Watcher {
             biased;
                            reply = &mut reading => match reply {
                                Ok((entry, new_index)) => {
-                                   let previous = seen;
+                                   if let Some(holder) = entry.as_ref().and_then(Value::of) {
+                            self.waiting.wake_holder(&self.name, holder.id);
+                        }
+                        let previous = seen;
                                    // If there is a queue, the waiters must wake to join it.
                                    seen = seen.updated(entry.is_some_and(|it| it.session().is_some() && !has_queue(&it)));
                                    if seen == LockState::Held {
