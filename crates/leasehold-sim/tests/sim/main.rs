@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod claims;
+mod consul_model;
 mod etcd;
 mod etcd_model;
 mod failovers;
