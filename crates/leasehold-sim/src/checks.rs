@@ -163,7 +163,9 @@ pub fn servers_changed() {
     for (name, id) in STATE.with_borrow(|state| state.breaking.clone()) {
         for (node, backend) in backends().iter().enumerate() {
             for hold in backend.holds(&name).iter().filter(|hold| is_same_claim(hold.id, id)) {
-                remember_as_ghost(node, &name, hold);
+                // A renewal of several requests may have begun by now, and its lease counts from then.
+                let until = hold.until.max(elapsed() + plan().ttl);
+                remember_as_ghost(node, &name, &Hold { until, ..*hold });
             }
         }
     }
