@@ -257,6 +257,30 @@ fn quorum_node_forgets_a_waiter_however_long_it_was_away() {
 }
 
 #[test]
+fn quorum_releases_a_ring_that_has_reported_a_loss() {
+    scripted(async {
+        let nodes = nodes::<6>();
+        on(Layout::Quorum(vec![ring(0), ring(2), ring(4)]), async move |process| {
+            let held = take(&*process.store, &claim("a", secs(60))).await;
+            sleep(ms(50)).await;
+            // The first ring loses its old node, and then fails to release the new one.
+            nodes[0].release(&held).await.unwrap();
+            script(nodes[1].machine, [Delivered, Refused]);
+            assert!(matches!(
+                process.store.renew(std::slice::from_ref(&held)).await[..],
+                [Ok(Renewal::Renewed(_))]
+            ));
+            sleep(ms(50)).await;
+            assert_eq!(nodes[1].holds(&held.name).len(), 1);
+            process.store.release(&held).await.unwrap();
+            sleep(secs(1)).await;
+            checks::nothing_is_left(|_| false);
+        })
+        .await;
+    });
+}
+
+#[test]
 fn handle_finds_a_later_attempt_on_a_changing_ring_of_quorums() {
     scripted(async {
         let (nodes, layout) = (nodes::<6>(), Layout::ring(quorum(0), quorum(3)));

@@ -11,6 +11,8 @@ pub(crate) enum Standing {
     Queued(u64),
     /// Granted with this token, on this session. It may have expired since.
     Granted(FencingToken, u64),
+    /// Its grant is gone. A store with several nodes may still have a part of it.
+    Lost,
 }
 
 /// The requests to acquire, of which one at a time is in flight.
@@ -167,7 +169,7 @@ impl ClaimState {
     /// Records that the grant with `token` is gone.
     pub(crate) fn lost(&mut self, token: Option<FencingToken>) {
         if matches!(self.standing, Standing::Granted(own, _) if Some(own) == token) {
-            self.standing = Standing::Absent;
+            self.standing = Standing::Lost;
         }
     }
 
@@ -187,6 +189,7 @@ impl ClaimState {
         let (token, session) = match self.standing {
             _ if self.is_suspect() => (None, 0),
             Standing::Absent => return None,
+            Standing::Lost => (None, 0),
             Standing::Queued(session) => (None, session),
             Standing::Granted(token, session) => (Some(token), session),
         };

@@ -112,6 +112,7 @@ impl WaiterTable {
     pub(crate) fn holds(&self, id: ClaimId, grant: Grant, sent: Now) {
         if let Some(waiter) = self.table().waiters.get_mut(&id)
             && !matches!(waiter.event, Some(Event::Granted(..)))
+            && waiter.registered_at <= sent.boot
         {
             waiter.notify(Event::Granted(grant, sent));
         }

@@ -42,6 +42,20 @@ fn message_releases_a_grant_only_while_its_claim_is_not_in_use() {
 }
 
 #[test]
+fn reused_id_ignores_the_news_of_its_earlier_wait() {
+    let waiting = table("push");
+    let claim = registered_claim(&waiting);
+    let grant = Grant { token: crate::types::FencingToken::new(7), ttl: claim.ttl, session: 1 };
+    let refreshed_at = Now { boot: clock::now().minus(Duration::from_nanos(1)), ..clock::read() };
+    waiting.queued(&claim, &Attempt { number: 1, ..Attempt::default() }, (0, 17), &nothing_held());
+    waiting.forget(claim.id);
+    assert!(waiting.register(&claim, false).number > 1);
+    waiting.holds(claim.id, grant, refreshed_at);
+    push_grant(&waiting, 0, &claim);
+    assert!(waiting.take_event(claim.id).is_none());
+}
+
+#[test]
 fn hand_off_during_a_long_refresh_does_not_cause_another() {
     let waiting = table("push");
     let first = registered_claim(&waiting);

@@ -15,6 +15,8 @@ pub(super) struct LocalWaiter {
     pub(super) ttl: Duration,
     pub(super) wake: Arc<Notify>,
     pub(super) awaiting_tasks: u32,
+    /// When it was registered. A refresh from before then may show a grant that has been released since.
+    pub(super) registered_at: Instant,
     /// When its caller last submitted or awaited it.
     pub(super) last_active: Instant,
     pub(super) event: Option<Event>,
@@ -43,6 +45,7 @@ impl LocalWaiter {
             ttl: claim.ttl,
             wake: Arc::default(),
             awaiting_tasks: 0,
+            registered_at: now,
             last_active: now,
             event: None,
             acknowledged: attempt,
