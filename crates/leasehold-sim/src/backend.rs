@@ -101,17 +101,20 @@ impl Layout {
         }
     }
 
-    /// Like [`is_held`](Self::is_held), where the nodes may also have `lost` the lock for an admitted reason. A
-    /// ring that has lost one node releases the other.
-    pub(crate) fn is_backed(&self, has: &dyn Fn(usize) -> bool, lost: &dyn Fn(usize) -> bool) -> bool {
-        let is_backed = |part: &&Self| part.is_backed(has, lost);
+    fn nodes(&self) -> Vec<usize> {
         match self {
-            Self::Node(node) => has(*node) || lost(*node),
-            Self::Quorum(parts) => parts.iter().filter(is_backed).count() > parts.len() / 2,
-            Self::Ring(old, new) => {
-                self.is_held(has)
-                    || [&**old, &**new].into_iter().filter(is_backed).any(|part| !part.is_held(has))
-            }
+            Self::Node(node) => vec![*node],
+            Self::Quorum(parts) => parts.iter().flat_map(Self::nodes).collect(),
+            Self::Ring(old, new) => [old.nodes(), new.nodes()].concat(),
+        }
+    }
+
+    /// The nodes of the rings for which `is_lost` is true.
+    pub(crate) fn nodes_of_rings(&self, is_lost: &dyn Fn(&Self) -> bool) -> Vec<usize> {
+        match self {
+            Self::Quorum(parts) => parts.iter().flat_map(|part| part.nodes_of_rings(is_lost)).collect(),
+            Self::Ring(..) if is_lost(self) => self.nodes(),
+            Self::Ring(..) | Self::Node(_) => Vec::new(),
         }
     }
 

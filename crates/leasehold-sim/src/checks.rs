@@ -209,7 +209,15 @@ impl Reliance {
 
     fn check_backing(&self) {
         let Belief { layout, name, id, .. } = &self.belief;
-        if !layout.is_backed(&|node| self.has_hold(node, |_| true), &|node| self.has_ghost(node)) {
+        let has_hold = |node| self.has_hold(node, |_| true);
+        let is_backed = |layout: &Layout| layout.is_held(&|node| has_hold(node) || self.has_ghost(node));
+        // A ring that has lost the lock for an admitted reason releases the rest of it.
+        for node in layout.nodes_of_rings(&|ring| !ring.is_held(&has_hold) && is_backed(ring)) {
+            for hold in backends()[node].holds(name).iter().filter(|hold| is_same_claim(hold.id, *id)) {
+                remember_as_ghost(node, name, hold);
+            }
+        }
+        if !is_backed(layout) {
             let (machine, left) = (self.machine, self.until().saturating_sub(elapsed()));
             let holds: Vec<_> = backends().iter().map(|backend| backend.holds(name)).collect();
             let detail =
