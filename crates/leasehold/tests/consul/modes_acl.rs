@@ -65,6 +65,17 @@ async fn unreadable_members_are_not_mistaken_for_missing_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn token_for_a_single_lock_suffices_for_an_unrenewed_claim() {
+    let agent = ConsulAgent::builder().acl().start();
+    let rules = format!(r#"{SESSIONS} key_prefix "app/a/" {{ policy = "write" }}"#);
+    let store = store_with(&agent, &agent.token("single", &rules)).await;
+    let mut held = hold(&store, &claim(Exclusive).with_renewals(false)).await;
+    held.suspect = true;
+    release(&store, &held).await;
+    assert_no_keys(&agent);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn claim_that_may_not_join_the_queue_is_forgotten() {
     let agent = ConsulAgent::builder().acl().start();
     let store = store_with(&agent, MASTER_TOKEN).await;

@@ -158,7 +158,7 @@ impl ConsulStore {
             let tombstone = self.keyspace.tombstone(claim.id, &session.id);
             let lock = Op::new("lock", key).session(&session.id).with(&value, LOCK_FLAGS);
             let ops = [unchanged, lock, Op::new("check-not-exists", &tombstone)];
-            let errors = match attempt.write(&self.client, &ops, timeout).await? {
+            let errors = match attempt.write_unless_withdrawn(&self.client, &ops, timeout).await? {
                 Txn::Conflict(errors) => errors,
                 Txn::Done(entries) => {
                     let version = entries.last().map(Entry::version).ok_or_else(missing_entry)?;

@@ -310,6 +310,22 @@ impl Attempt<'_> {
         client.write(ops, timeout).await
     }
 
+    /// Like [`write`](Self::write), where the last operation checks the claim's tombstone. A token for single
+    /// locks may not do that, so a dedicated session goes without: destroying it also stops late requests.
+    pub(super) async fn write_unless_withdrawn(
+        &self,
+        client: &Client,
+        ops: &[Op<'_>],
+        timeout: Duration,
+    ) -> Result<Txn> {
+        match self.write(client, ops, timeout).await {
+            Err(error) if error.kind() == ErrorKind::Rejected && !self.session.is_shared => {
+                self.write(client, &ops[..ops.len() - 1], timeout).await
+            }
+            reply => reply,
+        }
+    }
+
     /// Fails if the claim has been released. That release may not know the current session.
     pub(super) fn check_live(&self) -> Result<()> {
         self.claims.ledger.check_live(self.key.1)

@@ -67,7 +67,11 @@ impl ConsulStore {
             && (held.suspect || !state.is_clean)
         {
             for session in state.sessions().filter(|session| !session.is_foreign) {
-                self.write_tombstone(held.id, session).await?;
+                let is_optional = !session.is_shared && !is_member(held.mode);
+                match self.write_tombstone(held.id, session).await {
+                    Err(error) if error.kind() == ErrorKind::Rejected && is_optional => {}
+                    written => written?,
+                }
             }
         }
         // Keep tracking the claim on failure: a session may still hold the key, and only the key's version

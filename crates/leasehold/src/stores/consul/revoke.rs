@@ -72,7 +72,7 @@ impl ConsulStore {
                 let tombstone = self.keyspace.tombstone(by.id, &session.id);
                 let mut ops = Vec::from(transfer(entry, old, &session.id, &value));
                 ops.push(Op::new("check-not-exists", &tombstone));
-                current.write(&self.client, &ops, timeout).await?
+                current.write_unless_withdrawn(&self.client, &ops, timeout).await?
             };
             if let Txn::Done(entries) = reply {
                 let version = entries.last().map(Entry::version).ok_or_else(missing_entry)?;

@@ -69,6 +69,8 @@ struct Watch {
     lost_races: u32,
     /// Set when a waiter hits a lock-delay, to that waiter's own lock-delay.
     delayed: Option<Duration>,
+    /// A waiter that holds the lock, and has not been told since it last tried.
+    late_holder: Option<ClaimId>,
 }
 
 #[derive(Debug)]
@@ -173,6 +175,9 @@ impl Waiting {
             let waiter = watch.waiter(id);
             waiter.listeners += 1;
             let notify = waiter.notify.clone();
+            if watch.late_holder.take_if(|holder| *holder == id).is_some() {
+                notify.notify_one();
+            }
             if !std::mem::replace(&mut watch.has_watcher, true) {
                 let watcher = Watcher { waiting: self.clone(), name: name.clone(), key, seen: watch.seen };
                 spawn_boxed(self.client.runtime(), watcher.run(watch.notify.clone()));
@@ -201,11 +206,13 @@ impl Waiting {
 
     /// Wakes a waiter for which a late request has taken the lock.
     fn wake_holder(&self, name: &Name, id: ClaimId) {
-        let watches = locked(&self.watches);
-        if let Some(waiter) =
-            watches.get(name).and_then(|it| it.waiters.iter().find(|waiter| waiter.id == id))
-        {
-            waiter.notify.notify_one();
+        let mut watches = locked(&self.watches);
+        let Some(watch) = watches.get_mut(name) else { return };
+        match watch.waiters.iter().find(|waiter| waiter.id == id) {
+            Some(waiter) if waiter.listeners > 0 => waiter.notify.notify_one(),
+            // The end of its attempt would discard a notification.
+            Some(_) => watch.late_holder = Some(id),
+            None => {}
         }
     }
 
