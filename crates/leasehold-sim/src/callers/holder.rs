@@ -82,10 +82,10 @@ async fn use_handle(process: Rc<Process>, handle: Handle, belief: Belief) {
         sleep(span(plan.latency / 10, plan.storm / 30)).await;
     }
     drop(believed);
-    // The handle's id is looked up on each quorum, which may not show its holder while a node is faulty.
-    if matches!(&process.layout, Layout::Ring(old, _) if matches!(**old, Layout::Quorum(_)))
-        && plan.weather != Weather::Calm
-    {
+    // The handle's id is looked up on each quorum, which may not show its holder while a node is faulty. After a
+    // failover, a stale queue may hand the lock to the claim, whose process thinks that it is still in use.
+    let has_quorums = matches!(&process.layout, Layout::Ring(old, _) if matches!(**old, Layout::Quorum(_)));
+    if (has_quorums || process.store.guarantees().lost_at_failover) && plan.weather != Weather::Calm {
         excuse_leftover(belief.id);
     }
     trace!("releases {} by its handle", short(handle.claim_id()));

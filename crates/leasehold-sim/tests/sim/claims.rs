@@ -281,6 +281,27 @@ fn quorum_releases_a_ring_that_has_reported_a_loss() {
 }
 
 #[test]
+fn changing_ring_blames_no_clock_when_leases_expire_between_its_rounds() {
+    scripted(async {
+        let [_, new] = nodes();
+        on(ring(0), async move |process| {
+            // Other grants keep the new node's token ahead of each proposal.
+            let mine = claim("a", ms(600));
+            let mut acquire = process.store.acquire(&mine);
+            let reply = loop {
+                if let Some(reply) = (&mut acquire).now_or_never() {
+                    break reply;
+                }
+                sleep(ms(700)).await;
+                new.release(&take(&*new, &claim("a", ms(600))).await).await.unwrap();
+            };
+            assert!(reply.unwrap_err().is_transient());
+        })
+        .await;
+    });
+}
+
+#[test]
 fn handle_finds_a_later_attempt_on_a_changing_ring_of_quorums() {
     scripted(async {
         let (nodes, layout) = (nodes::<6>(), Layout::ring(quorum(0), quorum(3)));

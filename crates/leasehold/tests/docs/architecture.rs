@@ -41,7 +41,7 @@ const SYSTEM_CLOCK: &[&str] =
     &["now", "look", "read", "wall", "sleep", "sleep_until", "timeout_at", "jitter"];
 
 /// What the simulator could not control. Clippy forbids the types, and the clocks.
-const BYPASSES: &[&str] = &[".spawn(", "tokio::spawn", "spawn_blocking", ".lock().unwrap", "lookup_host"];
+const BYPASSES: &[&str] = &[".spawn(", "tokio::spawn", "spawn_blocking(", ".lock().unwrap", "lookup_host"];
 /// The seams themselves, and the code with threads of its own. The keeper's thread has a seam beside it.
 const NOT_SIMULATED: &[&str] = &["clock/", "keeper/mod.rs", "api/keyed/table.rs", "stores/sqlite/"];
 
