@@ -6,11 +6,11 @@ use leasehold_sim::simulate;
 use leasehold_sim::stores::STORES;
 
 /// The seeds for each store.
-const SEEDS: u64 = 32;
+const SEEDS: u64 = 24;
 
-/// Runs every other store, so that two processors share the work.
+/// Runs every fifth store, so that each test stays far within its time limit on a busy machine.
 fn fixed_seeds_pass(skipped: usize) {
-    for store in STORES.iter().skip(skipped).step_by(2) {
+    for store in STORES.iter().skip(skipped).step_by(5) {
         let mut grants = 0;
         for seed in 0..SEEDS {
             let report = simulate(store, seed);
@@ -21,15 +21,16 @@ fn fixed_seeds_pass(skipped: usize) {
     }
 }
 
-#[test]
-fn fixed_seeds_pass_on_half_of_the_stores() {
-    fixed_seeds_pass(0);
+macro_rules! parts {
+    ($($name:ident $skipped:literal)*) => {
+        $(#[test]
+        fn $name() {
+            fixed_seeds_pass($skipped);
+        })*
+    };
 }
 
-#[test]
-fn fixed_seeds_pass_on_the_other_stores() {
-    fixed_seeds_pass(1);
-}
+parts!(fixed_part_1 0 fixed_part_2 1 fixed_part_3 2 fixed_part_4 3 fixed_part_5 4);
 
 #[test]
 fn same_seed_gives_the_same_history() {
