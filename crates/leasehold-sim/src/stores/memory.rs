@@ -14,6 +14,7 @@ use leasehold::admin::{Finding, LockView, Page, Query};
 use leasehold::clock::{Now, now, sleep, timeout_at};
 use leasehold::store::{
     Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Revoked, Store, Ticket, Woken,
+    refresh_interval,
 };
 use leasehold::stores::memory::MemoryStore;
 use leasehold::{Error, ErrorKind, Released, Result};
@@ -22,7 +23,7 @@ use tokio::runtime::Handle;
 use crate::backend::{Backend, Hold};
 use crate::machine::{Machine, Role, elapsed};
 use crate::network::{self, exchange};
-use crate::plan::plan;
+use crate::plan::{Weather, plan};
 use crate::random::{chance, ms, secs, span};
 use crate::report::{is_tracing, short};
 use crate::scheduler::{atomically, polled_on};
@@ -138,7 +139,10 @@ impl Store for Memory {
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        let give_up = now().plus(span(ms(20), ms(800)));
+        // A late refresh is a fault: it can cost the waiter its place.
+        let limit =
+            if plan().weather == Weather::Calm { refresh_interval(plan().ttl) } else { Duration::MAX };
+        let give_up = now().plus(span(ms(20), ms(800)).min(limit));
         while now() < give_up {
             let woken = polled_on(self.machine, self.engine.wait_for_grant(ticket)).await;
             sleep(plan().delay() + network::cut_for(Machine::current(), self.machine)).await;
