@@ -149,6 +149,8 @@ async fn wait(
     let mut reported = holder.unwrap_or_default();
     let (sender, mut tickets) = unbounded_channel();
     let mutex = mutex.on_wait(move |ticket| drop(sender.send(ticket.clone())));
+    let (sender, mut outages) = unbounded_channel();
+    let mutex = mutex.on_outage(move |error| drop(sender.send(error.clone())));
     let mut granted = pin!(async {
         match lock.wait_limit {
             WaitLimit::Forever => mutex.lock().await.map(Some),
@@ -160,6 +162,10 @@ async fn wait(
             biased;
             granted = &mut granted => return granted,
             Some(ticket) = tickets.recv() => ticket,
+            Some(error) = outages.recv() => {
+                reporter.progress(&format!("waiting for the store: {error}"));
+                continue;
+            }
         };
         if let Some(holder) = ticket.holder().filter(|holder| is_change(&reported, holder)) {
             reported.clone_from(holder);

@@ -230,6 +230,7 @@ mod tests {
         ("max_hold", "`run --max-time` stops the command first instead of letting the lease expire"),
         ("max_wait", "--wait is passed to `lock_for`, because it also covers connecting"),
         ("on_wait", "a callback, which the command uses to report holders"),
+        ("on_outage", "a callback, which the command uses to report the store's errors"),
         ("tell_after", "the command reports every wait as soon as it starts"),
         ("retry", "tunes polling; next to starting a process, the default is fast enough"),
         ("fairness", "the command always uses a `MutexSet`, which has no such method"),

@@ -37,3 +37,18 @@ fn ask_and_wait_with_a_limit_wait_for_a_store_that_is_down() {
         assert_eq!(waiting.wait().unwrap().code(), Some(0));
     }
 }
+
+#[test]
+fn endless_wait_reports_and_outlasts_a_full_store() {
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
+    server.cli(&["SET", "x", "held by another library"]);
+    let mut child = env.spawn(["run", "x", "--", "echo", "ran"]);
+    expect_line(&mut child, "waiting for x");
+    server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    server.cli(&["FLUSHALL"]);
+    expect_line(&mut child, "waiting for the store: the server's memory is full");
+    server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
+    let output = child.wait_with_output().unwrap();
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "ran\n"), "{output:?}");
+}

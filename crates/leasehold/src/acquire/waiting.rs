@@ -1,6 +1,7 @@
 //! Acquires a lock from the store: submits the claim, waits for a hand-off (or for a timer if the store has
 //! no queue), and submits it again.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::observe::Attempt;
 use crate::store::Woken;
 use crate::store::lease::valid_until;
 use crate::store::ledger::{ClaimState, Standing};
-use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Holder, Owner, Result, Ticket};
+use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Holder, Name, Owner, Result, Ticket};
 
 /// How often a claim is submitted in a row when the replies are lost, or arrive after the lease has expired.
 const MAX_SUBMISSIONS: u32 = 3;
@@ -37,13 +38,13 @@ const MAX_OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 /// How long a waiter that gives up waits for confirmation that it has left the queue.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The callback of `on_wait`.
+/// The callback of `on_wait` or `on_outage`.
 #[derive(Clone)]
-pub(crate) struct WaitCallback(pub(crate) Arc<dyn Fn(&Ticket) + Send + Sync>);
+pub(crate) struct Callback<T>(pub(crate) Arc<dyn Fn(&T) + Send + Sync>);
 
-impl fmt::Debug for WaitCallback {
+impl<T> fmt::Debug for Callback<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WaitCallback")
+        f.write_str("Callback")
     }
 }
 
@@ -55,11 +56,23 @@ pub(crate) struct WaitOptions<'a> {
     pub(crate) deadline: Instant,
     /// Whether to wait for an unreachable store as for a busy lock, even on the first attempt.
     pub(crate) wait_for_store: bool,
-    pub(crate) on_wait: Option<&'a WaitCallback>,
+    pub(crate) on_wait: Option<&'a Callback<Ticket>>,
+    pub(crate) on_outage: Option<&'a Callback<Error>>,
     /// The owner, and how long it is queued before it checks for a deadlock.
     pub(crate) owner: Option<(&'a Owner, Duration)>,
     /// Records metrics and spans.
     pub(crate) attempt: &'a Attempt<'a>,
+}
+
+impl WaitOptions<'_> {
+    /// Logs an error that the waiter outlasts and passes it to the callback, unless it continues an outage.
+    fn report(&self, name: &Name, error: &Error) {
+        if self.attempt.failed(name, error)
+            && let Some(Callback(callback)) = self.on_outage
+        {
+            callback(error);
+        }
+    }
 }
 
 /// How an acquisition ended without an error.
@@ -76,7 +89,15 @@ pub(crate) fn tolerated_outage(ttl: Duration) -> Duration {
     ttl.max(MIN_TOLERATED_OUTAGE)
 }
 
-/// When the store stopped replying, and its latest error.
+/// Whether `error` counts as an outage for a wait with these limits. A rejection does if the wait is endless
+/// and the store has served a claim before: the configuration is right, and a full memory or a rotated
+/// password may soon be fixed.
+pub(crate) fn is_outage(keeper: &Keeper, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
+    let is_endless = deadline == Instant::FAR && retry.is_some_and(Retry::is_endless);
+    error.is_transient() || error.kind() == ErrorKind::Rejected && is_endless && keeper.has_served()
+}
+
+/// When the store stopped serving the claim, and its latest error.
 struct Outage {
     since: Instant,
     error: Error,
@@ -118,7 +139,11 @@ pub(crate) async fn acquire(
     let mut waits: Option<Waits> = None;
     let mut outage: Option<Outage> = None;
     loop {
-        let holder = match clock.timeout_at(deadline, pending.submit()).await {
+        let reply = clock.timeout_at(deadline, pending.submit()).await;
+        if matches!(reply, Some(Ok(_))) {
+            keeper.record_served();
+        }
+        let holder = match reply {
             None if waits.is_none() => return Err(pending.no_reply()),
             None => return Outage::end(outage, options, None),
             Some(Ok((Acquired::Granted(grant), sent))) => return Ok(pending.granted(grant, sent)),
@@ -145,11 +170,16 @@ pub(crate) async fn acquire(
                 let since = outage.take().map_or_else(|| clock.now(), |outage| outage.since);
                 let gives_up =
                     waits.is_none() || clock.now().since(since) > tolerated_outage(pending.claim.ttl);
-                if retry.is_none() || !error.is_transient() || gives_up && !options.wait_for_store {
+                let may_pass = retry.is_some() && is_outage(keeper, &error, retry, deadline);
+                if !may_pass || gives_up && !options.wait_for_store {
                     return Err(error);
                 }
+                if !error.is_transient() {
+                    // Stores consider a rejected claim finished.
+                    pending.replace_id();
+                }
+                options.report(&pending.claim.name, &error);
                 outage = Some(Outage { since, error });
-                options.attempt.unanswered();
                 None
             }
         };
@@ -174,6 +204,24 @@ pub(crate) async fn acquire(
         if clock.now() >= deadline {
             return Outage::end(outage, options, holder);
         }
+    }
+}
+
+/// Logs a long wait in the store's queue. Such a waiter may hear nothing for hours, not even of an outage, so
+/// the lock is read first.
+async fn log_while_queued(keeper: &Keeper, ticket: &Ticket, options: &WaitOptions<'_>) -> Infallible {
+    let (clock, attempt) = (keeper.clock(), options.attempt);
+    loop {
+        clock.sleep_until(attempt.slow_at()).await;
+        if let Some(after) = attempt.needs_read_after() {
+            match keeper.reads().view(&ticket.name, after).await {
+                Ok(view) => attempt.sees(&view, ticket.id),
+                Err(error) if error.is_transient() => options.report(&ticket.name, &error),
+                // The user may be allowed to wait, but not to inspect.
+                Err(_) => {}
+            }
+        }
+        attempt.log_if_slow(&ticket.name);
     }
 }
 
@@ -233,7 +281,7 @@ impl<'a> PendingClaim<'a> {
                 .get_or_insert_with(|| DeadlockDetector::new(self.keeper, owner, &self.former_ids, after));
         }
         loop {
-            if let Some(WaitCallback(callback)) = options.on_wait
+            if let Some(Callback(callback)) = options.on_wait
                 && std::mem::take(&mut should_notify)
             {
                 self.reported = Some(state(&ticket));
@@ -253,7 +301,10 @@ impl<'a> PendingClaim<'a> {
                 options.attempt.waits(ticket.holder(), ticket.ahead());
             }
             let woken = self.keeper.store().wait_for_grant(&ticket);
-            let woken = clock.timeout_at(until.min(options.deadline).min(options.attempt.slow_at()), woken);
+            let logging = log_while_queued(self.keeper, &ticket, options);
+            let woken = clock.timeout_at(until.min(options.deadline), async {
+                tokio::select! { biased; woken = woken => woken, never = logging => match never {} }
+            });
             let woken = DeadlockDetector::watch(self.detector.as_mut(), &ticket, woken).await;
             if woken.as_ref().is_err_and(Error::needs_new_claim) {
                 self.replace_id();
@@ -271,7 +322,7 @@ impl<'a> PendingClaim<'a> {
                 None if clock.now() >= options.deadline => {
                     return Ok(Some(Outcome::Busy(ticket.holder().cloned())));
                 }
-                None => options.attempt.log_if_slow(&ticket.name),
+                None => {}
             }
         }
     }

@@ -7,8 +7,9 @@ use crate::api::guard::Guard;
 use crate::api::mutex::{Mutex, unless};
 use crate::api::options::{LockOptions, option_methods};
 use crate::clock::Instant;
+use crate::observe::log_failed_claim;
 use crate::store::breaking::is_breaker;
-use crate::types::{Holder, Result};
+use crate::types::{Error, ErrorKind, Holder, Result};
 
 /// The pause after a lost term or a failed campaign.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
@@ -131,14 +132,23 @@ impl Election {
     }
 
     /// Campaigns after `pause`. A candidate without a time limit also outlasts errors that follow the grant,
-    /// such as a shortage of replicas.
+    /// such as a shortage of replicas, and logs them less and less often.
     pub(super) async fn next_term(&self, mut pause: Duration) -> Result<Guard> {
         let options = &self.mutex.options;
         let is_endless = options.wait_for_store && options.max_wait.is_none() && options.retry.is_endless();
+        let may_pass = |error: &Error| {
+            error.kind() == ErrorKind::Lost || self.mutex.is_outage(error, Some(&options.retry), Instant::FAR)
+        };
+        let mut failures = 0_u64;
         loop {
             self.mutex.clock().sleep(pause).await;
             match self.campaign().await {
-                Err(error) if error.is_transient() && is_endless => pause = PAUSE,
+                Err(error) if is_endless && may_pass(&error) => {
+                    (pause, failures) = (PAUSE, failures + 1);
+                    if failures.is_power_of_two() {
+                        log_failed_claim(self.mutex.name()?, &error);
+                    }
+                }
                 outcome => return outcome,
             }
         }

@@ -44,6 +44,7 @@ pub struct Locks {
     keeper: Arc<Keeper>,
     queues: Arc<LocalQueues>,
     holds: Arc<CallerHolds>,
+    detects_self_waits: bool,
 }
 
 impl Locks {
@@ -64,6 +65,7 @@ impl Locks {
             keeper: keeper.attach(store, close_timeout)?,
             queues: Arc::default(),
             holds: Arc::default(),
+            detects_self_waits: true,
         })
     }
 
@@ -89,7 +91,20 @@ impl Locks {
 
     /// Returns a handle to the read-write lock `name`. No I/O; an invalid name is reported on first use.
     pub fn rw_lock(&self, name: impl AsRef<[u8]>) -> RwLock {
-        RwLock::new(self.mutex(name), self.holds.clone())
+        RwLock::new(self.mutex(name), self.detects_self_waits.then(|| self.holds.clone()))
+    }
+
+    /// Sets whether a task that waits for one side of an [`RwLock`] gets [`Deadlock`](ErrorKind::Deadlock)
+    /// while a guard that it acquired holds the other. Turn it off if guards move to other tasks: a web server
+    /// runs all requests of a connection in one task, so the next request would count as the holder.
+    ///
+    /// It applies to the result and its clones. Cycles of [owners](Mutex::owner) are still detected.
+    ///
+    /// # Default
+    /// True.
+    #[must_use = "this returns the changed value"]
+    pub fn detect_self_waits(self, detect: bool) -> Self {
+        Self { detects_self_waits: detect, ..self }
     }
 
     /// Returns a handle to the election `name`. No I/O; an invalid name is reported on first use.

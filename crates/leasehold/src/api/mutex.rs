@@ -274,6 +274,11 @@ impl Mutex {
         }
     }
 
+    /// See [`waiting::is_outage`].
+    pub(super) fn is_outage(&self, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
+        waiting::is_outage(&self.keeper, error, retry, deadline)
+    }
+
     /// Acquires the lock, or explains why it stayed busy. Without a policy it neither waits nor queues.
     pub(super) async fn acquire(
         &self,
@@ -289,6 +294,7 @@ impl Mutex {
             deadline,
             wait_for_store: options.wait_for_store,
             on_wait: options.on_wait.as_ref(),
+            on_outage: options.on_outage.as_ref(),
             owner: options.owner.as_ref().map(|owner| (owner, options.deadlock_after)),
             attempt: &attempt,
         };
@@ -332,7 +338,9 @@ impl Mutex {
             Entered::Turn(turn) => match self.claim_in_turn(&turn, wait).await {
                 Ok(Outcome::Granted(lock)) => Ok(Outcome::Granted(lock.shared_with(turn))),
                 Err(error)
-                    if error.is_transient() && self.clock().now() < wait.deadline && !wait.wait_for_store =>
+                    if self.is_outage(&error, wait.retry, wait.deadline)
+                        && self.clock().now() < wait.deadline
+                        && !wait.wait_for_store =>
                 {
                     turn.fail(&error);
                     Err(error)
@@ -356,7 +364,9 @@ impl Mutex {
         let clock = self.clock();
         let until = clock.now().plus(waiting::tolerated_outage(self.options.ttl)).min(wait.deadline);
         // With `wait_for_store`, `claim` has already waited as long as allowed.
-        let tolerates = |error: &Error| turn.was_awaited() && error.is_transient() && !wait.wait_for_store;
+        let tolerates = |error: &Error| {
+            turn.was_awaited() && self.is_outage(error, wait.retry, wait.deadline) && !wait.wait_for_store
+        };
         loop {
             match self.claim(turn.tokens(), wait).await {
                 Err(error) if tolerates(&error) && clock.now() < until => {

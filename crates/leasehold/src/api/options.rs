@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::WaitCallback;
+use crate::acquire::waiting::Callback;
 use crate::store::lease::DEFAULT_TTL;
-use crate::types::{Fairness, Owner, Replication};
+use crate::types::{Error, Fairness, Owner, Replication, Ticket};
 
 /// How a lock is acquired and held.
 ///
@@ -36,7 +36,8 @@ pub struct LockOptions {
     pub(super) max_wait: Option<Duration>,
     pub(super) wait_for_store: bool,
     pub(super) max_queue: Option<u32>,
-    pub(super) on_wait: Option<WaitCallback>,
+    pub(super) on_wait: Option<Callback<Ticket>>,
+    pub(super) on_outage: Option<Callback<Error>>,
     pub(super) owner: Option<Owner>,
     pub(super) deadlock_after: Duration,
     pub(super) tell_after: Duration,
@@ -58,6 +59,7 @@ impl Default for LockOptions {
             wait_for_store: false,
             max_queue: None,
             on_wait: None,
+            on_outage: None,
             owner: None,
             deadlock_after: Duration::from_secs(1),
             tell_after: Duration::from_secs(10),
@@ -148,6 +150,9 @@ macro_rules! option_methods {
         /// [`max_wait`](Self::max_wait) or the [`retry`](Self::retry) policy sets a limit. If the store is
         /// still unreachable then, the error says so. `try_lock` never waits.
         ///
+        /// For a wait without a limit, [`Rejected`](crate::ErrorKind::Rejected) also counts as an outage, once
+        /// the store has served any claim of these [`Locks`](crate::Locks). The waiter then queues anew.
+        ///
         /// # Default
         /// False: locking fails immediately with [`Unavailable`](crate::ErrorKind::Unavailable). A waiter
         /// that has found the lock busy tolerates an outage of 30 s or one TTL, whichever is longer.
@@ -174,8 +179,19 @@ macro_rules! option_methods {
         /// None.
         #[must_use = "this returns the changed value"]
         pub fn on_wait(self, callback: impl Fn(&$crate::types::Ticket) + Send + Sync + 'static) -> Self {
-            let callback = $crate::acquire::waiting::WaitCallback(std::sync::Arc::new(callback));
+            let callback = $crate::acquire::waiting::Callback(std::sync::Arc::new(callback));
             self.configure(|options| options.on_wait = Some(callback))
+        }
+
+        /// Sets a callback that receives the store's error when a waiter meets an outage and goes on waiting
+        /// (see [`wait_for_store`](Self::wait_for_store)). It runs in the waiter's task, so keep it short.
+        ///
+        /// # Default
+        /// None. The error is logged either way.
+        #[must_use = "this returns the changed value"]
+        pub fn on_outage(self, callback: impl Fn(&$crate::types::Error) + Send + Sync + 'static) -> Self {
+            let callback = $crate::acquire::waiting::Callback(std::sync::Arc::new(callback));
+            self.configure(|options| options.on_outage = Some(callback))
         }
 
         /// Names the unit of work that takes the lock, which shows it to others and enables deadlock
@@ -208,8 +224,8 @@ macro_rules! option_methods {
         }
 
         /// Sets when a waiter first logs `still waiting`, with the holder and its own position (see
-        /// [`observe`](crate::observe)). The event repeats whenever the wait has doubled, and costs no
-        /// request.
+        /// [`observe`](crate::observe)). The event repeats whenever the wait has doubled. If it has a
+        /// subscriber and the store has been quiet for 5 s, it costs one read.
         ///
         /// # Default
         /// 10 s.

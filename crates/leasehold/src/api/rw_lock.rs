@@ -9,6 +9,9 @@ use crate::api::mutex::{Mutex, unless};
 use crate::api::options::{LockOptions, option_methods};
 use crate::types::{Error, ErrorKind, Mode, Result};
 
+const SELF_WAIT_ADVICE: &str = "release it first; if that guard has moved to another task, or the two are \
+    independent, give each its own owner or set Locks::detect_self_waits(false)";
+
 /// A handle to a named lock for many readers or one writer. Created by
 /// [`Locks::rw_lock`](crate::Locks::rw_lock), without I/O.
 ///
@@ -18,8 +21,9 @@ use crate::types::{Error, ErrorKind, Mode, Result};
 ///
 /// **It is not reentrant, and has no upgrade.** A caller that waits for one side while it holds the other gets
 /// [`ErrorKind::Deadlock`] after [`deadlock_after`](Self::deadlock_after). The caller is the
-/// [`owner`](Self::owner), or else the task that acquired the guard. So use separate owners if one task reads
-/// and writes concurrently, or passes its guards to other tasks.
+/// [`owner`](Self::owner), or else the task that acquired the guard. A guard cannot tell that it has moved to
+/// another task. If yours do, or one task reads and writes concurrently, use separate owners or
+/// [`Locks::detect_self_waits`](crate::Locks::detect_self_waits).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -33,13 +37,14 @@ use crate::types::{Error, ErrorKind, Mode, Result};
 #[derive(Clone, Debug)]
 pub struct RwLock {
     pub(super) mutex: Mutex,
-    holds: Arc<CallerHolds>,
+    /// `None` if self-waits are not detected.
+    holds: Option<Arc<CallerHolds>>,
     /// Whether callers are threads instead of tasks.
     is_blocking: bool,
 }
 
 impl RwLock {
-    pub(super) fn new(mutex: Mutex, holds: Arc<CallerHolds>) -> Self {
+    pub(super) fn new(mutex: Mutex, holds: Option<Arc<CallerHolds>>) -> Self {
         Self { mutex, holds, is_blocking: false }
     }
 
@@ -151,7 +156,8 @@ impl RwLock {
     }
 
     fn register(&self, guard: Guard, caller: Caller) -> Guard {
-        let hold = self.holds.add(guard.name(), guard.mode(), caller);
+        let Some(holds) = &self.holds else { return guard };
+        let hold = holds.add(guard.name(), guard.mode(), caller);
         guard.with_caller_hold(hold)
     }
 
@@ -162,11 +168,13 @@ impl RwLock {
         } else {
             (Mode::Exclusive, "deadlock: the caller holds the write lock and waits for a read lock")
         };
-        if let Some(hold) = self.mutex.name().ok().and_then(|name| self.holds.find(name, held, caller)) {
+        if let Some(hold) =
+            self.mutex.name().ok().and_then(|name| self.holds.as_ref()?.find(name, held, caller))
+        {
             self.mutex.clock().sleep(self.mutex.options.deadlock_after).await;
             if hold.strong_count() > 0 {
                 let error = self.mutex.error(ErrorKind::Deadlock, message.to_owned());
-                return error.advise("release it first; if the two are independent, give each its own owner");
+                return error.advise(SELF_WAIT_ADVICE);
             }
         }
         std::future::pending().await

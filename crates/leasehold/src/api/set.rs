@@ -190,6 +190,7 @@ impl MutexSet {
     ) -> Result<std::result::Result<GuardSet, Busy>> {
         let mutexes = self.sorted()?;
         let (retry, deadline) = self.template.limit_wait(retry, deadline);
+        let is_outage = |error: &Error| self.template.is_outage(error, retry, deadline);
         // The guards of a prefix of `mutexes`.
         let mut held: Vec<Guard> = Vec::with_capacity(mutexes.len());
         let (mut waited, mut outage) = (false, None);
@@ -203,12 +204,12 @@ impl MutexSet {
                 (None, Some(busy)) => busy,
                 // Waiting for a single lock also waits for the store, and reports the right error.
                 (Some(error), _)
-                    if self.template.options.wait_for_store && retry.is_some() && error.is_transient() =>
+                    if self.template.options.wait_for_store && retry.is_some() && is_outage(&error) =>
                 {
                     Busy(None, BusyReport::default())
                 }
                 (Some(error), _) => {
-                    if waited && self.tolerates(&error, &mut outage, deadline) {
+                    if waited && is_outage(&error) && self.tolerates(&mut outage, deadline) {
                         join(self.outage_delay(deadline), release_all(tried.surplus)).await;
                         release_from_first_lost(&mut held).await;
                         continue;
@@ -234,7 +235,7 @@ impl MutexSet {
                     held.push(guard);
                 }
                 Ok(Err(report)) => break Ok(Busy(name, report)),
-                Err(error) if self.tolerates(&error, &mut outage, deadline) => {
+                Err(error) if is_outage(&error) && self.tolerates(&mut outage, deadline) => {
                     self.outage_delay(deadline).await;
                 }
                 Err(error) => break Err(error),
@@ -256,14 +257,14 @@ impl MutexSet {
         }
     }
 
-    /// Whether a waiting set retries after `error`. It tolerates an outage for as long as a single waiter
+    /// Whether a waiting set retries during an outage. It does for as long as a single waiter
     /// does. With `wait_for_store`, the wait that failed has already used all the time there is.
-    fn tolerates(&self, error: &Error, outage: &mut Option<Instant>, deadline: Instant) -> bool {
+    fn tolerates(&self, outage: &mut Option<Instant>, deadline: Instant) -> bool {
         let now = self.template.clock().now();
         let since = *outage.get_or_insert(now);
         let is_out_of_time =
             now >= deadline || now.since(since) > tolerated_outage(self.template.options.ttl);
-        error.is_transient() && !is_out_of_time && !self.template.options.wait_for_store
+        !is_out_of_time && !self.template.options.wait_for_store
     }
 
     async fn outage_delay(&self, deadline: Instant) {

@@ -18,6 +18,8 @@ use super::task::catch_panic;
 
 /// Set once a runtime without I/O has been found. Tokio reveals that only by a panic, which is not repeated.
 static FOUND_RUNTIME_WITHOUT_IO: AtomicBool = AtomicBool::new(false);
+const WITHOUT_IO_ADVICE: &str = "this tokio runtime has no I/O, so tokio panicked once; locks are not affected. \
+    To avoid the panic, build the runtime with enable_io(), or add direct=no to the Redis URL";
 
 /// What can wake the current caller.
 #[derive(Debug)]
@@ -104,7 +106,9 @@ impl Descriptor {
             let _entered = runtime.enter();
             #[allow(deprecated, reason = "its successor is unsafe; an `OwnedFd` meets the condition")]
             let registered = catch_panic(|| AsyncFd::with_interest(self.socket.clone(), Interest::READABLE));
-            FOUND_RUNTIME_WITHOUT_IO.fetch_or(registered.is_none(), Ordering::Relaxed);
+            if registered.is_none() && !FOUND_RUNTIME_WITHOUT_IO.swap(true, Ordering::Relaxed) {
+                catch_panic(|| tracing::warn!(target: "leasehold::stores::redis", "{WITHOUT_IO_ADVICE}"));
+            }
             self.registration = registered.and_then(Result::ok).map(|socket| (runtime.id(), socket));
         }
         self.registration.is_some()

@@ -16,7 +16,10 @@ use super::observer::{Observer, millis};
 use super::wait_history::{BusyReport, WaitHistory};
 use crate::clock::Instant;
 use crate::clock::task::{catch_panic, locked};
-use crate::types::{Claim, Error, ErrorKind, FencingToken, Grant, Holder, Name};
+use crate::types::{Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Holder, LockView, Name};
+
+/// The age up to which a reply is good enough for `still waiting`.
+const FRESH_FOR: Duration = Duration::from_secs(5);
 
 impl Observer {
     /// Starts observing an acquisition.
@@ -56,6 +59,13 @@ impl Observer {
             outcome: Outcome::Cancelled,
         }
     }
+}
+
+/// Logs an error after which a waiter or candidate tries again.
+pub(crate) fn log_failed_claim(name: &Name, error: &Error) {
+    catch_panic(|| {
+        tracing::warn!(target: TARGET, lock = %name, %error, "could not claim the lock, trying again");
+    });
 }
 
 /// An acquisition in progress, which reports its result when dropped. Without a recorder or subscriber it
@@ -116,15 +126,7 @@ impl Attempt<'_> {
 
     /// Records a wait, with the holder and the number of waiters ahead if known.
     pub(crate) fn waits(&self, holder: Option<&Holder>, ahead: Option<u64>) {
-        let now = self.observer.clock.now();
-        let mut history = locked(&self.history);
-        let is_first = history.is_none();
-        let start = || Box::new(WaitHistory::new(self.started.unwrap_or(now), self.slow_after));
-        let is_new = history.get_or_insert_with(start).record_reply(holder, ahead, now);
-        drop(history);
-        if let Some(keys) = self.keys.as_ref().filter(|_| is_first) {
-            add(&keys.waiters, 1.0);
-        }
+        let is_new = self.record(|history, now| history.record_reply(holder, ahead, now));
         let Some(traced) = &self.traced else { return };
         catch_panic(|| {
             if let Some(ahead) = ahead {
@@ -134,6 +136,20 @@ impl Attempt<'_> {
                 self.link(&traced.span, holder);
             }
         });
+    }
+
+    /// Changes the history of the wait, which begins with the first call.
+    fn record<T>(&self, change: impl FnOnce(&mut WaitHistory, Instant) -> T) -> T {
+        let now = self.observer.clock.now();
+        let mut history = locked(&self.history);
+        let is_first = history.is_none();
+        let start = || Box::new(WaitHistory::new(self.started.unwrap_or(now), self.slow_after));
+        let result = change(history.get_or_insert_with(start), now);
+        drop(history);
+        if let Some(keys) = self.keys.as_ref().filter(|_| is_first) {
+            add(&keys.waiters, 1.0);
+        }
+        result
     }
 
     /// Records the holder in `span`, and links to the holder's span if it is local.
@@ -159,11 +175,27 @@ impl Attempt<'_> {
         }
     }
 
-    /// Records that the store is not replying.
-    pub(crate) fn unanswered(&self) {
-        if let Some(history) = &mut *locked(&self.history) {
-            history.outage.get_or_insert_with(|| self.observer.clock.now());
+    /// Records an error that the waiter outlasts. Logs it and returns true, unless it continues an outage.
+    pub(crate) fn failed(&self, name: &Name, error: &Error) -> bool {
+        let is_new = self.record(|history, now| history.record_error(error, now));
+        if is_new {
+            log_failed_claim(name, error);
         }
+        is_new
+    }
+
+    /// Records a read of the lock for which the claim `id` waits.
+    pub(crate) fn sees(&self, view: &LockView, id: ClaimId) {
+        self.record(|history, now| history.record_view(view, id, now));
+    }
+
+    /// If `still waiting` has a subscriber and the last reply is too old for it: the earliest time of a read
+    /// that is not.
+    pub(crate) fn needs_read_after(&self) -> Option<Instant> {
+        let after = self.observer.clock.now().minus(FRESH_FOR);
+        let is_stale = locked(&self.history).as_ref().is_some_and(|history| history.replied < after);
+        let is_heard = || catch_panic(|| tracing::event_enabled!(target: TARGET, tracing::Level::INFO));
+        (is_stale && is_heard() == Some(true)).then_some(after)
     }
 
     /// When [`log_if_slow`](Self::log_if_slow) is next due.
@@ -174,16 +206,16 @@ impl Attempt<'_> {
     /// Logs why the wait continues, each time its length has doubled.
     pub(crate) fn log_if_slow(&self, name: &Name) {
         let now = self.observer.clock.now();
-        let why = {
+        let (waited, why) = {
             let mut history = locked(&self.history);
             let Some(history) = history.as_mut().filter(|history| history.next_log <= now) else { return };
             let waited = now.since(history.started).max(self.slow_after).max(Duration::from_millis(1));
             history.next_log = history.started.plus(waited.saturating_mul(2));
-            BusyReport::new(history, None, now)
+            (now.since(history.started), history.reason(now))
         };
-        let waited_ms = millis(why.waited);
+        let waited_ms = millis(waited);
         catch_panic(|| {
-            tracing::info!(target: TARGET, lock = %name, waited_ms, why = why.plain(), "still waiting");
+            tracing::info!(target: TARGET, lock = %name, waited_ms, why, "still waiting");
         });
     }
 

@@ -14,7 +14,8 @@
 //! | span [`HOLD_SPAN`]: from the grant until it is released, passed on or dropped | info | `store`, `lock`, `claim`, `token`; `outcome`, `held_ms` |
 //! | `acquired` | debug | `lock`, `claim`, `token`, `handed` (true for a hand-off) |
 //! | `passed on within the process` | debug | `lock`, `token` |
-//! | `still waiting` (after 10 s, then whenever the wait has doubled) | info | `lock`, `waited_ms`, `why`: the holder and the waiter's position |
+//! | `still waiting` (after 10 s, then whenever the wait has doubled) | info | `lock`, `waited_ms`, `why`: the holder and the waiter's position, or the store's error |
+//! | `could not claim the lock, trying again` (when a waiter meets an outage) | warn | `lock`, `error` |
 //! | `gave up waiting` | info | `lock`, `waited_ms`, `why` |
 //! | `released` | debug | `lock`, `claim`, `token`, `answer` |
 //! | `withdrawn`: cancelled before any grant was seen | debug | `lock`, `claim`, `answer` |
@@ -35,7 +36,7 @@ mod keys;
 mod observer;
 mod wait_history;
 
-pub(crate) use self::attempt::Attempt;
+pub(crate) use self::attempt::{Attempt, log_failed_claim};
 pub use self::catalog::*;
 pub(crate) use self::hold::{HoldReporter, HoldTelemetry, HoldTracker};
 pub(crate) use self::keys::Keys;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::clock::Instant;
-use crate::types::{Holder, LockView};
+use crate::types::{ClaimId, Error, Holder, LockView};
 
 /// A lease is reported as not renewed after this time: a little more than the default renewal interval.
 const UNRENEWED_AFTER: Duration = Duration::from_secs(4);
@@ -19,7 +19,10 @@ pub(super) struct WaitHistory {
     /// How often the lock changed hands.
     changes: u32,
     position: Option<u64>,
-    pub(super) outage: Option<Instant>,
+    /// When the store last replied.
+    pub(super) replied: Instant,
+    /// When the current outage began, and its latest error.
+    outage: Option<(Instant, Error)>,
     longest_outage: Duration,
     pub(super) next_log: Instant,
 }
@@ -40,6 +43,7 @@ impl WaitHistory {
             holder: None,
             changes: 0,
             position: None,
+            replied: started,
             outage: None,
             longest_outage: Duration::ZERO,
             next_log: started.plus(slow_after),
@@ -48,11 +52,35 @@ impl WaitHistory {
 
     /// Records a reply from the store, which ends any outage. Returns whether the holder is a new one.
     pub(super) fn record_reply(&mut self, holder: Option<&Holder>, ahead: Option<u64>, now: Instant) -> bool {
-        if let Some(since) = self.outage.take() {
+        self.replied = now;
+        if let Some((since, _)) = self.outage.take() {
             self.longest_outage = self.longest_outage.max(now.since(since));
         }
         self.position = ahead.or(self.position);
         self.observe(holder, now)
+    }
+
+    /// Replaces what is known of the holder and of the position of the waiter `id`.
+    pub(super) fn record_view(&mut self, view: &LockView, id: ClaimId, now: Instant) {
+        self.record_reply(view.holder.as_ref(), None, now);
+        self.position = view.queue.iter().position(|waiter| waiter.id == id).map(|ahead| ahead as u64);
+        if view.holder.is_none() {
+            self.holder = None;
+        }
+    }
+
+    /// Returns whether the error begins an outage, or turns a silence into a rejection or back.
+    pub(super) fn record_error(&mut self, error: &Error, now: Instant) -> bool {
+        let before = self.outage.take();
+        self.outage = Some((before.as_ref().map_or(now, |(since, _)| *since), error.clone()));
+        before.is_none_or(|(_, before)| before.is_transient() != error.is_transient())
+    }
+
+    /// Why the wait continues. An outage replaces the holder and the position, which are unknown then.
+    pub(super) fn reason(&self, now: Instant) -> String {
+        let Some((since, error)) = &self.outage else { return BusyReport::new(self, None, now).plain() };
+        let (waited, outage) = (now.since(self.started), now.since(*since));
+        format!("waited {waited:.1?}; the store has been failing for at least {outage:.1?}: {error}")
     }
 
     fn observe(&mut self, holder: Option<&Holder>, now: Instant) -> bool {
@@ -93,8 +121,8 @@ impl WaitHistory {
         let steady = |seen: &SeenHolder| seen.expiry.map(|_| seen.last.since(seen.steady_since));
         let unrenewed = self.holder.as_ref().and_then(steady).filter(|span| *span >= UNRENEWED_AFTER);
         parts.extend(unrenewed.map(|span| format!("not renewed for {span:.1?}")));
-        let outage =
-            self.outage.map_or(self.longest_outage, |since| self.longest_outage.max(now.since(since)));
+        let current = self.outage.as_ref().map(|(since, _)| now.since(*since));
+        let outage = self.longest_outage.max(current.unwrap_or_default());
         if !outage.is_zero() {
             parts.push(format!("the store did not reply for {outage:.1?}"));
         }
@@ -167,7 +195,7 @@ impl fmt::Display for BusyReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{ClaimId, FencingToken, Name};
+    use crate::types::{ErrorKind, FencingToken, Name};
 
     fn at(seconds: u64) -> Instant {
         Instant::since_boot(Duration::from_secs(1000 + seconds))
@@ -196,7 +224,8 @@ mod tests {
         history.position = Some(2);
         assert_eq!(history.summary(at(9)), "waited 9.0s; 2 ahead in the queue", "renewed");
         assert!(history.observe(Some(&holder(2, 30)), at(10)));
-        (history.position, history.outage) = (Some(0), Some(at(10)));
+        history.position = Some(0);
+        history.record_error(&Error::new(ErrorKind::Unavailable, "down"), at(10));
         assert_eq!(
             history.summary(at(12)),
             "waited 12.0s; first in the queue; the holder changed once; the store did not reply for 2.0s"

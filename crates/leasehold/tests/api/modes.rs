@@ -78,6 +78,29 @@ async fn caller_that_waits_for_itself_gets_an_error_after_a_second() {
     world.until(Box::pin(check)).await;
 }
 
+/// Two requests of one connection, and so of one task. The first leaves its guard to a background job.
+#[tokio::test]
+async fn guard_that_moved_to_another_task_needs_the_remedy_that_the_error_names() {
+    let world = World::new();
+    let requests = async |locks: leasehold::Locks| {
+        let (writer, (done, job)) = (locks.rw_lock("prices").write().await?, tokio::sync::oneshot::channel());
+        tokio::spawn(async move { drop((job.await, writer)) });
+        let first = locks.rw_lock("prices").read_for(secs(5)).await;
+        done.send(()).unwrap();
+        assert!(first?.is_none());
+        locks.rw_lock("prices").read().await.map(drop)
+    };
+    let error = world.until(Box::pin(requests(world.locks()))).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Deadlock);
+    assert!(error.advice().unwrap().contains("detect_self_waits(false)"), "{error}");
+    world.until(Box::pin(requests(world.locks().detect_self_waits(false)))).await.unwrap();
+
+    let locks = blocking::connect("memory:").unwrap().detect_self_waits(false);
+    let prices = locks.rw_lock("prices").deadlock_after(ms(1));
+    let _writer = prices.write().unwrap();
+    assert!(prices.read_for(ms(50)).unwrap().is_none());
+}
+
 #[tokio::test]
 async fn other_tasks_and_owners_wait_for_a_reader() {
     let world = World::new();

@@ -52,6 +52,13 @@ impl Locks {
         RwLock(self.0.rw_lock(name).blocking())
     }
 
+    /// See [`Locks::detect_self_waits`](crate::Locks::detect_self_waits). Turn it off if guards move to other
+    /// threads.
+    #[must_use = "this returns the changed value"]
+    pub fn detect_self_waits(self, detect: bool) -> Self {
+        Self(self.0.detect_self_waits(detect))
+    }
+
     /// Returns a handle to the election `name`.
     pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
         Election(self.0.election(name))
