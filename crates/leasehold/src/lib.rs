@@ -111,9 +111,11 @@ pub use api::guard::Guard;
 pub use api::locks::Locks;
 pub use api::mutex::Mutex;
 pub use api::options::LockOptions;
+pub use api::run::RunOutcome;
 pub use api::rw_lock::RwLock;
 pub use api::semaphore::Semaphore;
 pub use api::set::{GuardSet, MutexSet};
+pub use api::stop::Stop;
 pub use api::{blocking, keyed};
 #[cfg(feature = "conformance")]
 #[doc(hidden)]

@@ -1,12 +1,16 @@
 //! Leader election: a mutex that is acquired again after each loss, and whose holder can be observed.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::guard::Guard;
-use crate::api::mutex::{Mutex, unless};
+use crate::api::guard::{Guard, WeakGuard};
+use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
+use crate::api::run::{RunOutcome, unless};
+use crate::api::stop::Stop;
 use crate::clock::Instant;
+use crate::clock::task::locked;
 use crate::observe::log_failed_claim;
 use crate::store::breaking::is_breaker;
 use crate::types::{Error, ErrorKind, Holder, Result};
@@ -34,11 +38,13 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug)]
 pub struct Election {
     pub(super) mutex: Mutex,
+    /// The latest terms of this handle and its clones.
+    terms: Arc<std::sync::Mutex<Vec<WeakGuard>>>,
 }
 
 impl Election {
     pub(super) fn new(mutex: Mutex) -> Self {
-        Self { mutex: mutex.wait_for_store(true) }
+        Self { mutex: mutex.wait_for_store(true), terms: Arc::default() }
     }
 
     option_methods!(common);
@@ -46,11 +52,11 @@ impl Election {
     /// Replaces all options, and then turns [`wait_for_store`](Self::wait_for_store) on.
     #[must_use = "this returns the changed value"]
     pub fn options(self, options: LockOptions) -> Self {
-        Self::new(self.mutex.options(options))
+        Self { mutex: self.mutex.options(options).wait_for_store(true), ..self }
     }
 
     pub(super) fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {
-        Self { mutex: self.mutex.configure(change) }
+        Self { mutex: self.mutex.configure(change), ..self }
     }
 
     /// Waits to become the leader, for one term. Unlocking or dropping the guard resigns.
@@ -58,7 +64,7 @@ impl Election {
     /// # Errors
     /// As [`Mutex::lock`].
     pub async fn campaign(&self) -> Result<Guard> {
-        self.mutex.lock().await
+        Ok(self.begin(self.mutex.lock().await?))
     }
 
     /// Becomes the leader if there is none, and returns `None` otherwise.
@@ -68,7 +74,7 @@ impl Election {
     /// # Errors
     /// As [`Mutex::try_lock`].
     pub async fn try_campaign(&self) -> Result<Option<Guard>> {
-        self.mutex.try_lock().await
+        Ok(self.mutex.try_lock().await?.map(|term| self.begin(term)))
     }
 
     /// Waits up to `timeout` to become the leader, and then returns `None`.
@@ -78,7 +84,23 @@ impl Election {
     /// # Errors
     /// As [`Mutex::lock_for`].
     pub async fn campaign_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        self.mutex.lock_for(timeout).await
+        Ok(self.mutex.lock_for(timeout).await?.map(|term| self.begin(term)))
+    }
+
+    fn begin(&self, term: Guard) -> Guard {
+        let mut terms = locked(&self.terms);
+        terms.retain(WeakGuard::is_held);
+        terms.push(term.downgrade());
+        term
+    }
+
+    /// Whether this handle or a clone holds a term that is neither over nor lost. Reads the clock; no I/O.
+    /// Another call of [`Locks::election`](crate::Locks::election) makes another candidate.
+    ///
+    /// Meant for probes and status pages. The answer can change at any moment, so do the leader's work in
+    /// [`run`](Self::run).
+    pub fn is_leader(&self) -> bool {
+        locked(&self.terms).iter().any(WeakGuard::is_held)
     }
 
     /// Runs `work` whenever this candidate leads. Once it finishes within a term, resigns and returns its
@@ -86,7 +108,7 @@ impl Election {
     ///
     /// After a loss, `work` is dropped at its next await, as by [`Mutex::run`]. The candidate then campaigns
     /// again, like any other, and calls a new clone of `work`. (With `AsyncFnMut`, the compiler would
-    /// not let this future be spawned.)
+    /// not let this future be spawned.) So state that outlasts a term must be borrowed, or be in an `Arc`.
     ///
     /// # Errors
     /// As [`campaign`](Self::campaign). A loss is not an error.
@@ -95,15 +117,15 @@ impl Election {
         loop {
             let term = self.next_term(pause).await?;
             pause = PAUSE;
-            let outcome = unless(term.lost(), work.clone()(&term)).await;
-            if let (Ok(output), Ok(())) = (outcome, self.mutex.unlock_after_work(term).await) {
+            if let RunOutcome::Finished(output) = term.run(work.clone()).await {
                 return Ok(output);
             }
         }
     }
 
     /// Like [`run`](Self::run), but returns `None` when `shutdown` resolves. A leader first drops `work` and
-    /// hands over to the next candidate, so the process can exit at once.
+    /// hands over to the next candidate, so the process can exit at once. To let it finish a step, use
+    /// [`run_gracefully`](Self::run_gracefully).
     ///
     /// # Errors
     /// As [`campaign`](Self::campaign). If the hand-over fails, it is retried in the background.
@@ -115,20 +137,82 @@ impl Election {
         let mut shutdown = pin!(async { drop(shutdown.await) });
         let mut pause = Duration::ZERO;
         loop {
-            let Ok(term) = unless(&mut shutdown, Box::pin(self.next_term(pause))).await else {
-                // The claim must be out of the queue before the process exits, or it could still be elected.
-                self.mutex.finish_releases().await;
-                return Ok(None);
-            };
+            let Some(term) = self.next_term_unless(&mut shutdown, pause).await? else { return Ok(None) };
             pause = PAUSE;
-            let term = term?;
             let outcome = unless(&mut shutdown, unless(term.lost(), work.clone()(&term))).await;
-            match (outcome, self.mutex.unlock_after_work(term).await) {
+            match (outcome, term.unlock_after_work().await) {
                 (Err(()), _) => return Ok(None),
-                (Ok(Ok(output)), Ok(())) => return Ok(Some(output)),
+                (Ok(Ok(output)), true) => return Ok(Some(output)),
                 _lost => {}
             }
         }
+    }
+
+    /// Like [`run_until`](Self::run_until), but `shutdown` only asks a leader's `work` to finish, through its
+    /// [`Stop`]. The term goes on until `work` returns, for at most `grace`. A loss still cancels `work` at once.
+    ///
+    /// Returns the result if `work` finishes within a term. Returns `None` if the candidate was not leading at
+    /// the shutdown, or if the grace period or the term ended first.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> leasehold::Result<()> {
+    /// # use std::time::Duration;
+    /// # async fn step(_: leasehold::FencingToken) {}
+    /// # let locks = leasehold::connect("memory:").await?;
+    /// # let shutdown = locks.clock().sleep(Duration::from_millis(10));
+    /// let (period, grace) = (Duration::from_secs(60), Duration::from_secs(20));
+    /// let election = locks.election("scheduler");
+    /// election.run_gracefully(shutdown, grace, async |term, stop| {
+    ///     while !stop.is_requested() {
+    ///         step(term.fencing_token()).await;
+    ///         stop.sleep(period).await;
+    ///     }
+    /// }).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`run_until`](Self::run_until).
+    pub async fn run_gracefully<T>(
+        &self,
+        shutdown: impl Future,
+        grace: Duration,
+        work: impl AsyncFnOnce(&Guard, Stop) -> T + Clone,
+    ) -> Result<Option<T>> {
+        let clock = self.mutex.clock();
+        let mut shutdown = pin!(async { drop(shutdown.await) });
+        let (mut pause, mut is_stopping) = (Duration::ZERO, false);
+        while !is_stopping {
+            let Some(term) = self.next_term_unless(&mut shutdown, pause).await? else { break };
+            pause = PAUSE;
+            let (request, stop) = Stop::new(clock.clone());
+            let out_of_grace = async {
+                shutdown.as_mut().await;
+                is_stopping = true;
+                drop(request);
+                clock.sleep(grace).await;
+            };
+            let outcome = unless(out_of_grace, unless(term.lost(), work.clone()(&term, stop))).await;
+            if let (Ok(Ok(output)), true) = (outcome, term.unlock_after_work().await) {
+                return Ok(Some(output));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`next_term`](Self::next_term), but returns `None` when `shutdown` resolves.
+    async fn next_term_unless(
+        &self,
+        shutdown: impl Future<Output = ()>,
+        pause: Duration,
+    ) -> Result<Option<Guard>> {
+        if let Ok(term) = unless(shutdown, Box::pin(self.next_term(pause))).await {
+            return term.map(Some);
+        }
+        // The claim must be out of the queue before the process exits, or it could still be elected.
+        self.mutex.finish_releases().await;
+        Ok(None)
     }
 
     /// Campaigns after `pause`. A candidate without a time limit also outlasts errors that follow the grant,

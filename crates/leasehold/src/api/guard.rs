@@ -2,11 +2,12 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::acquire::local_queue::LockRef;
 use crate::acquire::self_wait::CallerHold;
+use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::task::shielded;
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
@@ -252,6 +253,29 @@ impl Guard {
         shielded(self.lock.unlock()).await
     }
 
+    /// Runs `work` and releases the lock, like [`Mutex::run`](crate::Mutex::run). After a loss it tells
+    /// cancelled work from finished work, and returns the result of the latter.
+    ///
+    /// # Cancel safety
+    /// Safe: dropping the future drops `work` first, then releases the lock.
+    ///
+    /// # Round trips
+    /// As [`unlock`](Self::unlock). If the release fails, it is retried in the background.
+    pub async fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> RunOutcome<T> {
+        let output = unless(self.lost(), work(&self)).await;
+        RunOutcome::new(output, self.unlock_after_work().await)
+    }
+
+    /// Releases the lock, and returns whether it was held until now.
+    pub(super) async fn unlock_after_work(self) -> bool {
+        let was_lost = self.status() == Status::Lost;
+        !shows_loss(&self.unlock().await) && !was_lost
+    }
+
+    pub(super) fn downgrade(&self) -> WeakGuard {
+        WeakGuard(Arc::downgrade(self.held_lock()), self.fencing_token())
+    }
+
     /// Renews the lock to its full TTL one last time and leaves it held. It expires after that TTL, whether
     /// or not this process is alive.
     ///
@@ -297,6 +321,17 @@ impl Guard {
         self.keeper().renew_now(self.held_lock(), held).await?;
         self.lock.leave();
         Ok(())
+    }
+}
+
+/// Watches a guard without keeping its lock.
+#[derive(Debug)]
+pub(super) struct WeakGuard(Weak<HeldLock>, FencingToken);
+
+impl WeakGuard {
+    /// Whether the guard still exists and has not lost its lock.
+    pub(super) fn is_held(&self) -> bool {
+        self.0.upgrade().is_some_and(|lock| lock.interval(self.1).is_some())
     }
 }
 

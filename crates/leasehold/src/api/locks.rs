@@ -69,7 +69,10 @@ impl Locks {
         })
     }
 
-    pub(crate) fn clock(&self) -> &Clock {
+    /// The clock that measures these locks' leases: the system's, or that of their process in a
+    /// [`World`](crate::testing::World). Code that takes its deadlines and pauses from it can be tested in
+    /// simulated time.
+    pub fn clock(&self) -> &Clock {
         self.keeper.clock()
     }
 

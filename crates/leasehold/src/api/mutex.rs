@@ -9,15 +9,15 @@ use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{self, OUTAGE_RETRY_DELAY, Outcome, WaitOptions};
 use crate::api::guard::Guard;
 use crate::api::options::{LockOptions, option_methods};
+use crate::api::run::RunOutcome;
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper, ReceivedGrant};
 use crate::observe::BusyReport;
-use crate::store::lease::Status;
 use crate::store::{HAND_OFF_TTL, check_mode, check_ttl};
 use crate::types::{
     Claim, Error, ErrorKind, Fairness, Held, InvalidName, LockView, MAX_RECORD_BYTES, Mode, Name, Owner,
-    Query, Record, Released, Replication, Result,
+    Query, Record, Replication, Result,
 };
 
 /// Stable, because users filter their logs by it.
@@ -226,15 +226,42 @@ impl Mutex {
     ///
     /// # Errors
     /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if the lock was lost before `work` finished. Any result
-    /// is then discarded, because the lock did not protect it.
+    /// is then discarded, because the lock did not protect it. [`Guard::run`] returns it.
     ///
     /// # Cancel safety
     /// Safe: dropping the future drops `work` first, then releases the lock.
     ///
     /// # Round trips
     /// Two if the lock is free.
+    ///
+    /// Work that uses `?` must name its error type, and its result is inside that of the lock:
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// # let locks = leasehold::connect("memory:").await?;
+    /// let bill = locks.mutex("bill");
+    /// let total = bill.run(async |_held| anyhow::Ok("17".parse::<u32>()? + 1)).await??;
+    /// assert_eq!(total, 18);
+    /// # Ok(()) }
+    /// ```
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
         self.run_holding(self.lock().await?, work).await
+    }
+
+    /// Like [`run`](Self::run) if the lock is free. Otherwise returns `None` without calling `work`.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run), but never `Busy`.
+    ///
+    /// # Cancel safety
+    /// As [`run`](Self::run).
+    ///
+    /// # Round trips
+    /// Two; one if the lock is busy.
+    pub async fn try_run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<Option<T>> {
+        let Some(guard) = self.try_lock().await? else { return Ok(None) };
+        self.run_holding(guard, work).await.map(Some)
     }
 
     pub(super) async fn run_holding<T>(
@@ -242,23 +269,12 @@ impl Mutex {
         guard: Guard,
         work: impl AsyncFnOnce(&Guard) -> T,
     ) -> Result<T> {
-        let outcome = unless(guard.lost(), work(&guard)).await;
-        let unlocked = self.unlock_after_work(guard).await;
-        let output = outcome.map_err(|loss| {
-            self.error(ErrorKind::Lost, format!("the work was cancelled because the lock was lost: {loss}"))
-        })?;
-        unlocked.map(|()| output)
+        self.protected(guard.run(work).await)
     }
 
-    /// Releases the lock, and fails if it had been lost. A failed release does not invalidate work that
-    /// finished in time; the keeper retries it.
-    pub(super) async fn unlock_after_work(&self, guard: Guard) -> Result<()> {
-        let was_lost = guard.status() == Status::Lost;
-        let reply = guard.unlock().await;
-        if was_lost || matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)) {
-            return Err(self.error(ErrorKind::Lost, "the lock was lost before the work finished".to_owned()));
-        }
-        Ok(())
+    /// The result of work under this lock, unless the lock was lost.
+    pub(super) fn protected<T>(&self, outcome: RunOutcome<T>) -> Result<T> {
+        outcome.protected(|message| self.error(ErrorKind::Lost, message))
     }
 
     /// Applies `max_wait` to a policy and a deadline. Zero means a single attempt, however long it takes.
@@ -554,20 +570,4 @@ impl Mutex {
             Err(_) => error,
         }
     }
-}
-
-/// Runs `work`, and drops it if `stop` resolves first.
-pub(crate) async fn unless<T, S>(
-    stop: impl Future<Output = S>,
-    work: impl Future<Output = T>,
-) -> std::result::Result<T, S> {
-    let (mut stop, mut work) = (pin!(stop), pin!(work));
-    std::future::poll_fn(|cx| {
-        // Poll `stop` first: work that is ready at the same time as a loss may not have been protected.
-        if let std::task::Poll::Ready(reason) = stop.as_mut().poll(cx) {
-            return std::task::Poll::Ready(Err(reason));
-        }
-        work.as_mut().poll(cx).map(Ok)
-    })
-    .await
 }

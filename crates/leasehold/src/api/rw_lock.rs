@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::acquire::self_wait::{Caller, CallerHolds};
 use crate::api::guard::Guard;
-use crate::api::mutex::{Mutex, unless};
+use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
+use crate::api::run::unless;
 use crate::types::{Error, ErrorKind, Mode, Result};
 
 const SELF_WAIT_ADVICE: &str = "release it first; if that guard has moved to another task, or the two are \

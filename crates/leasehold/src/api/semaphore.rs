@@ -80,6 +80,14 @@ impl Semaphore {
         self.taking(1).run(work).await
     }
 
+    /// Like [`run`](Self::run) if a permit is free. Otherwise returns `None` without calling `work`.
+    ///
+    /// # Errors
+    /// As [`Mutex::try_run`].
+    pub async fn try_run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<Option<T>> {
+        self.taking(1).try_run(work).await
+    }
+
     /// Waits for `count` permits, which are granted and released together.
     ///
     /// # Errors

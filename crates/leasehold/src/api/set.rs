@@ -16,8 +16,9 @@ use tokio::task::unconstrained;
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::api::guard::Guard;
-use crate::api::mutex::{Mutex, unless};
+use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
+use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::Instant;
 use crate::clock::collections::{HashMap, HashSet};
 use crate::observe::BusyReport;
@@ -159,27 +160,27 @@ impl MutexSet {
     /// # Round trips
     /// Two if all are free.
     pub async fn run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T> {
-        let guards = self.lock().await?;
-        let outcome = unless(guards.lost(), work(&guards)).await;
-        let unlocked = self.unlock_after_work(guards).await;
-        let output = outcome.map_err(|(name, loss)| {
-            let message = format!("the work was cancelled because a lock was lost: {loss}");
-            self.error(ErrorKind::Lost, message).for_name(&name)
-        })?;
-        unlocked.map(|()| output)
+        self.protected(self.lock().await?.run_naming_loss(work).await)
     }
 
-    /// Like [`Mutex::unlock_after_work`], for all the locks.
-    pub(super) async fn unlock_after_work(&self, guards: GuardSet) -> Result<()> {
-        let was_lost = guards.status() == Status::Lost;
-        let replies = guards.unlock().await;
-        let lost = || self.error(ErrorKind::Lost, "a lock was lost before the work finished".into());
-        match replies.iter().find(|(_, reply)| matches!(reply, Ok(Released::NotHeld | Released::HeldByOther)))
-        {
-            Some((name, _)) => Err(lost().for_name(name)),
-            None if was_lost => Err(lost()),
-            None => Ok(()),
-        }
+    /// Like [`run`](Self::run) if all the locks are free. Otherwise returns `None` without calling `work`.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run), but never `Busy`.
+    ///
+    /// # Cancel safety
+    /// As [`run`](Self::run).
+    ///
+    /// # Round trips
+    /// Two.
+    pub async fn try_run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<Option<T>> {
+        let Some(guards) = self.try_lock().await? else { return Ok(None) };
+        self.protected(guards.run_naming_loss(work).await).map(Some)
+    }
+
+    /// The result of work under these locks, unless the named one was lost.
+    pub(super) fn protected<T>(&self, (outcome, lost): (RunOutcome<T>, Option<Name>)) -> Result<T> {
+        outcome.protected(|message| lost.iter().fold(self.error(ErrorKind::Lost, message), Error::for_name))
     }
 
     /// Acquires all the locks, or says which one was busy when the wait ended.
@@ -450,6 +451,34 @@ impl GuardSet {
             (name, guard.unlock().await)
         });
         join_unconstrained(releases).await
+    }
+
+    /// Runs `work` and releases the locks; see [`Guard::run`].
+    ///
+    /// # Cancel safety
+    /// Safe: dropping the future drops `work` first, then releases the locks.
+    ///
+    /// # Round trips
+    /// As many as for one lock.
+    pub async fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> RunOutcome<T> {
+        self.run_naming_loss(work).await.0
+    }
+
+    async fn run_naming_loss<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> (RunOutcome<T>, Option<Name>) {
+        let output = unless(self.lost(), work(&self)).await;
+        let lost = self.unlock_after_work().await;
+        match output {
+            Ok(output) => (RunOutcome::new(Ok(output), lost.is_none()), lost),
+            Err((name, loss)) => (RunOutcome::Cancelled(loss), Some(name)),
+        }
+    }
+
+    /// Releases the locks, and names one that was not held until now.
+    pub(super) async fn unlock_after_work(self) -> Option<Name> {
+        let lost = self.guards.iter().find(|guard| guard.status() == Status::Lost);
+        let lost = lost.map(|guard| guard.name().clone());
+        let replies = self.unlock().await;
+        replies.into_iter().find(|(_, reply)| shows_loss(reply)).map(|(name, _)| name).or(lost)
     }
 }
 

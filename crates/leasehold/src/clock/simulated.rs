@@ -217,7 +217,7 @@ impl SimulatedClock {
             }
             assert!(
                 self.progress() != before,
-                "this call waits for a paused process: call World::resume first"
+                "this call waits for a paused process: call World::resume first, or abort the tasks of a killed one"
             );
         }
     }

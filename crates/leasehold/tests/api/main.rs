@@ -28,6 +28,7 @@ mod modes;
 mod options;
 mod outages;
 mod prefix_log;
+mod run;
 mod runtime_log;
 mod set;
 mod sizes;

@@ -197,11 +197,11 @@ async fn standby_logs_the_error_of_a_server_that_has_crashed() {
     ];
     let mut kept = Vec::new();
     for (name, url) in &stores {
-        let locks = leasehold::connect(url).await.unwrap();
-        let election = locks.election(name).tell_after(secs(8));
+        let (locks, (sender, waits)) = (leasehold::connect(url).await.unwrap(), std::sync::mpsc::channel());
+        let election = locks.election(name).tell_after(secs(8)).on_wait(move |_| _ = sender.send(()));
         let term = election.campaign().await.unwrap();
         kept.push((term, tokio::spawn(async move { election.campaign().await })));
-        until("it stands by", || async { locks.show(name).await.unwrap().waiters == 1 }).await;
+        until_true("it stands by", || waits.try_recv().is_ok()).await;
     }
     redis.kill9();
     etcd.kill9();

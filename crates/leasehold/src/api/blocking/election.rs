@@ -84,6 +84,11 @@ impl Election {
         }
     }
 
+    /// Whether this handle or a clone holds a term; see [`Election::is_leader`](crate::Election::is_leader).
+    pub fn is_leader(&self) -> bool {
+        self.0.is_leader()
+    }
+
     /// Reads the current leader.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::executor::block_on;
+use crate::api::run::RunOutcome;
 use crate::clock::Instant;
 use crate::store::breaking::Ask;
 use crate::store::lease::{Loss, Status};
@@ -106,6 +107,13 @@ impl Guard {
     #[inline]
     pub fn unlock(self) -> Result<Released> {
         block_on(self.0.unlock())
+    }
+
+    /// Runs `work` and releases the lock; see [`Guard::run`](crate::Guard::run). A thread cannot be
+    /// cancelled, so there is always a result.
+    pub fn run<T>(self, work: impl FnOnce(&Self) -> T) -> RunOutcome<T> {
+        let output = work(&self);
+        RunOutcome::new(Ok(output), block_on(self.0.unlock_after_work()))
     }
 
     /// Leaves the lock held until it expires.

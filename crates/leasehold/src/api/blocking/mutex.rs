@@ -67,6 +67,14 @@ impl Mutex {
     pub fn run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<T> {
         run_holding(&self.0, self.lock()?, work)
     }
+
+    /// Like [`run`](Self::run) if the lock is free. Otherwise returns `None` without calling `work`.
+    ///
+    /// # Errors
+    /// As [`Mutex::try_run`](crate::Mutex::try_run).
+    pub fn try_run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<Option<T>> {
+        self.try_lock()?.map(|guard| run_holding(&self.0, guard, work)).transpose()
+    }
 }
 
 /// Runs `work` and releases the guard. Fails only if the lock was lost.
@@ -75,6 +83,5 @@ pub(super) fn run_holding<T>(
     guard: Guard,
     work: impl FnOnce(&Guard) -> T,
 ) -> Result<T> {
-    let output = work(&guard);
-    block_on(mutex.unlock_after_work(guard.0)).map(|()| output)
+    mutex.protected(guard.run(work))
 }

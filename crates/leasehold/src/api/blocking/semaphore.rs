@@ -67,6 +67,14 @@ impl Semaphore {
         run_holding(&self.0.mutex, self.acquire()?, work)
     }
 
+    /// Like [`run`](Self::run) if a permit is free. Otherwise returns `None` without calling `work`.
+    ///
+    /// # Errors
+    /// As [`Semaphore::try_run`](crate::Semaphore::try_run).
+    pub fn try_run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<Option<T>> {
+        self.try_acquire()?.map(|permit| run_holding(&self.0.mutex, permit, work)).transpose()
+    }
+
     /// Waits for `count` permits, which are granted and released together.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Guard;
 use super::executor::block_on;
 use crate::api::options::{LockOptions, option_methods};
+use crate::api::run::RunOutcome;
 use crate::clock::Instant;
 use crate::store::lease::{Loss, Status};
 use crate::types::{FencingToken, Mode, Name, Released, Result};
@@ -67,9 +68,15 @@ impl MutexSet {
     /// # Errors
     /// As [`MutexSet::run`](crate::MutexSet::run).
     pub fn run<T>(&self, work: impl FnOnce(&GuardSet) -> T) -> Result<T> {
-        let guards = self.lock()?;
-        let out = work(&guards);
-        block_on(self.0.unlock_after_work(guards.0)).map(|()| out)
+        self.0.protected(self.lock()?.run_naming_loss(work))
+    }
+
+    /// Like [`run`](Self::run) if all the locks are free. Otherwise returns `None` without calling `work`.
+    ///
+    /// # Errors
+    /// As [`MutexSet::try_run`](crate::MutexSet::try_run).
+    pub fn try_run<T>(&self, work: impl FnOnce(&GuardSet) -> T) -> Result<Option<T>> {
+        self.try_lock()?.map(|guards| self.0.protected(guards.run_naming_loss(work))).transpose()
     }
 }
 
@@ -134,5 +141,16 @@ impl GuardSet {
     #[inline]
     pub fn unlock(self) -> Vec<(Name, Result<Released>)> {
         block_on(self.0.unlock())
+    }
+
+    /// Runs `work` and releases the locks; see [`Guard::run`].
+    pub fn run<T>(self, work: impl FnOnce(&Self) -> T) -> RunOutcome<T> {
+        self.run_naming_loss(work).0
+    }
+
+    fn run_naming_loss<T>(self, work: impl FnOnce(&Self) -> T) -> (RunOutcome<T>, Option<Name>) {
+        let output = work(&self);
+        let lost = block_on(self.0.unlock_after_work());
+        (RunOutcome::new(Ok(output), lost.is_none()), lost)
     }
 }

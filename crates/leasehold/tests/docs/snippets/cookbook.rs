@@ -76,20 +76,43 @@ async fn ends_in_time(
     limit: Duration,
     work: impl Future<Output = ()>,
 ) -> leasehold::Result<bool> {
-    let deadline = leasehold::clock::now().plus(limit);
+    let deadline = locks.clock().now().plus(limit);
     let stock = locks.mutex("stock:7");
-    let done = leasehold::clock::timeout_at(deadline, stock.run(async |_held| work.await)).await;
+    let done = locks.clock().timeout_at(deadline, stock.run(async |_held| work.await)).await;
     let in_time = done.transpose()?.is_some(); // None if the deadline passed
     Ok(in_time)
 }
 
 #[tokio::test]
 async fn deadline_covers_waiting_and_working() -> leasehold::Result<()> {
+    let (world, limit) = (leasehold::testing::World::new(), Duration::from_secs(60));
+    let (locks, start) = (world.locks(), world.now());
+    assert!(world.until(ends_in_time(&locks, limit, async {})).await?);
+    assert!(!world.until(ends_in_time(&locks, limit, std::future::pending())).await?);
+    let _other = world.until(locks.mutex("stock:7").lock()).await?;
+    assert!(!world.until(ends_in_time(&locks, limit, async {})).await?);
+    assert_eq!(world.now().since(start), 2 * limit);
+    Ok(())
+}
+
+async fn send_bill(locks: &Locks, amount: &str, fee: u32) -> anyhow::Result<u32> {
+    use leasehold::RunOutcome;
+    let send_invoice = std::future::ready;
+    let bill = locks.mutex("bill");
+    let total = bill.run(async |_held| anyhow::Ok(amount.parse::<u32>()? + fee)).await??;
+    match bill.lock().await?.run(async |_held| send_invoice(total).await).await {
+        RunOutcome::Finished(id) => println!("sent invoice {id}"),
+        RunOutcome::Unprotected(id) => println!("sent invoice {id}, but another holder may have too"),
+        RunOutcome::Cancelled(loss) => anyhow::bail!("stopped halfway: {loss}"),
+    }
+    Ok(total)
+}
+
+#[tokio::test]
+async fn error_of_the_work_is_passed_on() -> anyhow::Result<()> {
     let locks = leasehold::connect("memory:").await?;
-    assert!(ends_in_time(&locks, Duration::from_secs(60), async {}).await?);
-    assert!(!ends_in_time(&locks, Duration::from_millis(200), std::future::pending()).await?);
-    let _other = locks.mutex("stock:7").lock().await?;
-    assert!(!ends_in_time(&locks, Duration::from_millis(200), async {}).await?);
+    assert!(send_bill(&locks, "many", 1).await.is_err_and(|error| error.is::<std::num::ParseIntError>()));
+    assert_eq!(send_bill(&locks, "17", 1).await?, 18);
     Ok(())
 }
 

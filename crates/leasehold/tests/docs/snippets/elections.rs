@@ -1,15 +1,18 @@
 //! The code of `docs/elections.md`.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use leasehold::FencingToken;
+use leasehold::testing::World;
+use leasehold::{FencingToken, Locks};
 
 async fn schedule_jobs(_: FencingToken) {
     std::future::pending::<()>().await;
 }
 
-async fn step(_: FencingToken) {
+async fn step(_: FencingToken) -> anyhow::Result<()> {
     tokio::task::yield_now().await;
+    Ok(())
 }
 
 #[tokio::test]
@@ -23,17 +26,30 @@ async fn leader_resigns_at_the_shutdown() -> leasehold::Result<()> {
     Ok(())
 }
 
+async fn lead(locks: &Locks, shutdown: impl Future) -> anyhow::Result<u64> {
+    let (election, steps) = (locks.election("scheduler"), AtomicU64::new(0));
+    let (period, grace) = (Duration::from_secs(60), Duration::from_secs(20));
+    let leading = election.run_gracefully(shutdown, grace, async |term, stop| {
+        while !stop.is_requested() {
+            step(term.fencing_token()).await?;
+            steps.fetch_add(1, Ordering::Relaxed);
+            stop.sleep(period).await; // ends early at the shutdown
+        }
+        anyhow::Ok(())
+    });
+    leading.await?.transpose()?;
+    Ok(steps.into_inner())
+}
+
 #[tokio::test]
-async fn leader_finishes_its_steps() -> leasehold::Result<()> {
-    let locks = leasehold::connect("memory:").await?;
-    let (mut steps, longest_step) = (0..3, Duration::from_secs(5));
-    let mut should_stop = || steps.next().is_none();
-    let term = locks.election("scheduler").campaign().await?;
-    while term.remaining() > longest_step && !should_stop() {
-        step(term.fencing_token()).await;
-    }
-    term.unlock().await?;
-    assert!(steps.is_empty());
+async fn leader_counts_its_steps_across_terms() -> anyhow::Result<()> {
+    let world = World::new();
+    let locks = world.locks();
+    let leader =
+        tokio::spawn(async move { lead(&locks, locks.clock().sleep(Duration::from_secs(100))).await });
+    world.advance(Duration::from_secs(70)).await;
+    world.lose("scheduler");
+    assert_eq!(world.until(leader).await??, 3);
     Ok(())
 }
 

@@ -1,9 +1,10 @@
 //! The code of `docs/testing.md`.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leasehold::Status;
 use leasehold::testing::World;
+use leasehold::{Guard, Status};
 
 #[tokio::test]
 async fn paused_holder_is_overtaken() -> leasehold::Result<()> {
@@ -18,6 +19,28 @@ async fn paused_holder_is_overtaken() -> leasehold::Result<()> {
     assert!(stopped.fencing_token() < next.fencing_token()); // a fence rejects its late write
     assert_eq!(stopped.status(), Status::Lost);
     Ok(())
+}
+
+#[tokio::test]
+async fn killed_leader_is_replaced() {
+    let (world, minute) = (World::new(), Duration::from_secs(60));
+    let (replicas, ticks) = ([world.locks(), world.locks()], Arc::new(Mutex::new(String::new())));
+    for (locks, name) in replicas.clone().into_iter().zip(['a', 'b']) {
+        let ticks = ticks.clone();
+        tokio::spawn(async move {
+            let tick = async |_: &Guard| {
+                loop {
+                    ticks.lock().unwrap().push(name);
+                    locks.clock().sleep(minute).await;
+                }
+            };
+            locks.election("ticker").run(tick).await
+        });
+    }
+    world.advance(2 * minute).await;
+    world.kill(&replicas[0]);
+    world.advance(2 * minute).await; // b leads once a's lease has expired
+    assert_eq!(*ticks.lock().unwrap(), "aaabb");
 }
 
 #[tokio::test]
