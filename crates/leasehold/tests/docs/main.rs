@@ -13,6 +13,7 @@ mod guarantees;
 mod imports;
 mod kubernetes;
 mod manifest;
+mod neighbours;
 mod pages;
 mod programs;
 mod repo;

@@ -1,0 +1,48 @@
+//! The guide's dependencies resolve beside the crates that services commonly use.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use std::fs;
+use std::process::Command;
+
+use crate::repo::{read, root};
+
+const WEB_AND_TLS: &str = r#"
+actix-web = "4"
+axum = "0.8"
+native-tls = "0.2"
+redis = "0.32"
+reqwest = "0.12"
+rustls = "0.23"
+tokio-postgres = "0.7"
+tonic = "0.14"
+"#;
+
+/// These need different versions of SQLite, of which a program can link only one.
+const DATABASES: [&str; 2] =
+    ["sqlx = \"0.8\"\nsea-orm = \"1\"\ndiesel = \"2\"", "rusqlite = \"0.37\"\ndiesel = \"2\""];
+
+#[test]
+fn default_features_resolve_beside_common_crates() {
+    // Resolving needs the registry.
+    leasehold_chaos::skip_if_quick();
+    let guide = read("docs/start.md");
+    let block = guide.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
+    let dependencies = block.replace("../leasehold/", &format!("{}/", root().display()));
+    for databases in DATABASES {
+        let folder = tempfile::tempdir().unwrap();
+        let package = "[package]\nname = \"service\"\nedition = \"2024\"\n[lib]\npath = \"lib.rs\"";
+        fs::write(
+            folder.path().join("Cargo.toml"),
+            format!("{package}\n{dependencies}{databases}{WEB_AND_TLS}"),
+        )
+        .unwrap();
+        let output =
+            Command::new(env!("CARGO")).arg("generate-lockfile").current_dir(&folder).output().unwrap();
+        assert!(output.status.success(), "{databases}\n{}", String::from_utf8_lossy(&output.stderr));
+        let lock: toml::Table =
+            fs::read_to_string(folder.path().join("Cargo.lock")).unwrap().parse().unwrap();
+        let mut packages = lock["package"].as_array().unwrap().iter();
+        let library = packages.find(|package| package["name"].as_str() == Some("leasehold")).unwrap();
+        assert!(library["dependencies"].as_array().unwrap().contains(&"rusqlite".into()), "{library:?}");
+    }
+}
