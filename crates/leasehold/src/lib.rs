@@ -116,6 +116,7 @@ pub use api::rw_lock::RwLock;
 pub use api::semaphore::Semaphore;
 pub use api::set::{GuardSet, MutexSet};
 pub use api::stop::Stop;
+pub use api::url::StoreConfig;
 pub use api::{blocking, keyed};
 #[cfg(feature = "conformance")]
 #[doc(hidden)]
@@ -123,6 +124,7 @@ pub use store::conformance;
 #[doc(inline)]
 pub use store::fence;
 pub use store::lease::{Loss, Status};
+pub use store::login::Credentials;
 pub use types::{Error, ErrorKind, Fairness, FencingToken, Mode, Owner, Released, Result};
 
 /// Administration: inspecting holders, waiters and notes, breaking a stuck holder's lock, and handing a lock

@@ -5,9 +5,10 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use crate::api::locks::{Locks, check_fencing};
-use crate::api::url::StoreUrl;
+use crate::api::url::{StoreConfig, StoreUrl};
 use crate::clock::task::shielded;
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, PendingKeeper};
+use crate::store::login::{Callback, Credentials};
 use crate::store::probe;
 use crate::stores::lazy::LazyStore;
 use crate::stores::quorum::NODE_TIMEOUT;
@@ -81,7 +82,8 @@ pub async fn diagnose(url: &str) -> Vec<Finding> {
 #[derive(Clone)]
 #[must_use]
 pub struct Connector {
-    url: String,
+    target: Target,
+    credentials: Option<Callback>,
     close_timeout: Duration,
     require: Option<Fencing>,
     absolute: bool,
@@ -90,11 +92,29 @@ pub struct Connector {
     warnings: Option<Sender<Finding>>,
 }
 
+#[derive(Clone)]
+enum Target {
+    Url(String),
+    Config(StoreConfig),
+}
+
 impl Connector {
     /// Creates a connector for `url`; see [`connect`] for the syntax.
     pub fn new(url: impl Into<String>) -> Self {
+        Self::to(Target::Url(url.into()))
+    }
+
+    /// Creates a connector for a `RedisConfig`, `ClusterConfig`, `PostgresConfig`, `EtcdConfig` or
+    /// `ConsulConfig`. As with a URL, the connections run on a background thread, so a busy or blocked
+    /// runtime in the application delays no renewal.
+    pub fn from_config(config: impl Into<StoreConfig>) -> Self {
+        Self::to(Target::Config(config.into()))
+    }
+
+    fn to(target: Target) -> Self {
         Self {
-            url: url.into(),
+            target,
+            credentials: None,
             close_timeout: DEFAULT_CLOSE_TIMEOUT,
             require: None,
             absolute: false,
@@ -102,6 +122,36 @@ impl Connector {
             defers_setup: false,
             warnings: None,
         }
+    }
+
+    /// Asks `callback` for the credentials of each login, so that they can rotate while locks are held. They
+    /// replace those of the URL and the environment. Sentinels keep their own.
+    ///
+    /// The argument is the store's [location](Self::location), or in a ring or quorum that of the node. Consul has
+    /// no login: its token is fetched when connecting, and again when Consul no longer knows it.
+    ///
+    /// Calls can overlap, and are frequent while a server is down, so cache credentials that are costly to get.
+    /// Each runs on a thread of its own, with a tokio runtime. If it fails, panics or takes nearly all of
+    /// `connect_timeout`, that attempt to connect fails as `Unavailable`.
+    ///
+    /// ```
+    /// # async fn ask_vault() -> std::io::Result<(String, String)> { Ok(Default::default()) }
+    /// use leasehold::{Connector, Credentials};
+    /// let locks = Connector::new("redis://localhost")
+    ///     .credentials(|_store| async {
+    ///         let (user, password) = ask_vault().await?;
+    ///         std::io::Result::Ok(Credentials::new(user, password))
+    ///     })
+    ///     .connect_lazy()?;
+    /// # Ok::<(), leasehold::Error>(())
+    /// ```
+    pub fn credentials<F, E>(mut self, callback: impl Fn(String) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Credentials, E>> + Send + 'static,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        self.credentials = Some(Callback::new(callback));
+        self
     }
 
     /// Sets how long dropping the last handle waits for releases in flight. Zero is allowed.
@@ -199,11 +249,20 @@ impl Connector {
     }
 
     fn parsed(&self) -> Result<StoreUrl> {
-        let mut parsed = match StoreUrl::parse(&self.url)? {
+        let parsed = match &self.target {
+            Target::Url(url) => StoreUrl::parse(url)?,
+            Target::Config(config) => config.0.clone(),
+        };
+        let mut parsed = match parsed {
             StoreUrl::Quorum(nodes, _) => StoreUrl::Quorum(nodes, self.quorum_grace),
             parsed => parsed,
         };
         parsed.set_up(&(self.defers_setup, self.warnings.clone()));
+        if let Some(callback) = &self.credentials {
+            for (login, location) in parsed.logins() {
+                login.use_callback(callback, location);
+            }
+        }
         match parsed.relative() {
             Some(path) if self.absolute => {
                 let message = format!(

@@ -14,4 +14,4 @@ pub(crate) mod semaphore;
 pub(crate) mod set;
 pub(crate) mod stop;
 mod striped;
-mod url;
+pub(crate) mod url;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use crate::clock::task::join_all;
+use crate::store::login::Login;
 use crate::store::{Store, schemes};
 #[cfg(feature = "consul")]
 use crate::stores::consul::{ConsulConfig, ConsulStore};
@@ -28,6 +29,43 @@ use crate::types::{Error, ErrorKind, Finding, Result, stray_advice, stray_charac
 
 /// How deeply stores can nest: enough for a quorum of rings.
 const MAX_NESTING: usize = 2;
+
+/// A store's typed config, such as a `RedisConfig`, for [`Connector::from_config`](crate::Connector::from_config).
+///
+/// ```
+/// use leasehold::{Connector, stores::redis::RedisConfig};
+/// let config = RedisConfig::from_url("redis://localhost")?.with_prefix("shop:")?;
+/// let locks = Connector::from_config(config).connect_lazy()?;
+/// assert_eq!(&*locks.location(), "redis://localhost:6379");
+/// # Ok::<(), leasehold::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct StoreConfig(pub(super) StoreUrl);
+
+impl std::fmt::Debug for StoreConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("StoreConfig").field(&self.0.location()).finish()
+    }
+}
+
+macro_rules! store_configs {
+    ($($feature:literal: $config:ty => $variant:ident,)*) => {$(
+        #[cfg(feature = $feature)]
+        impl From<$config> for StoreConfig {
+            fn from(config: $config) -> Self {
+                Self(StoreUrl::$variant(Box::new(config)))
+            }
+        }
+    )*};
+}
+
+store_configs! {
+    "redis-plain": RedisConfig => Redis,
+    "redis-plain": ClusterConfig => Cluster,
+    "consul": ConsulConfig => Consul,
+    "etcd-plain": EtcdConfig => Etcd,
+    "postgres-plain": PostgresConfig => Postgres,
+}
 
 /// A parsed store URL.
 #[derive(Clone)]
@@ -205,6 +243,29 @@ impl StoreUrl {
             Self::Postgres(config) => (config.defers_setup, config.warnings) = setup.clone(),
             _ => {}
         }
+    }
+
+    /// The logins of the store or of its nodes, each with its location.
+    pub(super) fn logins(&mut self) -> Vec<(&mut Login, Arc<str>)> {
+        let location = self.location();
+        let login = match self {
+            Self::Memory => None,
+            Self::Ring(members) => return members.iter_mut().flat_map(|(node, _)| node.logins()).collect(),
+            Self::Quorum(urls, _) => return urls.iter_mut().flat_map(Self::logins).collect(),
+            #[cfg(feature = "sqlite")]
+            Self::Sqlite(..) => None,
+            #[cfg(feature = "redis-plain")]
+            Self::Redis(config) => Some(&mut config.login),
+            #[cfg(feature = "redis-plain")]
+            Self::Cluster(config) => Some(&mut config.node.login),
+            #[cfg(feature = "consul")]
+            Self::Consul(config) => Some(&mut config.login),
+            #[cfg(feature = "etcd-plain")]
+            Self::Etcd(config) => Some(&mut config.login),
+            #[cfg(feature = "postgres-plain")]
+            Self::Postgres(config) => Some(&mut config.login),
+        };
+        login.map(|login| (login, location)).into_iter().collect()
     }
 
     /// What the environment asks of the store, or of its nodes, in vain.

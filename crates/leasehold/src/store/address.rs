@@ -1,7 +1,7 @@
 //! URL parsing shared by the stores. Neither errors nor `Debug` reveal a secret.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use url::Url;
@@ -165,14 +165,6 @@ pub(crate) fn non_empty(text: String) -> Option<String> {
 pub(crate) fn login_variable(name: &str) -> Option<String> {
     let text = std::env::var(name).ok()?;
     Some(text.trim_end_matches(['\r', '\n']).to_owned())
-}
-
-/// Reads the file that `parameter` names, without the byte order mark and line ending that editors add.
-pub(crate) fn read_password(path: &Path, parameter: &str) -> Result<Secret> {
-    let invalid = |what| Error::invalid(format!("{parameter} {} {what}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| invalid("cannot be read").caused_by(error))?;
-    let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
-    non_empty(password.into()).map(Secret).ok_or_else(|| invalid("is empty"))
 }
 
 /// A `%` that is not followed by two hexadecimal digits stands for itself.

@@ -41,6 +41,11 @@ impl Dialler {
         self.connect_timeout.unwrap_or(default).max(self.timeout)
     }
 
+    /// How long fetching credentials may take: less than a dial, so that its error precedes the general one.
+    pub(crate) fn credentials_limit(&self) -> Duration {
+        self.limit() * 9 / 10
+    }
+
     /// How long the latest successful attempt took.
     pub(crate) fn latest(&self) -> Duration {
         Duration::from_millis(self.latest_millis.load(Ordering::Relaxed))

@@ -2,7 +2,6 @@
 //!
 #![doc = include_str!("contract.md")]
 
-#[cfg(any(feature = "consul", feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
 #[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "only etcd's URLs use all of it"))]
 pub(crate) mod address;
 pub(crate) mod breaking;
@@ -19,6 +18,11 @@ pub mod fence;
 pub(crate) mod fuzz;
 pub(crate) mod lease;
 pub(crate) mod ledger;
+#[cfg_attr(
+    not(all(feature = "etcd-plain", feature = "redis-plain")),
+    allow(dead_code, reason = "each store uses only part of it")
+)]
+pub(crate) mod login;
 pub(crate) mod note;
 pub(crate) mod probe;
 pub(crate) mod schemes;

@@ -5,6 +5,7 @@ mod support;
 
 mod breaking;
 mod conformance;
+mod credentials;
 mod deadlock;
 mod dialing;
 mod faults;

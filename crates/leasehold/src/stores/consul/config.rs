@@ -6,7 +6,8 @@ use std::time::Duration;
 use url::Url;
 
 use super::keys::is_printable;
-use crate::store::address::{Secret, UrlSyntax, non_empty};
+use crate::store::address::{UrlSyntax, non_empty};
+use crate::store::login::{Login, Names};
 use crate::store::tls;
 use crate::types::Result;
 
@@ -25,6 +26,8 @@ const FORM: UrlSyntax = UrlSyntax {
               consuls:// with ca=FILE or fingerprint=SHA256, cert=FILE&key=FILE",
     secret: "token",
 };
+const LOGIN: [Names; 2] =
+    [Names { word: "user", variables: &[] }, Names { word: "token", variables: &[TOKEN_VARIABLE] }];
 const MAX_PREFIX_BYTES: usize = 512;
 
 /// How long Consul blocks a lock after its holder's session is invalidated.
@@ -57,7 +60,7 @@ pub struct ConsulConfig {
     pub(super) port: u16,
     pub(super) is_tls: bool,
     pub(super) tls: tls::Options,
-    token: Option<Secret>,
+    pub(crate) login: Login,
     pub(super) prefix: String,
     pub(super) datacenter: Option<String>,
     pub(super) lock_delay: LockDelay,
@@ -71,8 +74,8 @@ impl ConsulConfig {
     /// - Password: the ACL token.
     /// - Path: the key prefix.
     /// - Parameters: `dc` (default: the agent's datacenter), `lock_delay` (0 to 60 s; default: each claim's
-    ///   TTL, at most 60 s), `timeout` (default `5s`), and for TLS `ca`, `fingerprint`, `cert` and `key` (see
-    ///   `docs/tls.md`).
+    ///   TTL, at most 60 s), `timeout` (default `5s`), `token_file`, and for TLS `ca`, `fingerprint`, `cert` and
+    ///   `key` (see `docs/tls.md`).
     ///
     /// # Errors
     /// `Invalid`, naming the incorrect part.
@@ -98,7 +101,7 @@ impl ConsulConfig {
             port,
             is_tls,
             tls: tls::Options::default(),
-            token: token.and_then(non_empty).map(Secret::new),
+            login: Login::new(&LOGIN, None, token.and_then(non_empty)),
             prefix: FORM.decoded(url.path().trim_start_matches('/').trim_end_matches('/'), "prefix")?,
             datacenter: None,
             lock_delay: LockDelay::default(),
@@ -123,11 +126,12 @@ impl ConsulConfig {
             }
             "timeout" => self.timeout = FORM.duration(value, "timeout")?,
             "lock_delay" => self.lock_delay = LockDelay(Some(FORM.duration(value, "lock_delay")?)),
+            "token_file" => self.login.password.file = Some(FORM.file(value, key)?),
             _ if self.tls.take_parameter(FORM, key, value)? => {}
             _ => {
                 return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: dc, lock_delay, timeout, and for TLS ca, fingerprint, \
-                     cert, key)",
+                    "unknown parameter {} (known: dc, lock_delay, timeout, token_file, and for TLS ca, \
+                     fingerprint, cert, key)",
                     FORM.shown(key)
                 )));
             }
@@ -147,6 +151,7 @@ impl ConsulConfig {
         if !self.prefix.is_empty() && self.prefix.split('/').any(is_invalid) {
             return Err(FORM.bad("the prefix has an empty, . or .. segment, or an unprintable character"));
         }
+        self.login.check(FORM)?;
         FORM.timeout(self.timeout)?;
         if let Some(delay) = self.lock_delay.configured().filter(|delay| *delay > MAX_LOCK_DELAY) {
             return Err(FORM.bad(format!("the lock_delay {delay:?} is out of range: 0 to 60 s")));
@@ -188,12 +193,6 @@ impl ConsulConfig {
         self.timeout = timeout;
         self.check()
     }
-
-    /// The ACL token from the URL or, failing that, the environment.
-    pub(super) fn token(&self, environment: impl Fn(&str) -> Option<String>) -> Option<Secret> {
-        let given = || environment(TOKEN_VARIABLE).and_then(non_empty).map(Secret::new);
-        self.token.clone().or_else(given)
-    }
 }
 
 #[cfg(test)]
@@ -210,7 +209,7 @@ mod tests {
                    ?dc=eu-1&ca=/ca%20x.pem&cert=/c&key=/k&lock_delay=0s&timeout=250ms";
         let config = read(url);
         assert_eq!((&*config.host, config.port, config.is_tls), ("db.example", 7000, true));
-        assert_eq!(config.token(|_| None).unwrap().expose(), "t/k+n");
+        assert_eq!(config.login.given(), [None, Some("t/k+n")]);
         assert_eq!((&*config.prefix, config.datacenter.as_deref()), ("app x/locks", Some("eu-1")));
         assert_eq!(config.tls.ca, Some("/ca x.pem".into()));
         assert_eq!(config.lock_delay.for_ttl(MAX_LOCK_DELAY), Duration::ZERO);
@@ -230,9 +229,10 @@ mod tests {
     fn token_comes_from_the_url_then_the_environment_and_is_redacted() {
         let environment = |name: &str| (name == TOKEN_VARIABLE).then(|| "hunter3".to_owned());
         let config = read("consul://:hunter2@h");
-        assert_eq!(config.token(environment).unwrap().expose(), "hunter2");
-        assert_eq!(read("consul://h").token(environment).unwrap().expose(), "hunter3");
-        assert_eq!(read("consul://h").token(|_| None), None);
+        assert_eq!(config.login.stored(&environment).unwrap().password.unwrap().expose(), "hunter2");
+        let login = read("consul://h").login;
+        assert_eq!(login.stored(&environment).unwrap().password.unwrap().expose(), "hunter3");
+        assert_eq!(login.stored(&|_| None).unwrap().password, None);
         assert!(!format!("{config:?} {config:#?} {}", config.location()).contains("hunter2"));
     }
 
@@ -256,6 +256,7 @@ mod tests {
             ("consul://:hunter2@h?timeout=11m", "timeout"),
             ("consul://:hunter2@h?lock_delay=61s", "lock_delay"),
             ("consul://:hunter2@h?lock_delay=-1s", "lock_delay"),
+            ("consul://:hunter2@h?token_file=/x", "both a token and a token_file"),
             ("consul://:hunter2@h?ca=/x", "TLS"),
             ("consuls://:hunter2@h?cert=/x", "together"),
             ("consuls://:hunter2@h?ca=", "ca"),

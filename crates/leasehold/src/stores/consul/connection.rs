@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::header::{HeaderMap, HeaderValue};
+use reqwest::header::HeaderValue;
 use reqwest::{Body, Method, Request, StatusCode, redirect, retry};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -15,14 +15,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::addresses::Resolver;
 use super::config::ConsulConfig;
 use super::error::{
-    Effect, is_permission_error, is_rate_limited, permission_denied, status_error, transport_error,
+    Effect, is_permission_error, is_rate_limited, is_unknown_token, permission_denied, status_error,
+    transport_error,
 };
 use super::limiter::Limiter;
 use super::messages::{Entry, Op, Txn, TxnError};
 use super::throttle::Throttle;
+use super::token::Token;
 use crate::clock::host::{self, HttpReply};
 use crate::clock::{self, task};
-use crate::store::address::login_variable;
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
@@ -34,6 +35,7 @@ pub(super) const MAX_CONCURRENT_RENEWALS: usize = 24;
 /// So do releases, which acquire requests are waiting for.
 pub(super) const MAX_CONCURRENT_RELEASES: usize = 12;
 const INDEX_HEADER: &str = "x-consul-index";
+const TOKEN_HEADER: &str = "x-consul-token";
 const MAX_REPLY_BYTES: usize = 32 << 20;
 /// The largest transaction that every Consul version accepts.
 pub(super) const MAX_TXN_OPS: usize = 64;
@@ -42,6 +44,7 @@ pub(super) const MAX_TXN_OPS: usize = 64;
 #[derive(Clone, Debug)]
 pub(super) struct Client {
     http: reqwest::Client,
+    token: Arc<Token>,
     base: String,
     datacenter: Option<String>,
     runtime: Handle,
@@ -84,6 +87,11 @@ impl Reply {
         self.status == StatusCode::BAD_REQUEST || (self.status.is_server_error() && is_named())
     }
 
+    fn rejects_token(&self) -> bool {
+        (self.status == StatusCode::FORBIDDEN || self.status.is_server_error())
+            && is_unknown_token(&self.text())
+    }
+
     pub(super) fn text(&self) -> String {
         let text = String::from_utf8_lossy(&self.body[..self.body.len().min(400)]);
         Escaped(text.trim().as_bytes()).to_string()
@@ -94,15 +102,11 @@ impl Client {
     /// Creates a client without sending anything.
     ///
     /// # Errors
-    /// `Invalid` if a file cannot be read or contains no certificate.
-    pub(super) fn new(config: &ConsulConfig, runtime: Handle) -> Result<Self> {
-        let mut headers = HeaderMap::new();
-        if let Some(token) = config.token(login_variable) {
-            let mut value = HeaderValue::from_str(token.expose())
-                .map_err(|_| Error::invalid("the ACL token contains invalid characters"))?;
-            value.set_sensitive(true);
-            headers.insert("x-consul-token", value);
-        }
+    /// `Invalid` if a file cannot be read or contains no certificate, `Unavailable` if the credentials callback
+    /// fails.
+    pub(super) async fn new(config: &ConsulConfig, runtime: Handle) -> Result<Self> {
+        let token = Token::fetch(config.login.clone(), runtime.clone(), config.timeout).await;
+        let token = Arc::new(token.map_err(|error| error.on_store(&config.location()))?);
         // Needed even without TLS, or reqwest loads the system certificates and fails if there are none.
         let tls = if config.is_tls { tls::config(&config.tls, &[b"http/1.1"]) } else { tls::unused() }?;
         let timeout = config.timeout;
@@ -125,12 +129,12 @@ impl Client {
         let scheme = if config.is_tls { "https" } else { "http" };
         let base = format!("{scheme}://{}/v1/", config.authority());
         let http = builder()
-            .default_headers(headers)
             .dns_resolver(Resolver::new(&base, timeout, builder))
             .build()
             .map_err(|error| Error::invalid("the HTTP client cannot be set up").caused_by(error))?;
         Ok(Self {
             http,
+            token,
             base,
             datacenter: config.datacenter.clone(),
             runtime,
@@ -222,10 +226,10 @@ impl Client {
             self.throttle.ready().await;
         }
         *request.timeout_mut() = Some(timeout.saturating_add(Duration::from_secs(1)));
-        let http = self.http.clone();
+        let (http, token) = (self.http.clone(), self.token.clone());
         let (sender, work) = tokio::sync::oneshot::channel();
         task::spawn_boxed(&self.runtime, async move {
-            let reply = fetch(http, request, effect).await;
+            let reply = exchange(http, token, request, effect).await;
             drop(permit);
             drop(sender.send(reply));
         });
@@ -250,7 +254,8 @@ impl Client {
         let mut request = self.request(Method::GET, path, query)?;
         *request.timeout_mut() = Some(timeout);
         let has_key_path = has_key_path(&request);
-        let work = task::spawn_on(&self.runtime, fetch(self.http.clone(), request, Effect::Reads));
+        let work = exchange(self.http.clone(), self.token.clone(), request, Effect::Reads);
+        let work = task::spawn_on(&self.runtime, work);
         self.classify(has_key_path, Effect::Reads, clock::timeout_at(clock::now().plus(timeout), work).await)
     }
 
@@ -285,7 +290,43 @@ fn has_key_path(request: &Request) -> bool {
     request.url().path_segments().and_then(|mut segments| segments.nth(1)) == Some("kv")
 }
 
-async fn fetch(http: reqwest::Client, request: Request, effect: Effect) -> Result<Reply> {
+/// Sends a request. One whose token Consul does not know has no effect, so it is sent again if there is a
+/// new token. Both together keep to the request's timeout.
+async fn exchange(
+    http: reqwest::Client,
+    token: Arc<Token>,
+    request: Request,
+    effect: Effect,
+) -> Result<Reply> {
+    let used = token.current();
+    let again =
+        token.can_change().then(|| Some((request.try_clone()?, clock::now().plus(*request.timeout()?))));
+    let reply = fetch(&http, used.clone(), request, effect).await?;
+    let Some((mut again, deadline)) = again.flatten().filter(|_| reply.rejects_token()) else {
+        return Ok(reply);
+    };
+    let timed_out = || Error::new(ErrorKind::Unavailable, "timed out fetching a new ACL token");
+    let new = clock::timeout_at(deadline, token.replace(used)).await.ok_or_else(timed_out)??;
+    if new.is_none() {
+        return Ok(reply);
+    }
+    let remaining = deadline.since(clock::now());
+    if remaining.is_zero() {
+        return Err(timed_out());
+    }
+    *again.timeout_mut() = Some(remaining);
+    Box::pin(fetch(&http, new, again, effect)).await
+}
+
+async fn fetch(
+    http: &reqwest::Client,
+    token: Option<HeaderValue>,
+    mut request: Request,
+    effect: Effect,
+) -> Result<Reply> {
+    if let Some(token) = token {
+        request.headers_mut().insert(TOKEN_HEADER, token);
+    }
     let body = request.body().and_then(Body::as_bytes).unwrap_or_default();
     let simulated =
         host::current().map(|host| host.http(request.method().as_str(), request.url().as_str(), body));
@@ -303,7 +344,7 @@ async fn fetch(http: reqwest::Client, request: Request, effect: Effect) -> Resul
     Ok(Reply { status, index: index.unwrap_or(0), body })
 }
 
-async fn execute(http: reqwest::Client, request: Request) -> Result<Reply, reqwest::Error> {
+async fn execute(http: &reqwest::Client, request: Request) -> Result<Reply, reqwest::Error> {
     let mut response = http.execute(request).await?;
     let index = response.headers().get(INDEX_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
     let (status, index) = (response.status(), index.unwrap_or(0));

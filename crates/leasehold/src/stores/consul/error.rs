@@ -54,9 +54,14 @@ pub(super) fn is_permission_error(text: &str) -> bool {
     text.contains("permission denied") || text.contains("acl not found")
 }
 
+/// Whether the token has expired, was deleted or never existed.
+pub(super) fn is_unknown_token(text: &str) -> bool {
+    text.to_ascii_lowercase().contains("acl not found")
+}
+
 /// The error for a missing ACL permission on the resource type `resource`.
 pub(super) fn permission_denied(text: &str, resource: &str) -> Error {
-    let advice = if text.to_ascii_lowercase().contains("acl not found") {
+    let advice = if is_unknown_token(text) {
         "the ACL token is unknown: see docs/stores/consul.md for the required permissions".to_owned()
     } else {
         format!(

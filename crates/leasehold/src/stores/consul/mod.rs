@@ -33,6 +33,7 @@ mod renew;
 mod revoke;
 mod snapshot;
 mod throttle;
+mod token;
 mod waiting;
 
 use std::sync::Arc;
@@ -64,9 +65,10 @@ const MAX_ATTEMPTS: usize = 4;
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
-/// use leasehold::{Locks, stores::consul::{ConsulConfig, ConsulStore}};
+/// use leasehold::{Connector, stores::consul::{ConsulConfig, ConsulStore}};
 /// let config = ConsulConfig::from_url("consul://localhost/locks")?;
-/// let locks = Locks::over(ConsulStore::connect(config, tokio::runtime::Handle::current()).await?)?;
+/// let locks = Connector::from_config(config).connect().await?;
+/// assert!(locks.store::<ConsulStore>().is_some());
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -90,6 +92,8 @@ impl ConsulStore {
     /// Connections run on `runtime`, which must have I/O and time enabled. The store's methods work under any
     /// executor.
     ///
+    /// Locks are lost while `runtime` is blocked, so prefer [`Connector::from_config`](crate::Connector::from_config).
+    ///
     /// # Errors
     /// `Unavailable` if the agent is unreachable or there is no leader, `Rejected` if it rejects the token,
     /// `Invalid` if a file named in the URL cannot be read.
@@ -97,7 +101,7 @@ impl ConsulStore {
     /// # Round trips
     /// Two after connecting.
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
-        let client = Arc::new(Client::new(&config, runtime)?);
+        let client = Arc::new(Client::new(&config, runtime).await?);
         let guarantees = agent::guarantees(&client, config.lock_delay).await?;
         let renew_client = client.with_limit(connection::MAX_CONCURRENT_RENEWALS);
         let store = Arc::new(Self {

@@ -1,12 +1,12 @@
 //! Parsing of etcd URLs.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use url::Url;
 
-use crate::store::address::{Secret, UrlSyntax, non_empty, read_password};
+use crate::store::address::{UrlSyntax, non_empty};
+use crate::store::login::{Account, Login, Names};
 use crate::store::tls;
 use crate::types::{Escaped, RESERVED_PREFIX, Result};
 
@@ -19,6 +19,10 @@ pub const USERNAME_VARIABLE: &str = "LEASEHOLD_ETCD_USERNAME";
 /// The environment variable that supplies the password if the URL has none.
 pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_ETCD_PASSWORD";
 
+const LOGIN: [Names; 2] = [
+    Names { word: "user", variables: &[USERNAME_VARIABLE] },
+    Names { word: "password", variables: &[PASSWORD_VARIABLE] },
+];
 const DEFAULT_PORT: u16 = 2379;
 const FORM: UrlSyntax = UrlSyntax {
     example: "etcd://[user[:password]@]host[:port][,host[:port]...][/prefix]\
@@ -41,9 +45,7 @@ pub struct EtcdConfig {
     pub(super) endpoints: Vec<String>,
     pub(super) is_tls: bool,
     pub(super) tls: tls::Options,
-    pub(super) username: Option<String>,
-    pub(super) password: Option<Secret>,
-    pub(super) password_file: Option<PathBuf>,
+    pub(crate) login: Login,
     /// The key prefix, without a trailing slash.
     pub(super) prefix: String,
     pub(super) timeout: Duration,
@@ -58,8 +60,8 @@ impl EtcdConfig {
     /// - Hosts: one or more members, separated by commas. The default port is 2379.
     /// - Path: the key prefix. The lock `x` is `etcdctl lock app/x` with `etcd://a,b,c/app`, and `etcdctl
     ///   lock /app/x` with `etcd://a//app`.
-    /// - Parameters: `timeout` per request (default `2s`), `connect_timeout`, `password_file`, and for TLS
-    ///   `ca`, `fingerprint`, `cert` and `key` (see `docs/tls.md`).
+    /// - Parameters: `timeout` per request (default `2s`), `connect_timeout`, `user_file`, `password_file`,
+    ///   and for TLS `ca`, `fingerprint`, `cert` and `key` (see `docs/tls.md`).
     ///
     /// # Errors
     /// `Invalid`, naming the incorrect part.
@@ -88,9 +90,11 @@ impl EtcdConfig {
             endpoints: hosts.split(',').map(endpoint).collect::<Result<_>>()?,
             is_tls,
             tls: tls::Options::default(),
-            username: non_empty(FORM.decoded(username, "user")?),
-            password: non_empty(FORM.decoded(password, "password")?).map(Secret::new),
-            password_file: None,
+            login: Login::new(
+                &LOGIN,
+                non_empty(FORM.decoded(username, "user")?),
+                non_empty(FORM.decoded(password, "password")?),
+            ),
             prefix: FORM.decoded(path.trim_end_matches('/'), "prefix")?,
             timeout: DEFAULT_TIMEOUT,
             connect_timeout: None,
@@ -112,12 +116,12 @@ impl EtcdConfig {
         match key {
             "timeout" => self.timeout = FORM.timeout(FORM.duration(value, "timeout")?)?,
             "connect_timeout" => self.connect_timeout = FORM.connect_timeout(value)?,
-            "password_file" => self.password_file = Some(FORM.file(value, "password_file")?),
+            _ if self.login.take_parameter(FORM, key, value)? => {}
             _ if self.tls.take_parameter(FORM, key, value)? => {}
             _ => {
                 return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: timeout, connect_timeout, password_file, and for TLS ca, \
-                     fingerprint, cert, key)",
+                    "unknown parameter {} (known: timeout, connect_timeout, user_file, password_file, and for \
+                     TLS ca, fingerprint, cert, key)",
                     FORM.shown(key)
                 )));
             }
@@ -136,9 +140,7 @@ impl EtcdConfig {
                 FORM.bad(format!("the prefix has {} bytes, at most 512 are allowed", self.prefix.len()))
             );
         }
-        if self.password.is_some() && self.password_file.is_some() {
-            return Err(FORM.bad("the URL has both a password and a password_file"));
-        }
+        self.login.check(FORM)?;
         self.tls.check(FORM, self.is_tls, "etcds://")?;
         Ok(self)
     }
@@ -150,27 +152,15 @@ impl EtcdConfig {
         let prefix = Escaped(self.prefix.as_bytes());
         format!("{scheme}://{}{slash}{prefix}", self.endpoints.join(",")).into()
     }
+}
 
-    /// Returns the user and password from the URL, the password file or the environment, in that order.
-    /// Returns `None` if there is no user.
-    ///
-    /// # Errors
-    /// `Invalid` if the password file cannot be read or the user has no password.
-    pub(super) fn credentials(
-        &self,
-        environment: impl Fn(&str) -> Option<String>,
-    ) -> Result<Option<(String, Secret)>> {
-        let username = self.username.clone().or_else(|| environment(USERNAME_VARIABLE)).and_then(non_empty);
-        let Some(username) = username else { return Ok(None) };
-        let password = match (&self.password, &self.password_file) {
-            (Some(password), _) => Some(password.clone()),
-            (None, Some(path)) => Some(read_password(path, "password_file")?),
-            (None, None) => environment(PASSWORD_VARIABLE).and_then(non_empty).map(Secret::new),
-        };
-        // Client certificates are no exception: they authenticate by common name and need no user.
-        let missing = || FORM.bad("the user has no password").advise(format!("set {PASSWORD_VARIABLE}"));
-        password.map(|password| Some((username, password))).ok_or_else(missing)
+/// Rejects a user without a password. Client certificates are no exception: they authenticate by common
+/// name and need no user.
+pub(super) fn complete(account: Account) -> Result<Account> {
+    if account.user.is_some() && account.password.is_none() {
+        return Err(FORM.bad("the user has no password").advise(format!("set {PASSWORD_VARIABLE}")));
     }
+    Ok(account)
 }
 
 /// Normalises one member to `host:port`.
@@ -204,8 +194,7 @@ mod tests {
              ?timeout=250ms&ca=/a%20b&cert=/c&key=/k",
         );
         assert_eq!(config.endpoints, ["a.example:7000", "[::1]:2379", "c:2379"]);
-        assert_eq!(config.username.as_deref(), Some("al@ice"));
-        assert_eq!(config.password.as_ref().unwrap().expose(), "p/w%++&=");
+        assert_eq!(config.login.given(), [Some("al@ice"), Some("p/w%++&=")]);
         assert_eq!((config.prefix.as_str(), config.timeout), ("app/x", Duration::from_millis(250)));
         assert_eq!(config.tls.ca, Some("/a b".into()));
         assert_eq!(&*config.location(), "etcds://a.example:7000,[::1]:2379,c:2379/app/x");
@@ -251,27 +240,12 @@ mod tests {
     }
 
     #[test]
-    fn credentials_come_from_the_url_then_the_file_then_the_environment() {
-        let environment = |name: &str| match name {
-            USERNAME_VARIABLE => Some("env-user".to_owned()),
-            PASSWORD_VARIABLE => Some("env-password".to_owned()),
-            _ => None,
-        };
-        let login = |url: &str| {
-            parse(url)
-                .credentials(environment)
-                .map(|found| found.map(|(user, p)| (user, p.expose().to_owned())))
-        };
-        let is = |user: &str, password: &str| Some((user.to_owned(), password.to_owned()));
-        assert_eq!(login("etcd://u:p@h").unwrap(), is("u", "p"));
-        assert_eq!(login("etcd://h").unwrap(), is("env-user", "env-password"));
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), "file-password\r\n").unwrap();
-        let url = format!("etcd://u@h?password_file={}", file.path().display());
-        assert_eq!(login(&url).unwrap(), is("u", "file-password"));
-        drop(file);
-        assert!(login(&url).unwrap_err().to_string().contains("password_file"));
-        assert_eq!(parse("etcd://h").credentials(|_| None).unwrap(), None);
-        assert!(parse("etcd://u@h").credentials(|_| None).unwrap_err().to_string().contains("no password"));
+    fn credentials_default_to_the_environment_and_need_a_password() {
+        let account = parse("etcd://h").login.stored(&|name| Some(name.to_owned())).unwrap();
+        assert_eq!(account.user.unwrap(), USERNAME_VARIABLE);
+        assert_eq!(account.password.unwrap().expose(), PASSWORD_VARIABLE);
+        let without_environment = |url| complete(parse(url).login.stored(&|_| None).unwrap());
+        assert_eq!(without_environment("etcd://h").unwrap(), Account::default());
+        assert!(without_environment("etcd://u@h").unwrap_err().to_string().contains("no password"));
     }
 }

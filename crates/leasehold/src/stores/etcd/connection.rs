@@ -17,7 +17,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::config::{DEFAULT_TIMEOUT, EtcdConfig};
+use super::config::{DEFAULT_TIMEOUT, EtcdConfig, complete};
 use super::error::{CallError, Failure, Reason, classify};
 use super::messages::{
     AuthenticateRequest, AuthenticateResponse, Empty, RangeRequest, RangeResponse, RequestOp, StatusResponse,
@@ -27,8 +27,8 @@ use super::transport::{Connector, Transport, host_of};
 use crate::clock::net::{self, TcpStream};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
-use crate::store::address::{Secret, login_variable};
 use crate::store::dial::{self, Dialler, Staggered};
+use crate::store::login::{Account, Login};
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Result};
 
@@ -79,7 +79,9 @@ pub(super) struct Client {
     dialler: Dialler,
     endpoints: Vec<Uri>,
     names: Vec<String>,
-    login: Option<(String, Secret)>,
+    login: Login,
+    /// The latest credentials, or `None` if there have been none yet.
+    account: watch::Sender<Option<Account>>,
     pub(super) location: Arc<str>,
     pub(super) timeout: Duration,
     pub(super) runtime: Handle,
@@ -94,10 +96,9 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Reads the files named in the URL, but does not connect.
+    /// Reads the certificates named in the URL, but does not connect.
     pub(super) fn new(config: &EtcdConfig, runtime: Handle) -> Result<Arc<Self>> {
         let location = config.location();
-        let login = config.credentials(login_variable).map_err(|error| error.on_store(&location))?;
         let scheme = if config.is_tls { "https" } else { "http" };
         let endpoint = |host: &String| {
             let invalid = |error| Error::invalid(format!("the host {host} cannot be used")).caused_by(error);
@@ -108,7 +109,8 @@ impl Client {
             dialler: Dialler::new(config.timeout, config.connect_timeout),
             endpoints: config.endpoints.iter().map(endpoint).collect::<Result<_>>()?,
             names: config.endpoints.clone(),
-            login,
+            login: config.login.clone(),
+            account: watch::Sender::new(None),
             location,
             timeout: config.timeout,
             runtime,
@@ -120,8 +122,23 @@ impl Client {
         }))
     }
 
-    pub(super) fn user(&self) -> Option<&str> {
-        self.login.as_ref().map(|(user, _)| user.as_str())
+    pub(super) fn user(&self) -> Option<String> {
+        self.account.borrow().as_ref()?.user.clone()
+    }
+
+    /// Fetches the credentials for the next login.
+    async fn fetch_account(&self) -> Result<()> {
+        let (limit, is_first) = (self.dialler.credentials_limit(), self.account.borrow().is_none());
+        let fetched = match is_first {
+            true if self.login.is_anonymous() => return Ok(()),
+            true => self.login.current(&self.runtime, limit).await.map(Some),
+            false => self.login.again(&self.runtime, limit).await,
+        };
+        let fetched = fetched.and_then(|account| account.map(complete).transpose());
+        if let Some(account) = fetched.map_err(|error| error.on_store(&self.location))? {
+            self.account.send_replace(Some(account));
+        }
+        Ok(())
     }
 
     /// Each member's `host:port`.
@@ -185,6 +202,7 @@ impl Client {
         if let Some(connection) = locked(&self.current).clone() {
             return Ok(connection);
         }
+        self.fetch_account().await?;
         let number = self.dials.fetch_add(1, Ordering::Relaxed);
         let connection = self.dialler.dial(|deadline| Box::pin(self.dial_all(number, deadline))).await?;
         self.first.store(connection.index, Ordering::Relaxed);
@@ -262,7 +280,7 @@ impl Client {
         transport: &Transport,
         token: Option<&MetadataValue<Ascii>>,
     ) -> Result<Option<String>> {
-        let failed = |status| classify(status, self.user()).into_error();
+        let failed = |status| classify(status, self.user().as_deref()).into_error();
         match unary::<_, StatusResponse>(transport, token, STATUS, Empty {}).await.map_err(failed) {
             Ok(status) if status.is_learner => Err(Error::new(ErrorKind::Unavailable, "it is a learner")),
             Ok(status) if status.leader == 0 => Err(Error::new(ErrorKind::Unavailable, "it has no leader")),
@@ -282,7 +300,8 @@ impl Client {
 
     /// Returns an auth token, or `None` if there is no user or authentication is disabled.
     async fn log_in(&self, transport: &Transport) -> Result<Option<MetadataValue<Ascii>>> {
-        let Some((name, password)) = &self.login else { return Ok(None) };
+        let account = self.account.borrow().clone().unwrap_or_default();
+        let (Some(name), Some(password)) = (&account.user, &account.password) else { return Ok(None) };
         let request = AuthenticateRequest { name: name.clone(), password: password.expose().to_owned() };
         match unary::<_, AuthenticateResponse>(transport, None, AUTHENTICATE, request).await {
             Ok(reply) => {
@@ -292,7 +311,7 @@ impl Client {
                 Ok(Some(token))
             }
             Err(status) if status.message().contains("authentication is not enabled") => Ok(None),
-            Err(status) => Err(classify(status, Some(name)).into_error().into()),
+            Err(status) => Err(account.explain(classify(status, Some(name)).into_error().into())),
         }
     }
 
@@ -323,7 +342,7 @@ impl Client {
 
     /// Recovers from the error that closed a stream.
     pub(super) async fn recover(self: &Arc<Self>, connection: &Arc<Connection>, status: Status) {
-        match classify(status, self.user()) {
+        match classify(status, self.user().as_deref()) {
             Failure::Unauthenticated(_) => {
                 let until = clock::now().plus(self.timeout);
                 if let Err(error) = self.refresh_token(connection, connection.token().as_ref(), until).await {
@@ -383,12 +402,12 @@ impl Client {
             let reply = unary::<Req, Reply>(&connection.transport, token.as_ref(), path, request.clone());
             let failure = match clock::timeout_at(deadline, reply).await {
                 Some(Ok(reply)) => return Ok(reply),
-                Some(Err(status)) => classify(status, self.user()),
+                Some(Err(status)) => classify(status, self.user().as_deref()),
                 None => Failure::Unknown(Error::new(ErrorKind::Unknown, "etcd did not reply in time")),
             };
             let may_retry = attempts <= 2 && clock::now() < deadline;
             let error = match failure {
-                Failure::Unauthenticated(_) if may_retry && self.login.is_some() => {
+                Failure::Unauthenticated(_) if may_retry && self.user().is_some() => {
                     match self.refresh_token(&connection, token.as_ref(), deadline).await {
                         // The connection was abandoned. Retry on a new one.
                         Err(error) if error.is_transient() && clock::now() < deadline => {}
@@ -496,6 +515,7 @@ impl Client {
     }
 
     async fn log_in_once(&self, connection: &Connection) -> Result<()> {
+        self.fetch_account().await?;
         let until = clock::now().plus(self.timeout);
         let token = tokio::select! {
             biased;

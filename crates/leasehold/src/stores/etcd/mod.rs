@@ -65,9 +65,10 @@ const SLACK: Duration = Duration::from_secs(2);
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
-/// use leasehold::{Locks, stores::etcd::{EtcdConfig, EtcdStore}};
+/// use leasehold::{Connector, stores::etcd::{EtcdConfig, EtcdStore}};
 /// let config = EtcdConfig::from_url("etcd://localhost/locks")?;
-/// let locks = Locks::over(EtcdStore::connect(config, tokio::runtime::Handle::current()).await?)?;
+/// let locks = Connector::from_config(config).connect().await?;
+/// assert!(locks.store::<EtcdStore>().is_some());
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -94,6 +95,8 @@ impl EtcdStore {
     ///
     /// The connection runs on `runtime`, which must have I/O and time enabled. The store's methods work under
     /// any executor.
+    ///
+    /// Locks are lost while `runtime` is blocked, so prefer [`Connector::from_config`](crate::Connector::from_config).
     ///
     /// # Errors
     /// `Unavailable` if no member with a leader is reachable, `Rejected` if authentication fails, `Invalid`

@@ -49,9 +49,10 @@ use shared::SharedState;
 ///
 /// ```no_run
 /// # async fn example() -> leasehold::Result<()> {
-/// use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
+/// use leasehold::{Connector, stores::postgres::{PostgresConfig, PostgresStore}};
 /// let config = PostgresConfig::from_url("postgres://app@localhost/shop")?;
-/// let store = PostgresStore::connect(config, tokio::runtime::Handle::current()).await?;
+/// let locks = Connector::from_config(config).connect().await?;
+/// assert!(locks.store::<PostgresStore>().is_some());
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -65,6 +66,8 @@ pub struct PostgresStore {
 
 impl PostgresStore {
     /// Connects to the primary, and creates or upgrades the schema. All I/O runs on `runtime`.
+    ///
+    /// Locks are lost while `runtime` is blocked, so prefer [`Connector::from_config`](crate::Connector::from_config).
     ///
     /// # Errors
     /// `Unavailable` if no primary can be reached. `Rejected` if the login fails, a privilege is missing, or the

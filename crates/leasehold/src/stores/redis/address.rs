@@ -7,12 +7,18 @@ use std::path::PathBuf;
 use url::Url;
 
 use crate::store::address::{Secret, UrlSyntax, non_empty};
+use crate::store::login::{Login, Names};
 use crate::types::Result;
 
 /// The environment variable read if the URL has no user for the sentinels.
 pub const SENTINEL_USERNAME_VARIABLE: &str = "LEASEHOLD_SENTINEL_USERNAME";
 /// The environment variable read if the URL has no password for the sentinels.
 pub const SENTINEL_PASSWORD_VARIABLE: &str = "LEASEHOLD_SENTINEL_PASSWORD";
+
+const SENTINEL_LOGIN: [Names; 2] = [
+    Names { word: "sentinel_user", variables: &[SENTINEL_USERNAME_VARIABLE] },
+    Names { word: "sentinel_password", variables: &[SENTINEL_PASSWORD_VARIABLE] },
+];
 
 pub(super) const FORM: UrlSyntax = UrlSyntax {
     example: "redis://[user[:password]@]host[:port][/database][?prefix=..&timeout=2s&password_file=FILE&line=no], and for TLS rediss:// with ca=FILE or fingerprint=SHA256",
@@ -106,9 +112,7 @@ pub(super) struct Sentinels {
     pub(super) master: String,
     /// Applies to both sentinels and servers.
     pub(super) tls: bool,
-    pub(super) username: Option<String>,
-    pub(super) password: Option<Secret>,
-    pub(super) password_file: Option<PathBuf>,
+    pub(super) login: Login,
 }
 
 impl Sentinels {
@@ -136,20 +140,18 @@ impl Sentinels {
         let scheme = if tls { "rediss" } else { "redis" };
         let first = &hosts[0];
         let server = format!("{scheme}://{login}{at}{first}/{database}{parameters}");
-        let sentinels = Self { hosts, master, tls, username: None, password: None, password_file: None };
+        let sentinels = Self { hosts, master, tls, login: Login::new(&SENTINEL_LOGIN, None, None) };
         Ok(Some((sentinels, server)))
     }
 
     /// Applies a `sentinel_*` parameter. Returns false for any other.
     pub(super) fn take_parameter(&mut self, key: &str, value: &str) -> Result<bool> {
-        match key {
-            "sentinel_user" => self.username = non_empty(FORM.decoded(value, key)?),
-            "sentinel_password" => self.password = non_empty(FORM.decoded(value, key)?).map(Secret::new),
-            "sentinel_password_file" => {
-                self.password_file = Some(FORM.file(value, "sentinel_password_file")?);
-            }
-            _ => return Ok(false),
-        }
+        let part = match key {
+            "sentinel_user" => &mut self.login.user,
+            "sentinel_password" => &mut self.login.password,
+            _ => return self.login.take_parameter(FORM, key, value),
+        };
+        part.given = non_empty(FORM.decoded(value, key)?).map(Secret::new);
         Ok(true)
     }
 
@@ -217,18 +219,16 @@ mod tests {
         let hosts: Vec<_> = sentinels.hosts.iter().map(Endpoint::to_string).collect();
         assert_eq!(hosts, ["one:26379", "two:7000", "[::1]:1"]);
         assert_eq!((sentinels.master.as_str(), sentinels.tls), ("my-master", false));
-        assert_eq!(sentinels.username.as_deref(), Some("watch"));
-        assert_eq!(sentinels.password.as_ref().unwrap().expose(), "s&x");
-        assert_eq!(config.username.as_deref(), Some("al@ice"));
-        assert_eq!(config.password.as_ref().unwrap().expose(), "p/w");
+        assert_eq!(sentinels.login.given(), [Some("watch"), Some("s&x")]);
+        assert_eq!(config.login.given(), [Some("al@ice"), Some("p/w")]);
         assert_eq!((config.database, &*config.prefix), (3, &b"app:"[..]));
         assert_eq!(&*config.location(), "redis+sentinel://one:26379,two:7000,[::1]:1/my-master/3");
         let shown = format!("{config:?} {config:#?}");
         assert!(!shown.contains("s&x") && !shown.contains("p/w"), "{shown}");
 
         let (sentinels, config) = read("VALKEYS+sentinel://h/m?ca=/x&sentinel_password_file=/run/s");
-        assert_eq!((sentinels.tls, sentinels.password_file), (true, Some("/run/s".into())));
-        assert_eq!((&*config.location(), config.username), ("rediss+sentinel://h:26379/m", None));
+        assert_eq!((sentinels.tls, sentinels.login.password.file), (true, Some("/run/s".into())));
+        assert_eq!((&*config.location(), config.login.user.given), ("rediss+sentinel://h:26379/m", None));
     }
 
     #[test]

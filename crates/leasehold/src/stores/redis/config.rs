@@ -1,16 +1,14 @@
-//! Parses Redis URLs and resolves credentials.
+//! Parses Redis URLs.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use url::Url;
 
-use super::address::{
-    Address, FORM, Family, SENTINEL_FORM, SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE, Sentinels,
-};
+use super::address::{Address, FORM, Family, SENTINEL_FORM, Sentinels};
 use super::parameters::{self, Parameters};
-use crate::store::address::{Secret, login_variable, non_empty, percent_decoded, read_password};
+use crate::store::address::{non_empty, percent_decoded};
+use crate::store::login::{Login, Names};
 use crate::store::tls;
 use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
@@ -20,6 +18,11 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const USERNAME_VARIABLE: &str = "LEASEHOLD_REDIS_USERNAME";
 /// The environment variable read if the URL has no password.
 pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_REDIS_PASSWORD";
+
+const LOGIN: [Names; 2] = [
+    Names { word: "user", variables: &[USERNAME_VARIABLE] },
+    Names { word: "password", variables: &[PASSWORD_VARIABLE] },
+];
 
 /// The validated URL of a Redis or Valkey server. The password never appears in `Debug` output or errors.
 ///
@@ -33,9 +36,7 @@ pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_REDIS_PASSWORD";
 pub struct RedisConfig {
     pub(super) address: Address,
     pub(super) family: Family,
-    pub(super) username: Option<String>,
-    pub(super) password: Option<Secret>,
-    pub(super) password_file: Option<PathBuf>,
+    pub(crate) login: Login,
     pub(super) tls: tls::Options,
     pub(super) database: u32,
     pub(super) prefix: Vec<u8>,
@@ -54,13 +55,13 @@ impl RedisConfig {
     /// socket path). The default port is 6379.
     ///
     /// Parameters: `prefix`, `timeout` (default `2s`), `connect_timeout`, `db`, `user`, `password`,
-    /// `password_file`, `line` (default `yes`; `no` is [`without_queue`](Self::without_queue)) and `direct`; for
+    /// `user_file`, `password_file`, `line` (default `yes`; `no` is [`without_queue`](Self::without_queue)) and `direct`; for
     /// TLS `ca`, `fingerprint`, `cert` and `key` (see `docs/tls.md`). `docs/stores/redis.md` explains them, and
     /// lists the forms of other clients that work as well.
     ///
     /// A scheme ending in `+sentinel` takes a list of sentinels (default port 26379) and the master's name:
     /// `redis+sentinel://host,host2/master/database`. It adds the parameters `sentinel_user`,
-    /// `sentinel_password` and `sentinel_password_file`.
+    /// `sentinel_password`, `sentinel_user_file` and `sentinel_password_file`.
     ///
     /// # Errors
     /// `Invalid`, naming the part that is wrong.
@@ -112,9 +113,7 @@ impl RedisConfig {
         let databases = [database(path)?, database(parameters.take("db").unwrap_or(""))?];
         let mut config = Self {
             family: parameters.take("family").map_or(Ok(Family::Any), Family::parse)?,
-            username,
-            password: password.map(Secret::new),
-            password_file: None,
+            login: Login::new(&LOGIN, username, password),
             tls: parameters.tls(address.is_tls(), is_insecure)?,
             address,
             database: agreed(databases, "databases")?.unwrap_or(0),
@@ -142,7 +141,7 @@ impl RedisConfig {
             "connect_timeout" => self.connect_timeout = FORM.connect_timeout(value)?,
             "line" => self.queue = yes_or_no(key, value)?,
             "direct" => self.direct = Some(yes_or_no(key, value)?),
-            "password_file" => self.password_file = Some(FORM.file(value, "password_file")?),
+            _ if self.login.take_parameter(FORM, key, value)? => {}
             _ => return Err(FORM.bad(format!("the parameter {key} is for redis+sentinel:// URLs"))),
         }
         Ok(())
@@ -157,14 +156,9 @@ impl RedisConfig {
                 FORM.bad(format!("the prefix has {} bytes, at most 512 are allowed", self.prefix.len()))
             );
         }
-        if self.password.is_some() && self.password_file.is_some() {
-            return Err(FORM.bad("the URL has both a password and a password_file"));
-        }
-        if let Address::Sentinel(sentinels) = &self.address
-            && sentinels.password.is_some()
-            && sentinels.password_file.is_some()
-        {
-            return Err(FORM.bad("the URL has both a sentinel_password and a sentinel_password_file"));
+        self.login.check(FORM)?;
+        if let Address::Sentinel(sentinels) = &self.address {
+            sentinels.login.check(FORM)?;
         }
         self.tls.check(FORM, self.address.is_tls(), "rediss:// or valkeys://")?;
         Ok(self)
@@ -235,52 +229,6 @@ impl RedisConfig {
     pub fn without_line(self) -> Self {
         self.without_queue()
     }
-
-    /// The user and password: from the URL, the password file or the environment, in that order.
-    ///
-    /// # Errors
-    /// `Invalid` if the password file is unreadable or empty.
-    pub(super) fn credentials(
-        &self,
-        environment: impl Fn(&str) -> Option<String>,
-    ) -> Result<(Option<String>, Option<Secret>)> {
-        let file = self.password_file.as_ref().map(|path| (path, "password_file"));
-        let variables = (USERNAME_VARIABLE, PASSWORD_VARIABLE);
-        credentials(self.username.as_ref(), self.password.as_ref(), file, variables, environment)
-    }
-
-    /// The user name, for messages.
-    pub(super) fn user(&self) -> Option<String> {
-        let from_environment = || login_variable(USERNAME_VARIABLE);
-        self.username.clone().or_else(from_environment).and_then(non_empty)
-    }
-
-    /// Like [`credentials`](Self::credentials), for the sentinels.
-    pub(super) fn sentinel_credentials(
-        sentinels: &Sentinels,
-        environment: impl Fn(&str) -> Option<String>,
-    ) -> Result<(Option<String>, Option<Secret>)> {
-        let file = sentinels.password_file.as_ref().map(|path| (path, "sentinel_password_file"));
-        let variables = (SENTINEL_USERNAME_VARIABLE, SENTINEL_PASSWORD_VARIABLE);
-        credentials(sentinels.username.as_ref(), sentinels.password.as_ref(), file, variables, environment)
-    }
-}
-
-fn credentials(
-    username: Option<&String>,
-    password: Option<&Secret>,
-    file: Option<(&PathBuf, &str)>,
-    (username_variable, password_variable): (&str, &str),
-    environment: impl Fn(&str) -> Option<String>,
-) -> Result<(Option<String>, Option<Secret>)> {
-    let username = username.cloned().or_else(|| environment(username_variable)).and_then(non_empty);
-    if password.is_some() {
-        return Ok((username, password.cloned()));
-    }
-    let Some((path, parameter)) = file else {
-        return Ok((username, environment(password_variable).and_then(non_empty).map(Secret::new)));
-    };
-    Ok((username, Some(read_password(path, parameter)?)))
 }
 
 fn address(url: &Url) -> Result<Address> {
@@ -338,22 +286,21 @@ mod tests {
     fn every_part_of_a_url_is_parsed() {
         let config = parse("redis://al%40ice:p%2Fw%25@db.example:7000/3?prefix=app%3A%ff&timeout=250ms");
         assert_eq!(config.address, Address::Tcp { host: "db.example".into(), port: 7000, tls: false });
-        assert_eq!(config.username.as_deref(), Some("al@ice"));
-        assert_eq!(config.password.as_ref().unwrap().expose(), "p/w%");
+        assert_eq!(config.login.given(), [Some("al@ice"), Some("p/w%")]);
         assert_eq!((config.database, config.timeout), (3, Duration::from_millis(250)));
         assert_eq!(config.prefix, b"app:\xff");
         assert_eq!(&*config.location(), "redis://db.example:7000/3");
 
         let plain = parse("valkey://127.0.0.1");
         assert_eq!(plain.address, Address::Tcp { host: "127.0.0.1".into(), port: 6379, tls: false });
-        assert_eq!((plain.username, plain.password, plain.timeout), (None, None, DEFAULT_TIMEOUT));
+        assert_eq!((plain.login.given(), plain.timeout), ([None, None], DEFAULT_TIMEOUT));
         assert_eq!(&*parse("valkeys://[::1]:1/").location(), "rediss://[::1]:1");
         assert_eq!(parse("rediss://h?ca=/etc/ca%20x.pem&timeout=1m").tls.ca, Some("/etc/ca x.pem".into()));
-        assert_eq!(parse("redis://:pw@h").username, None);
+        assert_eq!(parse("redis://:pw@h").login.given(), [None, Some("pw")]);
 
         let socket = parse("redis+unix:///run/my%20redis.sock?db=2&user=bob");
         assert_eq!(socket.address, Address::Unix("/run/my redis.sock".into()));
-        assert_eq!((socket.database, socket.username.as_deref()), (2, Some("bob")));
+        assert_eq!((socket.database, socket.login.given()), (2, [Some("bob"), None]));
         for scheme in ["redis+unix", "valkey+unix", "unix"] {
             assert_eq!(parse(&format!("{scheme}:///s")).address, Address::Unix("/s".into()));
         }
@@ -380,6 +327,7 @@ mod tests {
             ("redis://u:hunter2@h?timeout=99999999999999999999s", "timeout"),
             ("redis://u:hunter2@h?timeout=s", "timeout"),
             ("redis://u:hunter2@h?password_file=/x", "password_file"),
+            ("redis://u:hunter2@h?user_file=/x", "both a user and a user_file"),
             ("redis://u:hunter2@h?ca=/x", "ca"),
             ("rediss://u:hunter2@h?ca=", "ca"),
             ("redis://u:hunter2%ff@h", "password"),
@@ -407,28 +355,9 @@ mod tests {
     }
 
     #[test]
-    fn credentials_come_from_the_url_then_the_file_then_the_environment() {
-        let environment = |name: &str| match name {
-            USERNAME_VARIABLE => Some("env-user".to_owned()),
-            PASSWORD_VARIABLE => Some("env-password".to_owned()),
-            _ => None,
-        };
-        let of = |url: &str| {
-            parse(url).credentials(environment).map(|(u, p)| (u.unwrap(), p.unwrap().expose().to_owned()))
-        };
-        assert_eq!(of("redis://u:p@h").unwrap(), ("u".into(), "p".into()));
-        assert_eq!(of("redis://h").unwrap(), ("env-user".into(), "env-password".into()));
-        assert_eq!(of("redis://u@h").unwrap(), ("u".into(), "env-password".into()));
-
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), "\u{feff}file-password\r\n").unwrap();
-        let url = format!("redis://u@h?password_file={}", file.path().display());
-        assert_eq!(of(&url).unwrap(), ("u".into(), "file-password".into()));
-        std::fs::write(file.path(), "\n").unwrap();
-        assert!(of(&url).unwrap_err().to_string().contains("empty"));
-        drop(file);
-        assert!(of(&url).unwrap_err().to_string().contains("password_file"));
-        let (user, password) = parse("redis://h").credentials(|_| None).unwrap();
-        assert_eq!((user, password), (None, None));
+    fn credentials_default_to_the_environment() {
+        let account = parse("redis://h").login.stored(&|name| Some(name.to_owned())).unwrap();
+        assert_eq!(account.user.unwrap(), USERNAME_VARIABLE);
+        assert_eq!(account.password.unwrap().expose(), PASSWORD_VARIABLE);
     }
 }

@@ -69,7 +69,7 @@ impl RedisStore {
 
     async fn login(&self, connection: &Arc<Connection>) -> Result<Finding> {
         let reply = connection.send(redis::cmd("ACL").arg("WHOAMI"), self.deadline(None)).await?;
-        let user = reply::text(&reply).or_else(|| self.username.clone()).unwrap_or_else(|| "default".into());
+        let user = reply::text(&reply).or_else(|| self.context.user()).unwrap_or_else(|| "default".into());
         Ok(Finding::new("login", Severity::Good, format!("user {user}"), "the server accepted the login"))
     }
 

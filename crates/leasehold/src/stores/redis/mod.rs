@@ -66,6 +66,8 @@ impl RedisStore {
     /// Connects and determines the server's guarantees. The connection runs on `runtime`, which must have I/O
     /// enabled; the store's methods work under any executor.
     ///
+    /// Locks are lost while `runtime` is blocked, so prefer [`Connector::from_config`](crate::Connector::from_config).
+    ///
     /// # Errors
     /// `Unavailable` if the server is unreachable, `Rejected` if the login fails, `Invalid` if a file named
     /// in the URL cannot be read.

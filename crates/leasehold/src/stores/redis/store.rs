@@ -24,9 +24,10 @@ use crate::types::{Error, ErrorKind, Guarantees, Name, Result};
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
-/// use leasehold::{Locks, stores::redis::{RedisConfig, RedisStore}};
+/// use leasehold::{Connector, stores::redis::{RedisConfig, RedisStore}};
 /// let config = RedisConfig::from_url("redis://localhost")?;
-/// let locks = Locks::over(RedisStore::connect(config, tokio::runtime::Handle::current()).await?)?;
+/// let locks = Connector::from_config(config).connect().await?;
+/// assert!(locks.store::<RedisStore>().is_some());
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -34,7 +35,6 @@ pub struct RedisStore {
     pub(super) context: Arc<ServerContext>,
     pub(super) connector: Arc<Connector>,
     pub(super) keyspace: Keyspace,
-    pub(super) username: Option<String>,
     pub(super) guarantees: Guarantees,
     pub(super) waiting: Arc<WaiterTable>,
     pub(super) replica_waits: ReplicaWaits,
@@ -45,12 +45,10 @@ impl RedisStore {
     /// Creates a store without connecting. Its guarantees are a placeholder.
     pub(super) fn new(config: RedisConfig, runtime: Handle, shared: Arc<SharedState>) -> Self {
         let keyspace = Keyspace::new(&config.prefix, shared.is_cluster);
-        let username = config.user();
         let context = ServerContext::new(config, runtime, shared);
         Self {
             connector: Connector::new(context.clone()),
             keyspace,
-            username,
             guarantees: Guarantees::strict(""),
             waiting: context.waiting.clone(),
             recent_releases: context.shared.recent_releases.clone(),
@@ -83,7 +81,7 @@ impl RedisStore {
                 .caused_by(rejection)
                 .advise("the sentinels will be asked for the new master")
         } else {
-            rejection.into_error(self.username.as_deref())
+            rejection.into_error(self.context.user().as_deref())
         };
         Err(error.on_store(&self.context.location))
     }

@@ -10,8 +10,8 @@ const SEVERAL: &str =
 pub(super) const VOCABULARY: Vocabulary = Vocabulary(&[
     // Leasehold
     (
-        "prefix timeout connect_timeout line direct db user password password_file ca fingerprint cert key \
-         sentinel_user sentinel_password sentinel_password_file",
+        "prefix timeout connect_timeout line direct db user password user_file password_file ca fingerprint \
+         cert key sentinel_user sentinel_password sentinel_user_file sentinel_password_file",
         Read,
     ),
     // redis-py

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod cookbook;
+mod credentials;
 mod elections;
 mod fencing;
 mod read_write_locks;

@@ -40,7 +40,9 @@ const NOTABLE_OPTIONS: [&str; 7] =
 /// Completes the login and TLS parameters.
 pub(super) fn add_defaults(parameters: &mut Parameters, environment: Environment<'_>) {
     for (variable, key) in DEFAULTS {
-        parameters.or_insert(key, variable, environment(variable));
+        if key != "user" || parameters.get("user_file").is_none() {
+            parameters.or_insert(key, variable, environment(variable));
+        }
     }
     // A URL with an authority and no mode means verify-full, which the environment must not weaken.
     if ["ssl", "requiressl", "sslrootcert", "ca"].iter().all(|key| parameters.get(key).is_none()) {

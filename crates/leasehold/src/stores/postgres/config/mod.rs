@@ -21,14 +21,20 @@ pub(super) use self::login::LoginMethods;
 use self::parameters::{FORM, Parameters};
 pub(super) use self::ssl::Encryption;
 use self::ssl::Ssl;
-use crate::store::address::{Secret, login_variable, non_empty, read_password};
-use crate::types::{Error, Finding, Result};
+use crate::store::address::{login_variable, non_empty};
+use crate::store::login::{Login, Names};
+use crate::types::{Finding, Result};
 
 /// The default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The environment variable that supplies the password if the URL has none. It overrides `PGPASSWORD`.
 pub const PASSWORD_VARIABLE: &str = "LEASEHOLD_POSTGRES_PASSWORD";
 
+/// The variables for the user are read along with the URL, as other defaults are.
+const LOGIN: [Names; 2] = [
+    Names { word: "user", variables: &[] },
+    Names { word: "password", variables: &[PASSWORD_VARIABLE, "PGPASSWORD"] },
+];
 const DEFAULT_SCHEMA: &str = "leasehold";
 /// The server silently truncates longer identifiers.
 const MAX_IDENTIFIER_BYTES: usize = 63;
@@ -45,10 +51,8 @@ const MAX_IDENTIFIER_BYTES: usize = 63;
 pub struct PostgresConfig {
     pub(super) hosts: Vec<Host>,
     pub(super) database: String,
-    /// `None` is the user of this process.
-    pub(super) user: Option<String>,
-    password: Option<Secret>,
-    password_file: Option<PathBuf>,
+    /// Without a user, the login is that of this process's user.
+    pub(crate) login: Login,
     pub(super) login_methods: Option<LoginMethods>,
     pub(super) ssl: Ssl,
     /// Command-line options for the server process.
@@ -79,7 +83,7 @@ impl PostgresConfig {
     ///   `?host=/directory`.
     /// - Path: the database.
     /// - Parameters: `lock_schema` (default `leasehold`), `timeout` per request (default `2s`), `shedlock`,
-    ///   `password_file`, and most of libpq's, such as `sslmode`.
+    ///   `user_file`, `password_file`, and most of libpq's, such as `sslmode`.
     ///
     /// `docs/stores/postgres-connecting.md` lists all parameters and environment variables.
     ///
@@ -107,9 +111,10 @@ impl PostgresConfig {
             .one_of("target_session_attrs", &["any", "read-write", "primary", "master", "preferPrimary"])
             .map_err(|error| error.advise("locks need the primary"))?;
         let owned = |key| parameters.get(key).map(str::to_owned);
-        if parameters.get("password").is_some() && parameters.get("password_file").is_some() {
-            return Err(FORM.bad("the URL has both a password and a password_file"));
-        }
+        let mut login = Login::new(&LOGIN, owned("user"), owned("password"));
+        login.user.file = owned("user_file").map(PathBuf::from);
+        login.password.file = owned("password_file").map(PathBuf::from);
+        login.check(FORM)?;
         let timeout = match parameters.get("timeout") {
             // Milliseconds for the queries of Rails or Ecto.
             Some(text) if matches!(text.parse::<u32>(), Ok(1000..)) => DEFAULT_TIMEOUT,
@@ -124,9 +129,7 @@ impl PostgresConfig {
             environment_warnings: environment::warnings(&parameters, &ssl, environment),
             hosts,
             database,
-            user: owned("user"),
-            password: owned("password").map(Secret::new),
-            password_file: owned("password_file").map(PathBuf::from),
+            login,
             login_methods: LoginMethods::parse(&parameters)?,
             ssl,
             options: owned("options"),
@@ -164,25 +167,6 @@ impl PostgresConfig {
     pub(super) fn warn(&self, warning: Finding) {
         tracing::warn!(store = %self.location(), "{}; {}", warning.found, warning.meaning);
         drop(self.warnings.as_ref().map(|warnings| warnings.send(warning)));
-    }
-
-    /// The password from the URL, the file or the environment. Read for each login, because tokens expire.
-    pub(super) fn current_password(
-        &self,
-        environment: impl Fn(&str) -> Option<String>,
-    ) -> Result<Option<Secret>> {
-        match (&self.password, &self.password_file) {
-            (Some(password), _) => Ok(Some(password.clone())),
-            // Opening a FIFO would block the runtime.
-            (None, Some(path)) if path.exists() && !path.is_file() => {
-                Err(Error::invalid(format!("password_file {} is not a regular file", path.display())))
-            }
-            (None, Some(path)) => read_password(path, "password_file").map(Some),
-            (None, None) => {
-                let variables = [PASSWORD_VARIABLE, "PGPASSWORD"].into_iter().filter_map(environment);
-                Ok(variables.filter_map(non_empty).map(Secret::new).next())
-            }
-        }
     }
 }
 

@@ -12,6 +12,7 @@ use super::stream::Stream;
 use crate::clock::net::{self, TcpStream};
 use crate::clock::{self, Instant};
 use crate::store::dial::{self, Staggered};
+use crate::store::login::Account;
 use crate::store::tls;
 use crate::stores::postgres::config::{Encryption, Host, PostgresConfig};
 use crate::stores::postgres::error;
@@ -23,12 +24,13 @@ const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 /// Tries the hosts in order, and returns the first session that can write, with its host and address.
 pub(super) async fn primary(
     config: &PostgresConfig,
+    account: &Account,
     tls: Option<&tls::Client>,
     deadline: Instant,
 ) -> Result<(Session, Host)> {
     let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
     for (index, host) in config.hosts.iter().enumerate() {
-        attempts.push(Box::pin(async move { (index, open(config, host, tls, deadline).await) }));
+        attempts.push(Box::pin(async move { (index, open(config, account, host, tls, deadline).await) }));
     }
     let mut attempts = Staggered::new(attempts, config.timeout);
     let mut errors = vec![error::connect_timed_out(); config.hosts.len()];
@@ -52,18 +54,19 @@ fn no_primary(hosts: &[Host], errors: &[Error]) -> Error {
 
 async fn open(
     config: &PostgresConfig,
+    account: &Account,
     host: &Host,
     tls: Option<&tls::Client>,
     deadline: Instant,
 ) -> Result<(Session, Host)> {
     if let Some(path) = host.socket() {
         let stream = Stream::plain(UnixStream::connect(path).await.map_err(error::unreachable)?);
-        return Ok((Box::pin(Session::open(config, stream, deadline)).await?, host.clone()));
+        return Ok((Box::pin(Session::open(config, account, stream, deadline)).await?, host.clone()));
     }
     let addresses = net::resolve(&dialled_name(host), host.port).await.map_err(error::unreachable)?;
     let session = |stream, address: SocketAddr| -> BoxFuture<'_, Result<_>> {
         Box::pin(async move {
-            let session = negotiate(config, &host.name, tls, stream, address, deadline).await?;
+            let session = negotiate(config, account, &host.name, tls, stream, address, deadline).await?;
             Ok((session, Host { address: Some(address.ip()), ..host.clone() }))
         })
     };
@@ -75,13 +78,14 @@ async fn open(
 /// Logs in on a connection to `address`. If TLS is optional and fails, connects again without it.
 async fn negotiate(
     config: &PostgresConfig,
+    account: &Account,
     name: &str,
     tls: Option<&tls::Client>,
     mut stream: TcpStream,
     address: SocketAddr,
     deadline: Instant,
 ) -> Result<Session> {
-    let log_in = |stream| Box::pin(Session::open(config, stream, deadline));
+    let log_in = |stream| Box::pin(Session::open(config, account, stream, deadline));
     let Some(tls) = tls else { return log_in(Stream::plain(stream)).await };
     let is_optional = config.ssl.encryption == Encryption::Optional;
     if !config.ssl.is_direct && !offers_tls(&mut stream).await? {

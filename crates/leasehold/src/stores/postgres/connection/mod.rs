@@ -15,7 +15,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 
 pub(super) use self::pipeline::{Connection, Event};
-use super::config::PostgresConfig;
+use self::session::Session;
+use super::config::{Host, PostgresConfig};
 use super::error;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
@@ -96,10 +97,11 @@ impl Connector {
         let (outcome, attempt) = watch::channel(None);
         let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
         let (config, tls, location) = (self.config.clone(), self.tls.clone(), self.location());
-        let dialler = self.dialler.clone();
+        let (dialler, runtime) = (self.dialler.clone(), self.runtime.clone());
         spawn_boxed(&self.runtime, async move {
-            let session =
-                dialler.dial(|deadline| Box::pin(dial::primary(&config, tls.as_ref(), deadline))).await;
+            let session = dialler
+                .dial(|deadline| Box::pin(log_in(&config, tls.as_ref(), &dialler, &runtime, deadline)))
+                .await;
             let connection = session.map(|(session, host)| {
                 let cancel = Box::pin(cancel::send(config, host, tls, session.cancel_request.clone()));
                 Connection::start(session, cancel, generation, location, events)
@@ -118,4 +120,17 @@ impl Connector {
         }
         .map_err(|error| error.on_store(&self.location))
     }
+}
+
+/// Fetches the credentials, which may have expired since the last time, and logs in to the primary.
+async fn log_in(
+    config: &PostgresConfig,
+    tls: Option<&tls::Client>,
+    dialler: &Dialler,
+    runtime: &Handle,
+    deadline: Instant,
+) -> Result<(Session, Host)> {
+    config.login.check_regular_files()?;
+    let account = config.login.current(runtime, dialler.credentials_limit()).await?;
+    dial::primary(config, &account, tls, deadline).await
 }

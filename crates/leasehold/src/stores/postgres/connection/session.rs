@@ -11,7 +11,7 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::stream::{Negotiated, Stream};
 use crate::clock::{self, Instant};
-use crate::store::address::login_variable;
+use crate::store::login::Account;
 use crate::stores::postgres::config::PostgresConfig;
 use crate::stores::postgres::error;
 use crate::types::{Error, ErrorKind, Result};
@@ -31,10 +31,15 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) async fn open(config: &PostgresConfig, stream: Stream, deadline: Instant) -> Result<Self> {
+    pub(super) async fn open(
+        config: &PostgresConfig,
+        account: &Account,
+        stream: Stream,
+        deadline: Instant,
+    ) -> Result<Self> {
         let stream = stream.permitting(config.login_methods.clone());
-        let (client, driver) =
-            startup(config)?.connect_raw(stream, Negotiated).await.map_err(error::login_failed)?;
+        let login = startup(config, account).connect_raw(stream, Negotiated).await;
+        let (client, driver) = login.map_err(|error| account.explain(error::login_failed(error)))?;
         let mut driver = Box::new(driver);
         let cancel_request = cancel_request(&client).await.unwrap_or_default();
         let sql = setup(announced_pid(&cancel_request).unwrap_or(0), config.timeout);
@@ -65,22 +70,22 @@ impl Session {
     }
 }
 
-fn startup(config: &PostgresConfig) -> Result<tokio_postgres::Config> {
+fn startup(config: &PostgresConfig, account: &Account) -> tokio_postgres::Config {
     let mut startup = tokio_postgres::Config::new();
     // With these two, the driver passes the stream to `Negotiated` without any exchange of its own.
     startup.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
     startup.channel_binding(config.ssl.channel_binding);
     startup.dbname(&config.database).application_name(&config.application_name);
-    if let Some(user) = &config.user {
+    if let Some(user) = &account.user {
         startup.user(user);
     }
-    if let Some(password) = config.current_password(login_variable)? {
+    if let Some(password) = &account.password {
         startup.password(password.expose());
     }
     if let Some(options) = &config.options {
         startup.options(options);
     }
-    Ok(startup)
+    startup
 }
 
 /// The protocol's `CancelRequest` message for this session.

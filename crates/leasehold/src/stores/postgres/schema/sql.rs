@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use crate::store::address::Secret;
 use crate::stores::postgres::config::PostgresConfig;
 use crate::stores::postgres::shedlock::Candidates;
 
@@ -98,7 +99,7 @@ fn role(config: &PostgresConfig) -> Option<&str> {
     let options = config.options.as_deref().unwrap_or_default().split_ascii_whitespace();
     let mut assumed = options
         .filter_map(|word| ["role=", "-crole=", "--role="].iter().find_map(|it| word.strip_prefix(it)));
-    assumed.next_back().or(config.user.as_deref())
+    assumed.next_back().or(config.login.user.given.as_ref().map(Secret::expose))
 }
 
 /// A string constant that cannot end the surrounding dollar quotes or contain a placeholder.

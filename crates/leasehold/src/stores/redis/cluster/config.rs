@@ -24,7 +24,7 @@ const FORM: UrlSyntax = UrlSyntax {
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
     /// Settings for all nodes, with the address of the first seed.
-    node: RedisConfig,
+    pub(crate) node: RedisConfig,
     pub(super) seeds: Vec<Endpoint>,
 }
 
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(&*config.location(), "redis+cluster://one:7000,two:6379,[::1]:7002");
         let node = config.node(&config.seeds[2]);
         assert_eq!((&*node.location(), &*node.prefix), ("redis://[::1]:7002", &b"app:"[..]));
-        assert_eq!((node.username.as_deref(), node.password.as_ref().unwrap().expose()), (Some("al"), "p,w"));
+        assert_eq!(node.login.given(), [Some("al"), Some("p,w")]);
         assert_eq!(config.timeout(), Duration::from_millis(250));
         let tls = ClusterConfig::from_url("valkeys+cluster://h?ca=/x").unwrap();
         assert_eq!(&*tls.node(&tls.seeds[0]).location(), "rediss://h:6379");

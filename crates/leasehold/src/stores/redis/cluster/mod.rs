@@ -47,9 +47,10 @@ const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
-/// use leasehold::{Locks, stores::redis::{ClusterConfig, ClusterStore}};
+/// use leasehold::{Connector, stores::redis::{ClusterConfig, ClusterStore}};
 /// let config = ClusterConfig::from_url("redis+cluster://a,b")?;
-/// let locks = Locks::over(ClusterStore::connect(config, tokio::runtime::Handle::current()).await?)?;
+/// let locks = Connector::from_config(config).connect().await?;
+/// assert!(locks.store::<ClusterStore>().is_some());
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -67,6 +68,8 @@ impl ClusterStore {
     /// Reads the slot map from the first seed that responds, and takes the weakest guarantees of all masters.
     /// Connections run on `runtime`, which must have I/O enabled; the store's methods work under any
     /// executor.
+    ///
+    /// Locks are lost while `runtime` is blocked, so prefer [`Connector::from_config`](crate::Connector::from_config).
     ///
     /// # Errors
     /// `Unavailable` if no node is reachable, `Rejected` if a login fails or the server is not a cluster

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use redis::{ProtocolVersion, RedisConnectionInfo};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use super::dial::Server;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::store::address::{Secret, login_variable};
 use crate::store::dial::Dialler;
+use crate::store::login::Account;
 use crate::store::tls;
 use crate::stores::redis::address::{Address, Sentinels};
 use crate::stores::redis::config::RedisConfig;
@@ -31,6 +32,8 @@ pub(crate) struct ServerContext {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) dialler: Dialler,
     tracker: Mutex<MasterTracker>,
+    /// The user of the latest login.
+    user: watch::Sender<Option<String>>,
 }
 
 impl ServerContext {
@@ -47,6 +50,7 @@ impl ServerContext {
             waiting,
             shared,
             tracker: Mutex::default(),
+            user: watch::Sender::new(None),
         })
     }
 
@@ -60,10 +64,22 @@ impl ServerContext {
         clock::now().plus(self.dialler.latest() + patience)
     }
 
-    pub(super) fn login(&self, protocol: ProtocolVersion) -> Result<RedisConnectionInfo> {
-        Ok(login_with(self.config.credentials(login_variable)?, protocol)
+    /// The credentials for a login that starts now.
+    pub(super) async fn account(&self) -> Result<Account> {
+        let account = self.config.login.current(&self.runtime, self.dialler.credentials_limit()).await?;
+        self.user.send_replace(account.user.clone());
+        Ok(account)
+    }
+
+    /// The user name, for messages.
+    pub(crate) fn user(&self) -> Option<String> {
+        self.user.borrow().clone()
+    }
+
+    pub(super) fn login(&self, account: &Account, protocol: ProtocolVersion) -> RedisConnectionInfo {
+        login_with(account, protocol)
             .set_db(i64::from(self.config.database))
-            .set_lib_name("leasehold", env!("CARGO_PKG_VERSION")))
+            .set_lib_name("leasehold", env!("CARGO_PKG_VERSION"))
     }
 
     pub(crate) fn timeout(&self) -> Duration {
@@ -108,15 +124,12 @@ impl ServerContext {
     }
 }
 
-pub(crate) fn login_with(
-    (username, password): (Option<String>, Option<Secret>),
-    protocol: ProtocolVersion,
-) -> RedisConnectionInfo {
+pub(crate) fn login_with(account: &Account, protocol: ProtocolVersion) -> RedisConnectionInfo {
     let mut login = RedisConnectionInfo::default().set_protocol(protocol);
-    if let Some(username) = username {
+    if let Some(username) = &account.user {
         login = login.set_username(username);
     }
-    if let Some(password) = password {
+    if let Some(password) = &account.password {
         login = login.set_password(password.expose());
     }
     login

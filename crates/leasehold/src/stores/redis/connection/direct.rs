@@ -112,8 +112,8 @@ impl Dialler {
         if expected.is_none() {
             return Err(io::Error::other("the server does not report its run_id").into());
         }
-        // The password may have been rotated.
-        let login = context.login(ProtocolVersion::RESP2).map_err(io::Error::other)?;
+        let login =
+            context.login(&context.account().await.map_err(io::Error::other)?, ProtocolVersion::RESP2);
         let mut socket = self.server.direct(self.connection.peer, &login).await?;
         if run_id(&socket.request(&info).await?.extract_error()?) != *expected {
             return Err(io::Error::other("the address now leads to another server").into());

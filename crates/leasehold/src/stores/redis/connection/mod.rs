@@ -26,6 +26,7 @@ use super::sentinel::tracker::Master;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
+use crate::store::login::Account;
 use crate::types::{Error, ErrorKind, Result};
 use context::ServerContext;
 use dial::{OwnedConnection, PushHandler};
@@ -73,10 +74,11 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects with RESP3, falling back to RESP2.
     pub(super) async fn open(context: &Arc<ServerContext>, address: &Address) -> Result<Arc<Self>> {
+        let account = context.account().await?;
         let started = clock::now();
-        let outcome = match Self::open_with(context, address, ProtocolVersion::RESP3).await? {
+        let outcome = match Self::open_with(context, address, &account, ProtocolVersion::RESP3).await? {
             Err(error) if error::is_unknown_hello(&error) => {
-                Self::open_with(context, address, ProtocolVersion::RESP2).await?
+                Self::open_with(context, address, &account, ProtocolVersion::RESP2).await?
             }
             outcome => outcome,
         };
@@ -99,7 +101,7 @@ impl Connection {
                         .unavailable("this proxy closes the connection on HELLO, as twemproxy does")
                         .advise("connect to one Redis server directly, or list several in a ring: URL"));
                 }
-                Err(error::not_connected(&error, closing_error, context.config.user().as_deref()))
+                Err(account.explain(error::not_connected(&error, closing_error, account.user.as_deref())))
             }
         }
     }
@@ -107,10 +109,10 @@ impl Connection {
     async fn open_with(
         context: &Arc<ServerContext>,
         address: &Address,
+        account: &Account,
         protocol: ProtocolVersion,
     ) -> Result<Result<Arc<Self>, RedisError>> {
-        let login = context.login(protocol)?;
-        let server = context.server(address, login)?;
+        let server = context.server(address, context.login(account, protocol))?;
         let closed = Arc::new(AtomicBool::new(false));
         let generation = context.shared.generations.fetch_add(1, Ordering::Relaxed) + 1;
         let pushes = (protocol == ProtocolVersion::RESP3).then(|| -> PushHandler {

@@ -224,7 +224,8 @@ impl Connector {
 
     async fn dial_listener(&self, connection: &Arc<Connection>) -> Result<Listener, ListenError> {
         let broken = |error: &dyn fmt::Display| ListenError::Broken(error.to_string());
-        let login = self.context.login(ProtocolVersion::RESP3).map_err(|error| broken(&error))?;
+        let account = self.context.account().await.map_err(|error| broken(&error))?;
+        let login = self.context.login(&account, ProtocolVersion::RESP3);
         let server = self.context.server(&connection.address, login).map_err(|error| broken(&error))?;
         let generation = self.context.shared.generations.fetch_add(1, Ordering::Relaxed) + 1;
         let state = Arc::new(ListenerState {

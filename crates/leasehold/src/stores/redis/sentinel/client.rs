@@ -10,7 +10,6 @@ use super::tracker::Master;
 use crate::clock::{self, Instant};
 use crate::store::address::login_variable;
 use crate::stores::redis::address::Endpoint;
-use crate::stores::redis::config::RedisConfig;
 use crate::stores::redis::connection::context::{ServerContext, login_with};
 use crate::stores::redis::connection::dial::{OwnedConnection, PushHandler};
 use crate::stores::redis::error::{self, Rejection};
@@ -29,10 +28,16 @@ pub(super) async fn open(
     deadline: Instant,
 ) -> Result<Result<OwnedConnection, RedisError>> {
     let Some(sentinels) = context.sentinels() else { return Err(Error::invalid("there are no sentinels")) };
-    let login = login_with(RedisConfig::sentinel_credentials(sentinels, login_variable)?, protocol);
+    let account = sentinels.login.stored(&login_variable)?;
+    let login = login_with(&account, protocol);
     let server = context.server(&sentinels.address_of(&sentinels.hosts[number]), login)?;
     let pushes = events.map(|events| Arc::new(events) as PushHandler);
-    clock::timeout_at(deadline, server.connect(pushes)).await.ok_or_else(timed_out)?
+    match clock::timeout_at(deadline, server.connect(pushes)).await.ok_or_else(timed_out)?? {
+        Err(error) if account.is_suspect() && !error::is_unknown_hello(&error) => {
+            Err(account.explain(connect_error(&error)))
+        }
+        outcome => Ok(outcome),
+    }
 }
 
 pub(super) fn timed_out() -> Error {

@@ -1,0 +1,71 @@
+//! The ACL token. Consul has no login, so the token is fetched again when Consul no longer knows it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use reqwest::header::HeaderValue;
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, oneshot, watch};
+
+use crate::clock::task::spawn_boxed;
+use crate::store::login::{Account, Login};
+use crate::types::{Error, Result};
+
+#[derive(Debug)]
+pub(super) struct Token {
+    login: Login,
+    runtime: Handle,
+    /// How long fetching may take.
+    limit: Duration,
+    header: watch::Sender<Option<HeaderValue>>,
+    /// Held while fetching, so that concurrent requests share the new token.
+    fetching: Arc<Mutex<()>>,
+}
+
+impl Token {
+    pub(super) async fn fetch(login: Login, runtime: Handle, limit: Duration) -> Result<Self> {
+        let header = watch::Sender::new(header(login.current(&runtime, limit).await?)?);
+        Ok(Self { login, runtime, limit, header, fetching: Arc::default() })
+    }
+
+    pub(super) fn current(&self) -> Option<HeaderValue> {
+        self.header.borrow().clone()
+    }
+
+    pub(super) fn can_change(&self) -> bool {
+        self.login.can_change()
+    }
+
+    /// Returns a token other than `rejected`, if there is one. Fetching continues if the caller gives up, because
+    /// it can take longer than any request may.
+    pub(super) async fn replace(
+        self: Arc<Self>,
+        rejected: Option<HeaderValue>,
+    ) -> Result<Option<HeaderValue>> {
+        let fetching = self.fetching.clone().lock_owned().await;
+        if self.current() == rejected {
+            let (this, (sender, fetched)) = (self.clone(), oneshot::channel());
+            spawn_boxed(
+                &self.runtime,
+                async move { drop((sender.send(this.fetch_again().await), fetching)) },
+            );
+            fetched.await.unwrap_or(Ok(()))?;
+        }
+        Ok(Some(self.current()).filter(|current| *current != rejected).flatten())
+    }
+
+    async fn fetch_again(&self) -> Result<()> {
+        if let Some(account) = self.login.again(&self.runtime, self.limit).await? {
+            self.header.send_replace(header(account)?);
+        }
+        Ok(())
+    }
+}
+
+fn header(account: Account) -> Result<Option<HeaderValue>> {
+    let Some(token) = account.password else { return Ok(None) };
+    let mut value = HeaderValue::from_str(token.expose())
+        .map_err(|_| Error::invalid("the ACL token contains invalid characters"))?;
+    value.set_sensitive(true);
+    Ok(Some(value))
+}
