@@ -1,0 +1,135 @@
+//! An example: a billing service that runs as several replicas on one PostgreSQL database.
+//!
+//! - `POST /tenants/{id}/invoices` bills a tenant's usage, under that tenant's lock.
+//! - The leader posts new invoices in the background, and `GET /leader` says whether this replica leads.
+//! - At SIGTERM or ^C, a replica finishes its requests and its current step, and hands over.
+//!
+//! It reads `DATABASE_URL`, and optionally `LISTEN` and `LOCK_TTL_SECONDS`.
+
+mod billing;
+
+use std::env;
+use std::error::Error;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use leasehold::{Election, Locks};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Executor as _, PgPool};
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+/// How long a request waits for its tenant's lock.
+const MAX_WAIT: Duration = Duration::from_secs(20);
+/// How long the leader's current step may take after a stop signal.
+const GRACE: Duration = Duration::from_secs(20);
+const POSTING_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Clone)]
+struct App {
+    pool: PgPool,
+    locks: Locks,
+    ttl: Duration,
+    election: Election,
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to postgres://user@host/database")?;
+    let ttl = env::var("LOCK_TTL_SECONDS").map_or(Ok(10), |seconds| seconds.parse());
+    let ttl = Duration::from_secs(ttl.map_err(|_| "LOCK_TTL_SECONDS is not a whole number")?);
+    // One URL serves both. The locks have a connection of their own, so a full pool delays no renewal.
+    let locks = leasehold::connect(&url).await?;
+    let pool = open_pool(&url, ttl).await?;
+    // Replicas that start together would otherwise collide in CREATE TABLE.
+    locks.mutex("schema").ttl(ttl).run(async |_| pool.execute(billing::SCHEMA).await).await??;
+
+    let election = locks.election("posting").ttl(ttl);
+    let app = App { pool, locks, ttl, election };
+    let routes = Router::new()
+        .route("/tenants/{tenant}/invoices", post(create_invoice))
+        .route("/leader", get(leader))
+        .with_state(app.clone());
+    let stop = stop_signal()?;
+    let listener = TcpListener::bind(env::var("LISTEN").as_deref().unwrap_or("127.0.0.1:8080")).await?;
+    println!("listening on {}", listener.local_addr()?);
+
+    let serve = axum::serve(listener, routes).with_graceful_shutdown(stopped(stop.clone()));
+    tokio::try_join!(async { Ok::<_, Box<dyn Error>>(serve.await?) }, async { Ok(lead(&app, stop).await?) })?;
+    Ok(())
+}
+
+async fn open_pool(url: &str, ttl: Duration) -> sqlx::Result<PgPool> {
+    // A replica that freezes inside a fenced transaction blocks its successor until this ends it.
+    let limit = format!("SET idle_in_transaction_session_timeout = {}", ttl.as_millis());
+    let options = PgPoolOptions::new().after_connect(move |connection, _| {
+        let limit = limit.clone();
+        Box::pin(async move { connection.execute(limit.as_str()).await.map(drop) })
+    });
+    options.connect(url).await
+}
+
+/// Becomes true at SIGTERM or ^C.
+fn stop_signal() -> std::io::Result<watch::Receiver<bool>> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let (sender, stop) = watch::channel(false);
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        sender.send_replace(true);
+    });
+    Ok(stop)
+}
+
+async fn stopped(mut stop: watch::Receiver<bool>) {
+    let _ = stop.wait_for(|stop| *stop).await;
+}
+
+/// Posts invoices whenever this replica leads, until it is stopped.
+async fn lead(app: &App, stop: watch::Receiver<bool>) -> leasehold::Result<()> {
+    let leading = app.election.run_gracefully(stopped(stop), GRACE, async |term, stop| {
+        while !stop.is_requested() {
+            // A failed step is repeated. If the term is lost, this is cancelled and the replica campaigns again.
+            if let Err(error) = billing::post_invoices(&app.pool, term).await {
+                eprintln!("could not post invoices: {error}");
+            }
+            stop.sleep(POSTING_INTERVAL).await;
+        }
+    });
+    leading.await.map(drop)
+}
+
+async fn leader(State(app): State<App>) -> (StatusCode, &'static str) {
+    if app.election.is_leader() {
+        (StatusCode::OK, "leader\n")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "standby\n")
+    }
+}
+
+async fn create_invoice(State(app): State<App>, Path(tenant): Path<i64>) -> (StatusCode, String) {
+    // Dropping the guard releases the lock, also if the client disconnects.
+    let guard = match app.locks.mutex(format!("tenant:{tenant}")).ttl(app.ttl).lock_for(MAX_WAIT).await {
+        Ok(Some(guard)) => guard,
+        Ok(None) => return (StatusCode::TOO_MANY_REQUESTS, "this tenant is busy: try again\n".into()),
+        Err(error) => return failure(&error),
+    };
+    match billing::create_invoice(&app.pool, &guard, tenant).await {
+        Ok(number) => (StatusCode::CREATED, format!("invoice {number}\n")),
+        Err(error) if billing::is_stale(&error) => {
+            (StatusCode::CONFLICT, "the lock was lost, and nothing was billed: try again\n".into())
+        }
+        Err(error) => failure(&error),
+    }
+}
+
+fn failure(error: &dyn Error) -> (StatusCode, String) {
+    eprintln!("could not create an invoice: {error}");
+    (StatusCode::SERVICE_UNAVAILABLE, "the database is unavailable\n".into())
+}
