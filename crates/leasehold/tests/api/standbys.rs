@@ -30,7 +30,7 @@ fn lines(log: &Log, level: Level, part: &str) -> Vec<String> {
 #[derive(Debug, Default)]
 struct Full {
     inner: MemoryStore,
-    is_full: AtomicBool,
+    rejects: AtomicBool,
     rejections: AtomicUsize,
 }
 
@@ -40,7 +40,7 @@ impl Hooks for Full {
         &self.inner
     }
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        if self.is_full.load(Ordering::SeqCst) {
+        if self.rejects.load(Ordering::SeqCst) {
             self.rejections.fetch_add(1, Ordering::SeqCst);
             return Err(Error::new(ErrorKind::Rejected, "the store is full"));
         }
@@ -64,13 +64,13 @@ async fn endless_waiters_of_every_kind_outlast_rejections() {
             }
         });
         until("it is queued", || async { view_of(&store.inner, "a").await.waiters == 1 }).await;
-        store.is_full.store(true, Ordering::SeqCst);
+        store.rejects.store(true, Ordering::SeqCst);
         // A set is handed its first name, and the second is rejected.
         let held = (kind != "set").then_some(held);
         let has_retried = || store.rejections.load(Ordering::SeqCst) >= 3;
         until_true("it retries or ends", || has_retried() || waiter.is_finished()).await;
         assert!(!waiter.is_finished(), "{kind}: {:?}", waiter.await);
-        store.is_full.store(false, Ordering::SeqCst);
+        store.rejects.store(false, Ordering::SeqCst);
         drop(held);
         in_time(kind, waiter).await.unwrap().unwrap();
     }
@@ -80,11 +80,11 @@ async fn endless_waiters_of_every_kind_outlast_rejections() {
 async fn rejection_ends_a_first_claim_and_a_limited_wait() {
     let (store, locks) = locks_over(Hooked(Full::default()));
     let election = locks.election("a");
-    store.is_full.store(true, Ordering::SeqCst);
+    store.rejects.store(true, Ordering::SeqCst);
     let mut errors = vec![in_time("a campaign", election.run(async |_| ())).await.unwrap_err()];
-    store.is_full.store(false, Ordering::SeqCst);
+    store.rejects.store(false, Ordering::SeqCst);
     election.run(async |_| ()).await.unwrap();
-    store.is_full.store(true, Ordering::SeqCst);
+    store.rejects.store(true, Ordering::SeqCst);
     errors.push(in_time("a campaign", election.campaign_for(secs(600))).await.unwrap_err());
     errors.push(in_time("a lock", locks.mutex("a").lock()).await.unwrap_err());
     errors.push(in_time("a set", locks.all(["a", "b"]).lock()).await.unwrap_err());
