@@ -66,6 +66,7 @@ impl ConsulStore {
         let outcome = self.lock_key(&key, claim, &mut attempt, started, timeout).await;
         if let Ok(Outcome::Granted(token, version, ttl)) = outcome {
             attempt.granted(token, version);
+            let ttl = self.claims.limit_to_moves(&claim.name, claim.id, ttl, started);
             self.waiting.granted(&claim.name, claim.id, token.get());
             return Ok(Acquired::Granted(Grant { token, ttl: ttl.min(claim.ttl), session: 0 }));
         }

@@ -39,8 +39,10 @@ struct Table {
 struct Tracked {
     mode: Mode,
     session: SessionRef,
-    /// Other sessions that hold the lock or may yet do so, because a move or acquire request went unanswered.
+    /// Former sessions, on which an unanswered request may yet take the lock once it is free.
     others: Vec<SessionRef>,
+    /// Sessions to which a request may yet move the lock from `session`. Nothing renews them.
+    moves: Vec<SessionRef>,
     token: Option<FencingToken>,
     version: Option<Version>,
     /// When a claim on a shared session expires unless it is renewed. Otherwise `Instant::FAR`.
@@ -53,7 +55,8 @@ struct Tracked {
 #[derive(Debug)]
 pub(super) struct ClaimState {
     pub(super) session: SessionRef,
-    pub(super) others: Vec<SessionRef>,
+    others: Vec<SessionRef>,
+    pub(super) moves: Vec<SessionRef>,
     pub(super) token: Option<FencingToken>,
     pub(super) version: Option<Version>,
     /// Whether every request of the claim has been answered.
@@ -70,7 +73,7 @@ pub(super) struct Overdue {
 
 impl ClaimState {
     pub(super) fn sessions(&self) -> impl Iterator<Item = &Arc<Session>> {
-        std::iter::once(&self.session).chain(&self.others).map(SessionRef::session)
+        std::iter::once(&self.session).chain(&self.others).chain(&self.moves).map(SessionRef::session)
     }
 
     /// The session of this claim that holds the key, regardless of the key's value.
@@ -141,9 +144,10 @@ impl Claims {
         ClaimState {
             session: pin(&tracked.session),
             others: tracked.others.iter().map(pin).collect(),
+            moves: tracked.moves.iter().map(pin).collect(),
             token: tracked.token,
             version: tracked.version,
-            is_clean: tracked.others.is_empty() && !self.ledger.state(id).is_suspect(),
+            is_clean: tracked.has_one_session() && !self.ledger.state(id).is_suspect(),
         }
     }
 
@@ -181,6 +185,8 @@ impl Claims {
         if tracked.version.is_none_or(|known| known.index <= version.index) {
             (tracked.token, tracked.version) = (Some(token), Some(version));
             if tracked.session.id != session.id {
+                // Every move is conditional on the version that it started from.
+                tracked.others.append(&mut tracked.moves);
                 let known = tracked.others.extract_if(.., |other| other.id == session.id).next();
                 let old = std::mem::replace(&mut tracked.session, known.unwrap_or_else(unknown));
                 if self.ledger.state(held.id).is_suspect() {
@@ -192,8 +198,8 @@ impl Claims {
         self.snapshot(held.id, tracked)
     }
 
-    /// Records that `session` may come to hold the lock for the claim.
-    pub(super) fn add_session(&self, held: &Held, session: &Arc<Session>) {
+    /// Keeps tracking a session that the lock has left, so that the release blocks late requests on it.
+    pub(super) fn keep_session(&self, held: &Held, session: &Arc<Session>) {
         if let Some(tracked) = locked(&self.table).tracked.get_mut(&(held.name.clone(), held.id))
             && !tracked.others.iter().any(|other| Arc::ptr_eq(other.session(), session))
         {
@@ -201,11 +207,28 @@ impl Claims {
         }
     }
 
-    /// Undoes [`add_session`](Self::add_session).
-    pub(super) fn remove_session(&self, held: &Held, session: &Arc<Session>) {
+    /// Records that the lock is about to move to `session`.
+    pub(super) fn begin_move(&self, held: &Held, session: &Arc<Session>) {
         if let Some(tracked) = locked(&self.table).tracked.get_mut(&(held.name.clone(), held.id)) {
-            tracked.others.retain(|other| !Arc::ptr_eq(other.session(), session));
+            tracked.moves.push(SessionRef::new(session.clone()));
         }
+    }
+
+    /// Records that the move to `session` did not happen, and never will.
+    pub(super) fn cancel_move(&self, held: &Held, session: &Arc<Session>) {
+        if let Some(tracked) = locked(&self.table).tracked.get_mut(&(held.name.clone(), held.id)) {
+            tracked.forget_session(session);
+        }
+    }
+
+    /// Shortens `lease`, which counts from `now`, to what is left of any session that may get the lock. Read the
+    /// lease first: a move that begins after this call takes it into account.
+    pub(super) fn limit_to_moves(&self, name: &Name, id: ClaimId, lease: Duration, now: Instant) -> Duration {
+        let table = locked(&self.table);
+        let Some(tracked) = table.tracked.get(&(name.clone(), id)) else { return lease };
+        // A move may have been completed since the lease was read.
+        let sessions = tracked.moves.iter().chain([&tracked.session]).filter(|session| !session.is_foreign);
+        sessions.map(|session| session.remaining(now)).fold(lease, Duration::min)
     }
 
     /// Extends a claim to at least `expires_at`. Returns its new expiry, or `None` if it is being released.
@@ -269,10 +292,21 @@ impl Tracked {
             mode,
             session,
             others: Vec::new(),
+            moves: Vec::new(),
             token: None,
             version: None,
             expires_at: Instant::FAR,
             is_detached: false,
+        }
+    }
+
+    fn has_one_session(&self) -> bool {
+        self.others.is_empty() && self.moves.is_empty()
+    }
+
+    fn forget_session(&mut self, session: &Arc<Session>) {
+        for sessions in [&mut self.others, &mut self.moves] {
+            sessions.retain(|other| !Arc::ptr_eq(other.session(), session));
         }
     }
 }
@@ -351,7 +385,7 @@ impl Attempt<'_> {
             // The release must also block late requests on the previous session.
             let other = std::mem::replace(&mut tracked.session, SessionRef::new(session.clone()));
             tracked.others.push(other);
-            tracked.others.retain(|other| !Arc::ptr_eq(other.session(), &session));
+            tracked.forget_session(&session);
             tracked.expires_at = Instant::FAR;
         }
         self.session = session;
@@ -370,7 +404,7 @@ impl Attempt<'_> {
         let tracked = table.tracked.get(&self.key)?;
         let is_doubtful = error.is_some_and(|error| error.kind() == ErrorKind::Unknown)
             || self.claims.ledger.is_doubtful(self.key.1);
-        let is_free = !is_doubtful && tracked.token.is_none() && tracked.others.is_empty();
+        let is_free = !is_doubtful && tracked.token.is_none() && tracked.has_one_session();
         let tracked = if is_free { table.tracked.remove(&self.key) } else { None };
         drop(table);
         tracked.map(|tracked| tracked.session.session().clone())

@@ -43,6 +43,7 @@ impl ConsulStore {
         let acquired = match (outcome, join.attempt.take()) {
             (Ok(Some(Outcome::Granted(token, version, ttl))), Some(attempt)) => {
                 attempt.granted(token, version);
+                let ttl = self.claims.limit_to_moves(&claim.name, claim.id, ttl, join.editor.started);
                 if let Some(place) = group.retire(claim.id)
                     && !place.is_tainted.load(Ordering::Relaxed)
                     && join.editor.snapshot.entry(&place.key).is_none()

@@ -11,7 +11,7 @@ use super::claims::ClaimState;
 use super::connection::MAX_TXN_OPS;
 use super::extra_sessions::renew_extra;
 use super::keys::{Occupant, Value, encode_value, has_queue, holder_value, is_member, transfer, version_of};
-use super::leases::{Session, whole_millis};
+use super::leases::{Session, SessionRef, whole_millis};
 use super::members::Documents;
 use super::messages::{Entry, Txn};
 use crate::clock::collections::HashMap;
@@ -138,7 +138,7 @@ impl ConsulStore {
         let mut due: HashMap<&str, &Arc<Session>> = HashMap::default();
         for (held, read) in held.iter().zip(reads) {
             let Ok(Some(Confirmed { state, .. })) = read else { continue };
-            if matches!(action(held, &state.session, started), Action::Renew) {
+            if matches!(action(held, &state.session, &state.moves, started), Action::Renew) {
                 due.insert(&state.session.id, state.session.session());
             }
         }
@@ -161,7 +161,7 @@ impl ConsulStore {
             // Another process may release the lock, and it does not know these sessions.
             Box::pin(self.block_late_requests(held, &confirmed.state)).await?;
         }
-        match (action(held, session, started), renewed.get(&session.id)) {
+        match (action(held, session, &confirmed.state.moves, started), renewed.get(&session.id)) {
             (Action::Move(ttl), _) => return Box::pin(self.move_key(held, confirmed, ttl, timeout)).await,
             (Action::Renew, Some(Err(error))) => return Err(error.clone()),
             (Action::Renew, Some(Ok(false))) => {
@@ -177,7 +177,7 @@ impl ConsulStore {
             self.forget_lost(held, Some(&confirmed.state));
             return Ok(Renewal::Lost);
         }
-        let remaining = session.remaining(started);
+        let remaining = self.claims.limit_to_moves(&held.name, held.id, session.remaining(started), started);
         if !session.is_shared {
             return Ok(Renewal::Renewed(remaining));
         }
@@ -189,30 +189,41 @@ impl ConsulStore {
         Ok(Renewal::Renewed(remaining.min(until.since(started))))
     }
 
-    /// Returns a dedicated session that lasts at least as long as `old` could.
-    async fn session_outlasting(
+    /// Begins a move to a dedicated session that outlasts every lease that was given on `old`.
+    async fn begin_move(
         &self,
+        held: &Held,
         old: &Session,
         ttl: Duration,
         timeout: Duration,
     ) -> Result<Arc<Session>> {
         let started = clock::now();
-        // A foreign session may have just been renewed.
-        let min_remaining = if old.is_foreign { old.ttl } else { old.remaining(started) };
-        let new = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
-        if new.remaining(started) >= min_remaining {
-            return Ok(new);
-        }
-        match new.renew(&self.renew_client, timeout).await {
-            Ok(true) => Ok(new),
-            Ok(false) => self.sessions.create(&self.renew_client, ttl, false, timeout).await,
-            Err(error) => {
-                self.sessions.recycle(new);
-                // The lock is unaffected.
-                let message = "could not get a session to move the lock to";
-                Err(Error::new(ErrorKind::Unavailable, message).caused_by(error))
+        let mut new = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
+        let mut cause = None;
+        for is_replacement in [false, true] {
+            if is_replacement {
+                new = self.sessions.create(&self.renew_client, ttl, false, timeout).await?;
+            }
+            // From here on, no renewal reports more than is left of the new session.
+            self.claims.begin_move(held, &new);
+            let now = clock::now();
+            // Another process may have renewed a foreign session just before.
+            let outlasts = new.remaining(now) >= old.remaining(now)
+                && (!old.is_foreign || new.remaining(started) >= old.ttl);
+            match if outlasts { Ok(true) } else { new.renew(&self.renew_client, timeout).await } {
+                Ok(true) => return Ok(new),
+                Ok(false) => self.claims.cancel_move(held, &new),
+                Err(error) => {
+                    self.claims.cancel_move(held, &new);
+                    self.sessions.recycle(new);
+                    cause = Some(error);
+                    break;
+                }
             }
         }
+        // The lock is unaffected.
+        let error = Error::new(ErrorKind::Unavailable, "could not get a session to move the lock to");
+        Err(cause.into_iter().fold(error, Error::caused_by))
     }
 
     async fn write_move(
@@ -254,11 +265,10 @@ impl ConsulStore {
     ) -> Result<Renewal> {
         check_ttl(&self.guarantees, ttl)?;
         let old = confirmed.state.session.session();
-        let new = self.session_outlasting(old, ttl, timeout).await?;
-        self.claims.add_session(held, &new);
+        let new = self.begin_move(held, old, ttl, timeout).await?;
         // Extend the claim first, or the reaper could release it during the move.
         if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
-            self.claims.remove_session(held, &new);
+            self.claims.cancel_move(held, &new);
             self.sessions.recycle(new);
             return Ok(Renewal::Lost);
         }
@@ -275,12 +285,12 @@ impl ConsulStore {
                 if confirmed.state.is_clean {
                     self.sessions.recycle(old.clone());
                 } else {
-                    self.claims.add_session(held, old);
+                    self.claims.keep_session(held, old);
                 }
                 Ok(Renewal::Renewed(new.remaining(clock::now())))
             }
             Ok(Txn::Conflict(_)) => {
-                self.claims.remove_session(held, &new);
+                self.claims.cancel_move(held, &new);
                 self.sessions.destroy_in_background(new);
                 Err(Error::new(
                     ErrorKind::Unavailable,
@@ -290,7 +300,7 @@ impl ConsulStore {
             Err(error) => {
                 // After an unanswered move, the claim keeps both sessions.
                 if error.kind() != ErrorKind::Unknown {
-                    self.claims.remove_session(held, &new);
+                    self.claims.cancel_move(held, &new);
                     self.sessions.recycle(new);
                 }
                 Err(error)
@@ -299,18 +309,22 @@ impl ConsulStore {
     }
 }
 
-fn action(held: &Held, session: &Session, started: Instant) -> Action {
-    let is_due = match held.extend {
-        // Session TTLs are whole milliseconds, so a fraction of one does not count as longer.
-        Some(longer) if whole_millis(longer) > session.ttl => return Action::Move(whole_millis(longer)),
-        // The lock must last, and expire, independently of the other claims on its session.
-        Some(_) if session.is_shared && (session.is_foreign || held.binding == Binding::Expiry) => {
-            return Action::Move(session.ttl);
-        }
+fn action(held: &Held, session: &Session, moves: &[SessionRef], started: Instant) -> Action {
+    let is_detached = held.binding == Binding::Expiry;
+    let is_due = |session: &Session| match held.extend {
         Some(_) => session.age(started) >= session.ttl / 3,
         None => session.remaining(started).is_zero(),
     };
-    if is_due { Action::Renew } else { Action::Nothing }
+    match held.extend {
+        // Session TTLs are whole milliseconds, so a fraction of one does not count as longer.
+        Some(longer) if whole_millis(longer) > session.ttl => Action::Move(whole_millis(longer)),
+        // The lock must last, and expire, independently of the other claims on its session.
+        Some(_) if session.is_shared && (session.is_foreign || is_detached) => Action::Move(session.ttl),
+        // An unanswered move limits the lease, and no other process knows of it. Another move makes it void.
+        _ if moves.iter().any(|target| is_detached || is_due(target)) => Action::Move(session.ttl),
+        _ if is_due(session) => Action::Renew,
+        _ => Action::Nothing,
+    }
 }
 
 #[cfg(test)]
@@ -325,8 +339,8 @@ mod tests {
         let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ttl).with_renewals(true);
         let mut held = Held::unanswered(&claim);
         let session = Session::new("one".into(), whole_millis(ttl), true, now);
-        assert!(matches!(action(&held, &session, now), Action::Nothing));
+        assert!(matches!(action(&held, &session, &[], now), Action::Nothing));
         held.extend = Some(ttl + Duration::from_millis(1));
-        assert!(matches!(action(&held, &session, now), Action::Move(longer) if longer > session.ttl));
+        assert!(matches!(action(&held, &session, &[], now), Action::Move(longer) if longer > session.ttl));
     }
 }
