@@ -46,11 +46,9 @@ fn login_and_tls_default_to_the_environment() {
         ("PGREQUIRESSL=1", 125, "does not offer TLS"),
         ("PGREQUIREAUTH=scram-sha-256", 125, "login method password"),
         ("PGREQUIREAUTH=scram", 64, "PGREQUIREAUTH lists"),
-        ("PGGSSENCMODE=require", 64, "PGGSSENCMODE must be"),
+        ("PGGSSENCMODE=require", 0, "warning: PGGSSENCMODE is set"),
         ("PGSSLMAXPROTOCOLVERSION=TLSv1.1", 64, "PGSSLMAXPROTOCOLVERSION leaves no"),
         ("PGHOSTADDR=127.0.0.2", 64, "PGHOSTADDR is set"),
-        ("PGSSLMODE=verify-full PGSSLCRL=f", 64, "PGSSLCRL is set"),
-        ("PGSSLMODE=verify-full PGSSLCRLDIR=f", 64, "PGSSLCRLDIR is set"),
         ("PGSERVICE=s", 0, "warning: PGSERVICE is set"),
         ("PGOPTIONS='-c role=other'", 0, "warning: PGOPTIONS is set"),
         ("PGTARGETSESSIONATTRS=standby", 0, "warning: PGTARGETSESSIONATTRS is set"),
@@ -70,10 +68,12 @@ fn login_and_tls_default_to_the_environment() {
 #[test]
 fn configured_url_is_validated_and_shown_without_its_password() {
     let env = TestEnv::with_store("postgres://app@?password=s3cret".into());
-    for variable in ["PGHOST", "PGPORT", "PGDATABASE", "PGSERVICE", "PGHOSTADDR", "PGREQUIREPEER"] {
+    for variable in ["PGHOST", "PGPORT", "PGDATABASE", "PGSERVICE", "PGHOSTADDR"] {
         let errors = env.expect(&format!("{variable}=1 $L config show"), 64, "");
         assert!(errors.contains(&format!("{variable} is set")), "{errors}");
     }
+    let errors = env.expect("PGREQUIREPEER=u $L --store postgres:///db?host=$PWD run x -- true", 125, "");
+    assert!(errors.contains("warning: PGREQUIREPEER is set"), "{errors}");
     let script = "unset LEASEHOLD_STORE; echo 'store = \"jdbc:postgresql://db:1/shop?password=s3cret\"' > c; \
                   chmod 644 c; $L --config c config show | grep -o 'postgres[^ ]*'";
     let errors = env.expect(script, 0, "postgres://db:1/shop\n");
@@ -86,6 +86,11 @@ fn environment_does_not_weaken_a_url_that_names_an_authority() {
     let (url, ca) = (server.url(), server.ca_certificate());
     let url = format!("{url}?host=other.invalid&hostaddr=127.0.0.1&sslrootcert={}", ca.display());
     TestEnv::with_store(format!("{url}&sslmode=require")).expect("$L run x -- true", 0, "");
+    for variable in ["PGSSLCRL", "PGSSLCRLDIR"] {
+        let env = TestEnv::with_store(format!("{url}&sslmode=require"));
+        let errors = env.expect(&format!("{variable}=f $L run x -- true"), 0, "");
+        assert!(errors.contains(&format!("warning: {variable} is set")), "{errors}");
+    }
     let env = TestEnv::with_store(url);
     for mode in ["prefer", "require", "verify-ca"] {
         let errors = env.expect(&format!("PGSSLMODE={mode} $L run x -- true"), 125, "");

@@ -16,12 +16,11 @@ pub const USERNAME_VARIABLE: &str = "LEASEHOLD_POSTGRES_USERNAME";
 pub(super) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The variables that supply a parameter which the URL lacks. The first for each parameter wins.
-const DEFAULTS: [(&str, &str); 5] = [
+const DEFAULTS: [(&str, &str); 4] = [
     (USERNAME_VARIABLE, "user"),
     ("PGUSER", "user"),
     ("PGCHANNELBINDING", "channel_binding"),
     ("PGREQUIREAUTH", "require_auth"),
-    ("PGGSSENCMODE", "gssencmode"),
 ];
 
 /// Like [`DEFAULTS`], unless TLS is disabled.
@@ -69,8 +68,8 @@ pub(super) fn add_defaults(parameters: &mut Parameters, environment: Environment
     }
 }
 
-/// Rejects a variable with which libpq would reach another server, or check more than the store can.
-pub(super) fn check(hosts: &[Host], ssl: &Ssl, environment: Environment<'_>) -> Result<()> {
+/// Rejects a variable with which libpq would reach another server.
+pub(super) fn check(hosts: &[Host], environment: Environment<'_>) -> Result<()> {
     if let Some(addresses) = environment("PGHOSTADDR")
         && hosts.iter().any(|host| host.address.is_none())
         && !(addresses.split(',').count() == hosts.len()
@@ -78,22 +77,6 @@ pub(super) fn check(hosts: &[Host], ssl: &Ssl, environment: Environment<'_>) -> 
     {
         return Err(Error::invalid("PGHOSTADDR is set, but only the URL determines where the locks are")
             .advise("unset it, or write hostaddr=ADDRESS into the URL"));
-    }
-    let has_socket = hosts.iter().any(|host| host.socket().is_some());
-    let uses_authority = ssl.options.verify != Verify::Nothing
-        && ssl.options.fingerprints.is_empty()
-        && hosts.iter().any(|host| host.socket().is_none());
-    let revocation = "unset it, or pin the server's certificate with fingerprint";
-    for (variable, applies, advice) in [
-        ("PGSSLCRL", uses_authority, revocation),
-        ("PGSSLCRLDIR", uses_authority, revocation),
-        ("PGREQUIREPEER", has_socket, "unset it, and restrict who can write to the socket's directory"),
-    ] {
-        if applies && environment(variable).is_some() {
-            return Err(
-                Error::invalid(format!("{variable} is set, but that check is not supported")).advise(advice)
-            );
-        }
     }
     Ok(())
 }
@@ -105,7 +88,12 @@ fn is_own_address((address, host): (&str, &Host)) -> bool {
 }
 
 /// Names the variables that are not followed, although libpq might connect differently with them.
-pub(super) fn warnings(parameters: &Parameters, ssl: &Ssl, environment: Environment<'_>) -> Vec<String> {
+pub(super) fn warnings(
+    parameters: &Parameters,
+    hosts: &[Host],
+    ssl: &Ssl,
+    environment: Environment<'_>,
+) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut warn = |variable: &str, matters: &dyn Fn(&str) -> bool, why: &str| {
         if environment(variable).is_some_and(|value| matters(&value.to_ascii_lowercase())) {
@@ -130,6 +118,26 @@ pub(super) fn warnings(parameters: &Parameters, ssl: &Ssl, environment: Environm
         "PGSSLCERTMODE",
         &|value| lacks("sslcertmode") && value == "require" && ssl.encryption != Encryption::Off,
         "the server need not ask for the client's certificate",
+    );
+    let uses_authority = ssl.options.verify != Verify::Nothing
+        && ssl.options.fingerprints.is_empty()
+        && hosts.iter().any(|host| host.socket().is_none());
+    for variable in ["PGSSLCRL", "PGSSLCRLDIR"] {
+        warn(
+            variable,
+            &|_| uses_authority,
+            "revocation is not checked, so pin the certificate with fingerprint",
+        );
+    }
+    warn(
+        "PGREQUIREPEER",
+        &|_| hosts.iter().any(|host| host.socket().is_some()),
+        "the server's user is not checked, so restrict who can write to the socket's directory",
+    );
+    warn(
+        "PGGSSENCMODE",
+        &|value| lacks("gssencmode") && value == "require",
+        "GSSAPI is not supported, so encrypt with sslmode=verify-full",
     );
     warn("PGMINPROTOCOLVERSION", &|value| value != "3.0", "the store speaks version 3.0");
     warnings

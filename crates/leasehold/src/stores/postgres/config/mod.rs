@@ -124,9 +124,9 @@ impl PostgresConfig {
         let connect_timeout = parameters.get("connect_timeout").map(|text| FORM.connect_timeout(text));
         let application_name = owned("application_name").or_else(|| owned("fallback_application_name"));
         let ssl = Ssl::parse(&parameters)?;
-        environment::check(&hosts, &ssl, environment)?;
+        environment::check(&hosts, environment)?;
         Ok(Self {
-            environment_warnings: environment::warnings(&parameters, &ssl, environment),
+            environment_warnings: environment::warnings(&parameters, &hosts, &ssl, environment),
             hosts,
             database,
             login,
