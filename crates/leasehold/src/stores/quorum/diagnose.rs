@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::node::{Node, OPEN_TIMEOUT};
 use super::race::{Call, Race};
 use super::state::{MIN_NODES, Quorum};
 use crate::clock;
 use crate::types::{Finding, Result, Severity};
 
+/// How long to wait for a node that is set aside. One in service may just be distant, and gets as long as to open.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Quorum {
@@ -17,10 +19,13 @@ impl Quorum {
             .nodes
             .iter()
             .map(|node| Call::with(node, |node| async move { Ok(node.store().await?.diagnose().await) }));
-        let mut race = Race::new(calls.collect(), &self.runtime, clock::now().plus(DIAGNOSE_TIMEOUT));
-        let deadline = clock::now().plus(DIAGNOSE_TIMEOUT);
+        let started = clock::now();
+        let mut race = Race::new(calls.collect(), &self.runtime, started.plus(OPEN_TIMEOUT));
         let mut by_node: Vec<Option<Result<Vec<Finding>>>> = vec![None; self.nodes.len()];
-        while let Some((index, findings)) = race.next_before(deadline).await {
+        loop {
+            let is_awaited = |node: &Arc<Node>| node.is_in_service() && by_node[node.index].is_none();
+            let patience = if self.nodes.iter().any(is_awaited) { OPEN_TIMEOUT } else { DIAGNOSE_TIMEOUT };
+            let Some((index, findings)) = race.next_before(started.plus(patience)).await else { break };
             by_node[index] = Some(findings);
         }
         let mut findings = self.quorum_findings();

@@ -318,8 +318,9 @@ impl Node {
         };
         let send = |(held, until, listing): (Held, Instant, Listing)| async move {
             let reply = clock::timeout_at(clock::now().plus(PROBE_TIMEOUT), store.release(&held)).await;
-            let is_answered = reply.is_some_and(|reply| !reply.is_err_and(|error| error.is_transient()));
-            if !is_answered {
+            let is_answered = reply.as_ref().is_some_and(|it| !it.as_ref().is_err_and(Error::is_transient));
+            // A node may refuse for a while, as when its memory is too full for a tombstone.
+            if !is_answered || reply.is_some_and(|reply| reply.is_err()) && clock::now() < until {
                 self.defer_release(held, until, listing);
             }
             is_answered

@@ -63,11 +63,7 @@ impl Quorum {
             }
         }
         drop(race);
-        let released = count.verdict(self)?;
-        if let Some(attempt) = known {
-            attempt.list_in(&self.leftovers);
-        }
-        Ok(released)
+        count.verdict(self)
     }
 
     /// Ends a claim. Returns its attempt and the nodes involved, if there are any.
@@ -78,6 +74,8 @@ impl Quorum {
             self.claims.forget(id);
             return None;
         }
+        // Even if this call fails, the releases go on, and a repeated call no longer finds the attempt.
+        attempt.list_in(&self.leftovers);
         Some((attempt, involved))
     }
 
@@ -110,7 +108,7 @@ fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Relea
         } else {
             Err(Error::new(ErrorKind::Unavailable, format!("set aside ({})", node.reason())))
         };
-        if matches!(&reply, Err(error) if error.is_transient()) {
+        if reply.is_err() {
             node.defer_release(Held { suspect: true, ..held }, until, Arc::default());
         }
         reply

@@ -76,10 +76,14 @@ impl Tally {
     /// Whether the only holders that were reported are known to be `released`, and a majority is lacking but
     /// would be possible without them.
     pub(super) fn is_blocked_by(&self, released: &VecDeque<ClaimId>) -> bool {
-        let mut holders = self.outcomes.iter().filter_map(Self::holder).peekable();
-        let is_released = |holder: &Holder| holder.id.is_some_and(|id| released.contains(&id));
         let is_possible = || self.responsive() + self.pending() >= self.majority;
-        holders.peek().is_some() && holders.all(is_released) && !self.has_majority() && is_possible()
+        self.has_only_holders_in(released) && !self.has_majority() && is_possible()
+    }
+
+    /// Whether a holder was reported, and all of them are known to be `released`.
+    pub(super) fn has_only_holders_in(&self, released: &VecDeque<ClaimId>) -> bool {
+        let mut holders = self.outcomes.iter().filter_map(Self::holder).peekable();
+        holders.peek().is_some() && holders.all(|holder| holder.id.is_some_and(|id| released.contains(&id)))
     }
 
     /// Counts the busy nodes as failed, for this reason.
