@@ -101,20 +101,25 @@ impl Layout {
         }
     }
 
-    fn nodes(&self) -> Vec<usize> {
+    /// Like [`is_held`](Self::is_held), but also counts the nodes whose loss is admitted. A ring that has
+    /// suffered such a loss releases the rest of the lock.
+    pub(crate) fn is_backed(&self, has: &dyn Fn(usize) -> bool, admits: &dyn Fn(usize) -> bool) -> bool {
+        let is_backed = |part: &Self| part.is_backed(has, admits);
         match self {
-            Self::Node(node) => vec![*node],
-            Self::Quorum(parts) => parts.iter().flat_map(Self::nodes).collect(),
-            Self::Ring(old, new) => [old.nodes(), new.nodes()].concat(),
+            Self::Node(node) => has(*node) || admits(*node),
+            Self::Quorum(parts) => parts.iter().filter(|part| is_backed(part)).count() > parts.len() / 2,
+            Self::Ring(old, new) => {
+                let is_admitted = |part: &Self| !part.is_held(has) && part.any_node(admits);
+                is_backed(old) && is_backed(new) || is_admitted(old) || is_admitted(new)
+            }
         }
     }
 
-    /// The nodes of the rings for which `is_lost` is true.
-    pub(crate) fn nodes_of_rings(&self, is_lost: &dyn Fn(&Self) -> bool) -> Vec<usize> {
+    fn any_node(&self, is: &dyn Fn(usize) -> bool) -> bool {
         match self {
-            Self::Quorum(parts) => parts.iter().flat_map(|part| part.nodes_of_rings(is_lost)).collect(),
-            Self::Ring(..) if is_lost(self) => self.nodes(),
-            Self::Ring(..) | Self::Node(_) => Vec::new(),
+            Self::Node(node) => is(*node),
+            Self::Quorum(parts) => parts.iter().any(|part| part.any_node(is)),
+            Self::Ring(old, new) => old.any_node(is) || new.any_node(is),
         }
     }
 

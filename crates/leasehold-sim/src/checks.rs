@@ -68,6 +68,7 @@ struct State {
     extensions: BTreeMap<ClaimId, Duration>,
     /// The claims that a server has again, although they had ended.
     returned: BTreeSet<ClaimId>,
+    granted: BTreeSet<(ClaimId, FencingToken)>,
     excuses: BTreeSet<Excuse>,
     /// The claims that may be left to expire.
     leftovers: Vec<ClaimId>,
@@ -191,13 +192,7 @@ pub fn servers_changed() {
             }
         }
     }
-    for reliance in STATE.with_borrow(|state| state.beliefs.values().cloned().collect::<Vec<_>>()) {
-        // A caller that is not polled learns of its renewals late, so its belief may come back to life.
-        reliance.admit_release_by_rings();
-        if reliance.is_live() {
-            reliance.check_backing();
-        }
-    }
+    live_beliefs().iter().for_each(Reliance::check_backing);
 }
 
 fn live_beliefs() -> Vec<Reliance> {
@@ -230,27 +225,15 @@ impl Reliance {
 
     /// Whether it needs no excuse.
     fn is_sound(&self) -> bool {
-        self.belief.layout.is_held(&|node| self.has_hold(node, |hold| !hold.is_stale))
-    }
-
-    fn is_backed(&self, layout: &Layout) -> bool {
-        layout.is_held(&|node| self.has_hold(node, |_| true) || self.has_ghost(node))
-    }
-
-    /// A ring that has lost the lock for an admitted reason releases the rest of it.
-    fn admit_release_by_rings(&self) {
-        let Belief { layout, name, id, .. } = &self.belief;
-        let is_lost = |ring: &Layout| !ring.is_held(&|node| self.has_hold(node, |_| true));
-        for node in layout.nodes_of_rings(&|ring| is_lost(ring) && self.is_backed(ring)) {
-            for hold in backends()[node].holds(name).iter().filter(|hold| is_same_claim(hold.id, *id)) {
-                remember_as_ghost(node, name, hold);
-            }
-        }
+        // The claim may have been granted again since the loss, with a token that its caller does not know.
+        self.belief
+            .layout
+            .is_held(&|node| self.has_hold(node, |hold| !hold.is_stale) && !self.has_ghost(node))
     }
 
     fn check_backing(&self) {
         let Belief { layout, name, id, .. } = &self.belief;
-        if !self.is_backed(layout) {
+        if !layout.is_backed(&|node| self.has_hold(node, |_| true), &|node| self.has_ghost(node)) {
             let (machine, left) = (self.machine, self.until().saturating_sub(elapsed()));
             let holds: Vec<_> = backends().iter().map(|backend| backend.holds(name)).collect();
             let detail =
@@ -273,7 +256,8 @@ impl Reliance {
             *any = Some(*token).max(*any);
             last
         });
-        let is_resumed = last == Some(*token) && STATE.with_borrow(|state| state.returned.contains(id));
+        let is_resumed = STATE
+            .with_borrow_mut(|state| !state.granted.insert((*id, *token)) && state.returned.contains(id));
         let is_old_proposal = STATE.with_borrow(|state| u128::from(token.get()) < state.fresh_tokens);
         if last >= Some(*token) && !is_resumed && !is_old_proposal && !is_excused(Excuse::TokenOrder) {
             fail(Violation::TokenOrder, format!("{} got {token} after {last:?}", short(*id)));

@@ -13,6 +13,7 @@ use leasehold::store::ClaimId;
 use tokio::runtime::Handle;
 
 use crate::machine::Machine;
+use crate::plan::plan;
 use crate::scheduler::{self, Executor};
 use crate::{network, report, trace};
 
@@ -70,6 +71,7 @@ impl Host for Simulator {
 
     fn reached(&self, branch: Branch) {
         trace!("reaches {branch:?}");
+        plan().reached(branch);
         report::update(|report| *report.branches.entry(branch).or_default() += 1);
     }
 }

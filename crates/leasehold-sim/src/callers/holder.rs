@@ -41,7 +41,9 @@ pub(super) async fn hold_until(
         // A lease that is only a little longer is most likely to end before the present one.
         let lease = plan.ttl.mul_f64(1.0 + fastrand::f64() * pick(&[0.1, 1.0]));
         extending(belief.id, lease);
+        let is_too_late = plan.has(Feature::Unrenewed) && guard.remaining() < plan.latency * 10;
         match cancellable(guard.extend(lease)).await {
+            Some(Err(error)) if is_too_late && error.kind() == ErrorKind::Lost => {}
             // The cancelled request may have moved the lock meanwhile.
             Some(Err(error)) if has_cancelled && error.kind() == ErrorKind::Unavailable => {}
             Some(Err(error)) => check_error(&error),

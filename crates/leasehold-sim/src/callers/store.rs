@@ -13,7 +13,7 @@ use leasehold::{ErrorKind, Result};
 use super::crowd::{cancellable, choose_mode};
 use crate::backend::Layout;
 use crate::checks::{Belief, Excuse, is_excused};
-use crate::plan::plan;
+use crate::plan::{LONG_TTL, plan};
 use crate::process::Process;
 use crate::random::{chance, ms, pick, secs, span};
 use crate::report::short;
@@ -60,7 +60,10 @@ pub(super) async fn call(process: &Rc<Process>) {
 /// Resubmits a claim after cancellations and errors. Returns what to release.
 async fn acquire_and_hold(process: &Process, claim: &Claim) -> Held {
     let (plan, store, mut is_suspect) = (plan(), &process.store, false);
-    for _ in 0..fastrand::u32(1..8) {
+    for round in 0..fastrand::u32(1..8) {
+        if round > 0 && plan.is_stormy() && chance(0.15) {
+            sleep(plan.long_delay()).await;
+        }
         trace!("submits {} {:?} queue={}", short(claim.id), claim.mode, claim.queue);
         let sent = now();
         let reply = cancellable(store.acquire(claim)).await;
@@ -93,7 +96,9 @@ async fn hold(process: &Process, claim: &Claim, held: &mut Held, grant: &Grant, 
     let belief =
         Belief { layout, name: held.name.clone(), id: held.id, mode: held.mode, token: grant.token, until };
     let believed = belief.grant();
-    sleep(span(plan.latency / 10, plan.storm / 15)).await;
+    let is_long = plan.ttl < LONG_TTL && chance(0.1);
+    sleep(if is_long { span(plan.ttl / 2, plan.ttl) } else { span(plan.latency / 10, plan.storm / 15) })
+        .await;
     // A store with several nodes gives up the grant if a resent claim fails.
     if chance(0.3) && now() < until && matches!(process.layout, Layout::Node(_)) {
         trace!("submits {} again", short(claim.id));

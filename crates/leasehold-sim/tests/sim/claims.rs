@@ -12,7 +12,7 @@ use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store, Woken};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::redis::RedisStore;
-use leasehold::{ErrorKind, Owner, Released};
+use leasehold::{Error, ErrorKind, Guard, Owner, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::checks::{self, Belief, Believed};
 use leasehold_sim::network::Direction::{Down, Up};
@@ -239,6 +239,53 @@ fn consul_refuses_a_late_request_after_another_process_has_released_the_handle()
     });
 }
 
+/// Takes a lock on Consul, and asks for a slightly longer lease. That request arrives when the lease is nearly over.
+async fn extend_without_a_reply(process: &Process, consul: &Consul, is_renewed: bool) -> Guard {
+    let guard = process.locks.mutex("a").ttl(secs(3)).renew(is_renewed).lock().await.unwrap();
+    // The key is read, a session is created, and the key is moved.
+    script(consul.servers()[0], [Delivered, Delivered, Late(ms(2800))]);
+    assert_eq!(guard.extend(ms(3010)).await.unwrap_err().kind(), ErrorKind::Unknown);
+    guard
+}
+
+#[test]
+fn consul_keeps_a_lock_whose_unanswered_move_arrives_late() {
+    scripted(async {
+        let consul = Consul::start();
+        on(add(consul.clone()), async move |process| {
+            let guard = extend_without_a_reply(&process, &consul, true).await;
+            let (believed, end) = (Belief::of(&guard, &process.layout).grant(), now().plus(secs(10)));
+            while timeout_at(end, guard.changed()).await.is_some() {
+                assert_ne!(guard.status(), Status::Lost);
+                believed.until(checks::valid_until(&guard));
+            }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn consul_hands_over_no_lock_that_may_still_move() {
+    scripted(async {
+        let consul = Consul::start();
+        let layout = add(consul.clone());
+        let (process, other) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        let handing_over = process.run(async move |process| {
+            let guard = extend_without_a_reply(&process, &consul, false).await;
+            (Belief::of(&guard, &process.layout), guard.hand_over().await.unwrap())
+        });
+        let (belief, handle) = handing_over.await;
+        sleep(secs(2)).await;
+        let renewing = other.run(async move |other| {
+            let until = now().plus(ms(2900));
+            assert!(matches!(other.locks.renew(&handle, secs(3)).await, Ok(Renewal::Renewed(_))));
+            let _believed = Belief { until, ..belief }.adopt();
+            sleep(secs(2)).await;
+        });
+        renewing.await;
+    });
+}
+
 #[test]
 fn quorum_leaves_a_queue_that_it_joined_without_a_reply() {
     scripted(async {
@@ -297,6 +344,45 @@ fn quorum_does_not_report_its_own_failed_attempt_as_the_holder() {
             assert_eq!(first.holds(&failed.name).len(), 1);
             let reply = process.store.acquire(&claim("a", secs(60))).await;
             assert!(matches!(reply, Ok(Acquired::Granted(_))), "{reply:?}");
+        })
+        .await;
+    });
+}
+
+#[test]
+fn quorum_does_not_report_a_released_lock_when_its_nodes_fail_to_agree() {
+    scripted(async {
+        let [first, ahead, last] = nodes();
+        ahead.machine.set_skew(secs(3));
+        on(quorum(0), async move |process| {
+            let held = take(&*process.store, &claim("a", secs(60))).await;
+            sleep(ms(20)).await;
+            script(first.machine, [Slow(ms(40))]);
+            script(last.machine, [Slow(ms(200))]);
+            assert!(timeout_at(now().plus(ms(10)), process.store.release(&held)).await.is_none());
+            // This node's token is then ahead of the next ballot, and it refuses the second round.
+            ahead.release(&take(&*ahead, &claim("a", secs(60))).await).await.unwrap();
+            script(ahead.machine, [Delivered, Refused]);
+            let reply = process.store.acquire(&claim("a", secs(60))).await;
+            assert!(reply.as_ref().is_err_and(Error::is_transient), "{reply:?}");
+        })
+        .await;
+    });
+}
+
+#[test]
+fn quorum_does_not_report_a_lock_whose_release_had_to_be_repeated() {
+    scripted(async {
+        let [_, second, third] = nodes();
+        on(quorum(0), async move |process| {
+            let held = take(&*process.store, &claim("a", secs(60))).await;
+            sleep(ms(20)).await;
+            script(second.machine, [Refused, Delivered, Refused]);
+            script(third.machine, [Refused]);
+            process.store.release(&held).await.unwrap_err();
+            second.release(&held).await.unwrap();
+            let reply = process.store.acquire(&claim("a", secs(60))).await;
+            assert!(!matches!(reply, Ok(Acquired::Busy(_))), "{reply:?}");
         })
         .await;
     });
@@ -409,5 +495,80 @@ fn handle_finds_a_later_attempt_on_a_changing_ring_of_quorums() {
         assert_eq!(using.await.unwrap(), Released::Released);
         sleep(secs(1)).await;
         checks::nothing_is_left(|_| false);
+    });
+}
+
+#[test]
+fn quorum_does_not_rely_on_a_ring_whose_token_may_still_change() {
+    scripted(async {
+        let nodes = nodes::<6>();
+        nodes[4].machine.set_skew(secs(3));
+        on(Layout::Quorum(vec![ring(0), ring(2), ring(4)]), async move |process| {
+            // The last ring's token is ahead. The second ring gets the higher ballot only after the others agree.
+            nodes[4].release(&take(&*nodes[4], &claim("a", secs(1))).await).await.unwrap();
+            script(nodes[0].machine, [Slow(ms(20))]);
+            script(nodes[3].machine, [Delivered, Late(ms(500))]);
+            let (mut held, believed) = rely_on(&process, &claim("a", secs(60))).await.unwrap();
+            network::take_down(nodes[0].machine, secs(60));
+            held.extend = Some(secs(120));
+            let mut renewals = 0;
+            for _ in 0..20 {
+                let sent = now();
+                if let [Ok(Renewal::Renewed(left))] =
+                    process.store.renew(std::slice::from_ref(&held)).await[..]
+                {
+                    believed.until(sent.plus(left * 9 / 10));
+                    renewals += 1;
+                }
+                sleep(ms(100)).await;
+            }
+            assert!(renewals < 20);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn changing_ring_repeats_a_release_that_overlapped_with_the_acquire() {
+    scripted(async {
+        let new = Redis::start();
+        on(Layout::ring(add(Redis::start()), add(new.clone())), async move |process| {
+            let mine = claim("a", secs(60));
+            let mut acquire = process.store.acquire(&mine);
+            while new.holds(&mine.name).is_empty() {
+                assert!((&mut acquire).now_or_never().is_none());
+                sleep(ms(1) / 20).await;
+            }
+            // The grant is on its way back, and the release is lost.
+            network::cut(process.machine, new.servers()[0], secs(5));
+            let held = Held::unanswered(&mine);
+            let mut release = process.store.release(&held);
+            assert!((&mut release).now_or_never().is_none());
+            acquire.await.unwrap_err();
+            network::take_down(new.servers()[0], secs(5));
+            release.await.unwrap_err();
+            sleep(secs(10)).await;
+            process.store.release(&held).await.unwrap();
+            checks::nothing_is_left(|_| false);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn quorum_repeats_a_release_that_a_full_node_refused() {
+    scripted(async {
+        let servers = [(); 3].map(|()| Redis::start());
+        let layout = Layout::Quorum(servers.iter().map(|server| add(server.clone())).collect());
+        let (process, late) = (Process::start(layout).await, Process::start(Layout::Node(0)).await);
+        let mine = claim("a", secs(60));
+        let held = Held::unanswered(&mine);
+        servers[0].set_full(true);
+        process.run(async move |process| process.store.release(&held).await.unwrap()).await;
+        sleep(secs(3)).await;
+        servers[0].set_full(false);
+        sleep(secs(3)).await;
+        let reply = late.run(async move |late| late.store.acquire(&mine).await).await;
+        assert!(reply.as_ref().is_err_and(Error::needs_new_claim), "{reply:?}");
     });
 }

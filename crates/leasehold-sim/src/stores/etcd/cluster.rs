@@ -1,10 +1,11 @@
 //! The members of a cluster, which share one model. Raft is reduced to who leads, and to delays.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leasehold::clock::{Instant, sleep};
+use leasehold::store::ClaimId;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::keyspace::Version;
@@ -16,6 +17,7 @@ use super::summary::summary;
 use crate::machine::Machine;
 use crate::plan::plan;
 use crate::random::{chance, ms, pick};
+use crate::report::{Violation, fail, short};
 use crate::{checks, trace};
 
 /// Whether the database has room.
@@ -140,6 +142,15 @@ impl Cluster {
         if is_in_time { reply } else { pick(&[reply, Err(Refusal::TimedOut)]) }
     }
 
+    /// Fails if a claim has two keys, because its release deletes only one.
+    fn check_keys(&self) {
+        let (model, mut seen) = (self.model.borrow(), BTreeSet::new());
+        let mut ids = model.keyspace.within(b"locks/", b"locks0").filter_map(|kv| claim_in(&kv.value));
+        if let Some(id) = ids.find(|id| !seen.insert(*id.as_bytes())) {
+            fail(Violation::Leak, format!("{} has two keys", short(id)));
+        }
+    }
+
     fn commit(&self, command: &Command) -> Result<Reply, Refusal> {
         if matches!(command, Command::KeepAlive(_)) {
             // A keep-alive for an expired lease waits until that is revoked.
@@ -147,10 +158,16 @@ impl Cluster {
         }
         let reply = self.apply(command);
         checks::servers_changed();
+        self.check_keys();
         if reply.is_ok() && command.needs_space() && self.space.replace(Space::Enough) == Space::Exhausted {
             self.apply(&Command::Alarm(true))?;
             return Err(Refusal::NoSpace);
         }
         reply
     }
+}
+
+/// The claim that a key's value names, or `None` for another program's key.
+pub(super) fn claim_in(value: &[u8]) -> Option<ClaimId> {
+    ClaimId::parse(std::str::from_utf8(value.get(4..36)?).ok()?)
 }

@@ -18,7 +18,7 @@ use crate::{network, trace};
 
 /// Suffers one random fault.
 pub(super) async fn disturb(cluster: &Rc<Cluster>) {
-    match fastrand::u8(..12) {
+    match plan().server_fault(12) {
         0 | 1 => restart(cluster, pick(&cluster.members)).await,
         2 => hold_election(cluster, pick(&cluster.members)).await,
         3 => isolate(cluster, pick(&cluster.members)).await,

@@ -29,7 +29,7 @@ use crate::network::listen;
 use crate::plan::plan;
 use crate::random::{ms, pick};
 use crate::scheduler::spawn;
-use cluster::Cluster;
+use cluster::{Cluster, claim_in};
 pub use keyspace::Version;
 use model::Command;
 use recording::Origin;
@@ -85,7 +85,7 @@ impl Etcd {
         let mut keys: Vec<_> = keys.filter(|kv| !kv.key[start.len()..].contains(&b'/')).collect();
         keys.sort_by_key(|kv| kv.create_revision);
         let places = keys.iter().map(|kv| Place {
-            id: kv.value.get(4..36).and_then(|id| ClaimId::parse(std::str::from_utf8(id).ok()?)),
+            id: claim_in(&kv.value),
             mode: mode_of(&kv.key[start.len()..]),
             lease: kv.lease,
         });

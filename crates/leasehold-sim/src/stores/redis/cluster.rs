@@ -239,7 +239,7 @@ impl Backend for Cluster {
         let busy = self.shard_of(slot_of(pick(plan().names).as_bytes()));
         let number = if chance(0.85) { busy } else { fastrand::usize(..3) };
         Box::pin(async move {
-            match fastrand::u8(..10) {
+            match plan().server_fault(10) {
                 0 => self.shards[number].trouble_master().await,
                 1 | 2 => self.switch_over(number).await,
                 3..6 => self.fail_over(number).await,

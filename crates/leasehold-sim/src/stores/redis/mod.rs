@@ -44,6 +44,11 @@ impl Redis {
     pub fn start() -> Rc<Self> {
         Rc::new(Self(Server::start()))
     }
+
+    /// Fills the server's memory, or frees it.
+    pub fn set_full(&self, is_full: bool) {
+        self.0.is_full.set(is_full);
+    }
 }
 
 impl Backend for Redis {

@@ -129,7 +129,7 @@ impl Backend for Sentinel {
 
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
-            match fastrand::u8(..10) {
+            match plan().server_fault(10) {
                 0 => self.shard.trouble_master().await,
                 1 => pick(&self.sentinels).restart(plan().long_delay()),
                 2 => {

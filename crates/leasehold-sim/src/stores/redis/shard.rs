@@ -46,7 +46,7 @@ pub struct Shard {
 /// Gives most stormy runs failovers, because other stores cover the rest.
 pub(super) fn favour_failovers() {
     let mut plan = (*plan()).clone();
-    if matches!(plan.weather, Weather::Mixed | Weather::Harsh | Weather::Expiring) && chance(0.8) {
+    if matches!(plan.weather, Weather::Mixed | Weather::Harsh | Weather::Expiring) && chance(0.7) {
         plan.features.push(Feature::ServerFaults);
         plan.install();
     }
