@@ -136,7 +136,7 @@ fn recognise(connection: &Connection) -> Result<Found> {
     let objects: i64 = connection
         .query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))
         .map_err(|e| failure("read", e))?;
-    if connection.is_readonly("main").map_err(|e| failure("read", e))? {
+    if connection.is_readonly(rusqlite::MAIN_DB).map_err(|e| failure("read", e))? {
         return rejected("the lock database cannot be written".into(), super::ownership::ADVICE);
     }
     if application == 0 && version == 0 && objects == 0 {
@@ -206,7 +206,8 @@ fn migrate(connection: &Connection) -> Result<()> {
 fn extend(connection: &Connection) -> Result<()> {
     let failed = |e| failure("migrate", e);
     for (column, addition) in [("began", ADD_BEGAN), ("permits", ADD_MODES)] {
-        if !connection.column_exists(None, "locks", column).map_err(failed)? {
+        let exists = "SELECT EXISTS (SELECT 1 FROM pragma_table_info('locks') WHERE name = ?1)";
+        if !connection.query_row(exists, [column], |row| row.get::<_, bool>(0)).map_err(failed)? {
             connection.execute_batch(addition).map_err(failed)?;
         }
     }
