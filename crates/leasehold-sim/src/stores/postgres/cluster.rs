@@ -19,6 +19,9 @@ use crate::plan::plan;
 use crate::random::ms;
 use crate::trace;
 
+/// The longest lease whose release need not survive a crash.
+const UNFLUSHED_LEASE: i64 = 60 * SECOND;
+
 /// Within this time the server flushes a commit that did not wait for the disk.
 const WAL_WRITER_DELAY: Duration = ms(600);
 
@@ -178,7 +181,7 @@ impl Cluster {
         self.run_wal_writer();
         self.stop(self.primary(), outage);
         let flushed = self.copies.borrow().flushed.clone();
-        self.admitting_returns(|| self.go_back_to(flushed));
+        self.admitting_returns(UNFLUSHED_LEASE, || self.go_back_to(flushed));
     }
 
     /// Crashes the primary and promotes the standby. The former is back after `outage`, as the standby.
@@ -193,14 +196,15 @@ impl Cluster {
         if self.replication == Replication::Asynchronous && replicated != flushed {
             trace!("the standby lacks commits");
             checks::excuse(Excuse::Leftovers);
-            checks::losing_data(|| {
+            let change = || {
                 self.go_back_to(replicated);
                 promote();
-            });
+            };
+            self.admitting_returns(i64::MAX, || checks::losing_data(change));
         } else {
-            self.admitting_returns(|| self.go_back_to(replicated));
+            self.admitting_returns(UNFLUSHED_LEASE, || self.go_back_to(replicated));
             // Only the new primary's clock may cost a holder anything.
-            self.admitting_returns(|| checks::losing_holds(promote));
+            self.admitting_returns(UNFLUSHED_LEASE, || checks::losing_holds(promote));
         }
         trace!("{:?} is promoted", self.primary());
         self.cut_off_standby(false);
@@ -220,14 +224,11 @@ impl Cluster {
         (copies.flushed, copies.current) = (tables.clone(), tables);
     }
 
-    /// Lets `change` bring back a waiter, or a holder with at most 60 s of its lease left.
-    fn admitting_returns(&self, change: impl FnOnce()) {
+    /// Lets `change` bring back a waiter, or a holder with at most `span` of its lease left.
+    fn admitting_returns(&self, span: i64, change: impl FnOnce()) {
         let before = self.claims(i64::MAX);
         change();
-        self.claims(60 * SECOND)
-            .into_iter()
-            .filter(|id| !before.contains(id))
-            .for_each(checks::claim_returns);
+        self.claims(span).into_iter().filter(|id| !before.contains(id)).for_each(checks::claim_returns);
         checks::servers_changed();
     }
 
