@@ -108,10 +108,7 @@ impl Layout {
         match self {
             Self::Node(node) => has(*node) || admits(*node),
             Self::Quorum(parts) => parts.iter().filter(|part| is_backed(part)).count() > parts.len() / 2,
-            Self::Ring(old, new) => {
-                let is_admitted = |part: &Self| !part.is_held(has) && part.any_node(admits);
-                is_backed(old) && is_backed(new) || is_admitted(old) || is_admitted(new)
-            }
+            Self::Ring(..) => self.is_held(has) || self.any_node(admits),
         }
     }
 
