@@ -228,17 +228,19 @@ impl Cluster {
     fn admitting_returns(&self, span: i64, change: impl FnOnce()) {
         let before = self.claims(i64::MAX);
         change();
-        self.claims(span).into_iter().filter(|id| !before.contains(id)).for_each(checks::claim_returns);
+        for (id, _) in self.claims(span).into_iter().filter(|claim| !before.contains(claim)) {
+            checks::claim_returns(id);
+        }
         checks::servers_changed();
     }
 
-    /// The waiters, and the holders whose lease ends within `span`.
-    fn claims(&self, span: i64) -> Vec<ClaimId> {
+    /// The waiters, and the holders whose lease ends within `span`, with their tokens.
+    fn claims(&self, span: i64) -> Vec<(ClaimId, Option<i64>)> {
         let (tables, now, mut claims) = (self.tables(), self.micros(), Vec::new());
         for lock in tables.locks.values() {
             let holders = lock.live_holders(now).filter(|holder| holder.expires - now <= span);
-            let all = holders.map(|it| &it.claim).chain(lock.waiters.iter().map(|it| &it.claim));
-            claims.extend(all.map(|claim| claim_id(&claim.id)));
+            claims.extend(holders.map(|it| (claim_id(&it.claim.id), Some(it.token))));
+            claims.extend(lock.waiters.iter().map(|it| (claim_id(&it.claim.id), None)));
         }
         claims
     }
