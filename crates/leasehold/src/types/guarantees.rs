@@ -110,7 +110,7 @@ pub struct Guarantees {
     /// [`LockView::waiters`](crate::LockView::waiters) is 0 and the remaining time is unknown.
     pub knows_waiters: bool,
     /// Whether a lock is listed as soon as it is granted. If not, it appears at its first renewal, about a
-    /// second later.
+    /// second later, or through its waiters.
     pub lists_immediately: bool,
     /// The server's name and version, for display.
     pub server: Arc<str>,

@@ -1,4 +1,4 @@
-//! Updates the index of renewed locks where slots keep the renewal itself from doing so.
+//! Updates the index for `ls`: for waiters, and where slots keep a renewal itself from doing so.
 
 use std::time::Duration;
 
@@ -6,7 +6,9 @@ use redis::RedisWrite;
 
 use super::script::{self, ScriptRef};
 use super::store::RedisStore;
+use super::waiting::unlisted::LISTED_FOR;
 use crate::clock::collections::HashMap;
+use crate::clock::task::locked;
 use crate::types::{Held, Name};
 
 /// Locks in one command.
@@ -48,6 +50,19 @@ pub(super) fn index_entries<'a>(renewed: impl Iterator<Item = (Duration, &'a Hel
 }
 
 impl RedisStore {
+    /// Adds locks that this process waits for, or has waited for, to this server's index.
+    pub(super) async fn index_contended(&self, names: Vec<Name>) {
+        let first_slot = *locked(&self.first_slot);
+        let index = match first_slot {
+            Some(first) => self.keyspace.index_in(first),
+            // The node is no longer a master.
+            None if self.context.shared.is_cluster => return,
+            None => self.keyspace.index().to_vec(),
+        };
+        let entry = |name| IndexEntry { name, left: LISTED_FOR, is_shared: true };
+        self.update_index(&index, &names.into_iter().map(entry).collect::<Vec<_>>()).await;
+    }
+
     /// Adds renewed locks to an index. It only serves listings, so errors do not fail the renewal.
     pub(super) async fn update_index(&self, index: &[u8], renewed: &[IndexEntry]) {
         for renewed in renewed.chunks(BATCH) {

@@ -43,7 +43,7 @@ pub(super) fn install(store: &Arc<RedisStore>) {
 async fn serve(store: Weak<RedisStore>, waiting: Arc<WaiterTable>) {
     loop {
         let Some(strong) = store.upgrade() else { return };
-        let Work { due, orphans, next, is_idle } = waiting.collect();
+        let Work { due, orphans, unlisted, next, is_idle } = waiting.collect();
         if !due.is_empty() {
             strong.connector.check_listener();
         }
@@ -53,12 +53,16 @@ async fn serve(store: Weak<RedisStore>, waiting: Arc<WaiterTable>) {
         for (name, id) in orphans {
             spawn_boxed(&Handle::current(), release_orphan(strong.clone(), name, id));
         }
+        if !unlisted.is_empty() {
+            let store = strong.clone();
+            spawn_boxed(&Handle::current(), async move { store.index_contended(unlisted).await });
+        }
         drop(strong);
-        if !is_idle {
+        let ends = clock::now().plus(LINGER);
+        if !is_idle || next < ends {
             let _ = clock::timeout_at(next, waiting.wake.notified()).await;
             continue;
         }
-        let ends = clock::now().plus(LINGER);
         if clock::timeout_at(ends, waiting.wake.notified()).await.is_none() {
             let Some(strong) = store.upgrade() else { return };
             if strong.connector.unsubscribe().await {

@@ -1,6 +1,6 @@
 //! The state of a single-server store, shared by its operations.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use redis::{Cmd, Value};
@@ -35,6 +35,8 @@ pub struct RedisStore {
     pub(super) context: Arc<ServerContext>,
     pub(super) connector: Arc<Connector>,
     pub(super) keyspace: Keyspace,
+    /// For a master of a cluster, the slot of its index.
+    pub(super) first_slot: Mutex<Option<u16>>,
     pub(super) guarantees: Guarantees,
     pub(super) waiting: Arc<WaiterTable>,
     pub(super) replica_waits: ReplicaWaits,
@@ -49,6 +51,7 @@ impl RedisStore {
         Self {
             connector: Connector::new(context.clone()),
             keyspace,
+            first_slot: Mutex::default(),
             guarantees: Guarantees::strict(""),
             waiting: context.waiting.clone(),
             recent_releases: context.shared.recent_releases.clone(),

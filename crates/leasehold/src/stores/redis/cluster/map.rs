@@ -93,6 +93,12 @@ impl SlotMap {
         found
     }
 
+    /// The first slot of a master.
+    pub(super) fn first_slot(&self, endpoint: &Endpoint) -> Option<u16> {
+        let number = u16::try_from(self.masters.iter().position(|master| master == endpoint)?).ok()?;
+        u16::try_from(self.owners.iter().position(|owner| *owner == number)?).ok()
+    }
+
     /// Picks the slot for a master's push channel: `current` while the master owns it, otherwise its last
     /// slot, because resharding tools move the lowest slots first.
     pub(super) fn channel_slot(&self, endpoint: &Endpoint, current: Option<u16>) -> Option<u16> {

@@ -46,10 +46,11 @@ struct State {
 }
 
 impl State {
-    /// Picks the slot of each node's push channel.
+    /// Picks the slots of each node's push channel and index.
     fn assign_channel_slots(&self) {
         for (endpoint, store) in &self.open {
             store.connector.set_channel_slot(self.map.channel_slot(endpoint, store.connector.channel_slot()));
+            *locked(&store.first_slot) = self.map.first_slot(endpoint);
         }
     }
 }
@@ -83,6 +84,7 @@ impl Nodes {
             let store = Arc::new(RedisStore::new(config, self.runtime.clone(), self.shared.clone()));
             refresh::install(&store);
             store.connector.set_channel_slot(map.channel_slot(endpoint, None));
+            *locked(&store.first_slot) = map.first_slot(endpoint);
             store
         });
         Node { endpoint: endpoint.clone(), store: store.clone() }

@@ -27,7 +27,9 @@ pub(crate) struct DueRefresh {
 pub(crate) struct Work {
     pub(crate) due: Vec<DueRefresh>,
     pub(crate) orphans: Vec<(Name, ClaimId)>,
-    /// When the next refresh is due.
+    /// The locks to add to the index.
+    pub(crate) unlisted: Vec<Name>,
+    /// When the next work is due.
     pub(crate) next: Instant,
     pub(crate) is_idle: bool,
 }
@@ -85,10 +87,11 @@ impl WaiterTable {
         let orphans = std::mem::take(&mut table.new_orphans).into_iter();
         let orphans: Vec<_> = orphans.filter_map(|id| Some((table.orphans.get(&id)?.clone(), id))).collect();
         let next = table.queues.values().filter(|queue| !queue.in_flight).map(|queue| queue.due).min();
-        let next = next.unwrap_or(Instant::FAR);
+        let unlisted = table.unlisted.take(now);
+        let next = next.unwrap_or(Instant::FAR).min(table.unlisted.due());
         let is_idle = table.is_idle();
         table.planned = Some(next);
-        Work { due, orphans, next, is_idle }
+        Work { due, orphans, unlisted, next, is_idle }
     }
 
     /// Records that the release of an orphan has finished, successfully or not.
@@ -123,7 +126,7 @@ impl WaiterTable {
         let now = clock::now();
         let mut guard = self.table();
         let table = &mut *guard;
-        let mut first = u64::MAX;
+        let (mut first, mut is_unlisted) = (u64::MAX, false);
         for (id, rank) in due.claims.iter().zip(ranks) {
             let Some(waiter) = table.waiters.get_mut(id) else { continue };
             waiter.acknowledged = waiter.acknowledged.max(due.attempt.number);
@@ -139,6 +142,8 @@ impl WaiterTable {
                             waiter.ticket.clone().with_ahead(ahead).with_holder(state.holder.clone());
                         waiter.ticket = ticket;
                         waiter.notify(Event::Moved);
+                        // The holds ahead may all be short.
+                        is_unlisted = true;
                     }
                 }
                 // This includes the holder, whose pending grant takes precedence.
@@ -149,6 +154,10 @@ impl WaiterTable {
             queue.in_flight = false;
             queue.failing = None;
             queue.due = queue.due.min(queue.next_poll(now, first, state));
+            is_unlisted |= queue.lists_for_holder(now, state);
+        }
+        if is_unlisted {
+            self.list_later(table, &due.name);
         }
         self.plan(table, &due.name);
     }
