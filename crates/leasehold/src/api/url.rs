@@ -103,6 +103,9 @@ impl StoreUrl {
         if let Some(message) = stray_character(url) {
             return Err(Error::invalid(message).advise(stray_advice(url)));
         }
+        if let Some(error) = dotnet_form(url) {
+            return Err(error);
+        }
         let Some((scheme, rest)) = url.split_once(':') else { return Err(unknown_store(url, "")) };
         match scheme.to_ascii_lowercase().as_str() {
             "memory" if rest.is_empty() => Ok(Self::Memory),
@@ -316,6 +319,19 @@ fn is_postgres(url: &str) -> bool {
     scheme.is_some_and(schemes::is_postgres) && guess_url(&url).is_none()
 }
 
+/// Recognises .NET's connection strings, whose host may be named like a scheme. The error quotes nothing.
+fn dotnet_form(text: &str) -> Option<Error> {
+    let (head, _) = text.split_once('=').filter(|(head, _)| !head.contains(['/', '?', '@']))?;
+    let (form, advice) = if head.contains(',') && !head.to_ascii_lowercase().starts_with("sqlite:") {
+        ("host:port,option=value", "write it as redis://:PASSWORD@host:port, or with rediss:// for ssl=True")
+    } else if text.contains(';') && ["host", "server"].contains(&head.to_ascii_lowercase().as_str()) {
+        ("Host=name;Option=value", "write it as postgres://USER:PASSWORD@host:5432/database")
+    } else {
+        return None;
+    };
+    Some(Error::invalid(format!("expected a store URL, but found .NET's {form} form")).advise(advice))
+}
+
 fn unknown_store(url: &str, scheme: &str) -> Error {
     if url.split(' ').any(|word| word.starts_with("host=") || word.starts_with("dbname=")) {
         return Error::invalid("expected a store URL, but found libpq's keyword=value form")
@@ -423,15 +439,23 @@ fn location_of<'a>(scheme: &str, nodes: impl Iterator<Item = &'a StoreUrl>) -> A
     format!("{scheme}:?{}", nodes.join("&")).into()
 }
 
-#[cfg(not(all(
-    feature = "consul",
-    feature = "etcd-plain",
-    feature = "postgres-plain",
-    feature = "redis-plain",
-    feature = "sqlite"
-)))]
+#[cfg(any(
+    test,
+    not(all(
+        feature = "consul",
+        feature = "etcd-plain",
+        feature = "postgres-plain",
+        feature = "redis-plain",
+        feature = "sqlite"
+    ))
+))]
 fn not_built_in(scheme: &str) -> Error {
-    Error::new(ErrorKind::Unsupported, format!("this build does not include the {scheme}: store"))
+    let scheme = scheme.to_ascii_lowercase();
+    let feature = ["consul", "etcd", "postgres", "sqlite"].into_iter().find(|name| scheme.starts_with(name));
+    let feature = feature.unwrap_or("redis");
+    Error::new(ErrorKind::Unsupported, format!("this build does not include the {scheme}: store")).advise(
+        format!("enable leasehold's Cargo feature {feature}: cargo add leasehold --features {feature}"),
+    )
 }
 
 /// Parses `sqlite:PATH`, `sqlite://PATH` (absolute) or `sqlite:` (the default). Returns the absolute path,
@@ -464,6 +488,25 @@ fn sqlite_path(rest: &str) -> Result<(PathBuf, Option<String>)> {
             })?;
             let given = (!path.starts_with('/')).then(|| path.to_owned());
             Ok((absolute, given))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_store_names_its_cargo_feature() {
+        for (scheme, feature) in [
+            ("ETCDS", "etcd"),
+            ("consuls", "consul"),
+            ("postgres", "postgres"),
+            ("sqlite", "sqlite"),
+            ("valkey+cluster", "redis"),
+        ] {
+            let error = not_built_in(scheme).to_string();
+            assert!(error.contains(&format!("--features {feature}")), "{error}");
         }
     }
 }

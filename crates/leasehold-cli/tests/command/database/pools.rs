@@ -55,3 +55,14 @@ fn full_transaction_pool_is_named_as_the_cause() {
     query.wait().unwrap();
     assert_has(&errors, &["no free server connection", ADVICE]);
 }
+
+#[test]
+fn statement_mode_is_named_before_any_lock_is_taken() {
+    let (server, pooler) = start("statement", 2);
+    let (pooled, direct) = (patient(&pooler.url()), patient(&server.url()));
+    for _without_and_with_a_schema in 0..2 {
+        let errors = pooled.expect("$L run x -- echo ran", 125, "");
+        assert_has(&errors, &["PgBouncer is in statement mode", "pool_mode = transaction"]);
+        direct.expect("$L run -n x -- true", 0, "");
+    }
+}

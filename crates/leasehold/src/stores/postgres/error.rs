@@ -58,6 +58,11 @@ pub(super) fn unreachable(cause: io::Error) -> Error {
 
 /// The error of a request that may have been committed.
 pub(super) fn interrupted(error: tokio_postgres::Error) -> Error {
+    // The pooler may have forwarded the whole transaction before it objects, so this outcome is unknown too.
+    if error.as_db_error().is_some_and(|db| db.message().contains("statement pooling mode")) {
+        return Error::new(Unknown, "PgBouncer is in statement mode, which forbids transactions")
+            .advise("set pool_mode = transaction for Leasehold's database or user, or connect directly");
+    }
     connection_lost().caused_by(Cause(error))
 }
 

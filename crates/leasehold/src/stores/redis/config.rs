@@ -100,6 +100,9 @@ impl RedisConfig {
             _ => {}
         }
         let is_insecure = address.is_tls() && url.fragment() == Some("insecure");
+        if url.fragment() == Some("insecure") && !is_insecure {
+            return Err(FORM.bad("#insecure is for TLS: use rediss:// or valkeys://, or remove it"));
+        }
         if url.fragment().is_some() && !is_insecure {
             return Err(FORM.bad("a # ends the URL: write it as %23"));
         }

@@ -112,7 +112,14 @@ pub(super) fn check_address(url: &str) -> Result<()> {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     let address = rest.split_once('?').map_or(rest, |(address, _)| address);
     let authority = address.split_once('/').map_or(address, |(authority, _)| authority);
-    if hides_parameter(&address[authority.rfind('@').unwrap_or(0)..]) {
+    let host_and_path = &address[authority.rfind('@').unwrap_or(0)..];
+    if host_and_path.split('/').next().is_some_and(|host| host.split(',').skip(1).any(|it| it.contains('=')))
+    {
+        return Err(FORM.bad(
+            "options after a comma are .NET's form: write redis://:PASSWORD@host:port, or rediss:// for ssl=True",
+        ));
+    }
+    if hides_parameter(host_and_path) {
         return Err(FORM.bad("the host or path contains a parameter: is the ? missing?"));
     }
     Ok(())
