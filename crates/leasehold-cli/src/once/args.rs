@@ -11,7 +11,7 @@ use crate::parse;
 #[derive(Args, Debug)]
 pub(crate) struct OnceArgs {
     /// Run the command once per period, on whichever host starts it first. Later runs return its exit code.
-    /// Periods count from the Unix epoch, so days start at midnight UTC
+    /// Days start at midnight UTC, and months and years follow the calendar
     #[arg(long, value_name = "DURATION", value_parser = period)]
     pub(crate) once_per: Option<Duration>,
 

@@ -27,19 +27,19 @@ pub(crate) struct Periods {
 }
 
 impl Periods {
-    /// With a zone or a start, weeks and months follow the calendar. Fails if `start` does not fit the
-    /// length.
+    /// Months and years follow the calendar, and with a zone or a start so do weeks. Fails if `start` does not
+    /// fit the length.
     pub(crate) fn new(length: Duration, zone: Option<TimeZone>, start: Option<&str>) -> Result<Self, String> {
         let is_calendar = zone.is_some() || start.is_some();
         let count = |unit: Duration| {
-            let is_whole = is_calendar && length.as_nanos().is_multiple_of(unit.as_nanos());
+            let is_whole = length.as_nanos().is_multiple_of(unit.as_nanos());
             i64::try_from(length.as_nanos() / unit.as_nanos()).ok().filter(|_| is_whole)
         };
         let months = count(MONTH).or(count(YEAR).map(|years| 12 * years));
         let start = start.unwrap_or_default().to_ascii_lowercase();
         let (times, days): (Vec<_>, Vec<_>) = start.split_whitespace().partition(|word| word.contains(':'));
         // Days of January 1970, whose 5th was a Monday.
-        let (day, form) = match (months, count(WEEK), days.first()) {
+        let (day, form) = match (months, count(WEEK).filter(|_| is_calendar), days.first()) {
             (Some(_), _, day) => (
                 day.map_or(Some(1), |day| day.parse().ok().filter(|day| (1..=28).contains(day))),
                 "a day of the month (1 to 28), a time or both, such as '15 06:00'",
@@ -151,6 +151,8 @@ mod tests {
             ("1day", "Asia/Kathmandu", "", "06-01T18:15", "06-02T18:15"),
             ("1day", "Australia/Lord_Howe", "", "10-03T13:30", "10-04T13:00"),
             ("1month", "Asia/Tokyo", "", "01-31T15:00", "02-28T15:00"),
+            ("1month", "", "", "02-01T00:00", "03-01T00:00"),
+            ("6months", "", "", "01-01T00:00", "07-01T00:00"),
             ("3months", "", "15 12:00", "04-15T12:00", "07-15T12:00"),
         ] {
             let periods = periods(length, zone, start).unwrap();

@@ -115,3 +115,26 @@ fn quorum_remembers_a_run_when_one_node_missed_it_and_another_is_down() {
     env.expect(job, 0, "");
     env.expect("$L once ls --json | wc -l", 0, "1\n");
 }
+
+#[test]
+fn months_follow_the_calendar_without_a_zone_and_earlier_records_count() {
+    let server = RedisServer::builder().own_clock().start();
+    let env = TestEnv::with_store(server.url());
+    // As release 2 wrote it on 1 February, in the 30.44 days that end on the 2nd.
+    let started = "2027-02-01T03:00Z".parse::<jiff::Timestamp>().unwrap().as_millisecond();
+    let kind = format!("once:period:2630016000:{}", started / 2_630_016_000);
+    let record = format!(r#"{{"host":"vm","pid":9,"meta":{{"code":"0","started-ms":"{started}"}}}}"#);
+    let value = format!("lh1:3a77c3d0e19e7209e31b9bb38155307b:{started}000:{record}");
+    server.command(&["SET", &format!("leasehold:note:{}:{kind}:old", kind.len()), &value]);
+    for (day, name, printed) in [
+        ("02-03", "x", "ran\n"),
+        ("02-28", "x", ""),
+        ("02-28", "old", ""),
+        ("03-01", "old", "ran\n"),
+        ("03-03", "x", "ran\n"),
+        ("03-31", "x", ""),
+    ] {
+        server.set_clock_offset(offset_to(&format!("2027-{day}T03:00")));
+        env.expect(&format!("$L run --once-per 1month {name} -- echo ran # {day}"), 0, printed);
+    }
+}
