@@ -21,6 +21,7 @@ use crate::commands::show::ShowArgs;
 use crate::commands::top::TopArgs;
 use crate::commands::wait::WaitArgs;
 use crate::commands::watch::WatchArgs;
+use crate::lock::request::LockArgs;
 
 /// Runs commands under a distributed lock, and shows who holds what.
 ///
@@ -46,7 +47,7 @@ pub(crate) struct Cli {
     pub(crate) config: Option<PathBuf>,
 
     /// With deny, reject a store that other hosts cannot see, such as the default file
-    #[arg(long, global = true, value_name = "POLICY", default_value = "allow")]
+    #[arg(long, global = true, value_name = "POLICY", default_value = "allow", ignore_case = true)]
     pub(crate) local_store: LocalStore,
 
     #[command(subcommand)]
@@ -133,6 +134,18 @@ pub(crate) enum Command {
         /// The output directory; by default the main page goes to standard output
         directory: Option<PathBuf>,
     },
+}
+
+impl Command {
+    /// The flags that select locks, if the subcommand acquires any.
+    pub(crate) fn lock_args(&mut self) -> Option<&mut LockArgs> {
+        match self {
+            Self::Run(args) => Some(&mut args.lock),
+            Self::Hold(args) => Some(&mut args.lock),
+            Self::Acquire(args) => Some(&mut args.lock),
+            _ => None,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
 
 use crate::child::{self, Role, RunnerContext};
 use crate::cli::{Cli, Command, LocalStore};
-use crate::commands;
 use crate::config::password::warn_if_password_exposed;
 use crate::config::settings::Settings;
 use crate::config::{self, ParseError};
@@ -14,6 +13,7 @@ use crate::exit::{self, ExitStatus, Failure};
 use crate::output::text::escaped;
 use crate::output::{finish, log, print};
 use crate::runtime::block_on;
+use crate::{commands, habits};
 
 /// The user's embedded store.
 const DEFAULT_STORE: &str = "sqlite:";
@@ -45,7 +45,7 @@ pub(crate) fn main(arguments: Vec<OsString>) -> ExitStatus {
 }
 
 fn dispatch(
-    cli: Cli,
+    mut cli: Cli,
     settings: &Settings,
     argv: &[OsString],
     context: Option<RunnerContext>,
@@ -63,9 +63,14 @@ fn dispatch(
         return Err(Failure::Flags(why));
     }
     if uses_store && context.is_none() && starter.is_none() {
-        for warning in leasehold::Connector::new(store).environment_warnings().unwrap_or_default() {
+        let missing = cli.store.is_none().then(|| config::missing_store_warning(cli.config.as_deref()));
+        let ignored = leasehold::Connector::new(store).environment_warnings().unwrap_or_default();
+        for warning in missing.flatten().into_iter().chain(ignored) {
             log(&format!("warning: {warning}"));
         }
+    }
+    if let Some(lock) = cli.command.lock_args() {
+        lock.warning = habits::count_after_nonblock(argv, &lock.names);
     }
     match cli.command {
         Command::Run(args) => commands::run::run(store, *args, argv, context),
@@ -115,6 +120,10 @@ fn report_parse_error(argv: &[OsString], failure: ParseError) -> u8 {
             log("no command; put -- before it: leasehold run nightly-backup -- ./backup.sh");
         }
         ParseError::Arguments(error) => {
+            if let Some(advice) = habits::instead_of_flock(argv, &error) {
+                log(advice);
+                return exit::USAGE;
+            }
             let is_help = !error.use_stderr();
             let _ = config::printable(argv, error).print();
             if is_help {

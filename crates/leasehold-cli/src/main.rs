@@ -10,6 +10,7 @@ mod commands;
 mod config;
 mod dispatch;
 mod exit;
+mod habits;
 mod inspect;
 mod lock;
 mod once;

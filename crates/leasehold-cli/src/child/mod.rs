@@ -23,6 +23,6 @@ pub(crate) use self::command::{cannot_start, os_string, set_variables};
 pub(crate) use self::linux::*;
 pub(crate) use self::policy::{OnLost, StopPolicy};
 pub(crate) use self::protocol::{GuardianConfig, Hook, Message, Report, SignalEvent};
-pub(crate) use self::role::{Role, RunnerContext};
+pub(crate) use self::role::{Relation, Role, RunnerContext};
 #[cfg(not(target_os = "linux"))]
 pub(crate) use self::unsupported::*;

@@ -16,6 +16,15 @@ pub(crate) enum Role {
     Finished(u8),
 }
 
+/// How this process was started by one of its ancestors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Relation {
+    /// The ancestor presumably waits for it.
+    Awaited,
+    /// As a shell's background job.
+    Background,
+}
+
 /// What a runner inherits from the process that started it.
 #[derive(Debug)]
 pub(crate) struct RunnerContext {

@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 
 use super::policy::StopPolicy;
 use super::protocol::{GuardianConfig, Message, SignalEvent};
-use super::role::Role;
+use super::role::{Relation, Role};
 use crate::exit::{self, ExitStatus};
 
 fn unsupported() -> io::Error {
@@ -92,6 +92,18 @@ pub(crate) fn user_name() -> String {
 
 pub(crate) fn own_identity() -> Option<String> {
     None
+}
+
+pub(crate) fn identity(_: i32) -> Option<String> {
+    None
+}
+
+pub(crate) fn relation_to(_: &str) -> Option<Relation> {
+    None
+}
+
+pub(crate) fn release_stdio() -> io::Result<()> {
+    Err(unsupported())
 }
 
 pub(crate) fn enclosing_runners() -> Vec<String> {

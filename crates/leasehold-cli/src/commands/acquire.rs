@@ -52,7 +52,7 @@ pub(crate) async fn run(store: &str, args: &AcquireArgs) -> Result<ExitStatus, F
 /// Leaves all the locks held, or none. The error is the status to exit with.
 async fn acquire_and_print(store: &str, lock: &LockRequest, json: bool) -> Result<(), ExitStatus> {
     let reporter = Reporter::new(lock, json);
-    reporter.warn_about_names(&lock.names);
+    reporter.warn_about(lock);
     let (mut signals, locks, guards) = acquire_locks(store, lock, &reporter, None).await?;
     let mut handles = Vec::new();
     let hand_over = async {

@@ -26,7 +26,7 @@ pub(crate) struct AskArgs {
     pub(crate) why: String,
 
     /// Wait this long for the release, and for a store that is down
-    #[arg(short, long, value_name = "DURATION", value_parser = parse::wait_limit)]
+    #[arg(short, long, alias = "timeout", value_name = "DURATION", value_parser = parse::wait_limit)]
     pub(crate) wait: Option<Duration>,
 
     /// Exit code if the lock was not released in time

@@ -9,7 +9,7 @@ use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::acquire::{acquire_locks, register};
 use crate::lock::ask_listener::AskListener;
 use crate::lock::held::{Removal, break_lookup, release_locks, renewal_change};
-use crate::lock::process_info::ProcessInfo;
+use crate::lock::process_info::{Parent, ProcessInfo};
 use crate::lock::reporter::Reporter;
 use crate::lock::request::{LockArgs, LockRequest};
 use crate::output::print;
@@ -68,7 +68,9 @@ Examples:
 
 /// With `--detach`, `starter` is the foreground process that waits for the grant.
 pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> Result<ExitStatus, Failure> {
-    let info = ProcessInfo::this_process("leasehold hold", true);
+    let mut info = ProcessInfo::this_process("leasehold hold", true);
+    info.parent =
+        args.parent.and_then(child::identity).map(|process| Parent { process, is_detached: args.detach });
     let lock = LockRequest::check(&args.lock, info).map_err(Failure::Flags)?;
     if args.detach && lock.busy_code == 0 {
         return Err(Failure::usage(
@@ -81,7 +83,7 @@ pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> R
         Failure::Exit(code, format!("--parent {}: {error}", args.parent.unwrap_or_default()))
     })?;
     let reporter = Reporter::new(&lock, args.json);
-    reporter.warn_about_names(&lock.names);
+    reporter.warn_about(&lock);
     let starter = match starter.map(Process::watch).transpose() {
         Ok(starter) => starter,
         Err(error) => return Ok(reporter.failed(&format!("--detach: {error}"), exit::FAILURE)),

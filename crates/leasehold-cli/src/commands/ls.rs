@@ -6,11 +6,12 @@ use std::io::{IsTerminal as _, stdout};
 use clap::Args;
 use leasehold::{Holder, LockView, Result};
 
+use crate::inspect::omitted;
 use crate::inspect::pattern::Pattern;
 use crate::lock::process_info::ProcessInfo;
 use crate::output::style::{DIM, WARN, styled, table, width};
 use crate::output::text::{self, escaped};
-use crate::output::{group, json};
+use crate::output::{group, json, log};
 
 #[derive(Args, Debug)]
 #[command(after_help = LS_HELP)]
@@ -52,6 +53,9 @@ pub(crate) async fn run(store: &str, args: &LsArgs) -> Result<(String, u8)> {
     }
     let store = text::store(&locks);
     if found.is_empty() {
+        if let Some(omitted) = omitted(&locks) {
+            log(&format!("{omitted}; `leasehold show NAME` finds any lock"));
+        }
         return Ok((styled(DIM, format_args!("no Leasehold locks found in {store}")) + "\n", 0));
     }
     let is_terminal = stdout().is_terminal();

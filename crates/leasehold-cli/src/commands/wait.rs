@@ -35,7 +35,7 @@ pub(crate) struct WaitArgs {
     pub(crate) token_above: Option<u64>,
 
     /// Give up after this long, or never with "forever". Also waits for a store that is down at the start
-    #[arg(short, long, value_name = "DURATION", value_parser = parse::wait_limit)]
+    #[arg(short, long, alias = "timeout", value_name = "DURATION", value_parser = parse::wait_limit)]
     pub(crate) wait: Option<Duration>,
 
     /// Exit code on timeout

@@ -8,6 +8,7 @@ pub(crate) mod sources;
 mod validate;
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
@@ -16,6 +17,7 @@ use self::settings::{Configured, Origin, SETTINGS, Setting, Settings, ValueKind}
 use self::sources::Sources;
 use self::validate::validate;
 use crate::cli::Cli;
+use crate::output::text::escaped;
 
 #[derive(Debug)]
 pub(crate) enum ParseError {
@@ -45,6 +47,18 @@ pub(crate) fn parse(argv: &[OsString]) -> Result<(Cli, Settings), ParseError> {
         with_defaults(&settings, Cli::command()).try_get_matches_from(argv)?
     };
     Ok((Cli::from_arg_matches(&matches)?, settings))
+}
+
+/// A warning for a command without a store, if the user named a file and probably expects it to have one.
+pub(crate) fn missing_store_warning(flag: Option<&Path>) -> Option<String> {
+    let sources = Sources::for_flag(flag).ok().filter(|sources| sources.named)?;
+    // `/dev/null` turns the configuration off on purpose.
+    let path = sources.files.first().filter(|path| path.is_file())?;
+    Some(format!(
+        "{} sets no store, so the locks are in this user's local file, which other hosts do not see; add \
+         store = \"URL\", or store = \"sqlite:\" if that is intended",
+        escaped(&path.to_string_lossy())
+    ))
 }
 
 /// Recreates the error from escaped arguments, because it quotes them and they may be untrusted.

@@ -3,6 +3,7 @@
 use std::error::Error as _;
 
 use clap::CommandFactory as _;
+use clap::error::ContextKind;
 use leasehold::Connector;
 
 use super::settings::{BUSY_CODE, STORE, Setting};
@@ -20,7 +21,11 @@ pub(crate) fn validate(setting: &Setting, values: &[String]) -> Result<(), Strin
         let flag = format!("{}={value}", setting.flag());
         let line = ["leasehold", "run", &flag, "name", "--", "true"];
         if let Err(error) = Cli::command().try_get_matches_from(line) {
-            let why = error.source().map_or_else(|| error.kind().to_string(), ToString::to_string);
+            let why = match (error.source(), error.get(ContextKind::ValidValue)) {
+                (Some(reason), _) => reason.to_string(),
+                (None, Some(choices)) => format!("expected one of {choices}"),
+                (None, None) => error.kind().to_string(),
+            };
             return Err(format!("\"{}\" is invalid: {}", escaped(value), escaped(&why)));
         }
         // As a flag, 0 is allowed because it affects only one run.

@@ -9,3 +9,9 @@ pub(crate) mod tracker;
 pub(crate) async fn connect(store: &str) -> leasehold::Result<leasehold::Locks> {
     leasehold::Connector::new(store).defer_setup().connect().await
 }
+
+/// What a listing of this store leaves out, if anything.
+pub(crate) fn omitted(locks: &leasehold::Locks) -> Option<&'static str> {
+    (!locks.guarantees().lists_immediately)
+        .then_some("not listed without waiters: holds of under a second, other libraries' locks")
+}

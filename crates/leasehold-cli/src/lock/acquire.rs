@@ -10,9 +10,10 @@ use leasehold::{Connector, Error, ErrorKind, GuardSet, Holder, LockView, Locks, 
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::connect::connect;
-use super::nested::EnclosingRuns;
+use super::nested::{EnclosingRuns, check_parents};
 use super::reporter::Reporter;
 use super::request::{LockRequest, WaitLimit};
+use super::{cycles, numbers};
 use crate::child::{self, SignalEvent, Signals};
 use crate::exit::{self, ExitStatus};
 use crate::output::{group, text};
@@ -23,6 +24,8 @@ const FIND_HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
 const QUORUM_GRACE: Duration = Duration::from_millis(20);
 /// The longest delay accepted to make new locks visible to `ls`.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause before each attempt to regain lost locks.
+const CAMPAIGN_PAUSE: Duration = Duration::from_millis(500);
 
 /// The status to exit with, if the event requests termination.
 pub(crate) fn termination_status(event: SignalEvent) -> Option<ExitStatus> {
@@ -73,6 +76,38 @@ pub(crate) async fn acquire_locks(
     }
 }
 
+/// Acquires the locks again after a loss. The store has worked before, so an endless wait outlasts its
+/// rejections too. The error is as for [`acquire_locks`].
+pub(crate) async fn acquire_again(
+    locks: &Locks,
+    lock: &LockRequest,
+    reporter: &Reporter,
+    signals: &mut Signals,
+) -> Result<GuardSet, ExitStatus> {
+    let attempts = async {
+        let mut reported = String::new();
+        loop {
+            clock::sleep(CAMPAIGN_PAUSE).await;
+            match lock_and_number(locks, lock, reporter, clock::now()).await {
+                Err(error)
+                    if lock.wait_limit == WaitLimit::Forever && error.kind() == ErrorKind::Rejected =>
+                {
+                    let message = format!("{error}; retrying");
+                    if message != reported {
+                        reporter.note(&message);
+                        reported = message;
+                    }
+                }
+                ended => return ended,
+            }
+        }
+    };
+    match unless_terminated(signals, attempts).await? {
+        Ok(guard) => guard.ok_or(lock.busy_code.into()),
+        Err(error) => Err(reporter.failed(&error.to_string(), exit::for_error(&error))),
+    }
+}
+
 /// `None` means that the locks stayed busy, which has been reported.
 async fn connect_and_lock(
     store: &str,
@@ -80,12 +115,11 @@ async fn connect_and_lock(
     reporter: &Reporter,
 ) -> Result<(Locks, Option<GuardSet>), Error> {
     let started = clock::now();
-    let enclosing = EnclosingRuns::find();
     let (sender, warnings) = std::sync::mpsc::channel();
     let mut store = Connector::new(store).setup_warnings(sender);
     // A handle or a record outlives this process, so it should reach every node first. A nested run reads,
     // which waits for all nodes anyway.
-    if lock.is_renewed && lock.note_retention.is_zero() && enclosing.is_none() {
+    if lock.is_renewed && lock.note_retention.is_zero() && EnclosingRuns::find().is_none() {
         store = store.quorum_grace(QUORUM_GRACE);
     }
     let locks = connect(store, lock.store_deadline(started), |down| reporter.progress(down)).await?;
@@ -107,19 +141,50 @@ async fn connect_and_lock(
     if let Some(warning) = long_ttl_warning(&locks, lock.ttl) {
         reporter.progress(&warning);
     }
+    let guard = lock_and_number(&locks, lock, reporter, started).await?;
+    Ok((locks, guard))
+}
+
+/// Acquires the locks, followed by the numbers of their permits if those are wanted.
+async fn lock_and_number(
+    locks: &Locks,
+    lock: &LockRequest,
+    reporter: &Reporter,
+    started: Instant,
+) -> Result<Option<GuardSet>, Error> {
+    let Some(mut guard) = lock_all(locks, lock, reporter, started).await? else { return Ok(None) };
+    if lock.is_numbered && !numbers::take(locks, lock, &mut guard, lock.deadline(started)).await? {
+        let _ = guard.unlock().await;
+        let name = text::names(&lock.names);
+        reporter.busy(None, format!("{name} has a free permit, but its numbers are still held"));
+        return Ok(None);
+    }
+    if !lock.quiet.grant {
+        let took = text::brief(clock::now().since(started));
+        reporter.note(&format!("acquired {} after {took}", text::names(&lock.names)));
+    }
+    Ok(Some(guard))
+}
+
+async fn lock_all(
+    locks: &Locks,
+    lock: &LockRequest,
+    reporter: &Reporter,
+    started: Instant,
+) -> Result<Option<GuardSet>, Error> {
     let mutex =
         locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone()).mode(lock.mode);
     let was_busy = match mutex.try_lock().await {
-        Ok(Some(guard)) => return Ok((locks, Some(guard))),
+        Ok(Some(guard)) => return Ok(Some(guard)),
         Ok(None) => true,
         Err(error) if lock.waits_for_store && error.is_transient() => false,
         Err(error) => return Err(error),
     };
     if lock.wait_limit != WaitLimit::None {
-        enclosing.check_deadlock(&locks, lock).await?;
+        EnclosingRuns::find().check_deadlock(locks, lock).await?;
         let deadline = lock.deadline(started);
-        match Box::pin(wait(&locks, mutex, lock, deadline, reporter)).await {
-            Ok(Some(guard)) => return Ok((locks, Some(guard))),
+        match Box::pin(wait(locks, mutex, lock, deadline, reporter)).await {
+            Ok(Some(guard)) => return Ok(Some(guard)),
             Ok(None) => {}
             Err(error) if error.kind() == ErrorKind::Busy => {}
             // The deadline passed while a request was in flight.
@@ -127,13 +192,14 @@ async fn connect_and_lock(
             Err(error) => return Err(error),
         }
     }
-    let (name, holder, description) = find_holder(&locks, lock).await;
+    let (name, view, description) = find_holder(locks, lock).await;
+    let holder = view.and_then(|view| view.holder);
     let gave_up = match lock.wait_limit {
         WaitLimit::For(span) => format!("; gave up after {}", text::duration(span)),
         _ => String::new(),
     };
     reporter.busy(holder.as_ref(), format!("{name} is held by {description}{gave_up}"));
-    Ok((locks, None))
+    Ok(None)
 }
 
 /// Waits for the locks and reports each change of holder.
@@ -144,7 +210,13 @@ async fn wait(
     deadline: Instant,
     reporter: &Reporter,
 ) -> Result<Option<GuardSet>, Error> {
-    let (name, holder, description) = find_holder(locks, lock).await;
+    let (name, view, description) = find_holder(locks, lock).await;
+    if let Some(view) = &view
+        && let Some(warning) = check_parents(&view.name, view.holders(), lock)?
+    {
+        reporter.progress(&warning);
+    }
+    let holder = view.and_then(|view| view.holder);
     reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
     let mut reported = holder.unwrap_or_default();
     let (sender, mut tickets) = unbounded_channel();
@@ -157,6 +229,7 @@ async fn wait(
             _ => mutex.lock_for(deadline.since(clock::now())).await,
         }
     });
+    let mut deadlock = pin!(cycles::deadlock(locks, lock, reporter));
     loop {
         let ticket = tokio::select! {
             biased;
@@ -166,9 +239,13 @@ async fn wait(
                 reporter.progress(&format!("waiting for the store: {error}"));
                 continue;
             }
+            error = &mut deadlock => return Err(error),
         };
         if let Some(holder) = ticket.holder().filter(|holder| is_change(&reported, holder)) {
             reported.clone_from(holder);
+            if let Some(warning) = check_parents(&ticket.name, [holder].into_iter(), lock)? {
+                reporter.progress(&warning);
+            }
             let who = text::holder_with_label(holder) + &text::mode_suffix(holder.mode);
             reporter.waiting(Some(holder), format!("waiting for {}, now held by {who}", ticket.name));
         }
@@ -207,14 +284,14 @@ pub(crate) fn long_ttl_warning(locks: &Locks, ttl: Duration) -> Option<String> {
     ))
 }
 
-/// The first busy lock, its holder, and a description of holder and store. Used only for messages, so errors
-/// are ignored.
-async fn find_holder(locks: &Locks, lock: &LockRequest) -> (String, Option<Holder>, String) {
+/// The first busy lock, its state, and a description of holder and store. Errors are ignored, because a wait
+/// goes on without them.
+async fn find_holder(locks: &Locks, lock: &LockRequest) -> (String, Option<LockView>, String) {
     let (until, store) = (clock::now().plus(FIND_HOLDER_TIMEOUT), text::store(locks));
     for name in &lock.names {
         let Some(Ok(view)) = clock::timeout_at(until, locks.show(name.as_bytes())).await else { break };
         if let Some(obstacle) = describe_obstacle(&view, lock.mode) {
-            return (name.to_string(), view.holder, format!("{obstacle} ({store})"));
+            return (name.to_string(), Some(view), format!("{obstacle} ({store})"));
         }
     }
     (text::names(&lock.names), None, format!("another process ({store})"))

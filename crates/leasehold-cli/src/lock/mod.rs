@@ -3,9 +3,12 @@
 pub(crate) mod acquire;
 pub(crate) mod ask_listener;
 pub(crate) mod connect;
+mod cycles;
+pub(crate) mod enclosing;
 pub(crate) mod environment;
 pub(crate) mod held;
 pub(crate) mod nested;
+pub(crate) mod numbers;
 pub(crate) mod process_info;
 pub(crate) mod reporter;
 pub(crate) mod request;

@@ -1,12 +1,12 @@
-//! Detects locks that are held by an enclosing `leasehold run`.
+//! Detects locks that are held by an enclosing `leasehold run`, or for an enclosing script.
 
-use leasehold::{Connector, Error, ErrorKind, Holder, Locks, Mode, Result, clock};
+use leasehold::{Connector, Error, ErrorKind, Holder, Locks, Mode, Name, Result, clock};
 
 use super::connect::connect;
 use super::environment::{self, Variables};
 use super::process_info::ProcessInfo;
-use super::request::LockRequest;
-use crate::child;
+use super::request::{LockRequest, WaitLimit};
+use crate::child::{self, Relation};
 
 /// The runs that enclose this process.
 pub(crate) struct EnclosingRuns {
@@ -42,20 +42,50 @@ impl EnclosingRuns {
             let is_inherited =
                 |holder: &Holder| holder.id.is_some_and(|id| self.claims.contains(&id.to_string()));
             let outer = view.holders().filter(|holder| self.supervises(holder) || is_inherited(holder));
-            let outer: Vec<Mode> = outer.map(|holder| holder.mode).collect();
-            let Some(&first) = outer.first() else { continue };
-            let advice = if covers(first, lock.mode) {
-                "remove the inner lock, or see --reentrant in `leasehold run --help`"
-            } else {
+            let outer: Vec<&Holder> = outer.collect();
+            let Some(first) = outer.first() else { continue };
+            let advice = if !self.supervises(first) {
+                "remove the inner lock: a run cannot be re-entered if it has -o (--leave-running) or is in \
+                 another container"
+            } else if !covers(first.mode, lock.mode) {
                 "a held lock keeps its mode: make the outer run exclusive and the inner one --reentrant"
+            } else if lock.names.len() > 1 {
+                "remove it from the inner run: --reentrant needs enclosing runs to hold all the names"
+            } else {
+                "remove the inner lock, or see --reentrant in `leasehold run --help`"
             };
-            let verb = if lock.mode.can_join(outer) { "could" } else { "would" };
+            let verb =
+                if lock.mode.can_join(outer.iter().map(|holder| holder.mode)) { "could" } else { "would" };
             let what =
                 format!("{name} is held by the run that started this command, which {verb} wait for itself");
             return Err(Error::new(ErrorKind::Deadlock, what).advise(advice));
         }
         Ok(())
     }
+}
+
+/// Fails if `holders` include a `hold --parent` that ends only with a process that waits for this one. Returns
+/// a warning instead if the wait has a limit, or may end in another way.
+pub(super) fn check_parents<'a>(
+    name: &Name,
+    holders: impl Iterator<Item = &'a Holder>,
+    lock: &LockRequest,
+) -> Result<Option<String>> {
+    let own = holders.filter_map(|holder| {
+        let parent = ProcessInfo::holder(holder).parent?;
+        Some((holder.mode, parent.is_detached, child::relation_to(&parent.process)?))
+    });
+    let own: Vec<_> = own.collect();
+    let lasting =
+        own.iter().filter(|(_, is_detached, relation)| *is_detached && *relation == Relation::Awaited);
+    let what = format!(
+        "{name} is held by `leasehold hold --parent` until the script that started this command exits"
+    );
+    if lock.wait_limit != WaitLimit::Forever || lock.mode.can_join(lasting.map(|(mode, ..)| *mode)) {
+        return Ok((!own.is_empty()).then(|| format!("warning: {what}, so the script must not wait for it")));
+    }
+    Err(Error::new(ErrorKind::Deadlock, format!("{what}, so it would wait for itself"))
+        .advise("remove the inner lock: the script already holds it"))
 }
 
 /// Whether a hold in the `outer` mode excludes everyone that `inner` would.

@@ -4,13 +4,17 @@
 use std::collections::BTreeMap;
 
 use leasehold::{Holder, Record};
+use serde::{Deserialize, Serialize};
 
+use super::enclosing::Hold;
 use crate::child;
 
 const USER: &str = "leasehold.user";
 const COMMAND: &str = "leasehold.command";
 const LISTENS: &str = "leasehold.listens";
 const PROCESS: &str = "leasehold.process";
+const PARENT: &str = "leasehold.parent";
+const WITHIN: &str = "leasehold.within";
 
 /// The command recorded for a lock that outlives the process that acquired it.
 pub(crate) const ACQUIRE: &str = "leasehold acquire";
@@ -25,6 +29,17 @@ pub(crate) struct ProcessInfo {
     pub(crate) listens: Option<bool>,
     /// See [`child::own_identity`].
     pub(crate) process: Option<String>,
+    pub(crate) parent: Option<Parent>,
+    /// The holds of enclosing runs, which last until this process exits.
+    pub(crate) within: Vec<Hold>,
+}
+
+/// The process at whose exit a `hold` releases.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Parent {
+    pub(crate) process: String,
+    /// Whether the holder is out of the parent's reach, so that only its exit releases.
+    pub(crate) is_detached: bool,
 }
 
 impl ProcessInfo {
@@ -34,13 +49,16 @@ impl ProcessInfo {
             command: Some(command.to_owned()),
             listens: Some(listens),
             process: child::own_identity(),
+            ..Self::default()
         }
     }
 
     pub(crate) fn of(record: &Record) -> Self {
         let get = |key| record.metadata.get(key).cloned();
         let listens = get(LISTENS).and_then(|text| text.parse().ok());
-        Self { user: get(USER), command: get(COMMAND), listens, process: get(PROCESS) }
+        let parent = get(PARENT).and_then(|text| serde_json::from_str(&text).ok());
+        let within = get(WITHIN).and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        Self { user: get(USER), command: get(COMMAND), listens, process: get(PROCESS), parent, within }
     }
 
     pub(crate) fn holder(holder: &Holder) -> Self {
@@ -54,8 +72,11 @@ impl ProcessInfo {
 
     pub(crate) fn into_metadata(self) -> impl Iterator<Item = (String, String)> {
         let listens = self.listens.map(|listens| listens.to_string());
+        let parent = self.parent.and_then(|parent| serde_json::to_string(&parent).ok());
+        let within = serde_json::to_string(&self.within).ok().filter(|_| !self.within.is_empty());
         [(USER, self.user), (COMMAND, self.command), (LISTENS, listens), (PROCESS, self.process)]
             .into_iter()
+            .chain([(PARENT, parent), (WITHIN, within)])
             .filter_map(|(key, value)| Some((key.to_owned(), value?)))
     }
 }
@@ -65,6 +86,6 @@ pub(crate) fn user_metadata(record: &Record) -> BTreeMap<&String, &String> {
     record
         .metadata
         .iter()
-        .filter(|(key, _)| ![USER, COMMAND, LISTENS, PROCESS].contains(&key.as_str()))
+        .filter(|(key, _)| ![USER, COMMAND, LISTENS, PROCESS, PARENT, WITHIN].contains(&key.as_str()))
         .collect()
 }

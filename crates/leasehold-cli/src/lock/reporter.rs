@@ -6,14 +6,13 @@ use std::io::Write as _;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use leasehold::{Holder, Name};
+use leasehold::Holder;
 use serde_json::{Value, json};
 
 use super::environment;
 use super::request::{LockRequest, Quiet};
 use crate::exit::ExitStatus;
 use crate::output::json::{self, millis};
-use crate::output::stray;
 
 /// Writes lines on a separate thread, so that a stalled reader cannot block the command, renewals or the
 /// release.
@@ -176,10 +175,10 @@ impl Reporter {
         self.event("note", json!({ "message": message }), Some(message.to_owned()));
     }
 
-    /// Reports names that probably contain a character by accident.
-    pub(crate) fn warn_about_names(&self, names: &[Name]) {
-        if let Some(warning) = stray::warning(names) {
-            self.note(&warning);
+    /// Reports probable mistakes in the arguments.
+    pub(crate) fn warn_about(&self, lock: &LockRequest) {
+        for warning in &lock.warnings {
+            self.note(warning);
         }
     }
 

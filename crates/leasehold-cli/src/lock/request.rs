@@ -9,11 +9,14 @@ use leasehold::clock::Instant;
 use leasehold::store::MAX_PERMITS;
 use leasehold::{LockOptions, MAX_RECORD_BYTES, Mode, Name, Owner, Record};
 
+use super::enclosing::Enclosing;
 use super::process_info::ProcessInfo;
+use crate::output::stray;
 use crate::{exit, parse};
 
 /// The flags shared by all subcommands that acquire locks.
 #[derive(Args, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct LockArgs {
     /// The lock name: 1 to 512 bytes, compared exactly. Several locks are acquired together or not at all
     #[arg(required = true, value_name = "NAME")]
@@ -23,12 +26,12 @@ pub(crate) struct LockArgs {
     mode: ModeArgs,
 
     /// Give up immediately if the lock is held
-    #[arg(short, long, conflicts_with = "wait")]
+    #[arg(short, long, aliases = ["nb", "nonblocking"], conflicts_with = "wait")]
     pub(crate) nonblock: bool,
 
     /// Give up after this long, or never with "forever". Also waits for a store that is down. The default is
     /// to wait forever for the lock but not for the store
-    #[arg(short, long, value_name = "DURATION", value_parser = parse::wait_limit)]
+    #[arg(short, long, visible_alias = "timeout", value_name = "DURATION", value_parser = parse::wait_limit)]
     pub(crate) wait: Option<Duration>,
 
     /// Exit code when the lock was not acquired in time
@@ -43,6 +46,10 @@ pub(crate) struct LockArgs {
     #[arg(short, long)]
     pub(crate) quiet: bool,
 
+    /// Print how long it took to acquire the lock
+    #[arg(long)]
+    verbose: bool,
+
     /// The length of the lease, and so the longest that others wait after a crash. The lease is renewed ten
     /// times per TTL
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
@@ -53,34 +60,54 @@ pub(crate) struct LockArgs {
     pub(crate) label: Option<String>,
 
     /// Identifies the unit of work, for deadlock detection. Use one unique value for all locks that it
-    /// acquires
+    /// acquires [default: that of an enclosing run]
     #[arg(long, value_name = "TEXT", value_parser = parse::owner)]
     pub(crate) owner: Option<Owner>,
 
     /// Metadata shown to others (may be repeated)
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     pub(crate) meta: Vec<(String, String)>,
+
+    /// A probable mistake that only the order of the arguments shows.
+    #[arg(skip)]
+    pub(crate) warning: Option<String>,
 }
 
 #[derive(Args, Debug)]
 struct ModeArgs {
     /// Hold the lock as a reader: together with others that use --shared, and with nobody else
-    #[arg(long, conflicts_with = "permits")]
+    #[arg(short, long, conflicts_with = "permits")]
     shared: bool,
+
+    /// Hold the lock alone, which is the default
+    #[arg(short = 'x', short_alias = 'e', long, conflicts_with = "permits", overrides_with = "shared")]
+    exclusive: bool,
 
     /// Take one of N permits, so that at most N hold the lock at a time. Use the same N everywhere
     #[arg(long, value_name = "N", value_parser = permits, allow_negative_numbers = true)]
     permits: Option<u32>,
+
+    /// With --permits: take this many of them, all or none [default: 1]
+    #[arg(long, value_name = "COUNT", value_parser = count, allow_negative_numbers = true)]
+    take: Option<u32>,
 }
 
 impl ModeArgs {
-    fn mode(&self) -> Mode {
-        match self.permits {
-            Some(of) => Mode::Permit { count: 1, of },
-            None if self.shared => Mode::Shared,
-            None => Mode::Exclusive,
+    fn mode(&self) -> Result<Mode, String> {
+        match (self.permits, self.take) {
+            (Some(of), Some(count)) if count > of => {
+                Err(format!("--take {count} can never be granted with --permits {of}: take at most {of}"))
+            }
+            (Some(of), count) => Ok(Mode::Permit { count: count.unwrap_or(1), of }),
+            (None, Some(_)) => Err("--take needs --permits N, the number of permits that exist".into()),
+            (None, None) if self.shared && !self.exclusive => Ok(Mode::Shared),
+            (None, None) => Ok(Mode::Exclusive),
         }
     }
+}
+
+fn count(text: &str) -> Result<u32, String> {
+    permits(text).map_err(|_| "expected the number of permits to take, from 1 to that of --permits".into())
 }
 
 fn permits(text: &str) -> Result<u32, String> {
@@ -103,6 +130,8 @@ pub(crate) struct Quiet {
     pub(crate) progress: bool,
     /// Those about other holders.
     pub(crate) busy: bool,
+    /// That about the grant.
+    pub(crate) grant: bool,
 }
 
 /// The longest TTL that any store supports.
@@ -125,11 +154,19 @@ pub(crate) struct LockRequest {
     pub(crate) options: LockOptions,
     /// How long the store must be able to retain notes.
     pub(crate) note_retention: Duration,
+    /// Whether each permit comes with a [number](super::numbers).
+    pub(crate) is_numbered: bool,
+    /// The runs that wait for this process.
+    pub(crate) enclosing: Enclosing,
+    /// The `--owner`, or else that of an enclosing run.
+    pub(crate) owner: Option<Owner>,
+    /// Probable mistakes in the arguments.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl LockRequest {
     /// The error is a usage message.
-    pub(crate) fn check(args: &LockArgs, info: ProcessInfo) -> Result<Self, String> {
+    pub(crate) fn check(args: &LockArgs, mut info: ProcessInfo) -> Result<Self, String> {
         let mut names: Vec<Name> = Vec::with_capacity(args.names.len());
         let mut seen = HashSet::new();
         for name in &args.names {
@@ -151,17 +188,27 @@ impl LockRequest {
             (false, Some(span)) => WaitLimit::For(span),
         };
         let waits_for_store = wait_limit != WaitLimit::None && args.wait.is_some();
+        let enclosing = Enclosing::inherited();
+        let owner = args.owner.clone().or_else(|| enclosing.owner());
+        // A wait with a limit ends by itself, so nobody needs to give up for it.
+        if wait_limit == WaitLimit::Forever {
+            info.within.clone_from(&enclosing.holds);
+        }
         Ok(Self {
+            warnings: stray::warning(&names).into_iter().chain(args.warning.clone()).collect(),
             names,
-            mode: args.mode.mode(),
+            mode: args.mode.mode()?,
             wait_limit,
             waits_for_store,
             busy_code: if args.quiet_if_busy { 0 } else { args.conflict_exit_code },
-            quiet: Quiet { progress: args.quiet, busy: args.quiet_if_busy },
+            quiet: Quiet { progress: args.quiet, busy: args.quiet_if_busy, grant: !args.verbose },
             is_renewed: !info.is_handle(),
-            options: options(args, info, waits_for_store),
+            options: options(args, owner.as_ref(), info, waits_for_store),
             ttl: args.ttl,
             note_retention: Duration::ZERO,
+            is_numbered: false,
+            enclosing,
+            owner,
         })
     }
 
@@ -181,24 +228,28 @@ impl LockRequest {
 }
 
 /// The one place where flags become library options.
-fn options(args: &LockArgs, info: ProcessInfo, waits_for_store: bool) -> LockOptions {
+fn options(args: &LockArgs, owner: Option<&Owner>, info: ProcessInfo, waits_for_store: bool) -> LockOptions {
     let mut options = LockOptions::new().ttl(args.ttl).wait_for_store(waits_for_store);
     if let Some(label) = &args.label {
         options = options.label(label);
     }
-    if let Some(owner) = &args.owner {
+    if let Some(owner) = owner {
         options = options.owner(owner);
     }
-    for (key, value) in metadata(args, info) {
+    if args.owner.is_none() {
+        // Parallel inner runs share an owner, so one that waits for another would seem to wait for itself.
+        options = options.deadlock_after(Duration::MAX);
+    }
+    for (key, value) in metadata(args, owner, info) {
         options = options.metadata(key, value);
     }
     options
 }
 
 /// The user's metadata, and ours if the record has room for it.
-fn metadata(args: &LockArgs, info: ProcessInfo) -> Vec<(String, String)> {
+fn metadata(args: &LockArgs, owner: Option<&Owner>, info: ProcessInfo) -> Vec<(String, String)> {
     let record = Record {
-        owner: args.owner.as_ref().map(Owner::to_string),
+        owner: owner.map(Owner::to_string),
         label: args.label.clone(),
         metadata: args.meta.iter().cloned().chain(info.into_metadata()).collect(),
         ..Record::of_this_process()

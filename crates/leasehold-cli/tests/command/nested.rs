@@ -1,5 +1,7 @@
 //! Runs inside runs.
 
+use leasehold_chaos::postgres::PostgresServer;
+
 use crate::common::{LEASEHOLD, TestEnv, sqlite_and_redis, text};
 
 #[test]
@@ -40,7 +42,8 @@ fn copied_environment_does_not_let_an_outsider_in() {
 
 #[test]
 fn run_with_leave_running_cannot_be_reentered() {
-    TestEnv::new().expect("$L run -o x -- $L run --reentrant x -- echo inside", 125, "");
+    let errors = TestEnv::new().expect("$L run -o x -- $L run --reentrant x -- echo inside", 125, "");
+    assert!(errors.contains("--leave-running") && !errors.contains("--reentrant"), "{errors}");
 }
 
 #[test]
@@ -57,4 +60,92 @@ fn nested_run_of_the_same_lock_fails_at_once() {
     }
     let other = env.run(["run", "x", "--", LEASEHOLD, "run", "y", "--", "echo", "ran"]);
     assert_eq!((other.status.code(), text(&other.stdout)), (Some(0), "ran\n"), "{other:?}");
+}
+
+#[test]
+fn waiting_for_the_scripts_own_hold_fails_at_once() {
+    let (envs, _server) = sqlite_and_redis();
+    for env in envs {
+        for (at, inner) in [
+            "$L run $x -- true; exit",
+            "exec $L run --shared $x -- true",
+            "$L run other$x -- sh -c \"$L acquire $x\"; exit",
+            "$L hold $x --parent $$ --detach; exit",
+        ]
+        .iter()
+        .enumerate()
+        {
+            let script = format!("x=x{at}; $L hold $x --parent $$ --detach >/dev/null; {inner}");
+            let errors = env.expect(&script, 125, "");
+            assert!(errors.contains("hold --parent") && errors.contains("remove the inner lock"), "{errors}");
+        }
+    }
+}
+
+#[test]
+fn wait_that_the_script_can_end_only_gets_a_warning() {
+    let env = TestEnv::new();
+    let queued = "until $L show --json $x | grep -q '\"waiters\":1'; do sleep 0.05; done";
+    for script in [
+        format!("x=a; $L hold $x --parent $$ --detach >/dev/null; $L run $x -- echo ran & {queued}"),
+        format!(
+            "x=b; read < <(exec $L hold $x --parent $$); h=$!; ({queued}; kill $h) & $L run $x -- echo ran; :"
+        ),
+    ] {
+        assert!(env.expect(&script, 0, "ran\n").contains("warning: "), "{script}");
+    }
+}
+
+/// Runs that each hold one name and then wait for the next, in a ring. Prints their sorted exit codes.
+fn ring_of(names: &[&str]) -> String {
+    let all = names.join(" ");
+    let runs = names.iter().zip(names.iter().cycle().skip(1)).map(|(outer, inner)| {
+        let ready = format!("touch {outer}; until ls {all} >/dev/null 2>&1; do sleep 0.05; done");
+        format!("($L run {outer} -c '{ready}; $L run {outer}-2 -- $L run {inner} -- true'; echo $?) &")
+    });
+    format!("({} wait) | sort", runs.collect::<String>())
+}
+
+#[test]
+fn nested_runs_in_opposite_orders_fail_one_without_an_owner() {
+    let ([sqlite, redis], _server) = sqlite_and_redis();
+    let postgres = PostgresServer::start();
+    for env in [sqlite, redis, TestEnv::with_store(format!("{}?timeout=20s", postgres.url()))] {
+        let errors = env.expect(&ring_of(&["a", "b"]), 0, "0\n125\n");
+        assert!(errors.contains("deadlock: ") && errors.contains("in the same order"), "{errors}");
+        env.expect(&ring_of(&["c", "d", "e"]), 0, "0\n0\n125\n");
+    }
+}
+
+#[test]
+fn inner_runs_inherit_the_owner_and_may_wait_for_each_other() {
+    let env = TestEnv::new();
+    let owner = "$L show --json y | grep -o '\"owner\":\"[a-z]*\"'";
+    env.expect(&format!("$L run --owner job x -- $L run m -- $L run y -- {owner}"), 0, "\"owner\":\"job\"\n");
+    env.expect(&format!("$L run --owner job x -- $L run --owner own y -- {owner}"), 0, "\"owner\":\"own\"\n");
+    // The hold outlasts the first search of either kind of detection.
+    let parallel = "printf '%s\\n' 2 2 | xargs -P 2 -n 1 $L run y -- sleep";
+    env.expect(&format!("$L run --owner job x -c \"{parallel}\""), 0, "");
+}
+
+#[test]
+fn own_hold_is_recognised_on_a_terminal() {
+    let env = TestEnv::new();
+    let typed = "$L hold x --parent $$ --detach\n$L run x -- true; echo $? >fg\n\
+                 $L run x -- true 2>err & until grep -q . err; do sleep 0.05; done; kill $!\ngrep -c warning err >bg\nexit\n";
+    std::fs::write(env.path("typed"), typed).unwrap();
+    env.expect("script -qec 'bash --norc -i' /dev/null <typed >/dev/null; cat fg bg", 0, "125\n1\n");
+}
+
+#[test]
+fn waits_with_a_limit_keep_their_exit_code() {
+    let env = TestEnv::new();
+    let errors =
+        env.expect("$L hold x --parent $$ --detach >/dev/null; $L run -w 0.1 x -- true; exit", 124, "");
+    assert!(errors.contains("warning: x is held by `leasehold hold --parent`"), "{errors}");
+    let until = |name, part| format!("until $L show --json {name} | grep -q {part}; do sleep 0.05; done");
+    let first = format!("$L run a -c '{}; $L run b -- echo first'", until("b", "held.:true"));
+    let last = format!("$L run b -c '{}; $L run -w 3 a -- true'", until("b", "waiters.:1"));
+    let errors = env.expect(&format!("{first} & {last}; code=$?; wait; exit $code"), 124, "first\n");
+    assert!(errors.contains("warning: deadlock: a is held by"), "{errors}");
 }

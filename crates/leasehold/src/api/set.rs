@@ -376,6 +376,11 @@ impl GuardSet {
         self.guards
     }
 
+    /// Adds a guard at the end, to watch and release it with the others.
+    pub fn push(&mut self, guard: Guard) {
+        self.guards.push(guard);
+    }
+
     /// The fencing tokens, in the order given. Each is for the resource that its lock protects.
     pub fn fencing_tokens(&self) -> Vec<FencingToken> {
         self.guards.iter().map(Guard::fencing_token).collect()

@@ -38,7 +38,7 @@ pub(super) fn is_inherited(number: i32) -> bool {
 
 /// Redirects standard input and output to /dev/null, so that pipes reach end of file when the command closes
 /// them, not when this process exits.
-pub(super) fn release_stdio() -> io::Result<()> {
+pub(crate) fn release_stdio() -> io::Result<()> {
     let null = File::options().read(true).write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdin(&null)?;
     Ok(rustix::stdio::dup2_stdout(&null)?)

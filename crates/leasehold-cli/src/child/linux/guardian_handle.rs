@@ -10,7 +10,6 @@ use std::process::{Child, Stdio};
 
 use nix::sys::signal::SIGTSTP;
 
-use super::files::release_stdio;
 use super::helper::{self, GUARDIAN};
 use super::launcher::TOO_LATE;
 use super::socket::{self, Channel};
@@ -55,7 +54,6 @@ impl GuardianHandle {
         let inherited = liveness_file.map(rustix::io::dup).transpose()?;
         let guardian = command.spawn()?;
         drop(inherited);
-        release_stdio()?;
         let control = Channel::new(local)?;
         Ok(Self { guardian, control, tree, command_pid: None })
     }

@@ -3,10 +3,13 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
+use nix::sys::signal::{SIGINT, SIGTSTP};
 use nix::unistd::{User, geteuid};
 
 use super::helper::GUARDIAN;
-use super::procfs::{own_pid, parent, start_time};
+use super::procfs::{own_pid, parent, start_time, stat};
+use super::signals::ignores;
+use crate::child::role::Relation;
 
 /// The user name, or the uid if there is none.
 pub(crate) fn user_name() -> String {
@@ -28,7 +31,22 @@ pub(crate) fn enclosing_runners() -> Vec<String> {
     ancestors.filter(is_guardian).filter_map(parent).filter_map(identity).collect()
 }
 
-fn identity(pid: i32) -> Option<String> {
+/// How the process with this identity started this one; `None` unless it is an ancestor or this process itself.
+pub(crate) fn relation_to(process: &str) -> Option<Relation> {
+    let line: Vec<i32> = std::iter::successors(Some(own_pid()), |&pid| parent(pid)).collect();
+    let at = line.iter().position(|&pid| identity(pid).as_deref() == Some(process))?;
+    // An interactive shell, which ignores ^Z, keeps such a job out of the terminal's foreground. A script makes
+    // it ignore ^C.
+    let is_background = |pair: &[i32]| {
+        let (job, shell) = (pair[0], pair[1]);
+        let is_behind = stat(job).is_some_and(|job| job.foreground > 0 && job.foreground != job.group);
+        is_behind && ignores(shell, SIGTSTP) || ignores(job, SIGINT) && !ignores(line[at], SIGINT)
+    };
+    Some(if line[..=at].windows(2).any(is_background) { Relation::Background } else { Relation::Awaited })
+}
+
+/// Like [`own_identity`], for any process.
+pub(crate) fn identity(pid: i32) -> Option<String> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let namespace = fs::metadata("/proc/self/ns/pid").ok()?.ino();
     Some(format!("{}:{namespace}:{pid}:{}", boot.trim(), start_time(pid)?))

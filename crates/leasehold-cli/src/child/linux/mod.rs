@@ -26,11 +26,11 @@ use crate::output::log;
 
 pub(crate) use self::{
     detach::{close_output, start_holder},
-    files::{is_world_readable, open_descriptor},
+    files::{is_world_readable, open_descriptor, release_stdio},
     front::{has_terminal, run_front},
     guardian::check_system_calls,
     guardian_handle::{GuardianHandle, start_error},
-    identity::{enclosing_runners, own_identity, user_name},
+    identity::{enclosing_runners, identity, own_identity, relation_to, user_name},
     process::Process,
     program::{exec, find as find_program},
     signals::{

@@ -12,13 +12,20 @@ pub(super) struct Stat {
     pub(super) parent: i32,
     pub(super) group: i32,
     pub(super) session: i32,
+    /// The foreground process group of its terminal, or -1.
+    pub(super) foreground: i32,
 }
 
 pub(super) fn stat(pid: i32) -> Option<Stat> {
     let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = fields(&text)?.skip(1).map(str::parse::<i32>);
     let mut next = || fields.next()?.ok();
-    Some(Stat { parent: next()?, group: next()?, session: next()? })
+    Some(Stat {
+        parent: next()?,
+        group: next()?,
+        session: next()?,
+        foreground: next().and_then(|_terminal| next())?,
+    })
 }
 
 /// The name of a process, safe to print.

@@ -152,6 +152,12 @@ fn ignored() -> u64 {
     status_field(&std::fs::read_to_string("/proc/self/status").unwrap_or_default(), "SigIgn:")
 }
 
+/// Whether a process ignores a signal.
+pub(super) fn ignores(pid: i32, signal: nix::sys::signal::Signal) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    mask(status_field(&status, "SigIgn:")).contains(signal)
+}
+
 /// Reads a signal set from the text of `/proc/PID/status`.
 fn status_field(status: &str, which: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(which));

@@ -33,7 +33,7 @@ pub(crate) struct RunArgs {
     pub(crate) max_time: Option<Duration>,
 
     /// When the command exits, release the lock and leave the services that it started running, like flock -o
-    #[arg(short = 'o', long)]
+    #[arg(short = 'o', long, alias = "close")]
     pub(crate) leave_running: bool,
 
     /// If enclosing runs already hold all the locks, exclusively or in the same mode, run the command under
@@ -41,12 +41,22 @@ pub(crate) struct RunArgs {
     #[arg(long, conflicts_with_all = ["once_per", "max_time"])]
     pub(crate) reentrant: bool,
 
+    /// With --permits N: give the command a number from 0 to N-1 that no other holder has, in its
+    /// environment
+    #[arg(long, conflicts_with = "reentrant")]
+    pub(crate) numbered: bool,
+
+    /// After a lost lock, wait for it again and restart the command, instead of exiting 123. Implies --wait
+    /// forever, unless -n or -w limits each wait
+    #[arg(long, conflicts_with = "reentrant")]
+    pub(crate) campaign: bool,
+
     /// Keep the lock at least this long, even if the command ends sooner
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) hold_at_least: Option<Duration>,
 
     /// How to stop the command if the lock is lost: term, kill, ignore, or a signal name or number. The exit
-    /// code is always 123
+    /// code is 123 in each case
     #[arg(long, value_name = "ACTION", default_value = "term", value_parser = on_lost)]
     pub(crate) on_lost: OnLost,
 
@@ -74,7 +84,7 @@ pub(crate) struct RunArgs {
     pub(crate) explain: bool,
 
     /// Run this text with /bin/sh instead of a command
-    #[arg(short = 'c', value_name = "TEXT")]
+    #[arg(short = 'c', long = "command", value_name = "TEXT")]
     pub(crate) shell_command: Option<OsString>,
 
     /// The command and its arguments
@@ -102,6 +112,9 @@ Environment:
   LEASEHOLD_NAMES, LEASEHOLD_TOKENS, LEASEHOLD_OWNERS
                       one line per lock; with several locks only these are set
   LEASEHOLD_TTL_MS    the TTL
+  LEASEHOLD_PERMIT_NUMBER
+                      with --numbered: the number; with --take, several with commas
+  LEASEHOLD_ENCLOSING for inner runs: the owner and the locks around them
   LEASEHOLD_LOST_FD   a descriptor that becomes readable when the lock is lost
   LEASEHOLD_ASK_BY, LEASEHOLD_ASK_WHY
                       for --on-ask exec: the requester and the reason
@@ -111,6 +124,8 @@ Examples:
   leasehold run -w 10s --ttl 1m deploy -- make deploy
   leasehold run account:3 account:17 -- ./transfer.sh
   leasehold run --permits 4 resize -- ./resize.sh
+  leasehold run --permits 4 --numbered gpu -c './train --gpu $LEASEHOLD_PERMIT_NUMBER'
+  leasehold run --campaign scheduler -- ./scheduler
   leasehold run --shared catalog -- ./export.sh
   leasehold run --explain --ttl 10s deploy -- make deploy
   leasehold run -q --once-per 1day --time-zone local nightly-backup -- ./backup.sh
@@ -127,7 +142,7 @@ pub(crate) enum OnAsk {
 }
 
 fn on_lost(text: &str) -> Result<OnLost, String> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "term" => Ok(OnLost::Signal(OnLost::TERM)),
         "kill" => Ok(OnLost::Kill),
         "ignore" => Ok(OnLost::Ignore),

@@ -45,6 +45,10 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     );
     rows.extend(args.leave_running.then(|| ("services", "left running when the command exits".into())));
     rows.extend(args.reentrant.then(|| ("nested", "runs under the locks of an enclosing run".into())));
+    rows.extend(args.numbered.then(|| ("numbers", "one for each permit, in LEASEHOLD_PERMIT_NUMBER".into())));
+    rows.extend(
+        args.campaign.then(|| ("campaign", "instead of exit code 123, waits and starts again".into())),
+    );
     rows.extend(plan.once.as_ref().map(|once| ("once", once.plan())));
     rows.extend(args.on_ask.as_ref().map(|on_ask| {
         let then = match on_ask {
@@ -105,6 +109,8 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
         "max_time_ms": args.max_time.map(millis),
         "leave_running": args.leave_running,
         "reentrant": args.reentrant,
+        "numbered": args.numbered,
+        "campaign": args.campaign,
         "slot": plan.once.as_ref().and_then(|once| once.key.as_ref()),
         "retry_failed": plan.once.as_ref().map(|once| once.retry_failed),
         "on_ask": args.on_ask.as_ref().map(on_ask_name),

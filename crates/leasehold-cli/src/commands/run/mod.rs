@@ -13,7 +13,7 @@ use self::plan::RunPlan;
 use crate::child::{self, RunnerContext};
 use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::nested::reenter;
-use crate::output::{finish, print, stray, text};
+use crate::output::{finish, log, print, text};
 use crate::runtime::block_on;
 
 /// `context` is set if this process is the runner behind a front.
@@ -25,7 +25,7 @@ pub(crate) fn run(
 ) -> Result<ExitStatus, Failure> {
     let plan = RunPlan::check(args).map_err(Failure::Flags)?;
     if plan.args.explain {
-        stray::warn(&plan.lock.names);
+        plan.lock.warnings.iter().for_each(|warning| log(warning));
         return finish(print(&explain::run(store, &plan).map_err(Failure::usage)?), 0);
     }
     child::find_program(&plan.command[0]).map_err(|(code, why)| Failure::Exit(code, why))?;

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use super::args::RunArgs;
-use crate::child::StopPolicy;
+use crate::child::{OnLost, StopPolicy};
+use crate::lock::numbers;
 use crate::lock::process_info::ProcessInfo;
 use crate::lock::request::{LockRequest, MAX_TTL};
 use crate::once::Once;
@@ -30,7 +31,21 @@ impl RunPlan {
         let mut info = ProcessInfo::this_process(&program, args.on_ask.is_some());
         // An inner run could outlive such a hold, so it must not re-enter it.
         info.process.take_if(|_| args.leave_running);
+        if args.campaign && args.on_lost == OnLost::Ignore {
+            return Err(
+                "--campaign restarts a command that was stopped, but --on-lost ignore stops nothing: \
+                        use --on-lost term"
+                    .into(),
+            );
+        }
+        if args.campaign {
+            args.lock.wait.get_or_insert(Duration::MAX);
+        }
         let mut lock = LockRequest::check(&args.lock, info)?;
+        if args.numbered {
+            numbers::check(&lock)?;
+            lock.is_numbered = true;
+        }
         let once = once(&args.once, &lock)?;
         lock.note_retention = once.as_ref().map_or(Duration::ZERO, |once| once.per);
         let policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;

@@ -16,7 +16,7 @@ use crate::child::{
     self, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext, SignalEvent, Signals,
 };
 use crate::exit::{self, ExitStatus, Failure};
-use crate::lock::acquire::{acquire_locks, register, termination_status, unless_terminated};
+use crate::lock::acquire::{acquire_again, acquire_locks, register, termination_status, unless_terminated};
 use crate::lock::ask_listener::{AskListener, ReleaseRequest};
 use crate::lock::environment::{self, Variables};
 use crate::lock::held::{
@@ -24,6 +24,7 @@ use crate::lock::held::{
     renewal_change,
 };
 use crate::lock::reporter::Reporter;
+use crate::lock::{enclosing, numbers};
 use crate::once::{self, PastRun, RecordOutcome, SlotState};
 use crate::output::json::{millis, with_mode};
 use crate::output::text;
@@ -40,7 +41,7 @@ pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> 
         let file = child::open_descriptor(number).map_err(|error| failure(exit::USAGE, error))?;
         reporter.copy_events_to(file).map_err(|error| failure(exit::FAILURE, error))?;
     }
-    reporter.warn_about_names(&plan.lock.names);
+    reporter.warn_about(&plan.lock);
     if !environment::lists_fit(&plan.lock.names) {
         reporter.progress(
             "too many names for the environment: LEASEHOLD_NAMES, _TOKENS and _OWNERS are not set; \
@@ -57,22 +58,43 @@ async fn acquire_and_run(
     context: RunnerContext,
     reporter: &Reporter,
 ) -> ExitStatus {
-    let (signals, locks, guard) = match acquire_locks(store, &plan.lock, reporter, context.front).await {
-        Ok(acquired) => acquired,
-        Err(status) => return status,
-    };
-    let run = Run {
-        plan,
-        reporter,
-        signals,
-        locks,
-        slot: None,
-        terminated: None,
-        break_lookup: None,
-        leftovers: Vec::new(),
-        front_is_gone: false,
-    };
-    run.execute(guard, context.group, context.stdin).await
+    let (mut signals, locks, mut guard) =
+        match acquire_locks(store, &plan.lock, reporter, context.front).await {
+            Ok(acquired) => acquired,
+            Err(status) => return status,
+        };
+    if !plan.args.campaign {
+        let mut run = Run::new(plan, reporter, &mut signals, &locks);
+        return run.execute(guard, context.group, context.stdin).await;
+    }
+    let mut has_run = false;
+    loop {
+        let mut run = Run::new(plan, reporter, &mut signals, &locks);
+        let status = match context.stdin.try_clone() {
+            Ok(stdin) => run.execute(guard, context.group, stdin).await,
+            Err(error) => run.give_up(guard, &child::cannot_start(&error)).await,
+        };
+        // What keeps a command from starting again is a passing fault.
+        let is_interrupted = run.ending == Ending::Lost || run.ending == Ending::NotStarted && has_run;
+        if !is_interrupted || run.terminated.is_some() || run.was_told_to_stop {
+            return status;
+        }
+        has_run = true;
+        let message = format!("campaigning for {} again", text::names(&plan.lock.names));
+        reporter.event("campaigning", json!({}), Some(message));
+        guard = match acquire_again(&locks, &plan.lock, reporter, &mut signals).await {
+            Ok(guard) => guard,
+            Err(status) => return status,
+        };
+    }
+}
+
+/// Why a run ended, which its exit code does not show: the command may use the same codes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Finished,
+    Lost,
+    NotStarted,
 }
 
 /// How the command finished.
@@ -89,7 +111,7 @@ struct Outcome {
 struct Run<'a> {
     plan: &'a RunPlan,
     reporter: &'a Reporter,
-    signals: Signals,
+    signals: &'a mut Signals,
     locks: Locks,
     /// The `--once-per` run to record.
     slot: Option<once::PendingRun>,
@@ -101,16 +123,35 @@ struct Run<'a> {
     break_lookup: Option<BreakLookup>,
     /// Whether the front died before the command finished.
     front_is_gone: bool,
+    /// Whether a termination signal arrived while the command ran.
+    was_told_to_stop: bool,
+    ending: Ending,
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    fn new(plan: &'a RunPlan, reporter: &'a Reporter, signals: &'a mut Signals, locks: &Locks) -> Self {
+        Self {
+            plan,
+            reporter,
+            signals,
+            locks: locks.clone(),
+            slot: None,
+            terminated: None,
+            break_lookup: None,
+            leftovers: Vec::new(),
+            front_is_gone: false,
+            was_told_to_stop: false,
+            ending: Ending::Finished,
+        }
+    }
+
     /// Does everything from the grant to the release.
-    async fn execute(mut self, guard: GuardSet, group: Option<i32>, stdin: OwnedFd) -> ExitStatus {
+    async fn execute(&mut self, guard: GuardSet, group: Option<i32>, stdin: OwnedFd) -> ExitStatus {
         let granted_at = clock::now();
         self.report_acquired(&guard);
         if let Some(once) = &self.plan.once {
             let lookup = once::check_slot(once, &self.locks, &guard.guards()[0], granted_at);
-            match unless_terminated(&mut self.signals, lookup).await {
+            match unless_terminated(self.signals, lookup).await {
                 Ok(Ok(SlotState::Pending(slot))) => self.slot = Some(slot),
                 Ok(Ok(SlotState::Done(past))) => return self.skip(guard, &past).await,
                 Ok(Err(error)) => {
@@ -156,6 +197,10 @@ impl Run<'_> {
             Ok(guardian) => guardian,
             Err(error) => return self.give_up(guard, &child::cannot_start(&error)).await,
         };
+        // The next command of a campaign needs them. Otherwise, a failure only delays the end of a pipe.
+        if !self.plan.args.campaign {
+            let _ = child::release_stdio();
+        }
         let outcome = match self.supervise(&guard, guardian, config.deadline, changed).await {
             Ok(outcome) => outcome,
             Err(why) => return self.give_up(guard, &why).await,
@@ -256,6 +301,7 @@ impl Run<'_> {
     }
 
     fn forward(&mut self, guardian: &GuardianHandle, event: SignalEvent, started: bool) {
+        self.was_told_to_stop |= termination_status(event).is_some();
         match event {
             // Terminal signals sent before the command started did not reach it.
             SignalEvent::Signal(number, from_terminal) => {
@@ -310,7 +356,7 @@ impl Run<'_> {
     }
 
     /// Records the run, waits for `--hold-at-least`, and releases the locks.
-    async fn finish(mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> ExitStatus {
+    async fn finish(&mut self, guard: GuardSet, mut outcome: Outcome, granted_at: Instant) -> ExitStatus {
         let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.status };
         if let Some(slot) = self.slot.take().filter(|_| outcome.executed && !outcome.lost) {
             code = self.record(&slot, &guard.guards()[0], code, &mut outcome).await;
@@ -320,7 +366,7 @@ impl Run<'_> {
             code = status;
         } else if !outcome.lost && clock::now() < until {
             let lost = guard.lost();
-            let hold = unless_terminated(&mut self.signals, clock::timeout_at(until, lost));
+            let hold = unless_terminated(self.signals, clock::timeout_at(until, lost));
             match hold.await {
                 Ok(None) => {}
                 Ok(Some((name, why))) => {
@@ -331,6 +377,9 @@ impl Run<'_> {
             }
         }
         self.release(guard, &mut outcome).await;
+        if outcome.lost && !outcome.timed_out {
+            self.ending = Ending::Lost;
+        }
         if outcome.lost { exit::LOST.into() } else { code }
     }
 
@@ -357,7 +406,7 @@ impl Run<'_> {
     }
 
     /// Reports the earlier run, releases the lock, and returns that run's exit code.
-    async fn skip(self, guard: GuardSet, past: &PastRun) -> ExitStatus {
+    async fn skip(&self, guard: GuardSet, past: &PastRun) -> ExitStatus {
         if let (Some(once), [name, ..]) = (&self.plan.once, &self.plan.lock.names[..]) {
             self.reporter.already_ran(past.record.json(), past.message(once, name), past.needs_attention());
         }
@@ -473,15 +522,31 @@ impl Run<'_> {
     }
 
     /// Releases the locks and reports why the command did not start.
-    async fn give_up(self, guard: GuardSet, why: &str) -> ExitStatus {
+    async fn give_up(&mut self, guard: GuardSet, why: &str) -> ExitStatus {
+        self.ending = Ending::NotStarted;
         let _ = guard.unlock().await;
         self.reporter.failed(why, exit::FAILURE)
     }
 
+    /// The guards of the locks that the user named, and the numbers of their permits.
+    fn split<'g>(&self, guard: &'g GuardSet) -> (&'g [Guard], Vec<u32>) {
+        let (named, rest) = guard.guards().split_at(self.plan.lock.names.len());
+        (named, numbers::of(rest))
+    }
+
     fn environment(&self, guard: &GuardSet) -> Variables {
-        let grants = guard.guards().iter().map(|guard| (guard.fencing_token(), guard.claim_id()));
+        let (lock, (named, numbers)) = (&self.plan.lock, self.split(guard));
+        let grants = named.iter().map(|guard| (guard.fencing_token(), guard.claim_id()));
         let mut variables = environment::for_locks(&self.plan.lock.names, grants);
         variables.push(("LEASEHOLD_TTL_MS", Some(self.plan.lock.ttl.as_millis().to_string().into())));
+        if lock.is_numbered {
+            let numbers: Vec<_> = numbers.iter().map(u32::to_string).collect();
+            variables.push(("LEASEHOLD_PERMIT_NUMBER", Some(numbers.join(",").into())));
+        }
+        // With --leave-running, the locks do not wait for inner runs.
+        let awaiting = if self.plan.args.leave_running { &[] } else { named };
+        let inherited = lock.enclosing.for_command(lock.owner.as_ref(), awaiting);
+        variables.push((enclosing::VARIABLE, inherited.map(Into::into)));
         variables
     }
 
@@ -495,10 +560,14 @@ impl Run<'_> {
 
     fn report_acquired(&self, guard: &GuardSet) {
         let ttl = millis(self.plan.lock.ttl);
-        for guard in guard.guards() {
+        let (named, numbers) = self.split(guard);
+        for guard in named {
             let (token, owner) = (guard.fencing_token().get(), guard.claim_id().to_string());
-            let details =
+            let mut details =
                 self.details(guard.name(), json!({ "token": token, "owner": owner, "ttl_ms": ttl }));
+            if self.plan.lock.is_numbered {
+                details["numbers"] = json!(numbers);
+            }
             self.reporter.event("acquired", with_mode(details, self.plan.lock.mode), None);
         }
     }
@@ -515,7 +584,11 @@ impl Run<'_> {
         let (word, message) = describe_release(reply);
         let message = message.filter(|_| !loss_is_known);
         let message = message.map(|what| format!("the lock {name} {what} at release"));
-        self.reporter.event("released", self.details(name, json!({ "answer": word })), message);
+        if !self.plan.lock.is_numbered || self.plan.lock.names.contains(name) {
+            self.reporter.event("released", self.details(name, json!({ "answer": word })), message);
+        } else if let Some(message) = message {
+            self.reporter.note(&message);
+        }
     }
 }
 

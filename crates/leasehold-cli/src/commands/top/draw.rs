@@ -200,7 +200,9 @@ fn list(buffer: &mut Buffer, layout: &Layout, top: &Top, palette: Palette, now: 
     if top.rows.is_empty() {
         let why =
             if top.filter.is_empty() { "no Leasehold locks found" } else { "nothing matches the filter" };
-        line(buffer, Rect { height: layout.rows.height.min(1), ..layout.rows }, &[Span::styled(why, FAINT)]);
+        for (text, area) in [why].into_iter().chain(top.omitted).zip(layout.rows.rows()) {
+            line(buffer, area, &[Span::styled(text, FAINT)]);
+        }
     }
     let shown = top.rows.iter().enumerate().skip(top.offset);
     for ((at, name), area) in shown.zip(layout.rows.rows()) {

@@ -75,6 +75,7 @@ pub(crate) async fn run(store: &str, args: &TopArgs) -> Result<u8, Failure> {
     // Poll before taking over the screen, so that a failure is an ordinary error message.
     let (first, _) = poll(locks.clone(), pattern.clone(), None).await?;
     let mut top = Top::new(&locks.location(), args.interval, locks.guarantees().knows_waiters);
+    top.omitted = crate::inspect::omitted(&locks);
     top.update(first, None, clock::now());
     let is_plain = anstream::AutoStream::choice(&stdout()) == anstream::ColorChoice::Never;
     let palette = if is_plain { Palette::Plain } else { Palette::Coloured };

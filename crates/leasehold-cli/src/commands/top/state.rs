@@ -85,6 +85,8 @@ pub(super) struct Top {
     pub(super) store: String,
     pub(super) interval: Duration,
     pub(super) knows_waiters: bool,
+    /// What the store does not list.
+    pub(super) omitted: Option<&'static str>,
     pub(super) tracker: Tracker,
     /// The locks that match the filter, in display order.
     pub(super) rows: Vec<Name>,
@@ -117,6 +119,7 @@ impl Top {
             store: escaped(store),
             interval,
             knows_waiters,
+            omitted: None,
             tracker: Tracker::default(),
             rows: Vec::new(),
             waiters: 0,

@@ -1,0 +1,45 @@
+//! What a run passes on to the runs inside it: its owner, and the holds that last until they exit.
+
+use leasehold::{Guard, Owner};
+use serde::{Deserialize, Serialize};
+
+use crate::child;
+
+pub(crate) const VARIABLE: &str = "LEASEHOLD_ENCLOSING";
+/// Inner runs publish the holds in their records, which have 4,096 bytes for everything.
+const MAX_HOLDS_BYTES: usize = 1_024;
+
+/// A lock's name and the fencing token of one of its holders.
+pub(crate) type Hold = (String, u64);
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Enclosing {
+    owner: Option<String>,
+    /// Outermost first.
+    pub(crate) holds: Vec<Hold>,
+}
+
+impl Enclosing {
+    /// That of this process. The variable does not count in a process that has outlived or left its run.
+    pub(crate) fn inherited() -> Self {
+        let text = std::env::var(VARIABLE).ok().filter(|_| !child::enclosing_runners().is_empty());
+        text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    }
+
+    pub(crate) fn owner(&self) -> Option<Owner> {
+        Owner::existing(self.owner.as_deref()?).ok()
+    }
+
+    /// The variable's value for a command that runs under `guards`. Holds that do not fit are left out.
+    pub(crate) fn for_command(&self, owner: Option<&Owner>, guards: &[Guard]) -> Option<String> {
+        let own = guards.iter().filter_map(|guard| {
+            Some((std::str::from_utf8(guard.name().as_bytes()).ok()?.to_owned(), guard.fencing_token().get()))
+        });
+        let mut bytes = 0;
+        let holds = self.holds.iter().cloned().chain(own).take_while(|hold| {
+            bytes += serde_json::to_string(hold).map_or(0, |text| text.len() + 1);
+            bytes <= MAX_HOLDS_BYTES
+        });
+        serde_json::to_string(&Self { owner: owner.map(Owner::to_string), holds: holds.collect() }).ok()
+    }
+}

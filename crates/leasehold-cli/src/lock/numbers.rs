@@ -1,0 +1,81 @@
+//! Gives each permit a number that no other holder has, for `run --numbered`.
+//!
+//! Number `i` of `NAME` is the mutex `NAME:permit:i`, held and released with the permit. There are as many
+//! numbers as permits, so one is free for each, except while a former holder's is being released or expires.
+
+use std::time::Duration;
+
+use leasehold::clock::{self, Instant};
+use leasehold::{Error, Guard, GuardSet, Locks, Mode, Name};
+
+use super::request::LockRequest;
+
+/// Each number below a free one costs a request.
+const MAX_NUMBERS: u32 = 1_000;
+const SEPARATOR: &str = ":permit:";
+/// Even a run that does not wait allows this long for a release in flight.
+const MIN_WAIT: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+
+fn name_of(lock: &Name, number: u32) -> Vec<u8> {
+    [lock.as_bytes(), format!("{SEPARATOR}{number}").as_bytes()].concat()
+}
+
+/// The error is a usage message.
+pub(crate) fn check(lock: &LockRequest) -> Result<(), String> {
+    match (lock.mode, &lock.names[..]) {
+        (Mode::Permit { of, .. }, _) if of > MAX_NUMBERS => {
+            Err(format!("--numbered allows at most --permits {MAX_NUMBERS}"))
+        }
+        (Mode::Permit { of, .. }, [name]) => Name::new(name_of(name, of - 1))
+            .map(drop)
+            .map_err(|_| format!("the name is too long for --numbered, which appends {SEPARATOR}{}", of - 1)),
+        (Mode::Permit { .. }, _) => Err("--numbered takes exactly one lock".into()),
+        _ => Err("--numbered needs --permits N, and then gives a number from 0 to N-1".into()),
+    }
+}
+
+/// Adds the lowest free numbers to the guard of the permits. Returns false if too few are free by `deadline`.
+pub(super) async fn take(
+    locks: &Locks,
+    lock: &LockRequest,
+    guard: &mut GuardSet,
+    deadline: Instant,
+) -> Result<bool, Error> {
+    let (Mode::Permit { count, of }, [name]) = (lock.mode, &lock.names[..]) else { return Ok(true) };
+    let deadline = deadline.max(clock::now().plus(MIN_WAIT));
+    let (mut taken, mut pause) = (0, MIN_PAUSE);
+    loop {
+        for number in 0..of {
+            match locks.mutex(name_of(name, number)).options(lock.options.clone()).try_lock().await {
+                Ok(Some(number)) => {
+                    guard.push(number);
+                    taken += 1;
+                }
+                Ok(None) => {}
+                Err(error) if lock.waits_for_store && error.is_transient() && clock::now() < deadline => {
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+            if taken == count {
+                return Ok(true);
+            }
+        }
+        if clock::now() >= deadline {
+            return Ok(false);
+        }
+        clock::sleep(pause).await;
+        pause = (pause * 2).min(MAX_PAUSE);
+    }
+}
+
+/// The numbers that these guards stand for, in ascending order.
+pub(crate) fn of(guards: &[Guard]) -> Vec<u32> {
+    let number =
+        |guard: &Guard| String::from_utf8_lossy(guard.name().as_bytes()).rsplit(':').next()?.parse().ok();
+    let mut numbers: Vec<u32> = guards.iter().filter_map(number).collect();
+    numbers.sort_unstable();
+    numbers
+}
