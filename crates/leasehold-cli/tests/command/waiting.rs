@@ -45,6 +45,7 @@ fn endless_wait_reports_and_outlasts_a_full_store() {
     server.cli(&["SET", "x", "held by another library"]);
     let mut child = env.spawn(["run", "x", "--", "echo", "ran"]);
     expect_line(&mut child, "waiting for x");
+    env.await_waiters(1);
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
     server.cli(&["FLUSHALL"]);
     expect_line(&mut child, "waiting for the store: the server's memory is full");
