@@ -24,6 +24,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("README.md", "sh", 1),
     // Needs the reader's database.
     ("docs/command.md", "sh,shown", 1),
+    ("docs/credentials.md", "sh,shown", 1),
     // Output that depends on timing.
     ("docs/inspecting.md", "console,shown", 1),
     // Run by the multi-user and terminal tests.
