@@ -27,7 +27,8 @@ pub enum RunOutcome<T> {
     Finished(T),
     /// The work finished, but the lock had been lost by its release. Another holder may have overlapped it.
     Unprotected(T),
-    /// The lock was lost, and the work was dropped before it finished. Blocking work is never cancelled.
+    /// The lock was lost, and the work was dropped before it finished. Blocking work is cancelled only
+    /// before it begins.
     Cancelled(Loss),
 }
 

@@ -8,6 +8,9 @@ use crate::api::run::unless;
 use crate::clock::Clock;
 use crate::clock::task::shielded;
 
+/// How long a sleep lasts that begins after the request.
+const SHORTEST_SLEEP: Duration = Duration::from_millis(1);
+
 /// Tells the work of [`Election::run_gracefully`](crate::Election::run_gracefully) that the shutdown has
 /// begun. Clones can go to other tasks: for them, the end of the term is a request too.
 ///
@@ -52,6 +55,10 @@ impl Stop {
     /// # Cancel safety
     /// Safe: it only waits.
     pub async fn sleep(&self, span: Duration) {
+        // A loop that ignores the request must still let the end of the grace period cancel it.
+        if self.is_requested() {
+            return self.clock.sleep(span.min(SHORTEST_SLEEP)).await;
+        }
         let _either = unless(self.requested(), self.clock.sleep(span)).await;
     }
 }

@@ -171,6 +171,18 @@ async fn shutdown_lets_a_step_finish_within_the_grace_period() {
 }
 
 #[tokio::test]
+async fn grace_period_ends_work_that_only_sleeps() {
+    let world = World::new();
+    let (election, clock) = (world.locks().election("leader"), world.locks().clock().clone());
+    let run = election.run_gracefully(clock.sleep(secs(5)), ms(20), async |_term, stop| {
+        for _ in 0..1000 {
+            stop.sleep(secs(1)).await;
+        }
+    });
+    assert_eq!(world.until(Box::pin(run)).await.unwrap(), None);
+}
+
+#[tokio::test]
 async fn graceful_leader_has_a_second_term_unless_it_is_stopping() {
     let (world, steps) = (World::new(), Arc::default());
     let leader = Periodic::start(&world, &steps, 20);

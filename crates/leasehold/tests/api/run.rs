@@ -25,6 +25,12 @@ async fn finished_work_is_told_from_cancelled_work_and_keeps_its_result() {
     assert_eq!(locks.mutex("b").lock().unwrap().run(|_| 17), RunOutcome::Finished(17));
     assert_eq!(locks.mutex("b").lock().unwrap().run(|_| lose()), RunOutcome::Unprotected(true));
     assert_eq!(locks.all(["a", "b"]).lock().unwrap().run(|_| lose()), RunOutcome::Unprotected(true));
+    let guard = locks.mutex("b").lock().unwrap();
+    assert!(lose() && guard.extend(secs(60)).is_err());
+    assert!(matches!(guard.run(|_| 17), RunOutcome::Cancelled(_)));
+    let guards = locks.all(["a", "b"]).lock().unwrap();
+    assert!(lose() && guards.extend(secs(60)).is_err());
+    assert!(matches!(guards.run(|_| 17), RunOutcome::Cancelled(_)));
 
     let world = World::new();
     let guard = world.locks().mutex("a").max_hold(secs(5)).lock().await.unwrap();

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+
 use super::executor::block_on;
 use crate::api::run::RunOutcome;
 use crate::clock::Instant;
@@ -110,10 +112,10 @@ impl Guard {
     }
 
     /// Runs `work` and releases the lock; see [`Guard::run`](crate::Guard::run). A thread cannot be
-    /// cancelled, so there is always a result.
+    /// cancelled, so there is a result unless the lock was lost before `work` could begin.
     pub fn run<T>(self, work: impl FnOnce(&Self) -> T) -> RunOutcome<T> {
-        let output = work(&self);
-        RunOutcome::new(Ok(output), block_on(self.0.unlock_after_work()))
+        let output = self.0.lost().now_or_never().map_or_else(|| Ok(work(&self)), Err);
+        RunOutcome::new(output, block_on(self.0.unlock_after_work()))
     }
 
     /// Leaves the lock held until it expires.

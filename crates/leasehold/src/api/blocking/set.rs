@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+
 use super::Guard;
 use super::executor::block_on;
 use crate::api::options::{LockOptions, option_methods};
@@ -149,6 +151,10 @@ impl GuardSet {
     }
 
     fn run_naming_loss<T>(self, work: impl FnOnce(&Self) -> T) -> (RunOutcome<T>, Option<Name>) {
+        if let Some((name, loss)) = self.0.lost().now_or_never() {
+            block_on(self.0.unlock_after_work());
+            return (RunOutcome::Cancelled(loss), Some(name));
+        }
         let output = work(&self);
         let lost = block_on(self.0.unlock_after_work());
         (RunOutcome::new(Ok(output), lost.is_none()), lost)
