@@ -101,14 +101,15 @@ impl Layout {
         }
     }
 
-    /// Like [`is_held`](Self::is_held), but also counts the nodes whose loss is admitted. A ring that has
-    /// suffered such a loss releases the rest of the lock.
-    pub(crate) fn is_backed(&self, has: &dyn Fn(usize) -> bool, admits: &dyn Fn(usize) -> bool) -> bool {
-        let is_backed = |part: &Self| part.is_backed(has, admits);
+    /// Like [`is_held`](Self::is_held), but also counts the nodes whose loss is admitted. A ring releases the
+    /// rest of the lock once such losses cost it one side. A node `keeps` the attempt that others have lost.
+    pub(crate) fn is_backed(&self, [has, admits, keeps]: [&dyn Fn(usize) -> bool; 3]) -> bool {
+        let is_backed = |part: &Self| part.is_backed([has, admits, keeps]);
+        let is_lost = |part: &Self| part.any_node(admits) && !part.is_held(keeps);
         match self {
             Self::Node(node) => has(*node) || admits(*node),
             Self::Quorum(parts) => parts.iter().filter(|part| is_backed(part)).count() > parts.len() / 2,
-            Self::Ring(..) => self.is_held(has) || self.any_node(admits),
+            Self::Ring(old, new) => is_backed(old) && is_backed(new) || is_lost(old) || is_lost(new),
         }
     }
 

@@ -233,7 +233,10 @@ impl Reliance {
 
     fn check_backing(&self) {
         let Belief { layout, name, id, .. } = &self.belief;
-        if !layout.is_backed(&|node| self.has_hold(node, |_| true), &|node| self.has_ghost(node)) {
+        let is_lost_elsewhere =
+            |hold: &Hold| STATE.with_borrow(|state| state.ghosts.keys().any(|ghost| ghost.2 == hold.id));
+        let keeps = |node| !self.has_ghost(node) && self.has_hold(node, is_lost_elsewhere);
+        if !layout.is_backed([&|node| self.has_hold(node, |_| true), &|node| self.has_ghost(node), &keeps]) {
             let (machine, left) = (self.machine, self.until().saturating_sub(elapsed()));
             let holds: Vec<_> = backends().iter().map(|backend| backend.holds(name)).collect();
             let detail =
