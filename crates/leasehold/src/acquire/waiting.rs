@@ -89,12 +89,11 @@ pub(crate) fn tolerated_outage(ttl: Duration) -> Duration {
     ttl.max(MIN_TOLERATED_OUTAGE)
 }
 
-/// Whether `error` counts as an outage for a wait with these limits. A rejection does if the wait is endless
-/// and the store has served a claim before: the configuration is right, and a full memory or a rotated
-/// password may soon be fixed.
+/// Whether `error` counts as an outage for a wait with these limits. A rejection with a passing cause does if the
+/// wait is endless and the store has served a claim before, which shows that the configuration is right.
 pub(crate) fn is_outage(keeper: &Keeper, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
     let is_endless = deadline == Instant::FAR && retry.is_some_and(Retry::is_endless);
-    error.is_transient() || error.kind() == ErrorKind::Rejected && is_endless && keeper.has_served()
+    error.is_transient() || error.has_passing_cause() && is_endless && keeper.has_served()
 }
 
 /// When the store stopped serving the claim, and its latest error.

@@ -150,8 +150,9 @@ macro_rules! option_methods {
         /// [`max_wait`](Self::max_wait) or the [`retry`](Self::retry) policy sets a limit. If the store is
         /// still unreachable then, the error says so. `try_lock` never waits.
         ///
-        /// For a wait without a limit, [`Rejected`](crate::ErrorKind::Rejected) also counts as an outage, once
-        /// the store has served any claim of these [`Locks`](crate::Locks). The waiter then queues anew.
+        /// For a wait without a limit, a rejection with a [passing cause](crate::Error::with_passing_cause) also counts as an
+        /// outage, once the store has served any claim of these [`Locks`](crate::Locks).
+        /// The waiter then queues anew.
         ///
         /// # Default
         /// False: locking fails immediately with [`Unavailable`](crate::ErrorKind::Unavailable). A waiter

@@ -85,6 +85,7 @@ struct Inner {
     advice: Option<Cow<'static, str>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
     needs_new_claim: bool,
+    has_passing_cause: bool,
 }
 
 impl Error {
@@ -98,6 +99,7 @@ impl Error {
             advice: None,
             source: None,
             needs_new_claim: false,
+            has_passing_cause: false,
         }))
     }
 
@@ -147,6 +149,28 @@ impl Error {
     /// [`Locks`](crate::Locks) takes a new id by itself, and never returns such an error.
     pub fn needs_new_claim(&self) -> bool {
         self.0.needs_new_claim
+    }
+
+    /// Marks a [rejection](ErrorKind::Rejected) that ends without any change to the program: the store is full,
+    /// or its credentials are being rotated. Candidates and waiters without a limit outlast it.
+    ///
+    /// ```
+    /// use leasehold::{Error, ErrorKind};
+    /// assert!(Error::new(ErrorKind::Rejected, "the disk is full").with_passing_cause().has_passing_cause());
+    /// ```
+    #[must_use]
+    pub fn with_passing_cause(self) -> Self {
+        self.passing_if(true)
+    }
+
+    /// Whether the store has marked this error with [`with_passing_cause`](Self::with_passing_cause).
+    pub fn has_passing_cause(&self) -> bool {
+        self.0.has_passing_cause
+    }
+
+    pub(crate) fn passing_if(mut self, has_passing_cause: bool) -> Self {
+        self.0.has_passing_cause = has_passing_cause;
+        self
     }
 
     /// The error once the claim has a new id, with which a retry may succeed.

@@ -42,7 +42,7 @@ impl Hooks for Full {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         if self.rejects.load(Ordering::SeqCst) {
             self.rejections.fetch_add(1, Ordering::SeqCst);
-            return Err(Error::new(ErrorKind::Rejected, "the store is full"));
+            return Err(Error::new(ErrorKind::Rejected, "the store is full").with_passing_cause());
         }
         self.inner.acquire(claim).await
     }
@@ -89,6 +89,21 @@ async fn rejection_ends_a_first_claim_and_a_limited_wait() {
     errors.push(in_time("a lock", locks.mutex("a").lock()).await.unwrap_err());
     errors.push(in_time("a set", locks.all(["a", "b"]).lock()).await.unwrap_err());
     assert!(errors.iter().all(|error| error.kind() == ErrorKind::Rejected), "{errors:?}");
+}
+
+#[tokio::test]
+async fn lasting_rejection_ends_an_endless_wait_and_frees_the_rest_of_a_set() {
+    let server = RedisServer::start();
+    server.cli(&["HSET", "b", "field", "value"]);
+    let locks = leasehold::connect(&server.url()).await.unwrap();
+    let set = locks.all(["a", "b"]).wait_for_store(true);
+    assert_eq!(in_time("a set", set.lock()).await.unwrap_err().kind(), ErrorKind::Rejected);
+    let election = locks.election("b");
+    assert_eq!(
+        in_time("a campaign", election.run(async |_| ())).await.unwrap_err().kind(),
+        ErrorKind::Rejected
+    );
+    in_time("the rest is free", locks.mutex("a").lock()).await.unwrap();
 }
 
 /// A leader and a standby on `url` outlast a fault, which each logs with `reason`.

@@ -69,7 +69,9 @@ pub(super) fn permission_denied(text: &str, resource: &str) -> Error {
              key write under the prefix"
         )
     };
-    Error::new(ErrorKind::Rejected, format!("Consul denied access: {text}")).advise(advice)
+    Error::new(ErrorKind::Rejected, format!("Consul denied access: {text}"))
+        .passing_if(is_unknown_token(text))
+        .advise(advice)
 }
 
 /// Whether a rate limit rejected the request, which then had no effect.

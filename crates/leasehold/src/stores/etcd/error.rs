@@ -78,6 +78,7 @@ pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
     }
     if has("invalid auth token") || has("auth store is old") {
         let error = Error::new(ErrorKind::Rejected, "etcd no longer accepts the auth token")
+            .with_passing_cause()
             .caused_by(Reason(status));
         return Failure::Unauthenticated(error);
     }
@@ -108,6 +109,7 @@ pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
     if let Some((message, advice)) = rejection(&status, user) {
         let (is_full, is_denied) = (has("space exceeded"), status.code() == Code::PermissionDenied);
         let error = Error::new(ErrorKind::Rejected, message).caused_by(Reason(status)).advise(advice);
+        let error = error.passing_if(is_full || has("authentication failed"));
         return Failure::Final(match (is_full, is_denied) {
             (true, _) => CallError::Full(error),
             (_, true) => CallError::Denied(error),

@@ -74,7 +74,7 @@ pub(super) fn request_failed(error: tokio_postgres::Error) -> Error {
             .advise("unless it is failing over, a proxy sends queries to a standby: connect to the primary"),
         "57014" | "55P03" => Error::new(Unavailable, "the server cancelled the request")
             .advise("is it overloaded, or has another session, such as a restore, locked the tables?"),
-        "53100" => Error::new(Rejected, "the server's disk is full"),
+        "53100" => Error::new(Rejected, "the server's disk is full").with_passing_cause(),
         "42501" if db.message().contains("row-level security") => {
             Error::new(Rejected, "the role lacks a privilege").advise(
                 "row-level security must let it see and change all rows: use policies with USING (true)",
@@ -125,7 +125,8 @@ pub(super) fn login_failed(error: tokio_postgres::Error) -> Error {
         (Some(db), _) if is_temporary(db) && !is_refused_by_pooler(db) => {
             Error::new(Unavailable, "the server does not accept connections now")
         }
-        (Some(_), _) => refused(),
+        // A pooler has one code for all errors.
+        (Some(db), _) => refused().passing_if(matches!(db.code().code().get(..2), Some("28" | "08"))),
         (None, Some(reason)) if reason.to_string() == "password missing" => {
             refused().advise(format!("set {PASSWORD_VARIABLE}, or add ?password_file=FILE"))
         }

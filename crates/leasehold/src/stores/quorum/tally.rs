@@ -225,7 +225,8 @@ impl Tally {
             && self.outcomes.len() - rejections.len() - not_awaited < self.majority
         {
             let message = format!("a majority of the nodes rejected the claim: {}", self.describe(nodes));
-            let error = Error::new(first.kind(), message);
+            let error =
+                Error::new(first.kind(), message).passing_if(rejections.iter().any(Error::has_passing_cause));
             return Err(match first.advice() {
                 Some(advice) => error.advise(advice.to_owned()),
                 None => error,

@@ -136,7 +136,8 @@ impl Rejection {
             }
             _ => rejected("the server rejected the command"),
         };
-        error.caused_by(self)
+        let is_passing = matches!(self.code.as_str(), "NOAUTH" | "WRONGPASS" | "OOM" | "MISCONF");
+        error.passing_if(is_passing).caused_by(self)
     }
 }
 

@@ -28,7 +28,11 @@ pub(super) fn failure(action: &str, source: rusqlite::Error) -> Error {
         Some(ErrorCode::SystemIoFailure) => (Unknown, "the disk or file system failed: see the system's log"),
         _ => (Rejected, "this is a bug in Leasehold, or the file is damaged"),
     };
-    Error::new(kind, format!("cannot {action} the lock database")).caused_by(source).advise(advice)
+    let is_full = source.sqlite_error_code() == Some(ErrorCode::DiskFull);
+    Error::new(kind, format!("cannot {action} the lock database"))
+        .passing_if(is_full)
+        .caused_by(source)
+        .advise(advice)
 }
 
 /// Adds the system's reason if the database is not writable. For a full disk or a file size limit, SQLite

@@ -185,7 +185,9 @@ fn no_master(
     } else {
         ErrorKind::Unavailable
     };
-    Error::new(kind, message)
+    let of_sentinels = reports.values().filter_map(|report| report.as_ref().err());
+    let mut errors = servers.values().filter_map(|(_, error)| error.as_ref()).chain(of_sentinels);
+    Error::new(kind, message).passing_if(errors.any(Error::has_passing_cause))
 }
 
 /// Connects to a server and verifies that it is a master.
