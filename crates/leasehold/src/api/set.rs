@@ -14,14 +14,14 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::unconstrained;
 
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::{OUTAGE_RETRY_DELAY, tolerated_outage};
+use crate::acquire::waiting::{Callback, OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
 use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::Instant;
 use crate::clock::collections::{HashMap, HashSet};
-use crate::observe::BusyReport;
+use crate::observe::{BusyReport, log_failed_claim};
 use crate::store::lease::{Loss, Status};
 use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, Name, Released, Result};
 
@@ -210,7 +210,7 @@ impl MutexSet {
                     Busy(None, BusyReport::default())
                 }
                 (Some(error), _) => {
-                    if waited && is_outage(&error) && self.tolerates(&mut outage, deadline) {
+                    if waited && is_outage(&error) && self.tolerates(&error, &mut outage, deadline) {
                         join(self.outage_delay(deadline), release_all(tried.surplus)).await;
                         release_from_first_lost(&mut held).await;
                         continue;
@@ -236,7 +236,7 @@ impl MutexSet {
                     held.push(guard);
                 }
                 Ok(Err(report)) => break Ok(Busy(name, report)),
-                Err(error) if is_outage(&error) && self.tolerates(&mut outage, deadline) => {
+                Err(error) if is_outage(&error) && self.tolerates(&error, &mut outage, deadline) => {
                     self.outage_delay(deadline).await;
                 }
                 Err(error) => break Err(error),
@@ -260,12 +260,20 @@ impl MutexSet {
 
     /// Whether a waiting set retries during an outage. It does for as long as a single waiter
     /// does. With `wait_for_store`, the wait that failed has already used all the time there is.
-    fn tolerates(&self, outage: &mut Option<Instant>, deadline: Instant) -> bool {
-        let now = self.template.clock().now();
+    fn tolerates(&self, error: &Error, outage: &mut Option<Instant>, deadline: Instant) -> bool {
+        let (now, options, is_new) = (self.template.clock().now(), &self.template.options, outage.is_none());
         let since = *outage.get_or_insert(now);
-        let is_out_of_time =
-            now >= deadline || now.since(since) > tolerated_outage(self.template.options.ttl);
-        !is_out_of_time && !self.template.options.wait_for_store
+        let is_out_of_time = now >= deadline || now.since(since) > tolerated_outage(options.ttl);
+        let tolerates = !is_out_of_time && !options.wait_for_store;
+        if tolerates && is_new {
+            if let Some(name) = error.name().or_else(|| self.names.iter().flatten().next()) {
+                log_failed_claim(name, error);
+            }
+            if let Some(Callback(callback)) = &options.on_outage {
+                callback(error);
+            }
+        }
+        tolerates
     }
 
     async fn outage_delay(&self, deadline: Instant) {

@@ -8,7 +8,7 @@ use leasehold::{DEFAULT_TTL, Election, Guard, LockOptions, Locks, Name, blocking
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::common::{memory, secs};
+use crate::common::{memory, ms, secs};
 
 /// Work that panics if two leaders do it at once.
 #[derive(Clone)]

@@ -77,6 +77,21 @@ async fn endless_waiters_of_every_kind_outlast_rejections() {
 }
 
 #[tokio::test]
+async fn set_reports_an_outage_that_it_meets_between_its_waits() {
+    let (store, locks) = locks_over(Hooked(Full::default()));
+    let (held, has_reported) = (locks.mutex("a").lock().await.unwrap(), Arc::new(AtomicBool::new(false)));
+    let reported = has_reported.clone();
+    let set = locks.all(["a", "b"]).on_outage(move |_| reported.store(true, Ordering::SeqCst));
+    let waiter = tokio::spawn(async move { set.lock().await.map(drop) });
+    until("it is queued", || async { view_of(&store.inner, "a").await.waiters == 1 }).await;
+    store.rejects.store(true, Ordering::SeqCst);
+    drop(held);
+    until_true("it reports", || has_reported.load(Ordering::SeqCst)).await;
+    store.rejects.store(false, Ordering::SeqCst);
+    in_time("the set", waiter).await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn rejection_ends_a_first_claim_and_a_limited_wait() {
     let (store, locks) = locks_over(Hooked(Full::default()));
     let election = locks.election("a");
