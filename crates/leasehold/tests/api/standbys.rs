@@ -118,7 +118,7 @@ async fn lasting_rejection_ends_an_endless_wait_and_frees_the_rest_of_a_set() {
         in_time("a campaign", election.run(async |_| ())).await.unwrap_err().kind(),
         ErrorKind::Rejected
     );
-    in_time("the rest is free", locks.mutex("a").lock()).await.unwrap();
+    drop(in_time("the rest is free", locks.mutex("a").lock()).await.unwrap());
 }
 
 /// A leader and a standby on `url` outlast a fault, which each logs with `reason`.
