@@ -125,6 +125,10 @@ impl Backend {
 /// The request for a server with other process ids, which may be slow.
 fn adapted(exchange: &Exchange) -> Vec<u8> {
     let Some((b'Q', sql)) = next_message(&mut &exchange.request[..]) else { return exchange.request.clone() };
+    if contains(&exchange.reply, "ROLLBACK") {
+        // The request that aborted the transaction was refused by a fault, and is not on the tape.
+        return message(b'Q', b"ROLLBACK\0");
+    }
     let sql = String::from_utf8_lossy(sql).replace("_timeout = ", "_timeout = 9999").replace("'1800'", "'0'");
     message(b'Q', sql.replace(&format!("pg_backend_pid() = {} ", exchange.session), "true ").as_bytes())
 }
