@@ -1,8 +1,8 @@
 //! Detects nested runs that wait for each other, such as `run a -- run b` and `run b -- run a`.
 //!
 //! The library's detection does not fit: an owner does one thing at a time, but a run may start many inner runs
-//! at once. Instead, each inner run publishes the holds that enclose it. While it waits, none of them ends. Nor
-//! do those around any waiter for them, and so on. It is a deadlock if such holds exclude the inner run itself.
+//! at once. Instead, each inner run publishes the holds that enclose it. While it waits, none of them is expected
+//! to end. Nor are those around any waiter for them, and so on. It is a deadlock if such holds exclude the inner run itself.
 //!
 //! As in the library, a search follows only older waiters, so that only the last member of a cycle gives up, and
 //! a second search confirms the result.

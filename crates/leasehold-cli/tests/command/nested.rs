@@ -91,6 +91,10 @@ fn wait_that_the_script_can_end_only_gets_a_warning() {
         format!(
             "x=b; read < <(exec $L hold $x --parent $$); h=$!; ({queued}; kill $h) & $L run $x -- echo ran; :"
         ),
+        // A script that was itself started with & ignores SIGINT, like its background jobs.
+        format!(
+            "trap '' INT; x=c; $L hold $x --parent $$ --detach >/dev/null; $L run $x -- echo ran & {queued}"
+        ),
     ] {
         assert!(env.expect(&script, 0, "ran\n").contains("warning: "), "{script}");
     }

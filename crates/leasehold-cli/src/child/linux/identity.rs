@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
 
 use nix::sys::signal::{SIGINT, SIGTSTP};
 use nix::unistd::{User, geteuid};
 
 use super::helper::GUARDIAN;
-use super::procfs::{own_pid, parent, start_time, stat};
+use super::procfs::{children_of, own_pid, parent, start_time, stat};
 use super::signals::ignores;
 use crate::child::role::Relation;
 
@@ -42,7 +43,24 @@ pub(crate) fn relation_to(process: &str) -> Option<Relation> {
         let is_behind = stat(job).is_some_and(|job| job.foreground > 0 && job.foreground != job.group);
         is_behind && ignores(shell, SIGTSTP) || ignores(job, SIGINT) && !ignores(line[at], SIGINT)
     };
-    Some(if line[..=at].windows(2).any(is_background) { Relation::Background } else { Relation::Awaited })
+    let is_awaited =
+        !line[..=at].windows(2).any(is_background) && (at == 0 || waits_only_for(line[at], line[at - 1]));
+    Some(if is_awaited { Relation::Awaited } else { Relation::Background })
+}
+
+/// Whether `parent` is blocked until its only child exits. One that is still running gets a moment to block.
+fn waits_only_for(parent: i32, child: i32) -> bool {
+    for _ in 0..100 {
+        if children_of(parent) != [child] {
+            break;
+        }
+        match fs::read_to_string(format!("/proc/{parent}/wchan")).as_deref() {
+            Ok("0") => pollster::block_on(leasehold::clock::sleep(Duration::from_millis(10))),
+            Ok(function) => return function.starts_with("do_wait") && children_of(parent) == [child],
+            Err(_) => break,
+        }
+    }
+    false
 }
 
 /// Like [`own_identity`], for any process.
