@@ -152,13 +152,20 @@ async fn lock_and_number(
     reporter: &Reporter,
     started: Instant,
 ) -> Result<Option<GuardSet>, Error> {
-    let Some(mut guard) = lock_all(locks, lock, reporter, started).await? else { return Ok(None) };
-    if lock.is_numbered && !numbers::take(locks, lock, &mut guard, lock.deadline(started)).await? {
+    let deadline = lock.deadline(started);
+    let guard = loop {
+        let Some(mut guard) = lock_all(locks, lock, reporter, started).await? else { return Ok(None) };
+        if !lock.is_numbered || numbers::take(locks, lock, &mut guard, reporter, deadline).await? {
+            break guard;
+        }
         let _ = guard.unlock().await;
-        let name = text::names(&lock.names);
-        reporter.busy(None, format!("{name} has a free permit, but its numbers are still held"));
-        return Ok(None);
-    }
+        // Otherwise the permit was lost, and the run queues again.
+        if clock::now() >= deadline {
+            let name = text::names(&lock.names);
+            reporter.busy(None, format!("{name} has a free permit, but its numbers are still held"));
+            return Ok(None);
+        }
+    };
     if !lock.quiet.grant {
         let took = text::brief(clock::now().since(started));
         reporter.note(&format!("acquired {} after {took}", text::names(&lock.names)));

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, Guard, GuardSet, Locks, Mode, Name};
+use leasehold::{Error, Guard, GuardSet, Locks, Mode, Name, Status};
 
+use super::reporter::Reporter;
 use super::request::LockRequest;
 
 /// Each number below a free one costs a request.
@@ -36,15 +37,18 @@ pub(crate) fn check(lock: &LockRequest) -> Result<(), String> {
     }
 }
 
-/// Adds the lowest free numbers to the guard of the permits. Returns false if too few are free by `deadline`.
+/// Adds the lowest free numbers to the guard of the permits. Returns false if too few are free by `deadline`,
+/// or if the guard is lost.
 pub(super) async fn take(
     locks: &Locks,
     lock: &LockRequest,
     guard: &mut GuardSet,
+    reporter: &Reporter,
     deadline: Instant,
 ) -> Result<bool, Error> {
     let (Mode::Permit { count, of }, [name]) = (lock.mode, &lock.names[..]) else { return Ok(true) };
-    let deadline = deadline.max(clock::now().plus(MIN_WAIT));
+    let mut report_at = clock::now().plus(MIN_WAIT);
+    let deadline = deadline.max(report_at);
     let (mut taken, mut pause) = (0, MIN_PAUSE);
     loop {
         for number in 0..of {
@@ -60,11 +64,15 @@ pub(super) async fn take(
                 Err(error) => return Err(error),
             }
             if taken == count {
-                return Ok(true);
+                return Ok(guard.status() != Status::Lost);
             }
         }
-        if clock::now() >= deadline {
+        if clock::now() >= deadline || guard.status() == Status::Lost {
             return Ok(false);
+        }
+        if clock::now() >= report_at {
+            report_at = Instant::FAR;
+            reporter.progress(&format!("waiting for a number of {name}: a former holder still has it"));
         }
         clock::sleep(pause).await;
         pause = (pause * 2).min(MAX_PAUSE);

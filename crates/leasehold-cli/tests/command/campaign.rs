@@ -75,3 +75,25 @@ fn campaign_needs_a_command_that_is_stopped() {
     let errors = TestEnv::new().expect("$L run --campaign --on-lost IGNORE x -- true", 64, "");
     assert!(errors.contains("use --on-lost term"), "{errors}");
 }
+
+#[test]
+fn campaign_goes_on_after_a_reload() {
+    let env = TestEnv::new();
+    let script = "trap 'echo reloading' HUP; echo $LEASEHOLD_TOKEN; while :; do sleep 0.1; done";
+    let mut leader = env.start(&["--campaign", "--ttl", "5s"], script);
+    leader.signal(Signal::HUP);
+    assert_eq!(next_line(&mut leader), "reloading");
+    env.break_now(&leader.first_line, "test");
+    assert!(!next_line(&mut leader).is_empty());
+    leader.terminate();
+}
+
+#[test]
+fn finished_command_is_not_repeated_after_a_loss_during_hold_at_least() {
+    let env = TestEnv::new();
+    let flags = ["--campaign", "--ttl", "5s", "--hold-at-least", "1m", "--json"];
+    let mut leader = env.start(&flags, "echo $LEASEHOLD_TOKEN");
+    read_until(&mut leader.child, "exited");
+    env.break_now(&leader.first_line, "test");
+    assert!(!leader.exits(123).contains("campaigning"));
+}

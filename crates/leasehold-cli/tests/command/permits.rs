@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use crate::book::read;
-use crate::common::{Running, TestEnv, sqlite_and_redis};
+use crate::common::{Running, TestEnv, read_until, sqlite_and_redis};
 
 const NUMBER: &str = "echo $LEASEHOLD_PERMIT_NUMBER; exec sleep 100";
 
@@ -37,6 +37,20 @@ fn numbers_are_the_lowest_free_ones_and_return_after_a_crash() {
             assert_eq!(run.terminate().2.matches("no longer held").count(), 0);
         }
     }
+}
+
+#[test]
+fn run_that_loses_its_permit_while_it_waits_for_a_number_queues_again() {
+    let env = TestEnv::new();
+    let former = env.hold(&["x:permit:0"]);
+    let mut run = env.spawn(["run", "--ttl", "3s", "--permits", "1", "--numbered", "x", "-c", NUMBER]);
+    read_until(&mut run, "waiting for a number");
+    env.break_now(&env.show()["last_token"].to_string(), "test");
+    read_until(&mut run, "waiting for a number");
+    former.terminate();
+    let run = Running::of(run);
+    assert_eq!(run.first_line, "0");
+    run.terminate();
 }
 
 #[test]

@@ -301,7 +301,10 @@ impl<'a> Run<'a> {
     }
 
     fn forward(&mut self, guardian: &GuardianHandle, event: SignalEvent, started: bool) {
-        self.was_told_to_stop |= termination_status(event).is_some();
+        // A command that survives SIGHUP has taken it as a request to reload.
+        let is_hang_up =
+            matches!(event, SignalEvent::Signal(number, _) if child::signal_number("HUP") == Some(number));
+        self.was_told_to_stop |= termination_status(event).is_some() && !is_hang_up;
         match event {
             // Terminal signals sent before the command started did not reach it.
             SignalEvent::Signal(number, from_terminal) => {
@@ -362,9 +365,10 @@ impl<'a> Run<'a> {
             code = self.record(&slot, &guard.guards()[0], code, &mut outcome).await;
         }
         let until = granted_at.plus(self.plan.args.hold_at_least.unwrap_or_default());
-        if let Some(status) = self.terminated.filter(|_| !outcome.lost && clock::now() < until) {
+        let keeps_holding = !outcome.lost && clock::now() < until;
+        if let Some(status) = self.terminated.filter(|_| keeps_holding) {
             code = status;
-        } else if !outcome.lost && clock::now() < until {
+        } else if keeps_holding {
             let lost = guard.lost();
             let hold = unless_terminated(self.signals, clock::timeout_at(until, lost));
             match hold.await {
@@ -377,7 +381,8 @@ impl<'a> Run<'a> {
             }
         }
         self.release(guard, &mut outcome).await;
-        if outcome.lost && !outcome.timed_out {
+        // A loss after the command has finished is no reason to repeat it.
+        if outcome.lost && !outcome.timed_out && !keeps_holding {
             self.ending = Ending::Lost;
         }
         if outcome.lost { exit::LOST.into() } else { code }
