@@ -206,6 +206,7 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
         proxy.forget();
         let unlocking = if rounds % 3 == 0 {
             waiter.abort();
+            block_on(clock::sleep(clock::jitter(ms(2))));
             runtime.spawn(holder.unlock())
         } else {
             let unlocking = runtime.spawn(holder.unlock());
