@@ -531,15 +531,16 @@ fn quorum_does_not_rely_on_a_ring_whose_token_may_still_change() {
 #[test]
 fn changing_ring_repeats_a_release_that_overlapped_with_the_acquire() {
     scripted(async {
-        let new = Redis::start();
-        on(Layout::ring(add(Redis::start()), add(new.clone())), async move |process| {
+        let (old, new) = (Redis::start(), Redis::start());
+        on(Layout::ring(add(old.clone()), add(new.clone())), async move |process| {
             let mine = claim("a", secs(60));
             let mut acquire = process.store.acquire(&mine);
             while new.holds(&mine.name).is_empty() {
                 assert!((&mut acquire).now_or_never().is_none());
                 sleep(ms(1) / 20).await;
             }
-            // The grant is on its way back, and the release is lost.
+            // The grant is on its way back, and the release is lost. The old node keeps the claim tracked.
+            network::take_down(old.servers()[0], secs(5));
             network::cut(process.machine, new.servers()[0], secs(5));
             let held = Held::unanswered(&mine);
             let mut release = process.store.release(&held);
