@@ -431,8 +431,9 @@ fn node_at_maxclients_uses_plain_messages_until_it_has_capacity() {
     let holder = lock(&one.mutex(&name).ttl(TTL));
     let waiter = Waiter::start(&two.mutex(&name).ttl(TTL));
     let after = rejected(ask(&["INFO", "stats"]));
-    assert!(clock::now().since(started) < ms(10_000), "the test ran too slowly to be conclusive");
-    assert_eq!(after, before, "no second connection was tried");
+    // A failed connection is tried again after ten seconds.
+    let retries = clock::now().since(started).as_secs() / 10;
+    assert!(after <= before * (1 + retries), "{after} connections were rejected, {before} of them at first");
     assert_eq!(ask(&["CONFIG", "SET", "maxclients", "10000"]), "OK");
     eventually("the waiter switches to a shard channel", || all_subscribed(&cluster, 0, &name, 1));
     serve_in_order(holder, [waiter]);

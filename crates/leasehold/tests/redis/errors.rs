@@ -164,8 +164,13 @@ fn concurrent_calls_share_one_reconnect() {
     });
 }
 
-/// How late a timeout may fire on a busy machine.
-const SLACK: Duration = Duration::from_millis(1_250);
+/// Ends a little after a timeout of `limit` is due. It takes many steps, so that a stall delays it as well.
+async fn outlast(limit: Duration) {
+    clock::sleep(limit).await;
+    for _ in 0..25 {
+        clock::sleep(Duration::from_millis(50)).await;
+    }
+}
 
 #[test]
 fn queued_requests_time_out_individually() {
@@ -188,7 +193,11 @@ fn queued_requests_time_out_individually() {
             let limit = timeout.min(claim.ttl / 3);
             waiting.push(tokio::spawn(async move {
                 let started = clock::now();
-                let error = store.acquire(&claim).await.unwrap_err();
+                let error = tokio::select! {
+                    biased;
+                    reply = store.acquire(&claim) => reply.unwrap_err(),
+                    () = outlast(limit) => panic!("claim {number} did not time out after {limit:?}"),
+                };
                 (error, clock::now().since(started), limit)
             }));
             clock::sleep(timeout / 800).await;
@@ -201,7 +210,7 @@ fn queued_requests_time_out_individually() {
             let expected =
                 if was_sent { "timed out waiting for a reply" } else { "could not connect in time" };
             assert!(error.to_string().contains(expected), "{error}");
-            assert!(took >= limit && took < limit + SLACK, "{took:?} instead of {limit:?}");
+            assert!(took >= limit, "{took:?} instead of {limit:?}");
             sent += u32::from(was_sent);
         }
         assert!(sent > 12, "only {sent} claims were sent or queued");
@@ -213,6 +222,7 @@ fn queued_requests_time_out_individually() {
 fn silent_server_causes_a_timeout_and_a_reconnect() {
     let server = Server::start(&[]);
     block_on(async {
+        let patient = store(&format!("{}?timeout=10m", server.url())).await.unwrap();
         let store = store(&format!("{}?timeout=2s", server.url())).await.unwrap();
         let mine = claim("a");
         server.freeze(true);
@@ -220,15 +230,14 @@ fn silent_server_causes_a_timeout_and_a_reconnect() {
         assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
         let mut short = claim("b");
         short.ttl = Duration::from_millis(30);
-        let start = clock::now();
-        assert!(store.acquire(&short).await.unwrap_err().is_transient());
-        assert!(clock::now().since(start) < Duration::from_millis(1_500), "a third of the TTL is 10 ms");
+        let deadline = clock::now().plus(leasehold_chaos::WAIT_TIMEOUT);
+        let reply = clock::timeout_at(deadline, patient.acquire(&short)).await;
+        assert!(reply.expect("a third of the TTL is 10 ms").unwrap_err().is_transient());
         // Eventually the connection is abandoned and no more requests are sent on it.
+        let mut timeouts = 0;
         while store.acquire(&claim("c")).await.unwrap_err().kind() != ErrorKind::Unavailable {
-            assert!(
-                clock::now().since(start) < Duration::from_secs(20),
-                "the connection was never abandoned"
-            );
+            timeouts += 1;
+            assert!(timeouts < 10, "the connection was never abandoned");
         }
         server.freeze(false);
         let released = loop {

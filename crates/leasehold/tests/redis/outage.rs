@@ -8,7 +8,9 @@ use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, proxied, proxied_to, unlock, warm_up};
+use crate::support::faults::{
+    Waiter, connect, in_time, lock, lock_soon, ms, proxied, proxied_to, unlock, warm_up,
+};
 use crate::support::requests::redis::{acquires, renews};
 
 fn durable_server() -> RedisServer {
@@ -35,10 +37,7 @@ fn reconnect_revalidates_locks_immediately() {
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
     proxy.wait_for(1, renews("a"));
     server.restart();
-    let started = clock::now();
-    assert_eq!(block_on(guard.lost()), Loss::Removed);
-    let waited = clock::now().since(started);
-    assert!(waited < ms(5_000), "it took {waited:?}");
+    assert_eq!(in_time("the loss is reported", guard.lost()), Loss::Removed);
 }
 
 #[test]

@@ -10,7 +10,9 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::{NEWER, RedisServer, default_program};
 use pollster::block_on;
 
-use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, proxied, proxied_to, unlock};
+use crate::support::faults::{
+    HOUR, Waiter, abandon, connect, in_time, lock, lock_soon, ms, proxied, proxied_to, unlock,
+};
 use crate::support::redis::has_key;
 use crate::support::requests::redis::renews;
 
@@ -62,10 +64,9 @@ fn grant_reports_how_many_replicas_have_it() {
     assert_eq!(lock(&locks.mutex("b")).replicas(), None, "replication was not requested");
     // The wait ends as soon as the requested number of replicas has acknowledged.
     replicas[0].pause();
-    let started = clock::now();
-    let guard = lock(&locks.mutex("c").require_replicas(1, ms(9_000)));
+    let mutex = locks.mutex("c").ttl(HOUR).require_replicas(1, HOUR / 6);
+    let guard = in_time("one replica is enough", mutex.lock()).unwrap();
     assert_eq!(guard.replicas(), Some(1));
-    assert!(clock::now().since(started) < ms(5_000));
 }
 
 #[test]
@@ -100,25 +101,25 @@ fn too_few_replicas_are_reported_or_rejected_without_blocking_other_locks() {
 
 #[test]
 fn replica_wait_is_limited_to_a_third_of_the_ttl() {
-    let server = RedisServer::start();
-    let locks = connect(&server.url());
+    let (_server, proxy, locks) = proxied();
     let started = clock::now();
     let guard = lock(&locks.mutex("a").ttl(ms(6_000)).renew(false).replicas(1, ms(60_000)));
     let waited = clock::now().since(started);
     assert_eq!(guard.replicas(), Some(0), "the server has no replicas");
-    assert!(waited >= ms(2_000) && waited < ms(5_600), "{waited:?}");
+    assert!(waited >= ms(2_000), "{waited:?}");
+    let waits = proxy.commands().into_iter().filter(|command| command.name() == "WAIT");
+    assert_eq!(waits.map(|wait| wait.args[2].clone()).collect::<Vec<_>>(), [b"2000"]);
     unlock(guard);
 }
 
 #[test]
 fn hanging_connect_does_not_outlast_the_lease() {
-    let (_server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=20s");
+    let (_server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=10m");
     let held = proxy.inject(Fault::HoldRequest, |command: &Command| command.name() == "HELLO");
-    let started = clock::now();
-    let guard = lock(&locks.mutex("a").ttl(ms(6_000)).renew(false).replicas(1, ms(100)));
-    let waited = clock::now().since(started);
+    let mutex = locks.mutex("a").ttl(ms(6_000)).renew(false).replicas(1, ms(100));
+    let guard = in_time("connecting is given up", mutex.lock()).unwrap();
     assert_eq!(guard.replicas(), Some(0), "WAIT was never sent");
-    assert!(held.happened() && waited < ms(5_000), "{waited:?}");
+    assert!(held.happened());
     assert_ne!(guard.status(), Status::Lost);
     unlock(guard);
 }

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use leasehold::store::Store;
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::{Acquired, Claim, FencingToken, Guard, Held, Renewal};
-use leasehold_chaos::eventually;
+use leasehold_chaos::proxy::{Fault, Injected, Proxy};
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::support::faults::{Waiter, unlock};
+use crate::support::requests::redis::refreshes;
 
 /// The only key of a single server that never expires.
 pub(crate) const CLOCK_KEY: &str = "leasehold:clock";
@@ -91,5 +93,49 @@ pub(crate) fn assert_all_keys_expire(server: &RedisServer) {
     for key in server.cli(&["KEYS", "*"]).lines().filter(|key| *key != CLOCK_KEY) {
         // A key that has expired since it was listed gives -2.
         assert_ne!(server.cli(&["PTTL", key]), "-1", "{key} never expires");
+    }
+}
+
+/// Counts the leases of one lock that end by expiry, as the server reports them.
+pub(crate) struct Expiries(redis::Connection);
+
+impl Expiries {
+    pub(crate) fn watch(server: &RedisServer, name: &str) -> Self {
+        assert_eq!(server.cli(&["CONFIG", "SET", "notify-keyspace-events", "Kx"]), "OK");
+        let mut connection = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
+        connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        // A pattern does not appear among the channels of waiters.
+        redis::cmd("PSUBSCRIBE").arg(format!("__keyspace@0__:{name}")).exec(&mut connection).unwrap();
+        Self(connection)
+    }
+
+    pub(crate) fn count(mut self) -> usize {
+        // The reply follows every earlier event.
+        self.0.send_packed_command(&redis::cmd("PING").get_packed_command()).unwrap();
+        let messages = std::iter::repeat_with(|| format!("{:?}", self.0.recv_response().unwrap()));
+        messages.take_while(|message| message.contains("expired")).count()
+    }
+}
+
+/// A proxy that holds back the refreshes for the lock `a`, so that only a push message can wake a waiter. The
+/// waiter needs a long TTL, because a request times out after a third of it.
+pub(crate) struct PushOnly {
+    proxy: Proxy,
+    refresh: Injected,
+}
+
+impl PushOnly {
+    pub(crate) fn start(server: &RedisServer) -> Self {
+        let proxy = Proxy::start(server.port());
+        Self { refresh: proxy.inject(Fault::HoldRequest, refreshes("a")), proxy }
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("{}?timeout=10m", self.proxy.url())
+    }
+
+    /// Lets a refresh pass, and the requests behind it.
+    pub(crate) fn resume(&self) {
+        self.refresh.let_go();
     }
 }

@@ -2,8 +2,6 @@
 //!
 //! The scripts in this directory are a frozen copy of those in release 1.
 
-use std::time::Duration;
-
 use leasehold::store::Mode;
 use leasehold::stores::redis::release_script;
 use leasehold::{Locks, Record, Released, clock};
@@ -12,9 +10,9 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 use redis::{Connection, Script, Value};
 
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
+use crate::support::faults::{HOUR, Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
 use crate::support::modes_client::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
-use crate::support::redis::next_guard;
+use crate::support::redis::{PushOnly, next_guard};
 
 const ACQUIRE: &str =
     concat!(include_str!("acquire_plain.lua"), include_str!("line.lua"), include_str!("acquire.lua"));
@@ -98,13 +96,26 @@ fn waiter(server: &RedisServer) -> Waiter {
     Waiter::start(&connect(&server.url()).mutex("a"))
 }
 
-/// Asserts that `work` is fast enough to have used push messages. Refreshes are three seconds apart.
-fn soon<T>(what: &str, work: impl FnOnce() -> T) -> T {
-    let started = clock::now();
-    let done = work();
-    let took = clock::now().since(started);
-    assert!(took < Duration::from_secs(2), "{what}: {took:?}");
-    done
+/// A waiter of the current release that no refresh can help: it needs a hand-off and its push message.
+struct PushedWaiter {
+    waiter: Waiter,
+    proxy: PushOnly,
+}
+
+impl PushedWaiter {
+    fn start(server: &RedisServer) -> Self {
+        let proxy = PushOnly::start(server);
+        Self { waiter: Waiter::start(&connect(&proxy.url()).mutex("a").ttl(HOUR)), proxy }
+    }
+
+    /// Gets the lock while `others` still wait, and releases it.
+    #[track_caller]
+    fn pass_before(self, others: &[&Self]) {
+        let guard = self.waiter.guard();
+        assert!(!others.iter().any(|other| other.waiter.has_ended()));
+        self.proxy.resume();
+        unlock(guard);
+    }
 }
 
 #[test]
@@ -114,25 +125,19 @@ fn waiters_of_both_releases_get_the_lock_in_arrival_order() {
     old[0].take();
     old[1].enqueue();
     // Only the first of these also appears in the list that release 1 uses.
-    let (first, second) = (waiter(&server), waiter(&server));
+    let (first, second) = (PushedWaiter::start(&server), PushedWaiter::start(&server));
     old[2].enqueue();
-    let third = waiter(&server);
+    let third = PushedWaiter::start(&server);
     assert_eq!(queue_len(&server, "a"), 5);
     assert!(old[1].refresh() && old[2].refresh());
-    soon("all are served", || {
-        old[0].release();
-        old[1].wait_for_grant();
-        old[1].release();
-        let guard = first.guard();
-        assert!(!second.has_ended() && !third.has_ended());
-        unlock(guard);
-        let guard = second.guard();
-        assert!(!third.has_ended());
-        unlock(guard);
-        old[2].wait_for_grant();
-        old[2].release();
-        unlock(third.guard());
-    });
+    old[0].release();
+    old[1].wait_for_grant();
+    old[1].release();
+    first.pass_before(&[&second, &third]);
+    second.pass_before(&[&third]);
+    old[2].wait_for_grant();
+    old[2].release();
+    third.pass_before(&[]);
     assert_no_queue(&server, "a");
 }
 
@@ -141,13 +146,11 @@ fn hand_offs_continue_after_one_by_release_1() {
     let server = RedisServer::start();
     let mut old = OldProcess::new(&server, 1);
     old.take();
-    let waiters: Vec<_> = (0..5).map(|_| waiter(&server)).collect();
-    soon("all are served", || {
-        old.release();
-        for waiter in waiters {
-            unlock(waiter.guard());
-        }
-    });
+    let waiters: Vec<_> = (0..5).map(|_| PushedWaiter::start(&server)).collect();
+    old.release();
+    for waiter in waiters {
+        waiter.pass_before(&[]);
+    }
     assert_no_queue(&server, "a");
 }
 
@@ -245,13 +248,11 @@ fn dead_waiters_of_release_1_are_skipped() {
     for number in 2..12 {
         OldProcess::new(&server, number).enqueue();
     }
-    let waiter = waiter(&server);
+    let waiter = PushedWaiter::start(&server);
     assert_eq!(queue_len(&server, "a"), 11);
     // Disconnected waiters are skipped but keep their positions, since they may reconnect.
-    soon("the live waiter is served", || {
-        holder.release();
-        unlock(waiter.guard());
-    });
+    holder.release();
+    waiter.pass_before(&[]);
     let mutex = connect(&server.url()).mutex("a").ttl(ms(10_000));
     unlock(lock(&mutex));
 }

@@ -63,8 +63,8 @@ fn hand_off_takes_one_command_and_wakes_one_waiter() {
     println!("100 hand-offs in {took:?}: {all} commands, {messages} messages");
     assert_eq!(messages, 100, "one message per grant");
     assert_eq!((proxy.count(releases("a")), proxy.count(acquires("a"))), (100, 0));
+    // If each hand-off waited for a refresh, the waiting processes would send over 500 of them.
     assert!(all <= 200, "{all} commands for 100 hand-offs");
-    assert!(took < ms(10_000), "hand-offs do not wait for refreshes: {took:?}");
 }
 
 #[test]

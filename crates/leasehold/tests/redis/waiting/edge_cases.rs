@@ -281,10 +281,14 @@ fn waiter_resubscribes_immediately_after_a_silent_connection_is_replaced() {
     });
     proxy.black_hole(false);
     eventually("the store is connected", || block_on(locks.mutex("b").try_lock()).is_ok());
-    let connected = clock::now();
-    proxy.wait_for(1, subscribes);
-    let silent = clock::now().since(connected);
-    assert!(silent < ms(500), "resubscribing waited for a refresh: {silent:?}");
+    // Round trips on the same connection stall whenever the client does. Hundreds fit between two refreshes.
+    proxy.delay_replies(ms(10));
+    let mut round_trips = 0;
+    while proxy.count(subscribes) == 0 {
+        assert!(round_trips < 40, "resubscribing waited for a refresh");
+        block_on(locks.show("b")).unwrap();
+        round_trips += 1;
+    }
     unlock(held);
     unlock(waiter.guard());
 }

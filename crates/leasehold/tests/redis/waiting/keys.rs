@@ -7,9 +7,9 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::support::faults::{
-    Waiter, assert_no_queue, connect, lock, ms, proxied, proxied_to, queue_len, unlock,
+    HOUR, Waiter, assert_no_queue, connect, lock, ms, proxied, proxied_to, queue_len, unlock,
 };
-use crate::support::redis::serve_in_any_order;
+use crate::support::redis::{Expiries, serve_in_any_order};
 use crate::support::requests::redis::{about, refreshes};
 
 const QUEUE: &str = "leasehold:{a}:queue:a";
@@ -20,23 +20,22 @@ const FENCE: &str = "leasehold:{a}:fence:a";
 /// A holder and two waiters in separate processes, each with a TTL of 9 s.
 fn holder_and_two_waiters(server: &RedisServer) -> (Guard, Waiter, Waiter) {
     let holder = lock(&connect(&server.url()).mutex("a").ttl(ms(9_000)));
+    // Waiters also look at a lock when it is due to expire, which must not stand in for a refresh.
+    block_on(holder.extend(HOUR)).unwrap();
     let waiter = || Waiter::start(&connect(&server.url()).mutex("a").ttl(ms(9_000)));
     (holder, waiter(), waiter())
 }
 
-/// Asserts that both get the lock in order. Returns how long the first waited.
+/// Asserts that both get the lock in order.
 #[track_caller]
-fn both_in_turn(first: Waiter, second: Waiter) -> std::time::Duration {
-    let asked = clock::now();
+fn both_in_turn(first: Waiter, second: Waiter) {
     let guard = first.guard();
-    let waited = clock::now().since(asked);
     let token = guard.fencing_token();
     assert!(!second.has_ended());
     unlock(guard);
     let guard = second.guard();
     assert!(guard.fencing_token() > token);
     unlock(guard);
-    waited
 }
 
 #[test]
@@ -44,8 +43,7 @@ fn manually_deleted_lock_goes_to_the_first_waiter() {
     let server = RedisServer::start();
     let (holder, first, second) = holder_and_two_waiters(&server);
     server.cli(&["DEL", "a"]);
-    let waited = both_in_turn(first, second);
-    assert!(waited < ms(4_500), "a third of the TTL of 9 s: {waited:?}");
+    both_in_turn(first, second);
     assert_eq!(block_on(holder.lost()), Loss::Removed);
     assert_eq!(block_on(holder.unlock()).unwrap(), Released::NotHeld);
     assert_no_queue(&server, "a");
@@ -59,8 +57,7 @@ fn lock_released_by_another_library_goes_to_the_first_waiter() {
     let compare_and_delete =
         "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
     assert_eq!(server.cli(&["EVAL", compare_and_delete, "1", "a", &value]), "1");
-    let waited = both_in_turn(first, second);
-    assert!(waited < ms(4_500), "{waited:?}");
+    both_in_turn(first, second);
     assert_no_queue(&server, "a");
 }
 
@@ -83,12 +80,11 @@ fn waiters_rejoin_after_flushall() {
     let server = RedisServer::start();
     let (holder, first, second) = holder_and_two_waiters(&server);
     let token = holder.fencing_token();
+    let expiries = Expiries::watch(&server, "a");
     server.cli(&["FLUSHALL"]);
-    let flushed = clock::now();
     assert_eq!(block_on(holder.lost()), Loss::Removed);
     serve_in_any_order(token, vec![first, second]);
-    let waited = clock::now().since(flushed);
-    assert!(waited < ms(9_000), "no lease had to expire: {waited:?}");
+    assert_eq!(expiries.count(), 0, "no lease had to expire");
     assert_no_queue(&server, "a");
 }
 

@@ -13,9 +13,9 @@ use pollster::block_on;
 
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{
-    Waiter, assert_no_queue, connect, lock, lock_soon, ms, proxied, proxied_to, queue_len, unlock,
+    Waiter, assert_no_queue, connect, in_time, lock, ms, proxied, proxied_to, queue_len, unlock,
 };
-use crate::support::redis::{current_thread, multi_thread, serve_in_order, store_on};
+use crate::support::redis::{Expiries, current_thread, multi_thread, serve_in_order, store_on};
 use crate::support::requests::redis::{acquires, refreshes, subscribes};
 
 #[test]
@@ -68,8 +68,7 @@ fn joining_times_out_when_the_connections_runtime_is_stalled() {
     assert!(asked.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     // Run long enough to receive the busy reply. The subscription that follows is never driven.
     runtime.block_on(clock::sleep(ms(500)));
-    let reply = block_on(clock::timeout_at(clock::now().plus(ms(10_000)), asked));
-    assert!(reply.is_some(), "the acquire hangs");
+    let _reply = in_time("the acquire ends", asked);
 }
 
 #[test]
@@ -80,15 +79,14 @@ fn refresh_recovers_from_a_lost_message() {
     let lost = proxy.inject_push(PushFault::Drop, |_| true);
     let token = holder.fencing_token();
     unlock(holder);
-    let released = clock::now();
+    let handed_off = block_on(locks.show("a")).unwrap().holder.unwrap().token;
     lost.wait();
     assert!(
         block_on(connect(&server.url()).mutex("a").try_lock()).unwrap().is_none(),
         "the waiter holds the lock"
     );
     let guard = waiter.guard();
-    let waited = clock::now().since(released);
-    assert!(waited < ms(3_500), "within a third of its TTL of 6 s, and not by expiry: {waited:?}");
+    assert_eq!(Some(guard.fencing_token()), handed_off, "the grant expired before it was found");
     assert!(guard.fencing_token() > token);
     assert_eq!((guard.status(), proxy.messages().len()), (Status::Held, 1));
     unlock(guard);
@@ -124,13 +122,12 @@ fn message_for_an_expired_grant_is_ignored() {
     let holder = lock(&direct.mutex("a"));
     let first = Waiter::start(&locks.mutex("a").ttl(ms(6_000)));
     let second = Waiter::start(&direct.mutex("a").ttl(ms(6_000)));
+    let expiries = Expiries::watch(&server, "a");
     // Cut off the first waiter in both directions.
     proxy.black_hole(true);
     unlock(holder);
-    let released = clock::now();
     let guard = second.guard();
-    let waited = clock::now().since(released);
-    assert!(waited < ms(6_000 + 2_800), "one lease in total: {waited:?}");
+    assert_eq!(expiries.count(), 1, "one lease in total");
     // Deliver the message for the expired grant.
     proxy.black_hole(false);
     eventually("the first waiter rejoins", || queue_len(&server, "a") == 1);
@@ -155,13 +152,11 @@ fn silent_host_with_a_hundred_waiters_costs_one_lease_in_total() {
     silent.queue_waiters("a", TTL, 100, "pass");
     let waiter = Waiter::start(&direct.mutex("a").ttl(ms(TTL)));
     assert_eq!(queue_len(&server, "a"), 101);
+    let expiries = Expiries::watch(&server, "a");
     proxy.black_hole(true);
     unlock(holder);
-    let released = clock::now();
     let guard = waiter.guard();
-    let waited = clock::now().since(released);
-    println!("a silent host with 100 waiters, TTL {TTL} ms: the next waited {waited:?}");
-    assert!(waited < ms(TTL + TTL / 2), "{waited:?}");
+    assert_eq!(expiries.count(), 1, "one lease in total");
     let start = boot_nanos();
     proxy.black_hole(false);
     eventually("the silent waiters rejoin", || queue_len(&server, "a") > 0);
@@ -188,9 +183,9 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
     let (holders, nexts) = (connect(&server.url()), connect(&server.url()));
     let runtime = multi_thread(2);
     let (mut raced, mut plain, mut rounds) = (0, 0, 0);
-    let deadline = clock::now().plus(leasehold_chaos::WAIT_TIMEOUT);
+    let expiries = Expiries::watch(&server, "a");
     while raced < RACES || plain < RACES {
-        assert!(clock::now() < deadline, "{rounds} rounds, {raced} raced, {plain} did not");
+        assert!(rounds < 200 * RACES, "{rounds} rounds, {raced} raced, {plain} did not");
         rounds += 1;
         let holder = lock(&holders.mutex("a"));
         let (sender, joined) = std::sync::mpsc::channel();
@@ -219,10 +214,8 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
             Err(_) => true,
         };
         assert_eq!(runtime.block_on(unlocking).unwrap().unwrap(), Released::Released);
-        // A lock left with the cancelled waiter would block this for its TTL of 30 s.
-        let asked = clock::now();
-        let guard = next.map_or_else(|| lock_soon(&nexts.mutex("a")), Waiter::guard);
-        assert!(clock::now().since(asked) < ms(5_000));
+        let take = || in_time("the lock is free", nexts.mutex("a").lock()).unwrap();
+        let guard = next.map_or_else(take, Waiter::guard);
         unlock(guard);
         match (cancelled, proxy.messages().is_empty()) {
             (true, false) => raced += 1,
@@ -230,6 +223,7 @@ fn wait_cancelled_during_the_hand_off_leaks_nothing() {
             _ => {}
         }
     }
+    assert_eq!(expiries.count(), 0, "the lock was left with a cancelled waiter");
     println!("{rounds} rounds: {raced} cancelled after the hand-off, {plain} before it");
     assert_no_queue(&server, "a");
 }

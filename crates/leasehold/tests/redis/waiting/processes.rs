@@ -9,6 +9,7 @@ use rustix::process::Signal;
 
 use crate::support::faults::client_process::{self, ClientProcess};
 use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
+use crate::support::redis::PushOnly;
 
 #[test]
 fn killed_waiter_is_skipped_immediately() {
@@ -113,18 +114,17 @@ fn wrong_wall_clock_does_not_affect_waiting() {
     for (initial_offset, then) in [(-HOUR, 0), (HOUR, 0), (0, HOUR), (0, -HOUR), (HOUR, HOUR)] {
         wall_clock.set_offset(initial_offset);
         let holder = lock(&locks.mutex("a"));
-        let mut other = ClientProcess::start(client_process::SERVE, &server.url(), |command| {
+        let proxy = PushOnly::start(&server);
+        let mut other = ClientProcess::start(client_process::SERVE, &proxy.url(), |command| {
             wall_clock.apply_to(command);
         });
         assert_eq!(other.receive(), "ready");
-        other.queue_waiters("a", 20_000, 1, "hold");
+        other.queue_waiters("a", 600_000, 1, "hold");
         wall_clock.set_offset(then);
         let token = holder.fencing_token().get();
-        let released = clock::now();
         unlock(holder);
         assert!(other.receive_grant().0 > token);
-        let waited = clock::now().since(released);
-        assert!(waited < ms(3_000), "the grant arrives by push message: {waited:?}");
+        proxy.resume();
         other.order("confirm");
         let said = other.receive();
         // A forward step looks like a suspended machine and needs revalidation.

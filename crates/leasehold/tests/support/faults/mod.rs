@@ -16,8 +16,19 @@ use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, within};
 use pollster::block_on;
 
+/// A TTL so long that neither an expiry nor a regular renewal can end a wait of [`WAIT_TIMEOUT`].
+pub const HOUR: Duration = Duration::from_secs(3_600);
+
 pub fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
+}
+
+/// Blocks on `work`, and panics after [`WAIT_TIMEOUT`].
+#[track_caller]
+pub fn in_time<T>(what: &str, work: impl Future<Output = T>) -> T {
+    let outcome = block_on(clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), work));
+    let Some(outcome) = outcome else { panic!("timed out waiting until {what}") };
+    outcome
 }
 
 /// A server, a proxy, and a client that connects through the proxy. The scripts are already loaded.
