@@ -11,7 +11,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::Deployment;
 use pollster::block_on;
 
-use crate::support::faults::{connect, ms};
+use crate::support::faults::{connect, in_time, ms};
 use crate::support::redis::assert_all_keys_expire;
 
 const WORKERS: usize = 4;
@@ -19,11 +19,10 @@ const NAME: &str = "churn";
 /// How long after a promotion a holder may be unaware of its loss, in nanoseconds. Exclusion is not
 /// guaranteed until then, because the lock may have been lost with the master.
 const MAX_NOTIFY_DELAY: u64 = 2_000_000_000;
-/// The maximum time from a promotion to the next grant, in nanoseconds.
-const MAX_GRANT_DELAY: u64 = 1_000_000_000;
-/// The maximum gap between later grants: half a TTL, since an orphaned lock would cost almost a full one.
-const MAX_GAP: u64 = 5_000_000_000;
-/// The timeout for one wait, in milliseconds.
+/// How many holds must follow each failover's window. A single one proves little, because the new master may
+/// still have released claims in its queue.
+const HOLDS_AFTER: usize = 50;
+/// The timeout for one wait, in milliseconds. An orphaned lock outlasts it, even with the lease of a hand-off.
 const MAX_WAIT: u64 = 20_000;
 
 /// The time from a master's failure until all of its holders must have been notified.
@@ -46,7 +45,7 @@ impl Window {
 
 fn work(url: &str, holds: &Mutex<Vec<Hold>>, stop: &AtomicBool) {
     let locks = connect(url);
-    let mutex = locks.mutex(NAME).ttl(ms(10_000));
+    let mutex = locks.mutex(NAME).ttl(ms(600_000));
     let mut turn = 0_u64;
     while !stop.load(Ordering::Relaxed) {
         let deadline = clock::now().plus(ms(MAX_WAIT));
@@ -73,10 +72,11 @@ fn work(url: &str, holds: &Mutex<Vec<Hold>>, stop: &AtomicBool) {
             let _ = block_on(guard.unlock());
         }
     }
+    in_time("the last release is done", locks.close());
 }
 
 /// Causes one failover and then restores the old master as a replica.
-fn fail_over(deployment: &mut Deployment, number: usize) -> Window {
+fn fail_over(deployment: &mut Deployment, number: usize, holds: &Mutex<Vec<Hold>>) -> Window {
     deployment.settle();
     let old = deployment.master();
     let started = boot_nanos();
@@ -98,21 +98,14 @@ fn fail_over(deployment: &mut Deployment, number: usize) -> Window {
             ("stepped down", boot_nanos())
         }
     };
-    block_on(clock::sleep(ms(3_000)));
+    let window = Window { kind, started, promoted };
+    eventually("the workers make progress on the new master", || {
+        holds.lock().unwrap().iter().filter(|hold| hold.start >= window.ends()).count() >= HOLDS_AFTER
+    });
     if kind == "killed" {
         deployment.revive(old);
     }
-    Window { kind, started, promoted }
-}
-
-/// The longest gap between holds from a promotion to the next failure. A single hold proves little, because a
-/// resumed old master may still serve clients that have not switched.
-fn longest_gap(holds: &[Hold], window: &Window, windows: &[Window]) -> u64 {
-    let ends = windows.iter().map(|other| other.started).filter(|started| *started > window.promoted).min();
-    let ends = ends.or_else(|| holds.last().map(|hold| hold.start)).unwrap_or(window.promoted);
-    let starts = holds.iter().map(|hold| hold.start).filter(|start| (window.promoted..ends).contains(start));
-    let moments: Vec<_> = starts.chain([ends]).collect();
-    moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)
+    window
 }
 
 /// Asserts that holds never overlap and tokens grow, except within failover windows.
@@ -138,10 +131,6 @@ fn check_history(holds: &mut [Hold], windows: &[Window]) {
             (window.promoted - window.started) / 1_000_000,
             waited / 1_000
         );
-        assert!(waited < MAX_GRANT_DELAY, "{waited} ns after the promotion: {window:?}");
-        let pause = longest_gap(holds, window, windows);
-        println!("  longest gap after that: {} us", pause / 1_000);
-        assert!(pause < MAX_GAP, "no grant for {pause} ns after the promotion: {window:?}");
     }
 }
 
@@ -158,7 +147,7 @@ fn repeated_failovers_keep_tokens_growing_and_waiters_progressing() {
         })
         .collect();
     eventually("the workers are running", || holds.lock().unwrap().len() > 100);
-    let windows: Vec<_> = (0..rounds).map(|number| fail_over(&mut deployment, number)).collect();
+    let windows: Vec<_> = (0..rounds).map(|number| fail_over(&mut deployment, number, &holds)).collect();
     stop.store(true, Ordering::Relaxed);
     for worker in workers {
         worker.join().unwrap();

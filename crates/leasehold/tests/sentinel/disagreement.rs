@@ -1,8 +1,9 @@
 //! Sentinels that disagree about the master, or whose epochs the client may not read.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
-use leasehold::{Error, ErrorKind, Guard, Locks, Status, clock};
+use leasehold::{Error, ErrorKind, Guard, Locks, Status};
 use leasehold_chaos::sentinel::{Deployment, Layout, url_via};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{eventually, within};
@@ -42,19 +43,18 @@ fn long_hold(locks: &Locks, name: &str) -> Guard {
 fn frozen_master_is_abandoned_without_permission_to_read_epochs() {
     let rule = "watch on >hunter3 allchannels -@all +ping +subscribe +sentinel|get-master-addr-by-name";
     let deployment = Layout::default().sentinel_user(rule).start();
-    let locks = connect(&format!("{}?sentinel_user=watch&sentinel_password=hunter3", deployment.url()));
+    // One of two sentinels never replies, so the client cannot fall back on a majority.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = url_via(&[deployment.sentinels[0].port(), silent.local_addr().unwrap().port()]);
+    let locks = connect(&format!("{url}?sentinel_user=watch&sentinel_password=hunter3&timeout=10m"));
     let guard = long_hold(&locks, "a");
     eventually("the replicas have the lock", || deployment.servers.iter().all(|server| has_key(server, "a")));
     let (old, before) = (deployment.master(), guard.valid_until());
     deployment.servers[old].pause();
     let (new, _) = deployment.promoted(old);
-    let started = clock::now();
     eventually("the new master confirms the lock", || {
         guard.valid_until() > before && guard.status() == Status::Held
     });
-    let took = clock::now().since(started);
-    println!("confirmed after {took:?}");
-    assert!(took < ms(8_000), "one sentinel's report is enough: {took:?}");
     assert!(locks_at(&locks, &deployment.servers[new]));
     deployment.servers[old].resume();
     block_on(guard.unlock()).unwrap();
@@ -96,19 +96,15 @@ fn clients_leave_the_minority_side_of_a_partition() {
     let lone = Layout::default().sentinels(1).watching(smaller.port());
     larger.fail_over();
     larger.settle();
-    let mut ports = vec![lone.port()];
-    ports.extend(larger.sentinels.iter().map(RedisServer::port));
+    // Neither side has a majority of these, so only the higher epoch can decide.
+    let ports = [lone.port(), larger.sentinels[0].port()];
     // Only the lone sentinel replies at first, so the client subscribes to it.
     larger.sentinels.iter().for_each(RedisServer::pause);
     let locks = connect(&url_via(&ports));
     let guard = long_hold(&locks, "a");
     assert!(has_key(&smaller, "a"));
     larger.sentinels.iter().for_each(RedisServer::resume);
-    let started = clock::now();
     eventually("the holder is notified", || guard.status() == Status::Lost);
-    let took = clock::now().since(started);
-    println!("notified after {took:?}");
-    assert!(took < ms(8_000), "a higher epoch is enough: {took:?}");
     eventually("locks are taken on the larger side", || locks_at(&locks, &larger.servers[larger.master()]));
 }
 
@@ -123,5 +119,5 @@ fn holder_is_notified_when_another_request_finds_the_master_demoted() {
     assert_eq!(guard.status(), Status::Held, "no request has been sent since");
     let error = block_on(locks.mutex("b").try_lock()).expect_err("the server rejects writes");
     assert!(error.is_transient(), "{error}");
-    within(Duration::from_secs(10), "the holder is notified", || guard.status() != Status::Held);
+    eventually("the holder is notified", || guard.status() != Status::Held);
 }

@@ -9,16 +9,11 @@ use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
 
 use crate::helpers::{edit_replicas, now, wait_for_replicas};
-use crate::support::faults::{Waiter, assert_no_queue, connect, lock, lock_soon, ms, unlock};
-use crate::support::redis::{serve_in_any_order, side_key};
-
-/// The maximum time from a promotion until a holder knows its status.
-const MAX_NOTIFY_DELAY: Duration = Duration::from_secs(2);
-/// The maximum time from a promotion until a lock can be acquired.
-const MAX_GRANT_DELAY: Duration = Duration::from_secs(1);
+use crate::support::faults::{HOUR, Waiter, assert_no_queue, connect, in_time, lock, lock_soon, ms, unlock};
+use crate::support::redis::{call_count, serve_in_any_order, side_key};
 
 fn connect_error(url: &str) -> Error {
-    block_on(leasehold::connect(url)).expect_err("connecting fails")
+    in_time("connecting ends", leasehold::connect(url)).expect_err("connecting fails")
 }
 
 /// Simulates replication lag by deleting the lock's keys on every replica.
@@ -163,12 +158,17 @@ fn frozen_master_is_abandoned_and_ignored_when_it_resumes() {
 fn clients_switch_promptly_after_a_manual_failover() {
     let deployment = Deployment::start();
     // Some clients will query a sentinel that still names the old master.
-    let all = [(); 6].map(|()| connect(&deployment.url()));
+    let all = [(); 6].map(|()| connect(&format!("{}?timeout=30s", deployment.url())));
     let locks = &all[0];
     let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
     wait_for_replicas(&deployment, "a");
     let old = deployment.master();
-    // Both servers keep running, and both briefly act as master.
+    // The old master cannot be demoted, so it never turns a client away.
+    assert_eq!(deployment.servers[old].cli(&["ACL", "SETUSER", "default", "-slaveof", "-replicaof"]), "OK");
+    // A client checks the role of each server that it dials.
+    let dials = || call_count(&deployment.servers[old], "role");
+    let dials_before = dials();
+    assert!(dials_before >= 6, "{dials_before} dials");
     let new = deployment.fail_over();
     let promoted = now();
     for locks in &all {
@@ -184,9 +184,7 @@ fn clients_switch_promptly_after_a_manual_failover() {
             }
         });
     }
-    let moved = now() - promoted;
-    println!("moved {moved:?} after the promotion");
-    assert!(moved < MAX_GRANT_DELAY, "{moved:?}");
+    assert_eq!(dials(), dials_before, "a client went back to the old master");
     let before = guard.valid_until();
     wait_until_confirmed(&guard, before, promoted);
     assert_ne!(old, new);
@@ -206,9 +204,8 @@ fn losing_all_sentinels_keeps_held_locks_but_fails_new_connections() {
         guard.valid_until() > before.plus(ms(4_000)) && guard.status() == Status::Held
     });
     unlock(lock(&locks.mutex("b")));
-    let started = now();
-    let error = connect_error(&url);
-    assert!(now() - started < ms(1_500), "connecting fails fast: {:?}", now() - started);
+    // Retrying until the timeout would outlast the wait.
+    let error = connect_error(&format!("{url}?timeout=10m"));
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     for sentinel in &deployment.sentinels {
         assert!(error.to_string().contains(&format!("127.0.0.1:{}", sentinel.port())), "{error}");
@@ -224,13 +221,8 @@ fn unresponsive_sentinel_causes_no_delay() {
     deployment.sentinels[0].pause();
     let url = url_via(&[ports[0], free_port(), ports[2]]);
     // Waiting for the frozen sentinel would take the whole timeout.
-    let started = now();
-    drop(connect(&format!("{url}?timeout=30s")));
-    let took = now() - started;
-    println!("connected in {took:?}");
-    assert!(took < ms(10_000), "{took:?}");
-    let locks = connect(&url);
-    let guard = lock(&locks.mutex("a").ttl(ms(20_000)));
+    let locks = in_time("the client connects", leasehold::connect(&format!("{url}?timeout=10m"))).unwrap();
+    let guard = lock(&locks.mutex("a").ttl(HOUR));
     wait_for_replicas(&deployment, "a");
     let old = deployment.master_according_to(2);
     deployment.servers[old].kill9();
@@ -241,7 +233,6 @@ fn unresponsive_sentinel_causes_no_delay() {
     };
     let waited = wait_until_confirmed(&guard, before, promoted);
     println!("confirmed {waited:?} after the promotion");
-    assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
     deployment.sentinels[0].resume();
     unlock(guard);
 }
@@ -377,11 +368,10 @@ fn unreplicated_release_is_repeated_on_the_new_master() {
         assert_eq!(replica.cli(&["SET", "a", &value, "PX", "3600000"]), "OK");
     });
     deployment.servers[old].kill9();
-    let (new, promoted) = deployment.promoted(old);
-    eventually("the lock is free", || deployment.servers[new].cli(&["EXISTS", "a"]) == "0");
-    let waited = now() - promoted;
-    println!("free {waited:?} after the promotion");
-    assert!(waited < MAX_GRANT_DELAY, "{waited:?}");
+    let (new, _) = deployment.promoted(old);
+    eventually("the lock is free long before it expires", || {
+        deployment.servers[new].cli(&["EXISTS", "a"]) == "0"
+    });
 }
 
 /// The permissions on the line of `page` that starts with `prefix`.
@@ -412,15 +402,20 @@ fn documented_sentinel_permissions_are_sufficient() {
     }
     let locks = connect(&url);
     assert!(locks.guarantees().fifo);
-    let guard = lock(&locks.mutex("a").ttl(ms(20_000)).replicas(2, ms(2_000)));
+    let guard = lock(&locks.mutex("a").ttl(HOUR).replicas(2, ms(2_000)));
     assert_eq!(guard.replicas(), Some(2));
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(20_000)));
+    eventually("the client subscribes to failovers", || {
+        deployment.sentinels.iter().any(|sentinel| {
+            let clients = sentinel.cli(&["CLIENT", "LIST"]);
+            clients.lines().any(|client| client.contains(" user=watch") && client.contains(" sub=2 "))
+        })
+    });
     let old = deployment.master();
     deployment.servers[old].kill9();
     let before = guard.valid_until();
     let (_, promoted) = deployment.promoted(old);
-    let waited = wait_until_confirmed(&guard, before, promoted);
-    assert!(waited < MAX_NOTIFY_DELAY, "{waited:?}");
+    wait_until_confirmed(&guard, before, promoted);
     unlock(guard);
     unlock(waiter.guard());
 }

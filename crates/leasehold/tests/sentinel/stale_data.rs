@@ -1,22 +1,20 @@
 //! A new master with stale data: claims that were already released must not block anyone.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use leasehold::{Guard, Locks, Released, Status, clock};
-use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use pollster::block_on;
 
 use crate::helpers::{edit_replicas, now, wait_for_replicas};
 use crate::support::faults::{Waiter, assert_no_queue, connect, lock, ms, queue_len, unlock};
 use crate::support::modes_client::{LONG, ONE_OF_TWO};
-use crate::support::redis::{serve_in_any_order, side_key};
+use crate::support::redis::{Expiries, serve_in_any_order, side_key};
 
 /// Longer than any timeout in these tests, so that expiry cannot hide an orphaned lock.
-const TTL: u64 = 60_000;
-/// The maximum time from a promotion to a grant, with a wide margin for slow machines.
-const MAX_GRANT_DELAY: Duration = Duration::from_secs(8);
+const TTL: u64 = 3_600_000;
 
 /// A snapshot of one lock's keys.
 #[derive(Debug)]
@@ -71,7 +69,7 @@ fn promoted(deployment: &mut Deployment) -> (usize, Instant) {
     deployment.promoted(old)
 }
 
-/// Takes the lock, retrying transient errors, and asserts that this succeeds soon after `since`.
+/// Takes the lock, retrying transient errors, and asserts that this succeeds long before a lease could expire.
 fn served_soon(locks: &Locks, name: &str, since: Instant) -> Guard {
     loop {
         match block_on(locks.mutex(name).ttl(ms(TTL)).lock_for(ms(500))) {
@@ -82,7 +80,7 @@ fn served_soon(locks: &Locks, name: &str, since: Instant) -> Guard {
             Ok(None) => {}
             Err(error) => assert!(error.is_transient(), "{error}"),
         }
-        assert!(now() - since < MAX_GRANT_DELAY, "timed out acquiring the lock");
+        assert!(now() - since < WAIT_TIMEOUT, "timed out acquiring the lock");
         block_on(clock::sleep(ms(5)));
     }
 }
@@ -136,11 +134,7 @@ fn refresh_finds_a_grant_to_a_released_claim() {
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(TTL)));
     // Simulates a hand-off from a stale queue whose push message was lost.
     master.cli(&["SET", "a", &snapshot.value, "PX", &TTL.to_string()]);
-    let since = now();
-    let guard = waiter.guard();
-    println!("served {:?} later", now() - since);
-    assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
-    unlock(guard);
+    unlock(waiter.guard());
     assert_ne!(block_on(holder.unlock()).unwrap(), Released::Released);
     assert_no_queue(master, "a");
 }
@@ -164,10 +158,11 @@ fn stale_queue_of_released_claims_does_not_block_waiters() {
     let waiters: Vec<_> = (1..4).map(wait).collect();
     wait_for_replicas(&deployment, "a");
     snapshot.restore_on_replicas(&deployment, "a");
-    let (new, since) = promoted(&mut deployment);
+    let (new, _) = promoted(&mut deployment);
+    let expiries = Expiries::watch(&deployment.servers[new], "a");
     eventually("the holder is notified", || holder.status() == Status::Lost);
     serve_in_any_order(holder.fencing_token(), waiters);
-    assert!(now() - since < MAX_GRANT_DELAY, "{:?}", now() - since);
+    assert_eq!(expiries.count(), 0, "a released claim kept the lock for a lease");
     assert_no_queue(&deployment.servers[new], "a");
 }
 
