@@ -50,9 +50,10 @@ async fn default_ttl_is_a_minute_and_default_wait_five_seconds() {
     let server = RedisServer::start();
     let locks = connect(&server.url()).await.unwrap();
     let (one, other) = (KeyedLocks::new(&locks), KeyedLocks::new(&connect(&server.url()).await.unwrap()));
+    let asked = clock::now();
     one.acquire(format_args!("k")).await.unwrap();
     let left: u64 = server.cli(&["PTTL", "k"]).parse().unwrap();
-    assert!((55_000..=60_000).contains(&left), "{left}");
+    assert!(left <= 60_000 && ms(left) + clock::now().since(asked) > ms(59_900), "{left}");
     let start = clock::now();
     let busy = other.acquire(format_args!("k")).await.unwrap_err();
     let waited = clock::now().since(start);

@@ -10,7 +10,7 @@ use leasehold::{
 };
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{in_time, memory, ms, secs, started, until, until_true};
+use crate::common::{in_time, memory, ms, started, until, until_true};
 use crate::support::yielding::{Yielding, drop_after};
 
 fn local(locks: &Locks, max: u32) -> Mutex {
@@ -344,29 +344,31 @@ async fn unsure_lock_is_released_to_the_store() {
 
 #[tokio::test]
 async fn renewal_continues_across_hand_offs() {
-    let (store, locks) = memory();
+    let world = World::new();
+    let (store, locks) = (world.store(), world.locks());
     let mutex = local(&locks, 900_000).ttl(ms(2_000));
-    let deadline = clock::now().plus(ms(8_000));
+    let deadline = world.now().plus(ms(8_000));
     let tasks: Vec<_> = (0..4)
         .map(|_| {
-            let mutex = mutex.clone();
+            let (mutex, time) = (mutex.clone(), locks.clock().clone());
             tokio::spawn(async move {
                 let mut seen = Vec::new();
-                while clock::now() < deadline {
+                while time.now() < deadline {
                     let guard = mutex.lock().await.unwrap();
                     // At this rate the token block grows until one claim outlives its TTL.
-                    clock::sleep(ms(5)).await;
+                    time.sleep(ms(5)).await;
                     assert_eq!(guard.status(), Status::Held);
-                    seen.push((guard.fencing_token(), guard.claim_id(), clock::now()));
+                    seen.push((guard.fencing_token(), guard.claim_id(), time.now()));
                     guard.unlock().await.unwrap();
                 }
                 seen
             })
         })
         .collect();
+    world.advance(ms(8_000)).await;
     let mut seen = Vec::new();
     for task in tasks {
-        seen.extend(task.await.unwrap());
+        seen.extend(world.until(task).await.unwrap());
     }
     seen.sort_by_key(|(token, ..)| *token);
     let longest =
@@ -380,7 +382,7 @@ async fn renewal_continues_across_hand_offs() {
     guard.unlock().await.unwrap();
     let guard = waiting.await.unwrap();
     for _ in 0..15 {
-        guard.changed().await;
+        world.until(guard.changed()).await;
         assert_eq!(guard.status(), Status::Held);
     }
 }
@@ -431,7 +433,7 @@ async fn unpolled_waiter_blocks_other_processes_for_one_lease() {
     let unpolled = waiter(&mutex);
     let there = Locks::over(store.clone()).unwrap().mutex("a");
     guard.unlock().await.unwrap();
-    let other = there.lock_for(secs(10)).await.unwrap().expect("the lease expires");
+    let other = in_time("the lease expires", there.lock()).await.unwrap();
     other.unlock().await.unwrap();
     // The unpolled waiter gets a new grant, not the expired one.
     let guard = unpolled.await.unwrap();

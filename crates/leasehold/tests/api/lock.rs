@@ -388,11 +388,13 @@ fn dropping_the_last_handle_waits_for_the_release() {
 fn dropping_the_last_handle_waits_for_a_bounded_time() {
     let (store, locks) = memory();
     store.inject(Verb::Release, std::iter::repeat_n(Fault::LoseRequest, 10_000));
-    drop(pollster::block_on(locks.mutex("a").lock()).unwrap());
+    drop(pollster::block_on(locks.mutex("a").ttl(secs(3_600)).lock()).unwrap());
     let start = clock::now();
-    drop(locks);
+    let dropping = std::thread::spawn(move || drop(locks));
+    leasehold_chaos::eventually("the drop gives up long before the lease ends", || dropping.is_finished());
+    dropping.join().unwrap();
     let waited = clock::now().since(start);
-    assert!(waited >= ms(450) && waited < secs(10), "{waited:?}");
+    assert!(waited >= ms(450), "{waited:?}");
 }
 
 #[tokio::test]
@@ -499,4 +501,15 @@ async fn spurious_wake_ups_do_not_shorten_a_finite_retry_policy() {
     let waited = clock::now().since(start);
     assert!(waited >= ms(490), "ten waits of 50 ms were over after {waited:?}");
     assert!(store.calls(Verb::Acquire) > 12, "there were no spurious wake-ups");
+}
+
+#[tokio::test]
+async fn holder_that_is_cut_off_is_notified_when_its_lease_ends() {
+    let world = World::new();
+    let locks = world.locks();
+    let guard = locks.mutex("a").ttl(secs(6)).lock().await.unwrap();
+    let (lost, time, end) = (guard.lost(), world.clone(), guard.valid_until());
+    let watcher = tokio::spawn(async move { (lost.await, time.now()) });
+    world.cut_off(&locks, true);
+    assert_eq!(world.until(watcher).await.unwrap(), (Loss::Expired, end));
 }
