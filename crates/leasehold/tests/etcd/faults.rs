@@ -13,7 +13,7 @@ use crate::common::{
     ProxiedCluster, ProxiedServer, Tokens, compact, keys, url_via, wait_for_renewal, wait_until_free,
 };
 use crate::support::faults::client_process::ClientProcess;
-use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
+use crate::support::faults::{HOUR, Waiter, abandon, connect, in_time, lock, lock_soon, ms, unlock};
 use crate::support::requests::etcd::{acquires, keeps_alive, releases};
 
 #[track_caller]
@@ -163,22 +163,17 @@ fn dead_first_endpoint_barely_delays_connecting() {
     cluster.members[0].kill9();
     cluster.leader();
     // Waiting for the dead member would take the whole timeout. The long TTL does not shorten it.
-    let lock_via = |url: &str| lock(&connect(&format!("{url}?timeout=60s")).mutex("a").ttl(ms(180_000)));
-    let started = clock::now();
-    let guard = lock_via(&cluster.url());
-    let waited = clock::now().since(started);
-    println!("connected and locked within {waited:?}");
-    assert!(waited < ms(15_000), "{waited:?}");
-    unlock(guard);
+    let lock_via = |url: &str| {
+        let locks =
+            in_time("the client connects", leasehold::connect(&format!("{url}?timeout=10m"))).unwrap();
+        in_time("the lock is granted", locks.mutex("a").ttl(HOUR).lock()).unwrap()
+    };
+    unlock(lock_via(&cluster.url()));
     // The harder case: an endpoint that accepts connections but never replies.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let others: Vec<_> =
         cluster.members[1..].iter().map(|member| format!("127.0.0.1:{}", member.port())).collect();
-    let started = clock::now();
     let guard = lock_via(&format!("etcd://{},{}", silent.local_addr().unwrap(), others.join(",")));
-    let waited = clock::now().since(started);
-    println!("with a silent endpoint: {waited:?}");
-    assert!(waited < ms(15_000), "{waited:?}");
     unlock(guard);
 }
 
@@ -186,21 +181,18 @@ fn dead_first_endpoint_barely_delays_connecting() {
 fn revoked_lease_is_reported_to_all_its_guards() {
     let ProxiedServer { server, proxy: _proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
-    // Renewals are two seconds apart, so the loss is reported well within half of the TTL.
     let mutex = |name: &str| locks.mutex(name).ttl(ms(20_000));
     let guards: Vec<_> = ["a", "b", "c"].iter().map(|name| lock(&mutex(name))).collect();
     tokens.record(&guards[0]);
     let waiter = Waiter::start(&locks.mutex("a").ttl(ms(30_000)));
     let lease = keys(&server, "a")[0].lease.clone();
     assert_eq!(keys(&server, "b")[0].lease, lease, "locks of one TTL share a lease");
-    let started = clock::now();
     server.etcdctl(&["lease", "revoke", &lease]);
+    let revoked = clock::now();
     for guard in &guards {
-        assert_eq!(wait_for_loss(guard), Loss::Removed);
+        assert_eq!(wait_for_loss(guard), Loss::Removed, "detected by renewal, not by expiry");
+        assert!(guard.valid_until() < revoked.plus(ms(20_000)), "a later renewal missed the loss");
     }
-    let waited = clock::now().since(started);
-    println!("loss reported after {waited:?}");
-    assert!(waited < ms(8_000), "{waited:?}");
     let next = waiter.guard();
     tokens.record(&next);
     // The pool creates a new lease.
@@ -348,20 +340,17 @@ fn lost_watch_event_only_delays_the_hand_off() {
     let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let mut tokens = Tokens::default();
     let others = connect(&server.url());
-    let guard = lock(&others.mutex("a"));
+    // No lease ends during the test, so only a poll can find the release.
+    let guard = lock(&others.mutex("a").ttl(HOUR));
     tokens.record(&guard);
-    let waiter = Waiter::start(&locks.mutex("a"));
+    let waiter = Waiter::start(&locks.mutex("a").ttl(HOUR));
     proxy.wait_for(1, |message| message.method == "Watch");
     eventually("the watch is registered", || server.metric("etcd_debugging_mvcc_watcher_total", &[]) > 0.0);
     proxy.lose(|message| message.method == "Watch" && message.has("a/"));
-    let started = clock::now();
     unlock(guard);
     let next = waiter.guard();
-    let waited = clock::now().since(started);
-    println!("handed over without its event after {waited:?}, {} lost", proxy.lost());
     // The waiter's poll may have overtaken the event.
     eventually("the proxy drops the event", || proxy.lost() > 0);
-    assert!(waited < ms(15_000), "{waited:?}");
     tokens.record(&next);
     unlock(next);
 }
@@ -446,12 +435,15 @@ fn killed_waiters_delay_the_queue_by_at_most_one_lease() {
     let mut other = ClientProcess::waiting(&server.url());
     other.queue_waiters("a", 4_000, 20, "pass");
     let behind = Waiter::start(&locks.mutex("a"));
+    let mut leases: Vec<_> = keys(&server, "a")[1..=20].iter().map(|key| key.lease.clone()).collect();
+    leases.dedup();
+    for lease in leases {
+        let shown = server.etcdctl(&["lease", "timetolive", &lease]);
+        assert!(shown.contains("granted with TTL(4s)"), "a waiter outlives its TTL: {shown}");
+    }
     other.kill9();
-    let started = clock::now();
     unlock(guard);
+    // Twenty leases, one after another, would take 80 s.
     let next = behind.guard();
-    let waited = clock::now().since(started);
-    println!("past twenty dead waiters after {waited:?}");
-    assert!(waited < ms(12_000), "{waited:?}");
     unlock(next);
 }

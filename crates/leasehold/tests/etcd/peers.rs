@@ -170,13 +170,10 @@ fn waiter_gets_the_lock_after_etcdctl_is_killed() {
     let between = Etcdctl::lock(&server, "shared", 3);
     wait_for_keys(&server, "shared", 2);
     let waiter = Waiter::start(&locks.mutex("shared").ttl(ms(6_000)));
-    let started = clock::now();
     between.kill9();
     holder.kill9();
     let guard = waiter.guard();
-    let waited = clock::now().since(started);
-    println!("got past two dead processes after {waited:?}");
-    assert!(waited < ms(12_000), "{waited:?}");
+    assert_eq!(keys(&server, "shared").len(), 1, "the keys of both dead processes have expired");
     assert!(guard.fencing_token().get() > token);
     assert_eq!(guard.status(), Status::Held);
 

@@ -16,7 +16,7 @@ use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, proxied};
+use crate::support::faults::{Waiter, connect, in_time, lock, lock_soon, ms, proxied};
 use crate::support::requests::redis::releases;
 
 const TTL: Duration = Duration::from_secs(8);
@@ -156,7 +156,6 @@ fn holder_is_notified_and_the_waiter_gets_the_lock_after_the_delay(deployment: &
     assert!(broken.free_in() <= delay);
     assert!(block_on(operator.mutex(name).try_lock()).unwrap().is_none(), "granted during the delay");
     assert_eq!(block_on(lost), Loss::Removed, "detected by renewal, not by expiry");
-    assert!(clock::now().since(start) < TTL);
     assert_ne!(block_on(guard.unlock()).unwrap(), Released::Released);
     assert!(block_on(operator.mutex(name).try_lock()).unwrap().is_none(), "granted after the unlock");
     assert!(!waiter.has_ended());
@@ -206,16 +205,29 @@ fn release_request_reaches_only_the_current_holder(deployment: &Deployment, name
 fn assert_request_arrives(guard: &leasehold::Guard, operator: &Locks, name: &str) {
     let asked = guard.asked();
     let listener = std::thread::spawn(move || block_on(asked));
-    let start = clock::now();
     let Asked::Asked(holder) = block_on(operator.ask(name, REASON)).unwrap() else {
         panic!("the lock should be held")
     };
     assert_eq!(holder.token, Some(guard.fencing_token()));
     eventually("the holder sees the request", || listener.is_finished());
-    assert!(clock::now().since(start) < TTL / 2, "expected within 0.11 of the TTL on an idle machine");
     let ask = listener.join().unwrap();
     assert_eq!((ask.why(), ask.by.pid), (REASON, std::process::id()));
     assert_eq!(block_on(guard.asked()), ask, "a second call returns the same request");
+}
+
+#[test]
+fn release_request_arrives_within_one_renewal_interval() {
+    block_on(async {
+        let world = leasehold::testing::World::new();
+        let guard = world.locks().mutex("a").ttl(TTL).lock().await.unwrap();
+        let (mut asked, operator) = (Box::pin(guard.asked()), world.locks());
+        let unasked = operator.clock().timeout_at(world.now().plus(ms(1)), &mut asked);
+        assert!(world.until(unasked).await.is_none());
+        assert!(matches!(operator.ask("a", REASON).await.unwrap(), Asked::Asked(_)));
+        let start = world.now();
+        assert_eq!(world.until(asked).await.why(), REASON);
+        assert!(world.now().since(start) <= TTL.mul_f64(0.11), "{:?}", world.now().since(start));
+    });
 }
 
 fn handed_over_lock_is_renewed_and_released_by_another_process(deployment: &Deployment, name: &str) {
@@ -353,12 +365,12 @@ fn unanswered_break_keeps_the_lock_for_the_delay_and_reports_that() {
     // Cut the retry too. A command that triggers one fault is not counted by the other.
     let cuts = [(); 2].map(|()| proxy.inject_nth(2, Fault::CutBeforeReply, revokes));
     let error = block_on(operator.break_lock("a", token, REASON, DELAY)).unwrap_err();
-    let start = clock::now();
+    let left: u64 = server.cli(&["PTTL", "a"]).parse().unwrap();
+    assert!(left <= 5_000, "the breaker's lease has {left} ms left");
     assert!(cuts.iter().all(leasehold_chaos::proxy::Injected::happened), "{error}");
     assert_eq!(error.kind(), ErrorKind::Unknown);
     assert!(error.to_string().contains("becomes available after 5s"), "{error}");
     assert_eq!(block_on(lost), Loss::Removed);
     assert!(block_on(holders.mutex("a").try_lock()).unwrap().is_none(), "granted during the delay");
-    drop(lock_soon(&holders.mutex("a")));
-    assert!(clock::now().since(start) < TTL + DELAY, "the breaker's lease did not expire");
+    drop(in_time("the breaker's lease expires", holders.mutex("a").lock()).unwrap());
 }

@@ -221,7 +221,7 @@ fn partitioned_holder_loses_the_lock_before_the_next_grant(network: &Proxied) {
     let ttl = locks.guarantees().least_ttl.max(ms(6_000));
     let guard = lock(&locks.mutex(network.name()).ttl(ttl).wait_for_store(true));
     let lost = guard.lost();
-    let watcher = thread::spawn(move || (block_on(lost), clock::now()));
+    let watcher = thread::spawn(move || block_on(lost));
     let waiter = Waiter::start(&network.direct_client().mutex(network.name()).ttl(LONG_TTL));
     network.black_hole(true);
     let next = waiter.guard_within(locks.guarantees().free_after(ttl) + WAIT_TIMEOUT);
@@ -229,10 +229,9 @@ fn partitioned_holder_loses_the_lock_before_the_next_grant(network: &Proxied) {
     assert_eq!((guard.status(), guard.remaining()), (Status::Lost, ms(0)));
     assert!(guard.valid_until() < granted, "the first lease expires before the second grant");
     assert!(next.fencing_token() > guard.fencing_token());
+    assert_eq!(futures_util::FutureExt::now_or_never(guard.lost()), Some(Loss::Expired));
     eventually("the loss is reported", || watcher.is_finished());
-    let (loss, notified) = watcher.join().unwrap();
-    assert_eq!(loss, Loss::Expired);
-    assert!(notified < granted.plus(ms(2_000)), "the loss is reported promptly");
+    assert_eq!(watcher.join().unwrap(), Loss::Expired);
     // The delayed renewals arrive now and must not affect the new holder.
     network.black_hole(false);
     eventually("the holder reconnects", || block_on(locks.show(network.name())).is_ok());

@@ -104,12 +104,15 @@ fn locking_fails_without_a_majority_and_resumes_with_one() {
 fn stalled_node_causes_no_delay() {
     let (nodes, store, locks) = Nodes::with_store(5);
     nodes.servers[2].pause();
-    // Even before the node is set aside, a majority is enough. Forty timeouts would take ten seconds.
-    let started = clock::now();
-    for _ in 0..40 {
+    // Even before the node is set aside, a majority is enough.
+    let lasts_a_timeout = |_: &u32| {
+        let started = clock::now();
         block_on(lock(&locks.mutex("a")).unlock()).unwrap();
-    }
-    assert!(clock::now().since(started) < ms(5_000), "{:?}", clock::now().since(started));
+        clock::now().since(started) >= NODE_TIMEOUT
+    };
+    // A stall of the machine delays one round, and waiting for the node would delay them all.
+    let slow = (0..40).filter(lasts_a_timeout).count();
+    assert!(slow < 20, "{slow} of 40 rounds waited for the node");
     eventually("the node is set aside", || store.set_aside().len() == 1);
     nodes.proxies[2].forget();
     block_on(lock(&locks.mutex("b")).unlock()).unwrap();

@@ -9,10 +9,11 @@ use leasehold::{
     Acquired, Claim, ClaimId, ErrorKind, FencingToken, Held, Locks, Loss, Mutex, Name, Released, Retry,
     Status, clock, connect,
 };
+use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 
 use super::helpers::{migrating_names, names_at, phases};
-use crate::support::faults::ms;
+use crate::support::faults::{HOUR, ms};
 use crate::support::yielding::{Yielding, drop_after};
 
 async fn is_held(locks: &Locks, name: &str) -> bool {
@@ -151,13 +152,19 @@ async fn lock_lost_on_one_node_is_released_on_the_other() {
     for on_new_node in [true, false] {
         let migration = Migration::start().await;
         let guard = migration.mutex(1).ttl(ms(6000)).lock().await.unwrap();
+        // A lock that is left on the other node outlasts the wait for it.
+        guard.extend(HOUR).await.unwrap();
         let server = if on_new_node { &migration.servers[2] } else { migration.old() };
         server.cli(&["FLUSHALL"]);
-        let loss = clock::timeout_at(clock::now().plus(ms(20_000)), guard.lost()).await;
+        let loss = clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), guard.lost()).await;
         assert_eq!(loss, Some(Loss::Removed), "lost on the new node: {on_new_node}");
-        // Well before the lease would expire.
-        let next =
-            migration.mutex(1).ttl(ms(6000)).lock_for(ms(3000)).await.unwrap().expect("both nodes are free");
+        let next = migration
+            .mutex(1)
+            .ttl(ms(6000))
+            .lock_for(WAIT_TIMEOUT)
+            .await
+            .unwrap()
+            .expect("both nodes are free");
         assert!(next.fencing_token() > guard.fencing_token());
         assert_eq!(guard.unlock().await.unwrap(), Released::HeldByOther);
         assert_eq!(next.status(), Status::Held);
