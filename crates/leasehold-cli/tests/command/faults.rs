@@ -4,9 +4,7 @@
 use std::fs;
 use std::io::BufRead as _;
 use std::process::Stdio;
-use std::time::Duration;
 
-use leasehold::clock;
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 
@@ -130,18 +128,17 @@ fn command_dies_before_the_lock_passes_on_with_redis() {
 fn command_is_killed_while_the_server_is_frozen() {
     let server = RedisServer::start();
     for (name, script) in STUBBORN {
-        let env = TestEnv::with_store(server.url());
-        let running = env.start(&["--ttl", "2s"], script);
+        // Waiting for the reply to a release would take the whole timeout.
+        let env = TestEnv::with_store(format!("{}?timeout=10m", server.url()));
+        let mut running = env.start(&["--ttl", "2s"], script);
         let pids = pids_of(&env, &running);
         let mut next = successor(&env, pids);
         eventually("the next one waits", || env.show()["waiters"] == 1);
         server.pause();
         eventually("the command is dead", || pids.iter().all(|&pid| !is_alive(pid)));
-        let died = clock::now();
+        eventually("the runner exits", || running.child.try_wait().unwrap().is_some());
         let (code, _, err) = running.finish();
         assert_eq!(code, Some(123), "{name}: {err}");
-        let after = clock::now().since(died);
-        assert!(after < Duration::from_secs(2), "{name}: slow to exit after the loss: {after:?}");
         server.resume();
         assert_eq!(next.wait().unwrap().code(), Some(0), "{name}");
     }
