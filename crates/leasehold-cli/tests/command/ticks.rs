@@ -178,18 +178,33 @@ fn shipped_service_lets_its_command_drain_but_a_loss_stops_everything() {
     running.exits(123);
 }
 
-/// Three processes fire up to a tenth of a period before or after each boundary.
+const PERIOD: Duration = Duration::from_secs(8);
+
+/// When one of three processes fires, within a tenth of a period of the tick's boundary.
+///
+/// Until a run has counted for the period after its boundary, only the window of a quarter of a period holds a
+/// tick together, and a slow start can exceed it. So the first tick straddles its boundary closely, and the second
+/// is late. From then on, a process may take more than half a period to start.
+fn firing_time(boundary: Duration, tick: u32, process: u32) -> Duration {
+    match tick {
+        0 => (boundary + PERIOD / 40 * process).saturating_sub(PERIOD / 40),
+        1 => boundary + PERIOD / 10,
+        _ => (boundary + PERIOD.mul_f64(fastrand::f64() / 5.0)).saturating_sub(PERIOD / 10),
+    }
+}
+
+/// Three processes fire around each boundary. `LEASEHOLD_TEST_TICKS` sets another number of ticks.
 fn hundred_ticks(env: &TestEnv) {
-    const PERIOD: Duration = Duration::from_secs(4);
+    let ticks = std::env::var("LEASEHOLD_TEST_TICKS").map_or(100_u32, |text| text.parse().unwrap());
     env.expect("$L run x -- true", 0, "");
     let first = Duration::from_secs((clock::wall().as_secs() + 2).next_multiple_of(PERIOD.as_secs()));
     std::thread::scope(|scope| {
-        for _ in 0..3 {
-            scope.spawn(|| {
-                for tick in 0..100 {
-                    let due = first + PERIOD * tick + PERIOD.mul_f64(fastrand::f64() / 5.0);
-                    block_on(clock::sleep(due.saturating_sub(clock::wall() + PERIOD / 10)));
-                    env.exits(0, ["run", "--once-per", "4s", "x", "-c", &format!("echo {tick} >> runs")]);
+        for process in 0..3 {
+            scope.spawn(move || {
+                for tick in 0..ticks {
+                    let due = firing_time(first + PERIOD * tick, tick, process);
+                    block_on(clock::sleep(due.saturating_sub(clock::wall())));
+                    env.exits(0, ["run", "--once-per", "8s", "x", "-c", &format!("echo {tick} >> runs")]);
                 }
             });
         }
@@ -197,12 +212,12 @@ fn hundred_ticks(env: &TestEnv) {
     let runs = std::fs::read_to_string(env.path("runs")).unwrap();
     assert_eq!(
         runs.lines().map(|tick| tick.parse().unwrap()).collect::<Vec<u32>>(),
-        (0..100).collect::<Vec<_>>()
+        (0..ticks).collect::<Vec<_>>()
     );
 }
 
 #[test]
-#[ignore = "takes seven minutes: scripts/test long"]
+#[ignore = "takes fourteen minutes: scripts/test long"]
 fn hundred_ticks_run_once_each_on_redis_and_postgres() {
     let (redis, postgres) = (RedisServer::start(), PostgresServer::start());
     std::thread::scope(|scope| {
