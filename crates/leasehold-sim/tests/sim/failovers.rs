@@ -342,3 +342,20 @@ fn demoted_master_confirms_no_lease() {
         }
     }
 }
+
+#[test]
+fn reader_that_left_after_its_lease_is_not_revived_by_a_clock_that_is_behind() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let process = Process::start(add(cluster.clone())).await;
+        let reader = |ttl| Claim::new(name(), claim_id(), secs(ttl)).with_mode(Mode::Shared);
+        cluster.shards[cluster.shard_of(slot_of(b"a"))].master().machine.set_skew(secs(20));
+        let (stays, leaves) = (take(&process, reader(60)).await, take(&process, reader(1)).await);
+        sleep(secs(2)).await;
+        process.run(async move |process| process.store.release(&leaves).await.map(drop).unwrap()).await;
+        let migration = cluster.begin_move(slot_of(b"a"), 1);
+        cluster.move_keys(migration, |_| true);
+        cluster.end_move(migration).await;
+        assert_eq!(cluster.holds(&name()).iter().map(|hold| hold.id).collect::<Vec<_>>(), [stays.id]);
+    });
+}

@@ -135,15 +135,17 @@ local function group_of(lock, fence, value, now_us)
     end
   end
 
-  -- The value and remaining ms of a claim that holds the lock.
-  function group.find(claim)
+  -- The value and remaining ms of a claim that holds the lock. If it `is_leaving` after its lease, that is
+  -- dated back, so that a node whose clock is behind cannot revive it.
+  function group.find(claim, is_leaving)
     if not is_formed then
       if claim == claim_of(value) then return value, call('PTTL', lock) end
       return nil
     end
     local member = taken and call('HGET', members, claim)
-    local left = member and (call('ZSCORE', leases, grant_of(member)) or 0) - now
-    if left and left >= 0 then return member, within_lock(left) end
+    local expires = member and call('ZSCORE', leases, grant_of(member))
+    if expires and expires - now >= 0 then return member, within_lock(expires - now) end
+    if expires and is_leaving then pcall('ZADD', leases, '0', grant_of(member)) end
     return nil
   end
 

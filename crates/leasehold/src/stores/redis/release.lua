@@ -38,7 +38,7 @@ end
 local function release_shared(lock, fence, claim, value, check_queue)
   handed[lock] = true
   local group = group_of(lock, fence, value)
-  local member = group.find(claim)
+  local member = group.find(claim, true)
   if not member then
     return check_queue and admit(lock, fence, value) and LEFT_UNFINISHED or HELD_BY_OTHER
   end
