@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::join;
 use leasehold::admin::Broken;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Grant, Held, Name, Renewal, Store};
@@ -288,4 +289,20 @@ fn resent_claim_gets_no_lease_beyond_the_target_of_a_failed_move() {
         let left = granted(store, &mine).await.ttl;
         assert!((secs(15)..=secs(21)).contains(&left), "{left:?}");
     });
+}
+
+#[test]
+fn extension_that_meets_a_break_succeeds_or_reports_the_loss() {
+    for delay in 0..12 {
+        scripted(async move {
+            let (_etcd, [holder, operator]) = start().await;
+            let guard = lock(&holder).await;
+            let extension = holder.run(async move |_| {
+                sleep(ms(delay)).await;
+                (guard.extend(TTL * 20).await.map_err(|error| error.kind()), guard)
+            });
+            let ((reply, _guard), ()) = join(extension, break_lock(&operator)).await;
+            assert!(matches!(reply, Ok(_) | Err(ErrorKind::Lost)), "{reply:?} after {delay} ms");
+        });
+    }
 }

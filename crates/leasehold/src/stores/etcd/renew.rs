@@ -242,7 +242,7 @@ impl EtcdStore {
             // Ensures that only one of several in-flight moves takes effect.
             compare: vec![Compare::modified_at(key, seen.mod_revision)],
             success: vec![put.into()],
-            failure: vec![RangeRequest::one(key).without_values().into()],
+            failure: vec![RangeRequest::one(key).into()],
         };
         match self.client.write(request, deadline).await {
             Ok(reply) if reply.succeeded => {
@@ -250,7 +250,8 @@ impl EtcdStore {
                 Ok(Some((lease, term)))
             }
             Ok(reply) => {
-                if item.granted_key(reply.into_reads().next().flatten()).is_some() {
+                let found = item.granted_key(reply.into_reads().next().flatten());
+                if found.is_some_and(|key| !item.is_revoked(&key)) {
                     return Err(moved_concurrently());
                 }
                 self.forget_unless_doubtful(entry);
