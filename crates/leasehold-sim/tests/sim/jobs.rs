@@ -1,10 +1,13 @@
 //! Scheduled jobs, each with its faults in a fixed order.
 
+use futures_util::future::join;
 use leasehold::clock::{now, sleep};
 use leasehold::once::{Begun, DAY, Outcome, Schedule};
 use leasehold::store::{Claim, Held};
 use leasehold_sim::backend::Layout;
-use leasehold_sim::random::secs;
+use leasehold_sim::network::Fate::{Delivered, Slow};
+use leasehold_sim::network::script;
+use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scripted;
 
 use crate::claims::{nodes, on};
@@ -26,6 +29,28 @@ fn maximum_hold_limits_the_promise_and_leaves_a_successors_record_alone() {
             assert!(matches!(run().await.unwrap(), Outcome::Ran(_)));
             sleep(secs(5)).await;
             assert!(matches!(run().await.unwrap(), Outcome::Skipped(past) if past.run.code() == 0));
+        })
+        .await;
+    });
+}
+
+#[test]
+fn reader_on_a_changing_ring_does_not_bring_back_a_cleared_record() {
+    scripted(async {
+        let [old, _] = nodes();
+        on(Layout::ring(Layout::Node(0), Layout::Node(1)), async move |process| {
+            let (locks, slot) = (&process.locks, Schedule::every(DAY).unwrap().slot("v8").unwrap());
+            let ran = Box::pin(locks.mutex("a").run_once(&slot, async |_| Ok::<_, ()>(()))).await;
+            assert!(matches!(ran, Ok(Outcome::Ran(_))));
+            // The reader comes when only the old node still has the record.
+            script(old.machine, [Delivered, Slow(secs(1))]);
+            let read = async {
+                sleep(ms(500)).await;
+                locks.note("a", "once:key:v8").await.unwrap()
+            };
+            let (erased, seen) = join(locks.erase_note("a", "once:key:v8"), read).await;
+            assert!(erased.is_ok() && seen.is_some());
+            assert!(locks.recorded_runs().await.unwrap().is_empty());
         })
         .await;
     });
