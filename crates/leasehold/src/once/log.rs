@@ -37,6 +37,19 @@ pub(super) async fn read(store: &dyn Store, clock: &Clock, name: &Name) -> Resul
     Ok((History::decode(&record.unwrap_or_default(), now), id))
 }
 
+/// Reads the history beside a job's records, which saves its start a round trip. Also returns when that was.
+pub(super) async fn read_ahead(job: &Job) -> Option<(Stored, Instant)> {
+    let clock = job.clock();
+    let deadline = clock.now().plus(start_timeout(job) / 4);
+    let stored = job.retry(deadline, |_| false, || read(&*job.store, clock, job.name())).await;
+    Some((stored.ok()?, clock.now()))
+}
+
+/// Leaves most of the lease to the job, because it may not be renewed.
+fn start_timeout(job: &Job) -> Duration {
+    TIMEOUT.min(job.lock.valid_until().since(job.clock().now()) / 4)
+}
+
 /// What a schedule adds to a history.
 #[derive(Debug, Default)]
 pub(super) struct Scheduled {
@@ -79,20 +92,22 @@ impl RunLog {
             let error = Error::invalid("a history needs an exclusive lock, not a read lock or a permit");
             return Err(Job::of(guard).located(error));
         }
-        Ok(Self::open(guard, Scheduled::default()).await)
+        Ok(Self::open(guard, Scheduled::default(), None).await)
     }
 
-    pub(super) async fn open(guard: &Guard, scheduled: Scheduled) -> Self {
+    pub(super) async fn open(guard: &Guard, scheduled: Scheduled, known: Option<(Stored, Instant)>) -> Self {
+        let began = guard.clock().now();
+        let started = known.as_ref().map(|((history, _), at)| history.read_at + began.since(*at));
         let log = Self(AssertUnwindSafe(Arc::new(Writer {
             job: Job::of(guard),
             runtime: guard.keeper().runtime().clone(),
             scheduled,
-            began: guard.clock().now(),
-            started: OnceLock::new(),
-            stored: Mutex::new(None),
+            began,
+            started: started.map_or_else(OnceLock::new, OnceLock::from),
+            stored: Mutex::new(known.map(|(stored, _)| stored)),
             has_ended: AtomicBool::new(false),
         })));
-        log.0.report(log.0.write(State::Running, None, TIMEOUT.min(guard.remaining() / 4)).await);
+        log.0.report(log.0.write(State::Running, None, start_timeout(&log.0.job)).await);
         log
     }
 
@@ -142,7 +157,7 @@ pub(super) struct Writer {
     began: Instant,
     /// The same moment on the store's clock, once that has been read.
     started: OnceLock<SystemTime>,
-    /// What the last write left in the store, if it was confirmed.
+    /// What the store has, by the last read or confirmed write.
     stored: Mutex<Option<Stored>>,
     has_ended: AtomicBool,
 }

@@ -4,6 +4,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::join;
+
 use super::job::{Job, LOG_TARGET};
 use super::log::RunLog;
 use super::record::{self, Tick};
@@ -89,7 +91,7 @@ impl PendingRun {
     /// The run may or may not have been recorded.
     ///
     /// # Round trips
-    /// Three for a slot, and four for a period; two more for each record that is replaced.
+    /// Three, and two more if a record is replaced.
     pub async fn record(&self, guard: &Guard, code: u8) -> Result<Recorded> {
         let recorded = Box::pin(self.confirm_and_write(guard, code)).await;
         if let Some(log) = &self.log {
@@ -180,13 +182,12 @@ impl Draft {
         let write = |kind: String| async move {
             job.retry(deadline, may_pass, || note::write(&*job.store, &kind, job.name(), record, keep)).await
         };
-        write(self.slot.kind(self.per)).await?;
-        Ok(match self.slot {
-            Slot::Key(_) => Recorded::Kept,
-            Slot::Period(_) => {
-                write(self.latest.clone()).await.map_or_else(Recorded::NotAsLatest, |()| Recorded::Kept)
-            }
-        })
+        let record = write(self.slot.kind(self.per));
+        let (record, copy) = match self.slot {
+            Slot::Key(_) => (record.await, Ok(())),
+            Slot::Period(_) => join(record, write(self.latest.clone())).await,
+        };
+        record.map(|()| copy.map_or_else(Recorded::NotAsLatest, |()| Recorded::Kept))
     }
 }
 

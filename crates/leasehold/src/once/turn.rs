@@ -3,8 +3,10 @@
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures_util::future::{join, try_join};
+
 use super::job::Job;
-use super::log::{RunLog, Scheduled};
+use super::log::{self, RunLog, Scheduled};
 use super::pending::{Draft, PendingRun};
 use super::record::Run;
 use super::schedule::Schedule;
@@ -67,17 +69,20 @@ impl Turn {
     /// Safe, but the history may show an interrupted run.
     ///
     /// # Round trips
-    /// Two for a slot, or for a period that has succeeded; otherwise three. Two more if the job is due.
+    /// One if the job has succeeded, three if it is due, and otherwise at most two.
     pub async fn check_since(schedule: &Schedule, guard: &Guard, called: Instant) -> Result<Self> {
         let (job, clock) = (Job::of(guard), guard.clock());
         check_usable(schedule, guard).map_err(|error| job.located(error))?;
         check_held(&job)?;
-        let time = job.retry(guard.valid_until(), Error::is_transient, || StoreTime::read(&job)).await?;
-        let (called, latest) = (time.at(called), slot::latest(schedule));
-        let mut runs = read_runs(&job, std::slice::from_ref(&latest)).await?;
-        let now = time.at(clock.now());
+        let latest = slot::latest(schedule);
+        let time = job.retry(guard.valid_until(), Error::is_transient, || StoreTime::read(&job));
+        let (time, mut runs) = try_join(time, read_runs(&job, std::slice::from_ref(&latest))).await?;
+        let (called, now, mut history) = (time.at(called), time.at(clock.now()), None);
         if !matches!(decide(schedule, called, now, &runs), Some(Verdict::Skip(run)) if run.code() == 0) {
-            runs.extend(read_runs(&job, &slot::around(schedule, called, now)).await?);
+            let kinds = slot::around(schedule, called, now);
+            let (others, stored) = join(read_runs(&job, &kinds), log::read_ahead(&job)).await;
+            runs.extend(others?);
+            history = stored;
         }
         let tick = match decide(schedule, called, now, &runs) {
             Some(Verdict::Due(tick)) => tick,
@@ -90,7 +95,8 @@ impl Turn {
         }
         check_held(&job)?;
         let (per, began) = (schedule.per, clock.now());
-        let log = RunLog::open(guard, Scheduled { per, record_kind: Some(latest.clone()), runs }).await;
+        let scheduled = Scheduled { per, record_kind: Some(latest.clone()), runs };
+        let log = RunLog::open(guard, scheduled, history).await;
         check_held(&job)?;
         let slot = Slot::at(schedule, tick.dated);
         Ok(Self::Pending(PendingRun::new(
