@@ -113,10 +113,15 @@ impl Layout {
     }
 
     /// Like [`is_held`](Self::is_held), but also counts the nodes whose loss is admitted. A ring releases the
-    /// rest of the lock once such losses cost it one side. A node `keeps` the attempt that others have lost.
-    pub(crate) fn is_backed(&self, [has, admits, keeps]: [&dyn Fn(usize) -> bool; 3]) -> bool {
-        let is_backed = |part: &Self| part.is_backed([has, admits, keeps]);
-        let is_lost = |part: &Self| part.any_node(admits) && !part.is_held(keeps);
+    /// rest of the lock once such losses cost it one side. One node `keeps` the attempt that another has lost.
+    pub(crate) fn is_backed(
+        &self,
+        [has, admits]: [&dyn Fn(usize) -> bool; 2],
+        keeps: &dyn Fn(usize, usize) -> bool,
+    ) -> bool {
+        let is_backed = |part: &Self| part.is_backed([has, admits], keeps);
+        let is_lost =
+            |part: &Self| part.any_node(&|loser| admits(loser) && !part.is_held(&|node| keeps(node, loser)));
         match self {
             Self::Node(node) => has(*node) || admits(*node),
             Self::Quorum(parts) => parts.iter().filter(|part| is_backed(part)).count() > parts.len() / 2,

@@ -55,7 +55,7 @@ impl Holding<'_> {
                 Some(Err(error))
                     if error.kind() == ErrorKind::Lost && self.guard.status() == Status::Lost => {}
                 // The cancelled request may have moved the lock meanwhile.
-                Some(Err(error)) if has_cancelled && error.kind() == ErrorKind::Unavailable => {}
+                Some(Err(error)) if has_cancelled && error.is_transient() => {}
                 Some(Err(error)) => check_error(&error, began),
                 Some(Ok(_)) => {}
                 None => has_cancelled = true,

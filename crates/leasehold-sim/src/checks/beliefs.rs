@@ -93,8 +93,10 @@ impl Reliance {
 
     fn check_backing(&self) {
         let Belief { layout, name, id, .. } = &self.belief;
-        let keeps = |node| !self.has_ghost(node) && self.has_hold(node, |hold| ghosts::exists(hold.id));
-        if !layout.is_backed([&|node| self.has_hold(node, |_| true), &|node| self.has_ghost(node), &keeps]) {
+        let keeps = |node, loser| {
+            !self.has_ghost(node) && self.has_hold(node, |hold| ghosts::is_latest(loser, hold.id))
+        };
+        if !layout.is_backed([&|node| self.has_hold(node, |_| true), &|node| self.has_ghost(node)], &keeps) {
             let (machine, left) = (self.machine, self.until().saturating_sub(elapsed()));
             let holds: Vec<_> = backends().iter().map(|backend| backend.holds(name)).collect();
             let detail =

@@ -22,8 +22,8 @@ const TIME_TO_REPEAT: Duration = secs(10);
 /// A release that a node has confirmed.
 struct Release {
     by: Machine,
-    /// When the claim was first seen again.
-    undone_at: Option<Duration>,
+    /// When the claim was first seen again, as a waiter and as a holder.
+    undone_at: BTreeMap<&'static str, Duration>,
 }
 
 #[derive(Default)]
@@ -117,7 +117,7 @@ pub(super) fn node_confirmed(node: usize, held: &Held, sent: Duration) {
     if !names().contains(&held.name) {
         return;
     }
-    let release = Release { by: Machine::current(), undone_at: None };
+    let release = Release { by: Machine::current(), undone_at: BTreeMap::new() };
     STATE.with_borrow_mut(|state| {
         state.released.insert((node, held.id), release);
         if held.waiting && state.migrations.get(&held.name) >= Some(&sent) {
@@ -153,7 +153,7 @@ fn check_released(node: usize, name: &Name) {
     for (verb, id) in claims_at(node, name) {
         let undone = STATE.with_borrow_mut(|state| {
             let release = state.released.get_mut(&(node, id))?;
-            Some((release.by, *release.undone_at.get_or_insert(elapsed())))
+            Some((release.by, *release.undone_at.entry(verb).or_insert(elapsed())))
         });
         let Some((by, since)) = undone.filter(|_| !is_excused(id)) else { continue };
         // A failover or a migration can undo a release, which its process must then repeat.

@@ -84,7 +84,12 @@ fn repeats(call: &Call, earlier: &Call, schedule: &Schedule) -> bool {
 
 /// Whether the run of `other` is a reason to have skipped `call` at this time.
 fn covers(other: &Call, call: &Call, at: Duration, schedule: &Schedule) -> bool {
-    let ended =
-        if other.tick > call.tick { other.ended.map(|(at, _)| at) } else { other.completed(schedule) };
+    // After a loss of data, a failed run can count for the period of a success that `call` still sees.
+    let may_miss_retry = report::lost_data(call.made.min(other.made)..at);
+    let ended = if other.tick > call.tick || may_miss_retry {
+        other.ended.map(|(at, _)| at)
+    } else {
+        other.completed(schedule)
+    };
     other.tick >= call.tick && ended.is_some_and(|ended| ended <= at)
 }

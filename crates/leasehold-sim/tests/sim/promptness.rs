@@ -128,6 +128,20 @@ fn deleted_foreign_lock_is_found_within_half_a_second() {
 }
 
 #[test]
+fn deleted_lock_is_found_at_the_first_refresh() {
+    scripted(async {
+        let redis = Redis::start();
+        let layout = add(redis.clone());
+        let release = holder(&layout).await;
+        let (_process, served) = waiter(&layout).await;
+        send(&redis, "DEL a").await;
+        let took = time(served).await;
+        assert!(took < secs(3) + AT_ONCE, "{took:?}");
+        release.await;
+    });
+}
+
+#[test]
 fn waiter_subscribes_again_before_its_next_refresh() {
     scripted(async {
         let redis = Redis::start();
