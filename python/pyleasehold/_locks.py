@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import time
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 from . import _native, _process
+from ._entries import blocked_by_wait
 from ._errors import AlreadyRan, Busy, InvalidArgument, LeaseholdError, LockLost
 from ._held import Acquired, Held
 from ._native import History, Holder, Options
@@ -26,14 +27,14 @@ if TYPE_CHECKING:
     _Coroutine: TypeAlias = Coroutine[Any, Any, _T]
     _Credentials: TypeAlias = Callable[[str], str | tuple[str, str]]
 
-    class _Nothing: ...
+    class _Nothing:
+        """Only `Any` matches it, which keeps a function that returns `Any` from being taken for a coroutine."""
 
-    # Only `Any` matches it. A function that returns `Any` fits every overload of a decorator: pyright then takes
-    # the first, and so does mypy, provided that their parameters all come out as the same type.
-    _Untyped = TypeVar("_Untyped", bound=_Nothing)
 
 # The seconds between a lost term and the next campaign.
 _PAUSE = 0.1
+# The slot that each hold of a job runs.
+_slots: WeakKeyDictionary[_native.Hold, str | None] = WeakKeyDictionary()
 
 
 class _Decorator(Scope):
@@ -50,22 +51,19 @@ class _Decorator(Scope):
     if TYPE_CHECKING:
 
         @overload
-        def skip_if_busy(
-            self, function: Callable[_P, _Coroutine[_Untyped] | _Untyped]
-        ) -> Callable[_P, Any]: ...
+        def skip_if_busy(self, function: Callable[_P, _Nothing]) -> Callable[_P, Any]: ...
         @overload
         def skip_if_busy(
-            self, function: Callable[_P, _Coroutine[_T] | _Untyped]
+            self, function: Callable[_P, _Coroutine[_T]]
         ) -> Callable[_P, _Coroutine[_T | None]]: ...
         @overload
-        def skip_if_busy(
-            self, function: Callable[_P, _Coroutine[_Untyped] | _T]
-        ) -> Callable[_P, _T | None]: ...
+        def skip_if_busy(self, function: Callable[_P, _T]) -> Callable[_P, _T | None]: ...
 
     def skip_if_busy(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """A decorator whose function returns None, instead of running, while the lock is busy.
 
-        It does not wait, unless the lock was given a limit as `wait`.
+        It does not wait, unless the lock was given a limit as `wait`. A job with a templated slot is skipped only
+        while that slot runs, and waits without a limit behind any other.
         """
         changes = {"wait": 0} if self._recipe.arguments["wait"] is None else {}
         return self._decorate(function, changes, Busy)
@@ -162,16 +160,22 @@ class Election(Lock):
 
     def __init__(self, recipe: Recipe, name: str | bytes, options: Options) -> None:
         super().__init__(recipe, (name,), options)
-        self._term: Callable[[], _native.Hold | None] = lambda: None
+        # A list of one, which the copies that its decorators make can share.
+        self._term: list[Callable[[], _native.Hold | None]] = [lambda: None]
+
+    def _for_call(self, template: Scope, skipping: tuple[type[LeaseholdError], ...]) -> Self:
+        if isinstance(template, Election) and template._name == self._name:
+            self._term = template._term
+        return self
 
     def _held(self, hold: _native.Hold, kind: type[Held] = Held) -> Held:
-        self._term = ref(hold)
+        self._term[0] = ref(hold)
         return super()._held(hold, kind)
 
     @property
     def is_leader(self) -> bool:
         """Whether this object holds a term. No I/O. For probes: the answer can change at any moment."""
-        term = self._term()
+        term = self._term[0]()
         return term is not None and term.is_held
 
     def leader(self) -> Holder | None:
@@ -198,7 +202,7 @@ class Election(Lock):
             try:
                 with self as term:
                     try:
-                        return finished(work(term), term, False)
+                        return finished(work(term), term, False, is_term=True)
                     except LockLost:
                         is_theirs = term.status != "lost"
                         raise
@@ -218,7 +222,7 @@ class Election(Lock):
             try:
                 async with self as term:
                     try:
-                        return finished(await work(term), term, True)
+                        return finished(await work(term), term, True, is_term=True)
                     except LockLost:
                         is_theirs = term.status != "lost"
                         raise
@@ -268,7 +272,7 @@ class Once(_Job):
     If a successful run cannot be recorded, that is raised.
     """
 
-    __slots__ = ("_schedule",)
+    __slots__ = ("_schedule", "_skips_own_slot", "_slot")
 
     def __init__(
         self,
@@ -280,6 +284,19 @@ class Once(_Job):
     ) -> None:
         super().__init__(recipe, (name,), options)
         self._schedule = schedule if slot is None else schedule.slot(slot)
+        self._slot, self._skips_own_slot = slot, False
+
+    def _held(self, hold: _native.Hold, kind: type[Held] = Held) -> Held:
+        _slots[hold] = self._slot
+        return super()._held(hold, kind)
+
+    def _waiting(self, is_blocking: bool) -> _native.Call[_native.Hold]:
+        if self._skips_own_slot:
+            key, world = self._keys[0], _process.world
+            running = [_slots.get(it.hold) for it in blocked_by_wait(self._store_id, key, is_blocking)]
+            if self._slot in running or (world is not None and key in world._busy):
+                raise Busy(f"the slot {self._slot!r} of {self._shown_name} is running")
+        return super()._waiting(is_blocking)
 
     def _acquiring(self) -> _native.Call[_native.Hold]:
         return self._filled_store().begin(self._name, self._options, self._schedule)
@@ -288,7 +305,7 @@ class Once(_Job):
         if Busy in skipping and self._recipe.arguments["slot"] != template._recipe.arguments["slot"]:
             # All slots share one lock, but each is other work.
             self._schedule = self._schedule.waiting_for_other_slots()
-            self._options = self._options.unlimited()
+            self._options, self._skips_own_slot = self._options.unlimited(), True
         return self
 
     def _skipped(self, error: LeaseholdError) -> None:
@@ -308,13 +325,11 @@ class Once(_Job):
     if TYPE_CHECKING:
 
         @overload
-        def __call__(self, function: Callable[_P, _Coroutine[_Untyped] | _Untyped]) -> Callable[_P, Any]: ...
+        def __call__(self, function: Callable[_P, _Nothing]) -> Callable[_P, Any]: ...
         @overload
-        def __call__(
-            self, function: Callable[_P, _Coroutine[_T] | _Untyped]
-        ) -> Callable[_P, _Coroutine[_T | None]]: ...
+        def __call__(self, function: Callable[_P, _Coroutine[_T]]) -> Callable[_P, _Coroutine[_T | None]]: ...
         @overload
-        def __call__(self, function: Callable[_P, _Coroutine[_Untyped] | _T]) -> Callable[_P, _T | None]: ...
+        def __call__(self, function: Callable[_P, _T]) -> Callable[_P, _T | None]: ...
 
     def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Runs a function or coroutine function once per period. The name, slot and label are templates."""

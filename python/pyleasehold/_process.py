@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from typing import Any, Protocol
 
     class _World(Protocol):
+        _busy: dict[bytes, tuple[int, object]]
+
         def _waits(
             self, call: _native.Call[Any], keys: list[bytes], has_limit: bool, is_job: bool, is_blocking: bool
         ) -> None: ...

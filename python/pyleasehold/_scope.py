@@ -104,6 +104,7 @@ class Scope(Block):
 
     def _enclosing(self) -> _native.Hold | None:
         """The caller's own hold, if it has all the access that this lock asks for."""
+        self._filled_store()
         for entry in blocked_by_wait(self._store_id, self._keys[0], False):
             has_names = set(entry.keys).issuperset(self._keys)
             is_own = entry.task is running_task() and entry.encloses_caller()

@@ -82,7 +82,11 @@ class Template:
         """The arguments that change."""
         changes = {key: _filled(text, values) for key, text in self._identifying.items()}
         for key, text in self._describing.items():
-            changes[key] = text.format_map(values)
+            # A mere description must not fail the call.
+            try:
+                changes[key] = text.format_map(values) or None
+            except (AttributeError, LookupError, TypeError, ValueError):
+                changes[key] = text if key == "label" else None
         return changes
 
 

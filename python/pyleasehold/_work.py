@@ -4,8 +4,9 @@ import contextlib
 import functools
 import inspect
 import itertools
+import sys
 import warnings
-from collections.abc import AsyncGenerator, Awaitable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Generator, Iterable
 from typing import Any, Literal, TypeVar
 
 from ._held import Held
@@ -40,20 +41,42 @@ def check_not_task(function: object) -> None:
     if any(hasattr(function.__class__, method) for method in _TASK_METHODS):
         raise TypeError(
             "workers would run this task without the lock; put the lock below the task's decorator, "
-            "directly above the `def`"
+            "directly above the `def`; to call it in this process, lock `task.run`"
         )
+
+
+def _endpoints(app: Any) -> Iterable[object]:
+    """The functions that an application or router of FastAPI, Starlette or Flask calls."""
+    # Only the class is safe to inspect: a module's other values can be proxies, such as Flask's `request`.
+    modules = {base.__module__ for base in type(app).__mro__}
+    if not modules.isdisjoint(("starlette.applications", "starlette.routing")):
+        return [getattr(route, "endpoint", None) for route in getattr(app, "routes", ())]
+    return list(app.view_functions.values()) if "flask.app" in modules else ()
+
+
+def warn_if_route(function: object) -> None:
+    """A route's decorator returns its function unchanged, so only the application knows of it."""
+    if inspect.isfunction(function) and ("starlette" in sys.modules or "flask" in sys.modules):
+        values = list(function.__globals__.values())
+        if any(endpoint is function for value in values for endpoint in _endpoints(value)):
+            message = (
+                f"requests run {function.__name__} without the lock; put the lock below the route's decorator, "
+                "directly above the `def`"
+            )
+            code = function.__code__
+            warnings.warn_explicit(message, RuntimeWarning, code.co_filename, code.co_firstlineno)
 
 
 @functools.lru_cache(256)
 def _kind(of: type) -> Literal["deferred", "future", "awaitable", "lazy", "worker", "container"] | None:
-    if issubclass(of, Coroutine | Generator | AsyncGenerator | contextlib._GeneratorContextManagerBase):
+    if issubclass(of, Coroutine | Generator | AsyncGenerator):
         return "deferred"
     if all(hasattr(of, method) for method in ("add_done_callback", "cancel", "done")):
         return "future"
     # Clients and pools are awaitable only in order to connect.
     if issubclass(of, Awaitable) and not hasattr(of, "__aenter__"):
         return "awaitable"
-    if of in (map, filter, itertools.starmap):
+    if of in (map, filter, itertools.starmap) or issubclass(of, contextlib._GeneratorContextManagerBase):
         return "lazy"
     if all(hasattr(of, method) for method in ("is_alive", "join", "start")):
         return "worker"
@@ -66,34 +89,42 @@ def _is_pending(value: Any, kind: str | None) -> bool:
     return value.is_alive() if kind == "worker" else kind in ("deferred", "lazy")
 
 
-def finished(result: _T, held: Held, was_awaited: bool) -> _T:
-    """Returns the result. Raises if it is unfinished work, and warns if it may be."""
+def _warn_of(result: type) -> None:
+    message = (
+        f"the {result.__name__} that the function returned goes on without the lock; "
+        "finish it first, or use `with` inside if that is intended"
+    )
+    warnings.warn(message, RuntimeWarning, stacklevel=4)
+
+
+def finished(result: _T, held: Held, was_awaited: bool, is_term: bool = False) -> _T:
+    """Returns the result. Raises if it is work that has not begun, and warns if it may be unfinished.
+
+    A future is only warned of: it may be shared, it cannot always be stopped, and the lock may be meant for its
+    submission alone. The result of a term may also be a generator expression over finished work.
+    """
     value: Any = result
     of: type = type(value)
     kind = _kind(of)
     if kind is None:
         return result
-    # An `async def` could have awaited its result, which may be an ORM's row or a task that is meant to go on.
-    needs_await = kind == "awaitable" or (kind == "future" and not value.done())
-    if kind == "deferred" or (needs_await and not was_awaited):
-        is_stopped = kind != "future" or value.cancel()
+    if kind == "deferred" and not (is_term and getattr(value, "__name__", None) == "<genexpr>"):
         if isinstance(value, Coroutine):
             value.close()
-        if held._hold.is_job and is_stopped:
+        if held._hold.is_job:
             # The job has not run, so nothing is recorded.
             held._hold.release(None).cancel()
         raise TypeError(
             f"the function returned a {type(value).__name__}, which would run without the lock; "
             "put the lock directly on an `async def` that awaits it, or use `with` inside"
         )
+    # An `async def` could have awaited its result, which may be an ORM's row.
+    if kind == "awaitable" and not was_awaited:
+        _warn_of(of)
     items: Any = (value.values() if type(value) is dict else value) if kind == "container" else [value]
     for item in tuple(itertools.islice(items, _SAMPLE)):
         of_item: type = type(item)
         if (kind := _kind(of_item)) and _is_pending(item, kind):
-            message = (
-                f"the {of_item.__name__} that the function returned goes on without the lock; "
-                "finish it first, or use `with` inside if that is intended"
-            )
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
+            _warn_of(of_item)
             break
     return result

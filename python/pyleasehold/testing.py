@@ -34,8 +34,8 @@ class World:
 
     def __init__(self) -> None:
         self._opened: _native.World | None = None
-        # For each lock in `busy`, the thread that will free it.
-        self._busy: dict[bytes, int] = {}
+        # For each lock in `busy`, the thread and the task that will free it.
+        self._busy: dict[bytes, tuple[int, object]] = {}
         self._outages = 0
 
     def __enter__(self) -> Self:
@@ -89,7 +89,7 @@ class World:
         [key] = _native.encode_names((name,))
         if not self._world.occupy(key):
             raise RuntimeError(f"the lock {name!r} is held; release it, or call lose() first")
-        self._busy[key] = threading.get_ident()
+        self._busy[key] = threading.get_ident(), running_task()
         try:
             yield
         finally:
@@ -111,8 +111,9 @@ class World:
         self, call: _native.Call[Any], keys: list[bytes], has_limit: bool, is_job: bool, is_blocking: bool
     ) -> None:
         """Sees to it that a request for these locks does not wait for a clock that nobody moves."""
-        rivals = [thread for key in keys if (thread := self._busy.get(key))]
-        if not has_limit and is_blocking and not self._outages and threading.get_ident() in rivals:
+        rivals = [rival for key in keys if (rival := self._busy.get(key))]
+        tasks = [task for thread, task in rivals if thread == threading.get_ident()]
+        if not has_limit and not self._outages and tasks and (is_blocking or running_task() in tasks):
             raise Deadlock("this would wait for ever for a lock that the test keeps busy; give it a `wait`")
         if has_limit or is_job:
             self._world.run_clock_during(call, has_limit and bool(rivals or self._outages))

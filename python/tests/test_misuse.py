@@ -42,12 +42,6 @@ UNFINISHED = {
     "coroutine": coroutine,
     "generator": generator,
     "async generator": async_generator,
-    "task": lambda: asyncio.create_task(coroutine()),
-    "asyncio future": asyncio.Future,
-    "future": Future,
-    "awaitable": Query,
-    "context manager": contextmanager(generator),
-    "async context manager": asynccontextmanager(async_generator),
 }
 
 
@@ -67,8 +61,6 @@ def test_unfinished_work_is_refused(locks, name, kind):
                 call()
             # The release of a job goes on in the background.
             election.acquire().release()
-        if kind in ("awaitable", "task", "asyncio future", "future"):
-            return
         for call in (election(awaited), lambda: election.run_async(awaited)):
             with pytest.raises(TypeError, match="without the lock"):
                 await call()
@@ -89,20 +81,69 @@ def test_task_that_a_coroutine_chose_not_to_await_goes_on(locks, name):
         assert asyncio.run(main()) == "receipt sent"
 
 
-def test_job_whose_future_cannot_be_stopped_is_not_repeated(locks, name):
-    running = Future()
-    running.set_running_or_notify_cancel()
-    job = locks.once(name, per=3600, slot="a")(lambda: running)
-    with pytest.raises(TypeError, match="without the lock"):
-        job()
-    assert job() is None
+@pytest.mark.parametrize("kind", [Future, asyncio.Future])
+def test_job_that_returns_a_future_is_neither_cancelled_nor_repeated(locks, name, kind):
+    job = locks.once(name, per=3600, slot="a")(lambda: kind())
+
+    async def main():
+        with pytest.warns(RuntimeWarning, match="without the lock"):
+            assert not job().cancelled()
+        assert job() is None
+
+    asyncio.run(main())
+
+
+def test_term_may_return_a_generator_expression(locks, name):
+    with pytest.warns(RuntimeWarning, match="without the lock"):
+        assert list(locks.election(name).run(lambda _: (row for row in [1]))) == [1]
+
+
+def test_lock_above_a_route_is_warned_of(locks, name, monkeypatch):
+    import fastapi
+    import flask
+
+    monkeypatch.setitem(globals(), "request", flask.request)
+    for app in (fastapi.FastAPI(), fastapi.APIRouter(), flask.Flask("shop")):
+        monkeypatch.setitem(globals(), "app", app)
+
+        @app.get("/right")
+        @locks.mutex(name)
+        def right(): ...
+
+        with pytest.warns(RuntimeWarning, match="requests run wrong without the lock"):
+
+            @locks.mutex(name)
+            @app.get("/wrong")
+            def wrong(): ...
+
+
+def test_label_or_owner_that_cannot_be_filled_does_not_fail_the_call(locks, name):
+    lock = locks.mutex(name, label="by {user.id}", owner="{user}")
+    assert lock(lambda user: lock.holders()[0].label)("") == "by {user.id}"
+
+
+def test_election_with_a_templated_label_knows_that_it_leads(locks, name):
+    election = locks.election(name, label="{address}")
+    assert election(lambda address: election.is_leader)("here")
+    assert not election.is_leader
+
+
+def test_job_that_calls_itself_skips_its_own_slot(locks, name):
+    @locks.once(name, per=3600, slot="{event}").skip_if_busy
+    def handle(event, inner):
+        return [handle(inner, None)]
+
+    assert handle(1, 1) == [None]
+    with pytest.raises(pyleasehold.Deadlock):
+        handle(2, 3)
 
 
 def test_work_that_may_be_unfinished_is_warned_of(locks, name):
     timer = threading.Timer(TIMEOUT, print)
     timer.daemon = True
     timer.start()
-    for result in (map(print, [1]), timer, [Future()], {"rows": generator()}):
+    managers = contextmanager(generator)(), asynccontextmanager(async_generator)()
+    for result in (map(print, [1]), timer, [Future()], {"rows": generator()}, Query(), *managers):
         with pytest.warns(RuntimeWarning, match="without the lock"):
             assert locks.mutex(name)(lambda it: it)(result) is result
     timer.cancel()

@@ -111,3 +111,19 @@ def test_forked_child_does_not_fall_back_to_the_real_store():
     """
     before = "import warnings; warnings.simplefilter('ignore', DeprecationWarning)"
     assert printed(*program("memory:", "x", code, before)) == ["refused"]
+
+
+def test_task_does_not_wait_for_ever_for_what_it_keeps_busy(lock_world):
+    async def main():
+        async with asyncio.timeout(TIMEOUT):
+            with lock_world.busy("report"), pytest.raises(Deadlock, match="keeps busy"):
+                await locks.mutex("report").acquire_async()
+
+    asyncio.run(main())
+
+
+def test_busy_job_skips_a_templated_slot(lock_world):
+    handle = locks.once("events", per=60, slot="{event}").skip_if_busy(lambda event: event)
+    with lock_world.busy("events"):
+        assert handle(1) is None
+    assert handle(1) == 1

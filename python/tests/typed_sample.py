@@ -2,11 +2,13 @@
 # pyright: strict, reportUnnecessaryTypeIgnoreComment=true
 
 from datetime import datetime, timedelta
-from typing import Any, assert_type
+from typing import Any, TypeVar, assert_type
 
 import pyleasehold
 from pyleasehold import Election, Held, Lock, Once
 from pyleasehold.testing import World
+
+T = TypeVar("T")
 
 locks = pyleasehold.connect("memory:", credentials=lambda location: ("app", location))
 account = locks.mutex("account:{key}", reentrant=True, renew=False)
@@ -31,6 +33,16 @@ async def awaited(key: int) -> int:
     return key
 
 
+@daily
+def listed(key: list[T]) -> list[T]:
+    return key
+
+
+@daily
+async def generic(key: T) -> T:
+    return key
+
+
 class Account:
     @account
     @staticmethod
@@ -49,6 +61,8 @@ async def use(world: World) -> None:
     untyped_or_skipped("1")  # type: ignore[arg-type]
     assert_type(plain(1), dict[str, Any] | None)
     assert_type(await awaited(1), int | None)
+    assert_type(listed([len("")]), list[int] | None)
+    assert_type(await generic(len("")), int | None)
     assert_type(Account().static(1), int)
     assert_type(await Account().method(1), int | None)
     assert_type(daily.format(key=1), Once)
