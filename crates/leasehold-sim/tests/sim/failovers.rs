@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, sleep};
-use leasehold::store::{Acquired, Claim, Held, Name};
+use leasehold::store::{Acquired, Claim, Held, Name, Revoked, Woken};
 use leasehold::{ErrorKind, Guard, Mode, Released, Status};
 use leasehold_sim::backend::{Backend, add};
 use leasehold_sim::machine::Machine;
@@ -357,5 +357,53 @@ fn reader_that_left_after_its_lease_is_not_revived_by_a_clock_that_is_behind() {
         cluster.move_keys(migration, |_| true);
         cluster.end_move(migration).await;
         assert_eq!(cluster.holds(&name()).iter().map(|hold| hold.id).collect::<Vec<_>>(), [stays.id]);
+    });
+}
+
+#[test]
+fn reader_whose_lease_a_migration_has_ended_is_not_told_that_it_holds() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let process = Process::start(add(cluster.clone())).await;
+        let reader = |ttl| Claim::new(name(), claim_id(), secs(ttl)).with_mode(Mode::Shared).with_queue(true);
+        // A waiter keeps the process subscribed on the new node.
+        let (first, writer) = (reader(5), reader(5).with_mode(Mode::Exclusive));
+        take(&process, first.clone()).await;
+        take(&process, reader(10)).await;
+        cluster.shards[1].master().machine.set_skew(secs(20));
+        let migration = cluster.begin_move(slot_of(b"a"), 1);
+        cluster.move_keys(migration, |_| true);
+        cluster.end_move(migration).await;
+        assert!(!is_granted(&process, writer).await && !is_granted(&process, first).await);
+    });
+}
+
+#[test]
+fn waiter_that_queued_again_after_a_missed_grant_leaves_the_queue() {
+    scripted(async {
+        let cluster = Cluster::start();
+        let layout = add(cluster.clone());
+        let (other, process) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        let claim = || Claim::new(name(), claim_id(), secs(60)).with_queue(true);
+        let (first, mine) = (take(&other, claim()).await, claim());
+        assert!(!is_granted(&process, mine.clone()).await);
+        let missed = Held::queued(&mine, 0);
+        let pass_on = async move |other: Rc<Process>| {
+            other.store.release(&first).await.unwrap();
+            assert!(matches!(other.store.revoke(&missed, &claim()).await, Ok(Revoked::Revoked(_))));
+            sleep(ms(10)).await;
+        };
+        other.run(pass_on).await;
+        let resend = async move |process: Rc<Process>| {
+            let Ok(Acquired::Queued(ticket)) = process.store.acquire(&mine).await else {
+                panic!("not queued")
+            };
+            let Woken::Granted { grant, .. } = process.store.wait_for_grant(&ticket).await else {
+                panic!("no news")
+            };
+            process.store.release(&Held::new(&mine, &grant)).await.unwrap()
+        };
+        assert_eq!(process.run(resend).await, Released::HeldByOther);
+        assert_eq!(cluster.waiters(&name()), []);
     });
 }

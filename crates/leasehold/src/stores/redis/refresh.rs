@@ -112,7 +112,10 @@ fn apply_refresh(client: &Client, name: &Name, reply: RefreshReply, sent: Now) -
             continue;
         }
         let ttl = holder.remaining.unwrap_or(MAX_TTL);
-        client.context.waiting.holds(id, Grant { token, ttl, session: session | HANDED_OFF }, sent);
+        // A former member of a group has no time left, and may be in the queue again.
+        if !ttl.is_zero() {
+            client.context.waiting.holds(id, Grant { token, ttl, session: session | HANDED_OFF }, sent);
+        }
     }
     Occupancy { holder, left: reply::remaining(left), session }
 }

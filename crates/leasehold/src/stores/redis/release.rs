@@ -25,7 +25,7 @@ pub(super) async fn release(client: &Client, held: &Held, asking: bool) -> Resul
         recent.begin(held);
         client.connector.term()
     });
-    let reply = send_release(client, held, true, asking).await;
+    let reply = release_and_leave(client, held, asking).await;
     if term.is_some_and(|term| recent.end(held.id) && term != client.connector.term()) {
         // A former master may have replied after the new one was checked for recent releases.
         client.connector.repeat_term();
@@ -35,6 +35,15 @@ pub(super) async fn release(client: &Client, held: &Held, asking: bool) -> Resul
         client.context.waiting.forget(held.id);
     }
     reply
+}
+
+/// A waiter can lose its grant and queue again before the news of that grant reaches it.
+async fn release_and_leave(client: &Client, held: &Held, asking: bool) -> Result<Released> {
+    let released = send_release(client, held, true, asking).await?;
+    if released != Released::Released && held.session & HANDED_OFF != 0 && !held.waiting {
+        Box::pin(send_release(client, &Held { waiting: true, ..held.clone() }, false, asking)).await?;
+    }
+    Ok(released)
 }
 
 /// Sends one release. `may_tombstone` blocks the claim if one of its requests may still be in flight.
