@@ -122,3 +122,28 @@ fn consul_asks_for_its_first_session_again_on_a_new_connection() {
         .await;
     });
 }
+
+#[test]
+fn consul_keeps_a_late_request_from_queueing_a_claim_that_was_handed_over() {
+    for late in 0..10 {
+        scripted(async move {
+            let consul = Consul::start();
+            let layout = add(consul.clone());
+            let (reader, writer) = (Process::start(layout.clone()).await, Process::start(layout).await);
+            let guard =
+                reader.run(async |it| it.locks.mutex("a").mode(Mode::Shared).lock().await.unwrap()).await;
+            script(consul.servers()[0], [vec![Delivered; late], vec![Late(ms(700))]].concat());
+            let handle = writer.run(async |it| {
+                let guard = it.locks.mutex("a").wait_for_store(true).lock().await.unwrap();
+                guard.hand_over().await.unwrap()
+            });
+            sleep(ms(500)).await;
+            reader.run(async |_| drop(guard)).await;
+            let handle = handle.await;
+            for _ in 0..20 {
+                assert_eq!(consul.waiters(handle.name()), [], "request {late} was late");
+                sleep(ms(50)).await;
+            }
+        });
+    }
+}

@@ -155,6 +155,9 @@ impl ConsulStore {
         if held.binding == Binding::Expiry {
             // Another process may release the lock, and it does not know these sessions.
             self.block_late_requests(held, &confirmed.view).await?;
+            if let Some(group) = self.groups.find(&held.name) {
+                self.leave_queue(&group, held.id).await?;
+            }
         }
         match (action(held, &confirmed.view.tenancy, started), renewed.get(&session.id)) {
             (Action::Move(ttl), _) => return self.move_key(held, confirmed, ttl, timeout).await,
