@@ -405,8 +405,8 @@ fn connection_lost_while_recording_causes_no_second_run() {
     for (number, fault) in [Fault::CutBeforeRequest, Fault::CutBeforeReply].into_iter().enumerate() {
         let slot = format!("k{number}");
         let part = format!("once:key:{slot}");
-        // The first command for the slot reads the record and the second writes it.
-        let cut = proxy.inject_nth(2, fault, move |command| command.is_script() && command.contains(&part));
+        let cut = proxy
+            .inject_nth(1, fault, move |command| command.contains(&part) && command.contains("ended-ms"));
         let first = once(&env, &["--slot", &slot], COUNT);
         assert!(cut.happened());
         assert_eq!((first.status.code(), runs(&env)), (Some(0), number + 1), "{fault:?}: {first:?}");

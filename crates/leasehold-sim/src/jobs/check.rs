@@ -44,7 +44,10 @@ pub(super) fn ticks(calls: &[Call], schedule: &Schedule) {
             fail(Violation::RepeatedTick, format!("{call:?} ran after {earlier:?}"));
         }
         match call.answer {
-            Some((at, Answer::Skipped)) if !calls.iter().any(|other| covers(other, call, at, schedule)) => {
+            Some((at, Answer::Skipped))
+                if !calls.iter().any(|other| covers(other, call, at, schedule))
+                    && !may_miss_retry(call, at, calls) =>
+            {
                 fail(Violation::LostTick, format!("{call:?} was skipped, but its tick had not run"));
             }
             Some((_, Answer::Failed(ErrorKind::Unavailable | ErrorKind::Unknown)))
@@ -84,12 +87,17 @@ fn repeats(call: &Call, earlier: &Call, schedule: &Schedule) -> bool {
 
 /// Whether the run of `other` is a reason to have skipped `call` at this time.
 fn covers(other: &Call, call: &Call, at: Duration, schedule: &Schedule) -> bool {
-    // After a loss of data, a failed run can count for the period of a success that `call` still sees.
-    let may_miss_retry = report::lost_data(call.made.min(other.made)..at);
-    let ended = if other.tick > call.tick || may_miss_retry {
-        other.ended.map(|(at, _)| at)
-    } else {
-        other.completed(schedule)
-    };
+    let ended =
+        if other.tick > call.tick { other.ended.map(|(at, _)| at) } else { other.completed(schedule) };
     other.tick >= call.tick && ended.is_some_and(|ended| ended <= at)
+}
+
+/// After a loss of data, a failed run can count for the period of an earlier success, which `call` still sees.
+fn may_miss_retry(call: &Call, at: Duration, calls: &[Call]) -> bool {
+    let ended = |tick: u32, with_success: bool| {
+        calls
+            .iter()
+            .any(|it| it.tick == tick && it.ended.is_some_and(|end| end.0 <= at && end.1 == with_success))
+    };
+    report::lost_data(call.made..at) && ended(call.tick, false) && call.tick > 0 && ended(call.tick - 1, true)
 }

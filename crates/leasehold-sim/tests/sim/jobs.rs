@@ -6,7 +6,8 @@ use leasehold::once::{Begun, DAY, Outcome, Schedule};
 use leasehold::store::{Claim, Held};
 use leasehold_sim::backend::Layout;
 use leasehold_sim::network::Fate::{Delivered, Slow};
-use leasehold_sim::network::script;
+use leasehold_sim::network::{crash, script};
+use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scripted;
 
@@ -54,4 +55,25 @@ fn reader_on_a_changing_ring_does_not_bring_back_a_cleared_record() {
         })
         .await;
     });
+}
+
+#[test]
+fn crash_while_a_record_is_replaced_leaves_one_of_its_copies() {
+    for step in 0..40 {
+        scripted(async move {
+            let [_] = nodes();
+            let retrying = Process::start(Layout::Node(0)).await;
+            let fail = async |process: std::rc::Rc<Process>| {
+                let daily = Schedule::every(DAY).unwrap().retry_failed(true);
+                drop(Box::pin(process.locks.mutex("a").run_once(&daily, async |_| Err::<(), _>(()))).await);
+            };
+            retrying.run(fail).await;
+            let _retry = retrying.run(fail);
+            sleep(ms(step) / 2).await;
+            crash(retrying.machine);
+            sleep(secs(1)).await;
+            on(Layout::Node(0), async |it| assert!(!it.locks.recorded_runs().await.unwrap().is_empty()))
+                .await;
+        });
+    }
 }

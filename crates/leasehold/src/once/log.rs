@@ -40,12 +40,12 @@ pub(super) async fn read(store: &dyn Store, clock: &Clock, name: &Name) -> Resul
 /// Reads the history beside a job's records, which saves its start a round trip. Also returns when that was.
 pub(super) async fn read_ahead(job: &Job) -> Option<(Stored, Instant)> {
     let clock = job.clock();
-    let deadline = clock.now().plus(start_timeout(job) / 4);
+    let deadline = clock.now().plus(start_timeout(job) / 5);
     let stored = job.retry(deadline, |_| false, || read(&*job.store, clock, job.name())).await;
     Some((stored.ok()?, clock.now()))
 }
 
-/// Leaves most of the lease to the job, because it may not be renewed.
+/// The time that reading ahead and the first write share. The job needs most of a lease that is not renewed.
 fn start_timeout(job: &Job) -> Duration {
     TIMEOUT.min(job.lock.valid_until().since(job.clock().now()) / 4)
 }
@@ -107,7 +107,7 @@ impl RunLog {
             stored: Mutex::new(known.map(|(stored, _)| stored)),
             has_ended: AtomicBool::new(false),
         })));
-        log.0.report(log.0.write(State::Running, None, start_timeout(&log.0.job)).await);
+        log.0.report(log.0.write(State::Running, None, start_timeout(&log.0.job) * 4 / 5).await);
         log
     }
 

@@ -91,7 +91,7 @@ impl PendingRun {
     /// The run may or may not have been recorded.
     ///
     /// # Round trips
-    /// Three, and two more if a record is replaced.
+    /// Three for a job's first run and five later; eight if it replaces the record of its period.
     pub async fn record(&self, guard: &Guard, code: u8) -> Result<Recorded> {
         let recorded = Box::pin(self.confirm_and_write(guard, code)).await;
         if let Some(log) = &self.log {
@@ -157,6 +157,8 @@ impl PendingRun {
 pub(super) struct Draft {
     pub(super) per: Duration,
     pub(super) slot: Slot,
+    /// Whether the slot has the record of another run.
+    pub(super) replaces: bool,
     /// The kind of the note with the latest record.
     pub(super) latest: String,
     pub(super) tick: Tick,
@@ -185,6 +187,11 @@ impl Draft {
         let record = write(self.slot.kind(self.per));
         let (record, copy) = match self.slot {
             Slot::Key(_) => (record.await, Ok(())),
+            // A write erases first, and a crash must leave one copy of that other record.
+            Slot::Period(_) if self.replaces => {
+                record.await?;
+                (Ok(()), write(self.latest.clone()).await)
+            }
             Slot::Period(_) => join(record, write(self.latest.clone())).await,
         };
         record.map(|()| copy.map_or_else(Recorded::NotAsLatest, |()| Recorded::Kept))

@@ -77,13 +77,14 @@ impl Turn {
         let latest = slot::latest(schedule);
         let time = job.retry(guard.valid_until(), Error::is_transient, || StoreTime::read(&job));
         let (time, mut runs) = try_join(time, read_runs(&job, std::slice::from_ref(&latest))).await?;
-        let (called, now, mut history) = (time.at(called), time.at(clock.now()), None);
-        if !matches!(decide(schedule, called, now, &runs), Some(Verdict::Skip(run)) if run.code() == 0) {
-            let kinds = slot::around(schedule, called, now);
-            let (others, stored) = join(read_runs(&job, &kinds), log::read_ahead(&job)).await;
-            runs.extend(others?);
-            history = stored;
-        }
+        let (called, now) = (time.at(called), time.at(clock.now()));
+        let kinds = slot::around(schedule, called, now);
+        let (others, history) = match decide(schedule, called, now, &runs) {
+            Some(Verdict::Skip(run)) if run.code() == 0 => (Ok(Vec::new()), None),
+            Some(Verdict::Skip(_)) => (read_runs(&job, &kinds).await, None),
+            _ => join(read_runs(&job, &kinds), log::read_ahead(&job)).await,
+        };
+        runs.extend(others?);
         let tick = match decide(schedule, called, now, &runs) {
             Some(Verdict::Due(tick)) => tick,
             Some(Verdict::Skip(run)) => return Ok(Self::Done(PastRun::new(schedule, run.clone(), now))),
@@ -94,13 +95,13 @@ impl Turn {
             wait(guard, rest).await;
         }
         check_held(&job)?;
-        let (per, began) = (schedule.per, clock.now());
+        let (per, began, slot) = (schedule.per, clock.now(), Slot::at(schedule, tick.dated));
+        let replaces = runs.iter().any(|run| run.kind == slot.kind(per));
         let scheduled = Scheduled { per, record_kind: Some(latest.clone()), runs };
         let log = RunLog::open(guard, scheduled, history).await;
         check_held(&job)?;
-        let slot = Slot::at(schedule, tick.dated);
         Ok(Self::Pending(PendingRun::new(
-            Draft { per, slot, latest, tick, started: time.at(began), began },
+            Draft { per, slot, replaces, latest, tick, started: time.at(began), began },
             log,
         )))
     }
