@@ -173,7 +173,9 @@ async fn take_over(process: Rc<Process>, handle: Handle, former: Belief, copies:
 
 async fn release_handle(process: &Process, handle: &Handle, id: ClaimId) {
     // After a failover, a stale queue may hand the lock to the claim, whose process thinks that it is still in use.
-    if process.store.guarantees().lost_at_failover {
+    // A changing ring cannot tell which attempt a handle means once that has lost its majority in a quorum.
+    let hides_attempt = matches!(&process.layout, Layout::Ring(old, _) if matches!(**old, Layout::Quorum(_)));
+    if process.store.guarantees().lost_at_failover || hides_attempt {
         checks::excuse_after_failover(id);
     }
     trace!("releases {} by its handle", short(handle.claim_id()));

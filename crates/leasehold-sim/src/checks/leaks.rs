@@ -59,7 +59,7 @@ pub fn excuse_leftover(id: ClaimId) {
     }
 }
 
-/// Admits the same, provided that the claim's lock meets a failover.
+/// Admits the same, provided that the claim's lock meets a failover or another loss of data.
 pub(crate) fn excuse_after_failover(id: ClaimId) {
     STATE.with_borrow_mut(|state| state.exposed.push(id));
 }
