@@ -393,8 +393,22 @@ class Locks:
         reentrant: bool = False,
     ) -> Lock:
         """A lock with one holder at a time."""
+        # Spelled out, because programs make a mutex for each request, and `locals()` is slow.
+        arguments = {
+            "name": name,
+            "ttl": ttl,
+            "wait": wait,
+            "max_hold": max_hold,
+            "label": label,
+            "owner": owner,
+            "renew": renew,
+            "reentrant": reentrant,
+        }
         return Lock(
-            Recipe("mutex", locals()), (name,), Options(ttl, wait, max_hold, label, owner, renew), reentrant
+            Recipe(self, "mutex", arguments),
+            (name,),
+            Options(ttl, wait, max_hold, label, owner, renew),
+            reentrant,
         )
 
     def all(
@@ -414,7 +428,7 @@ class Locks:
             raise TypeError("names must be a list of names; use mutex() for one")
         names = tuple(names)
         return Lock(
-            Recipe("all", locals()), names, Options(ttl, wait, max_hold, label, owner, renew), reentrant
+            Recipe.of("all", locals()), names, Options(ttl, wait, max_hold, label, owner, renew), reentrant
         )
 
     def semaphore(
@@ -432,7 +446,7 @@ class Locks:
         reentrant: bool = False,
     ) -> Lock:
         """A lock with this many `permits`, of which each acquisition takes `count`."""
-        recipe, options = Recipe("semaphore", locals()), Options(ttl, wait, max_hold, label, owner, renew)
+        recipe, options = Recipe.of("semaphore", locals()), Options(ttl, wait, max_hold, label, owner, renew)
         return Lock(recipe, (name,), options.permits(count, permits), reentrant)
 
     def rw_lock(
@@ -448,7 +462,7 @@ class Locks:
         reentrant: bool = False,
     ) -> RwLock:
         """A lock with the sides `read` and `write`."""
-        recipe, options = Recipe("rw_lock", locals()), Options(ttl, wait, max_hold, label, owner, renew)
+        recipe, options = Recipe.of("rw_lock", locals()), Options(ttl, wait, max_hold, label, owner, renew)
         read = Lock(recipe, (name,), options.shared(), reentrant, "read")
         return RwLock(read, Lock(recipe, (name,), options, reentrant, "write"))
 
@@ -463,7 +477,7 @@ class Locks:
     ) -> Election:
         """A candidate for leadership. Others see the leader's `label`, which can be its address."""
         return Election(
-            Recipe("election", locals()), name, Options(ttl, wait, max_hold, label, None).candidate()
+            Recipe.of("election", locals()), name, Options(ttl, wait, max_hold, label, None).candidate()
         )
 
     def once(
@@ -496,7 +510,7 @@ class Locks:
         wait: if given, it also covers a store that is down.
         max_hold: a run that reaches it loses the lock, and counts as failed with code 122.
         """
-        recipe = Recipe("once", locals())
+        recipe = Recipe.of("once", locals())
         schedule = _native.Schedule(per, time_zone, period_start, retry_failed, tick_window, allow_eviction)
         if isinstance(per, str) and "M" in per:
             import warnings
@@ -515,7 +529,7 @@ class Locks:
         label: str | None = None,
     ) -> Recorded:
         """A job that runs at every call, one at a time, and has a `history`."""
-        return Recorded(Recipe("recorded", locals()), (name,), Options(ttl, wait, max_hold, label, None))
+        return Recorded(Recipe.of("recorded", locals()), (name,), Options(ttl, wait, max_hold, label, None))
 
     def history(self, name: str | bytes) -> History:
         """Reads the last runs of a job of `once` or `recorded` from the store."""

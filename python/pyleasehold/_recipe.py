@@ -12,12 +12,16 @@ class Recipe:
 
     __slots__ = ("arguments", "braces", "locks", "method")
 
-    def __init__(self, method: str, arguments: dict[str, Any]) -> None:
-        """`arguments` are the method's `locals()` on entry."""
-        self.method, self.arguments = method, arguments.copy()
-        self.locks = self.arguments.pop("self")
+    def __init__(self, locks: Any, method: str, arguments: dict[str, Any]) -> None:
+        self.locks, self.method, self.arguments = locks, method, arguments
         # Braces can be a Redis hash tag, so only their use tells what they are.
         self.braces: Literal["undecided", "fields", "text"] = "undecided"
+
+    @classmethod
+    def of(cls, method: str, variables: dict[str, Any]) -> Recipe:
+        """From the method's `locals()` on entry."""
+        arguments = variables.copy()
+        return cls(arguments.pop("self"), method, arguments)
 
     def make(self, side: str | None, changes: dict[str, Any], braces: str) -> Any:
         """Repeats the call with some other arguments, and returns the result or its attribute `side`."""
