@@ -1,6 +1,7 @@
 //! Servers and connections that stop answering.
 
 use leasehold::clock::{now, sleep, timeout_at};
+use leasehold::store::Claim;
 use leasehold::store::Renewal;
 use leasehold::{ErrorKind, Mode, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add, backends};
@@ -146,4 +147,26 @@ fn consul_keeps_a_late_request_from_queueing_a_claim_that_was_handed_over() {
             }
         });
     }
+}
+
+#[test]
+fn release_by_handle_removes_what_a_late_request_has_queued() {
+    scripted(async {
+        let redis = Redis::start();
+        let layout = add(redis.clone());
+        let (first, second) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        // The claim has to be resent.
+        network::silence(first.machine, redis.0.machine);
+        let hand_over = first.run(async |it| it.locks.mutex("a").lock().await.unwrap().hand_over().await);
+        let handle = hand_over.await.unwrap();
+        let late = Claim::new(handle.name().clone(), handle.claim_id(), secs(30)).with_queue(true);
+        let script = second.run(async move |it| {
+            let _guard = it.locks.mutex("a").take_over(&handle).await.unwrap();
+            first.run(async move |it| it.store.acquire(&late).await.map(drop).unwrap()).await;
+            assert_eq!(redis.waiters(handle.name()), [handle.claim_id()]);
+            it.locks.release(&handle).await.map(drop).unwrap();
+            assert_eq!(redis.waiters(handle.name()), []);
+        });
+        script.await;
+    });
 }

@@ -106,7 +106,8 @@ impl Handle {
             binding: Binding::Expiry,
             session: 0,
             suspect: self.is_suspect,
-            waiting: false,
+            // Once the hold has ended, a late request may have queued the claim again.
+            waiting: self.is_suspect,
         }
     }
 }
