@@ -1,8 +1,7 @@
 //! Servers and connections that stop answering.
 
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::store::Claim;
-use leasehold::store::Renewal;
+use leasehold::store::{Claim, Renewal};
 use leasehold::{ErrorKind, Mode, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add, backends};
 use leasehold_sim::network::Fate::{Delivered, Late, Lost, Refused, Slow};
