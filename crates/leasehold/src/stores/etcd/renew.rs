@@ -189,7 +189,7 @@ impl EtcdStore {
         old: &Lease,
         ttl: Duration,
         deadline: Instant,
-    ) -> Result<Arc<Lease>> {
+    ) -> Result<Arc<Lease>, CallError> {
         let (entry, started) = (&item.entry, clock::now());
         let is_shared = old.is_shared && item.held.binding != Binding::Expiry;
         let fits = |it: &&Arc<Lease>| {
@@ -217,10 +217,10 @@ impl EtcdStore {
         Ok(target)
     }
 
-    fn target_expired(&self, entry: &Entry, target: &Lease) -> Error {
+    fn target_expired(&self, entry: &Entry, target: &Lease) -> CallError {
         self.lease_expired(target);
         entry.cancel_move(target);
-        CallError::NoLease.into()
+        CallError::NoLease
     }
 
     /// Moves the key to another lease, preserving its create revision. Returns that lease and its term before
@@ -233,6 +233,23 @@ impl EtcdStore {
         ttl: Duration,
         deadline: Instant,
     ) -> Result<Option<(Arc<Lease>, Term)>> {
+        loop {
+            match self.try_move(item, old, seen, ttl, deadline).await {
+                // Nobody notices when an idle lease of the pool is revoked. It has left the pool now.
+                Err(CallError::NoLease) if clock::now() < deadline => {}
+                moved => return Ok(moved?),
+            }
+        }
+    }
+
+    async fn try_move(
+        &self,
+        item: &Item<'_>,
+        old: &Arc<Lease>,
+        seen: &KeyValue,
+        ttl: Duration,
+        deadline: Instant,
+    ) -> Result<Option<(Arc<Lease>, Term)>, CallError> {
         let Item { entry, key, .. } = item;
         let lease = self.begin_move(item, old, ttl, deadline).await?;
         let term = lease.term();
@@ -252,14 +269,14 @@ impl EtcdStore {
             Ok(reply) => {
                 let found = item.granted_key(reply.into_reads().next().flatten());
                 if found.is_some_and(|key| !item.is_revoked(&key)) {
-                    return Err(moved_concurrently());
+                    return Err(moved_concurrently().into());
                 }
                 self.forget_unless_doubtful(entry);
                 Ok(None)
             }
             Err(CallError::NoLease) => Err(self.target_expired(entry, &lease)),
             // The key may be on either lease. The next renewal keeps both alive and finds out.
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
         }
     }
 }
