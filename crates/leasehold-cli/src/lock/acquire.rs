@@ -128,7 +128,7 @@ async fn connect_and_lock(
     }
     // The number of labels is bounded, because every name comes from the command line.
     let locks = locks.metric_labels(MAX_LABELS, |name| Some(lock_label(name)));
-    let max = locks.guarantees().most_ttl;
+    let max = locks.guarantees().most_note_ttl();
     if lock.note_retention > max {
         let message = format!(
             "this store keeps records for at most {}, but --once-per needs {}; use a shorter period or \
@@ -181,19 +181,22 @@ async fn lock_all(
 ) -> Result<Option<GuardSet>, Error> {
     let mutex =
         locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone()).mode(lock.mode);
-    let was_busy = match mutex.try_lock().await {
+    let refusal = match mutex.try_lock().await {
         Ok(Some(guard)) => return Ok(Some(guard)),
-        Ok(None) => true,
-        Err(error) if lock.waits_for_store && error.is_transient() => false,
+        Ok(None) => None,
+        Err(error) if lock.outlasts(&error) => Some(error),
         Err(error) => return Err(error),
     };
     if lock.wait_limit != WaitLimit::None {
         EnclosingRuns::find().check_deadlock(locks, lock).await?;
         let deadline = lock.deadline(started);
-        match Box::pin(wait(locks, mutex, lock, deadline, reporter)).await {
+        let (was_busy, is_in_grace) =
+            (refusal.is_none(), refusal.is_some_and(|it| it.grace_left().is_some()));
+        match Box::pin(wait(locks, mutex, lock, deadline, reporter, is_in_grace)).await {
             Ok(Some(guard)) => return Ok(Some(guard)),
             Ok(None) => {}
             Err(error) if error.kind() == ErrorKind::Busy => {}
+            Err(error) if error.grace_left().is_some() => return Err(error),
             // The deadline passed while a request was in flight.
             Err(error) if was_busy && error.kind() == ErrorKind::Unknown && clock::now() >= deadline => {}
             Err(error) => return Err(error),
@@ -216,6 +219,7 @@ async fn wait(
     lock: &LockRequest,
     deadline: Instant,
     reporter: &Reporter,
+    is_in_grace: bool,
 ) -> Result<Option<GuardSet>, Error> {
     let (name, view, description) = find_holder(locks, lock, reporter).await;
     if let Some(view) = &view
@@ -224,7 +228,9 @@ async fn wait(
         reporter.progress(&warning);
     }
     let holder = view.and_then(|view| view.holder);
-    reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
+    if holder.is_some() || !is_in_grace {
+        reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
+    }
     let mut reported = holder.unwrap_or_default();
     let (stuck, options) = lock.stuck_holds();
     let (sender, mut tickets) = unbounded_channel();

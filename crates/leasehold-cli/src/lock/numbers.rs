@@ -58,7 +58,7 @@ pub(super) async fn take(
                     taken += 1;
                 }
                 Ok(None) => {}
-                Err(error) if lock.waits_for_store && error.is_transient() && clock::now() < deadline => {
+                Err(error) if lock.outlasts(&error) && clock::now() < deadline => {
                     break;
                 }
                 Err(error) => return Err(error),

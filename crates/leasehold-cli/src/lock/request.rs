@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use leasehold::clock::Instant;
 use leasehold::store::MAX_PERMITS;
-use leasehold::{LockOptions, MAX_RECORD_BYTES, Mode, Name, Owner, Record};
+use leasehold::{Error, LockOptions, MAX_RECORD_BYTES, Mode, Name, Owner, Record};
 
 use super::enclosing::{Enclosing, Hold};
 use super::process_info::{ProcessInfo, WITHIN};
@@ -236,6 +236,12 @@ impl LockRequest {
             WaitLimit::For(span) => started.plus(span),
             WaitLimit::Forever => Instant::FAR,
         }
+    }
+
+    /// Whether the wait continues after this error of the store.
+    pub(crate) fn outlasts(&self, error: &Error) -> bool {
+        self.waits_for_store && error.is_transient()
+            || self.wait_limit != WaitLimit::None && error.grace_left().is_some()
     }
 
     /// The deadline for reaching the store; `None` means no retries.

@@ -90,10 +90,12 @@ pub(crate) fn tolerated_outage(ttl: Duration) -> Duration {
 }
 
 /// Whether `error` counts as an outage for a wait with these limits. A rejection with a passing cause does if the
-/// wait is endless and the store has served a claim before, which shows that the configuration is right.
+/// wait is endless and the store has served a claim before, which shows that the configuration is right. A grace
+/// period is no outage: every waiter outlasts it, within its own limits.
 pub(crate) fn is_outage(keeper: &Keeper, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
     let is_endless = deadline == Instant::FAR && retry.is_some_and(Retry::is_endless);
-    error.is_transient() || error.has_passing_cause() && is_endless && keeper.has_served()
+    error.is_transient() && error.grace_left().is_none()
+        || error.has_passing_cause() && is_endless && keeper.has_served()
 }
 
 /// When the store stopped serving the claim, and its latest error.
@@ -103,6 +105,12 @@ struct Outage {
 }
 
 impl Outage {
+    /// When the trouble began that `error` continues. A grace period and an outage count separately.
+    fn began(before: Option<Self>, error: &Error, clock: &Clock) -> Instant {
+        let is_alike = |before: &Self| before.error.grace_left().is_some() == error.grace_left().is_some();
+        before.filter(is_alike).map_or_else(|| clock.now(), |before| before.since)
+    }
+
     /// The minimum pause, which grows with the outage. Otherwise thousands of retrying waiters would
     /// overwhelm a server that has just restarted.
     fn pause(&self, clock: &Clock) -> Duration {
@@ -110,13 +118,13 @@ impl Outage {
         half + clock.random_fraction(half)
     }
 
-    /// The result of a timeout: busy, or the store's error if the caller was waiting for the store.
+    /// The result of a timeout: busy, or the store's error if the caller was waiting for the store or its grace.
     fn end(
         outage: Option<Self>,
         options: &WaitOptions<'_>,
         holder: Option<Holder>,
     ) -> Result<WaitEnd<ReceivedGrant>> {
-        match outage.filter(|_| options.wait_for_store) {
+        match outage.filter(|outage| options.wait_for_store || outage.error.grace_left().is_some()) {
             Some(outage) => Err(outage.error.after_waiting()),
             None => Ok(WaitEnd::Busy(holder)),
         }
@@ -141,17 +149,14 @@ pub(crate) async fn acquire(
         let reply = clock.timeout_at(deadline, pending.submit()).await;
         if matches!(reply, Some(Ok(_))) {
             keeper.record_served();
+            outage = None;
         }
         let holder = match reply {
             None if waits.is_none() => return Err(pending.no_reply()),
             None => return Outage::end(outage, options, None),
             Some(Ok((Acquired::Granted(grant), sent))) => return Ok(pending.granted(grant, sent)),
-            Some(Ok((Acquired::Busy(holder), _))) => {
-                outage = None;
-                Some(holder)
-            }
+            Some(Ok((Acquired::Busy(holder), _))) => Some(holder),
             Some(Ok((Acquired::Queued(ticket), _))) => {
-                outage = None;
                 let Some(retry) = retry else { return Ok(WaitEnd::Busy(ticket.holder().cloned())) };
                 let waits = waits.get_or_insert_with(|| retry.waits_with(clock));
                 // Boxed: it is three times the size of a free lock's request.
@@ -166,11 +171,13 @@ pub(crate) async fn acquire(
             // Without `wait_for_store` the first attempt fails fast, and later ones tolerate a limited
             // outage.
             Some(Err(error)) => {
-                let since = outage.take().map_or_else(|| clock.now(), |outage| outage.since);
+                let since = Outage::began(outage.take(), &error, clock);
                 let gives_up =
                     waits.is_none() || clock.now().since(since) > tolerated_outage(pending.claim.ttl);
                 let may_pass = retry.is_some() && is_outage(keeper, &error, retry, deadline);
-                if !may_pass || gives_up && !options.wait_for_store {
+                if let Some(left) = error.grace_left().filter(|_| retry.is_some()) {
+                    keeper.record_grace(left);
+                } else if !may_pass || gives_up && !options.wait_for_store {
                     return Err(error);
                 }
                 if !error.is_transient() {
@@ -194,9 +201,10 @@ pub(crate) async fn acquire(
             pending.replace_id();
             options.attempt.waits(holder.as_ref(), None);
         }
-        // Retry no later than when the holder's lease expires.
-        let remaining = holder.as_ref().and_then(|holder| holder.remaining);
-        let until_end = remaining.map_or(Duration::MAX, |left| left.saturating_add(MIN_DELAY));
+        // Retry no later than when the holder's lease or the grace ends.
+        let remaining =
+            holder.as_ref().map_or_else(|| outage.as_ref()?.error.grace_left(), |it| it.remaining);
+        let until_end = remaining.unwrap_or(Duration::MAX).saturating_add(MIN_DELAY);
         let again = clock.now().plus(wait.min(until_end).max(MIN_DELAY));
         clock.sleep_until(again.min(deadline)).await;
         options.attempt.log_if_slow(&pending.claim.name);
@@ -367,7 +375,7 @@ impl<'a> PendingClaim<'a> {
                 Err(error) if tries == 1 && error.is_transient() && error.is_unanswered() => error,
                 Err(error) => return Err(self.qualify(error)),
             };
-            if tries >= MAX_SUBMISSIONS {
+            if tries >= MAX_SUBMISSIONS || error.grace_left().is_some() {
                 return Err(error);
             }
         }
@@ -397,6 +405,9 @@ impl<'a> PendingClaim<'a> {
     /// `Unavailable` promises that nothing happened, which is not certain after an unanswered request.
     fn qualify(&self, error: Error) -> Error {
         let may_hold = self.state.is_suspect() || matches!(self.state.standing(), Standing::Granted(..));
+        if may_hold && error.grace_left().is_some() {
+            return error.into_unknown().for_name(&self.claim.name);
+        }
         if may_hold && error.kind() == ErrorKind::Unavailable {
             return Error::new(ErrorKind::Unknown, "the store became unreachable before it replied")
                 .for_name(&self.claim.name)

@@ -318,7 +318,7 @@ impl Guard {
         Ok(Handle::new(held.name.clone(), self.keeper().store().shown_id(held), token)
             .with_mode(held.mode)
             .with_claim_token(claimed)
-            .suspect(held.suspect))
+            .suspect(held.suspect || held.tenure.as_ref().is_some_and(|tenure| tenure.has_asked())))
     }
 
     async fn leave(&mut self) -> Result<()> {

@@ -286,7 +286,7 @@ impl Locks {
     }
 
     /// Attaches a note of the given `kind` (1 to 128 bytes) to the lock `name`, replacing any earlier one. It
-    /// expires after `keep`, clamped to the store's TTL range ([`Guarantees::most_ttl`]). The last writer
+    /// expires after `keep`, clamped to the store's TTL range ([`Guarantees::most_note_ttl`]). The last writer
     /// wins, so hold the lock to be the only one.
     ///
     /// # Errors

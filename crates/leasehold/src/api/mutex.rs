@@ -128,7 +128,8 @@ impl Mutex {
     /// Waits for the lock, by default forever.
     ///
     /// # Errors
-    /// - `Unavailable` if the store is unreachable (see [`wait_for_store`](Self::wait_for_store)).
+    /// - `Unavailable` if the store is unreachable (see [`wait_for_store`](Self::wait_for_store)), or if its
+    ///   [grace period](Error::grace_left) outlasts the wait.
     /// - `Unknown` if its replies were lost.
     /// - `Busy` if the maximum wait or the retry policy ran out.
     /// - `QueueFull`, `Deadlock` (only with an [`owner`](Self::owner)), `Rejected`, `Invalid`.
@@ -345,6 +346,9 @@ impl Mutex {
         match queue.enter(self.clock(), retry, wait.deadline, wait.attempt).await? {
             Entered::Passed(lock) => Ok(WaitEnd::Granted(lock)),
             Entered::TimedOut => {
+                if let Some(left) = self.keeper.grace_left() {
+                    return Err(self.with_context(Error::in_grace(left)).after_waiting());
+                }
                 if let Some(started) = started {
                     self.check_reachable(started).await?;
                 }
@@ -406,6 +410,7 @@ impl Mutex {
             .with_renewals(renew);
         claim.queue = wait.retry.is_some();
         claim.queue_limit = max_queue;
+        self.keeper.add_tenure(&mut claim);
         if let Some((replication, _)) = replicas
             && (replication.replicas == 0 || replication.timeout < Duration::from_millis(1))
         {

@@ -192,6 +192,9 @@ impl MutexSet {
         let mutexes = self.sorted()?;
         let (retry, deadline) = self.template.limit_wait(retry, deadline);
         let is_outage = |error: &Error| self.template.is_outage(error, retry, deadline);
+        let is_awaited = |error: &Error| {
+            error.grace_left().is_some() || self.template.options.wait_for_store && is_outage(error)
+        };
         // The guards of a prefix of `mutexes`.
         let mut held: Vec<Guard> = Vec::with_capacity(mutexes.len());
         let (mut waited, mut outage) = (false, None);
@@ -204,9 +207,7 @@ impl MutexSet {
                 (None, None) => return Ok(Ok(self.in_order(held))),
                 (None, Some(busy)) => busy,
                 // Waiting for a single lock also waits for the store, and reports the right error.
-                (Some(error), _)
-                    if self.template.options.wait_for_store && retry.is_some() && is_outage(&error) =>
-                {
+                (Some(error), _) if retry.is_some() && is_awaited(&error) => {
                     Busy(None, BusyReport::default())
                 }
                 (Some(error), _) => {
@@ -249,6 +250,7 @@ impl MutexSet {
             Err(error)
                 if waited
                     && error.is_transient()
+                    && error.grace_left().is_none()
                     && !self.template.options.wait_for_store
                     && self.template.clock().now() >= deadline =>
             {

@@ -66,11 +66,12 @@ impl Mutex {
         }
         check_ttl(&store.guarantees(), *ttl)?;
         let ttl = max_hold.map_or(*ttl, |limit| limit.max(store.guarantees().least_ttl).min(*ttl));
-        let claim = Claim::new(old.name.clone(), clock::claim_id(), ttl)
+        let mut claim = Claim::new(old.name.clone(), clock::claim_id(), ttl)
             .with_mode(old.mode)
             .with_renewals(true)
             .with_binding(Binding::Expiry)
             .with_record(self.record()?);
+        self.keeper.add_tenure(&mut claim);
         let armed = Unconfirmed(&self.keeper, &claim);
         let Revoked::Revoked(_) = store.revoke(&old, &claim).await.map_err(Error::for_new_claim)? else {
             return Ok(None);

@@ -10,7 +10,7 @@ use crate::clock::task::{catch_panic, locked};
 use crate::clock::{Clock, Instant, Now};
 use crate::observe::{HoldReporter, HoldTelemetry, Keys, Observer};
 use crate::store::lease::{Lease, Loss, Margin, Next, Status};
-use crate::types::{Error, FencingToken, Held, Renewal, Result};
+use crate::types::{Error, FencingToken, Held, Renewal, Result, Stage};
 
 /// A granted claim and its lease.
 #[derive(Debug)]
@@ -206,6 +206,13 @@ impl HeldLock {
         }
     }
 
+    /// Ends the right to reclaim. It must precede the release.
+    pub(crate) fn end_tenure(&self) {
+        if let Some(tenure) = self.held.tenure_in(Stage::Held) {
+            tenure.enter(if self.status() == Status::Lost { Stage::Unheld } else { Stage::Finished });
+        }
+    }
+
     /// Do not call it with a mutex locked: a subscriber may use the guard.
     pub(crate) fn report_loss(&self, observer: &Observer, loss: Loss) {
         self.report(observer, |reporter, telemetry| {
@@ -280,6 +287,10 @@ impl HeldLock {
     ) {
         if let Some(margin) = report.margin {
             self.report(observer, |reporter, _| reporter.renewal(reply.as_ref(), margin));
+            let is_renewed = matches!(reply, Ok(Renewal::Renewed(_)));
+            if is_renewed && self.held.tenure.as_ref().is_some_and(|tenure| tenure.take_reclaim()) {
+                self.report(observer, |reporter, _| reporter.reclaim());
+            }
         }
         if let Some(loss) = report.loss {
             self.report_loss(observer, loss);

@@ -26,6 +26,8 @@ pub const RENEWALS: &str = "leasehold_renewals_total";
 pub const RENEWAL_MARGIN: &str = "leasehold_renewal_margin_seconds";
 /// Locks lost, by `reason`.
 pub const LOST: &str = "leasehold_lost_total";
+/// Counter of locks that were restored during a grace period.
+pub const RECLAIMS: &str = "leasehold_reclaims_total";
 /// Releases, by `result`.
 pub const RELEASES: &str = "leasehold_releases_total";
 /// Locks received from the previous holder without a new request. The label `by` is `store` or `process`.
@@ -179,6 +181,12 @@ pub const METRICS: &[Metric] = &[
         kind: Kind::Gauge,
         label: None,
         help: "Unix time at which the job last succeeded",
+    },
+    Metric {
+        name: RECLAIMS,
+        kind: Kind::Counter,
+        label: None,
+        help: "Held locks that a server had forgotten, and restored during its grace period",
     },
 ];
 

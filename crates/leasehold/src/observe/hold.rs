@@ -192,4 +192,10 @@ impl HoldReporter<'_> {
         observer.with_keys(keys, |keys| count(&keys.lost[index]));
         tracing::warn!(target: TARGET, parent: span, lock = %name, %token, %loss, "lock lost");
     }
+
+    pub(crate) fn reclaim(self) {
+        let Self { observer, keys, span, name, token } = self;
+        observer.with_keys(keys, |keys| count(&keys.reclaims));
+        tracing::info!(target: TARGET, parent: span, lock = %name, %token, "lock reclaimed");
+    }
 }

@@ -7,8 +7,8 @@ use metrics::{Key, Label, Level, Metadata, SharedString, Unit};
 
 use super::catalog::{
     ACQUISITIONS, BY, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind, LAST_SUCCESS, LOCK_LABEL, LOST, METRICS,
-    REASON, REASONS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN, RENEWAL_RESULTS, RENEWALS, RESULT, RESULTS,
-    STORE_LABEL, TARGET, WAIT, WAITERS,
+    REASON, REASONS, RECLAIMS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN, RENEWAL_RESULTS, RENEWALS, RESULT,
+    RESULTS, STORE_LABEL, TARGET, WAIT, WAITERS,
 };
 
 /// The keys of all metrics for one store and lock label. Cached, because building a key costs more than using
@@ -21,6 +21,7 @@ pub(crate) struct Keys {
     pub(super) renewals: [Key; 3],
     pub(super) margin: Key,
     pub(super) lost: [Key; 3],
+    pub(super) reclaims: Key,
     pub(super) releases: [Key; 4],
     pub(super) hand_offs: [Key; 2],
     pub(super) waiters: Key,
@@ -41,6 +42,7 @@ impl Keys {
             renewals: each(RENEWALS, &base, RESULT, RENEWAL_RESULTS),
             margin: plain(RENEWAL_MARGIN),
             lost: each(LOST, &base, REASON, REASONS),
+            reclaims: plain(RECLAIMS),
             releases: each(RELEASES, &base, RESULT, RELEASE_RESULTS),
             hand_offs: each(HAND_OFFS, &base, BY, HAND_OFF_KINDS),
             waiters: plain(WAITERS),
@@ -57,7 +59,7 @@ impl Keys {
             metrics::with_recorder(|recorder| {
                 let counters =
                     [&self.acquisitions[..], &self.renewals, &self.lost, &self.releases, &self.hand_offs];
-                for key in counters.into_iter().flatten() {
+                for key in counters.into_iter().flatten().chain([&self.reclaims]) {
                     let _ = recorder.register_counter(key, &METADATA);
                 }
                 for key in [&self.waiters, &self.held] {

@@ -73,7 +73,8 @@ impl WaitHistory {
     pub(super) fn record_error(&mut self, error: &Error, now: Instant) -> bool {
         let before = self.outage.take();
         self.outage = Some((before.as_ref().map_or(now, |(since, _)| *since), error.clone()));
-        before.is_none_or(|(_, before)| before.is_transient() != error.is_transient())
+        let class = |error: &Error| (error.is_transient(), error.grace_left().is_some());
+        before.is_none_or(|(_, before)| class(&before) != class(error))
     }
 
     /// Why the wait continues. An outage replaces the holder and the position, which are unknown then.

@@ -176,7 +176,7 @@ impl Draft {
         // Keep it for two periods if the store allows, so that late hosts and slow clocks still find it.
         let keep = match &self.slot {
             Slot::Key(_) => self.per.saturating_sub(elapsed),
-            Slot::Period(_) => (self.per * 2).min(job.store.guarantees().most_ttl),
+            Slot::Period(_) => (self.per * 2).min(job.store.guarantees().most_note_ttl()),
         };
         if keep.is_zero() {
             return Ok(Recorded::NotKept);

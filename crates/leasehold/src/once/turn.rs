@@ -169,7 +169,7 @@ fn check_usable(schedule: &Schedule, guard: &Guard) -> Result<()> {
     if !guard.mode().is_exclusive() {
         return Err(Error::invalid("running once needs an exclusive lock, not a read lock or a permit"));
     }
-    let (most, per) = (guard.keeper().store().guarantees().most_ttl, schedule.per);
+    let (most, per) = (guard.keeper().store().guarantees().most_note_ttl(), schedule.per);
     if per > most {
         let message = format!("this store keeps records for at most {most:?}, but the period is {per:?}");
         return Err(Error::invalid(message).advise("use a shorter period or another store"));

@@ -24,6 +24,11 @@ pub mod fence;
 pub(crate) mod flight;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+#[cfg_attr(
+    not(any(feature = "postgres-plain", feature = "redis-plain")),
+    allow(dead_code, unused_imports, reason = "only these stores have a grace period")
+)]
+pub(crate) mod grace;
 pub(crate) mod lease;
 pub(crate) mod ledger;
 #[cfg_attr(
@@ -336,7 +341,16 @@ pub fn check_ttl(guarantees: &Guarantees, ttl: Duration) -> Result<()> {
     if (min..=max).contains(&ttl) {
         return Ok(());
     }
+    if ttl > max && max < guarantees.most_note_ttl() {
+        return Err(Error::longer_than_grace(ttl, max));
+    }
     Err(Error::invalid(format!("a TTL of {ttl:?} is outside this store's range of {min:?} to {max:?}")))
+}
+
+/// Like [`check_ttl`], for a name that may be a note's, which can outlast a grace period.
+pub(crate) fn check_ttl_of(guarantees: &Guarantees, name: &Name, ttl: Duration) -> Result<()> {
+    let is_exempt = ttl > guarantees.most_ttl && name.is_note() && ttl <= guarantees.most_note_ttl();
+    if is_exempt { Ok(()) } else { check_ttl(guarantees, ttl) }
 }
 
 /// Checks that a claim of this mode can ever be granted. No I/O.

@@ -70,7 +70,7 @@ pub(crate) async fn write(
     let name = Name::of_note(kind, lock)?;
     let allowed = || {
         let guarantees = store.guarantees();
-        keep.clamp(guarantees.least_ttl, guarantees.most_ttl)
+        keep.clamp(guarantees.least_ttl, guarantees.most_note_ttl())
     };
     for _ in 0..MAX_ATTEMPTS {
         let ttl = allowed();
@@ -102,7 +102,7 @@ pub(crate) async fn swap(
     keep: Duration,
 ) -> Result<Option<ClaimId>> {
     let guarantees = store.guarantees();
-    let ttl = keep.clamp(guarantees.least_ttl, guarantees.most_ttl);
+    let ttl = keep.clamp(guarantees.least_ttl, guarantees.most_note_ttl());
     let claim = Claim::new(Name::of_note(kind, lock)?, clock::claim_id(), ttl)
         .with_binding(Binding::Expiry)
         .with_record(encoded(record, lock)?);

@@ -46,6 +46,9 @@ pub(crate) async fn probe(store: &dyn Store) -> Finding {
         let outcome = clock::timeout_at(clock::now().plus(TIME_LIMIT), probe.run()).await;
         if let Err(error) = outcome.unwrap_or_else(|| Err(broken("it did not finish in time"))) {
             probe.clean_up().await;
+            if error.grace_left().is_some() {
+                return Finding::new(CHECK, Severity::Note, "not taken", "run doctor again after the grace");
+            }
             let meaning = if error.has_passing_cause() {
                 "the server refuses a new lock until that cause is removed"
             } else if mode.is_exclusive() {

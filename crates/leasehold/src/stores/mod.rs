@@ -43,3 +43,6 @@ pub mod sqlite;
     allow(dead_code, unused_imports, reason = "each store uses only part of it")
 )]
 mod waiters;
+
+#[doc(hidden)]
+pub use engine::grace;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::{FencingToken, Mode, Name};
+use super::{FencingToken, Mode, Name, Tenure};
 
 /// The identity of a claim: 128 random bits. Anyone who knows it can act for the claim.
 ///
@@ -115,6 +115,7 @@ pub struct Claim {
     pub renewed: bool,
     /// The encoded [`Record`](crate::Record).
     pub record: Arc<str>,
+    pub(crate) tenure: Option<Arc<Tenure>>,
 }
 
 impl Claim {
@@ -133,6 +134,7 @@ impl Claim {
             binding: Binding::Process,
             renewed: false,
             record: Arc::from("{}"),
+            tenure: None,
         }
     }
 

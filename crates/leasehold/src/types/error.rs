@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::types::{InvalidName, InvalidOwner, Name};
 
@@ -87,6 +88,7 @@ struct Inner {
     needs_new_claim: bool,
     has_passing_cause: bool,
     is_unanswered: bool,
+    grace_left: Option<Duration>,
 }
 
 impl Error {
@@ -102,6 +104,7 @@ impl Error {
             needs_new_claim: false,
             has_passing_cause: false,
             is_unanswered: false,
+            grace_left: None,
         }))
     }
 
@@ -129,6 +132,33 @@ impl Error {
 
     pub(crate) fn queue_full(waiters: impl fmt::Display) -> Self {
         Self::new(ErrorKind::QueueFull, format!("the queue is full ({waiters} waiting)"))
+    }
+
+    pub(crate) fn longer_than_grace(ttl: Duration, grace: Duration) -> Self {
+        Self::invalid(format!("a TTL of {ttl:?} is longer than the store's grace={grace:?}"))
+            .advise("use a shorter TTL: a lock that is renewed can still be held for any time")
+    }
+
+    /// The error for a claim that arrives during a grace period.
+    pub(crate) fn in_grace(left: Duration) -> Self {
+        let what = format!(
+            "the store has restarted, failed over or is new, and grants no locks for another {left:.1?} of its grace period"
+        );
+        let mut error = Self::unavailable(what);
+        error.0.grace_left = Some(left);
+        error
+    }
+
+    /// The rest of the store's [grace period](crate::Guarantees::grace), if that is why it refused. Calls that may
+    /// wait do so by themselves. The others fail, because the lock may well be free.
+    pub fn grace_left(&self) -> Option<Duration> {
+        self.0.grace_left.or_else(|| self.cause()?.downcast_ref::<Self>()?.grace_left())
+    }
+
+    /// Marks the failure of a claim that other nodes may have granted.
+    pub(crate) fn into_unknown(mut self) -> Self {
+        self.0.kind = ErrorKind::Unknown;
+        self
     }
 
     pub(crate) fn only_exclusive() -> Self {
@@ -245,7 +275,8 @@ impl Error {
     /// Marks this error as the last one before a wait for the store timed out.
     pub(crate) fn after_waiting(mut self) -> Self {
         let what = &self.0.what;
-        self.0.what = format!("the wait timed out and the store could not be reached: {what}").into();
+        let and = if self.grace_left().is_some() { "" } else { " and the store could not be reached" };
+        self.0.what = format!("the wait timed out{and}: {what}").into();
         self
     }
 

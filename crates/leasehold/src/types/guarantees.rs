@@ -95,12 +95,18 @@ pub struct Guarantees {
     pub least_ttl: Duration,
     /// The maximum TTL.
     pub most_ttl: Duration,
+    /// The grace period, if the store has the option `grace`. For this long after a restart or failover it grants
+    /// nothing new, while guards reclaim their locks. A quorum or a ring has one if all of its nodes do.
+    pub grace: Option<Duration>,
+    /// What `most_ttl` would be, if the grace of any server limits it.
+    pub(crate) most_ttl_without_grace: Option<Duration>,
     /// The longest time for which the store blocks a lock whose lease it ended early, as Consul does when an
     /// agent is removed. A longer TTL allows two holders then. `None` if there is no such delay.
     pub lock_delay: Option<Duration>,
     /// Whether a held lock can be evicted when the server runs out of memory.
     pub may_evict: bool,
-    /// Whether an acknowledged grant can be lost by a failover to a replica.
+    /// Whether an acknowledged grant can be lost by a failover to a replica. With a [`grace`](Self::grace), its
+    /// guard then reclaims it.
     pub lost_at_failover: bool,
     /// Whether a claim may propose a token ([`Claim::ballot`](crate::Claim::ballot)) or reserve several
     /// ([`Claim::tokens`](crate::Claim::tokens)). A store whose tokens are its revision numbers ignores
@@ -129,6 +135,8 @@ impl Guarantees {
             slack_ttls: 0,
             least_ttl: Duration::from_millis(10),
             most_ttl: Duration::from_secs(366 * 24 * 3600),
+            grace: None,
+            most_ttl_without_grace: None,
             lock_delay: None,
             may_evict: false,
             lost_at_failover: false,
@@ -151,6 +159,9 @@ impl Guarantees {
             slack_ttls: self.slack_ttls.max(other.slack_ttls),
             least_ttl: self.least_ttl.max(other.least_ttl),
             most_ttl: self.most_ttl.min(other.most_ttl),
+            grace: self.grace.min(other.grace),
+            most_ttl_without_grace: (self.has_any_grace() || other.has_any_grace())
+                .then(|| self.most_note_ttl().min(other.most_note_ttl())),
             lock_delay: self.lock_delay.into_iter().chain(other.lock_delay).min(),
             may_evict: self.may_evict || other.may_evict,
             lost_at_failover: self.lost_at_failover || other.lost_at_failover,
@@ -159,6 +170,23 @@ impl Guarantees {
             lists_immediately: self.lists_immediately && other.lists_immediately,
             server: self.server,
         }
+    }
+
+    /// Adds a grace period, which no lease may outlast.
+    #[allow(dead_code, reason = "only Redis and PostgreSQL have one")]
+    pub(crate) fn with_grace(self, grace: Option<Duration>) -> Self {
+        let most_ttl_without_grace = grace.and(Some(self.most_ttl));
+        Self { grace, most_ttl: grace.unwrap_or(self.most_ttl), most_ttl_without_grace, ..self }
+    }
+
+    pub(crate) fn has_any_grace(&self) -> bool {
+        self.most_ttl_without_grace.is_some()
+    }
+
+    /// The longest time for which a note is kept. Unlike [`most_ttl`](Self::most_ttl), it is not limited by a
+    /// [`grace`](Self::grace).
+    pub fn most_note_ttl(&self) -> Duration {
+        self.most_ttl_without_grace.unwrap_or(self.most_ttl)
     }
 
     /// The longest time after its grant that an unrenewed lock with this TTL can stay held.

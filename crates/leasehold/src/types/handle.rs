@@ -104,6 +104,7 @@ impl Handle {
             token: Some(self.claimed),
             extend: None,
             binding: Binding::Expiry,
+            tenure: None,
             session: 0,
             suspect: self.is_suspect,
             // Once the hold has ended, a late request may have queued the claim again.

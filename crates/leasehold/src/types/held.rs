@@ -1,8 +1,9 @@
 //! The reference to a claim in renewals and releases.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Binding, Claim, ClaimId, FencingToken, Grant, Mode, Name};
+use super::{Binding, Claim, ClaimId, FencingToken, Grant, Mode, Name, Stage, Tenure};
 
 /// Everything a store needs to renew or release a claim.
 ///
@@ -39,6 +40,7 @@ pub struct Held {
     pub suspect: bool,
     /// Whether the claim may be queued. If so, a release must also remove it from the queue.
     pub waiting: bool,
+    pub(crate) tenure: Option<Arc<Tenure>>,
 }
 
 impl Held {
@@ -65,7 +67,12 @@ impl Held {
             session: 0,
             suspect: true,
             waiting: claim.queue,
+            tenure: claim.tenure.clone(),
         }
+    }
+
+    pub(crate) fn tenure_in(&self, stage: Stage) -> Option<&Tenure> {
+        self.tenure.as_deref().filter(|tenure| tenure.is(stage))
     }
 
     /// A claim that was queued on `session`. It may have been granted since.

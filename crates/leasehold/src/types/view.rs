@@ -178,6 +178,9 @@ pub struct Holder {
     pub record: Option<Record>,
     /// For another library's lock: the start of its stored value, escaped for printing.
     pub foreign: Option<String>,
+    /// Whether its client has the option `grace`.
+    #[serde(skip)]
+    pub(crate) has_grace: bool,
 }
 
 impl Holder {

@@ -6,6 +6,8 @@
 //! atomically. The other stores implement the same rules on their servers, and seeded traces compare them with
 //! these.
 
+pub mod grace;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -363,7 +365,7 @@ impl Hold {
             remaining: Some(self.remaining),
             since_unix_micros: u64::try_from(self.since.as_micros()).ok(),
             record: Record::decode(self.record.as_bytes()),
-            foreign: None,
+            ..Holder::default()
         }
     }
 }

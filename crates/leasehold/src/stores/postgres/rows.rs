@@ -6,6 +6,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::FromSql;
 
 use crate::clock::Instant;
+use crate::store::grace;
 use crate::types::{ClaimId, Error, Escaped, FencingToken, Grant, Holder, Mode, Record, Result};
 
 /// The SQL type `reply`, for one request.
@@ -128,6 +129,7 @@ pub(super) fn holder(row: &Row) -> Result<Holder> {
         remaining: number(row, "remaining")?.map(Duration::from_micros),
         since_unix_micros: number(row, "since")?,
         record: id.and_then(|_| Record::decode(record)),
+        has_grace: grace::is_marked(record),
         foreign: id.is_none().then(|| format!("ShedLock: {}", Escaped(record))),
     })
 }

@@ -239,7 +239,10 @@ impl Node {
     fn update_health(self: &Arc<Self>, error: Option<&Error>) {
         match error {
             Some(error) if error.needs_new_claim() => {}
-            Some(error) if error.is_transient() || self.opened().is_none() => {
+            // During its grace, a node must get the renewals that reclaim.
+            Some(error)
+                if error.is_transient() && error.grace_left().is_none() || self.opened().is_none() =>
+            {
                 self.set_aside(&error.to_string());
             }
             _ if !self.is_in_service() => {

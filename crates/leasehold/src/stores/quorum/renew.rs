@@ -11,7 +11,7 @@ use super::tally::nth_largest;
 use super::top_up::TopUp;
 use crate::clock::{self, Instant};
 use crate::store::drift;
-use crate::types::{Binding, Claim, Error, Held, Renewal, Result};
+use crate::types::{Binding, Claim, Error, Held, Renewal, Result, Stage};
 
 /// The replies for one lock in a batch of renewals.
 #[derive(Default)]
@@ -104,10 +104,17 @@ impl Lock {
 /// Returns each reply with its lock's position.
 async fn renew_at(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Result<Renewal>)> {
     let (held, rest): (Vec<_>, Vec<_>) = locks.into_iter().map(|it| (it.held, (it.at, it.attempt))).unzip();
-    let replies = node.renew(&held).await;
-    for (((_, attempt), held), reply) in rest.iter().zip(&held).zip(&replies) {
-        if let (Some(attempt), Ok(Renewal::Lost)) = (attempt, reply) {
-            attempt.record_loss(node.index, held.token);
+    let sent = clock::now();
+    let mut replies = node.renew(&held).await;
+    for (((_, attempt), held), reply) in rest.iter().zip(&held).zip(&mut replies) {
+        let (Some(attempt), Ok(renewal)) = (attempt, reply) else { continue };
+        // A reclaim counts only within that node's own lease. It may have forgotten a later grant too.
+        if held.tenure_in(Stage::Held).is_some() && attempt.has_lapsed(node.index) {
+            *renewal = Renewal::Lost;
+        }
+        match *renewal {
+            Renewal::Renewed(left) => attempt.record_lease(node.index, sent, left),
+            Renewal::Lost => attempt.record_loss(node.index, held.token),
         }
     }
     rest.into_iter().map(|(at, _)| at).zip(replies).collect()

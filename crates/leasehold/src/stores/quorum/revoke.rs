@@ -14,7 +14,7 @@ use super::race::{Call, Race};
 use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use super::tally::{most_common, nth_largest};
 use crate::clock::{self, Instant};
-use crate::store::{check_ttl, drift};
+use crate::store::{check_ttl_of, drift};
 use crate::types::{Acquired, Claim, ClaimId, Error, FencingToken, Held, Holder, Query, Result, Revoked};
 
 /// How long writing a tombstone for the revoked claim is retried.
@@ -120,7 +120,7 @@ impl RevokeTally {
 impl Quorum {
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
         require_exclusive(by)?;
-        check_ttl(&self.guarantees(), by.ttl)?;
+        check_ttl_of(&self.guarantees(), &by.name, by.ttl)?;
         let id = attempt_id(held.id, held.session);
         let replies = self.gather(self.inspect_calls(&Query::One(held.name.clone())), clock::now()).await;
         let pages = self.require_majority(replies)?;

@@ -240,6 +240,9 @@ impl Tally {
             _ => false,
         };
         let may_hold = may_hold || self.votes.iter().any(may_be_granted);
+        if let Some(error) = self.decisive_grace() {
+            return Err(if may_hold { error.clone().into_unknown() } else { error.clone() });
+        }
         let kind = if may_hold { ErrorKind::Unknown } else { ErrorKind::Unavailable };
         let message = if self.has_majority() {
             "the nodes that granted the lock could not agree on a token"
@@ -248,6 +251,17 @@ impl Tally {
         };
         Err(Error::new(kind, format!("{message}: {}", self.describe(nodes)))
             .advise("any partial grants are being released; check that enough nodes are reachable"))
+    }
+
+    /// The grace period that ends first, if the nodes that are in one would complete a majority.
+    fn decisive_grace(&self) -> Option<&Error> {
+        let refusals = self.votes.iter().filter_map(|vote| match vote {
+            Vote::Failed(error) if error.grace_left().is_some() => Some(error),
+            _ => None,
+        });
+        let is_decisive =
+            !self.has_majority() && self.responsive() + refusals.clone().count() >= self.majority;
+        refusals.min_by_key(|error| error.grace_left()).filter(|_| is_decisive)
     }
 
     /// Lists each node with its vote.

@@ -1,5 +1,6 @@
 //! What every operation needs to talk to one server: a connection, the keys, and errors with advice.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +10,11 @@ use super::connection::connector::Connector;
 use super::connection::context::ServerContext;
 use super::error::Rejection;
 use super::keys::Keyspace;
+use super::limits::checked_ttl;
 use super::script::ScriptRef;
 use crate::clock::{self, Instant};
-use crate::types::{Error, Name, Result};
+use crate::store::grace;
+use crate::types::{Claim, Error, Name, Result};
 
 /// The client of one server, cluster node or Sentinel master.
 #[derive(Debug)]
@@ -23,7 +26,8 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(context: Arc<ServerContext>) -> Arc<Self> {
-        let keyspace = Keyspace::new(&context.config.prefix, context.shared.is_cluster);
+        let mut keyspace = Keyspace::new(&context.config.prefix, context.shared.is_cluster);
+        keyspace.grace = context.config.grace;
         Arc::new(Self { connector: Connector::new(context.clone()), keyspace, context })
     }
 
@@ -31,6 +35,22 @@ impl Client {
         let timeout = self.connector.timeout();
         // A command must not outlast its lease.
         clock::now().plus(ttl.map_or(timeout, |ttl| timeout.min(ttl / 3)))
+    }
+
+    /// A TTL in milliseconds, if the name may have it.
+    pub(super) fn checked_ttl(&self, name: &Name, ttl: Duration) -> Result<u64> {
+        match self.keyspace.grace_of(name.as_bytes()) {
+            Some(grace) if ttl > grace => Err(Error::longer_than_grace(ttl, grace)),
+            _ => checked_ttl(ttl),
+        }
+    }
+
+    /// A claim's record as it is stored.
+    pub(super) fn record<'a>(&self, claim: &'a Claim) -> Cow<'a, str> {
+        match self.keyspace.grace_of(claim.name.as_bytes()) {
+            Some(_) => grace::marked(&claim.record),
+            None => Cow::Borrowed(&claim.record),
+        }
     }
 
     /// Turns an error reply into an error.

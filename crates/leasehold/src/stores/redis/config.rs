@@ -9,7 +9,7 @@ use super::address::{Address, FORM, Family, SENTINEL_FORM, Sentinels};
 use super::parameters::{self, Parameters};
 use crate::store::address::{authority, non_empty, percent_decoded};
 use crate::store::login::{Login, Names};
-use crate::store::tls;
+use crate::store::{grace, tls};
 use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
 /// The default command timeout.
@@ -46,6 +46,9 @@ pub struct RedisConfig {
     pub(super) queue: bool,
     /// Whether callers use direct sockets. By default, this depends on their runtime.
     pub(super) direct: Option<bool>,
+    pub(super) grace: Option<Duration>,
+    /// How many replicas must acknowledge each grant and renewal.
+    pub(super) replicas: u32,
 }
 
 impl RedisConfig {
@@ -54,7 +57,8 @@ impl RedisConfig {
     /// Schemes: `redis`, `valkey` (TCP), `rediss`, `valkeys` (TLS), `redis+unix`, `valkey+unix`, `unix` (a
     /// socket path). The default port is 6379.
     ///
-    /// Parameters: `prefix`, `timeout` (default `2s`), `connect_timeout`, `db`, `user`, `password`,
+    /// Parameters: `prefix`, `timeout` (default `2s`), `connect_timeout`, [`grace`](Self::with_grace),
+    /// [`replicas`](Self::with_replicas), `db`, `user`, `password`,
     /// `user_file`, `password_file`, `line` (default `yes`; `no` is [`without_queue`](Self::without_queue)) and `direct`; for
     /// TLS `ca`, `fingerprint`, `cert` and `key` (see `docs/tls.md`). `docs/stores/redis.md` explains them, and
     /// lists the forms of other clients that work as well.
@@ -125,6 +129,8 @@ impl RedisConfig {
             connect_timeout: None,
             queue: true,
             direct: None,
+            grace: None,
+            replicas: 0,
         };
         for (key, value) in parameters.remaining() {
             config.take_parameter(key, value)?;
@@ -142,6 +148,11 @@ impl RedisConfig {
             "prefix" => self.prefix = percent_decoded(value),
             "timeout" => self.timeout = parameters::timeout(value)?.unwrap_or(DEFAULT_TIMEOUT),
             "connect_timeout" => self.connect_timeout = FORM.connect_timeout(value)?,
+            "grace" => self.grace = Some(grace::parse(FORM, value)?),
+            "replicas" => {
+                self.replicas =
+                    value.parse().map_err(|_| FORM.bad("replicas is a number: that of all replicas"))?;
+            }
             "line" => self.queue = yes_or_no(key, value)?,
             "direct" => self.direct = Some(yes_or_no(key, value)?),
             _ if self.login.take_parameter(FORM, key, value)? => {}
@@ -153,6 +164,9 @@ impl RedisConfig {
     fn check(self) -> Result<Self> {
         if self.prefix.starts_with(RESERVED_PREFIX) {
             return Err(FORM.bad("the prefix begins with leasehold:, which is reserved"));
+        }
+        if self.replicas > 0 && self.grace.is_none() {
+            return Err(FORM.bad("replicas needs grace, because replicas restart too: add grace=30s"));
         }
         FORM.check_prefix_length(&self.prefix)?;
         self.login.check(FORM)?;
@@ -204,6 +218,28 @@ impl RedisConfig {
     pub fn with_timeout(mut self, timeout: Duration) -> Result<Self> {
         self.timeout = FORM.timeout(timeout)?;
         Ok(self)
+    }
+
+    /// Makes held locks survive a restart or failover. The server then grants nothing new for `length`, while
+    /// guards reclaim their locks. No TTL may be longer, and all clients of a database must set the same length.
+    /// `docs/maintenance.md` has the details.
+    ///
+    /// # Errors
+    /// `Invalid` if it is under a second or over an hour.
+    pub fn with_grace(mut self, length: Duration) -> Result<Self> {
+        self.grace = Some(grace::checked(FORM, length)?);
+        Ok(self)
+    }
+
+    /// Counts a grant or a renewal only once `count` replicas have it, which takes another round trip. If those
+    /// are all replicas, a master that is replaced while it runs causes no second holder. While fewer are
+    /// connected, nothing is granted or renewed.
+    ///
+    /// # Errors
+    /// `Invalid` unless it follows [`with_grace`](Self::with_grace).
+    pub fn with_replicas(mut self, count: u32) -> Result<Self> {
+        self.replicas = count;
+        self.check()
     }
 
     /// Makes waiters poll according to their retry policy, in no particular order, instead of queueing.

@@ -13,7 +13,7 @@ use super::reply::{self, server_time};
 use super::sentinel::diagnose::check_sentinels;
 use crate::clock;
 use crate::stores::round_trip;
-use crate::types::{Check, Finding, Name, Persistence, Result};
+use crate::types::{Check, Finding, Name, Persistence, Result, Severity};
 
 const SAMPLED_SLOTS: usize = 256;
 
@@ -33,7 +33,8 @@ async fn check_server(client: &Client) -> Result<(Vec<Finding>, Arc<Connection>,
     findings.push(login(client, &connection).await?);
     let info = ServerInfo::fetch(&client.connector).await?;
     findings.extend([version(&info), role(&info)]);
-    findings.extend(storage(&info));
+    findings.extend(storage(&info, client.context.config.grace.is_some()));
+    findings.extend(super::grace::findings(client, &info).await?);
     findings.extend(slots(client, &connection, &info).await?);
     findings.push(clock_skew(client, &connection).await?);
     let ping = redis::cmd("PING");
@@ -247,12 +248,12 @@ pub(super) fn version(info: &ServerInfo) -> Finding {
 }
 
 /// Whether the server can lose locks in a restart, or when it is full.
-pub(super) fn storage(info: &ServerInfo) -> Vec<Finding> {
+pub(super) fn storage(info: &ServerInfo, has_grace: bool) -> Vec<Finding> {
     if info.is_kvrocks() {
         let meaning = "a crash of the machine can lose recent locks unless rocksdb.write_options.sync is yes";
         return vec![Check("persistence").note("RocksDB, which evicts nothing", meaning)];
     }
-    vec![persistence(info), eviction(info), memory(info)]
+    vec![persistence(info, has_grace), eviction(info), memory(info)]
 }
 
 fn role(info: &ServerInfo) -> Finding {
@@ -277,7 +278,7 @@ fn role(info: &ServerInfo) -> Finding {
     }
 }
 
-fn persistence(info: &ServerInfo) -> Finding {
+fn persistence(info: &ServerInfo, has_grace: bool) -> Finding {
     let check = Check("persistence");
     let mut finding = match info.persistence() {
         Persistence::Durable => check.good("append-only file, fsync always", "locks survive a restart"),
@@ -295,6 +296,11 @@ fn persistence(info: &ServerInfo) -> Finding {
             check.note("not reported by the server", "grant INFO and CONFIG GET to see what survives a restart")
         }
     };
+    if has_grace && finding.severity == Severity::Warning {
+        let meaning = "holders reclaim their locks, but a restart can forget that a job has run: for --once-per, \
+                       set appendonly yes";
+        finding = Check("persistence").note(finding.found, meaning);
+    }
     if let Some(error) = &info.config_error {
         finding.found = format!("{} (CONFIG GET: {error})", finding.found);
     }

@@ -1,8 +1,10 @@
 //! Classifies error replies and connection failures.
 
+use std::time::Duration;
+
 use redis::{RedisError, Value};
 
-use crate::store::tls;
+use crate::store::{grace, tls};
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// An error reply from the server.
@@ -77,7 +79,12 @@ impl Rejection {
 
     pub(super) fn into_error(self, user: Option<&str>) -> Error {
         let (rejected, unavailable) = (Error::rejected, Error::unavailable);
+        let millis = || Duration::from_millis(self.detail.parse().unwrap_or_default());
         let error = match self.code.as_str() {
+            "GRACE" => return Error::in_grace(millis()),
+            "OTHERGRACE" => return grace::other_length(millis()),
+            "NOGRACE" => Error::new(ErrorKind::Unsupported, "the server cannot keep a grace period")
+                .advise("scripts must be able to call INFO and use the key leasehold:grace; or remove grace from the URL"),
             "WITHDRAWN" => return Error::withdrawn_claim(),
             "QUEUEFULL" => return Error::queue_full(Escaped(self.detail.as_bytes())),
             "BADQUEUE" => {
@@ -148,6 +155,12 @@ impl std::error::Error for Rejection {}
 
 fn shown_user(user: Option<&str>) -> String {
     Escaped(user.unwrap_or("default").as_bytes()).to_string()
+}
+
+pub(super) fn grace_on_cluster() -> Error {
+    Error::new(ErrorKind::Unsupported, "a cluster cannot keep a grace period").advise(
+        "a slot can migrate to a node that knows nothing of a failover: remove grace, or use Sentinel",
+    )
 }
 
 /// Whether the error was caused by a `MOVED` redirect.

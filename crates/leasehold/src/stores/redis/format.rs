@@ -8,6 +8,7 @@ use redis::Value;
 
 use super::keys::{VALUE_PREFIX_BYTES, value_prefix};
 use super::reply::remaining;
+use crate::store::grace;
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, Record, Waiter};
 
 /// The first field of queue entries and grant messages.
@@ -29,7 +30,7 @@ const SHOWN_BYTES: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum LockValue {
     /// `lh1:<claim><mark><token>:<record>`.
-    Claim { id: ClaimId, token: FencingToken, mode: Mode, record: Option<Record> },
+    Claim { id: ClaimId, token: FencingToken, mode: Mode, record: Option<Record>, has_grace: bool },
     /// The same format, for several holders. Scripts reply with a member instead, unless the members are lost.
     Group,
     /// A value from an unknown version of the protocol.
@@ -64,13 +65,14 @@ impl LockValue {
             return Some(Self::Group);
         }
         let (mode, record) = parse_record(record);
-        Some(Self::Claim { id, token, mode, record })
+        Some(Self::Claim { id, token, mode, record, has_grace: grace::is_marked(value) })
     }
 
     pub(super) fn into_holder(self, remaining_ms: i64) -> Holder {
         let mut holder = Holder { remaining: remaining(remaining_ms), ..Holder::default() };
         match self {
-            Self::Claim { id, token, mode, record } => {
+            Self::Claim { id, token, mode, record, has_grace } => {
+                holder.has_grace = has_grace;
                 holder.mode = mode;
                 holder.id = Some(id);
                 holder.token = Some(token);

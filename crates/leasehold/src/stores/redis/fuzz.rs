@@ -16,7 +16,7 @@ use crate::types::{FencingToken, Holder, Name};
 pub fn stored(bytes: &[u8]) {
     let value = LockValue::parse(bytes);
     check_holder(&value.clone().into_holder(1));
-    if let LockValue::Claim { id, token, mode, record } = &value {
+    if let LockValue::Claim { id, token, mode, record, .. } = &value {
         assert!(bytes.starts_with(format!("lh1:{id}").as_bytes()));
         let again =
             format!(r#"lh1:{id}!{token}:{{"lh-mode":"{}"}}{}"#, mode.encode(), encoded(record.as_ref()));

@@ -105,6 +105,9 @@ local function group_of(lock, fence, value, now_us)
     is_formed = true
   end
 
+  -- Whether the holders and a claim of this mode are all readers, or all permit holders.
+  function group.is_of_kind(mode) return taken and (mode == SHARED) == (taken == 0) end
+
   -- Whether a claim of this mode (nil if exclusive) is compatible with all holders.
   function group.has_room(mode)
     if not taken or not mode then return false end

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::Value;
 
 use super::connection::connector::Connector;
-use super::error::Rejection;
+use super::error::{Rejection, grace_on_cluster};
 use super::limits::{MAX_TTL, MIN_TTL};
 use super::reply;
 use crate::clock;
@@ -118,6 +118,10 @@ impl ServerInfo {
         limited && policy != Some("noeviction") && !self.is_kvrocks()
     }
 
+    pub(super) fn is_cluster_node(&self) -> bool {
+        self.field("cluster_enabled") == Some("1")
+    }
+
     pub(super) fn is_replica(&self) -> bool {
         self.field("role").is_some_and(|role| role != "master")
     }
@@ -130,6 +134,10 @@ impl ServerInfo {
 /// Determines the server's guarantees, and disables queueing if messages cannot be used.
 pub(super) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> {
     let info = ServerInfo::fetch(connector).await?;
+    let grace = connector.context.config.grace;
+    if grace.is_some() && info.is_cluster_node() {
+        return Err(grace_on_cluster().on_store(&connector.context.location));
+    }
     let mut guarantees = Guarantees::strict(info.server());
     guarantees.fencing = Fencing::TimeFloor;
     guarantees.persistence = info.persistence();
@@ -151,7 +159,7 @@ pub(super) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> 
     }
     let deadline = connector.context.deadline();
     guarantees.fifo = connector.probe_push(&connector.connection(deadline).await?, deadline).await?;
-    Ok(guarantees)
+    Ok(guarantees.with_grace(grace))
 }
 
 #[cfg(test)]

@@ -46,10 +46,10 @@ pub(super) async fn send_refresh(
     let connection = client.connector.connection(deadline).await?;
     let keys = client.keyspace.keys(name)?;
     let channel = client.context.waiting.channel();
-    let clock = client.keyspace.clock_of(&keys);
+    let variant = client.keyspace.variant_of(&keys);
     let call = |by| {
         let bytes = 2 * keys.max_len() + 34 * claims.len() + 128;
-        let mut call = script::REFRESH.using(clock).call(by, 2, 3 + claims.len(), bytes);
+        let mut call = script::REFRESH.using(variant).call(by, 2, 3 + claims.len(), bytes);
         keys.add_lock_and_fence(&mut call);
         call.write_arg(channel.as_bytes());
         call.write_arg_fmt(attempt.window.as_millis());
@@ -57,7 +57,7 @@ pub(super) async fn send_refresh(
         for id in claims {
             call.write_arg_fmt(id);
         }
-        clock.add_to(&mut call);
+        variant.add_to(&mut call);
         call
     };
     let reply = client.check_reply(connection.eval(false, deadline, call).await?)?;

@@ -2,10 +2,11 @@
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use redis::{Cmd, RedisWrite};
 
-use crate::types::{ClaimId, Error, Escaped, FirstUse, Held, Name, RESERVED_PREFIX, Result};
+use crate::types::{ClaimId, Error, Escaped, FirstUse, Held, NOTE_PREFIX, Name, RESERVED_PREFIX, Result};
 
 /// The length of `lh1:<32 hexadecimal digits>:`, which identifies the holder in a lock's value.
 pub(super) const VALUE_PREFIX_BYTES: usize = 37;
@@ -20,6 +21,7 @@ pub(super) struct Keyspace {
     prefix: Vec<u8>,
     index: Vec<u8>,
     is_cluster: bool,
+    pub(super) grace: Option<Duration>,
     /// Whether all keys of a command must share a slot: in a cluster, and on a single endpoint that has
     /// rejected a command for that reason.
     has_slots: AtomicBool,
@@ -28,7 +30,7 @@ pub(super) struct Keyspace {
 impl Keyspace {
     pub(super) fn new(prefix: &[u8], is_cluster: bool) -> Self {
         let index = [b"leasehold:index:", prefix].concat();
-        Self { prefix: prefix.into(), index, is_cluster, has_slots: AtomicBool::new(is_cluster) }
+        Self { prefix: prefix.into(), index, is_cluster, grace: None, has_slots: AtomicBool::new(is_cluster) }
     }
 
     pub(super) fn has_slots(&self) -> bool {
@@ -45,10 +47,19 @@ impl Keyspace {
         if self.has_slots() { slot(&keys.lock()) } else { 0 }
     }
 
-    /// The clock key for a lock. It does not follow [`has_slots`](Self::has_slots), because all processes must
-    /// use the same one.
-    pub(super) fn clock_of(&self, keys: &Keys<'_>) -> ClockKey {
-        if self.is_cluster { ClockKey::OfSlot(slot(&keys.lock())) } else { ClockKey::OfServer }
+    /// The scripts for a lock. They do not follow [`has_slots`](Self::has_slots), because all processes must
+    /// use the same clock key.
+    pub(super) fn variant_of(&self, keys: &Keys<'_>) -> Variant {
+        match self.grace_of(keys.name) {
+            _ if self.is_cluster => Variant::Slot(slot(&keys.lock())),
+            Some(length) => Variant::Grace(u32::try_from(length.as_millis()).unwrap_or(u32::MAX)),
+            None => Variant::Server,
+        }
+    }
+
+    /// The grace period for a name. Notes are exempt.
+    pub(super) fn grace_of(&self, name: &[u8]) -> Option<Duration> {
+        self.grace.filter(|_| !name.starts_with(NOTE_PREFIX))
     }
 
     /// The index key of the cluster node whose first slot is `slot`.
@@ -88,19 +99,22 @@ impl Keyspace {
     }
 }
 
-/// The key that is at least every token whose fence expires early; see `tokens.lua`.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum ClockKey {
-    /// The scripts know its name.
-    OfServer,
-    OfSlot(u16),
+/// How a script finds the clock key of `tokens.lua`, and whether it observes a grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Variant {
+    Server,
+    Slot(u16),
+    /// On a server, with a grace of this many milliseconds.
+    Grace(u32),
 }
 
-impl ClockKey {
-    /// Appends the key to a script's arguments, if it needs that.
+impl Variant {
+    /// Appends the last argument of a script, if it needs one.
     pub(super) fn add_to(self, call: &mut Cmd) {
-        if let Self::OfSlot(slot) = self {
-            call.write_arg_fmt(format_args!("leasehold:{{{}}}:clock", slot_tag(slot)));
+        match self {
+            Self::Server => {}
+            Self::Slot(slot) => call.write_arg_fmt(format_args!("leasehold:{{{}}}:clock", slot_tag(slot))),
+            Self::Grace(ms) => call.write_arg_fmt(ms),
         }
     }
 }

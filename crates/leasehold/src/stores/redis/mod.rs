@@ -3,6 +3,7 @@
 //! A lock is a plain string key, written with `SET .. NX PX` and removed by compare-and-delete. Many
 //! libraries do the same, so they and Leasehold exclude each other. See `internals.md`.
 
+mod acknowledge;
 mod acquire;
 mod address;
 #[cfg(test)]
@@ -19,6 +20,7 @@ mod fence;
 mod format;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod grace;
 mod guarantees;
 mod heartbeat;
 mod index;
@@ -48,9 +50,10 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 
 use crate::clock::Instant;
+use crate::store::grace::{after_release, after_renewals, outsiders};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Replication,
+    Acquired, Claim, Finding, Grant, Guarantees, Held, LockView, Page, Query, Released, Renewal, Replication,
     Result, Revoked, Ticket,
 };
 use acquire::Routing;
@@ -73,15 +76,19 @@ impl RedisStore {
     ///
     /// # Errors
     /// `Unavailable` if the server is unreachable, `Rejected` if the login fails, `Invalid` if a file named
-    /// in the URL cannot be read.
+    /// in the URL cannot be read. With a grace period, `Unsupported` if the server cannot keep one, and `Rejected`
+    /// if it has another length.
     ///
     /// # Round trips
-    /// Four, after connecting.
+    /// Four, after connecting; one more with a grace period.
     pub async fn connect(config: RedisConfig, runtime: Handle) -> Result<Arc<Self>> {
         let mut store = Self::new(config, runtime, Arc::default());
         let client = &store.client;
         client.connector.connection(Instant::FAR).await?;
         store.guarantees = guarantees::of_server(&client.connector).await?;
+        if let Some(length) = client.context.config.grace {
+            grace::verify(client, length).await?;
+        }
         if client.context.sentinels().is_some() {
             sentinel::watch::spawn_watchers(&client.connector);
             failover::spawn_cleanup(client);
@@ -95,11 +102,20 @@ impl Store for RedisStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let call = self.client.context.shared.ledger.acquire(claim).await?;
         let reply = acquire::acquire(&self.client, claim, Routing::default()).await;
+        if let (&Ok(Acquired::Granted(grant)), true) = (&reply, self.awaits_replicas()) {
+            let lease = Box::pin(self.acknowledged(Held::new(claim, &grant), grant.ttl)).await;
+            return call.answered(lease.map(|ttl| Acquired::Granted(Grant { ttl, ..grant })));
+        }
         call.answered(self.client.annotate(&claim.name, reply))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.waiters().wait_for_grant(ticket).await.checked(&self.client.context.shared.ledger, ticket)
+        match self.waiters().wait_for_grant(ticket).await.checked(&self.client.context.shared.ledger, ticket)
+        {
+            // The resent claim finds its grant, and waits for the replicas.
+            Woken::Granted { .. } if self.awaits_replicas() => Woken::Look,
+            woken => woken,
+        }
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
@@ -107,17 +123,28 @@ impl Store for RedisStore {
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        renew::renew_and_index(&self.client, held).await
+        let mut results = renew::renew_and_index(&self.client, held).await;
+        after_renewals(&*self.client, held, &mut results).await;
+        if self.awaits_replicas() {
+            self.acknowledge(held, &mut results).await;
+        }
+        results
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
         let call = self.client.context.shared.ledger.release(held);
         let reply = release::release(&self.client, &call.held, false).await;
-        call.answered(self.client.annotate(&held.name, reply))
+        let reply = call.answered(self.client.annotate(&held.name, reply))?;
+        after_release(&*self.client, held, reply).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.client.annotate(&held.name, revoke::revoke(&self.client, held, by, false).await)
+        match self.client.annotate(&held.name, revoke::revoke(&self.client, held, by, false).await)? {
+            Revoked::Revoked(lease) if self.awaits_replicas() => {
+                self.acknowledged(Held::unanswered(by), lease).await.map(Revoked::Revoked)
+            }
+            reply => Ok(reply),
+        }
     }
 
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
@@ -142,7 +169,9 @@ impl Store for RedisStore {
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        diagnose::findings(&self.client).await
+        let mut findings = diagnose::findings(&self.client).await;
+        findings.extend(outsiders(self).await);
+        findings
     }
 
     crate::store::former_names!(wait_for_grant, revalidation_needed);

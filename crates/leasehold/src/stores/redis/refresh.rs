@@ -67,7 +67,7 @@ async fn refresh_lock(client: Arc<Client>, due: DueRefresh) {
             tracing::debug!(lock = %due.name, %error, "could not refresh waiters, retrying");
             // In a cluster, the master may have changed.
             client.context.shared.map_stale.notify_one();
-            client.context.waiting.failed(&due, !error.is_transient());
+            client.context.waiting.failed(&due, !error.is_transient() || error.grace_left().is_some());
         }
     }
 }

@@ -59,7 +59,7 @@ pub(super) async fn send_release(
     // A request that got a reply cannot arrive late, on any connection.
     let tombstone = may_tombstone && held.suspect;
     let mut job = Box::new(release_job(&keys, client.keyspace.slot_of(&keys), held, tombstone));
-    job.clock = client.keyspace.clock_of(&keys);
+    job.variant = client.keyspace.variant_of(&keys);
     let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
     match client.check_reply(connection.submit(job, options).await?)? {
         Value::Int(RELEASED) => Ok(Released::Released),

@@ -8,14 +8,14 @@ use super::client::Client;
 use super::error::{self, Rejection, no_reply};
 use super::index::{index_entries, max_index_wait, update_index};
 use super::keys::{Keys, Keyspace, add_holder, batches_by_slot};
-use super::limits::{MAX_TTL, checked_ttl};
+use super::limits::MAX_TTL;
 use super::reply;
 use super::script::{self, ScriptRef};
 use crate::clock;
 use crate::types::{Held, Renewal, Result};
 
 /// Locks in one renewal command.
-const RENEW_BATCH: usize = 100;
+pub(super) const RENEW_BATCH: usize = 100;
 
 /// A validated renewal.
 #[derive(Debug)]
@@ -57,7 +57,10 @@ pub(super) async fn renew_locks(
     let mut results = vec![None; held.len()];
     let mut items = Vec::with_capacity(held.len());
     for (index, held) in held.iter().enumerate() {
-        match (held.extend.map_or(Ok(0), checked_ttl), client.keyspace.keys(&held.name)) {
+        match (
+            held.extend.map_or(Ok(0), |ttl| client.checked_ttl(&held.name, ttl)),
+            client.keyspace.keys(&held.name),
+        ) {
             (Ok(ttl), Ok(keys)) => {
                 items.push(Renewable { index, slot: client.keyspace.slot_of(&keys), held, keys, ttl });
             }
@@ -104,7 +107,7 @@ async fn renew_all(
     Ok(renewals)
 }
 
-fn parse_renewals(client: &Client, count: usize, reply: Value) -> Vec<Result<Renewal>> {
+pub(super) fn parse_renewals(client: &Client, count: usize, reply: Value) -> Vec<Result<Renewal>> {
     match client.check_reply(reply) {
         Ok(Value::Array(replies)) if replies.len() == count => {
             replies.into_iter().map(|reply| parse_renewal(client, reply)).collect()
@@ -124,12 +127,20 @@ fn parse_renewal(client: &Client, reply: Value) -> Result<Renewal> {
     }
 }
 
+/// The command that reads the leases of a batch, on a server without slots.
+pub(super) fn confirm_call(keyspace: &Keyspace, batch: &[&Held], by: ScriptRef) -> Result<Cmd> {
+    let items = batch
+        .iter()
+        .map(|held| Ok(Renewable { index: 0, slot: 0, held, keys: keyspace.keys(&held.name)?, ttl: 0 }));
+    Ok(renew_call(keyspace, &items.collect::<Result<Vec<_>>>()?, by))
+}
+
 fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], by: ScriptRef) -> Cmd {
     let bytes = batch.iter().map(|item| item.keys.max_len() + 64).sum();
     // If there are slots, the index is in another one, so a separate command writes it.
     let index = (!keyspace.has_slots()).then(|| keyspace.index());
-    let mut call =
-        script::RENEW.call(by, batch.len() + usize::from(index.is_some()), 1 + 2 * batch.len(), bytes);
+    let script = if keyspace.grace.is_some() { &script::RENEW_WITH_GRACE } else { &script::RENEW };
+    let mut call = script.call(by, batch.len() + usize::from(index.is_some()), 1 + 2 * batch.len(), bytes);
     for item in batch {
         item.keys.add_lock(&mut call);
     }
@@ -144,6 +155,9 @@ fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], by: ScriptRef) -> Cm
         } else {
             call.write_arg(&[format!("{} ", item.ttl).into_bytes(), item.keys.fence()].concat());
         }
+    }
+    if let Some(length) = keyspace.grace {
+        call.write_arg_fmt(length.as_millis());
     }
     call
 }

@@ -48,22 +48,7 @@ impl ReplicaWaits {
             ));
         }
         let calls = replicate_calls(client, held, replication)?;
-        // Waiting for a permit and connecting must not outlast the lease either.
-        let dialled_by = client.deadline(held.extend);
-        let Some(_permit) = clock::timeout_at(dialled_by, self.permits.acquire()).await else {
-            return Err(Error::unavailable(format!("timed out behind {MAX_WAITS} other waits for replicas")));
-        };
-        let main = client.connector.connection(dialled_by).await?;
-        let connection = match self.take(main.generation) {
-            Some(connection) => connection,
-            None => dial_for_wait(client, &main, dialled_by).await?,
-        };
-        // The server may reply up to 100 ms after the timeout.
-        let deadline = client.deadline(held.extend).plus(replication.timeout);
-        let replies = connection.send_calls(calls, asking, deadline).await;
-        // The idle connections are probably dead too.
-        let replies = replies.inspect_err(|_| locked(&self.idle).1.clear())?;
-        self.put(main.generation, connection);
+        let replies = self.send(client, calls, held.extend, replication.timeout, asking).await?;
         let mut replies = replies.into_iter();
         match client.check_reply(replies.next().unwrap_or_default())? {
             Value::Int(script::LOST) => {
@@ -79,6 +64,34 @@ impl ReplicaWaits {
             return Err(Error::new(ErrorKind::Unsupported, format!("the server does not support {command}")));
         }
         parse_count(&client.check_reply(reply)?)
+    }
+
+    /// Sends commands that end with a wait of up to `timeout`, for a lease of `ttl`.
+    pub(super) async fn send(
+        &self,
+        client: &Client,
+        calls: Vec<Cmd>,
+        ttl: Option<Duration>,
+        timeout: Duration,
+        asking: bool,
+    ) -> Result<Vec<Value>> {
+        // Waiting for a permit and connecting must not outlast the lease either.
+        let dialled_by = client.deadline(ttl);
+        let Some(_permit) = clock::timeout_at(dialled_by, self.permits.acquire()).await else {
+            return Err(Error::unavailable(format!("timed out behind {MAX_WAITS} other waits for replicas")));
+        };
+        let main = client.connector.connection(dialled_by).await?;
+        let connection = match self.take(main.generation) {
+            Some(connection) => connection,
+            None => dial_for_wait(client, &main, dialled_by).await?,
+        };
+        // The server may reply up to 100 ms after the timeout.
+        let deadline = client.deadline(ttl).plus(timeout);
+        let replies = connection.send_calls(calls, asking, deadline).await;
+        // The idle connections are probably dead too.
+        let replies = replies.inspect_err(|_| locked(&self.idle).1.clear())?;
+        self.put(main.generation, connection);
+        Ok(replies)
     }
 
     fn take(&self, generation: u64) -> Option<Arc<Connection>> {

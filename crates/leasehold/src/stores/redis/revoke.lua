@@ -55,6 +55,10 @@ local set = save_fence(fence, 0, stored, string.format('%.0f', stored), marks, n
 if set.err then return set end
 local text = string.format('%.0f', token)
 local record = mode_of(holder) and with_mode(ARGV[3], mode_of(holder)) or ARGV[3]
+if GRACE_MS and mode_of(holder) then
+  -- The revoker is compatible with its victim, so its larger token would not prevent a reclaim.
+  call('SET', side_keys(fence)('gone') .. ':' .. claim_of(holder), '', 'PX', TOMBSTONE_TTL_MS)
+end
 if group then
   group.add(by .. text .. ':' .. record, ttl)
   group.remove(holder)

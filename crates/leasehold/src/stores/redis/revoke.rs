@@ -6,8 +6,8 @@ use redis::{Cmd, RedisWrite, Value};
 
 use super::client::Client;
 use super::error;
-use super::keys::{ClockKey, Keys, add_holder, value_prefix};
-use super::limits::{check_record, checked_ttl};
+use super::keys::{Keys, Variant, add_holder, value_prefix};
+use super::limits::check_record;
 use super::script::{self, ScriptRef};
 use crate::types::{Claim, Held, Result, Revoked};
 
@@ -16,15 +16,16 @@ const NOT_HELD: i64 = 0;
 const HELD_BY_OTHER: i64 = -1;
 
 pub(super) async fn revoke(client: &Client, held: &Held, by: &Claim, asking: bool) -> Result<Revoked> {
-    let ttl = checked_ttl(by.ttl)?;
+    let ttl = client.checked_ttl(&held.name, by.ttl)?;
     check_record(by)?;
     let keys = client.keyspace.keys(&held.name)?;
     if client.context.can_fail_over() {
         client.context.shared.recent_releases.forget(by.id);
     }
-    let clock = client.keyspace.clock_of(&keys);
+    let variant = client.keyspace.variant_of(&keys);
+    let by = &by.clone().with_record(client.record(by).into());
     // The full timeout, as for a release: the caller has no lease that could expire meanwhile.
-    let reply = client.run(asking, |script| revoke_call(&keys, clock, held, by, ttl, script)).await?;
+    let reply = client.run(asking, |script| revoke_call(&keys, variant, held, by, ttl, script)).await?;
     match reply {
         Value::Int(NOT_HELD) => Ok(Revoked::NotHeld),
         Value::Int(HELD_BY_OTHER) => Ok(Revoked::HeldByOther),
@@ -38,13 +39,14 @@ pub(super) async fn revoke(client: &Client, held: &Held, by: &Claim, asking: boo
 
 fn revoke_call(
     keys: &Keys<'_>,
-    clock: ClockKey,
+    variant: Variant,
     held: &Held,
     by: &Claim,
     ttl: u64,
     script: ScriptRef,
 ) -> Cmd {
-    let mut call = script::REVOKE.using(clock).call(script, 2, 6, 2 * keys.max_len() + by.record.len() + 160);
+    let mut call =
+        script::REVOKE.using(variant).call(script, 2, 6, 2 * keys.max_len() + by.record.len() + 160);
     keys.add_lock_and_fence(&mut call);
     add_holder(&mut call, held);
     call.write_arg(&value_prefix(by.id));
@@ -56,6 +58,6 @@ fn revoke_call(
     } else if by.on_node {
         call.write_arg(b"0");
     }
-    clock.add_to(&mut call);
+    variant.add_to(&mut call);
     call
 }

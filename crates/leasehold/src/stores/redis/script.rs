@@ -2,31 +2,36 @@
 
 use redis::{Cmd, RedisWrite};
 
-use super::keys::ClockKey;
+use super::keys::Variant;
 use crate::types::FirstUse;
 
 /// A script and its digest.
 #[derive(Debug)]
 pub(super) struct Script {
-    body: &'static str,
+    /// Joined on first use, so that the variants of a script share their text in the binary.
+    parts: &'static [&'static str],
+    body: FirstUse<String>,
     digest: FirstUse<String>,
 }
 
-/// A script that can issue tokens, and therefore needs the clock key.
+/// A script for each [`Variant`].
 #[derive(Debug)]
-pub(super) struct Issuer {
+pub(super) struct Variants {
     on_server: Script,
-    /// Takes the key as its last argument. A declared key that is missing would hold up calls in a migrating
+    /// Takes the clock key as its last argument. A declared key that is missing would hold up calls in a migrating
     /// slot.
     in_cluster: Script,
+    /// Takes the length of the grace as its last argument.
+    with_grace: Script,
 }
 
-impl Issuer {
-    /// The script for this key. Its call must end with [`ClockKey::add_to`].
-    pub(super) fn using(&self, clock: ClockKey) -> &Script {
-        match clock {
-            ClockKey::OfServer => &self.on_server,
-            ClockKey::OfSlot(_) => &self.in_cluster,
+impl Variants {
+    /// The call of this script must end with [`Variant::add_to`].
+    pub(super) fn using(&self, variant: Variant) -> &Script {
+        match variant {
+            Variant::Server => &self.on_server,
+            Variant::Slot(_) => &self.in_cluster,
+            Variant::Grace(_) => &self.with_grace,
         }
     }
 }
@@ -44,43 +49,49 @@ macro_rules! lua {
     };
 }
 
-macro_rules! with_digest {
-    ($body:expr) => {
-        Script { body: $body, digest: FirstUse::new() }
-    };
-}
+const ON_SERVER: &str = "local CLOCK, GRACE_MS = 'leasehold:clock'\n";
+const IN_CLUSTER: &str = "local CLOCK, GRACE_MS = table.remove(ARGV)\n";
+const WITH_GRACE: &str = "local CLOCK, GRACE_MS = 'leasehold:clock', table.remove(ARGV)\n";
 
 macro_rules! script {
-    ($name:ident: $($part:tt)+) => {
-        pub(super) static $name: Script = with_digest!(concat!($(lua!($part)),+));
+    ($name:ident: $([$head:ident])? $first:literal $($part:tt)*) => {
+        pub(super) static $name: Script = Script::new(&[$($head,)? lua!($first), $(lua!($part)),*]);
     };
 }
 
-macro_rules! issuer {
-    ($name:ident: $($part:tt)+) => {
-        pub(super) static $name: Issuer = Issuer {
-            on_server: with_digest!(concat!("local CLOCK = 'leasehold:clock'\n", $(lua!($part)),+)),
-            in_cluster: with_digest!(concat!("local CLOCK = table.remove(ARGV)\n", $(lua!($part)),+)),
+/// The files in brackets are only for a store with a grace period.
+macro_rules! variants {
+    ($name:ident: $($first:literal)* [$($grace:literal)+] $($part:tt)+) => {
+        pub(super) static $name: Variants = Variants {
+            on_server: Script::new(&[ON_SERVER, $(lua!($first),)* $(lua!($part)),+]),
+            in_cluster: Script::new(&[IN_CLUSTER, $(lua!($first),)* $(lua!($part)),+]),
+            with_grace: Script::new(&[WITH_GRACE, $(lua!($first),)* $(lua!($grace),)+ $(lua!($part)),+]),
         };
     };
 }
 
-issuer!(ACQUIRE: "lifetimes" "acquire_plain" "format" "master" "group" "tokens"
+variants!(ACQUIRE: ["grace/period" "grace/refuse"]
+    "lifetimes" "acquire_plain" "format" "master" "group" "tokens"
     (queue_of: "queue/state" "queue/fence" "queue/permissions" "queue/older_layout" "queue/front"
         "queue/hand_off" "queue/admit" "queue/join")
     (join_plainly: "queue_plain" "join_plain") "reservation" "acquire");
-issuer!(RELEASE: "lifetimes" "release_plain" "format" "group" "tokens"
+variants!(RELEASE: "lifetimes" "release_plain" "format" ["grace/period" "grace/dissolve_queues"]
+    "group" "tokens"
     (queue_of: "queue/state" "queue/fence" "queue/permissions" "queue/older_layout" "queue/front"
         "queue/hand_off" "queue/admit" "queue/tombstone")
     (hand_off_plainly: "queue_plain" "hand_off_plain") "release");
-issuer!(REFRESH: "lifetimes" "format" "master" "group"
+variants!(REFRESH: ["grace/period" "grace/refuse"] "lifetimes" "format" "master" "group"
     (queue_of: "tokens" "queue/state" "queue/fence" "queue/permissions" "queue/older_layout" "queue/front"
         "queue/hand_off" "queue/admit" "queue/heartbeat")
     "refresh");
-issuer!(REVOKE: "lifetimes" "format" "group" "tokens" "revoke");
+variants!(REVOKE: ["grace/period" "grace/refuse"] "lifetimes" "format" "group" "tokens" "revoke");
 script!(INSPECT: "format" "group" (queue_of: "queue/state" "queue/permissions" "queue/view") "inspect");
 script!(RESERVE: "format" "reservation" "reserve");
 script!(RENEW: "format" "master" "group" "renew");
+// It starts the grace as soon as a holder reaches a promoted replica, and not only with the first claim.
+script!(RENEW_WITH_GRACE: [WITH_GRACE] "grace/period" "format" "master" "group" "renew");
+script!(RECLAIM: [WITH_GRACE] "grace/period" "lifetimes" "format" "group" "grace/reclaim");
+pub(super) static GRACE: Script = Script::new(&[WITH_GRACE, lua!("grace/period"), "return grace"]);
 script!(INDEX: "index");
 script!(ANNOUNCE: "announce");
 script!(LIST: "list");
@@ -91,13 +102,13 @@ script!(FENCED_SET: "fenced_set");
 /// The text of the script that releases locks, for tests and benchmarks that call it themselves.
 #[doc(hidden)]
 pub fn release_script() -> &'static str {
-    RELEASE.on_server.body
+    RELEASE.on_server.body()
 }
 
 /// The same for the script that acquires them.
 #[doc(hidden)]
 pub fn acquire_script() -> &'static str {
-    ACQUIRE.on_server.body
+    ACQUIRE.on_server.body()
 }
 
 /// The reply of [`RENEW`] and [`REPLICATE`] if the claim no longer holds the lock.
@@ -113,13 +124,22 @@ pub(super) enum ScriptRef {
 }
 
 impl Script {
+    const fn new(parts: &'static [&'static str]) -> Self {
+        Self { parts, body: FirstUse::new(), digest: FirstUse::new() }
+    }
+
+    fn body(&self) -> &str {
+        self.body.get_or_init(|| self.parts.concat())
+    }
+
     /// Starts a command, reserving room for its keys and arguments.
     pub(super) fn call(&self, by: ScriptRef, keys: usize, arguments: usize, bytes: usize) -> Cmd {
         let (verb, script): (&[u8], &str) = match by {
-            ScriptRef::Digest => {
-                (b"EVALSHA", self.digest.get_or_init(|| redis::Script::new(self.body).get_hash().to_owned()))
-            }
-            ScriptRef::Text => (b"EVAL", self.body),
+            ScriptRef::Digest => (
+                b"EVALSHA",
+                self.digest.get_or_init(|| redis::Script::new(self.body()).get_hash().to_owned()),
+            ),
+            ScriptRef::Text => (b"EVAL", self.body()),
         };
         let mut call = Cmd::with_capacity(3 + keys + arguments, script.len() + bytes + 16);
         call.write_arg(verb);

@@ -31,7 +31,7 @@ async fn copy(source: &LockView, present: Option<Holder>, target: &dyn Store) ->
     let guarantees = target.guarantees();
     // With the same id, one release erases both copies.
     let claim =
-        Claim::new(source.name.clone(), *id, (*left).clamp(guarantees.least_ttl, guarantees.most_ttl))
+        Claim::new(source.name.clone(), *id, (*left).clamp(guarantees.least_ttl, guarantees.most_note_ttl()))
             .with_binding(Binding::Expiry)
             .with_record(record.encode().into());
     let claim = Claim { on_node: true, ballot: *token, ..claim };

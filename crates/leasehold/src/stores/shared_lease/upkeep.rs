@@ -31,7 +31,18 @@ pub(crate) async fn renew_each<K: LeaseKind, F: Future<Output = Result<bool>>>(
 /// The argument for [`reap`]. The ledger adds whether a request may still arrive.
 pub(crate) fn overdue_claim(name: &Name, id: ClaimId, mode: Mode, token: Option<FencingToken>) -> Held {
     let (name, binding) = (name.clone(), Binding::Process);
-    Held { mode, name, id, token, extend: None, binding, session: 0, suspect: false, waiting: false }
+    Held {
+        tenure: None,
+        mode,
+        name,
+        id,
+        token,
+        extend: None,
+        binding,
+        session: 0,
+        suspect: false,
+        waiting: false,
+    }
 }
 
 /// Releases a claim whose life is over. Its caller may still know it, and so must take a new ID. After a

@@ -61,6 +61,9 @@ impl ClusterConfig {
             if node.database != 0 {
                 return Err(bad("a cluster has database 0 only"));
             }
+            if node.grace.is_some() {
+                return Err(crate::stores::redis::error::grace_on_cluster());
+            }
             nodes.push(node);
         }
         let seeds = nodes.iter().filter_map(|node| Endpoint::of(&node.address)).collect();

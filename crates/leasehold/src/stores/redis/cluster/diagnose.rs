@@ -72,7 +72,7 @@ impl ClusterStore {
         let info = ServerInfo::fetch(&node.store.client.connector).await?;
         let mut findings = vec![role(&info)];
         findings.extend(info.ignores_min_replicas().then(|| diagnose::version(&info)));
-        findings.extend(diagnose::storage(&info));
+        findings.extend(diagnose::storage(&info, false));
         // Use one of the node's slots, or the probes would be redirected.
         let (tag, id) = (slot_tag(first), clock::claim_id());
         let name = Name::new(format!("leasehold-probe-{{{tag}}}-{id}"))?;

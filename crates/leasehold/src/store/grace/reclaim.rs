@@ -1,0 +1,89 @@
+//! Restores the holds that a server has forgotten.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use crate::clock::task::join_all;
+use crate::store::ledger::Ledger;
+use crate::types::{
+    Acquired, Claim, Error, FencingToken, Grant, Held, Holder, Released, Renewal, Result, Stage, Tenure,
+};
+
+/// A request to restore a hold for the claim's TTL. With a TTL of zero it only asks whether the grace covers the
+/// hold, whatever tombstone it has.
+#[derive(Debug)]
+pub(crate) struct Reclaim {
+    pub(crate) claim: Claim,
+    pub(crate) token: FencingToken,
+}
+
+impl Reclaim {
+    fn of(held: &Held, tenure: &Tenure, ttl: Duration) -> Option<Self> {
+        let claim = Claim::new(held.name.clone(), held.id, ttl)
+            .with_mode(held.mode)
+            .with_tokens(tenure.tokens)
+            .with_record(tenure.record.clone());
+        Some(Self { claim, token: held.token? })
+    }
+}
+
+/// A store with a grace period.
+#[async_trait]
+pub(crate) trait Reclaimer: Sync {
+    fn ledger(&self) -> &Ledger;
+
+    /// Returns the rest of the grace, or `None` if there is none or the server refuses this hold.
+    async fn send(&self, reclaim: &Reclaim) -> Result<Option<Duration>>;
+}
+
+/// Reclaims each guard's lock that its renewal did not find, and corrects that result.
+pub(crate) async fn after_renewals(store: &dyn Reclaimer, held: &[Held], results: &mut [Result<Renewal>]) {
+    let mut reclaims = Vec::new();
+    for (held, result) in held.iter().zip(results) {
+        if let (Ok(Renewal::Lost), Some(tenure)) = (&*result, held.tenure_in(Stage::Held)) {
+            reclaims.push(async move { *result = reclaim(store, held, tenure).await });
+        }
+    }
+    join_all(reclaims).await;
+}
+
+async fn reclaim(store: &dyn Reclaimer, held: &Held, tenure: &Tenure) -> Result<Renewal> {
+    let Some(reclaim) = Reclaim::of(held, tenure, held.extend.unwrap_or_default()) else {
+        return Ok(Renewal::Lost);
+    };
+    let Some(ttl) = held.extend else {
+        // Nothing can confirm this lease, but it ends before the grace does.
+        return store.send(&reclaim).await?.map_or(Ok(Renewal::Lost), |left| Err(Error::in_grace(left)));
+    };
+    // Like an acquire, it can create a hold. A release that begins from here on leaves a tombstone, and an earlier
+    // one has ended the tenure.
+    let Ok(call) = store.ledger().acquire(&reclaim.claim).await else { return Ok(Renewal::Lost) };
+    tenure.record_request();
+    let reply = if tenure.is(Stage::Held) { store.send(&reclaim).await } else { Ok(None) };
+    let reply = reply.map(|grace| match grace {
+        Some(_) => Acquired::Granted(Grant { token: reclaim.token, ttl, session: held.session }),
+        None => Acquired::Busy(Holder::default()),
+    });
+    match call.answered(reply) {
+        Ok(Acquired::Granted(_)) => {
+            tenure.record_reclaim();
+            Ok(Renewal::Renewed(ttl))
+        }
+        Err(error) if !error.needs_new_claim() => Err(error),
+        _ => Ok(Renewal::Lost),
+    }
+}
+
+/// Corrects the reply to a guard that has finished before it could reclaim its lock: the grace has protected it.
+pub(crate) async fn after_release(store: &dyn Reclaimer, held: &Held, reply: Released) -> Result<Released> {
+    let tenure = held.tenure_in(Stage::Finished).filter(|_| reply != Released::Released);
+    let Some(question) = tenure.and_then(|tenure| Reclaim::of(held, tenure, Duration::ZERO)) else {
+        return Ok(reply);
+    };
+    match store.send(&question).await {
+        Ok(Some(_)) => Ok(Released::Released),
+        Err(error) if error.is_transient() => Err(error),
+        _ => Ok(reply),
+    }
+}

@@ -1,0 +1,108 @@
+//! The server's rules for a grace period, as pure functions. Redis and PostgreSQL have them in Lua and SQL, which
+//! tests compare with these.
+
+use std::mem::discriminant;
+use std::time::Duration;
+
+use crate::types::Mode;
+
+/// What a server stores about its grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Period<I> {
+    /// Changes whenever the server may have forgotten a hold.
+    pub incarnation: I,
+    /// No lease is longer.
+    pub length: Duration,
+    /// The end since the Unix epoch, until a call finds it past. A clock that goes back then starts no grace.
+    pub ends: Option<Duration>,
+}
+
+impl<I: PartialEq> Period<I> {
+    /// The record after a call at `now` by a client that declares `length`. The server is known to have had
+    /// every grant of the last `intact_for`.
+    ///
+    /// # Errors
+    /// The stored length, if it is another.
+    pub fn at(
+        stored: Option<Self>,
+        incarnation: I,
+        length: Duration,
+        intact_for: Duration,
+        now: Duration,
+    ) -> Result<Self, Duration> {
+        let left = match stored {
+            Some(stored) if stored.length != length => return Err(stored.length),
+            Some(stored) if stored.incarnation == incarnation => stored.left(now).min(length),
+            _ => length.saturating_sub(intact_for),
+        };
+        Ok(Self { incarnation, length, ends: (!left.is_zero()).then_some(now + left) })
+    }
+
+    /// For this long nothing is granted, handed off or revoked, and holds can be reclaimed.
+    pub fn left(&self, now: Duration) -> Duration {
+        self.ends.unwrap_or_default().saturating_sub(now)
+    }
+}
+
+/// What a server does with a reclaim that arrives during the grace, and has no tombstone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// An incompatible hold has had a larger token, so this one had ended.
+    Refuse,
+    /// Add the hold, or extend it if it is there. Permits may then exceed their limit: some of the others had
+    /// ended, but tokens do not tell which.
+    Join,
+    /// The same, after removing all other holds. They had ended before this one was granted.
+    Replace,
+}
+
+/// Judges the reclaim of a hold whose grant reserved the tokens up to `own_token`. `last_token` is the largest
+/// that the server knows for the lock, and `held` the mode of any holder that it has.
+pub fn reclaim(mode: Mode, own_token: u64, last_token: u64, held: Option<Mode>) -> Verdict {
+    if !mode.is_exclusive() && held.is_none_or(|held| discriminant(&held) == discriminant(&mode)) {
+        Verdict::Join
+    } else if last_token > own_token {
+        Verdict::Refuse
+    } else {
+        Verdict::Replace
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LENGTH: Duration = Duration::from_secs(30);
+
+    #[test]
+    fn grace_starts_once_for_each_incarnation() {
+        let (mut stored, seconds) = (None, Duration::from_secs);
+        for (incarnation, intact_for, now, left) in [
+            ('a', 10, 100, 20),
+            ('a', 99, 105, 15),
+            ('a', 0, 50, 30),
+            ('a', 0, 80, 0),
+            ('a', 0, 60, 0),
+            ('b', 0, 200, 30),
+            ('a', 0, 210, 30),
+            ('c', 31, 300, 0),
+        ] {
+            stored = Period::at(stored, incarnation, LENGTH, seconds(intact_for), seconds(now)).ok();
+            assert_eq!(stored.unwrap().left(seconds(now)), seconds(left), "at {now}");
+        }
+        assert_eq!(Period::at(stored, 'd', LENGTH / 2, LENGTH, LENGTH), Err(LENGTH));
+    }
+
+    #[test]
+    fn later_of_two_incompatible_holds_wins_in_either_order() {
+        let modes = [Mode::Exclusive, Mode::Shared, Mode::Permit { count: 1, of: 2 }];
+        for (earlier, later) in modes.into_iter().flat_map(|one| modes.map(|other| (one, other))) {
+            let verdicts = [reclaim(later, 2, 1, Some(earlier)), reclaim(earlier, 1, 2, Some(later))];
+            let is_compatible = later.can_join([earlier]);
+            assert_eq!(
+                verdicts,
+                if is_compatible { [Verdict::Join; 2] } else { [Verdict::Replace, Verdict::Refuse] }
+            );
+        }
+    }
+}

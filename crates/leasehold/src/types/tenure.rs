@@ -1,0 +1,65 @@
+//! What entitles a guard to reclaim its lock during a grace period.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+/// Shared by all copies of a guard's claim, down to the nodes of a quorum or a ring. A handle has none, because
+/// it cannot tell whether its lease has ended.
+#[derive(Debug, Default)]
+pub(crate) struct Tenure {
+    pub(crate) record: Arc<str>,
+    /// The number of tokens that the grant reserves.
+    pub(crate) tokens: u32,
+    stage: AtomicU8,
+    has_asked: AtomicBool,
+    has_unreported_reclaim: AtomicBool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Stage {
+    /// Not granted yet, or lost.
+    Unheld,
+    Held,
+    /// The holder has finished within its lease, and is releasing the lock.
+    Finished,
+}
+
+impl Tenure {
+    pub(crate) fn new(record: Arc<str>, tokens: u32) -> Arc<Self> {
+        Arc::new(Self { record, tokens, ..Self::default() })
+    }
+
+    pub(crate) fn enter(&self, stage: Stage) {
+        self.stage.store(stage as u8, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is(&self, stage: Stage) -> bool {
+        self.stage.load(Ordering::SeqCst) == stage as u8
+    }
+
+    pub(crate) fn record_request(&self) {
+        self.has_asked.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether a reclaim has ever been sent.
+    pub(crate) fn has_asked(&self) -> bool {
+        self.has_asked.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn record_reclaim(&self) {
+        self.has_unreported_reclaim.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether a server has restored the hold since the last call.
+    pub(crate) fn take_reclaim(&self) -> bool {
+        self.has_unreported_reclaim.swap(false, Ordering::SeqCst)
+    }
+}
+
+impl PartialEq for Tenure {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Tenure {}
