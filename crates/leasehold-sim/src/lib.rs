@@ -18,4 +18,4 @@ pub mod scheduler;
 pub mod stores;
 
 pub use jobs::simulate_job;
-pub use run::{plan_of, scripted, simulate};
+pub use run::{plan_of, scripted, scripted_with_grace, simulate};

@@ -34,12 +34,14 @@ thread_local! {
 /// Seeds the random numbers, and draws that seed's plan.
 pub fn plan_of(store: &StoreKind, seed: u64) -> Plan {
     fastrand::seed(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    Plan::choose(store.short_ttl)
+    let plan = Plan::choose(store.short_ttl);
+    if fastrand::Rng::with_seed(seed).f64() < store.grace_share { plan.with_grace() } else { plan }
 }
 
 /// Runs one seed on a store.
-pub fn simulate(store: &'static StoreKind, seed: u64) -> Report {
-    run(plan_of(store, seed), async move {
+pub fn simulate(store: &StoreKind, seed: u64) -> Report {
+    let store = *store;
+    run(plan_of(&store, seed), async move {
         trace!("seed {seed} on {}: {:?}", store.name, plan());
         storm((store.start)()).await;
     })
@@ -50,9 +52,18 @@ pub fn simulate(store: &'static StoreKind, seed: u64) -> Report {
 /// # Panics
 /// If the script panics or a check fails.
 pub fn scripted(script: impl Future<Output = ()> + 'static) -> Report {
+    follow(Plan::faultless(), script)
+}
+
+/// Like [`scripted`], and all clients have the option `grace`.
+pub fn scripted_with_grace(length: Duration, script: impl Future<Output = ()> + 'static) -> Report {
+    follow(Plan { grace: Some(length), ttl: length, ..Plan::faultless() }, script)
+}
+
+fn follow(plan: Plan, script: impl Future<Output = ()> + 'static) -> Report {
     fastrand::seed(0);
     let was_tracing = report::set_tracing(true);
-    let report = run(Plan::faultless(), async {
+    let report = run(plan, async {
         assert!(timeout_at(now().plus(secs(3600)), script).await.is_some(), "the script waits for an hour");
     });
     report::set_tracing(was_tracing);
@@ -187,7 +198,7 @@ async fn disturb_clients(crowd: Rc<Crowd>) {
 pub(crate) async fn disturb_servers() {
     let plan = plan();
     while plan.has(Feature::ServerFaults) {
-        sleep(span(plan.storm / 15, plan.storm).mul_f64(plan.server_lull)).await;
+        sleep(plan.lull()).await;
         if !plan.is_stormy() {
             return;
         }
@@ -205,7 +216,7 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
     };
     // A lease may have been extended to twice the TTL.
     let lease = operator.store.guarantees().free_after(plan.ttl * 2);
-    let healed = elapsed().max(plan.holds_end());
+    let healed = elapsed().max(plan.holds_end()) + plan.grace.unwrap_or_default();
     while !crowd.unfinished().is_empty() {
         if elapsed() > healed + RECOVERY + if leases_remain() { lease * 8 } else { Duration::ZERO } {
             let (callers, waited) = (crowd.unfinished(), elapsed().saturating_sub(healed));
@@ -228,8 +239,9 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
         sleep(lease / 8).await;
     }
     let (name, limit) = (pick(plan.names), RECOVERY + lease * 8);
+    let ttl = plan.grace.unwrap_or(leasehold::DEFAULT_TTL);
     let last_call = pick(&crowd.processes()).run(async move |process| {
-        match process.locks.mutex(name).lock_for(limit).await {
+        match process.locks.mutex(name).ttl(ttl).lock_for(limit).await {
             Ok(Some(guard)) => drop(checks::Belief::of(&guard, &process.layout).grant()),
             Ok(None) => fail(Violation::Stall, format!("{name} never becomes free")),
             Err(error) => fail(Violation::NeedlessError, format!("after the last fault: {error:?}")),

@@ -46,7 +46,7 @@ struct Job {
 }
 
 /// Runs one seed of a scheduled job on a store.
-pub fn simulate_job(store: &'static StoreKind, seed: u64) -> Report {
+pub fn simulate_job(store: &StoreKind, seed: u64) -> Report {
     let mut plan = Plan {
         names: &[NAME],
         storm: PERIOD * (TICKS + 1),
@@ -59,7 +59,9 @@ pub fn simulate_job(store: &'static StoreKind, seed: u64) -> Report {
     if plan.weather != Weather::Calm && chance(0.4) {
         plan.features.push(Feature::Crashes);
     }
-    run(plan, async move { schedule_everywhere((store.start)()).await })
+    plan.grace = plan.grace.and(Some(plan.ttl));
+    let start = store.start;
+    run(plan, async move { schedule_everywhere(start()).await })
 }
 
 async fn schedule_everywhere(layout: Layout) {

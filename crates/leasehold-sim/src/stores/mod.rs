@@ -13,18 +13,35 @@ use crate::backend::{Layout, add};
 use crate::random::{ms, pick};
 
 /// A store that can be simulated.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct StoreKind {
     /// Its name for `--store`.
     pub name: &'static str,
     /// A TTL that the store supports, and that expires within a run.
     pub short_ttl: Duration,
+    /// The share of its seeds that have the option `grace`.
+    pub grace_share: f64,
     /// Starts its stand-ins.
     pub start: fn() -> Layout,
 }
 
+impl StoreKind {
+    /// The same store with the option `grace` in every seed, if it has that option.
+    pub fn always_with_grace(&self) -> Option<Self> {
+        (self.grace_share > 0.0).then_some(Self { grace_share: 1.0, ..*self })
+    }
+
+    const fn sometimes_with_grace(self) -> Self {
+        Self { grace_share: 0.15, ..self }
+    }
+
+    const fn with_coarse_leases(self) -> Self {
+        Self { short_ttl: ms(2000), ..self }
+    }
+}
+
 const fn kind(name: &'static str, start: fn() -> Layout) -> StoreKind {
-    StoreKind { name, short_ttl: ms(600), start }
+    StoreKind { name, short_ttl: ms(600), grace_share: 0.0, start }
 }
 
 /// All stores.
@@ -34,15 +51,15 @@ pub static STORES: &[StoreKind] = &[
     kind("ring", || ring(memory_node)),
     kind("ring-of-quorums", || ring(|| quorum(memory_node))),
     kind("quorum-of-rings", || quorum(|| ring(memory_node))),
-    kind("redis", redis_node),
-    kind("redis-quorum", || quorum(redis_node)),
-    kind("redis-ring", || ring(redis_node)),
-    StoreKind { name: "consul", short_ttl: ms(2000), start: || add(consul::Consul::start()) },
-    StoreKind { name: "etcd", short_ttl: ms(2000), start: || add(etcd::Etcd::start()) },
-    kind("sentinel", || add(redis::Sentinel::start())),
+    kind("redis", redis_node).sometimes_with_grace(),
+    kind("redis-quorum", || quorum(redis_node)).sometimes_with_grace(),
+    kind("redis-ring", || ring(redis_node)).sometimes_with_grace(),
+    kind("consul", || add(consul::Consul::start())).with_coarse_leases(),
+    kind("etcd", || add(etcd::Etcd::start())).with_coarse_leases(),
+    kind("sentinel", || add(redis::Sentinel::start())).sometimes_with_grace(),
     kind("cluster", || add(redis::Cluster::start())),
-    kind("postgres", || add(postgres::Postgres::start())),
-    StoreKind { name: "kubernetes", short_ttl: ms(2000), start: || add(kubernetes::Kubernetes::start()) },
+    kind("postgres", || add(postgres::Postgres::start())).sometimes_with_grace(),
+    kind("kubernetes", || add(kubernetes::Kubernetes::start())).with_coarse_leases(),
 ];
 
 fn memory_node() -> Layout {
