@@ -102,13 +102,17 @@ pub(crate) fn is_outage(keeper: &Keeper, error: &Error, retry: Option<&Retry>, d
 struct Outage {
     since: Instant,
     error: Error,
+    /// Whether a grace period was part of it. Nothing then shows that the lock is busy.
+    has_met_grace: bool,
 }
 
 impl Outage {
-    /// When the trouble began that `error` continues. A grace period and an outage count separately.
-    fn began(before: Option<Self>, error: &Error, clock: &Clock) -> Instant {
-        let is_alike = |before: &Self| before.error.grace_left().is_some() == error.grace_left().is_some();
-        before.filter(is_alike).map_or_else(|| clock.now(), |before| before.since)
+    /// Continues or begins an outage. The time of a grace period counts separately.
+    fn after(before: Option<Self>, error: Error, clock: &Clock) -> Self {
+        let is_grace = error.grace_left().is_some();
+        let has_met_grace = is_grace || before.as_ref().is_some_and(|before| before.has_met_grace);
+        let alike = before.filter(|before| before.error.grace_left().is_some() == is_grace);
+        Self { since: alike.map_or_else(|| clock.now(), |before| before.since), error, has_met_grace }
     }
 
     /// The minimum pause, which grows with the outage. Otherwise thousands of retrying waiters would
@@ -124,7 +128,7 @@ impl Outage {
         options: &WaitOptions<'_>,
         holder: Option<Holder>,
     ) -> Result<WaitEnd<ReceivedGrant>> {
-        match outage.filter(|outage| options.wait_for_store || outage.error.grace_left().is_some()) {
+        match outage.filter(|outage| options.wait_for_store || outage.has_met_grace) {
             Some(outage) => Err(outage.error.after_waiting()),
             None => Ok(WaitEnd::Busy(holder)),
         }
@@ -171,9 +175,9 @@ pub(crate) async fn acquire(
             // Without `wait_for_store` the first attempt fails fast, and later ones tolerate a limited
             // outage.
             Some(Err(error)) => {
-                let since = Outage::began(outage.take(), &error, clock);
+                let latest = Outage::after(outage.take(), error.clone(), clock);
                 let gives_up =
-                    waits.is_none() || clock.now().since(since) > tolerated_outage(pending.claim.ttl);
+                    waits.is_none() || clock.now().since(latest.since) > tolerated_outage(pending.claim.ttl);
                 let may_pass = retry.is_some() && is_outage(keeper, &error, retry, deadline);
                 if let Some(left) = error.grace_left().filter(|_| retry.is_some()) {
                     keeper.record_grace(left);
@@ -185,7 +189,7 @@ pub(crate) async fn acquire(
                     pending.replace_id();
                 }
                 options.report(&pending.claim.name, &error);
-                outage = Some(Outage { since, error });
+                outage = Some(latest);
                 None
             }
         };

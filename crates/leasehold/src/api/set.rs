@@ -197,10 +197,11 @@ impl MutexSet {
         };
         // The guards of a prefix of `mutexes`.
         let mut held: Vec<Guard> = Vec::with_capacity(mutexes.len());
-        let (mut waited, mut outage) = (false, None);
+        let (mut waited, mut was_busy, mut outage) = (false, false, None);
         let ended = loop {
             let tried = try_all(&mutexes[held.len()..], deadline).await;
             held.extend(tried.granted);
+            was_busy |= tried.busy.is_some();
             let busy = match (tried.failed, tried.busy) {
                 // An earlier lock may have been lost while the rest were being claimed.
                 (None, None) if waited && release_from_first_lost(&mut held).await => continue,
@@ -249,6 +250,7 @@ impl MutexSet {
             // A lock was busy earlier, and the deadline passed during a try or an outage.
             Err(error)
                 if waited
+                    && was_busy
                     && error.is_transient()
                     && error.grace_left().is_none()
                     && !self.template.options.wait_for_store

@@ -145,6 +145,7 @@ impl PendingRun {
             job.clock().timeout_at(job.clock().now().plus(OVERTIME), record).await;
             job.lock.state().lease.end_hold(job.clock().now());
             job.lock.notify_changed();
+            job.lock.end_tenure();
             // A stuck holder never releases. If this fails, the lease expires.
             let _ = job.store.release(&job.lock.held).await;
         });

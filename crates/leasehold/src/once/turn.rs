@@ -114,11 +114,15 @@ async fn wait(guard: &Guard, span: Duration) {
     }
     let now = guard.clock().now();
     let is_renewed = guard.held_lock().state().lease.extension(now).is_some();
+    let (lease, most) = (guard.remaining(), guard.keeper().store().guarantees().most_ttl);
+    // The caller checks for a loss.
     if !is_renewed {
-        // The caller checks for a loss.
-        let _ = guard.extend(guard.remaining() + span).await;
+        let _ = guard.extend((lease + span).min(most)).await;
     }
     let _ = guard.clock().timeout_at(now.plus(span), guard.lost()).await;
+    if !is_renewed && lease + span > most {
+        let _ = guard.extend(lease).await;
+    }
 }
 
 /// A reading of the clock that divides time into periods.

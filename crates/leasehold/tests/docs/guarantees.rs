@@ -112,10 +112,13 @@ fn failure_table_gives_a_linked_verdict_for_every_store() {
     assert_eq!(rows.len(), 11, "one row for each store");
     for row in rows {
         let cells: Vec<_> = row.trim_end_matches(" |").split(" | ").skip(1).collect();
-        assert_eq!(cells.len(), 5, "{row}");
+        assert_eq!(cells.len(), 6, "{row}");
         for cell in cells.into_iter().filter(|cell| *cell != "n/a") {
             let (verdict, anchor) = cell.split_once("](#").unwrap_or_else(|| panic!("no link: {cell}"));
-            assert!(["[safe", "[**two holders**"].contains(&verdict), "not a verdict: {cell}");
+            assert!(
+                ["[safe", "[safe with `grace`", "[**two holders**"].contains(&verdict),
+                "not a verdict: {cell}"
+            );
             assert!(anchor.ends_with(')') && !anchor.contains(' '), "more than a verdict: {cell}");
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use crate::clock::host::{self, Branch};
 use crate::clock::task::join_all;
 use crate::store::ledger::Ledger;
 use crate::types::{
@@ -67,10 +68,14 @@ async fn reclaim(store: &dyn Reclaimer, held: &Held, tenure: &Tenure) -> Result<
     });
     match call.answered(reply) {
         Ok(Acquired::Granted(_)) => {
+            host::reached(Branch::Reclaim);
             tenure.record_reclaim();
             Ok(Renewal::Renewed(ttl))
         }
-        Err(error) if !error.needs_new_claim() => Err(error),
+        // A server that rejects the reclaim for good may not keep this grace either.
+        Err(error) if !error.needs_new_claim() && (error.is_transient() || error.has_passing_cause()) => {
+            Err(error)
+        }
         _ => Ok(Renewal::Lost),
     }
 }
@@ -82,7 +87,10 @@ pub(crate) async fn after_release(store: &dyn Reclaimer, held: &Held, reply: Rel
         return Ok(reply);
     };
     match store.send(&question).await {
-        Ok(Some(_)) => Ok(Released::Released),
+        Ok(Some(_)) => {
+            host::reached(Branch::ReleaseBeforeReclaim);
+            Ok(Released::Released)
+        }
         Err(error) if error.is_transient() => Err(error),
         _ => Ok(reply),
     }

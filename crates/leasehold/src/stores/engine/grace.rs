@@ -47,7 +47,7 @@ impl<I: PartialEq> Period<I> {
 /// What a server does with a reclaim that arrives during the grace, and has no tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// An incompatible hold has had a larger token, so this one had ended.
+    /// The hold is superseded.
     Refuse,
     /// Add the hold, or extend it if it is there. Permits may then exceed their limit: some of the others had
     /// ended, but tokens do not tell which.

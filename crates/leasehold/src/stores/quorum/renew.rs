@@ -94,8 +94,14 @@ impl Lock {
     fn for_node(self, index: usize) -> Option<Self> {
         let held = match &self.attempt {
             Some(attempt) => attempt.renewable(index, &self.held)?,
-            // Acquired by another process. A majority stores exactly the caller's token.
-            None => Held { id: attempt_id(self.held.id, self.held.session), session: 0, ..self.held },
+            // Acquired by another process. A majority stores exactly the caller's token. The leases of
+            // the nodes are unknown, so it cannot reclaim.
+            None => Held {
+                id: attempt_id(self.held.id, self.held.session),
+                session: 0,
+                tenure: None,
+                ..self.held
+            },
         };
         Some(Self { held, ..self })
     }

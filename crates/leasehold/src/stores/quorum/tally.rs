@@ -217,7 +217,9 @@ impl Tally {
         };
         let rejections: Vec<Error> = self.votes.iter().filter_map(failure).collect();
         let is_busy = self.votes.iter().any(|vote| Self::holder(vote).is_some());
-        if is_busy && self.is_responsive() {
+        // Two claims that split the other nodes must not both take the lock for busy.
+        let grace = self.decisive_grace().filter(|_| !self.is_held_by_other());
+        if is_busy && self.is_responsive() && grace.is_none() {
             let holder = self.most_reported().map(|(holder, _)| holder.clone()).unwrap_or_default();
             return Ok(Acquired::Busy(holder));
         }
@@ -240,7 +242,7 @@ impl Tally {
             _ => false,
         };
         let may_hold = may_hold || self.votes.iter().any(may_be_granted);
-        if let Some(error) = self.decisive_grace() {
+        if let Some(error) = grace {
             return Err(if may_hold { error.clone().into_unknown() } else { error.clone() });
         }
         let kind = if may_hold { ErrorKind::Unknown } else { ErrorKind::Unavailable };

@@ -1,7 +1,7 @@
 -- Returns the remaining ms of the grace, or an error. These are the rules of `engine::grace::Period`.
 --
 -- The record is `<length in ms> <replication id>`, followed by a space and the end in ms until that has passed.
--- The id changes with every restart and promotion.
+-- The id changes with every restart and promotion, and also when the first replica attaches.
 local function grace_left()
   local RECORD, find, match = 'leasehold:grace', string.find, string.match
   local info = redis.pcall('INFO', 'replication')
