@@ -10,7 +10,7 @@ use crate::faults::helpers::{HOUR_MICROS, add_app_role, client, cycle};
 use crate::support::faults::connect;
 
 #[track_caller]
-fn expect(locks: &Locks, check: &str, severity: Severity) -> Finding {
+pub(crate) fn expect(locks: &Locks, check: &str, severity: Severity) -> Finding {
     let findings = block_on(locks.diagnose());
     let found = findings.iter().find(|it| it.check == check && it.severity == severity);
     found.unwrap_or_else(|| panic!("{check} is not {severity:?}: {findings:#?}")).clone()

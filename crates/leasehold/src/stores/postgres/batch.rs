@@ -9,7 +9,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::request::{Plain, Request};
-use super::rows::{Reply, malformed};
+use super::rows::{Reply, malformed, micros};
 use super::shared::{Access, StoreContext};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{shielded, spawn_boxed};
@@ -99,10 +99,12 @@ async fn send(shared: &StoreContext, batch: &mut Vec<Pending>) -> Result<()> {
 }
 
 /// Calls `shortcut` if the schema has it, and otherwise `submit`. Both return the same rows.
+/// With the option `grace`, the latter is wrapped.
 async fn call(shared: &StoreContext, requests: &[&Request]) -> Result<Vec<Row>> {
     let texts: serde_json::Result<Vec<_>> = requests.iter().map(serde_json::to_string).collect();
     let texts = texts.map_err(|error| Error::invalid(error.to_string()))?;
-    if shared.has_shortcut() {
+    let grace = shared.connector.config.grace;
+    if shared.has_shortcut() && (grace.is_none() || requests.iter().all(|it| it.is_acquire_or_release())) {
         let plain = Plain::of(requests);
         let params = [
             (&texts as _, Type::TEXT_ARRAY),
@@ -115,7 +117,11 @@ async fn call(shared: &StoreContext, requests: &[&Request]) -> Result<Vec<Row>> 
             return Ok(rows);
         }
     }
-    let access = if requests.iter().any(|it| it.is_acquire()) { Access::Claim } else { Access::Update };
+    let access = if requests.iter().any(|it| it.needs_schema()) { Access::Claim } else { Access::Update };
     let (json, (table, shedlock)) = (format!("[{}]", texts.join(",")), shared.shedlock.argument());
-    shared.call(access, &format!("submit($1::json, {table})"), &[(&json, Type::TEXT), shedlock]).await
+    let call = match grace {
+        Some(length) => format!("submit_with_grace($1::json, {table}, {})", micros(length)),
+        None => format!("submit($1::json, {table})"),
+    };
+    shared.call(access, &call, &[(&json, Type::TEXT), shedlock]).await
 }

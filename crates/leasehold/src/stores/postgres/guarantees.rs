@@ -23,5 +23,6 @@ pub(super) async fn read(shared: &StoreContext) -> Result<Guarantees> {
         slack: Duration::from_millis(1),
         lost_at_failover: column(row, "is_asynchronous")?,
         ..Guarantees::strict(format!("PostgreSQL {}", column::<&str>(row, "version")?))
-    })
+    }
+    .with_grace(shared.connector.config.grace))
 }

@@ -43,7 +43,8 @@ async fn send(shared: &StoreContext, due: &[Due], sent: Now) -> Result<()> {
         (&shared.channel as _, Type::TEXT),
         (&attempt as _, Type::INT8),
     ];
-    let rows = shared.call(Access::Update, "heartbeat($1, $2, $3, $4, $5)", &params).await?;
+    let call = format!("heartbeat($1, $2, $3, $4, $5){}", shared.conditions.unless_in_grace);
+    let rows = shared.call(Access::Update, &call, &params).await?;
     for (claim, reply) in due.iter().zip(Reply::decode_all(&rows, due.len())?) {
         shared.waiters.refreshed(claim.id, sent, reply);
     }

@@ -11,6 +11,7 @@ mod error;
 pub mod fence;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod grace;
 mod guarantees;
 mod heartbeat;
 mod list;
@@ -30,8 +31,9 @@ use tokio::runtime::Handle;
 
 use crate::clock;
 use crate::clock::task::{RemoteTask, spawn_on};
+use crate::store::grace::{after_release, after_renewals, outsiders};
 use crate::store::ledger::Ledger;
-use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
+use crate::store::{Store, Woken, check_mode, check_record, check_ttl_of};
 use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
     Result, Revoked, Ticket,
@@ -71,7 +73,8 @@ impl PostgresStore {
     ///
     /// # Errors
     /// `Unavailable` if no primary can be reached. `Rejected` if the login fails, a privilege is missing, or the
-    /// schema is from a newer release.
+    /// schema is from a newer release. With a grace period, `Unsupported` if the server cannot keep one, and
+    /// `Rejected` if it has another length.
     pub async fn connect(config: PostgresConfig, runtime: Handle) -> Result<Arc<Self>> {
         let connector = Connector::new(config, runtime)?;
         let location = connector.location.clone();
@@ -80,6 +83,10 @@ impl PostgresStore {
 
     async fn open(connector: Arc<Connector>) -> Result<Self> {
         let shared = Arc::new(StoreContext::open(connector).await?);
+        let config = &shared.connector.config;
+        if let Some(length) = config.grace.filter(|_| !config.defers_setup) {
+            grace::declare(&shared, length).await?;
+        }
         let listener = Listener::start(shared.clone()).await;
         let guarantees = guarantees::read(&shared).await?;
         let runtime = &shared.connector.runtime;
@@ -94,7 +101,7 @@ impl PostgresStore {
     }
 
     fn check(&self, claim: &Claim) -> Result<()> {
-        check_ttl(&self.guarantees, claim.ttl)
+        check_ttl_of(&self.guarantees, &claim.name, claim.ttl)
             .and_then(|()| check_mode(claim.mode))
             .and_then(|()| check_record(claim))
             .map_err(|error| self.with_context(error, &claim.name))
@@ -116,8 +123,8 @@ impl Store for PostgresStore {
         let call = self.ledger.acquire(claim).await?;
         let (waiters, sent) = (&self.shared.waiters, clock::read());
         let _active = claim.queue.then(|| waiters.register(claim, sent));
-        let result = match self.batcher.submit(Request::acquire(claim, &self.shared.channel, sent.boot)).await
-        {
+        let request = Request::acquire(&self.stored(claim), &self.shared.channel, sent.boot);
+        let result = match self.batcher.submit(request).await {
             Ok(Reply::Granted(grant)) => Ok(Acquired::Granted(grant)),
             Ok(Reply::Busy(holder)) => Ok(Acquired::Busy(holder)),
             Ok(Reply::Queued { ahead, holder }) => {
@@ -137,7 +144,9 @@ impl Store for PostgresStore {
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        renew::renew(&self.shared, &self.guarantees, held).await
+        let mut results = renew::renew(&self.shared, &self.guarantees, held).await;
+        after_renewals(self, held, &mut results).await;
+        results
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
@@ -151,12 +160,12 @@ impl Store for PostgresStore {
             Ok(Reply::HeldByOther) => Ok(Released::HeldByOther),
             other => Err(self.failure(other, &held.name)),
         };
-        call.answered(reply)
+        after_release(self, held, call.answered(reply)?).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         self.check(by)?;
-        match self.batcher.submit(Request::revoke(held, by)).await {
+        match self.batcher.submit(Request::revoke(held, &self.stored(by))).await {
             Ok(Reply::Granted(grant)) => Ok(Revoked::Revoked(grant.ttl)),
             Ok(Reply::NotHeld) => Ok(Revoked::NotHeld),
             Ok(Reply::HeldByOther) => Ok(Revoked::HeldByOther),
@@ -181,7 +190,9 @@ impl Store for PostgresStore {
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        diagnose::diagnose(&self.shared, &self.guarantees).await
+        let mut findings = diagnose::diagnose(&self.shared, &self.guarantees).await;
+        findings.extend(outsiders(self).await);
+        findings
     }
 
     crate::store::former_names!(wait_for_grant, revalidation_needed);

@@ -7,7 +7,7 @@ use tokio_postgres::types::Type;
 use super::rows::{by_item, micros, number, row_locked};
 use super::shared::{Access, StoreContext};
 use crate::clock::collections::HashSet;
-use crate::store::check_ttl;
+use crate::store::check_ttl_of;
 use crate::types::{Guarantees, Held, Renewal, Result};
 
 /// One round trip, unless a claim is repeated: an `UPDATE` would answer only one of its items.
@@ -31,7 +31,7 @@ async fn renew_distinct(
     guarantees: &Guarantees,
     held: &[Held],
 ) -> Vec<Result<Renewal>> {
-    let check = |held: &Held| held.extend.map_or(Ok(()), |ttl| check_ttl(guarantees, ttl));
+    let check = |held: &Held| held.extend.map_or(Ok(()), |ttl| check_ttl_of(guarantees, &held.name, ttl));
     let valid: Vec<_> = held.iter().filter(|held| check(held).is_ok()).collect();
     let mut leases = extend(shared, &valid).await.map(Vec::into_iter);
     let mut next_result = |held| -> Result<Renewal> {
@@ -60,7 +60,8 @@ async fn extend(shared: &StoreContext, held: &[&Held]) -> Result<Vec<Option<Resu
         (&tokens as _, Type::INT8_ARRAY),
         (&ttls as _, Type::INT8_ARRAY),
     ];
-    let rows = shared.call(Access::Update, "renew($1, $2, $3, $4)", &params).await?;
+    let call = format!("renew($1, $2, $3, $4){}", shared.conditions.noticing_grace);
+    let rows = shared.call(Access::Update, &call, &params).await?;
     by_item(&rows, held.len(), |row| {
         Ok(number(row, "remaining")?.map(Duration::from_micros).ok_or_else(row_locked))
     })

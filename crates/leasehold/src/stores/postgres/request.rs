@@ -1,11 +1,11 @@
-//! Encodes acquires, releases and revocations as the SQL type `request`.
+//! Encodes acquires, releases, reclaims and revocations as the SQL type `request`.
 
 use serde::{Serialize, Serializer};
 
 use super::rows::{attempt, micros};
 use crate::clock::Instant;
 use crate::store::alive_for;
-use crate::types::{Claim, Held};
+use crate::types::{Claim, FencingToken, Held};
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Request {
@@ -65,7 +65,20 @@ impl Request {
         }
     }
 
-    pub(super) fn is_acquire(&self) -> bool {
+    pub(super) fn reclaim(claim: &Claim, token: FencingToken) -> Self {
+        Self { victim_token: Some(token.into()), ..Self::for_claim("reclaim", claim) }
+    }
+
+    /// Whether it can succeed in an empty schema.
+    pub(super) fn needs_schema(&self) -> bool {
+        matches!(self.verb, "acquire" | "reclaim")
+    }
+
+    pub(super) fn is_acquire_or_release(&self) -> bool {
+        matches!(self.verb, "acquire" | "release")
+    }
+
+    fn is_acquire(&self) -> bool {
         self.verb == "acquire"
     }
 

@@ -22,6 +22,9 @@ pub(super) enum Reply {
     Released,
     NotHeld,
     HeldByOther,
+    Reclaimed(Duration),
+    InGrace(Duration),
+    OtherGrace(Duration),
 }
 
 impl Reply {
@@ -49,6 +52,9 @@ impl Reply {
             "released" => Self::Released,
             "not held" => Self::NotHeld,
             "held by other" => Self::HeldByOther,
+            "reclaimed" => Self::Reclaimed(Duration::from_micros(required("remaining")?)),
+            "in grace" => Self::InGrace(Duration::from_micros(required("remaining")?)),
+            "other grace" => Self::OtherGrace(Duration::from_micros(required("remaining")?)),
             _ => return Err(malformed()),
         })
     }
@@ -61,6 +67,8 @@ impl Reply {
             Self::OtherTable => Error::rejected("the lock is in use with another ShedLock table")
                 .advise("give all processes the same `shedlock` parameter, including the schema"),
             Self::RowLocked => row_locked(),
+            Self::InGrace(left) => Error::in_grace(left),
+            Self::OtherGrace(stored) => grace::other_length(stored),
             _ => malformed(),
         }
     }

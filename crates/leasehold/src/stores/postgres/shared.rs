@@ -10,6 +10,7 @@ use tokio_postgres::types::Type;
 
 use super::connection::{Connection, Connector, Param};
 use super::error::sqlstate;
+use super::grace::Conditions;
 use super::schema::{self, Installed, Surroundings};
 use super::shedlock::Candidates;
 use super::waiting::Waiters;
@@ -37,6 +38,7 @@ pub(super) struct StoreContext {
     /// Where hand-offs to this store's waiters are announced.
     pub(super) channel: String,
     pub(super) shedlock: Candidates,
+    pub(super) conditions: Conditions,
     pub(super) waiters: Waiters,
     pub(super) revalidation_needed: Notify,
     /// Signalled while waiters poll.
@@ -59,6 +61,7 @@ impl StoreContext {
         };
         Ok(Self {
             shedlock: Candidates::new(&connector.config),
+            conditions: Conditions::new(&connector.config),
             connector,
             channel: format!("leasehold_{}", clock::claim_id()),
             waiters: Waiters::default(),
@@ -99,10 +102,11 @@ impl StoreContext {
         self.shedlock.0.is_empty() && self.has_shortcut.load(Ordering::Relaxed)
     }
 
-    /// Calls `shortcut`. `None` if an object or a privilege is missing, so that nothing was changed.
+    /// Calls `shortcut`. `None` if an object or a privilege is missing, or during a grace. No lock was changed then.
     pub(super) async fn call_shortcut(&self, params: &[Param<'_>; 5]) -> Result<Option<Vec<Row>>> {
         let connection = self.checked_connection().await?;
-        let sql = format!("SELECT * FROM \"{}\".shortcut($1, $2, $3, $4, $5)", self.connector.config.schema);
+        let (schema, condition) = (&self.connector.config.schema, &self.conditions.unless_in_grace);
+        let sql = format!("SELECT * FROM \"{schema}\".shortcut($1, $2, $3, $4, $5){condition}");
         match connection.query_prepared(&sql, params, self.deadline()).await {
             Err(error)
                 if schema::is_missing(&error)
@@ -112,6 +116,7 @@ impl StoreContext {
                 let _ = Box::pin(self.check_schema(&connection)).await;
                 Ok(None)
             }
+            Ok(rows) if rows.is_empty() && !condition.is_empty() => Ok(None),
             rows => rows.map(Some),
         }
     }
@@ -145,6 +150,7 @@ impl StoreContext {
         if access == Access::Claim {
             let installed = schema::ensure(connection, config).await?;
             self.found(&installed);
+            schema::ensure_grace(connection, config).await?;
             self.first_schema.get_or_init(|| installed.identity);
             self.revalidation_needed.notify_one();
             return Ok(true);
@@ -152,6 +158,9 @@ impl StoreContext {
         let exists = Surroundings::read(connection, config).await?.identity.is_some();
         if !exists && access == Access::Update && self.first_schema.get().is_some() {
             tracing::warn!(schema = config.schema, "the schema was dropped, and its locks are lost");
+        }
+        if exists && access == Access::Update {
+            schema::ensure_grace(connection, config).await?;
         }
         Ok(exists)
     }

@@ -2,6 +2,7 @@
 
 mod clients;
 mod failover;
+mod grace;
 pub(crate) mod helpers;
 mod modes;
 mod network;

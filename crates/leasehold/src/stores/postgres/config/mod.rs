@@ -22,6 +22,7 @@ use self::parameters::{FORM, Parameters};
 pub(super) use self::ssl::Encryption;
 use self::ssl::Ssl;
 use crate::store::address::{login_variable, non_empty};
+use crate::store::grace;
 use crate::store::login::{Login, Names};
 use crate::types::{Finding, Result};
 
@@ -70,6 +71,7 @@ pub struct PostgresConfig {
     pub(crate) warnings: Option<Sender<Finding>>,
     pub(super) timeout: Duration,
     pub(super) connect_timeout: Option<Duration>,
+    pub(super) grace: Option<Duration>,
     /// About environment variables that are not followed.
     pub(crate) environment_warnings: Vec<String>,
 }
@@ -83,7 +85,7 @@ impl PostgresConfig {
     ///   `?host=/directory`.
     /// - Path: the database.
     /// - Parameters: `lock_schema` (default `leasehold`), `timeout` per request (default `2s`), `shedlock`,
-    ///   `user_file`, `password_file`, and most of libpq's, such as `sslmode`.
+    ///   [`grace`](Self::with_grace), `user_file`, `password_file`, and most of libpq's, such as `sslmode`.
     ///
     /// `docs/stores/postgres-connecting.md` lists all parameters and environment variables.
     ///
@@ -142,9 +144,21 @@ impl PostgresConfig {
             },
             defers_setup: false,
             warnings: None,
+            grace: parameters.get("grace").map(|text| grace::parse(FORM, text)).transpose()?,
             timeout,
             connect_timeout: connect_timeout.transpose()?.flatten(),
         })
+    }
+
+    /// Makes held locks survive the promotion of a standby that lacks them. The server then grants nothing new
+    /// for `length`, while guards reclaim their locks. It does so on first use too. No TTL may be longer, and all
+    /// clients of a schema must set the same length. `docs/maintenance.md` has the details.
+    ///
+    /// # Errors
+    /// `Invalid` if it is under a second or over an hour.
+    pub fn with_grace(mut self, length: Duration) -> Result<Self> {
+        self.grace = Some(grace::checked(FORM, length)?);
+        Ok(self)
     }
 
     /// The store's URL, reduced to what determines where the locks are. A ring hashes it.

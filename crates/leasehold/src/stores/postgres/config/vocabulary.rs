@@ -7,7 +7,7 @@ const KERBEROS: &str = "log in with a password or a client certificate, and use 
 
 pub(super) const VOCABULARY: Vocabulary = Vocabulary(&[
     // Leasehold
-    ("lock_schema shedlock timeout user_file password_file ca fingerprint", Read),
+    ("lock_schema shedlock grace timeout user_file password_file ca fingerprint", Read),
     ("cert", Alias("sslcert")),
     ("key", Alias("sslkey")),
     // libpq

@@ -1,6 +1,7 @@
 //! Health and configuration checks for `leasehold doctor`. They only read, and need no special privileges.
 
 mod database;
+mod grace;
 mod shedlock;
 
 use tokio_postgres::Row;
@@ -8,7 +9,7 @@ use tokio_postgres::Row;
 use super::rows::{column, malformed};
 use super::shared::StoreContext;
 use crate::stores::round_trip;
-use crate::types::{Check, Finding, Guarantees, Result, Severity};
+use crate::types::{Check, Finding, Guarantees, Persistence, Result, Severity};
 
 const OLDEST_TESTED_VERSION: i32 = 130_000;
 const OLD_SNAPSHOT_MINUTES: i64 = 10;
@@ -28,7 +29,10 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
     ];
     findings.extend(connection.is_pooled.then(|| pooler(guarantees)));
     let rows = connection.query(include_str!("../sql/diagnose.sql"), &[], deadline()).await;
-    let server = rows.and_then(|rows| check_server(rows.first().ok_or_else(malformed)?));
+    let has_standby = rows.iter().flatten().any(|row| !matches!(column(row, "standbys"), Ok(0_i64)));
+    let may_forget =
+        guarantees.persistence != Persistence::Durable || has_standby && guarantees.lost_at_failover;
+    let server = rows.and_then(|rows| check_server(rows.first().ok_or_else(malformed)?, guarantees));
     let database = database::check(&connection, &connector.config, shared.first_schema.get().copied()).await;
     for result in [server, database] {
         findings.extend(result.unwrap_or_else(|error| {
@@ -36,11 +40,12 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
             vec![Check("settings").warning(error, meaning)]
         }));
     }
+    findings.push(grace::check(&connection, &connector.config, may_forget).await);
     findings.extend(shedlock::check(&connection, &connector.config).await);
     Ok(findings)
 }
 
-fn check_server(row: &Row) -> Result<Vec<Finding>> {
+fn check_server(row: &Row, guarantees: &Guarantees) -> Result<Vec<Finding>> {
     Ok(vec![
         version(column(row, "version_number")?, column(row, "version")?),
         role(column(row, "is_read_only")?),
@@ -50,6 +55,7 @@ fn check_server(row: &Row) -> Result<Vec<Finding>> {
             column(row, "standbys")?,
             column(row, "synchronous_standbys")?,
             column(row, "has_synchronous")?,
+            guarantees.grace.is_some(),
         ),
         old_snapshots(row)?,
         autovacuum(column(row, "autovacuum")?),
@@ -113,11 +119,21 @@ fn synchronous_commit(value: &str) -> Finding {
     Check("synchronous_commit").rated(severity, value, meaning)
 }
 
-fn standbys(connected: i64, synchronous_names: &str, has_synchronous: Option<bool>) -> Finding {
+fn standbys(
+    connected: i64,
+    synchronous_names: &str,
+    has_synchronous: Option<bool>,
+    has_grace: bool,
+) -> Finding {
     let check = Check("standbys");
     let found = format!("{connected} connected, synchronous_standby_names = '{synchronous_names}'");
     match (connected, synchronous_names, has_synchronous) {
         (0, "", _) => check.note(found, "locks are unavailable while this server is down"),
+        (_, "", _) if has_grace => check.note(
+            found,
+            "holders reclaim their locks after a failover, if the old primary has stopped; it can still forget \
+             that a --once-per job has run",
+        ),
         (_, "", _) => check.warning(
             found,
             "replication is asynchronous, so after a failover a held lock can be granted again: set \

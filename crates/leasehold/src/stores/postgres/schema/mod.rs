@@ -87,7 +87,8 @@ pub(super) async fn check(connection: &Connection, config: &PostgresConfig) -> R
 pub(super) async fn ensure(connection: &Connection, config: &PostgresConfig) -> Result<Installed> {
     let Some(installed) = check(connection, config).await? else { return create(connection, config).await };
     let sql = if installed.functions == Functions::Replaceable {
-        sql::install(config, "")
+        // `ensure_grace` adds the rest, with its own warning and error.
+        sql::install(&PostgresConfig { grace: None, ..config.clone() }, "")
     } else if !installed.has_version || !installed.has_cleanup {
         sql::rows(config)
     } else {
@@ -103,11 +104,39 @@ pub(super) async fn ensure(connection: &Connection, config: &PostgresConfig) -> 
     }
 }
 
-async fn create(connection: &Connection, config: &PostgresConfig) -> Result<Installed> {
+pub(super) async fn has_grace(connection: &Connection, config: &PostgresConfig) -> Result<bool> {
+    let rows = connection.query(&sql::has_grace(config), &[], clock::now().plus(config.timeout)).await?;
+    column(rows.first().ok_or_else(malformed)?, "has_grace")
+}
+
+/// Adds what the option `grace` needs, if the store has it.
+pub(super) async fn ensure_grace(connection: &Connection, config: &PostgresConfig) -> Result<()> {
+    if config.grace.is_none() || has_grace(connection, config).await? {
+        return Ok(());
+    }
+    // A running restore must find its names free.
+    check(connection, config).await?.ok_or_else(|| incomplete(config))?;
+    warn_of_publication(connection, config).await;
+    run(connection, config, &sql::install(config, "")).await.map_err(|error| {
+        if sqlstate(&error) != Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
+            return error;
+        }
+        let what =
+            format!("the schema {} is not set up for grace, and this role may not change it", config.schema);
+        Error::rejected(what)
+            .advise("ask its owner to run the SQL that `leasehold schema` prints for this URL")
+    })
+}
+
+async fn warn_of_publication(connection: &Connection, config: &PostgresConfig) {
     let found = Surroundings::read(connection, config).await;
     if let Some(warning) = found.ok().and_then(|found| found.publication(config)) {
         config.warn(warning);
     }
+}
+
+async fn create(connection: &Connection, config: &PostgresConfig) -> Result<Installed> {
+    warn_of_publication(connection, config).await;
     let taken = [SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_OBJECT, SqlState::DUPLICATE_FUNCTION];
     match run(connection, config, &sql::install(config, "")).await {
         Err(error) if sqlstate(&error).is_some_and(|state| taken.contains(state)) => {

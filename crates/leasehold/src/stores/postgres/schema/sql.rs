@@ -24,12 +24,15 @@ const FUNCTIONS: [&str; 7] = [
     include_str!("../sql/list.sql"),
     include_str!("../sql/settings.sql"),
 ];
+/// Added only for the option `grace`, because a new table stops the subscribers of a publication of all tables.
+const GRACE: &str = include_str!("../sql/grace.sql");
 const ROWS: &str = include_str!("../sql/rows.sql");
 
 /// The SQL that creates or upgrades the store's schema, for use in your own migrations.
 ///
 /// It is a single statement, which can be run repeatedly and concurrently. If the URL names a user, or a
 /// `role` in its `options`, that role is granted the privileges that it lacks.
+/// With the option `grace`, it adds the table and the functions for that.
 ///
 /// ```
 /// use leasehold::stores::postgres::{PostgresConfig, schema_sql};
@@ -55,6 +58,9 @@ pub(super) fn install(config: &PostgresConfig, grants: &str) -> String {
     let sql = include_str!("../sql/install.sql")
         .replace("{tables}", &TABLES.join("\n"))
         .replace("{functions}", &FUNCTIONS.join("\n"))
+        .replace("{grace}", config.grace.map_or("", |_| include_str!("../sql/install_grace.sql")))
+        .replace("{has_grace}", has_grace(config).trim_end())
+        .replace("{objects}", GRACE)
         .replace("{rows}", ROWS)
         .replace("{shedlock}", &config.shedlock.as_ref().map(grant).unwrap_or_default());
     filled(&sql, config).replace("{grants}", grants)
@@ -70,12 +76,17 @@ pub(super) fn state(config: &PostgresConfig) -> String {
     filled(include_str!("../sql/state.sql"), config)
 }
 
+/// One row, which says whether the schema has what the option `grace` needs. Reads only the catalog.
+pub(super) fn has_grace(config: &PostgresConfig) -> String {
+    filled(include_str!("../sql/has_grace.sql"), config)
+}
+
 /// A query for the statements that `role`, an SQL expression, needs an administrator to run.
 pub(super) fn missing_rights(config: &PostgresConfig, role: &str) -> String {
     let shedlock: Vec<_> = Candidates::new(config).0.iter().map(|name| literal(name)).collect();
     filled(include_str!("../sql/rights.sql"), config)
-        .replace("{tables}", &format!("leasehold_version,{}", names("TABLE")))
-        .replace("{functions}", &names("FUNCTION"))
+        .replace("{tables}", &format!("leasehold_version,{}", names(config, "TABLE")))
+        .replace("{functions}", &names(config, "FUNCTION"))
         .replace("{shedlock}", &shedlock.join(", "))
         .replace("{role}", role)
 }
@@ -86,13 +97,14 @@ fn filled(sql: &str, config: &PostgresConfig) -> String {
         .replace("{schema}", &config.schema)
 }
 
-/// The names of the schema's objects of one kind, separated by commas.
-fn names(kind: &str) -> String {
+/// The names of the objects of one kind that the store uses, separated by commas.
+fn names(config: &PostgresConfig, kind: &str) -> String {
     let name = |line: &'static str| {
         let rest = line.strip_prefix("CREATE ")?.trim_start_matches("OR REPLACE ").strip_prefix(kind)?;
         rest.trim_start().split([' ', '(']).next()
     };
-    TABLES.iter().chain(&FUNCTIONS).flat_map(|sql| sql.lines()).filter_map(name).collect::<Vec<_>>().join(",")
+    let files = TABLES.into_iter().chain(FUNCTIONS).chain(config.grace.map(|_| GRACE));
+    files.flat_map(str::lines).filter_map(name).collect::<Vec<_>>().join(",")
 }
 
 /// The role that sessions assume, or else the one that logs in.

@@ -55,7 +55,7 @@ LOOP
 END LOOP;
 END IF;
 
-{rows}
+{grace}{rows}
 END IF;
 PERFORM set_config('search_path', callers_path, true);
 {grants}END $install$;

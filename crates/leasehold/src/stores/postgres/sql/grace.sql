@@ -1,0 +1,134 @@
+-- One row, which is written only when a grace period starts or ends. It is locked before any row of `lock`.
+CREATE TABLE grace (
+  is_only_row boolean PRIMARY KEY CHECK (is_only_row),
+  incarnation text NOT NULL,
+  length bigint NOT NULL,
+  ends bigint -- null once a call has found it past
+);
+
+-- Changes whenever a hold may have been forgotten: with the timeline at a promotion, and with a restart if commits
+-- are not flushed. A restored dump has another table, and any logical copy of the row has another `writer`, which
+-- is its transaction. Null on a standby, so that the caller fails like any other write.
+CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql AS $$
+  SELECT CASE WHEN NOT pg_is_in_recovery() THEN concat_ws(' ',
+    left(pg_walfile_name(pg_current_wal_lsn()), 8), '"{schema}".holder'::regclass::oid, writer,
+    CASE WHEN current_setting('fsync') = 'off' THEN encode(timestamptz_send(pg_postmaster_start_time()), 'hex') END
+  ) END
+$$;
+
+-- The rest of the grace, or minus the stored length if that is another. These are the rules of
+-- `engine::grace::Period`. It precedes every request, so it saves the time for a search path.
+CREATE OR REPLACE FUNCTION grace_left(declared bigint) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  stored bigint;
+  is_current boolean;
+  until bigint;
+  now bigint;
+BEGIN
+  SELECT length, incarnation = "{schema}".incarnation(xmin::text), ends INTO stored, is_current, until
+    FROM "{schema}".grace WHERE is_only_row;
+  IF stored = declared AND is_current AND until IS NULL THEN RETURN 0; END IF;
+  IF stored <> declared THEN RETURN -stored; END IF;
+  now := "{schema}".clock();
+  IF is_current AND until - now BETWEEN 1 AND declared THEN RETURN until - now; END IF;
+  -- It decides again, because another call may have come first.
+  INSERT INTO "{schema}".grace AS g
+    VALUES (true, "{schema}".incarnation((txid_current() % 4294967296)::text), declared, now + declared)
+    ON CONFLICT (is_only_row) DO UPDATE SET incarnation = excluded.incarnation, ends = CASE
+        WHEN g.incarnation <> "{schema}".incarnation(g.xmin::text) THEN excluded.ends
+        WHEN g.ends > now THEN least(g.ends, excluded.ends) END
+      WHERE g.length = declared
+    RETURNING ends INTO until;
+  IF NOT FOUND THEN RETURN "{schema}".grace_left(declared); END IF;
+  -- Only a grant relies on the end, and its flush includes this commit.
+  IF until IS NULL THEN RETURN 0; END IF;
+  PERFORM "{schema}".require_flush();
+  RETURN until - now;
+END $$;
+
+-- Restores a hold, whose token is in `victim_token`, and returns the outcome. A TTL of 0 only asks. These are the
+-- rules of `engine::grace::reclaim`. The caller has opened the lock and deleted its expired holders.
+CREATE OR REPLACE FUNCTION reclaim(r request, now bigint) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  own_token bigint := r.victim_token + r.tokens - 1;
+  other holder;
+  joins boolean;
+BEGIN
+  SELECT * INTO other FROM holder WHERE name = r.name ORDER BY claim LIMIT 1;
+  -- ShedLock observes no grace, and has no token that would show that its hold has ended.
+  IF other.claim = '' THEN RETURN CASE WHEN is_row_locked(r.name) THEN 'row locked' ELSE 'not held' END; END IF;
+  joins := r.mode <> 'x' AND left(r.mode, 1) = left(coalesce(other.mode, r.mode), 1);
+  -- The floor of the tokens does not count, because other locks raise it.
+  IF NOT joins AND (SELECT last_token FROM lock WHERE name = r.name) > own_token THEN RETURN 'not held'; END IF;
+  IF r.ttl = 0 THEN RETURN 'reclaimed'; END IF;
+  IF EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim) THEN RETURN 'not held'; END IF;
+  IF NOT joins THEN DELETE FROM holder WHERE name = r.name AND claim <> r.claim; END IF;
+  -- A stale copy may show the claim before its hand-off.
+  DELETE FROM waiter WHERE name = r.name AND claim = r.claim;
+  UPDATE lock SET last_token = own_token WHERE name = r.name AND coalesce(last_token, 0) < own_token;
+  INSERT INTO holder AS h
+    VALUES (r.name, r.claim, r.mode, r.victim_token, least(r.victim_token, now), now + r.ttl, r.record)
+    ON CONFLICT (name, claim) DO UPDATE
+      SET mode = excluded.mode, token = excluded.token, expires = greatest(h.expires, excluded.expires);
+  RETURN 'reclaimed';
+END $$;
+
+-- Serves reclaims, refuses what the grace forbids, and passes the other requests to `submit`.
+CREATE OR REPLACE FUNCTION submit_with_grace(requests json, mirror regclass, declared bigint)
+RETURNS SETOF reply LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+DECLARE
+  rest bigint := grace_left(declared);
+  r request;
+  l lock;
+  now bigint;
+  is_note boolean;
+  result reply;
+  passed request[];
+  revocations request[] := '{}';
+BEGIN
+  IF rest > 0 THEN
+    -- No call can end the grace, and grant a lock, before these reclaims have committed.
+    SELECT CASE WHEN ends IS NULL THEN 0 ELSE rest END INTO STRICT rest FROM grace WHERE is_only_row FOR SHARE;
+  END IF;
+  FOR r IN SELECT * FROM json_populate_recordset(NULL::request, requests) ORDER BY name, item LOOP
+    is_note := position('leasehold:note:' IN r.name) = 1;
+    result := NULL;
+    IF r.verb = 'reclaim' AND (rest = 0 OR is_note) THEN
+      result.outcome := 'not held';
+    ELSIF rest = 0 THEN
+      IF r.verb = 'revoke' AND NOT is_note THEN revocations := revocations || r; END IF;
+    ELSIF is_note OR r.verb = 'release' OR r.verb = 'reclaim' AND rest > 0 THEN
+      -- Even for a note, so that all rows are locked in order.
+      l := open_lock(r.name, mirror);
+      now := clock();
+      DELETE FROM holder WHERE name = r.name AND expires <= now;
+      IF r.verb = 'reclaim' THEN
+        result.outcome := CASE WHEN l.shedlock <> mirror::text THEN 'other table' ELSE reclaim(r, now) END;
+      ELSIF NOT is_note THEN
+        -- The release must hand nothing off. The waiters join again after the grace.
+        DELETE FROM waiter WHERE name = r.name;
+      END IF;
+      IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
+    ELSE
+      result.outcome := CASE WHEN rest > 0 THEN 'in grace' ELSE 'other grace' END;
+    END IF;
+    IF result.outcome IS NULL THEN
+      passed := passed || r;
+    ELSE
+      result.item := r.item;
+      result.remaining := abs(rest);
+      RETURN NEXT result;
+    END IF;
+  END LOOP;
+  FOR result IN SELECT * FROM submit(to_json(passed), mirror) LOOP
+    RETURN NEXT result;
+    -- The revoker's token would not prevent a reclaim: it may be compatible, and `clean_up` forgets it.
+    FOREACH r IN ARRAY revocations LOOP
+      r.claim := r.victim;
+      IF r.item = result.item AND result.outcome = 'granted' THEN PERFORM add_tombstone(r, clock()); END IF;
+    END LOOP;
+  END LOOP;
+  -- After `submit`, which starts by turning the flush off.
+  IF rest > 0 THEN PERFORM require_flush(); END IF;
+END $$;
