@@ -71,6 +71,8 @@ pub struct Cluster {
     pub(super) has_shortcut: Cell<bool>,
     pub(super) machines: Vec<Machine>,
     primary: Cell<usize>,
+    /// The number of promotions.
+    pub(super) timeline: Cell<u32>,
     copies: RefCell<Copies>,
     is_standby_cut_off: Cell<bool>,
     pub(super) is_full: Cell<bool>,
@@ -90,6 +92,7 @@ impl Cluster {
             has_shortcut: true.into(),
             machines: (0..count).map(|_| plan().machine(Role::Server)).collect(),
             primary: Cell::default(),
+            timeline: Cell::default(),
             copies: RefCell::default(),
             is_standby_cut_off: Cell::default(),
             is_full: Cell::default(),
@@ -195,6 +198,7 @@ impl Cluster {
             let copies = self.copies.borrow();
             (copies.flushed.clone(), copies.replicated.clone())
         };
+        self.timeline.set(self.timeline.get() + 1);
         let promote = || self.primary.set(1 - self.primary.get());
         if self.replication == Replication::Asynchronous && replicated != flushed {
             trace!("the standby lacks commits");
@@ -225,7 +229,7 @@ impl Cluster {
     fn go_back_to(&self, tables: Rc<Tables>) {
         let mut copies = self.copies.borrow_mut();
         if copies.current != tables {
-            recording::stop();
+            recording::go_back_to(&tables);
         }
         (copies.flushed, copies.current) = (tables.clone(), tables);
     }

@@ -3,6 +3,7 @@
 //! A statement takes no time. Row locks matter only while a commit waits for a synchronous standby.
 
 mod cluster;
+mod grace;
 mod list;
 mod recording;
 mod rules;
@@ -58,7 +59,11 @@ impl Postgres {
                 .to_string()
         };
         let hosts: Vec<String> = cluster.machines.iter().map(listen).collect();
-        Rc::new(Self { url: format!("postgres://app@{}/locks?sslmode=disable", hosts.join(",")), cluster })
+        let grace = plan().grace.map(|length| format!("&grace={}ms", length.as_millis())).unwrap_or_default();
+        Rc::new(Self {
+            url: format!("postgres://app@{}/locks?sslmode=disable{grace}", hosts.join(",")),
+            cluster,
+        })
     }
 }
 

@@ -1,6 +1,9 @@
 //! Records what the stand-in does, for a comparison with a real server.
 
 use std::cell::RefCell;
+use std::fmt::Write as _;
+
+use super::tables::{Claim, Contact, Holder, Tables, Waiter};
 
 /// One request and all of its effects.
 #[derive(Clone, Debug, Default)]
@@ -9,6 +12,10 @@ pub struct Exchange {
     pub session: u32,
     /// The server's time in microseconds.
     pub now: i64,
+    /// The number of promotions so far.
+    pub timeline: u32,
+    /// If commits were lost just before it: the SQL that fills empty tables with what was left.
+    pub survivors: Option<String>,
     /// The client's messages.
     pub request: Vec<u8>,
     /// The server's messages.
@@ -25,23 +32,66 @@ pub struct Exchange {
 struct Tape {
     exchanges: Vec<Exchange>,
     is_running: bool,
+    survivors: Option<String>,
 }
 
 thread_local! {
     static TAPE: RefCell<Tape> = RefCell::default();
 }
 
-/// Returns the exchanges of `run` that the server did not refuse, up to the first loss of data.
+/// Returns the exchanges of `run` that the server did not refuse.
 pub fn record(run: impl FnOnce()) -> Vec<Exchange> {
-    TAPE.set(Tape { exchanges: Vec::new(), is_running: true });
+    TAPE.set(Tape { is_running: true, ..Tape::default() });
     run();
     TAPE.take().exchanges
 }
 
 pub(super) fn add(exchange: &Exchange) {
-    TAPE.with_borrow_mut(|tape| tape.exchanges.extend(tape.is_running.then(|| exchange.clone())));
+    TAPE.with_borrow_mut(|tape| {
+        if tape.is_running {
+            tape.exchanges.push(Exchange { survivors: tape.survivors.take(), ..exchange.clone() });
+        }
+    });
 }
 
-pub(super) fn stop() {
-    TAPE.with_borrow_mut(|tape| tape.is_running = false);
+pub(super) fn go_back_to(tables: &Tables) {
+    TAPE.with_borrow_mut(|tape| tape.survivors = tape.is_running.then(|| dump(tables)));
+}
+
+fn literal(bytes: &[u8]) -> String {
+    let mut text = String::from("'\\x");
+    for byte in bytes {
+        let _ = write!(text, "{byte:02x}");
+    }
+    text + "'"
+}
+
+fn dump(tables: &Tables) -> String {
+    let mut sql = vec![format!("UPDATE cleanup SET token_floor = {}", tables.token_floor)];
+    let mut insert = |table: &str, row: String| {
+        sql.push(format!("INSERT INTO {table} OVERRIDING SYSTEM VALUE VALUES ({row})"));
+    };
+    for (name, lock) in &tables.locks {
+        let name = literal(name);
+        insert("lock", format!("{name}, nullif({}, 0)", lock.last_token.unwrap_or(0)));
+        for Holder { claim: Claim { id, mode, record, .. }, token, since, expires } in lock.holders.values() {
+            let (id, record) = (literal(id), literal(record));
+            insert("holder", format!("{name}, {id}, '{mode}', {token}, {since}, {expires}, {record}"));
+        }
+        for Waiter { claim: Claim { id, mode, ttl, tokens, record }, place, since, contact } in &lock.waiters
+        {
+            let Contact { alive_until, channel, attempt } = contact;
+            let claim = format!("{}, '{mode}', {ttl}, {tokens}", literal(id));
+            let contact = format!("{alive_until}, '{}', {attempt}", channel.escape_ascii());
+            insert("waiter", format!("{name}, {place}, {claim}, {since}, {contact}, {}", literal(record)));
+        }
+    }
+    for ((name, id), expires) in &tables.tombstones {
+        insert("tombstone", format!("{}, {}, {expires}", literal(name), literal(id)));
+    }
+    if let Some(period) = tables.grace {
+        let (length, ends) = (period.length.as_micros(), period.ends.unwrap_or_default().as_micros());
+        insert("grace", format!("true, '{}', {length}, nullif({ends}, 0)", period.incarnation));
+    }
+    sql.join("; ")
 }

@@ -36,11 +36,11 @@ pub(super) struct Item<'a> {
 
 /// One call of a function that writes.
 pub(super) struct Transaction<'a> {
-    tables: &'a mut Tables,
-    now: i64,
+    pub(super) tables: &'a mut Tables,
+    pub(super) now: i64,
     /// The lock that is open.
     name: Bytes,
-    rows: Vec<Vec<Value>>,
+    pub(super) rows: Vec<Vec<Value>>,
     /// Whether the commit waits for the disk and for a synchronous standby.
     pub(super) needs_flush: bool,
 }
@@ -49,13 +49,34 @@ pub(super) fn claim_id(id: &[u8]) -> ClaimId {
     ClaimId::from_bytes(id.try_into().expect("a claim id"))
 }
 
-fn number(field: &Json) -> i64 {
+pub(super) fn number(field: &Json) -> i64 {
     field.as_i64().expect("a number")
 }
 
-fn bytea(field: &Json) -> Bytes {
+pub(super) fn bytea(field: &Json) -> Bytes {
     let hex = field.as_str().and_then(|text| text.strip_prefix("\\x")).expect("a bytea");
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex")).collect()
+}
+
+pub(super) fn item_of(request: &Json) -> usize {
+    usize::try_from(number(&request["item"])).expect("an item")
+}
+
+pub(super) fn claim_of(request: &Json) -> Claim {
+    Claim {
+        id: bytea(&request["claim"]),
+        mode: request["mode"].as_str().expect("a mode").into(),
+        ttl: number(&request["ttl"]),
+        tokens: number(&request["tokens"]),
+        record: bytea(&request["record"]),
+    }
+}
+
+/// The requests in the order in which they are served.
+pub(super) fn sorted(requests: &[u8]) -> Vec<Json> {
+    let mut requests: Vec<Json> = serde_json::from_slice(requests).expect("JSON");
+    requests.sort_by_cached_key(|request| (bytea(&request["name"]), number(&request["item"])));
+    requests
 }
 
 /// The count and the limit of a claim for permits.
@@ -79,10 +100,7 @@ impl<'a> Transaction<'a> {
     }
 
     pub(super) fn submit(&mut self, requests: &[u8]) -> Table {
-        let mut requests: Vec<Json> = serde_json::from_slice(requests).expect("JSON");
-        requests.sort_by_cached_key(|request| (bytea(&request["name"]), number(&request["item"])));
-        for request in &requests {
-            assert!(request["ballot"].is_null() && request["queue_limit"].is_null(), "not modelled");
+        for request in &sorted(requests) {
             self.serve(request);
         }
         Table { columns: REPLY, rows: std::mem::take(&mut self.rows) }
@@ -94,7 +112,6 @@ impl<'a> Transaction<'a> {
         let requests: Vec<_> = texts.iter().flatten().map(parse).collect();
         assert!(requests.is_sorted_by_key(|request| bytea(&request["name"])), "rows are locked out of order");
         for (at, request) in requests.iter().enumerate() {
-            assert!(request["ballot"].is_null() && request["queue_limit"].is_null(), "not modelled");
             if at < names.len() {
                 let is_claim =
                     request["verb"] == "acquire" && request["mode"] == "x" && request["tokens"] == 1;
@@ -110,15 +127,10 @@ impl<'a> Transaction<'a> {
         Table { columns: REPLY, rows: std::mem::take(&mut self.rows) }
     }
 
-    fn serve(&mut self, request: &Json) {
-        let item = usize::try_from(number(&request["item"])).expect("an item");
-        let claim = Claim {
-            id: bytea(&request["claim"]),
-            mode: request["mode"].as_str().expect("a mode").into(),
-            ttl: number(&request["ttl"]),
-            tokens: number(&request["tokens"]),
-            record: bytea(&request["record"]),
-        };
+    pub(super) fn serve(&mut self, request: &Json) {
+        assert!(request["ballot"].is_null() && request["queue_limit"].is_null(), "not modelled");
+        let item = item_of(request);
+        let claim = claim_of(request);
         let verb = request["verb"].as_str().expect("a verb");
         trace!("   {verb} {}, suspect: {}", short(claim_id(&claim.id)), request["is_suspect"]);
         self.open(&bytea(&request["name"]));
@@ -181,17 +193,23 @@ impl<'a> Transaction<'a> {
         Table { columns: REPLY, rows: std::mem::take(&mut self.rows) }
     }
 
-    fn open(&mut self, name: &[u8]) {
+    pub(super) fn open(&mut self, name: &[u8]) {
         let now = self.now;
         self.name = name.into();
         self.lock().holders.retain(|_, holder| holder.expires > now);
     }
 
-    fn lock(&mut self) -> &mut Lock {
+    pub(super) fn lock(&mut self) -> &mut Lock {
         self.tables.locks.entry(self.name.clone()).or_default()
     }
 
-    fn answer(&mut self, item: usize, outcome: &str, holder: Option<Holder>, ahead: Option<usize>) {
+    pub(super) fn answer(
+        &mut self,
+        item: usize,
+        outcome: &str,
+        holder: Option<Holder>,
+        ahead: Option<usize>,
+    ) {
         trace!("      {outcome}");
         let mut row = vec![Some(int4(item)), Some(blob(outcome)), ahead.map(int8)];
         if let Some(Holder { claim, token, since, expires }) = holder {

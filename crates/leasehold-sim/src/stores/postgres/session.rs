@@ -9,6 +9,7 @@ use leasehold::stores::postgres::DEFAULT_TIMEOUT;
 use tokio::io::AsyncReadExt as _;
 
 use super::cluster::{Activity, Cluster, Process, Replication};
+use super::grace::{Call, GRACE_LEFT, SUBMIT_WITH_GRACE};
 use super::list;
 use super::recording::{self, Exchange};
 use super::rules::{Item, REPLY, Transaction};
@@ -134,7 +135,9 @@ impl Session {
         }
         // Some rows still fit into pages that exist.
         let fits = || plan().is_stormy() && chance(0.3);
-        if self.cluster.is_full.get() && [SUBMIT, SHORTCUT, RENEW, HEARTBEAT].contains(&call) && !fits() {
+        let writes =
+            [SUBMIT, SUBMIT_WITH_GRACE, SHORTCUT, RENEW, HEARTBEAT].contains(&Call::parse(call).function);
+        if self.cluster.is_full.get() && writes && !fits() {
             return Ok(Some(wire::error("53100", "could not extend file")));
         }
         Ok(None)
@@ -151,11 +154,12 @@ impl Session {
             Kind::Close => (closed, false),
             Kind::Prepare => {
                 assert!(!self.cluster.is_pooled, "a pooler would lose a named statement");
-                let columns = match request.sql.strip_prefix(CALL).unwrap_or(request.sql) {
-                    SHORTCUT => REPLY,
-                    NOTIFY => COUNT,
-                    sql => panic!("the stand-in cannot prepare {sql}"),
-                };
+                let columns =
+                    match Call::parse(request.sql.strip_prefix(CALL).unwrap_or(request.sql)).function {
+                        SHORTCUT => REPLY,
+                        NOTIFY => COUNT,
+                        sql => panic!("the stand-in cannot prepare {sql}"),
+                    };
                 self.prepared.insert(request.name.into(), request.sql.into());
                 ([parsed, signature, wire::description(columns)].concat(), false)
             }
@@ -172,6 +176,7 @@ impl Session {
         }
         let (session, now, bytes) = (self.pid, self.cluster.micros(), request.bytes.to_vec());
         let mut exchange = Exchange { session, now, request: bytes, reply, ..Exchange::default() };
+        exchange.timeline = self.cluster.timeline.get();
         for sql in sql.split("; ").filter(|_| executes) {
             let reply = self.execute(sql, request, &mut exchange)?;
             exchange.reply.extend(reply);
@@ -271,9 +276,16 @@ impl Session {
             };
             (0..ids.len()).map(|at| item(at).expect("an item")).collect()
         };
+        let Call { function: call, length, is_skipped_in_grace } = Call::parse(call);
         let table = self.cluster.commit(|tables| {
             let mut transaction = Transaction::new(tables, now);
+            let left = length.map_or(0, |length| transaction.grace_left(exchange.timeline, length));
             let table = match call {
+                SHORTCUT | HEARTBEAT if is_skipped_in_grace && left > 0 => {
+                    Table { columns: REPLY, rows: Vec::new() }
+                }
+                GRACE_LEFT => Table::of_row(&[("grace_left", Int8)], &[&int8(left)]),
+                SUBMIT_WITH_GRACE => transaction.submit_with_grace(parameter(0), left),
                 SUBMIT => transaction.submit(parameter(0)),
                 SHORTCUT => {
                     assert!(self.cluster.has_shortcut.get(), "the role may not call it");
@@ -285,8 +297,8 @@ impl Session {
             };
             exchange.needs_flush = transaction.needs_flush;
             // More often than a real server, so that short runs have it.
-            exchange.cleans_up =
-                [SUBMIT, SHORTCUT].contains(&call) && fastrand::usize(..16) < table.rows.len();
+            exchange.cleans_up = [SUBMIT, SUBMIT_WITH_GRACE, SHORTCUT].contains(&call)
+                && fastrand::usize(..16) < table.rows.len();
             if exchange.cleans_up {
                 tables.clean_up(now);
             }

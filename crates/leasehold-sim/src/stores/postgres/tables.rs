@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use leasehold::stores::grace::Period;
+
 use super::wire::Bytes;
 
 pub(super) const SECOND: i64 = 1_000_000;
@@ -77,6 +79,8 @@ pub(super) struct Tables {
     /// By name and claim: when it expires.
     pub(super) tombstones: BTreeMap<(Bytes, Bytes), i64>,
     pub(super) token_floor: i64,
+    /// Its incarnation is the timeline.
+    pub(super) grace: Option<Period<u32>>,
 }
 
 impl Tables {

@@ -12,7 +12,7 @@ use leasehold_sim::stores::STORES;
 use leasehold_sim::stores::postgres::{Exchange, message, next_message, next_text, record};
 
 /// The replay ends when it has seen all of these in requests or replies, and at least `EXCHANGES`.
-const VARIETY: [&str; 18] = [
+const VARIETY: [&str; 21] = [
     "granted",
     "queued",
     "busy",
@@ -31,14 +31,20 @@ const VARIETY: [&str; 18] = [
     "list_waits(",
     "count(pg_notify",
     "BEGIN",
+    "grace_left(",
+    "in grace",
+    "reclaimed",
 ];
 const EXCHANGES: usize = 2_000;
 
-/// Gives the test control of the time and the cleanup, and shows it which commits wait for the disk.
+/// Gives the test control of the time, the timeline and the cleanup, and shows it which commits are flushed.
 const CONTROLS: &str = "
     SET search_path = leasehold;
     CREATE SEQUENCE now; CREATE SEQUENCE cleans_up MINVALUE 0; CREATE SEQUENCE flushes;
     CREATE OR REPLACE FUNCTION clock() RETURNS bigint LANGUAGE sql AS 'SELECT last_value FROM leasehold.now';
+    CREATE SEQUENCE timeline MINVALUE 0;
+    CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql
+      AS 'SELECT last_value::text FROM leasehold.timeline';
     CREATE OR REPLACE FUNCTION require_flush() RETURNS text LANGUAGE sql
       AS $$ SELECT nextval('leasehold.flushes')::text $$;
     DO $$ BEGIN EXECUTE replace(pg_get_functiondef('submit'::regproc),
@@ -47,7 +53,7 @@ const CONTROLS: &str = "
       'served = cardinality(requests) AND (SELECT last_value = 1 FROM leasehold.cleans_up)'); END $$;
     SELECT nextval('flushes')";
 const RESET: &str = "DELETE FROM lock; DELETE FROM holder; DELETE FROM tombstone; \
-    DELETE FROM waiter; UPDATE cleanup SET token_floor = 0";
+    DELETE FROM waiter; DELETE FROM grace; UPDATE cleanup SET token_floor = 0";
 
 /// A message's kind, and its body without what only a real server knows.
 type Message = (char, String);
@@ -157,7 +163,7 @@ impl Replayer {
     fn start() -> Self {
         let server = PostgresServer::start();
         let mut control = server.session();
-        control.sql(&schema_sql(&PostgresConfig::from_url(&server.url()).unwrap()));
+        control.sql(&schema_sql(&PostgresConfig::from_url(&format!("{}?grace=1s", server.url())).unwrap()));
         let flushes = control.sql(CONTROLS);
         Self { control, flushes, sessions: BTreeMap::new(), idle: Vec::new(), server }
     }
@@ -180,7 +186,8 @@ impl Replayer {
             }
             for (session, _) in last_use.iter().filter(|(_, last)| **last == at) {
                 let Some(mut backend) = self.sessions.remove(session) else { continue };
-                backend.call(&message(b'Q', b"UNLISTEN *; DEALLOCATE ALL\0"));
+                // The stand-in has committed a pooled statement even if it crashed before COMMIT.
+                backend.call(&message(b'Q', b"COMMIT; UNLISTEN *; DEALLOCATE ALL\0"));
                 self.idle.push(backend);
             }
         }
@@ -188,8 +195,13 @@ impl Replayer {
     }
 
     fn send(&mut self, exchange: &Exchange) -> Effects {
-        let (now, cleans_up) = (exchange.now, u8::from(exchange.cleans_up));
-        self.control.sql(&format!("SELECT setval('now', {now}), setval('cleans_up', {cleans_up})"));
+        if let Some(survivors) = &exchange.survivors {
+            self.control.sql(&format!("{RESET}; {survivors}"));
+        }
+        let (now, timeline, cleans_up) = (exchange.now, exchange.timeline, u8::from(exchange.cleans_up));
+        self.control.sql(&format!(
+            "SELECT setval('now', {now}), setval('timeline', {timeline}), setval('cleans_up', {cleans_up})"
+        ));
         let connect = || self.idle.pop().unwrap_or_else(|| Backend::connect(self.server.port()));
         let reply = self.sessions.entry(exchange.session).or_insert_with(connect).call(&adapted(exchange));
         let (own, reply): (Vec<_>, _) = reply.into_iter().partition(|(kind, _)| *kind == 'A');
@@ -219,6 +231,7 @@ fn recorded(exchange: &Exchange) -> Effects {
 
 fn tape(seed: u64) -> Vec<Exchange> {
     let store = STORES.iter().find(|store| store.name == "postgres").unwrap();
+    let store = if seed % 2 == 1 { &store.always_with_grace().unwrap() } else { store };
     record(|| drop(simulate(store, seed)))
 }
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep};
 use leasehold::store::{Acquired, Claim, Held, Name, Woken};
-use leasehold::{ErrorKind, Result};
+use leasehold::{ErrorKind, Released, Result};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::{Direction, Gate, connections};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
-use leasehold_sim::scripted;
 use leasehold_sim::stores::postgres::{Postgres, Replication};
+use leasehold_sim::{scripted, scripted_with_grace};
 
 async fn start(replication: Replication) -> (Rc<Postgres>, Rc<Process>, Rc<Process>) {
     let postgres = Postgres::start_with(replication, false);
@@ -87,6 +87,27 @@ fn grant_that_the_synchronous_standby_lacks_is_not_reported() {
         take(&other, &claim(secs(60))).await;
     });
     assert_eq!(report.branches[&Branch::UnreplicatedCommit], 1);
+}
+
+#[test]
+fn guard_survives_the_promotion_of_a_standby_that_lacks_its_lock() {
+    scripted_with_grace(secs(30), async {
+        let (postgres, holder, rival) = start(Replication::Asynchronous).await;
+        sleep(secs(31)).await;
+        postgres.cluster.cut_off_standby(true);
+        let job = holder.run(async |process| {
+            let guard = process.locks.mutex("a").ttl(secs(30)).lock().await.unwrap();
+            sleep(secs(90)).await;
+            guard.unlock().await.unwrap()
+        });
+        sleep(secs(1)).await;
+        postgres.cluster.fail_over(secs(10));
+        sleep(secs(1)).await;
+        assert!(acquire(&rival, &claim(secs(30))).await.unwrap_err().grace_left().is_some());
+        sleep(secs(31)).await;
+        assert!(matches!(acquire(&rival, &claim(secs(30))).await, Ok(Acquired::Busy(_))));
+        assert_eq!(job.await, Released::Released);
+    });
 }
 
 #[test]
