@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use leasehold::stores::grace::{Period, Verdict, reclaim};
 use leasehold::stores::postgres::{PostgresConfig, schema_sql};
-use leasehold::{Connector, Error, ErrorKind, Finding, Locks, Mode, Severity};
+use leasehold::{Connector, Error, ErrorKind, Finding, Locks, Mode, Record, Severity};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Session};
 use pollster::block_on;
@@ -249,4 +249,15 @@ fn only_the_option_extends_a_schema_and_its_users_need_no_new_grant() {
     unlock(guard);
     server.sql(connect_error(&url).advice().unwrap().split_once("this: ").unwrap().1);
     cycle(&locks, "a");
+}
+
+#[test]
+fn notes_are_exempt_from_a_grace_and_its_limit() {
+    let server = PostgresServer::start();
+    let locks = connect(&with_grace(&server.url()));
+    for _ in 0..2 {
+        block_on(locks.write_note("a", "done", &Record::default(), 10 * TTL)).unwrap();
+    }
+    assert_eq!(server.sql("SELECT expires - since > length FROM leasehold.holder, leasehold.grace"), "t");
+    assert_in_grace(&locks, "a");
 }
