@@ -52,6 +52,8 @@ pub struct Report {
     pub calls: u64,
     /// Those that succeeded.
     pub grants: u64,
+    /// The grants that followed a refusal in a grace period.
+    pub grants_after_grace: u64,
     /// How often each rare branch was taken.
     pub branches: BTreeMap<Branch, u64>,
     /// When servers lost data.

@@ -202,8 +202,11 @@ pub(crate) async fn disturb_servers() {
         if !plan.is_stormy() {
             return;
         }
-        let backend = pick(&backends());
-        troubled_by(async { backend.disturb().await }, plan.longest_delay).await;
+        // With a grace, any number of nodes may restart together.
+        let is_general = plan.grace.is_some() && chance(0.3);
+        let victims = if is_general { backends().to_vec() } else { vec![pick(&backends())] };
+        let faults = async { drop(join_all(victims.iter().map(|backend| backend.disturb())).await) };
+        troubled_by(faults, plan.longest_delay).await;
     }
 }
 

@@ -95,7 +95,7 @@ impl Holding<'_> {
         }
         self.look().await;
         let ended = Machine::current().true_time(self.lease.0).min(elapsed());
-        checks::check_loss(self.guard.claim_id(), self.lease.1.min(ended), ended);
+        checks::check_loss(self.guard.claim_id(), self.guard.lost().await, self.lease.1.min(ended), ended);
     }
 }
 

@@ -10,7 +10,7 @@ use super::crowd::{Crowd, cancellable, choose_mode, interrupted};
 use super::holder::hold;
 use super::order::Place;
 use crate::backend::Layout;
-use crate::checks::check_error;
+use crate::checks::{check_busy, check_error};
 use crate::machine::elapsed;
 use crate::plan::{Feature, Weather, plan};
 use crate::process::Process;
@@ -90,7 +90,13 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         Some(Ok(_)) if is_free && style == Style::Try => {
             fail(Violation::FalseBusy, format!("{name} is free"));
         }
-        Some(Ok(_)) => trace!("finds {name} busy"),
+        Some(Ok(_)) => {
+            trace!("finds {name} busy");
+            // A local queue does not ask the store.
+            if !plan.has(Feature::LocalFirst) {
+                check_busy(name, began);
+            }
+        }
         Some(Err(error)) if error.kind() == ErrorKind::Unknown && style == Style::Limited => {}
         Some(Err(error)) => {
             check_error(&error, began);

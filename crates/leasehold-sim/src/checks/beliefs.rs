@@ -12,9 +12,10 @@ use leasehold::store::{ClaimId, Name};
 use leasehold::{FencingToken, Guard, Mode};
 
 use super::claims::stem;
-use super::{ghosts, tokens};
+use super::{forgotten, ghosts, tokens};
 use crate::backend::{Hold, Layout, backends};
 use crate::machine::{Machine, elapsed};
+use crate::plan::plan;
 use crate::report::{self, Violation, fail, short};
 use crate::trace;
 
@@ -58,6 +59,7 @@ pub(super) fn reset() {
 /// Checks all beliefs against the servers. A stand-in calls it after every request.
 pub fn servers_changed() {
     ghosts::expect_breaks();
+    ghosts::expect_usurpers();
     live_beliefs().iter().for_each(Reliance::check_backing);
 }
 
@@ -76,7 +78,12 @@ impl Reliance {
 
     fn has_hold(&self, node: usize, counts: impl Fn(&Hold) -> bool) -> bool {
         let holds = backends()[node].holds(&self.belief.name);
-        holds.iter().any(|it| stem(it.id) == stem(self.belief.id) && it.until >= self.until() && counts(it))
+        let mut own = holds.iter().filter(|it| stem(it.id) == stem(self.belief.id));
+        own.any(|it| it.until >= self.until() && counts(it) && !forgotten::has_lapsed(node, it.id))
+    }
+
+    fn is_forgotten(&self, node: usize) -> bool {
+        forgotten::lasts(node, self.belief.id, self.until())
     }
 
     fn has_ghost(&self, node: usize) -> bool {
@@ -86,9 +93,9 @@ impl Reliance {
     /// Whether it needs no excuse.
     fn is_sound(&self) -> bool {
         // The claim may have been granted again since the loss, with a token that its caller does not know.
-        self.belief
-            .layout
-            .is_held(&|node| self.has_hold(node, |hold| !hold.is_stale) && !self.has_ghost(node))
+        self.belief.layout.is_held(&|node| {
+            (self.has_hold(node, |hold| !hold.is_stale) || self.is_forgotten(node)) && !self.has_ghost(node)
+        })
     }
 
     fn check_backing(&self) {
@@ -96,7 +103,8 @@ impl Reliance {
         let keeps = |node, loser| {
             !self.has_ghost(node) && self.has_hold(node, |hold| ghosts::is_latest(loser, hold.id))
         };
-        if !layout.is_backed([&|node| self.has_hold(node, |_| true), &|node| self.has_ghost(node)], &keeps) {
+        let has = |node| self.has_hold(node, |_| true) || self.is_forgotten(node);
+        if !layout.is_backed([&has, &|node| self.has_ghost(node)], &keeps) {
             let (machine, left) = (self.machine, self.until().saturating_sub(elapsed()));
             let holds: Vec<_> = backends().iter().map(|backend| backend.holds(name)).collect();
             let detail =
@@ -145,7 +153,8 @@ impl Belief {
             reliance.check_rivals();
         }
         if former != Some(reliance.belief.token) {
-            tokens::check(&reliance.belief, is_sound);
+            let is_known = !(0..backends().len()).any(|node| reliance.is_forgotten(node));
+            tokens::check(&reliance.belief, is_sound && is_known);
         }
         reliance.belief.adopt()
     }
@@ -184,14 +193,16 @@ pub struct Believed(u64);
 impl Believed {
     /// Records a renewal or a loss.
     pub fn until(&self, until: Instant) {
-        let reliance = STATE.with_borrow_mut(|state| {
-            let reliance = state.beliefs.get_mut(&self.0)?;
-            reliance.belief.until = until;
-            Some(reliance.clone())
-        });
-        if let Some(reliance) = reliance.filter(Reliance::is_live) {
+        let Some(mut reliance) = STATE.with_borrow_mut(|state| state.beliefs.remove(&self.0)) else { return };
+        reliance.belief.until = until;
+        if reliance.is_live() {
             reliance.check_backing();
+            // A server that backs this belief may have forgotten a rival.
+            if plan().grace.is_some() && reliance.is_sound() {
+                reliance.check_rivals();
+            }
         }
+        STATE.with_borrow_mut(|state| state.beliefs.insert(self.0, reliance));
     }
 }
 

@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use leasehold::store::ClaimId;
-use leasehold::{Error, ErrorKind};
+use leasehold::{Error, ErrorKind, Loss};
 
 use super::claims::submission;
-use super::ghosts;
+use super::{ghosts, grace};
 use crate::machine::{Machine, Role, elapsed};
+use crate::plan::plan;
 use crate::random::{ms, secs};
 use crate::report::{Violation, fail, short};
 use crate::trace;
@@ -89,7 +90,11 @@ fn has_cause(kinds: &[Trouble], from: Duration, to: Duration) -> bool {
 /// Fails unless a fault explains the error of a call of the public API that `began` at this true time.
 pub(crate) fn check_error(error: &Error, began: Duration) {
     trace!("gets {error:?}");
+    if error.grace_left().is_some() && grace::lasted_until(began) {
+        return;
+    }
     let causes: &[Trouble] = match error.kind() {
+        _ if error.grace_left().is_some() => &[],
         ErrorKind::Unavailable | ErrorKind::Unknown => {
             &[Trouble::Outage, Trouble::Standstill, Trouble::Silence]
         }
@@ -102,7 +107,10 @@ pub(crate) fn check_error(error: &Error, began: Duration) {
 }
 
 /// Fails unless a fault explains why a claim has lost its lock. Its last lease was from `renewed` to `ended`.
-pub(crate) fn check_loss(id: ClaimId, renewed: Duration, ended: Duration) {
+pub(crate) fn check_loss(id: ClaimId, loss: Loss, renewed: Duration, ended: Duration) {
+    if plan().grace.is_some() && loss == Loss::Removed && !ghosts::explains_loss(id) {
+        fail(Violation::NeedlessLoss, format!("{} could not reclaim its lock within its lease", short(id)));
+    }
     if ghosts::explains_loss(id) || submission(id).is_some_and(|it| !it.is_renewed) {
         return;
     }

@@ -4,13 +4,13 @@
 //! Only a belief that rests on a ghost may overlap others.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leasehold::store::{ClaimId, Name};
 
-use super::claims::stem;
-use super::names;
+use super::claims::{Stem, stem};
+use super::{forgotten, names};
 use crate::backend::{Hold, backends};
 use crate::machine::elapsed;
 use crate::plan::plan;
@@ -28,6 +28,9 @@ struct State {
     /// By claim and node.
     ghosts: BTreeMap<(ClaimId, usize), Ghost>,
     breaking: Vec<(Name, ClaimId)>,
+    broken: Vec<Stem>,
+    /// With a grace: the claims that may reclaim a hold that had ended, or that only a replaced master gave them.
+    usurpers: BTreeSet<Stem>,
     /// The claims whose holders have asked for a longer lease than the TTL.
     extensions: BTreeMap<ClaimId, Duration>,
 }
@@ -47,22 +50,81 @@ fn remember(node: usize, id: ClaimId, until: Duration) {
     });
 }
 
-/// Runs `change`, in which one server replaces another. The holds that vanish or get shorter become ghosts.
+/// Every hold, with its node and lock.
+fn all_holds() -> Vec<(usize, Name, Hold)> {
+    let mut all = Vec::new();
+    for (node, backend) in backends().iter().enumerate() {
+        for name in names() {
+            all.extend(backend.holds(&name).into_iter().map(|hold| (node, name.clone(), hold)));
+        }
+    }
+    all
+}
+
+/// Those of the holds that have vanished or become shorter.
+fn lost_of(mut holds: Vec<(usize, Name, Hold)>) -> Vec<(usize, Name, Hold)> {
+    holds.retain(|(node, name, hold)| {
+        !backends()[*node].holds(name).iter().any(|it| it.id == hold.id && it.until >= hold.until)
+    });
+    holds
+}
+
+/// Runs `change`, in which one server replaces another. The holds that vanish or get shorter become ghosts, unless
+/// a grace protects them.
 pub fn losing_holds(change: impl FnOnce()) {
     crate::report::losing_data();
-    let (backends, names) = (backends(), names());
-    let locks = || (0..backends.len()).flat_map(|node| names.iter().map(move |name| (node, name)));
-    let before: Vec<_> = locks().map(|(node, name)| backends[node].holds(name)).collect();
+    super::may_start_grace();
+    let (before, has_grace) = (all_holds(), plan().grace.is_some());
     change();
-    for ((node, name), before) in locks().zip(before) {
-        let after = backends[node].holds(name);
-        let is_kept = |hold: &&Hold| after.iter().any(|it| it.id == hold.id && it.until >= hold.until);
-        before.iter().filter(|hold| !is_kept(hold)).for_each(|hold| remember(node, hold.id, hold.until));
+    for (node, _, hold) in lost_of(before) {
+        if has_grace && !hold.is_stale {
+            forgotten::add(node, &hold);
+        } else {
+            remember(node, hold.id, hold.until);
+        }
+    }
+    if has_grace {
+        STATE.with_borrow_mut(|state| state.usurpers.extend(state.broken.iter().copied()));
+    }
+}
+
+fn is_usurper(id: ClaimId) -> bool {
+    STATE.with_borrow(|state| state.usurpers.contains(&stem(id)))
+}
+
+fn add_usurper(node: usize, hold: &Hold) {
+    STATE.with_borrow_mut(|state| state.usurpers.insert(stem(hold.id)));
+    remember(node, hold.id, hold.until);
+}
+
+/// Runs a request that reclaims the hold of `id`. If that had ended, the holds that it replaces become ghosts.
+pub fn reclaiming<T>(id: ClaimId, request: impl FnOnce() -> T) -> T {
+    let (before, output) = (all_holds(), request());
+    if is_usurper(id) {
+        lost_of(before).iter().for_each(|(node, _, hold)| add_usurper(*node, hold));
+        return output;
+    }
+    for (node, _, hold) in all_holds() {
+        if hold.id == id && !before.iter().any(|it| (it.0, it.2.id) == (node, id)) {
+            forgotten::restored(node, id);
+        }
+    }
+    output
+}
+
+/// Gives a ghost to each hold that a replaced master has confirmed, or that may undo a break.
+pub(super) fn expect_usurpers() {
+    if plan().grace.is_some() {
+        let holds = all_holds().into_iter().filter(|(_, _, hold)| hold.is_stale || is_usurper(hold.id));
+        holds.for_each(|(node, _, hold)| add_usurper(node, &hold));
     }
 }
 
 pub(super) fn breaking(name: &Name, id: ClaimId) {
-    STATE.with_borrow_mut(|state| state.breaking.push((name.clone(), id)));
+    STATE.with_borrow_mut(|state| {
+        state.breaking.push((name.clone(), id));
+        state.broken.push(stem(id));
+    });
 }
 
 /// Announces that the attempt to break a lock can no longer take effect.

@@ -5,7 +5,9 @@
 mod beliefs;
 mod causes;
 mod claims;
+mod forgotten;
 mod ghosts;
+mod grace;
 mod leaks;
 mod tokens;
 mod watched;
@@ -18,7 +20,9 @@ use crate::plan::plan;
 pub use beliefs::{Belief, Believed, servers_changed, valid_until};
 pub(crate) use causes::{Trouble, check_error, check_loss, rejecting, trouble, troubled_by};
 pub(crate) use claims::{claims_on, was_told_of_loss};
-pub use ghosts::{done_breaking, losing_holds};
+pub use ghosts::{done_breaking, losing_holds, reclaiming};
+pub(crate) use grace::check_busy;
+pub use grace::may_start_grace;
 pub(crate) use leaks::{
     excuse_after_failover, has_leftovers, migrating_until, nothing_released_is_back, remaining_hold,
 };
@@ -30,7 +34,9 @@ pub(crate) fn reset() {
     beliefs::reset();
     causes::reset();
     claims::reset();
+    forgotten::reset();
     ghosts::reset();
+    grace::reset();
     leaks::reset();
     tokens::reset();
 }

@@ -1,18 +1,20 @@
 //! A store that tells the checks what it is asked and what it answers, also in the background.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use leasehold::admin::{Finding, LockView, Page, Query};
 use leasehold::store::{
     Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Replication, Revoked, Store, Ticket, Woken,
 };
-use leasehold::{Released, Result};
+use leasehold::{Error, Released, Result};
 
 use super::tokens::has_lost_data_since;
-use super::{claims, ghosts, leaks};
+use super::{claims, forgotten, ghosts, grace, leaks};
 use crate::backend::Layout;
 use crate::machine::elapsed;
+use crate::plan::plan;
 
 /// The place of a store in its process.
 #[derive(Debug)]
@@ -38,6 +40,30 @@ impl Watched {
         Arc::new(Self { store, level: Level::Process(layout) })
     }
 
+    fn failed(&self, name: &Name, sent: Duration, error: &Error) {
+        match (&self.level, error.grace_left()) {
+            (Level::Node(node), Some(left)) => grace::answered(*node, name, sent, left),
+            (Level::Process(_), None) => grace::met_obstacle(name),
+            _ => {}
+        }
+    }
+
+    fn served(&self, claim: &Claim, sent: Duration, reply: &Acquired) {
+        // Notes are exempt from the grace.
+        if plan().grace.is_none() || !super::names().contains(&claim.name) {
+            return;
+        }
+        match (&self.level, reply) {
+            (Level::Node(node), Acquired::Granted(_)) => {
+                grace::answered(*node, &claim.name, sent, Duration::ZERO);
+                forgotten::granted(*node, claim.id);
+            }
+            (Level::Node(_), _) => grace::met_obstacle(&claim.name),
+            (Level::Process(_), Acquired::Granted(_)) => grace::count_grant(),
+            (Level::Process(_), _) => {}
+        }
+    }
+
     fn sending(&self, claim: &Claim) {
         match self.level {
             Level::Node(node) => leaks::sending(node, claim.id),
@@ -50,7 +76,9 @@ impl Watched {
 impl Store for Watched {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.sending(claim);
-        let reply = self.store.acquire(claim).await?;
+        let sent = elapsed();
+        let reply = self.store.acquire(claim).await.inspect_err(|it| self.failed(&claim.name, sent, it))?;
+        self.served(claim, sent, &reply);
         if let (Level::Process(layout @ (Layout::Quorum(_) | Layout::Ring(..))), Acquired::Granted(_)) =
             (&self.level, &reply)
         {
@@ -61,7 +89,8 @@ impl Store for Watched {
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         self.sending(by);
-        self.store.revoke(held, by).await
+        let sent = elapsed();
+        self.store.revoke(held, by).await.inspect_err(|error| self.failed(&by.name, sent, error))
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

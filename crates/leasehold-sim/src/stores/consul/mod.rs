@@ -95,9 +95,14 @@ pub struct Consul {
 impl Consul {
     /// Starts a cluster.
     pub fn start() -> Rc<Self> {
+        Self::with_query(pick(&["", "", "?lock_delay=0s"]))
+    }
+
+    /// Starts a cluster whose clients end their URL with `query`.
+    pub fn with_query(query: &str) -> Rc<Self> {
         let consul = Rc::new(Self {
             machine: plan().machine(Role::Server),
-            url: format!("consul://simulated.invalid/locks{}", pick(&["", "", "?lock_delay=0s"])),
+            url: format!("consul://simulated.invalid/locks{query}"),
             model: RefCell::new(Model::new(pick(&[100, 150, 200]))),
             condition: Cell::new(Condition::Healthy),
             interrupted: RefCell::default(),
@@ -106,6 +111,12 @@ impl Consul {
         CLUSTER.set(Rc::downgrade(&consul));
         spawn(consul.machine, consul.clone().expire_sessions());
         consul
+    }
+
+    /// Destroys the session that holds a lock, which starts its lock-delay.
+    pub fn destroy_holder(&self, name: &Name) {
+        let session = self.model.borrow().keys.under(&key_of(name)).find_map(|entry| entry.session.clone());
+        self.end_session(&session.expect("a holder"));
     }
 
     fn now(&self) -> Duration {

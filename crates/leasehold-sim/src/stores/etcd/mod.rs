@@ -90,6 +90,18 @@ impl Etcd {
         drop(self.cluster.apply(&Command::Txn(TxnRequest::unconditional(deletions))));
     }
 
+    /// Revokes the leases with this TTL in seconds, like `etcdctl lease revoke`. Returns their number.
+    pub fn revoke_leases(&self, ttl: i64) -> usize {
+        let leases = self.cluster.model.borrow().leases.clone();
+        let chosen = leases.into_iter().filter(|(_, lease)| lease.ttl == ttl);
+        chosen.filter(|(id, _)| self.cluster.apply(&Command::Revoke(*id)).is_ok()).count()
+    }
+
+    /// Loses all further events of the present watches.
+    pub fn mute_watches(&self) {
+        self.cluster.watchers.take();
+    }
+
     /// A lock's holders and its waiters, by the rules in the store's `internals.md`.
     fn queue(&self, name: &Name) -> (Vec<Place>, Vec<Place>) {
         let model = self.cluster.model.borrow();

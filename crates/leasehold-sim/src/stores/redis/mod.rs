@@ -1,6 +1,7 @@
 //! A stand-in for Redis that runs the library's real Lua scripts, behind simulated TCP.
 
 mod cluster;
+mod history;
 mod keyspace;
 mod locks;
 mod pubsub;
@@ -15,6 +16,7 @@ mod url;
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use leasehold::Result;
@@ -27,13 +29,17 @@ use crate::backend::{Backend, Hold};
 use crate::checks;
 use crate::machine::Machine;
 use crate::plan::plan;
-use crate::random::chance;
+use crate::random::{chance, pick};
 use crate::trace;
 pub use cluster::{Cluster, Migration};
 pub use sentinel::Sentinel;
 pub use server::Server;
 pub use shard::Shard;
 pub use slots::slot_of;
+
+/// The keys of a server at one time. The default has none.
+#[derive(Debug, Default)]
+pub struct Snapshot(keyspace::Keyspace);
 
 /// A single server.
 #[derive(Debug)]
@@ -48,6 +54,55 @@ impl Redis {
     /// Fills the server's memory, or frees it.
     pub fn set_full(&self, is_full: bool) {
         self.0.is_full.set(is_full);
+    }
+
+    /// `SAVE`.
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot(self.0.keyspace.borrow().clone())
+    }
+
+    /// Kills the server, which is back after `outage` with these keys.
+    pub fn restart_from(&self, snapshot: Snapshot, outage: Duration) {
+        self.0.restart(outage);
+        self.go_back_to(snapshot);
+    }
+
+    /// `FLUSHALL`.
+    pub fn flush(&self) {
+        self.0.history.borrow_mut().count("flushall");
+        self.go_back_to(Snapshot::default());
+    }
+
+    fn go_back_to(&self, Snapshot(keyspace): Snapshot) {
+        trace!("{:?} loses its data, and has {} keys", self.0.machine, keyspace.entries.len());
+        let (tombstones, claims) = (locks::tombstones(&self.0), self.claims());
+        checks::losing_data(|| drop(self.0.keyspace.replace(keyspace)));
+        // A late request of these claims takes the lock for a TTL.
+        let kept = locks::tombstones(&self.0);
+        tombstones.into_iter().filter(|id| !kept.contains(id)).for_each(checks::excuse_leftover);
+        self.claims().iter().filter(|it| !claims.contains(it)).for_each(|it| checks::claim_returns(it.0));
+    }
+
+    /// Each holder and waiter, and whether it holds.
+    fn claims(&self) -> Vec<(ClaimId, bool)> {
+        let names = checks::names();
+        let holders = names.iter().flat_map(|name| self.holds(name)).map(|hold| (hold.id, true));
+        holders.chain(names.iter().flat_map(|name| self.waiters(name)).map(|id| (id, false))).collect()
+    }
+
+    /// Loses data in one of the ways that a grace covers, often without any delay.
+    async fn forget(&self, outage: Duration) {
+        let outage = pick(&[Duration::ZERO, outage]);
+        match plan().server_fault(3) {
+            0 => return self.flush(),
+            1 => self.restart_from(Snapshot::default(), outage),
+            _ => {
+                let snapshot = self.snapshot();
+                sleep(plan().long_delay()).await;
+                self.restart_from(snapshot, outage);
+            }
+        }
+        sleep(outage).await;
     }
 }
 
@@ -71,6 +126,9 @@ impl Backend for Redis {
 
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
         let (server, outage) = (&self.0, plan().long_delay());
+        if plan().grace.is_some() && chance(0.8) {
+            return Box::pin(self.forget(outage));
+        }
         if chance(0.3) {
             trace!("{:?} is full for {outage:?}", server.machine);
             checks::rejecting(outage);
@@ -78,10 +136,7 @@ impl Backend for Redis {
         } else {
             server.restart(outage);
             if chance(0.5) {
-                trace!("{:?} loses its data", server.machine);
-                // A late request of these claims takes the lock for a TTL.
-                locks::tombstones(server).into_iter().for_each(checks::excuse_leftover);
-                checks::losing_data(|| drop(server.keyspace.take()));
+                self.go_back_to(Snapshot::default());
             }
         }
         Box::pin(async move {

@@ -31,6 +31,8 @@ pub struct Call {
     pub is_full: bool,
     /// The channel of each subscription.
     pub channels: Vec<Bytes>,
+    /// All sections of `INFO`.
+    pub info: String,
     /// The keys before the call, in order.
     pub before: Vec<Key>,
     /// The keys after it.

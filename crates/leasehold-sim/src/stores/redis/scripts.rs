@@ -103,6 +103,8 @@ pub(super) fn load(text: &[u8]) -> Bytes {
                 ("announce", include_str!("../../../../leasehold/src/stores/redis/announce.lua")),
                 ("reserve", include_str!("../../../../leasehold/src/stores/redis/reserve.lua")),
                 ("index", include_str!("../../../../leasehold/src/stores/redis/index.lua")),
+                ("reclaim", include_str!("../../../../leasehold/src/stores/redis/grace/reclaim.lua")),
+                ("grace", "return grace"),
             ];
             let name = ends.iter().find(|it| text.ends_with(it.1.as_bytes())).map_or("script", |it| it.0);
             (

@@ -30,6 +30,8 @@ pub struct Sentinel {
     pub shard: Shard,
     /// The sentinels.
     pub sentinels: Vec<Rc<Server>>,
+    /// Whether the clients have the option `replicas`, for all replicas.
+    pub awaits_replicas: Cell<bool>,
     /// The number of failovers so far.
     epoch: Cell<u64>,
 }
@@ -57,7 +59,8 @@ impl Sentinel {
         for sentinel in &sentinels {
             sentinel.duty.set(Duty::Sentinel { epoch: 0, master: shard.master().address });
         }
-        Rc::new(Self { shard, sentinels: sentinels.into(), epoch: 0.into() })
+        let awaits_replicas = (plan().grace.is_some() && fastrand::bool()).into();
+        Rc::new(Self { shard, sentinels: sentinels.into(), awaits_replicas, epoch: 0.into() })
     }
 
     /// Makes the server with this number the master, in a new epoch that no sentinel reports yet.
@@ -110,12 +113,15 @@ impl Backend for Sentinel {
 
     fn open(&self, runtime: Handle) -> LocalBoxFuture<'_, Result<Arc<dyn Store>>> {
         let url = url::of("redis+sentinel", &self.sentinels, "/mymaster");
+        let url = if self.awaits_replicas.get() { url + "&replicas=2" } else { url };
         Box::pin(async move { Ok(RedisStore::connect(RedisConfig::from_url(&url)?, runtime).await? as _) })
     }
 
     fn holds(&self, name: &Name) -> Vec<Hold> {
         let mut holds = locks::holds(&[self.shard.master()], name);
-        self.shard.add_stale_holds(name, &mut holds);
+        if !self.awaits_replicas.get() {
+            self.shard.add_stale_holds(name, &mut holds);
+        }
         holds
     }
 

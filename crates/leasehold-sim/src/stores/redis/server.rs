@@ -6,9 +6,11 @@ use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use leasehold::clock::sleep;
 use leasehold::store::ClaimId;
 use tokio::io::AsyncReadExt as _;
 
+use super::history::History;
 use super::keyspace::{Entry, Keyspace, is_write, keys_of, needs_memory};
 use super::locks::claim_in;
 use super::pubsub::{Client, Delivery, Kind, Subscribers};
@@ -19,6 +21,9 @@ use super::slots::{Refusal, Transfer, View};
 use crate::machine::{Machine, Role, elapsed};
 use crate::plan::plan;
 use crate::{checks, network, scheduler, trace};
+
+/// How long a server has been running when a run begins.
+const UPTIME: Duration = Duration::from_secs(86_400);
 
 /// What a server does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +68,7 @@ pub struct Server {
     /// The writes that it has made as a master.
     pub(super) writes: RefCell<Vec<Write>>,
     pub(super) subscribers: RefCell<Subscribers>,
-    /// Changes with every restart.
-    run_id: Cell<u64>,
+    pub(super) history: RefCell<History>,
     cached: RefCell<BTreeSet<Bytes>>,
 }
 
@@ -86,8 +90,8 @@ impl Server {
                 let server = server.upgrade().expect("a server");
                 scheduler::spawn(machine, server.serve(Client { connection, protocol: 2 }));
             });
-            let (keyspace, is_full, view, peers, inbox, writes, subscribers, run_id, cached) =
-                Default::default();
+            let (keyspace, is_full, view, peers, inbox, writes, subscribers, cached) = Default::default();
+            let history = History::new(machine, machine.now().wall.saturating_sub(UPTIME)).into();
             let duty = Duty::Master.into();
             Self {
                 machine,
@@ -100,7 +104,7 @@ impl Server {
                 inbox,
                 writes,
                 subscribers,
-                run_id,
+                history,
                 cached,
             }
         })
@@ -109,7 +113,11 @@ impl Server {
     /// Forgets everything but the keys and its role, and stays down for `outage`.
     pub(super) fn restart(&self, outage: Duration) {
         network::take_down(self.machine, outage);
-        self.run_id.set(self.run_id.get() + 1);
+        checks::may_start_grace();
+        self.history.replace(History::new(self.machine, self.machine.now().wall + outage));
+        for replica in self.peers().iter().filter(|peer| peer.follows(self)) {
+            replica.history.borrow_mut().follow(&self.history.borrow());
+        }
         drop((self.cached.take(), self.subscribers.take()));
     }
 
@@ -159,6 +167,10 @@ impl Server {
         while reader.read_buf(&mut buffer).await.is_ok_and(|len| len > 0) {
             while let Some((command, len)) = parse(&buffer) {
                 buffer.drain(..len);
+                if command[0] == b"WAIT" {
+                    client.send(&self.wait(&command).await);
+                    continue;
+                }
                 self.answer(&mut client, &command, Request { is_asking, ..Request::default() });
                 is_asking = command[0] == b"ASKING";
                 checks::servers_changed();
@@ -225,13 +237,6 @@ impl Server {
             }
             b"CLIENT" | b"ASKING" => Reply::ok(),
             b"PING" => Reply::Status("PONG".into()),
-            b"INFO" => Reply::text(format!(
-                "redis_version:7.0.15\r\nrun_id:{:?}-{}\r\nrole:{}\r\nconnected_slaves:{}\r\nmaxmemory:0\r\n",
-                self.machine,
-                self.run_id.get(),
-                if self.duty.get() == Duty::Master { "master" } else { "slave" },
-                self.peers().iter().filter(|peer| peer.follows(self)).count(),
-            )),
             b"CONFIG" => Reply::Map(Vec::new()),
             b"ROLE" => self.role(),
             b"SENTINEL" => self.report(&command[1], &command[2]),
@@ -239,6 +244,40 @@ impl Server {
             b"EVAL" | b"EVALSHA" => self.eval(client, command, request),
             _ => self.call(command, request),
         }]
+    }
+
+    fn info(&self, section: &[u8]) -> String {
+        let history = self.history.borrow();
+        let role = if self.duty.get() == Duty::Master { "master" } else { "slave" };
+        match section {
+            b"server" => history.server_section(self.machine.now().wall),
+            b"replication" => {
+                history.replication_section(role, self.peers().iter().filter(|it| it.follows(self)).count())
+            }
+            b"commandstats" => history.commands_section(),
+            b"memory" => "maxmemory:0\r\n".into(),
+            b"default" => [self.info(b"server"), self.info(b"memory"), self.info(b"replication")].concat(),
+            _ => String::new(),
+        }
+    }
+
+    /// `WAIT`, for all writes so far. A replica acknowledges only while it follows this server.
+    async fn wait(&self, command: &[Bytes]) -> Reply {
+        let [wanted, millis] = [1, 2].map(|at| lossy(&command[at]).parse::<u16>().expect("a number"));
+        let (deadline, peers) = (elapsed() + Duration::from_millis(millis.into()), self.peers());
+        let arrival = |peer: &Rc<Self>| peer.inbox.borrow().iter().map(|it| it.0).max().unwrap_or_default();
+        let replicas: Vec<_> =
+            peers.iter().filter(|it| it.follows(self)).map(|it| (it, arrival(it))).collect();
+        while self.duty.get() == Duty::Master {
+            let count = replicas.iter().filter(|(it, at)| it.follows(self) && *at <= elapsed()).count();
+            if count >= wanted.into() || elapsed() >= deadline {
+                trace!("   WAIT {wanted} = {count}");
+                return Reply::count(count);
+            }
+            let next = replicas.iter().map(|it| it.1).filter(|at| *at > elapsed()).fold(deadline, Ord::min);
+            sleep(next.saturating_sub(elapsed())).await;
+        }
+        Reply::Error("ERR WAIT cannot be used with replica instances.".into())
     }
 
     fn role(&self) -> Reply {
@@ -282,14 +321,21 @@ impl Server {
             .then(|| recording::dump(&self.keyspace.borrow()));
         request.script = Some(name);
         let mut commands = Vec::new();
-        let reply = scripts::run(&digest, keys, arguments, &mut |command| {
-            commands.extend(command[0].iter().chain(b" "));
-            if self.admit(command, request).is_ok() {
-                return self.call(command, request);
-            }
-            trace!("   refuses {}", lossy(&command.join(&b' ')));
-            Refusal::to_script()
-        });
+        let mut run = || {
+            scripts::run(&digest, keys, arguments, &mut |command| {
+                commands.extend(command[0].iter().chain(b" "));
+                if self.admit(command, request).is_ok() {
+                    return self.call(command, request);
+                }
+                trace!("   refuses {}", lossy(&command.join(&b' ')));
+                Refusal::to_script()
+            })
+        };
+        let reply = if name == "reclaim" {
+            checks::reclaiming(claim_in(&arguments[0]).expect("a claim"), run)
+        } else {
+            run()
+        };
         trace!(
             "   {:?}: {name} {} = {}",
             client.connection.client(),
@@ -305,6 +351,7 @@ impl Server {
                 micros: self.micros(),
                 is_full: self.is_full.get(),
                 channels: self.subscribers.borrow().channels(),
+                info: [self.info(b"default"), self.info(b"commandstats")].concat(),
                 before,
                 after: recording::dump(&self.keyspace.borrow()),
                 reply: reply.encoded(2),
@@ -329,6 +376,11 @@ impl Server {
         }
         request.has_written |= is_write(verb);
         match verb {
+            b"INFO" => {
+                let text = self.info(command.get(1).map_or(b"default".as_slice(), Vec::as_slice));
+                self.history.borrow_mut().count("info");
+                Reply::text(text)
+            }
             b"PUBSUB" => {
                 let kind = if command[1] == b"SHARDNUMSUB" { Kind::Sharded } else { Kind::Plain };
                 let count = self.subscribers.borrow().of(kind, &command[2]).count();

@@ -23,12 +23,14 @@ const FOR_GOOD: Duration = secs(100_000);
 #[derive(Debug)]
 struct Deposed {
     server: Rc<Server>,
-    /// The holds and their expiries that its successor has got. They are no excuse.
+    /// The holds and their expiries that its successor has got, or that a grace protects. They are no excuse.
     replicated: Vec<(ClaimId, i64)>,
     /// The waiters that its successor has got.
     queued: Vec<ClaimId>,
     /// How many of its writes its successor has got.
     writes: usize,
+    /// Whether the other replicas still follow it.
+    has_followers: bool,
 }
 
 /// A master and its replicas.
@@ -79,11 +81,15 @@ impl Shard {
     /// Gives the replicas all that the master has.
     pub fn synchronise(&self) {
         let master = self.master();
+        if self.deposed.borrow().as_ref().is_some_and(|it| it.has_followers) {
+            return;
+        }
         for replica in self.replicas() {
             if !network::cut_for(master.machine, replica.machine).is_zero() {
                 network::cut(master.machine, replica.machine, Duration::ZERO);
             }
             replica.duty.set(Duty::ReplicaOf(master.address));
+            replica.history.borrow_mut().follow(&master.history.borrow());
             replica.inbox.take();
             replica.keyspace.replace(master.keyspace.borrow().clone());
         }
@@ -100,16 +106,20 @@ impl Shard {
         new.catch_up();
         let missed = new.inbox.take().len();
         trace!("{:?} replaces {:?}, and misses {missed} writes", new.machine, old.machine);
-        let leases = names.iter().flat_map(|name| locks::leases(new, &[new], name));
+        let has_grace = plan().grace.is_some();
+        let source = if has_grace { old } else { new };
+        let leases = names.iter().flat_map(|name| locks::leases(source, &[source], name));
         let deposed = Deposed {
             server: old.clone(),
             replicated: leases.map(|(hold, end)| (hold.id, end)).collect(),
             queued: names.iter().flat_map(|name| locks::waiters(new, name)).collect(),
             writes: old.writes.borrow().len() - missed,
+            has_followers: has_grace && fastrand::bool(),
         };
         // A replicated hold becomes a ghost only if the new master's clock is ahead.
         checks::losing_holds(|| {
             new.duty.set(Duty::Master);
+            new.history.borrow_mut().promote(new.machine);
             self.master.set(number);
             assert!(self.deposed.replace(Some(deposed)).is_none(), "one failover at a time");
         });
@@ -142,6 +152,7 @@ impl Shard {
         checks::losing_holds(|| deposed = self.deposed.take());
         let Deposed { server, queued, writes, .. } = deposed.expect("a failover");
         trace!("{:?} becomes a replica", server.machine);
+        server.history.borrow_mut().count("slaveof");
         let still: Vec<_> = checks::names().iter().flat_map(|name| locks::waiters(&server, name)).collect();
         self.stale_waiters.borrow_mut().extend(queued.into_iter().filter(|id| !still.contains(id)));
         self.names().for_each(|name| self.lose_tokens(&name));

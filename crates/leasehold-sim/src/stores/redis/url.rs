@@ -10,5 +10,6 @@ pub(super) fn of(scheme: &str, servers: &[Rc<Server>], path: &str) -> String {
     let hosts: Vec<_> = servers.iter().map(|server| server.address.to_string()).collect();
     // Some processes poll, and so never queue.
     let line = if plan().weather != Weather::Calm && chance(0.08) { "no" } else { "yes" };
-    format!("{scheme}://{}{path}?direct=yes&line={line}", hosts.join(","))
+    let grace = plan().grace.map(|length| format!("&grace={}ms", length.as_millis())).unwrap_or_default();
+    format!("{scheme}://{}{path}?direct=yes&line={line}{grace}", hosts.join(","))
 }

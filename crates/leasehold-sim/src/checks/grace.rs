@@ -1,0 +1,81 @@
+//! A grace period needs a cause, ends within its length, and is never reported as a busy lock.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use leasehold::store::Name;
+
+use super::tokens::has_lost_data_since;
+use crate::machine::{Machine, elapsed};
+use crate::plan::plan;
+use crate::report::{self, Violation, fail};
+
+#[derive(Default)]
+struct State {
+    /// When a server last may have forgotten. The start of the run counts.
+    cause: Duration,
+    /// For each node that has answered a claim since: when its grace is over at the latest.
+    ends: BTreeMap<usize, Duration>,
+    /// By process: when it was last refused, and when that grace was to end.
+    refusals: BTreeMap<Machine, (Duration, Duration)>,
+    /// By process and lock: when a claim last met a holder or an outage.
+    obstacles: BTreeMap<(Machine, Name), Duration>,
+}
+
+thread_local! {
+    static STATE: RefCell<State> = RefCell::default();
+}
+
+pub(super) fn reset() {
+    STATE.take();
+}
+
+/// Admits one more grace period, because a server has restarted or been replaced.
+pub fn may_start_grace() {
+    STATE.with_borrow_mut(|state| (state.cause, state.ends) = (elapsed(), BTreeMap::new()));
+}
+
+/// Checks a node's answer to a claim that was sent at this time. If it was served, no grace is `left`.
+pub(super) fn answered(node: usize, name: &Name, sent: Duration, left: Duration) {
+    let (length, drift) = (plan().grace.unwrap_or_default(), left / 100 + Duration::from_millis(1));
+    let end = elapsed() + left + drift;
+    let latest = STATE.with_borrow_mut(|state| {
+        if !left.is_zero() {
+            let refusal = state.refusals.entry(Machine::current()).or_default();
+            *refusal = (elapsed(), end.max(refusal.1));
+        }
+        let is_current = sent > state.cause && !has_lost_data_since(name, sent);
+        if is_current { *state.ends.entry(node).or_insert(end) } else { end }
+    });
+    if left > length || !left.is_zero() && sent + left > latest + drift {
+        fail(
+            Violation::NeedlessError,
+            format!("node {node} has {left:?} of a grace that ends at {latest:?}"),
+        );
+    }
+}
+
+pub(super) fn met_obstacle(name: &Name) {
+    STATE.with_borrow_mut(|state| state.obstacles.insert((Machine::current(), name.clone()), elapsed()));
+}
+
+pub(super) fn count_grant() {
+    let has_had_grace = STATE.with_borrow(|state| !state.refusals.is_empty());
+    report::update(|report| report.grants_after_grace += u64::from(has_had_grace));
+}
+
+/// Whether the current process knows of a grace that lasted until this time.
+pub(super) fn lasted_until(time: Duration) -> bool {
+    STATE.with_borrow(|state| state.refusals.get(&Machine::current()).is_some_and(|it| it.1 >= time))
+}
+
+/// Fails if only a grace was in the way of a call that `began` at this true time, and found its lock busy.
+pub(crate) fn check_busy(name: &str, began: Duration) {
+    let key = (Machine::current(), Name::new(name).expect("a name"));
+    if STATE.with_borrow(|state| {
+        state.refusals.get(&key.0).is_some_and(|it| it.0 >= began) && state.obstacles.get(&key) < Some(&began)
+    }) {
+        fail(Violation::FalseBusy, format!("{name} is reported as busy because of a grace"));
+    }
+}
