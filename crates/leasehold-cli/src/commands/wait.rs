@@ -75,7 +75,7 @@ pub(crate) async fn run(store: &str, args: &WaitArgs) -> Result<(String, u8)> {
 fn is_met(args: &WaitArgs, view: &LockView) -> bool {
     let holder = view.holder.as_ref();
     if args.free {
-        return holder.is_none();
+        return holder.is_none() && view.grace_left.is_none();
     }
     if let Some(who) = &args.held_by {
         return view.holders().any(|holder| is_held_by(holder, who));
@@ -105,6 +105,9 @@ fn render(args: &WaitArgs, view: &LockView, knows_waiters: bool, is_met: bool) -
         return json::line(&object);
     }
     match &view.holder {
+        None if view.grace_left.is_some() => {
+            format!("{} may be held: the store is in its grace period\n", view.name)
+        }
         None => format!("{} is free\n", view.name),
         Some(_) if group::holds(view) => format!("{} is held by {}\n", view.name, group::describe(view)),
         Some(holder) => {

@@ -254,5 +254,8 @@ pub(crate) fn is_breaker(holder: &Holder) -> bool {
 
 pub(crate) async fn holders_of(store: &dyn Store, name: &Name) -> Result<Vec<Holder>> {
     let page = store.inspect(&Query::One(name.clone())).await?;
+    if let Some(left) = page.items.iter().find_map(|view| view.grace_left) {
+        return Err(Error::in_grace(left).on_store(&store.location()).for_name(name));
+    }
     Ok(page.items.iter().flat_map(LockView::holders).cloned().collect())
 }

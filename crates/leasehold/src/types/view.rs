@@ -108,6 +108,10 @@ pub struct LockView {
     /// it to compute ages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub now_unix_micros: Option<u64>,
+    /// For [`Query::One`] of a lock that shows no holder: the rest of the store's
+    /// [grace period](crate::Guarantees::grace), if one is running. The lock may then be held all the same.
+    #[serde(rename = "grace_left_ms", serialize_with = "millis", skip_serializing_if = "Option::is_none")]
+    pub grace_left: Option<Duration>,
     /// On a quorum: the claims that may have a majority, counting the nodes that did not reply.
     #[serde(skip)]
     pub(crate) possible_holders: Vec<ClaimId>,
@@ -124,6 +128,7 @@ impl LockView {
             waiters: 0,
             queue: Vec::new(),
             now_unix_micros: None,
+            grace_left: None,
             possible_holders: Vec::new(),
         }
     }

@@ -134,7 +134,8 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
     let mut lines: Vec<(&str, String)> = vec![("name", view.name.to_string()), ("store", store.into())];
     match &view.holder {
         None => {
-            lines.push(("state", styled(GOOD, "free")));
+            let unsure = |left| format!("unknown: a holder may reclaim it for another {}", text::brief(left));
+            lines.push(("state", view.grace_left.map_or_else(|| styled(GOOD, "free"), unsure)));
             lines.extend(view.last_token.map(|token| ("last token", token.to_string())));
         }
         Some(_) if group::holds(view) => {

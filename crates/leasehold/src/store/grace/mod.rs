@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::address::UrlSyntax;
 use crate::types::{Error, Result};
 pub(crate) use doctor::{finding, outsiders};
-pub(crate) use reclaim::{Reclaim, Reclaimer, after_release, after_renewals};
+pub(crate) use reclaim::{Reclaim, Reclaimer, after_inspect, after_release, after_renewals};
 
 const MIN_LENGTH: Duration = Duration::from_secs(1);
 /// The tombstones that keep an ended hold from being reclaimed last this long.

@@ -8,7 +8,8 @@ use crate::clock::host::{self, Branch};
 use crate::clock::task::join_all;
 use crate::store::ledger::Ledger;
 use crate::types::{
-    Acquired, Claim, Error, FencingToken, Grant, Held, Holder, Released, Renewal, Result, Stage, Tenure,
+    Acquired, Claim, Error, FencingToken, Grant, Held, Holder, LockView, Page, Query, Released, Renewal,
+    Result, Stage, Tenure,
 };
 
 /// A request to restore a hold for the claim's TTL. With a TTL of zero it only asks whether the grace covers the
@@ -33,6 +34,9 @@ impl Reclaim {
 #[async_trait]
 pub(crate) trait Reclaimer: Sync {
     fn ledger(&self) -> &Ledger;
+
+    /// The rest of the grace. Zero if none is running, and without I/O if the option is off.
+    async fn grace_left(&self) -> Result<Duration>;
 
     /// Returns the rest of the grace, or `None` if there is none or the server refuses this hold.
     async fn send(&self, reclaim: &Reclaim) -> Result<Option<Duration>>;
@@ -94,4 +98,23 @@ pub(crate) async fn after_release(store: &dyn Reclaimer, held: &Held, reply: Rel
         Err(error) if error.is_transient() => Err(error),
         _ => Ok(reply),
     }
+}
+
+/// Marks a lock that seems free, while its holder may yet reclaim it.
+pub(crate) async fn after_inspect(
+    store: &dyn Reclaimer,
+    query: &Query,
+    mut page: Page<LockView>,
+) -> Result<Page<LockView>> {
+    if let (Query::One(name), [view]) = (query, &mut page.items[..])
+        && view.holder.is_none()
+        && !name.is_note()
+    {
+        view.grace_left = match store.grace_left().await {
+            Err(error) if error.is_transient() => return Err(error),
+            // The user may be allowed to read, but not to start a grace.
+            left => left.ok().filter(|left| !left.is_zero()),
+        };
+    }
+    Ok(page)
 }

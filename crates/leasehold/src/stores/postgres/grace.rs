@@ -72,6 +72,13 @@ impl Reclaimer for PostgresStore {
         &self.ledger
     }
 
+    async fn grace_left(&self) -> Result<Duration> {
+        let Some(length) = self.guarantees.grace else { return Ok(Duration::ZERO) };
+        let rows = self.shared.call(Access::Update, &format!("grace_left({})", micros(length)), &[]).await?;
+        let left = rows.first().map_or(Ok(0), |row| column::<i64>(row, "grace_left"))?;
+        Ok(Duration::from_micros(left.max(0).unsigned_abs()))
+    }
+
     async fn send(&self, Reclaim { claim, token }: &Reclaim) -> Result<Option<Duration>> {
         if self.guarantees.grace.is_none() {
             return Ok(None);

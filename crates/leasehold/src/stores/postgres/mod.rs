@@ -31,7 +31,7 @@ use tokio::runtime::Handle;
 
 use crate::clock;
 use crate::clock::task::{RemoteTask, spawn_on};
-use crate::store::grace::{after_release, after_renewals, outsiders};
+use crate::store::grace::{after_inspect, after_release, after_renewals, outsiders};
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl_of};
 use crate::types::{
@@ -174,7 +174,9 @@ impl Store for PostgresStore {
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        list::inspect(&self.shared, query).await.map_err(|error| error.on_store(&self.location()))
+        let page =
+            list::inspect(&self.shared, query).await.map_err(|error| error.on_store(&self.location()))?;
+        after_inspect(self, query, page).await
     }
 
     async fn revalidation_needed(&self) {

@@ -34,6 +34,9 @@ fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockV
             holders.iter().filter(|other| other.id == holder.id && other.foreign == holder.foreign).collect();
         (same.len() >= majority).then(|| by_majority(&same, majority))
     });
+    let free = views.iter().filter(|view| view.holder.is_none() && view.grace_left.is_none()).count();
+    let is_unsure = merged.holder.is_none() && free < majority;
+    merged.grace_left = views.iter().filter_map(|view| view.grace_left).min().filter(|_| is_unsure);
     let mut ids: Vec<ClaimId> = holders.iter().filter_map(|holder| holder.id).collect();
     ids.sort_unstable();
     let possible = ids.chunk_by(ClaimId::eq).filter(|same| same.len() + nodes >= majority + views.len());

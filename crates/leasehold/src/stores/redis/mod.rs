@@ -50,7 +50,7 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 
 use crate::clock::Instant;
-use crate::store::grace::{after_release, after_renewals, outsiders};
+use crate::store::grace::{after_inspect, after_release, after_renewals, outsiders};
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, Finding, Grant, Guarantees, Held, LockView, Page, Query, Released, Renewal, Replication,
@@ -157,7 +157,9 @@ impl Store for RedisStore {
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        list::inspect(&self.client, query).await.map_err(|error| error.on_store(&self.location()))
+        let page =
+            list::inspect(&self.client, query).await.map_err(|error| error.on_store(&self.location()))?;
+        after_inspect(&*self.client, query, page).await
     }
 
     fn guarantees(&self) -> Guarantees {

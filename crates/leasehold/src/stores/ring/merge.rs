@@ -34,6 +34,8 @@ pub(super) fn dedup(items: Vec<LockView>) -> Vec<LockView> {
 /// Adds the view from a migrating lock's other node.
 pub(super) fn add(view: &mut LockView, mut other: LockView) {
     view.last_token = view.last_token.max(other.last_token);
+    let is_free = view.holder.is_none() && other.holder.is_none();
+    view.grace_left = view.grace_left.max(other.grace_left).filter(|_| is_free);
     view.waiters += other.waiters;
     view.queue.append(&mut other.queue);
     if view.holders().chain(other.holders()).any(|holder| !holder.mode.is_exclusive()) {

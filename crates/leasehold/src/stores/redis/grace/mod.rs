@@ -80,6 +80,11 @@ impl Reclaimer for Client {
         &self.context.shared.ledger
     }
 
+    async fn grace_left(&self) -> Result<Duration> {
+        let Some(length) = self.context.config.grace else { return Ok(Duration::ZERO) };
+        left(self, length).await
+    }
+
     async fn send(&self, Reclaim { claim, token }: &Reclaim) -> Result<Option<Duration>> {
         let Some(length) = self.context.config.grace else { return Ok(None) };
         let (keys, record) = (self.keyspace.keys(&claim.name)?, grace::marked(&claim.record));
