@@ -190,9 +190,8 @@ async fn lock_all(
     if lock.wait_limit != WaitLimit::None {
         EnclosingRuns::find().check_deadlock(locks, lock).await?;
         let deadline = lock.deadline(started);
-        let (was_busy, is_in_grace) =
-            (refusal.is_none(), refusal.is_some_and(|it| it.grace_left().is_some()));
-        match Box::pin(wait(locks, mutex, lock, deadline, reporter, is_in_grace)).await {
+        let was_busy = refusal.is_none();
+        match Box::pin(wait(locks, mutex, lock, deadline, reporter, refusal)).await {
             Ok(Some(guard)) => return Ok(Some(guard)),
             Ok(None) => {}
             Err(error) if error.kind() == ErrorKind::Busy => {}
@@ -212,14 +211,14 @@ async fn lock_all(
     Ok(None)
 }
 
-/// Waits for the locks and reports each change of holder.
+/// Waits for the locks and reports each change of holder. `refusal` is the error of the first try.
 async fn wait(
     locks: &Locks,
     mutex: MutexSet,
     lock: &LockRequest,
     deadline: Instant,
     reporter: &Reporter,
-    is_in_grace: bool,
+    refusal: Option<Error>,
 ) -> Result<Option<GuardSet>, Error> {
     let (name, view, description) = find_holder(locks, lock, reporter).await;
     if let Some(view) = &view
@@ -228,8 +227,14 @@ async fn wait(
         reporter.progress(&warning);
     }
     let holder = view.and_then(|view| view.holder);
-    if holder.is_some() || !is_in_grace {
-        reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
+    match refusal {
+        // The next try reports the grace.
+        Some(error) if error.grace_left().is_some() && holder.is_none() => {}
+        // The holder may be that try itself, if the replicas did not confirm it.
+        Some(error) if error.grace_left().is_none() && locks.guarantees().grace.is_some() => {
+            reporter.waiting_for_store(&error);
+        }
+        _ => reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}")),
     }
     let mut reported = holder.unwrap_or_default();
     let (stuck, options) = lock.stuck_holds();
@@ -250,7 +255,7 @@ async fn wait(
             granted = &mut granted => return granted,
             Some(ticket) = tickets.recv() => ticket,
             Some(error) = outages.recv() => {
-                reporter.progress(&format!("waiting for the store: {error}"));
+                reporter.waiting_for_store(&error);
                 continue;
             }
             error = &mut deadlock => return Err(error),

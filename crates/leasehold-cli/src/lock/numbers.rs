@@ -49,8 +49,9 @@ pub(super) async fn take(
     let (Mode::Permit { count, of }, [name]) = (lock.mode, &lock.names[..]) else { return Ok(true) };
     let mut report_at = clock::now().plus(MIN_WAIT);
     let deadline = deadline.max(report_at);
-    let (mut taken, mut pause) = (0, MIN_PAUSE);
+    let (mut taken, mut pause, mut was_in_grace) = (0, MIN_PAUSE, false);
     loop {
+        let mut grace = None;
         for number in 0..of {
             match locks.mutex(name_of(name, number)).options(lock.options.clone()).try_lock().await {
                 Ok(Some(number)) => {
@@ -59,6 +60,7 @@ pub(super) async fn take(
                 }
                 Ok(None) => {}
                 Err(error) if lock.outlasts(&error) && clock::now() < deadline => {
+                    grace = error.grace_left().and(Some(error));
                     break;
                 }
                 Err(error) => return Err(error),
@@ -67,13 +69,21 @@ pub(super) async fn take(
                 return Ok(guard.status() != Status::Lost);
             }
         }
-        if clock::now() >= deadline || guard.status() == Status::Lost {
+        if clock::now() >= deadline {
+            return grace.map_or(Ok(false), Err);
+        }
+        if guard.status() == Status::Lost {
             return Ok(false);
         }
-        if clock::now() >= report_at {
-            report_at = Instant::FAR;
-            reporter.progress(&format!("waiting for a number of {name}: a former holder still has it"));
+        match &grace {
+            Some(error) if !was_in_grace => reporter.waiting_for_store(error),
+            None if clock::now() >= report_at => {
+                report_at = Instant::FAR;
+                reporter.progress(&format!("waiting for a number of {name}: a former holder still has it"));
+            }
+            _ => {}
         }
+        was_in_grace = grace.is_some();
         clock::sleep(pause).await;
         pause = (pause * 2).min(MAX_PAUSE);
     }

@@ -6,8 +6,8 @@ use std::io::Write as _;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, SystemTime};
 
-use leasehold::Holder;
 use leasehold::once::Run;
+use leasehold::{Error, Holder};
 use serde_json::{Value, json};
 
 use super::environment;
@@ -169,6 +169,13 @@ impl Reporter {
     pub(crate) fn waiting(&self, holder: Option<&Holder>, message: String) {
         let details = json!({ "holder": holder.map(json::holder) });
         self.write("waiting", details, Some(message), !self.quiet.busy && !self.quiet.progress);
+    }
+
+    /// Reports a wait for the end of an outage or a grace period.
+    pub(crate) fn waiting_for_store(&self, error: &Error) {
+        let waiting =
+            if error.grace_left().is_some() { "waiting, because" } else { "waiting for the store:" };
+        self.progress(&format!("{waiting} {error}"));
     }
 
     /// Reports giving up because of this holder.
