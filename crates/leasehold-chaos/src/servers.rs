@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -401,6 +402,14 @@ impl RedisServer {
         self.wall_clock.as_ref().expect("started with own_clock").set_offset(microseconds);
     }
 
+    /// Records that a grace period of this length is over, so that a test need not wait for that.
+    #[track_caller]
+    pub fn end_grace(&self, length: Duration) {
+        let info = self.cli(&["INFO", "replication"]);
+        let id = info.lines().find_map(|line| line.strip_prefix("master_replid:")).expect("INFO has the id");
+        assert_eq!(self.cli(&["SET", "leasehold:grace", &format!("{} {id}", length.as_millis())]), "OK");
+    }
+
     /// Opens a connection as the default user.
     #[track_caller]
     pub fn connect(&self) -> Client {
@@ -507,7 +516,7 @@ mod tests {
         let mut client = server.connect();
         server.pause();
         client.send(&["PING"]).unwrap();
-        assert!(client.receive_within(std::time::Duration::from_millis(50)).is_err());
+        assert!(client.receive_within(Duration::from_millis(50)).is_err());
         server.resume();
         assert_eq!(client.receive_within(WAIT_TIMEOUT).unwrap(), Reply::Simple("PONG".into()));
     }

@@ -15,6 +15,7 @@ mod exit_codes;
 mod faults;
 mod fencing;
 mod gate;
+mod grace;
 mod guardian;
 mod habits;
 mod handles;

@@ -12,14 +12,14 @@ use crate::common::{TestEnv, json_lines, read_until, text};
 
 /// Runs `doctor`, expects the exit code, and returns the finding of one check.
 #[track_caller]
-fn finding(env: &TestEnv, code: i32, check: &str) -> Value {
+pub(crate) fn finding(env: &TestEnv, code: i32, check: &str) -> Value {
     let findings = json_lines(&env.exits(code, ["doctor", "--json"]).stdout);
     let found = findings.iter().find(|finding| finding["check"] == check);
     found.unwrap_or_else(|| panic!("no {check} in {findings:#?}")).clone()
 }
 
 #[track_caller]
-fn assert_has(text: &impl ToString, part: &str) {
+pub(crate) fn assert_has(text: &impl ToString, part: &str) {
     let text = text.to_string();
     assert!(text.contains(part), "no {part} in {text}");
 }
@@ -166,6 +166,14 @@ mod unsuitable {
     fn kvrocks_that_forbids_undeclared_keys() {
         let strict = RedisServer::builder().program(&program()).args(["--lua-strict-key-accessing", "yes"]);
         is_named(&strict.start(), "set lua-strict-key-accessing no");
+    }
+
+    #[test]
+    #[ignore = "needs unsuitable-server"]
+    fn kvrocks_refuses_a_grace() {
+        let server = RedisServer::builder().program(&program()).start();
+        let env = TestEnv::with_store(format!("{}?grace=30s", server.url()));
+        assert_has(&env.expect("$L run x -- echo ran", 125, ""), "cannot keep a grace period");
     }
 
     #[test]

@@ -27,6 +27,7 @@ use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::{RedisServer, default_program};
 use tokio::runtime::Handle;
 
+use crate::support::faults::HOUR;
 use crate::support::hooked::{Hooked, Hooks};
 
 /// One test per clause. `$make` yields the servers, which must stay alive, and the store.
@@ -70,6 +71,7 @@ suite!(redis_8, redis("redis-8"));
 suite!(valkey_8, redis("valkey-8"));
 suite!(valkey_9, redis("valkey-9"));
 suite!(redis_enforcing_slots, redis_enforcing_slots());
+suite!(redis_with_grace, redis_with_grace());
 suite!(redis_sentinel, redis_sentinel());
 suite!(redis_cluster, redis_cluster(shared("cluster", Cluster::start)));
 suite!(redis_cluster_plain, redis_cluster(shared("plain cluster", without_sharded_pubsub)));
@@ -129,6 +131,13 @@ async fn redis(program: &str) -> (RedisServer, Arc<dyn Store>) {
 async fn redis_enforcing_slots() -> (Arc<RedisServer>, Arc<dyn Store>) {
     let server = shared("slots", RedisServer::enforcing_slots);
     let store = connect_redis(server.url(), Handle::current()).await.unwrap();
+    (server, store)
+}
+
+async fn redis_with_grace() -> (RedisServer, Arc<dyn Store>) {
+    let server = RedisServer::start();
+    server.end_grace(HOUR);
+    let store = connect_redis(format!("{}?grace=60m", server.url()), Handle::current()).await.unwrap();
     (server, store)
 }
 
@@ -237,8 +246,8 @@ fn every_clause_of_the_contract_has_a_check() {
     let contract = include_str!("../../src/store/contract.md");
     let written: Vec<u8> =
         contract.lines().filter_map(|line| line.split_once(". ")?.0.parse().ok()).collect();
-    // The tests in `recovery` check the last clause.
-    let checked: Vec<u8> = CLAUSES.iter().map(|clause| clause.number).chain([27]).collect();
+    // The tests in `recovery` check clause 27, and the modules `grace` of the stores the last two.
+    let checked: Vec<u8> = CLAUSES.iter().map(|clause| clause.number).chain(27..=29).collect();
     assert_eq!(written, checked);
     assert!(checked.iter().zip(1..).all(|(number, expected)| *number == expected), "{checked:?}");
 }

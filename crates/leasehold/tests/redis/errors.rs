@@ -54,6 +54,7 @@ fn diagnosing_a_healthy_server_gives_no_warnings_and_leaves_no_keys() {
             "persistence",
             "eviction policy",
             "memory",
+            "grace",
             "clock",
             "round trip",
             "rights",

@@ -8,6 +8,7 @@ mod batching;
 mod capabilities;
 mod direct;
 mod errors;
+mod grace;
 mod holder;
 mod modes;
 mod network;

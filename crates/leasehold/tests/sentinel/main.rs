@@ -7,6 +7,7 @@ mod support;
 mod churn;
 mod disagreement;
 mod failover;
+mod grace;
 mod helpers;
 mod reused_claims;
 mod stale_data;

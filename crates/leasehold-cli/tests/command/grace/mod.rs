@@ -1,0 +1,4 @@
+//! The option `grace`: jobs outlive a store that forgets their locks.
+
+mod messages;
+mod rounds;

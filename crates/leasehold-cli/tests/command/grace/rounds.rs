@@ -1,0 +1,253 @@
+//! The store loses the grants of running jobs, while rivals try to start.
+//!
+//! Every job also holds a file lock, so the kernel tells whether two of them overlap.
+
+use std::time::Duration;
+use std::{fs, thread};
+
+use leasehold::clock;
+use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::sentinel::{Deployment, MASTER};
+use leasehold_chaos::servers::RedisServer;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::common::{Running, TestEnv, eventually, read_until, state, text};
+
+const TTL: Duration = Duration::from_secs(20);
+const GRACE: &str = "?grace=20s";
+const WAIT: &str = "--wait=150s";
+/// The first job's runner is frozen until a rival has reached the new server. The second one retries freely.
+const NAMES: [&str; 2] = ["frozen", "retrying"];
+/// Runs until its input is closed.
+const JOB: &str = r#"exec 9>"$LEASEHOLD_NAME"; flock 9; echo "$LEASEHOLD_TOKEN"; exec cat"#;
+const RIVAL: &str = r#"flock -n "$LEASEHOLD_NAME" true || touch overlap; echo "$LEASEHOLD_TOKEN""#;
+const SIDE_BY_SIDE: usize = 5;
+
+/// Servers that will not remember any further grant.
+trait Site: Sized {
+    /// Returns the store's URL too, which ends with `options`.
+    fn prepare(options: &str) -> (Self, String);
+
+    /// Kills the server, and returns when its successor serves, about `outage` later.
+    fn crash(&mut self, outage: Duration);
+}
+
+#[expect(clippy::disallowed_methods, reason = "the length of the outage is an input of the test")]
+fn stay_down(outage: Duration) {
+    thread::sleep(outage);
+}
+
+impl Site for RedisServer {
+    fn prepare(options: &str) -> (Self, String) {
+        let server = Self::start();
+        server.end_grace(TTL);
+        let url = server.url() + options;
+        (server, url)
+    }
+
+    fn crash(&mut self, outage: Duration) {
+        self.kill9();
+        stay_down(outage);
+        self.restart();
+    }
+}
+
+impl Site for Deployment {
+    fn prepare(options: &str) -> (Self, String) {
+        let site = Self::start().without_failover();
+        let master = &site.servers[site.master()];
+        master.end_grace(TTL);
+        for server in &site.servers {
+            eventually("the record is replicated", || server.ask(&["EXISTS", "leasehold:grace"]) == "1");
+            assert_eq!(server.cli(&["CONFIG", "SET", "masterauth", "prevents-reconnecting"]), "OK");
+        }
+        assert_eq!(master.cli(&["CLIENT", "KILL", "TYPE", "replica"]), "2");
+        let url = site.url() + options;
+        (site, url)
+    }
+
+    fn crash(&mut self, outage: Duration) {
+        const ELECTION: Duration = Duration::from_secs(2);
+        let old = self.master();
+        self.servers[old].kill9();
+        for replica in self.servers.iter().filter(|server| server.is_running()) {
+            assert_eq!(replica.cli(&["CONFIG", "SET", "masterauth", ""]), "OK");
+        }
+        // A replica is only promoted if it was connected within ten times this span.
+        let down_after = outage.saturating_sub(ELECTION).as_millis().max(3_000).to_string();
+        for sentinel in &self.sentinels {
+            sentinel.cli(&["SENTINEL", "SET", MASTER, "down-after-milliseconds", &down_after]);
+        }
+        self.promoted(old);
+    }
+}
+
+struct StaleStandby {
+    primary: PostgresServer,
+    standby: PostgresServer,
+}
+
+impl Site for StaleStandby {
+    fn prepare(options: &str) -> (Self, String) {
+        // Without fsync, every start of a server would begin a grace, and not only its promotion.
+        let durable = PostgresServer::builder().setting("fsync", "on");
+        let primary = durable.setting("wal_retrieve_retry_interval", "200ms").start();
+        let env = TestEnv::with_store(primary.url() + options);
+        if options == GRACE {
+            env.exits(125, run("-n", "first", "true"));
+            primary.sql("UPDATE leasehold.grace SET ends = 0, incarnation = leasehold.incarnation(txid_current()::text)");
+        }
+        env.exits(0, run(WAIT, "first", "true"));
+        let mut standby = primary.standby();
+        standby.stop();
+        let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port(), standby.port());
+        (Self { primary, standby }, format!("postgres://tester@{hosts}/postgres{options}"))
+    }
+
+    fn crash(&mut self, outage: Duration) {
+        let back = clock::now().plus(outage);
+        self.primary.kill9();
+        self.standby.restart();
+        stay_down(back.since(clock::now()));
+        self.standby.promote();
+    }
+}
+
+/// Stops a runner, but not its job, until it is dropped.
+struct Frozen(Pid);
+
+impl Frozen {
+    fn new(job: &Running) -> Self {
+        job.signal(Signal::STOP);
+        eventually("the runner has stopped", || state(job.pid()) == Some('T'));
+        Self(Pid::from_child(&job.child))
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::CONT);
+    }
+}
+
+fn run<'a>(flag: &'a str, name: &'a str, script: &'a str) -> [&'a str; 6] {
+    ["run", "--ttl=20s", flag, name, "-c", script]
+}
+
+#[derive(Debug)]
+struct Outcome {
+    is_back_in_time: bool,
+    has_overlap: bool,
+    /// The messages of each job that did not end with exit 0 and its first token.
+    casualties: Vec<String>,
+}
+
+fn round<S: Site>(options: &str, outage: Duration) -> Outcome {
+    let (mut site, url) = S::prepare(options);
+    let env = TestEnv::with_store(url);
+    let jobs =
+        NAMES.map(|name| env.launch_with_stdin(run(&format!("--metrics-file={name}.prom"), name, JOB)));
+    let mut waiters = NAMES.map(|name| env.spawn(run(WAIT, name, RIVAL)));
+    for waiter in &mut waiters {
+        read_until(waiter, "held by");
+    }
+
+    let (crashed, frozen) = (clock::now(), Frozen::new(&jobs[0]));
+    site.crash(outage);
+    eventually("a rival runs, or is refused by the new server", || {
+        let rival = env.run(run("-n", NAMES[0], RIVAL));
+        rival.status.success() || text(&rival.stderr).contains("grace period")
+    });
+    drop(frozen);
+    let down_for = clock::now().since(crashed);
+
+    // Once this has run, the grace is over, and only their reclaims protect the jobs.
+    env.exits(0, run(WAIT, "free", "true"));
+    let mut casualties = Vec::new();
+    for ((name, mut job), waiter) in NAMES.into_iter().zip(jobs).zip(waiters) {
+        let token: u64 = job.first_line.parse().unwrap();
+        let is_kept = env.run(run("-n", name, RIVAL)).status.code() == Some(124)
+            && env.show_lock(name)["holder"]["token"] == token;
+        drop(job.child.stdin.take());
+        let (code, _, errors) = job.finish();
+        if is_kept && code == Some(0) {
+            let metrics = fs::read_to_string(env.path(&format!("{name}.prom"))).unwrap();
+            let is_counted =
+                |line: &str| line.starts_with("leasehold_reclaims_total") && line.ends_with(" 1");
+            assert!(metrics.lines().any(is_counted), "{metrics}");
+        } else {
+            casualties.push(format!("{name} ended with {code:?}: {errors}"));
+        }
+        let waiter = waiter.wait_with_output().unwrap();
+        assert!(waiter.status.success(), "{waiter:?}");
+        assert!(text(&waiter.stdout).trim().parse::<u64>().unwrap() > token, "{waiter:?}");
+    }
+    let outcome = Outcome {
+        is_back_in_time: down_for <= TTL / 2,
+        has_overlap: env.path("overlap").exists(),
+        casualties,
+    };
+    println!("down for {down_for:.1?}: {outcome:?}");
+    outcome
+}
+
+/// Repeats a round, with a shorter outage, until the store is back within half the TTL.
+fn timely_round<S: Site>(options: &str, outage: Duration) -> Outcome {
+    (1..=3)
+        .map(|attempt| round::<S>(options, outage / attempt))
+        .inspect(|outcome| assert!(options.is_empty() || !outcome.has_overlap, "{outcome:#?}"))
+        .find(|outcome| outcome.is_back_in_time)
+        .expect("the store is back in time once")
+}
+
+/// The outages range from none to almost half the TTL. A further round without the option must find an overlap.
+fn jobs_survive<S: Site>(rounds: u32) {
+    thread::scope(|scope| {
+        for first in (0..rounds).take(SIDE_BY_SIDE) {
+            scope.spawn(move || {
+                for number in (first..rounds).step_by(SIDE_BY_SIDE) {
+                    let outcome = timely_round::<S>(GRACE, TTL / 2 * number / rounds);
+                    assert!(outcome.casualties.is_empty(), "{outcome:#?}");
+                }
+            });
+        }
+        let unprotected = timely_round::<S>("", Duration::ZERO);
+        assert!(unprotected.has_overlap && unprotected.casualties.len() == NAMES.len(), "{unprotected:#?}");
+    });
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn empty_restart() {
+    jobs_survive::<RedisServer>(1);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn sentinel_failover() {
+    jobs_survive::<Deployment>(1);
+}
+
+#[test]
+#[ignore = "needs postgres"]
+fn promotion_of_a_stale_standby() {
+    jobs_survive::<StaleStandby>(1);
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn fifty_empty_restarts() {
+    jobs_survive::<RedisServer>(50);
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn twenty_sentinel_failovers() {
+    jobs_survive::<Deployment>(20);
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn twenty_promotions_of_a_stale_standby() {
+    jobs_survive::<StaleStandby>(20);
+}

@@ -1,0 +1,277 @@
+//! The options `grace` and `replicas`: clauses 28 and 29 of the contract.
+
+use leasehold::stores::grace::{Verdict, reclaim};
+use leasehold::{Broken, ErrorKind, Guard, Locks, Mode, Status};
+use leasehold_chaos::eventually;
+use leasehold_chaos::servers::RedisServer;
+use pollster::block_on;
+
+use crate::support::faults::{HOUR, Waiter, connect, in_time, lock_soon, ms, proxied_to, unlock};
+use crate::support::redis::{has_key, serve_in_order};
+use crate::support::requests::redis::renews;
+
+/// A grace that only the test ends.
+const GRACE: &str = "?grace=60m";
+const PERMIT: Mode = Mode::Permit { count: 1, of: 2 };
+const HOLDS: [(&str, Mode); 5] =
+    [("x", Mode::Exclusive), ("s", Mode::Shared), ("s", Mode::Shared), ("p", PERMIT), ("p", PERMIT)];
+
+/// A server whose first grace is over.
+fn serving() -> RedisServer {
+    let server = RedisServer::start();
+    server.end_grace(HOUR);
+    server
+}
+
+fn url(server: &RedisServer) -> String {
+    server.url() + GRACE
+}
+
+fn hold(locks: &Locks, name: &str, mode: Mode) -> Guard {
+    lock_soon(&locks.mutex(name).mode(mode).ttl(HOUR).label("billing"))
+}
+
+/// Renews until the store replies, and returns whether the lock is still held.
+fn is_renewed(guard: &Guard) -> bool {
+    eventually("the store replies", || !block_on(guard.extend(HOUR)).is_err_and(|it| it.is_transient()));
+    guard.status() != Status::Lost
+}
+
+fn assert_in_grace(locks: &Locks, name: &str) {
+    eventually("the store replies", || {
+        block_on(locks.mutex(name).try_lock()).unwrap_err().grace_left().is_some()
+    });
+}
+
+/// The holds outlast two losses, exclude a rival after the grace, and are then handed off to it.
+fn assert_reclaimed(
+    url: &str,
+    servers: &mut [RedisServer],
+    holds: &[(&str, Mode)],
+    forget: fn(&mut RedisServer),
+) {
+    let (locks, rival) = (connect(url), connect(url));
+    assert_eq!(locks.guarantees().grace, Some(HOUR));
+    let guards: Vec<_> = holds.iter().map(|(name, mode)| hold(&locks, name, *mode)).collect();
+    let shown = || {
+        let views = holds.iter().map(|(name, _)| block_on(connect(url).show(name)).unwrap());
+        let holders = views.flat_map(|view| view.holders().cloned().collect::<Vec<_>>());
+        holders.map(|holder| (holder.id, holder.token, holder.mode, holder.record)).collect::<Vec<_>>()
+    };
+    let before = shown();
+    for _ in 0..2 {
+        servers.iter_mut().for_each(forget);
+        assert_in_grace(&rival, "x");
+        assert!(guards.iter().rev().all(is_renewed));
+        assert_eq!(shown(), before);
+    }
+    for server in servers {
+        server.end_grace(HOUR);
+    }
+    let mut guards = guards.into_iter().peekable();
+    while let Some(guard) = guards.next() {
+        let waiter = Waiter::start(&rival.mutex(guard.name().as_bytes()));
+        if let Some(other) = guards.next_if(|other| other.name() == guard.name()) {
+            unlock(other);
+        }
+        serve_in_order(guard, [waiter]);
+    }
+}
+
+#[test]
+fn every_mode_is_reclaimed_after_an_empty_restart() {
+    let server = serving();
+    assert_reclaimed(&url(&server), &mut [server], &HOLDS, RedisServer::restart);
+}
+
+#[test]
+fn every_mode_is_reclaimed_after_a_flush() {
+    let server = serving();
+    assert_reclaimed(&url(&server), &mut [server], &HOLDS, |server| drop(server.cli(&["FLUSHALL"])));
+}
+
+#[test]
+fn every_mode_is_reclaimed_from_the_holders_of_a_stale_snapshot() {
+    let server = serving();
+    let locks = connect(&url(&server));
+    let former =
+        [("x", Mode::Shared), ("x", Mode::Shared), ("s", PERMIT), ("s", PERMIT), ("p", Mode::Exclusive)]
+            .map(|(name, mode)| hold(&locks, name, mode));
+    assert_eq!(server.cli(&["SAVE"]), "OK");
+    former.into_iter().for_each(unlock);
+    assert_reclaimed(&url(&server), &mut [server], &HOLDS, RedisServer::restart);
+}
+
+#[test]
+fn quorum_and_ring_survive_a_restart_of_all_nodes() {
+    for (scheme, holds) in [("quorum", &HOLDS[..1]), ("ring", &HOLDS[..])] {
+        let mut servers = [(); 3].map(|()| serving());
+        let nodes = servers.each_ref().map(url).join("&node=");
+        assert_reclaimed(&format!("{scheme}:?node={nodes}"), &mut servers, holds, RedisServer::restart);
+    }
+}
+
+#[test]
+fn release_during_the_grace_hands_nothing_off() {
+    let mut server = serving();
+    let (locks, rival) = (connect(&url(&server)), connect(&url(&server)));
+    let (guard, waiter) = (hold(&locks, "x", Mode::Exclusive), Waiter::start(&rival.mutex("x")));
+    server.cli(&["SAVE"]);
+    server.restart();
+    assert_in_grace(&rival, "free");
+    assert!(is_renewed(&guard));
+    unlock(guard);
+    assert!(!has_key(&server, "x") && !waiter.has_ended());
+    server.end_grace(HOUR);
+    unlock(waiter.guard());
+}
+
+#[test]
+fn script_judges_reclaims_as_the_engine_does() {
+    const SCRIPT: &str = concat!(
+        "local grace = 1\n",
+        include_str!("../../src/stores/redis/lifetimes.lua"),
+        include_str!("../../src/stores/redis/format.lua"),
+        include_str!("../../src/stores/redis/group.lua"),
+        include_str!("../../src/stores/redis/grace/reclaim.lua"),
+    );
+    const MODES: [(Mode, &str); 3] = [(Mode::Exclusive, "x"), (Mode::Shared, "s"), (PERMIT, "p1-2")];
+    let server = RedisServer::start();
+    let (locks, digest) = (connect(&server.url()), server.cli(&["SCRIPT", "LOAD", SCRIPT]));
+    let orders = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1_u64]];
+    for (case, tokens) in (0..54).flat_map(|case| orders.map(|tokens| (case, tokens))) {
+        server.cli(&["FLUSHALL"]);
+        let (modes, first_ends) = ([1, 3, 9].map(|place| MODES[case / place % 3]), case >= 27);
+        let (mut holders, mut last_token) = (Vec::<(u64, Mode)>::new(), 0);
+        // The last reclaim is resent.
+        for step in [0, 1, 2, 2] {
+            let (token, (mode, encoded)) = (tokens[step], modes[step]);
+            let verdict = reclaim(mode, token, last_token, holders.first().map(|holder| holder.1));
+            if verdict != Verdict::Refuse {
+                holders.retain(|holder| verdict == Verdict::Join && holder.0 != token);
+                holders.push((token, mode));
+                holders.sort_by_key(|holder| holder.0);
+                last_token = last_token.max(token);
+            }
+            let call = format!(
+                "EVALSHA {digest} 2 x leasehold:{{x}}:fence:x lh1:{token:032}: {token} 1 {encoded} {{}} 600000"
+            );
+            let reply = server.cli(&call.split(' ').collect::<Vec<_>>());
+            let view = block_on(locks.show("x")).unwrap();
+            let shown: Vec<_> =
+                view.holders().map(|holder| (holder.token.unwrap().get(), holder.mode)).collect();
+            let expected = if verdict == Verdict::Refuse { "0" } else { "1" };
+            assert_eq!((&*reply, &shown), (expected, &holders), "step {step} of {modes:?} {tokens:?}");
+            if step == 0 && first_ends {
+                server.cli(&["DEL", "x"]);
+                holders.clear();
+            }
+        }
+    }
+}
+
+#[test]
+fn uptime_counts_unless_the_server_was_emptied_or_a_replica() {
+    let master = RedisServer::start();
+    let builder = || RedisServer::builder().own_clock();
+    let servers = [builder().start(), builder().replica_of(master.port()).start()];
+    servers[1].cli(&["REPLICAOF", "NO", "ONE"]);
+    let [intact, promoted] = servers.each_ref().map(|server| {
+        server.set_clock_offset(25 * 3600 * 1_000_000);
+        eventually("the server has aged", || server.cli(&["INFO", "server"]).contains("uptime_in_days:1"));
+        connect(&url(server))
+    });
+    unlock(block_on(intact.mutex("x").try_lock()).unwrap().unwrap());
+    assert_in_grace(&promoted, "x");
+    servers[0].cli(&["FLUSHDB"]);
+    assert_in_grace(&intact, "x");
+}
+
+#[test]
+fn broken_holder_does_not_come_back() {
+    for mode in [Mode::Exclusive, Mode::Shared, PERMIT] {
+        let (mut server, proxy, locks) = proxied_to(serving(), GRACE);
+        let (guard, operator) = (hold(&locks, "x", mode), connect(&url(&server)));
+        // The holder learns nothing until the grace has begun.
+        proxy.refuse(true);
+        proxy.cut_all();
+        let broken = block_on(operator.break_lock("x", guard.fencing_token(), "hangs", ms(0))).unwrap();
+        let Broken::Broken(broken) = broken else { panic!("{broken:?}") };
+        let _ = block_on(broken.pass_on()).unwrap();
+        server.cli(&["SAVE"]);
+        server.restart();
+        proxy.refuse(false);
+        assert!(!is_renewed(&guard) && !has_key(&server, "x"), "{mode}");
+    }
+}
+
+#[test]
+fn lease_is_limited_and_not_restored_outside_a_grace() {
+    let server = serving();
+    let guard = hold(&connect(&url(&server)), "x", Mode::Exclusive);
+    let error = block_on(guard.extend(HOUR + ms(1))).unwrap_err();
+    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("grace="), "{error}");
+    assert!(is_renewed(&guard));
+    server.cli(&["DEL", "x"]);
+    assert!(!is_renewed(&guard));
+}
+
+#[test]
+fn free_lock_takes_no_further_command() {
+    for options in ["", GRACE] {
+        let (_server, proxy, locks) = proxied_to(serving(), options);
+        for mode in [Mode::Exclusive, Mode::Shared, PERMIT] {
+            proxy.forget();
+            unlock(hold(&locks, "x", mode));
+            assert_eq!(proxy.count(|command| !renews("x")(command)), 2, "{:?}", proxy.commands());
+        }
+    }
+}
+
+fn master_and_replica() -> (RedisServer, RedisServer) {
+    let master = RedisServer::start();
+    let replica = RedisServer::builder().replica_of(master.port()).start();
+    eventually("the replica is online", || master.cli(&["INFO", "replication"]).contains("state=online"));
+    master.cli(&["SET", "streamed", ""]);
+    eventually("the replica follows", || has_key(&replica, "streamed"));
+    (master, replica)
+}
+
+#[test]
+fn grants_hand_offs_and_renewals_need_the_replicas() {
+    let (master, mut replica) = master_and_replica();
+    master.end_grace(HOUR);
+    let [locks, rival] = [(); 2].map(|()| connect(&(url(&master) + "&replicas=1")));
+    for mode in [Mode::Exclusive, Mode::Shared, PERMIT] {
+        let guard = hold(&locks, "x", mode);
+        assert!(has_key(&replica, "x") && is_renewed(&guard));
+        serve_in_order(guard, [&rival, &locks].map(|locks| Waiter::start(&locks.mutex("x"))));
+    }
+    let guard = hold(&locks, "x", Mode::Exclusive);
+    replica.kill9();
+    let refused =
+        [block_on(guard.extend(HOUR)).unwrap_err(), block_on(rival.mutex("y").try_lock()).unwrap_err()];
+    for error in refused {
+        assert!(error.is_transient() && error.to_string().contains("only 0 of 1"), "{error}");
+    }
+    replica.restart();
+    assert!(is_renewed(&guard));
+    unlock(lock_soon(&locks.mutex("y")));
+}
+
+#[test]
+fn replaced_master_keeps_its_holder_unless_replicas_are_awaited() {
+    let ((old, new), ttl) = (master_and_replica(), ms(10_000));
+    old.end_grace(ttl);
+    let mutex = |server: &RedisServer, options: &str, name: &str| {
+        connect(&format!("{}?grace={ttl:?}{options}", server.url())).mutex(name).ttl(ttl)
+    };
+    let holders = [("&replicas=1", "awaits"), ("", "does not")]
+        .map(|(options, name)| (name, lock_soon(&mutex(&old, options, name))));
+    new.cli(&["REPLICAOF", "NO", "ONE"]);
+    let overlaps = holders.map(|(name, holder)| {
+        let _rival = in_time("the new master grants the lock", mutex(&new, "", name).lock()).unwrap();
+        holder.status() != Status::Lost
+    });
+    assert_eq!(overlaps, [false, true]);
+}
