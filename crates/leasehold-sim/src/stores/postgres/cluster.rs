@@ -73,6 +73,8 @@ pub struct Cluster {
     primary: Cell<usize>,
     /// The number of promotions.
     pub(super) timeline: Cell<u32>,
+    /// The wall clock at the end of the last restart.
+    pub(super) started: Cell<i64>,
     copies: RefCell<Copies>,
     is_standby_cut_off: Cell<bool>,
     pub(super) is_full: Cell<bool>,
@@ -93,6 +95,7 @@ impl Cluster {
             machines: (0..count).map(|_| plan().machine(Role::Server)).collect(),
             primary: Cell::default(),
             timeline: Cell::default(),
+            started: Cell::default(),
             copies: RefCell::default(),
             is_standby_cut_off: Cell::default(),
             is_full: Cell::default(),
@@ -186,6 +189,8 @@ impl Cluster {
     pub fn restart(&self, outage: Duration) {
         self.run_wal_writer();
         self.stop(self.primary(), outage);
+        self.started.set(self.micros() + i64::try_from(outage.as_micros()).expect("a plausible outage"));
+        checks::may_start_grace();
         let flushed = self.copies.borrow().flushed.clone();
         self.admitting_returns(UNFLUSHED_LEASE, || self.go_back_to(flushed));
     }

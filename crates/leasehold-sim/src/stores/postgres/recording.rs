@@ -14,6 +14,8 @@ pub struct Exchange {
     pub now: i64,
     /// The number of promotions so far.
     pub timeline: u32,
+    /// When the server started, in microseconds.
+    pub started: i64,
     /// If commits were lost just before it: the SQL that fills empty tables with what was left.
     pub survivors: Option<String>,
     /// The client's messages.
@@ -91,7 +93,8 @@ fn dump(tables: &Tables) -> String {
     }
     if let Some(period) = tables.grace {
         let (length, ends) = (period.length.as_micros(), period.ends.unwrap_or_default().as_micros());
-        insert("grace", format!("true, '{}', {length}, nullif({ends}, 0)", period.incarnation));
+        let (timeline, started) = period.incarnation;
+        insert("grace", format!("true, '{timeline}/{started}', {length}, nullif({ends}, 0)"));
     }
     sql.join("; ")
 }

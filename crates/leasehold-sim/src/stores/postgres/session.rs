@@ -177,6 +177,7 @@ impl Session {
         let (session, now, bytes) = (self.pid, self.cluster.micros(), request.bytes.to_vec());
         let mut exchange = Exchange { session, now, request: bytes, reply, ..Exchange::default() };
         exchange.timeline = self.cluster.timeline.get();
+        exchange.started = self.cluster.started.get();
         for sql in sql.split("; ").filter(|_| executes) {
             let reply = self.execute(sql, request, &mut exchange)?;
             exchange.reply.extend(reply);
@@ -279,7 +280,8 @@ impl Session {
         let Call { function: call, length, is_skipped_in_grace } = Call::parse(call);
         let table = self.cluster.commit(|tables| {
             let mut transaction = Transaction::new(tables, now);
-            let left = length.map_or(0, |length| transaction.grace_left(exchange.timeline, length));
+            let left = length
+                .map_or(0, |length| transaction.grace_left(exchange.timeline, exchange.started, length));
             let table = match call {
                 SHORTCUT | HEARTBEAT if is_skipped_in_grace && left > 0 => {
                     Table { columns: REPLY, rows: Vec::new() }

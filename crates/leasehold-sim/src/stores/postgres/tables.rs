@@ -79,8 +79,8 @@ pub(super) struct Tables {
     /// By name and claim: when it expires.
     pub(super) tombstones: BTreeMap<(Bytes, Bytes), i64>,
     pub(super) token_floor: i64,
-    /// Its incarnation is the timeline.
-    pub(super) grace: Option<Period<u32>>,
+    /// Its incarnation is the timeline and the server's start.
+    pub(super) grace: Option<Period<(u32, i64)>>,
 }
 
 impl Tables {

@@ -42,9 +42,9 @@ const CONTROLS: &str = "
     SET search_path = leasehold;
     CREATE SEQUENCE now; CREATE SEQUENCE cleans_up MINVALUE 0; CREATE SEQUENCE flushes;
     CREATE OR REPLACE FUNCTION clock() RETURNS bigint LANGUAGE sql AS 'SELECT last_value FROM leasehold.now';
-    CREATE SEQUENCE timeline MINVALUE 0;
+    CREATE SEQUENCE timeline MINVALUE 0; CREATE SEQUENCE started MINVALUE 0;
     CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql
-      AS 'SELECT last_value::text FROM leasehold.timeline';
+      AS $$ SELECT t.last_value || '/' || s.last_value FROM leasehold.timeline t, leasehold.started s $$;
     CREATE OR REPLACE FUNCTION require_flush() RETURNS text LANGUAGE sql
       AS $$ SELECT nextval('leasehold.flushes')::text $$;
     DO $$ BEGIN EXECUTE replace(pg_get_functiondef('submit'::regproc),
@@ -198,9 +198,10 @@ impl Replayer {
         if let Some(survivors) = &exchange.survivors {
             self.control.sql(&format!("{RESET}; {survivors}"));
         }
-        let (now, timeline, cleans_up) = (exchange.now, exchange.timeline, u8::from(exchange.cleans_up));
+        let (Exchange { now, timeline, started, .. }, cleans_up) = (exchange, u8::from(exchange.cleans_up));
         self.control.sql(&format!(
-            "SELECT setval('now', {now}), setval('timeline', {timeline}), setval('cleans_up', {cleans_up})"
+            "SELECT setval('now', {now}), setval('timeline', {timeline}), setval('started', {started}), \
+             setval('cleans_up', {cleans_up})"
         ));
         let connect = || self.idle.pop().unwrap_or_else(|| Backend::connect(self.server.port()));
         let reply = self.sessions.entry(exchange.session).or_insert_with(connect).call(&adapted(exchange));

@@ -60,11 +60,26 @@ fn submit(session: &mut Session, verb: &str, claim: &str, mode: &str, token: u64
 
 #[test]
 fn holders_of_all_modes_survive_the_promotion_of_a_stale_standby() {
+    holders_survive(|standby| {
+        standby.restart();
+        standby.promote();
+        assert_eq!(standby.sql("SELECT left(leasehold.incarnation(''), 8)"), "00000002");
+    });
+}
+
+#[test]
+fn holders_of_all_modes_survive_the_start_of_an_old_copy_with_the_same_timeline() {
+    holders_survive(|standby| {
+        std::fs::remove_file(standby.folder().join("data/standby.signal")).unwrap();
+        standby.restart();
+    });
+}
+
+/// `take_over` makes a primary of a standby that has stopped, and lacks the latest grants.
+fn holders_survive(take_over: fn(&mut PostgresServer)) {
     let mut primary = PostgresServer::start();
     add_app_role(&primary);
     let mut standby = primary.standby();
-    // Otherwise the time of the start would reveal the failover too.
-    primary.set("fsync", "on");
     let url = format!("postgres://app@127.0.0.1:{},127.0.0.1:{}/postgres", primary.port(), standby.port());
     let (locks, rival) = (connect(&with_grace(&url)), connect(&with_grace(&url)));
     primary.sql(END_GRACE);
@@ -75,9 +90,7 @@ fn holders_of_all_modes_survive_the_promotion_of_a_stale_standby() {
     stale.into_iter().for_each(unlock);
     let guards = MODES.map(|(name, mode)| (name, lock_soon(&mutex(&locks, name).mode(mode))));
     primary.kill9();
-    standby.restart();
-    standby.set("fsync", "on");
-    standby.promote();
+    take_over(&mut standby);
 
     assert_in_grace(&rival, "free");
     for (name, guard) in &guards {
@@ -119,20 +132,13 @@ fn guards_survive_a_dropped_schema_and_restore_shedlocks_row() {
 }
 
 #[test]
-fn copied_record_starts_a_grace_and_a_crash_does_so_only_without_fsync() {
-    let mut server = PostgresServer::start();
+fn copied_record_starts_a_grace_and_a_vacuum_does_not() {
+    let server = PostgresServer::start();
     let locks = connect(&with_grace(&server.url()));
-    server.sql(END_GRACE);
-    server.restart();
-    assert_in_grace(&locks, "a");
-    assert_eq!(holders_token(&locks, "a"), None);
-    server.set("fsync", "on");
     server.sql(END_GRACE);
     cycle(&locks, "a");
     let record = server.sql("TABLE leasehold.grace");
     server.sql("VACUUM FULL FREEZE leasehold.grace, leasehold.holder");
-    server.kill9();
-    server.restart();
     cycle(&locks, "b");
     assert_eq!(server.sql("TABLE leasehold.grace"), record);
     server
@@ -144,14 +150,21 @@ fn copied_record_starts_a_grace_and_a_crash_does_so_only_without_fsync() {
 fn period_follows_the_pure_rules() {
     let server = PostgresServer::start();
     let (mut session, micros) = (session_with_clock(&server), Duration::from_micros);
-    let (mut random, mut stored, mut incarnation) = (fastrand::Rng::with_seed(1), None, 0);
+    session.sql(
+        "CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql
+           AS $$ SELECT current_setting('test.incarnation') $$",
+    );
+    let (mut random, mut stored) = (fastrand::Rng::with_seed(1), None::<Period<(u8, u64)>>);
+    let (mut history, mut start) = (0, 0);
     for step in 0..300 {
-        if random.u8(..4) == 0 {
-            incarnation += 1;
-            session.sql("UPDATE grace SET incarnation = 'another'");
+        if random.u8(..3) == 0 {
+            (history, start) = (random.u8(..2), random.u64(1..9));
         }
+        session.sql(&format!("SET test.incarnation = '{history}/{start}'"));
         let (now, length) = (random.u64(1..9), if step % 7 == 6 { 4 } else { 3 });
-        let expected = match Period::at(stored, incarnation, micros(length), Duration::ZERO, micros(now)) {
+        let has_same_history = stored.is_some_and(|stored| stored.incarnation.0 == history);
+        let intact_for = micros(if has_same_history { now.saturating_sub(start) } else { 0 });
+        let expected = match Period::at(stored, (history, start), micros(length), intact_for, micros(now)) {
             Ok(period) => stored.insert(period).left(micros(now)).as_micros().to_string(),
             Err(length) => format!("-{}", length.as_micros()),
         };
@@ -249,6 +262,19 @@ fn only_the_option_extends_a_schema_and_its_users_need_no_new_grant() {
     unlock(guard);
     server.sql(connect_error(&url).advice().unwrap().split_once("this: ").unwrap().1);
     cycle(&locks, "a");
+}
+
+#[test]
+fn release_with_another_length_hands_off_unless_a_grace_is_in_progress() {
+    let server = PostgresServer::start();
+    let session = &mut session_with_clock(&server);
+    session.sql("SELECT grace_left(50)");
+    for holders in ["0", "1"] {
+        session.sql("INSERT INTO waiter VALUES ('a', DEFAULT, 'two', 'x', 9, 1, 0, 2000, '', 0, '')");
+        submit(session, "release", "one", "x", 0, 0);
+        assert_eq!(session.sql("SELECT count(*) FROM holder"), holders);
+        session.sql(END_GRACE);
+    }
 }
 
 #[test]

@@ -151,8 +151,9 @@ impl PostgresConfig {
     }
 
     /// Makes held locks survive the promotion of a standby that lacks them. The server then grants nothing new
-    /// for `length`, while guards reclaim their locks. It does so on first use too. No TTL may be longer, and all
-    /// clients of a schema must set the same length. `docs/maintenance.md` has the details.
+    /// for `length`, while guards reclaim their locks. It does so on first use and after a restart too.
+    /// No TTL may be longer, and all clients of a schema must set the same length.
+    /// `docs/maintenance.md` has the details.
     ///
     /// # Errors
     /// `Invalid` if it is under a second or over an hour.

@@ -35,8 +35,8 @@ async fn verify(connection: &Connection, config: &PostgresConfig, length: Durati
         return Err(other_length(stored));
     }
     let left = format!(
-        "CASE WHEN incarnation = \"{name}\".incarnation(xmin::text) \
-         THEN least(greatest(ends - \"{name}\".clock(), 0), length) END"
+        "(SELECT coalesce(\"{name}\".grace_end(grace, \"{name}\".incarnation(xmin::text), now) - now, 0) \
+         FROM \"{name}\".clock() now)"
     );
     Ok(finding(Some((length, read(connection, config, &left).await?.unwrap_or(length))), None, true))
 }

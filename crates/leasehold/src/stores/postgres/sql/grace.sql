@@ -6,14 +6,24 @@ CREATE TABLE grace (
   ends bigint -- null once a call has found it past
 );
 
--- Changes whenever a hold may have been forgotten: with the timeline at a promotion, and with a restart if commits
--- are not flushed. A restored dump has another table, and any logical copy of the row has another `writer`, which
--- is its transaction. Null on a standby, so that the caller fails like any other write.
+-- `<history>/<start of the server>`, which changes whenever a hold may have been forgotten. A promotion has another
+-- timeline, a restored dump another table, and any logical copy of the row another `writer`, which is its
+-- transaction. Only the start reveals an old copy of the files.
+-- Null on a standby, so that the caller fails like any other write.
 CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql AS $$
-  SELECT CASE WHEN NOT pg_is_in_recovery() THEN concat_ws(' ',
+  SELECT CASE WHEN NOT pg_is_in_recovery() THEN format('%s %s %s/%s',
     left(pg_walfile_name(pg_current_wal_lsn()), 8), '"{schema}".holder'::regclass::oid, writer,
-    CASE WHEN current_setting('fsync') = 'off' THEN encode(timestamptz_send(pg_postmaster_start_time()), 'hex') END
-  ) END
+    (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint) END
+$$;
+
+-- When the grace ends for a server with the incarnation `actual`, or null if it is over. If the history is the
+-- same, the server has had every grant since its start.
+CREATE OR REPLACE FUNCTION grace_end(g grace, actual text, now bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+  SELECT nullif(greatest(now, least(now + g.length, CASE
+    WHEN g.incarnation = actual THEN coalesce(g.ends, now)
+    WHEN split_part(g.incarnation, '/', 1) = split_part(actual, '/', 1)
+      THEN split_part(actual, '/', 2)::bigint + g.length
+    ELSE now + g.length END)), now)
 $$;
 
 -- The rest of the grace, or minus the stored length if that is another. These are the rules of
@@ -34,9 +44,8 @@ BEGIN
   -- It decides again, because another call may have come first.
   INSERT INTO "{schema}".grace AS g
     VALUES (true, "{schema}".incarnation((txid_current() % 4294967296)::text), declared, now + declared)
-    ON CONFLICT (is_only_row) DO UPDATE SET incarnation = excluded.incarnation, ends = CASE
-        WHEN g.incarnation <> "{schema}".incarnation(g.xmin::text) THEN excluded.ends
-        WHEN g.ends > now THEN least(g.ends, excluded.ends) END
+    ON CONFLICT (is_only_row) DO UPDATE SET incarnation = excluded.incarnation,
+        ends = "{schema}".grace_end(g, "{schema}".incarnation(g.xmin::text), now)
       WHERE g.length = declared
     RETURNING ends INTO until;
   IF NOT FOUND THEN RETURN "{schema}".grace_left(declared); END IF;
@@ -79,6 +88,7 @@ RETURNS SETOF reply LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
 DECLARE
   rest bigint := grace_left(declared);
+  is_in_grace boolean := CASE WHEN rest < 0 THEN grace_left(-rest) ELSE rest END <> 0;
   r request;
   l lock;
   now bigint;
@@ -105,7 +115,7 @@ BEGIN
       DELETE FROM holder WHERE name = r.name AND expires <= now;
       IF r.verb = 'reclaim' THEN
         result.outcome := CASE WHEN l.shedlock <> mirror::text THEN 'other table' ELSE reclaim(r, now) END;
-      ELSIF NOT is_note THEN
+      ELSIF is_in_grace AND NOT is_note THEN
         -- The release must hand nothing off. The waiters join again after the grace.
         DELETE FROM waiter WHERE name = r.name;
       END IF;

@@ -13,7 +13,7 @@ FOR existing IN
   UNION ALL
   SELECT 'FUNCTION ' || signature, proowner::regrole, coalesce(proacl, acldefault('f', proowner))
     FROM pg_proc, unnest(ARRAY['incarnation(text)', 'grace_left(bigint)', 'reclaim(request, bigint)',
-                               'submit_with_grace(json, regclass, bigint)']) signature
+                               'grace_end(grace, text, bigint)', 'submit_with_grace(json, regclass, bigint)']) signature
     WHERE oid = 'submit(json, regclass)'::regprocedure
 LOOP
   EXECUTE format('REVOKE ALL ON %s FROM PUBLIC', existing.object);
