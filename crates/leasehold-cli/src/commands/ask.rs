@@ -95,7 +95,7 @@ async fn ask(locks: &Locks, name: &Name, why: &str) -> Result<Vec<Holder>> {
     // Read first: a later view could include holders that joined after the request.
     let view = locks.show(name.as_bytes()).await?;
     let Asked::Asked(asked) = locks.ask(name.as_bytes(), why).await? else { return Ok(Vec::new()) };
-    let is_known_group = !asked.mode.is_exclusive() && still_holds(&asked, &view);
+    let is_known_group = !asked.mode.is_exclusive() && view.holder.is_some() && still_holds(&asked, &view);
     Ok(if is_known_group { view.holders().cloned().collect() } else { vec![asked] })
 }
 
@@ -110,7 +110,7 @@ fn describe_request(name: &Name, holder: &Holder) -> String {
 }
 
 fn still_holds(asked: &Holder, view: &LockView) -> bool {
-    view.holders().any(|holder| GrantKey::of(asked) == GrantKey::of(holder))
+    view.grace_left.is_some() || view.holders().any(|holder| GrantKey::of(asked) == GrantKey::of(holder))
 }
 
 fn render(args: &AskArgs, name: &Name, holder: Option<&Holder>, gave_up: bool, text: String) -> String {

@@ -7,6 +7,7 @@ use clap::{ArgGroup, Args};
 use leasehold::{Broken, FencingToken, Holder, Name, RENEWALS_PER_TTL, Result};
 use serde_json::{Value, json};
 
+use crate::inspect::poll::require_known;
 use crate::output::json::{self, millis};
 use crate::output::{group, log, print, stray, text};
 use crate::{exit, parse};
@@ -71,7 +72,7 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     let name = Name::new(args.name.as_encoded_bytes())?;
     stray::warn(std::slice::from_ref(&name));
     let locks = crate::inspect::connect(store).await?;
-    let view = locks.show(name.as_bytes()).await?;
+    let view = require_known(locks.show(name.as_bytes()).await?)?;
     let matches: Vec<_> = view.holders().filter(|holder| is_expected(args, holder)).collect();
     if matches.len() > 1 {
         return Ok((print_ambiguity(args, &name, &matches), exit::MISMATCH));

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::exit;
 use crate::inspect::notes::{BreakNote, find_break};
+use crate::inspect::poll::show_reclaimed;
 use crate::output::{group, json, stray, text};
 
 #[derive(Args, Debug)]
@@ -41,7 +42,7 @@ pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;
     stray::warn(std::slice::from_ref(&name));
     let locks = crate::inspect::connect(store).await?;
-    let view = locks.show(name.as_bytes()).await?;
+    let view = show_reclaimed(&locks, &name).await?;
     let token = FencingToken::new(args.token);
     let broken = find_break(&locks, &view, token).await?;
     let (is_newest, why) = match &broken {

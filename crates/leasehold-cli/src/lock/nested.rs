@@ -1,12 +1,14 @@
 //! Detects locks that are held by an enclosing `leasehold run`, or for an enclosing script.
 
-use leasehold::{Connector, Error, ErrorKind, Holder, Locks, Mode, Name, Result, clock};
+use leasehold::{Connector, Error, ErrorKind, Holder, LockView, Locks, Mode, Name, Result, clock};
 
 use super::connect::connect;
+use super::enclosing::Enclosing;
 use super::environment::{self, Variables};
 use super::process_info::ProcessInfo;
 use super::request::{LockRequest, WaitLimit};
 use crate::child::{self, Relation};
+use crate::inspect::poll::show_reclaimed;
 
 /// The runs that enclose this process.
 pub(crate) struct EnclosingRuns {
@@ -38,7 +40,7 @@ impl EnclosingRuns {
     pub(crate) async fn check_deadlock(&self, locks: &Locks, lock: &LockRequest) -> Result<()> {
         for name in lock.names.iter().take_while(|_| !self.is_none()) {
             // The wait that follows deals with a store that is down.
-            let Ok(view) = locks.show(name.as_bytes()).await else { break };
+            let Ok(view) = show(locks, name).await else { break };
             let is_inherited =
                 |holder: &Holder| holder.id.is_some_and(|id| self.claims.contains(&id.to_string()));
             let outer = view.holders().filter(|holder| self.supervises(holder) || is_inherited(holder));
@@ -62,6 +64,14 @@ impl EnclosingRuns {
         }
         Ok(())
     }
+}
+
+/// Reads a lock, once an enclosing run that holds it has reclaimed it from a store that forgot it.
+async fn show(locks: &Locks, name: &Name) -> Result<LockView> {
+    let view = locks.show(name.as_bytes()).await?;
+    let is_expected = view.grace_left.is_some()
+        && Enclosing::inherited().holds().iter().any(|(held, _)| held.as_bytes() == name.as_bytes());
+    if is_expected { show_reclaimed(locks, name).await } else { Ok(view) }
 }
 
 /// Fails if `holders` include a `hold --parent` that ends only with a process that waits for this one. Returns
@@ -102,7 +112,7 @@ pub(crate) async fn reenter(store: &str, lock: &LockRequest) -> Result<Option<Va
     let locks = connect(Connector::new(store), lock.store_deadline(clock::now()), |_| ()).await?;
     let mut grants = Vec::new();
     for name in &lock.names {
-        let view = locks.show(name.as_bytes()).await?;
+        let view = show(&locks, name).await?;
         let holder =
             view.holders().find(|holder| enclosing.supervises(holder) && covers(holder.mode, lock.mode));
         let Some(grant) = holder.and_then(|holder| holder.token.zip(holder.id)) else { return Ok(None) };

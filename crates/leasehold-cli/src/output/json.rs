@@ -18,6 +18,9 @@ pub(crate) fn lock(view: &LockView, knows_waiters: bool) -> Value {
     if group::holds(view) {
         object["holders"] = view.holders().map(holder).collect();
     }
+    if let Some(left) = view.grace_left {
+        object["grace_left_ms"] = millis(left).into();
+    }
     object["last_token"] = json!(view.last_token);
     object["waiters"] = knows_waiters.then_some(view.waiters).into();
     object

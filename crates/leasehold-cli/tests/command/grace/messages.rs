@@ -89,6 +89,44 @@ fn grace_is_never_reported_as_busy() {
 
 #[test]
 #[ignore = "needs redis"]
+fn lock_that_may_be_reclaimed_is_not_called_free() {
+    let (server, env) = serving(HOUR);
+    env.exits(0, ["acquire", "--ttl=1h", "x"]);
+    let mut asker = env.spawn(["ask", "x", "--why", "hotfix", "-w", "5s"]);
+    read_until(&mut asker, "waiting for the release");
+    server.cli(&["FLUSHALL"]);
+    assert!(env.show()["grace_left_ms"].is_u64());
+    assert_has(&text(&env.exits(0, ["show", "x"]).stdout), "a holder may reclaim it");
+    assert_has(&text(&env.exits(124, ["wait", "x", "--free", "-w", "1s"]).stdout), "may be held");
+    for line in
+        ["break x --expect-token 1 --reason a", "break x --expect-owner b --reason a", "ask x --why a"]
+    {
+        assert_has(&text(&env.exits(125, line.split(' ')).stderr), "grace period");
+    }
+    assert_eq!(asker.wait().unwrap().code(), Some(124));
+    server.end_grace(HOUR);
+    assert_eq!(env.show().get("grace_left_ms"), None);
+    env.exits(0, ["wait", "x", "--free", "-w", "30s"]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn commands_inside_a_job_wait_for_its_reclaim() {
+    let (server, env) = serving(HOUR);
+    for (inner, code, message) in [
+        ("run -w 30s --reentrant x -- true", 0, ""),
+        ("run -w 30s x -- true", 125, "wait for itself"),
+        ("check x --token $LEASEHOLD_TOKEN", 0, ""),
+    ] {
+        server.end_grace(HOUR);
+        let flush = format!("redis-cli -p {} flushall", server.port());
+        let script = format!("$L run x -c '{flush} && $L {inner}' >/dev/null");
+        assert_has(&env.expect(&script, code, ""), message);
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn permit_that_meets_a_grace_waits_for_its_number() {
     let (server, env) = serving(HOUR);
     env.exits(0, ["acquire", "--ttl=1h", "x:permit:0"]);
