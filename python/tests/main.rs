@@ -89,6 +89,11 @@ fn holds() {
 }
 
 #[test]
+fn grace() {
+    on_redis("grace");
+}
+
+#[test]
 fn testing() {
     pytest("testing", &[]);
 }
