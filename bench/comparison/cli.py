@@ -24,6 +24,8 @@ from .scenarios import COMMANDS, SCENARIOS
 
 CLIENTS = list(dict.fromkeys([*LIBRARIES, *COMMANDS]))
 FAILURES = (BenchError, SubprocessError, OSError)
+# The features of the Rust client that a scenario needs.
+FEATURES = {"sqlite": "sqlite", "grace": "postgres"}
 
 # The clients of each chosen scenario.
 Plan = dict[str, list[str]]
@@ -74,7 +76,7 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
     needed.update(plan.get("command", []))
     install.HOME.mkdir(parents=True, exist_ok=True)
     if "rust" in needed:
-        versions |= install.rust(with_sqlite="sqlite" in plan)
+        versions |= install.rust(",".join(FEATURES[name] for name in plan if name in FEATURES))
     if "postgres" in plan:
         install.cargo_build("--profile", "bench", "-p", "leasehold-bench", "--bin", "postgres")
     if "leasehold" in needed and build_command:

@@ -41,8 +41,7 @@ def install_once(manifest: Path, folder: Path, *commands: Command) -> None:
     shutil.copy(manifest, stamp)
 
 
-def rust(with_sqlite: bool) -> Versions:
-    features = "sqlite" if with_sqlite else ""
+def rust(features: str) -> Versions:
     cargo_build("--profile", "bench", "-p", "leasehold-bench-client", "--features", features)
     locked = dict(re.findall(r'name = "(.*)"\nversion = "(.*)"', (ROOT / "Cargo.lock").read_text()))
     compiler = subprocess.check_output(["rustc", "--version"], cwd=ROOT, text=True).split()[1]

@@ -13,7 +13,7 @@ from .install import TARGET
 from .processes import BenchError, output, wait_until_idle
 from .results import CYCLES, RELATIVE_TIME
 from .run import WARM_UP_SECONDS, Measurement, Run
-from .servers import Consul, Etcd, Redis
+from .servers import Consul, Etcd, Postgres, Redis
 
 # Python needs a thread for each waiter and for each renewed lock.
 MAX_THREADS = 1000
@@ -194,6 +194,17 @@ def postgres(run: Run) -> None:
             raise BenchError(f"found no figures in:\n{printed}")
 
 
+def grace(run: Run) -> None:
+    """The warm-up waits for the grace period of the new servers."""
+    [redis], database, ttl = run.redis(), run.stack.enter_context(Postgres()), 10
+    for store, url in (("Redis", f"{redis.url}?prefix="), ("PostgreSQL", f"{database.url}?lock_schema=")):
+        urls = {"leasehold": f"{url}a&grace={ttl}s", "leasehold, without grace": f"{url}b"}
+        clients = {name: [run.stack.enter_context(Client("leasehold", [urls[name]], ttl))] for name in urls}
+        for count in (1, 64):
+            cycles = {name: partial(measure.free, group, count) for name, group in clients.items()}
+            run.interleave(f"{store}, {count}", cycles)
+
+
 @dataclass(frozen=True)
 class Scenario:
     title: str
@@ -243,5 +254,6 @@ SCENARIOS = {
     "python": Scenario("Python", "case", python, PYTHON, 21, 0.12),
     "command": Scenario("Running `true` under a lock", "Leasehold's store", command, COMMANDS, 15, 0.02),
     "sqlite": Scenario("SQLite", "case", sqlite, ("leasehold",), 5, 0.25),
+    "grace": Scenario("Free locks with a grace period", "store, workers", grace, ("leasehold",), 21, 0.15),
     "postgres": Scenario("PostgreSQL", "tasks", postgres, ("leasehold",), 1, 1),
 }

@@ -1,8 +1,11 @@
 """Servers on free loopback ports."""
 
 import json
+import os
 import re
+import signal
 import socket
+import tempfile
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -12,6 +15,7 @@ from .install import TARGET, fetched
 from .processes import TIMEOUT, BenchError, Command, Process, output
 
 HOST = "127.0.0.1"
+NOBODY = 65534
 
 
 def free_ports(count: int) -> list[int]:
@@ -83,6 +87,33 @@ class DelayedRedis(Redis):
 
     def program(self, folder: Path) -> Command:
         return [TARGET / "release/leasehold-bench-delay", self.port, *self.arguments]
+
+
+class Postgres(Server):
+    """Has the default settings, and its data in `TMPDIR`, where an ordinary user can reach it."""
+
+    def __init__(self) -> None:
+        port = str(free_ports(1)[0])
+        self.url = f"postgres://bench@{HOST}:{port}/postgres"
+        self.programs = Path(output("pg_config", "--bindir"))
+        self.data = tempfile.TemporaryDirectory()
+        user = []
+        if os.geteuid() == 0:
+            os.chown(self.data.name, NOBODY, NOBODY)
+            user = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
+        output(*user, self.programs / "initdb", "-U", "bench", "-A", "trust", "-E", "UTF8", self.data.name)
+        options = ["-D", self.data.name, "-h", HOST, "-p", port, "-k", ""]
+        super().__init__([*user, self.programs / "postgres", *options])
+
+    def probe(self) -> None:
+        output(self.programs / "pg_isready", "-d", self.url)
+
+    def __exit__(self, *_: object) -> None:
+        # A killed server would leak its shared memory.
+        self.child.send_signal(signal.SIGQUIT)
+        self.child.wait(TIMEOUT)
+        super().__exit__()
+        self.data.cleanup()
 
 
 class Consul(Server):
