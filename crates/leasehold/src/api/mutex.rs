@@ -393,7 +393,7 @@ impl Mutex {
                 }
                 // Local holders used up the time, and the store did not reply in what was left.
                 Err(error) if tolerates(&error) && clock.now() >= wait.deadline => {
-                    return Ok(WaitEnd::Busy(None));
+                    return self.keeper.grace_left().map_or(Ok(WaitEnd::Busy(None)), |_| Err(error));
                 }
                 other => return other,
             }

@@ -304,7 +304,8 @@ impl Store for RingStore {
             }
             all.push(reply);
         }
-        if !lost.is_empty() {
+        // A grace protects a forgotten lease until its end. Its caller relies on the other node too.
+        if !lost.is_empty() && !self.guarantees().has_any_grace() {
             self.release_lost(lost).await;
         }
         all
