@@ -244,7 +244,9 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
     let (name, limit) = (pick(plan.names), RECOVERY + lease * 8);
     let ttl = plan.grace.unwrap_or(leasehold::DEFAULT_TTL);
     let last_call = pick(&crowd.processes()).run(async move |process| {
-        match process.locks.mutex(name).ttl(ttl).lock_for(limit).await {
+        // A TTL that a grace keeps short leaves one request too little time to find its connection silent.
+        let mutex = process.locks.mutex(name).ttl(ttl).wait_for_store(ttl < secs(10));
+        match mutex.lock_for(limit).await {
             Ok(Some(guard)) => drop(checks::Belief::of(&guard, &process.layout).grant()),
             Ok(None) => fail(Violation::Stall, format!("{name} never becomes free")),
             Err(error) => fail(Violation::NeedlessError, format!("after the last fault: {error:?}")),

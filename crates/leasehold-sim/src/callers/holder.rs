@@ -31,6 +31,9 @@ fn choose_length() -> Duration {
     let short = span(plan.latency / 10, plan.storm / if chance(0.1) { 3 } else { 30 });
     let long = match plan.weather {
         Weather::Lasting if chance(0.5) => plan.ttl.mul_f64(1.0 + fastrand::f64()),
+        _ if plan.grace.is_some() && plan.has(Feature::LongHolds) && chance(0.2) => {
+            span(plan.ttl, plan.ttl * 4)
+        }
         _ if plan.has(Feature::LongHolds) && chance(0.3) => span((plan.ttl / 10).min(secs(1)), plan.ttl * 3),
         _ => Duration::ZERO,
     };
@@ -159,6 +162,9 @@ async fn take_over(process: Rc<Process>, handle: Handle, former: Belief, copies:
     match cancellable(mutex.take_over(&handle)).await {
         Some(Ok(guard)) => {
             let belief = Belief::of(&guard, &process.layout);
+            if matches!(process.layout, Layout::Quorum(_)) {
+                checks::cannot_reclaim(belief.id);
+            }
             let (lease, believed) = ((belief.until, elapsed()), belief.inherit(former.token));
             Holding { guard: &guard, believed, lease }.keep_until(sleep(choose_length())).await;
         }

@@ -7,7 +7,7 @@ use leasehold::store::ClaimId;
 use leasehold::{Error, ErrorKind, Loss};
 
 use super::claims::submission;
-use super::{ghosts, grace};
+use super::{forgotten, ghosts, grace};
 use crate::machine::{Machine, Role, elapsed};
 use crate::plan::plan;
 use crate::random::{ms, secs};
@@ -108,10 +108,13 @@ pub(crate) fn check_error(error: &Error, began: Duration) {
 
 /// Fails unless a fault explains why a claim has lost its lock. Its last lease was from `renewed` to `ended`.
 pub(crate) fn check_loss(id: ClaimId, loss: Loss, renewed: Duration, ended: Duration) {
-    if plan().grace.is_some() && loss == Loss::Removed && !ghosts::explains_loss(id) {
+    if ghosts::explains_loss(id) || forgotten::explains_loss(id) {
+        return;
+    }
+    if plan().grace.is_some() && loss == Loss::Removed {
         fail(Violation::NeedlessLoss, format!("{} could not reclaim its lock within its lease", short(id)));
     }
-    if ghosts::explains_loss(id) || submission(id).is_some_and(|it| !it.is_renewed) {
+    if submission(id).is_some_and(|it| !it.is_renewed) {
         return;
     }
     let could_try =

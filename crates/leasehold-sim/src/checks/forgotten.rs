@@ -18,6 +18,7 @@ struct State {
     leases: BTreeMap<(usize, Stem), Duration>,
     /// The holds that were reclaimed after that. A rival may have had the node in between.
     lapsed: BTreeSet<(usize, ClaimId)>,
+    without_reclaims: BTreeSet<Stem>,
 }
 
 thread_local! {
@@ -52,4 +53,15 @@ pub(super) fn granted(node: usize, id: ClaimId) {
 /// Whether a hold was reclaimed too late for anybody to rely on it.
 pub(super) fn has_lapsed(node: usize, id: ClaimId) -> bool {
     STATE.with_borrow(|state| state.lapsed.contains(&(node, id)))
+}
+
+/// Admits that this guard loses its lock if servers forget it.
+pub(crate) fn cannot_reclaim(id: ClaimId) {
+    STATE.with_borrow_mut(|state| state.without_reclaims.insert(stem(id)));
+}
+
+pub(super) fn explains_loss(id: ClaimId) -> bool {
+    STATE.with_borrow(|state| {
+        state.without_reclaims.contains(&stem(id)) && state.leases.keys().any(|it| it.1 == stem(id))
+    })
 }

@@ -306,3 +306,17 @@ fn extension_that_meets_a_break_succeeds_or_reports_the_loss() {
         });
     }
 }
+
+#[test]
+fn extension_succeeds_although_the_idle_lease_for_its_ttl_was_revoked() {
+    scripted(async {
+        let (etcd, [process]) = start().await;
+        let guard = lock(&process).await;
+        let script = process.run(async move |process| {
+            process.locks.mutex("b").ttl(secs(20)).lock().await.unwrap().unlock().await.unwrap();
+            assert_eq!(etcd.revoke_leases(20), 1);
+            assert!(guard.extend(secs(20)).await.unwrap() > secs(19));
+        });
+        script.await;
+    });
+}

@@ -6,6 +6,7 @@ mod consul_model;
 mod etcd;
 mod etcd_model;
 mod failovers;
+mod grace;
 mod jobs;
 mod kubernetes;
 mod kubernetes_model;

@@ -1,4 +1,4 @@
-//! How soon waiters and holders on Redis react. Virtual time can tell a push message from the next refresh, three
+//! How soon waiters and holders react. Virtual time can tell a push message from the next refresh, three
 //! seconds later, however slow the machine is.
 
 use std::fmt::Write as _;
@@ -6,11 +6,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use leasehold::clock::sleep;
+use leasehold::store::Name;
 use leasehold::{Guard, Loss};
 use leasehold_sim::backend::{Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
+use leasehold_sim::stores::consul::Consul;
+use leasehold_sim::stores::etcd::Etcd;
 use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, slot_of};
 use leasehold_sim::{network, scripted};
 
@@ -190,4 +193,57 @@ fn announced_failover_reveals_a_loss_at_once_although_the_old_master_is_silent()
         });
         assert_about(time(recovered).await, Duration::ZERO);
     });
+}
+
+#[test]
+fn waiter_is_served_at_once_by_a_promoted_replica() {
+    scripted(async {
+        let sentinel = Sentinel::start();
+        let layout = add(sentinel.clone());
+        let release = holder(&layout).await;
+        let (_process, served) = waiter(&layout).await;
+        network::take_down(sentinel.shard.master().machine, secs(60));
+        sentinel.promote(1);
+        sentinel.announce();
+        sleep(ms(500)).await;
+        release.await;
+        assert_about(time(served).await, Duration::ZERO);
+    });
+}
+
+/// The waiter retries after 1, 3 and 7 s, and when a lock-delay as long as its own TTL ends.
+#[test]
+fn waiter_on_consul_finds_the_end_of_a_lock_delay() {
+    for (delay, retry) in [(secs(2), secs(3)), (secs(5), secs(7)), (TTL, TTL)] {
+        scripted(async move {
+            let consul = Consul::with_query("");
+            let layout = add(consul.clone());
+            let process = Process::start(layout.clone()).await;
+            let _guard =
+                process.run(async move |it| it.locks.mutex("a").ttl(delay).lock().await.unwrap()).await;
+            let (_process, served) = waiter(&layout).await;
+            consul.destroy_holder(&Name::new("a").unwrap());
+            let took = time(served).await;
+            assert!((retry..retry + AT_ONCE * 4).contains(&took), "{took:?} for {delay:?}");
+        });
+    }
+}
+
+#[test]
+fn waiter_on_etcd_polls_within_eight_seconds_if_its_event_is_lost() {
+    for (is_lost, expected) in [(false, Duration::ZERO..AT_ONCE), (true, secs(3)..secs(8) + AT_ONCE)] {
+        scripted(async move {
+            let etcd = Etcd::with_members(1);
+            let layout = add(etcd.clone());
+            let release = holder(&layout).await;
+            let (_process, served) = waiter(&layout).await;
+            sleep(ms(500)).await;
+            if is_lost {
+                etcd.mute_watches();
+            }
+            release.await;
+            let took = time(served).await;
+            assert!(expected.contains(&took), "{took:?}");
+        });
+    }
 }

@@ -14,13 +14,14 @@ use leasehold_sim::plan::Feature;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::secs;
 use leasehold_sim::scheduler::Executor;
-use leasehold_sim::stores::STORES;
 use leasehold_sim::stores::redis::recording::{Call, Key, record};
 use leasehold_sim::stores::redis::{Cluster, Redis};
-use leasehold_sim::{plan_of, scripted, simulate};
+use leasehold_sim::stores::{STORES, StoreKind};
+use leasehold_sim::{plan_of, scripted, scripted_with_grace, simulate};
 
-/// Gives a script the recorded time and subscribers. That time is decades ahead, so no key expires by itself.
+/// Gives a script the recorded time, subscribers and `INFO`. That time is decades ahead, so no key expires.
 const PREFIX: &str = "
+local sim_info = table.remove(ARGV)
 local sim_channels, sim_us, sim_real = table.remove(ARGV), tonumber(table.remove(ARGV)), redis
 local redis = {sha1hex = sim_real.sha1hex, error_reply = sim_real.error_reply,
   acl_check_cmd = sim_real.acl_check_cmd}
@@ -36,6 +37,7 @@ for _, name in ipairs({'call', 'pcall'}) do
     local a = {...}
     if verb == 'TIME' then return {text(math.floor(sim_us / 1e6)), text(sim_us % 1e6)} end
     if verb == 'PUBLISH' or verb == 'SPUBLISH' then return listeners(a[1]) end
+    if verb == 'INFO' then return sim_info end
     if verb == 'PUBSUB' then return {a[2], listeners(a[2])} end
     if verb == 'PTTL' then
       local at = run('PEXPIRETIME', a[1])
@@ -119,7 +121,8 @@ impl Replayer {
     fn replay(&mut self, call: &Call) -> Option<String> {
         self.load(&call.before);
         let script = [PREFIX.as_bytes(), &call.source].concat();
-        let setting = vec![call.micros.to_string().into(), call.channels.join(&b' ')];
+        let setting =
+            vec![call.micros.to_string().into(), call.channels.join(&b' '), call.info.clone().into()];
         self.ask(&["CONFIG", "SET", "maxmemory", if call.is_full { "1" } else { "0" }]);
         let real =
             without_origin(self.ask(&[vec!["EVAL".into(), script], call.words.clone(), setting].concat()));
@@ -180,9 +183,30 @@ fn tour() {
     });
 }
 
+fn tour_of_a_grace() {
+    scripted_with_grace(secs(9), async {
+        let redis = Redis::start();
+        let process = Process::start(add(redis.clone())).await;
+        let visit = process.run(async move |process| {
+            let mut guards = Vec::new();
+            for (name, mode) in [("a", Mode::Exclusive), ("b", Mode::Shared), ("b", Mode::Shared)] {
+                guards.push(process.locks.mutex(name).mode(mode).ttl(secs(9)).lock().await.unwrap());
+            }
+            redis.flush();
+            assert!(process.locks.mutex("a").ttl(secs(9)).lock_for(secs(12)).await.unwrap().is_none());
+            for guard in guards {
+                guard.unlock().await.unwrap();
+            }
+        });
+        visit.await;
+    });
+}
+
 fn seeds(store: &str, count: u64) {
     let store = STORES.iter().find(|it| it.name == store).unwrap();
-    (0..count).for_each(|seed| drop(simulate(store, seed)));
+    // Seeds with a grace are several times as long.
+    let store = StoreKind { grace_share: 0.0, ..*store };
+    (0..count).for_each(|seed| drop(simulate(&store, seed)));
 }
 
 #[test]
@@ -191,12 +215,16 @@ fn stand_in_runs_every_script_like_a_real_server() {
     let server = RedisServer::start();
     let calls = record(|| {
         tour();
+        tour_of_a_grace();
         seeds("redis", 12);
         seeds("redis-quorum", 2);
         seeds("cluster", 3);
     });
     let names: BTreeSet<_> = calls.iter().map(|call| call.name).collect();
-    let all = ["acquire", "announce", "index", "inspect", "refresh", "release", "renew", "reserve", "revoke"];
+    let all = [
+        "acquire", "announce", "grace", "index", "inspect", "reclaim", "refresh", "release", "renew",
+        "reserve", "revoke",
+    ];
     assert_eq!(names, BTreeSet::from(all));
     let mut replayer = Replayer::new(&server);
     for call in &calls {

@@ -18,6 +18,11 @@ const GET: &str = "return redis.call('GET', KEYS[1])";
 const SET: &str = "return redis.call('SET', KEYS[1], 'v')";
 /// Reads a key that it has not declared.
 const GET_OTHER: &str = "return redis.call('GET', ARGV[1])";
+/// What a grace period reads from `INFO`.
+const HISTORY: &str = "
+local info, calls = redis.call('INFO', 'replication'), redis.call('INFO', 'commandstats')
+return {info:match('role:(%a+)'), #info:match('master_replid:(%x+)'), info:find('master_replid2:0+%s') and 1 or 0,
+  calls:find('cmdstat_info:') and 1 or 0, (calls:find('cmdstat_slaveof:') or calls:find('_replicaof:')) and 1 or 0}";
 
 /// A connection to a stand-in, and one to the real server in the same position.
 struct Twin {
@@ -144,9 +149,15 @@ fn sentinel_stand_in_replies_like_a_real_deployment() {
         assert_eq!(real.servers[0].cli(&["CONFIG", "SET", "maxmemory", "0"]), "OK");
 
         listener.check(&["SUBSCRIBE", "+switch-master"], "subscribe").await;
-        ours.promote(real.fail_over());
+        master.check(&["EVAL", HISTORY, "0"], "master\n40\n1\n1\n0").await;
+        master.check(&["WAIT", "2", "20000"], "2").await;
+        let promoted = real.fail_over();
+        ours.promote(promoted);
         ours.announce();
         listener.check_message("message\n+switch-master\nmymaster 127.0.0.1 1 ").await;
+        // The sentinels have closed its connections.
+        twins[promoted].real = real.servers[promoted].connect();
+        twins[promoted].check(&["EVAL", HISTORY, "0"], "master\n40\n0\n1\n1").await;
     });
 }
 

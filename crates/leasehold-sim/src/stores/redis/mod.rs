@@ -92,7 +92,8 @@ impl Redis {
 
     /// Loses data in one of the ways that a grace covers, often without any delay.
     async fn forget(&self, outage: Duration) {
-        let outage = pick(&[Duration::ZERO, outage]);
+        // On a quorum, a holder can outlive its lease on this node.
+        let outage = pick(&[Duration::ZERO, Duration::ZERO, outage, plan().ttl]);
         match plan().server_fault(3) {
             0 => return self.flush(),
             1 => self.restart_from(Snapshot::default(), outage),
