@@ -219,7 +219,10 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
     };
     // A lease may have been extended to twice the TTL.
     let lease = operator.store.guarantees().free_after(plan.ttl * 2);
-    let healed = elapsed().max(plan.holds_end()) + plan.grace.unwrap_or_default();
+    // A server may stay down for a TTL before its grace. A changing ring meets those of its nodes in turn.
+    let graces = if matches!(operator.layout, Layout::Ring(..)) { 2 } else { 1 };
+    let refusals = plan.grace.map_or(Duration::ZERO, |grace| plan.ttl + grace * graces);
+    let healed = elapsed().max(plan.holds_end()) + refusals;
     while !crowd.unfinished().is_empty() {
         if elapsed() > healed + RECOVERY + if leases_remain() { lease * 8 } else { Duration::ZERO } {
             let (callers, waited) = (crowd.unfinished(), elapsed().saturating_sub(healed));

@@ -16,7 +16,7 @@ use super::{forgotten, ghosts, tokens};
 use crate::backend::{Hold, Layout, backends};
 use crate::machine::{Machine, elapsed};
 use crate::plan::plan;
-use crate::report::{self, Violation, fail, short};
+use crate::report::{Violation, fail, short};
 use crate::trace;
 
 /// A grant as its caller sees it.
@@ -146,7 +146,7 @@ impl Belief {
         let machine = Machine::current();
         let left = self.until.since(machine.now().boot);
         trace!("HOLDS {} {} {:?} {} for {left:?}", self.name, short(self.id), self.mode, self.token);
-        report::update(|report| report.grants += 1);
+        super::count_grant();
         let reliance = Reliance { belief: self, machine };
         let is_sound = reliance.is_live() && reliance.is_sound();
         if is_sound {

@@ -60,9 +60,12 @@ pub(super) fn met_obstacle(name: &Name) {
     STATE.with_borrow_mut(|state| state.obstacles.insert((Machine::current(), name.clone()), elapsed()));
 }
 
-pub(super) fn count_grant() {
+pub(crate) fn count_grant() {
     let has_had_grace = STATE.with_borrow(|state| !state.refusals.is_empty());
-    report::update(|report| report.grants_after_grace += u64::from(has_had_grace));
+    report::update(|report| {
+        report.grants += 1;
+        report.grants_after_grace += u64::from(has_had_grace);
+    });
 }
 
 /// Whether the current process knows of a grace that lasted until this time.

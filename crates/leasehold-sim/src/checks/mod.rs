@@ -22,8 +22,8 @@ pub(crate) use causes::{Trouble, check_error, check_loss, rejecting, trouble, tr
 pub(crate) use claims::{claims_on, was_told_of_loss};
 pub(crate) use forgotten::cannot_reclaim;
 pub use ghosts::{done_breaking, losing_holds, reclaiming};
-pub(crate) use grace::check_busy;
 pub use grace::may_start_grace;
+pub(crate) use grace::{check_busy, count_grant};
 pub(crate) use leaks::{
     excuse_after_failover, has_leftovers, migrating_until, nothing_released_is_back, remaining_hold,
 };

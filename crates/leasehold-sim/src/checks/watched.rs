@@ -59,7 +59,6 @@ impl Watched {
                 forgotten::granted(*node, claim.id);
             }
             (Level::Node(_), _) => grace::met_obstacle(&claim.name),
-            (Level::Process(_), Acquired::Granted(_)) => grace::count_grant(),
             (Level::Process(_), _) => {}
         }
     }

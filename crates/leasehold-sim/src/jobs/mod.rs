@@ -20,7 +20,7 @@ use crate::random::{chance, ms, pick, secs, span};
 use crate::report::{self, Report, Violation, fail};
 use crate::run::{disturb_servers, plan_of, run};
 use crate::stores::StoreKind;
-use crate::{network, trace};
+use crate::{checks, network, trace};
 
 const NAME: &str = "a";
 /// Its window of 3 s covers the skew, the jitter and the lateness together.
@@ -121,7 +121,7 @@ async fn call(job: &Job, process: &Process, tick: u32) {
     let mutex = if waits { mutex.wait_for_store(true) } else { mutex.max_wait(Duration::ZERO) };
     let outcome = mutex.run_once(&job.schedule, async |guard| {
         trace!("starts tick {tick}");
-        report::update(|report| report.grants += 1);
+        checks::count_grant();
         job.calls.borrow_mut()[index].started = Some(elapsed());
         job.calls.borrow_mut()[index].token = Some(guard.fencing_token());
         sleep(job.longest_run.mul_f64(fastrand::f64())).await;
