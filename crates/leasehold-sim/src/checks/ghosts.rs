@@ -101,7 +101,9 @@ fn add_usurper(node: usize, hold: &Hold) {
 pub fn reclaiming<T>(id: ClaimId, request: impl FnOnce() -> T) -> T {
     let (before, output) = (all_holds(), request());
     if is_usurper(id) {
-        lost_of(before).iter().for_each(|(node, _, hold)| add_usurper(*node, hold));
+        for (node, _, hold) in lost_of(before) {
+            add_usurper(node, &hold);
+        }
         return output;
     }
     for (node, _, hold) in all_holds() {

@@ -220,3 +220,43 @@ fn replaced_master_renews_nothing_if_all_replicas_must_acknowledge() {
         script.await;
     });
 }
+
+#[test]
+fn release_hands_nothing_off_during_the_grace() {
+    on_nodes(async |[redis], process| {
+        let guard = lock(&process).await;
+        let release = async {
+            sleep(ms(100)).await;
+            redis.restart_from(redis.snapshot(), Duration::ZERO);
+            sleep(secs(1)).await;
+            assert_eq!(redis.waiters(&name()).len(), 1);
+            guard.unlock().await.unwrap();
+            assert_eq!(redis.holds(&name()), []);
+        };
+        let (next, ()) = join(lock(&process), release).await;
+        assert_eq!(next.status(), Status::Held);
+    });
+}
+
+#[test]
+fn failover_and_back_starts_a_grace() {
+    scripted_with_grace(GRACE, async {
+        let group = Sentinel::start();
+        group.awaits_replicas.set(false);
+        let process = Process::start(add(group.clone())).await;
+        let script = process.run(async move |process| {
+            lock(&process).await.unlock().await.unwrap();
+            group.shard.synchronise();
+            group.shard.stall_replication();
+            let guard = lock(&process).await;
+            for number in [1, 0] {
+                group.promote(number);
+                group.demote();
+            }
+            assert_eq!(group.holds(&name()), []);
+            assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+            guard.extend(GRACE).await.unwrap();
+        });
+        script.await;
+    });
+}
