@@ -56,6 +56,14 @@ pub(super) fn answered(node: usize, name: &Name, sent: Duration, left: Duration)
     }
 }
 
+/// Notes a grace that the current process has learnt of by reading a lock.
+pub(super) fn shown(left: Duration) {
+    STATE.with_borrow_mut(|state| {
+        let (_, end) = state.refusals.entry(Machine::current()).or_default();
+        *end = (*end).max(elapsed() + left);
+    });
+}
+
 pub(super) fn met_obstacle(name: &Name) {
     STATE.with_borrow_mut(|state| state.obstacles.insert((Machine::current(), name.clone()), elapsed()));
 }

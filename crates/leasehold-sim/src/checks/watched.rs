@@ -150,7 +150,9 @@ impl Store for Watched {
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.store.inspect(query).await
+        let page = self.store.inspect(query).await?;
+        page.items.iter().filter_map(|view| view.grace_left).for_each(grace::shown);
+        Ok(page)
     }
 
     async fn revalidation_needed(&self) {

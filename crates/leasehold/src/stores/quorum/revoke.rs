@@ -185,7 +185,8 @@ fn revoke_at(node: &Arc<Node>, seen: Seen, held: &Held, by: &Claim) -> Call<Resu
             Seen::Mine | Seen::Other(_) => node.revoke(&held, &by).await,
         };
         if matches!(reply, Ok(Revoked::Revoked(_))) {
-            let tombstone = Held { suspect: true, ..held };
+            // A late request may just have queued the claim behind its revoker.
+            let tombstone = Held { suspect: true, waiting: true, ..held };
             if node.release(&tombstone).await.is_err() {
                 node.defer_release(tombstone, clock::now().plus(TOMBSTONE_RETRY_WINDOW), Arc::default());
             }
