@@ -260,3 +260,17 @@ fn failover_and_back_starts_a_grace() {
         script.await;
     });
 }
+
+#[test]
+fn break_on_a_quorum_reports_the_grace() {
+    on_nodes::<3>(async |nodes, process| {
+        let guard = lock(&process).await;
+        for node in &nodes {
+            node.flush();
+        }
+        sleep(GRACE / 2).await;
+        let error = process.locks.break_lock("a", guard.fencing_token(), "a test", GRACE).await.unwrap_err();
+        assert!(error.grace_left().is_some(), "{error}");
+        guard.extend(GRACE).await.unwrap();
+    });
+}

@@ -8,6 +8,7 @@ use crate::types::Mode;
 
 /// What a server stores about its grace period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Period<I> {
     /// Changes whenever the server may have forgotten a hold.
     pub incarnation: I,
@@ -46,6 +47,7 @@ impl<I: PartialEq> Period<I> {
 
 /// What a server does with a reclaim that arrives during the grace, and has no tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum Verdict {
     /// The hold is superseded.
     Refuse,

@@ -4,6 +4,7 @@
 //! [`schema_sql`]. Each request is one statement, so no transaction ever waits for a client.
 
 mod batch;
+mod conditions;
 mod config;
 mod connection;
 mod diagnose;
@@ -16,6 +17,7 @@ mod guarantees;
 mod heartbeat;
 mod list;
 mod listener;
+mod reclaim;
 mod renew;
 mod request;
 mod rows;

@@ -8,9 +8,9 @@ use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
+use super::conditions::Conditions;
 use super::connection::{Connection, Connector, Param};
 use super::error::sqlstate;
-use super::grace::Conditions;
 use super::schema::{self, Installed, Surroundings};
 use super::shedlock::Candidates;
 use super::waiting::Waiters;

@@ -86,6 +86,8 @@ struct RevokeTally {
     not_held: usize,
     by_other: usize,
     failed: Vec<String>,
+    /// The refusals of the nodes that are in a grace period.
+    in_grace: Vec<Error>,
 }
 
 impl RevokeTally {
@@ -94,6 +96,7 @@ impl RevokeTally {
             Ok(Revoked::Revoked(left)) => self.left.push(left),
             Ok(Revoked::NotHeld) => self.not_held += 1,
             Ok(Revoked::HeldByOther) => self.by_other += 1,
+            Err(error) if error.grace_left().is_some() => self.in_grace.push(error),
             Err(error) => self.failed.push(format!("{}: {error}", node.location())),
         }
     }
@@ -107,6 +110,10 @@ impl RevokeTally {
             // The lock changed hands after the inspection, and nothing was modified.
             let is_other = self.by_other > self.not_held;
             return Ok(if is_other { Revoked::HeldByOther } else { Revoked::NotHeld });
+        }
+        if let Some(error) = self.in_grace.first().cloned() {
+            let is_unchanged = self.not_held + self.by_other + self.in_grace.len() == asked;
+            return Err(if is_unchanged { error } else { error.into_unknown() });
         }
         let message = format!(
             "the lock was revoked on {} of {asked} nodes, {majority} are needed; {}",

@@ -1,0 +1,49 @@
+//! Reclaims holds during a grace period.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::PostgresStore;
+use super::request::Request;
+use super::rows::{Reply, column, micros};
+use super::shared::Access;
+use crate::store::grace::{Reclaim, Reclaimer, marked};
+use crate::store::ledger::Ledger;
+use crate::types::{Claim, Result};
+
+impl PostgresStore {
+    /// A claim with its record as it is stored.
+    pub(super) fn stored<'a>(&self, claim: &'a Claim) -> Cow<'a, Claim> {
+        if self.guarantees.grace.is_none() || claim.name.is_note() {
+            return Cow::Borrowed(claim);
+        }
+        Cow::Owned(claim.clone().with_record(marked(&claim.record).into()))
+    }
+}
+
+#[async_trait]
+impl Reclaimer for PostgresStore {
+    fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    async fn grace_left(&self) -> Result<Duration> {
+        let Some(length) = self.guarantees.grace else { return Ok(Duration::ZERO) };
+        let rows = self.shared.call(Access::Update, &format!("grace_left({})", micros(length)), &[]).await?;
+        let left = rows.first().map_or(Ok(0), |row| column::<i64>(row, "grace_left"))?;
+        Ok(Duration::from_micros(left.max(0).unsigned_abs()))
+    }
+
+    async fn send(&self, Reclaim { claim, token }: &Reclaim) -> Result<Option<Duration>> {
+        if self.guarantees.grace.is_none() {
+            return Ok(None);
+        }
+        match self.batcher.submit(Request::reclaim(&self.stored(claim), *token)).await {
+            Ok(Reply::Reclaimed(left)) => Ok(Some(left)),
+            Ok(Reply::NotHeld) => Ok(None),
+            other => Err(self.failure(other, &claim.name)),
+        }
+    }
+}
