@@ -250,7 +250,8 @@ mod tests {
             let left: Vec<Duration> = left.iter().map(|seconds| Duration::from_secs(*seconds)).collect();
             let asked = left.len() + not_held + by_other + failed;
             let failed = vec![String::from("timed out"); failed];
-            RevokeTally { left, not_held, by_other, failed }.verdict(asked, 3, 10 * second, second)
+            let tally = RevokeTally { left, not_held, by_other, failed, in_grace: Vec::new() };
+            tally.verdict(asked, 3, 10 * second, second)
         };
         let Ok(Revoked::Revoked(left)) = verdict(&[5, 9, 7, 6], 0, 1, 0) else { panic!("not revoked") };
         assert!(
