@@ -262,7 +262,8 @@ struct PendingClaim<'a> {
     reported: Option<(Option<u64>, Option<ClaimId>)>,
     /// Set once a claim with an owner is queued.
     detector: Option<DeadlockDetector>,
-    /// How far the policy has been read, and the next step. Survives resubmissions.
+    /// How far the policy has been read, and the next step. Set once the claim is queued, and survives
+    /// resubmissions.
     policy: Option<(Instant, Duration)>,
 }
 
@@ -373,6 +374,11 @@ impl<'a> PendingClaim<'a> {
                     self.too_slow()
                 }
                 Ok(reply) => return Ok((reply, sent)),
+                // A changing ring has given up one node because the other is down. A new id would queue for
+                // the first again, and the waiters would pass it around without ever seeing the outage.
+                Err(error) if error.needs_new_claim() && self.is_outage_after_queueing(&error) => {
+                    return Err(self.start_over(error).await?);
+                }
                 Err(error) if error.needs_new_claim() => self.start_over(error).await?,
                 Err(error) if error.kind() == ErrorKind::Unknown => error.for_name(&self.claim.name),
                 // A read, or the request for a session, has met a dead connection. The next is a new one.
@@ -383,6 +389,10 @@ impl<'a> PendingClaim<'a> {
                 return Err(error);
             }
         }
+    }
+
+    fn is_outage_after_queueing(&self, error: &Error) -> bool {
+        error.kind() == ErrorKind::Unavailable && self.policy.is_some()
     }
 
     /// Takes a new id because of `error`, and returns what to report if that does not help.
