@@ -10,6 +10,7 @@ mod grace;
 mod jobs;
 mod kubernetes;
 mod kubernetes_model;
+mod outages;
 mod postgres;
 mod promptness;
 mod redis_replay;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
@@ -92,12 +92,19 @@ pub(super) struct Node {
     unsupported: OnceLock<Error>,
     opening: tokio::sync::Mutex<()>,
     in_service: AtomicBool,
+    /// The numbers of the latest call, and of the latest one that the node has answered.
+    called: AtomicU64,
+    answered: AtomicU64,
     recovery: Mutex<Recovery>,
     /// Notified when the node is set aside or returns to service.
     pub(super) changed: Notify,
     /// Shared by all nodes, and notified when held locks must be revalidated.
     revalidate: Arc<Notify>,
 }
+
+/// The place of a call among all calls to its node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CallNumber(u64);
 
 /// What it takes to bring a node back into service.
 #[derive(Debug, Default)]
@@ -124,6 +131,8 @@ impl Node {
             unsupported: OnceLock::new(),
             opening: tokio::sync::Mutex::new(()),
             in_service: AtomicBool::new(true),
+            called: AtomicU64::new(0),
+            answered: AtomicU64::new(0),
             recovery: Mutex::default(),
             changed: Notify::new(),
             revalidate,
@@ -203,57 +212,74 @@ impl Node {
     }
 
     pub(super) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
-        self.track_health(async { self.store().await?.acquire(claim).await }.await)
+        self.track_health(self.begin_call(), async { self.store().await?.acquire(claim).await }.await)
     }
 
     pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
-        self.track_health(async { self.store().await?.release(held).await }.await)
+        self.track_health(self.begin_call(), async { self.store().await?.release(held).await }.await)
     }
 
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.track_health(async { self.store().await?.revoke(held, by).await }.await)
+        self.track_health(self.begin_call(), async { self.store().await?.revoke(held, by).await }.await)
     }
 
     pub(super) async fn inspect(self: &Arc<Self>, query: &Query) -> Result<Page<LockView>> {
-        self.track_health(async { self.store().await?.inspect(query).await }.await)
+        self.track_health(self.begin_call(), async { self.store().await?.inspect(query).await }.await)
     }
 
     pub(super) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
+        let call = self.begin_call();
         let replies = match self.store().await {
             Ok(store) => store.renew(held).await,
             Err(error) => vec![Err(error); held.len()],
         };
         let failed = replies.iter().all(|reply| matches!(reply, Err(error) if error.is_transient()));
-        self.update_health(replies.first().filter(|_| failed).and_then(|reply| reply.as_ref().err()));
+        self.update_health(call, replies.first().filter(|_| failed).and_then(|reply| reply.as_ref().err()));
         replies
     }
 
+    pub(super) fn begin_call(&self) -> CallNumber {
+        CallNumber(self.called.fetch_add(1, Ordering::Relaxed) + 1)
+    }
+
     /// Updates the node's health from the result of a call, and passes the result on.
-    pub(super) fn track_health<T>(self: &Arc<Self>, result: Result<T>) -> Result<T> {
-        self.update_health(result.as_ref().err());
+    pub(super) fn track_health<T>(self: &Arc<Self>, call: CallNumber, result: Result<T>) -> Result<T> {
+        self.update_health(call, result.as_ref().err());
         result
     }
 
     /// Sets the node aside after a transient error or a failure to open. Any other result returns it to
     /// service.
-    fn update_health(self: &Arc<Self>, error: Option<&Error>) {
+    fn update_health(self: &Arc<Self>, call: CallNumber, error: Option<&Error>) {
         match error {
             Some(error) if error.needs_new_claim() => {}
             // During its grace, a node must get the renewals that reclaim.
             Some(error)
                 if error.is_transient() && error.grace_left().is_none() || self.opened().is_none() =>
             {
-                self.set_aside(&error.to_string());
+                self.record_failure(call, &error.to_string());
             }
-            _ if !self.is_in_service() => {
-                self.return_to_service();
-                // The node is asked again from now on, so its releases cannot wait for the next probe.
-                let node = self.clone();
-                spawn_boxed(&self.runtime, async move {
-                    node.flush_backlog().await;
-                });
-            }
-            _ => {}
+            _ => self.record_answer(call),
+        }
+    }
+
+    fn record_answer(self: &Arc<Self>, call: CallNumber) {
+        self.answered.fetch_max(call.0, Ordering::Relaxed);
+        if !self.is_in_service() {
+            self.return_to_service();
+            // The node is asked again from now on, so its releases cannot wait for the next probe.
+            let node = self.clone();
+            spawn_boxed(&self.runtime, async move {
+                node.flush_backlog().await;
+            });
+        }
+    }
+
+    /// Sets the node aside, unless it has answered a later call. A future that was not polled for a while
+    /// reports the failure of an outage that is long over.
+    pub(super) fn record_failure(self: &Arc<Self>, call: CallNumber, reason: &str) {
+        if self.answered.load(Ordering::Relaxed) < call.0 {
+            self.set_aside(reason);
         }
     }
 
@@ -295,13 +321,17 @@ impl Node {
 
     /// Returns whether the node responds.
     async fn probe(self: &Arc<Self>) -> bool {
+        let call = self.begin_call();
         let work = async {
             let name = Name::new("quorum probe")?;
             self.store().await?.inspect(&Query::One(name)).await
         };
         let timeout = if self.opened().is_some() { PROBE_TIMEOUT } else { OPEN_TIMEOUT };
         match clock::timeout_at(clock::now().plus(timeout), work).await {
-            Some(Ok(_)) => true,
+            Some(Ok(_)) => {
+                self.answered.fetch_max(call.0, Ordering::Relaxed);
+                true
+            }
             // A permanent error from an open store is still a response.
             Some(Err(error)) => {
                 self.recovery().reason = error.to_string();

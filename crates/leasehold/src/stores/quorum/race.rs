@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::node::Node;
+use super::node::{CallNumber, Node};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 
@@ -18,6 +18,7 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// A call to one node.
 pub(super) struct Call<T> {
     node: Arc<Node>,
+    number: CallNumber,
     work: Pin<Box<dyn Future<Output = T> + Send>>,
     /// Whether the node is set aside if the call is slow.
     is_timed: bool,
@@ -33,7 +34,7 @@ impl<T> Call<T> {
     }
 
     pub(super) fn new(node: &Arc<Node>, work: impl Future<Output = T> + Send + 'static) -> Self {
-        Self { node: node.clone(), work: Box::pin(work), is_timed: true }
+        Self { node: node.clone(), number: node.begin_call(), work: Box::pin(work), is_timed: true }
     }
 
     /// For work that first waits for another call, so that its duration says nothing about the node.
@@ -93,7 +94,7 @@ impl<T: Send + 'static> Drop for Race<T> {
         spawn_boxed(&self.runtime, async move {
             if clock::timeout_at(slow_at, finish(&mut calls)).await.is_none() {
                 for call in calls.iter().filter(|call| call.is_timed) {
-                    call.node.set_aside("timed out");
+                    call.node.record_failure(call.number, "timed out");
                 }
                 let end = clock::now().plus(BACKGROUND_TIMEOUT);
                 let _ = clock::timeout_at(end, finish(&mut calls)).await;

@@ -92,7 +92,9 @@ impl Quorum {
     /// Opens at least a majority of the nodes, plus any that follow within `grace`.
     pub(super) async fn open_nodes(self: &Arc<Self>, grace: Duration) -> Result<()> {
         let open = |node: &Arc<Node>| {
-            Call::with(node, |node| async move { node.track_health(node.store().await.map(drop)) })
+            Call::with(node, |node| async move {
+                node.track_health(node.begin_call(), node.store().await.map(drop))
+            })
         };
         let calls = self.nodes.iter().map(open).collect();
         let mut deadline = clock::now().plus(OPEN_TIMEOUT);

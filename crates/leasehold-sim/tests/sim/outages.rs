@@ -1,0 +1,109 @@
+//! Stores of several nodes, one of which is down, was down, or gets a request late.
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
+use leasehold::admin::Query;
+use leasehold::clock::host::Branch;
+use leasehold::clock::sleep;
+use leasehold::store::{Acquired, Name};
+use leasehold::stores::quorum::QuorumStore;
+use leasehold::{Broken, ErrorKind};
+use leasehold_sim::backend::{Backend as _, Layout, add};
+use leasehold_sim::machine::elapsed;
+use leasehold_sim::network::Direction::Up;
+use leasehold_sim::network::Fate::{Lost, Slow};
+use leasehold_sim::network::{self, script};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scripted;
+use leasehold_sim::stores::redis::Redis;
+
+use crate::claims::{claim, nodes, on, quorum, take};
+
+#[test]
+fn waiters_pause_and_give_up_while_the_new_node_of_a_changing_ring_is_down() {
+    const TTL: Duration = secs(30);
+    let report = scripted(async {
+        let [_, new] = nodes();
+        on(Layout::ring(Layout::Node(0), Layout::Node(1)), async move |process| {
+            let mutex = process.locks.mutex("a").ttl(TTL);
+            let guard = mutex.lock().await.unwrap();
+            let waiters = join_all([(); 4].map(|()| mutex.lock_for(TTL * 4)));
+            let outage = async {
+                sleep(secs(1)).await;
+                network::take_down(new.machine, TTL * 10);
+                guard.unlock().await.unwrap_err();
+            };
+            for end in Box::pin(join(waiters, outage)).await.0 {
+                assert_eq!(end.unwrap_err().kind(), ErrorKind::Unavailable);
+            }
+            assert!(elapsed() > TTL, "they gave up after {:?}", elapsed());
+        })
+        .await;
+    });
+    let rounds = report.branches[&Branch::BackOut];
+    assert!(rounds < 1000, "the old node was taken {rounds} times");
+}
+
+#[test]
+fn failure_that_is_read_late_sets_no_node_of_a_quorum_aside() {
+    for is_dropped in [false, true] {
+        scripted(async move {
+            let nodes = nodes::<3>();
+            on(quorum(0), async move |process| {
+                let query = Query::One(Name::new("a").unwrap());
+                script(nodes[0].machine, [if is_dropped { Slow(secs(60)) } else { Lost }]);
+                let mut neglected = process.store.inspect(&query);
+                assert!((&mut neglected).now_or_never().is_none());
+                sleep(ms(300)).await;
+                take(&*process.store, &claim("a", secs(30))).await;
+                sleep(ms(300)).await;
+                if is_dropped {
+                    drop(neglected);
+                } else {
+                    neglected.await.unwrap();
+                }
+                sleep(ms(10)).await;
+                assert_eq!(process.locks.store::<QuorumStore>().unwrap().set_aside().len(), 0);
+            })
+            .await;
+        });
+    }
+}
+
+#[test]
+fn break_on_a_quorum_removes_a_late_request_from_the_queue() {
+    scripted(async {
+        let nodes = [(); 3].map(|()| Redis::start());
+        let layout = Layout::Quorum(nodes.clone().map(|node| add(node)).into());
+        let (holder, straggler) =
+            (Process::start(layout.clone()).await, Process::start(Layout::Node(0)).await);
+        on(layout, async move |operator| {
+            let broken = claim("a", secs(30));
+            let token = take(&*holder.store, &broken).await.token.unwrap();
+            sleep(ms(20)).await;
+            let late_request = async {
+                while nodes[0].holds(&broken.name)[0].id == broken.id {
+                    sleep(Duration::from_micros(20)).await;
+                }
+                // It arrives between the revocation and its tombstone.
+                let gates = network::connections(operator.machine);
+                for gate in &gates {
+                    gate.hold(Up);
+                }
+                let reply = straggler.store.acquire(&broken.clone().with_queue(true)).await;
+                assert!(matches!(reply, Ok(Acquired::Queued(_))), "{reply:?}");
+                for gate in &gates {
+                    gate.open(Up);
+                }
+            };
+            let breaking = operator.locks.break_lock("a", token, "a test", secs(30));
+            let outcome = Box::pin(join(breaking, late_request)).await.0.unwrap();
+            assert!(matches!(outcome, Broken::Broken { .. }), "{outcome:?}");
+            assert_eq!(nodes[0].waiters(&broken.name), []);
+        })
+        .await;
+    });
+}
