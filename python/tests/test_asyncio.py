@@ -139,7 +139,7 @@ def test_cancelled_leader_hands_over_and_a_lost_one_campaigns_again(locks, serve
 
     @run
     async def _():
-        one, other = locks.election(name, ttl=2), locks.election(name)
+        one, other = locks.election(name), locks.election(name)
         first = asyncio.create_task(one.run_async(lead))
         token = await terms.get()
         server.delete(name)

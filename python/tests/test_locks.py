@@ -56,7 +56,7 @@ def test_semaphore_and_read_write_lock(locks, name):
 
 
 def test_loss_is_reported_and_does_not_hide_the_error_of_the_body(locks, server, name, caplog):
-    with pytest.raises(LockLost, match=name), locks.mutex(name, ttl=3) as held:
+    with pytest.raises(LockLost, match=name), locks.mutex(name) as held:
         assert not held.wait_lost(0)
         server.delete(name)
         assert held.wait_lost(TIMEOUT) and held.status == "lost"

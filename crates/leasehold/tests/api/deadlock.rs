@@ -12,8 +12,10 @@ use leasehold::{
     Ticket, clock,
 };
 
-use crate::common::{locks_over, ms, secs, spawn_lock, started, until_true};
+use crate::common::{in_time, locks_over, ms, secs, spawn_lock, started, until_true};
+use crate::support::faults::assert_never_waits_for;
 use crate::support::hooked::{Hooked, Hooks};
+use crate::support::redis::current_thread;
 
 /// Runs before each read, with the number of earlier reads.
 type BeforeRead = Box<dyn FnMut(usize) -> Read + Send>;
@@ -183,16 +185,19 @@ async fn failed_check_is_retried_without_losing_the_queue_position() {
     assert_eq!(announced, 2, "once before each check");
 }
 
-#[tokio::test]
-async fn hanging_check_does_not_delay_the_grant() {
-    let (_inner, store, locks) = Spy::with(|_| Read::Hangs);
-    let guard = locks.mutex("x").owner(&Owner::new("other")).lock().await.unwrap();
-    let mutex = locks.mutex("x").owner(&me()).deadlock_after(ms(10));
-    let waiter = spawn_lock(mutex);
-    until_true("the check starts", || store.calls().len() >= 2).await;
-    guard.unlock().await.unwrap();
-    let outcome = clock::timeout_at(clock::now().plus(secs(5)), waiter).await;
-    drop(outcome.expect("the hand-off is immediate").unwrap().unwrap());
+#[test]
+fn hanging_check_does_not_delay_the_grant() {
+    let runtime = current_thread();
+    assert_never_waits_for("the timeout of the check", secs(10), || {
+        runtime.block_on(async {
+            let (_inner, store, locks) = Spy::with(|_| Read::Hangs);
+            let guard = locks.mutex("x").owner(&Owner::new("other")).lock().await.unwrap();
+            let waiter = spawn_lock(locks.mutex("x").owner(&me()).deadlock_after(ms(10)));
+            until_true("the check starts", || store.calls().len() >= 2).await;
+            guard.unlock().await.unwrap();
+            drop(in_time("the grant", waiter).await.unwrap().unwrap());
+        });
+    });
 }
 
 #[tokio::test]

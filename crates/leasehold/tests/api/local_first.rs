@@ -10,7 +10,7 @@ use leasehold::{
 };
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{in_time, memory, ms, started, until, until_true};
+use crate::common::{in_time, memory, ms, started, until};
 use crate::support::yielding::{Yielding, drop_after};
 
 fn local(locks: &Locks, max: u32) -> Mutex {
@@ -331,15 +331,17 @@ async fn lost_lock_is_not_handed_off() {
 
 #[tokio::test]
 async fn unsure_lock_is_released_to_the_store() {
-    let (store, locks) = memory();
+    let world = World::new();
+    let (store, locks) = (world.store(), world.locks());
     let mutex = local(&locks, 9).ttl(ms(2_000));
     let guard = mutex.lock().await.unwrap();
     let id = guard.claim_id();
     let waiting = waiter(&mutex);
     store.inject(Verb::Renew, std::iter::repeat_n(Fault::LoseRequest, 1000));
-    until_true("the guard is unsure", || guard.status() == Status::Unsure).await;
+    world.advance(ms(1_500)).await;
+    assert_eq!(guard.status(), Status::Unsure);
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
-    assert_ne!(waiting.await.unwrap().claim_id(), id);
+    assert_ne!(world.until(waiting).await.unwrap().claim_id(), id);
 }
 
 #[tokio::test]
@@ -426,17 +428,18 @@ async fn loss_is_reported_only_to_the_current_holder() {
 
 #[tokio::test]
 async fn unpolled_waiter_blocks_other_processes_for_one_lease() {
-    let (store, locks) = memory();
+    let world = World::new();
+    let locks = world.locks();
     let mutex = local(&locks, 9).ttl(ms(300));
     let guard = mutex.lock().await.unwrap();
     let id = guard.claim_id();
     let unpolled = waiter(&mutex);
-    let there = Locks::over(store.clone()).unwrap().mutex("a");
+    let there = world.locks().mutex("a");
     guard.unlock().await.unwrap();
-    let other = in_time("the lease expires", there.lock()).await.unwrap();
+    let other = world.until(there.lock_for(ms(400))).await.unwrap().expect("the lease expires");
     other.unlock().await.unwrap();
     // The unpolled waiter gets a new grant, not the expired one.
-    let guard = unpolled.await.unwrap();
+    let guard = world.until(unpolled).await.unwrap();
     assert!(guard.claim_id() != id && guard.status() == Status::Held);
 }
 

@@ -69,14 +69,16 @@ async fn invalid_input_is_rejected_before_any_io() {
 
 #[tokio::test]
 async fn renewed_guard_stays_held_and_unrenewed_guard_expires() {
-    let (store, locks) = memory();
+    let world = World::new();
+    let (store, locks) = (world.store(), world.locks());
     let kept = locks.mutex("kept").ttl(ms(2_000)).lock().await.unwrap();
     let unrenewed = locks.mutex("alone").ttl(ms(2_000)).renew(false).lock().await.unwrap();
-    let loss = unrenewed.lost().await;
+    let loss = world.until(unrenewed.lost()).await;
     assert_eq!(loss, Loss::Expired);
     assert_eq!(unrenewed.status(), Status::Lost);
     assert_eq!(unrenewed.remaining(), Duration::ZERO);
-    until_free(&store, "alone").await;
+    world.advance(ms(100)).await;
+    assert_eq!(holder_of(store, "alone").await, None);
     assert_eq!(kept.status(), Status::Held);
     assert_eq!(unrenewed.unlock().await.unwrap(), Released::NotHeld);
     assert_eq!(kept.unlock().await.unwrap(), Released::Released);
@@ -116,12 +118,13 @@ async fn guard_is_unsure_from_a_failed_renewal_until_the_next_succeeds() {
 
 #[tokio::test]
 async fn removed_lock_is_reported_lost_at_the_next_renewal() {
-    let (store, locks) = memory();
+    let world = World::new();
+    let (store, locks) = (world.store(), world.locks());
     let guard = locks.mutex("a").ttl(ms(10_000)).lock().await.unwrap();
     let token = guard.fencing_token();
     store.forget_everything();
-    assert_eq!(guard.lost().await, Loss::Removed);
-    assert!(clock::now() < guard.valid_until(), "detected by renewal, not by expiry");
+    assert_eq!(world.until(guard.lost()).await, Loss::Removed);
+    assert!(world.now() < guard.valid_until(), "detected by renewal, not by expiry");
     let next = locks.mutex("a").lock().await.unwrap();
     assert!(next.fencing_token() > token);
     assert_eq!(guard.unlock().await.unwrap(), Released::HeldByOther);
@@ -161,7 +164,8 @@ async fn max_hold_ends_a_renewed_lock() {
 
 #[tokio::test]
 async fn extend_ttl_and_changed() {
-    let (_store, locks) = memory();
+    let world = World::new();
+    let locks = world.locks();
     let guard = locks.mutex("a").ttl(ms(10_000)).renew(false).lock().await.unwrap();
     let changed = guard.changed();
     assert!(guard.ttl().await.unwrap() <= ms(10_000));
@@ -174,14 +178,16 @@ async fn extend_ttl_and_changed() {
 
 #[tokio::test]
 async fn leaked_lock_stays_until_its_ttl() {
-    let (store, locks) = memory();
+    let world = World::new();
+    let (store, locks) = (world.store(), world.locks());
     let guard = locks.mutex("a").ttl(ms(2_000)).lock().await.unwrap();
     let id = guard.claim_id();
     guard.leak().await.unwrap();
     drop(locks);
-    assert_eq!(holder_of(&*store, "a").await, Some(id));
+    assert_eq!(holder_of(store, "a").await, Some(id));
     let renewals = store.calls(Verb::Renew);
-    until_free(&store, "a").await;
+    world.advance(ms(2_100)).await;
+    assert_eq!(holder_of(store, "a").await, None);
     assert_eq!(store.calls(Verb::Renew), renewals, "a leaked lock is not renewed");
 }
 

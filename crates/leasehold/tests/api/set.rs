@@ -109,15 +109,18 @@ async fn waiting_set_holds_only_smaller_names() {
 
 #[tokio::test]
 async fn lock_lost_while_waiting_for_another_is_reacquired() {
-    let (store, locks) = memory();
+    let world = World::new();
+    let (store, locks) = (world.store(), world.locks());
     let busy = locks.mutex("b").lock().await.unwrap();
     let set = locks.all(["a", "b", "c"]).ttl(ms(2_000)).renew(false);
     let waiter = tokio::spawn(async move { set.lock().await.unwrap() });
-    until("the set waits for b", || async { waiters(&*store, "b").await == 1 }).await;
+    world.settle().await;
+    assert_eq!(waiters(store, "b").await, 1);
     let first = locks.show("a").await.unwrap().holder.unwrap().token.unwrap();
-    until("a expires", || async { held(&*store).await == "b" }).await;
+    world.advance(ms(2_100)).await;
+    assert_eq!(held(store).await, "b", "a has expired");
     assert_eq!(busy.unlock().await.unwrap(), Released::Released);
-    let guards = waiter.await.unwrap();
+    let guards = world.until(waiter).await.unwrap();
     assert_eq!(guards.status(), Status::Held);
     assert!(guards.fencing_tokens()[0] > first);
 }
@@ -189,7 +192,7 @@ async fn first_loss_is_reported_by_name_and_cancels_the_work() {
     let replies: Vec<_> = guards.unlock().await.into_iter().map(|(_, reply)| reply.unwrap()).collect();
     assert_eq!(replies, [Released::NotHeld, Released::Released]);
 
-    let set = locks.all(["d", "c"]).ttl(ms(500));
+    let set = locks.all(["d", "c"]);
     assert_eq!(set.run(async |held| held.guards().len()).await.unwrap(), 2);
     assert_eq!(held(&*store).await, "");
     let stopped = set.run(async |_| {

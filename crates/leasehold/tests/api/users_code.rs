@@ -64,12 +64,11 @@ fn timer_thread_survives_a_panicking_waker() {
 #[test]
 fn keeper_survives_a_panicking_waker_and_notifies_the_others() {
     let (_store, locks) = memory();
-    let [one, other] = ["a", "b"].map(|name| block_on(locks.mutex(name).ttl(TTL).lock()).unwrap());
+    // The leases outlast the wait, so only a renewal can bring the notification.
+    let [one, other] = ["a", "b"].map(|name| block_on(locks.mutex(name).ttl(secs(30)).lock()).unwrap());
     let panicking = [start(one.lost()), start(one.lost())];
     let changed = one.changed();
-    // The notification comes with the next renewal, not when the lease would expire.
     within("the notification", changed);
-    assert!(one.remaining() > TTL / 2, "{:?} left", one.remaining());
     assert_renewed(other);
     assert_renewed(one);
     drop(panicking);

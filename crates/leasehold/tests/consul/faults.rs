@@ -8,7 +8,7 @@ use leasehold_chaos::{eventually, within};
 use pollster::block_on;
 
 use crate::common::{LONG, Ledger, TTL, Waiter, cluster, connect_to, proxied};
-use crate::support::faults::{connect, lock, ms, unlock};
+use crate::support::faults::{connect, in_time, lock, ms, unlock};
 use crate::support::requests::consul::{acquires, key, watches};
 
 const KEEP_DEAD_SERVERS: &str = r#""autopilot": {"cleanup_dead_servers": false}"#;
@@ -96,10 +96,12 @@ fn lock_delay_applies_after_a_loss_but_not_after_a_release() {
     });
     let _lost = ledger.lock(&mutex);
     agent.destroy_session(&agent.session_of(&key("a")).unwrap());
-    let started = clock::now();
-    assert!(block_on(mutex.try_lock()).unwrap().is_none(), "the lock is busy during the lock-delay");
-    assert!(block_on(mutex.lock_for(ms(1_500))).unwrap().is_none());
-    assert!(clock::now().since(started) < ms(30_000));
+    // The lock-delay outlasts these waits.
+    assert!(
+        in_time("the attempt ends", mutex.try_lock()).unwrap().is_none(),
+        "granted during the lock-delay"
+    );
+    assert!(in_time("the wait ends", mutex.lock_for(ms(1_500))).unwrap().is_none());
 }
 
 #[test]

@@ -16,7 +16,7 @@ use pollster::block_on;
 use serde_json::Value;
 
 use crate::common::{LONG, Ledger, TTL, Waiter, connect_to, open_store, proxied, store_at, store_for_load};
-use crate::support::faults::{connect, lock, ms, unlock};
+use crate::support::faults::{HOUR, connect, lock, ms, unlock};
 use crate::support::requests::consul::{about, acquires, creates_session, key, releases, renews, watches};
 use crate::support::store_calls::{hold, release};
 
@@ -277,9 +277,10 @@ fn out_of_range_ttl_is_rejected_without_a_request() {
     }
     assert_eq!(proxy.count(about("a")), 0);
     for ttl in [TTL, Duration::from_secs(24 * 3_600)] {
+        let asked = clock::now();
         let guard = lock(&locks.mutex("a").ttl(ttl));
-        let left = guard.remaining();
-        assert!(left <= ttl && left > ttl.mul_f64(0.9), "{left:?} of {ttl:?}");
+        let (left, lease) = (guard.remaining(), guard.valid_until().since(asked));
+        assert!(left <= ttl && lease > ttl.mul_f64(0.9), "{left:?} left of {lease:?}, for {ttl:?}");
         unlock(guard);
     }
     let promised = locks.guarantees();
@@ -651,17 +652,18 @@ async fn ttl_rejected_by_the_server_is_not_a_transient_error() {
 fn unanswered_blocking_query_is_retried() {
     let agent = ConsulAgent::start();
     let ledger = Ledger::default();
-    let holder = ledger.lock(&connect_to(&agent).mutex("a"));
+    // No lease ends during the test, so only another query can find the release.
+    let holder = ledger.lock(&connect_to(&agent).mutex("a").ttl(HOUR));
     let (proxy, locks) = proxied(&agent, "lock_delay=0s");
     let lost = proxy.inject(Fault::HoldRequest, watches("a"));
-    let waiter = Waiter::start(&locks.mutex("a").ttl(ms(30_000)));
+    let waiter = Waiter::start(&locks.mutex("a").ttl(HOUR));
     lost.wait();
+    // The query times out soon after the wait that it asks for.
+    let path = proxy.commands().into_iter().find(watches("a")).unwrap().args.remove(1);
+    let path = String::from_utf8(path).unwrap();
+    let (wait, _) = path.split_once("wait=").unwrap().1.split_once("ms").unwrap();
+    assert!(wait.parse::<u64>().unwrap() <= 12_000, "{path}");
     ledger.unlock(holder);
-    let started = clock::now();
-    let guard = waiter.guard(&ledger);
-    let took = clock::now().since(started);
-    println!("noticed after {took:?}");
-    // At most 19 s for the query, plus one read.
-    assert!(took < Duration::from_secs(25), "{took:?}");
-    ledger.unlock(guard);
+    eventually("the waiter gets the lock", || waiter.has_ended());
+    ledger.unlock(waiter.guard(&ledger));
 }

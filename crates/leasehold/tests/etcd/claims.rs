@@ -13,14 +13,13 @@ use leasehold::{
     Severity, clock,
 };
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer};
-use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 
+use crate::support::faults::HOUR;
 use crate::support::store_calls::{busy, granted, hold, queued, release, renew};
 
 const TTL: Duration = Duration::from_secs(30);
-/// A margin for busy machines.
-const GRACE: Duration = Duration::from_secs(10);
 
 async fn store_for(server: &EtcdServer) -> Arc<EtcdStore> {
     open_store(&server.url()).await
@@ -81,11 +80,12 @@ async fn renewed_claims_share_a_lease_unless_they_have_the_same_name() {
 async fn finding_the_shared_lease_revoked_triggers_revalidation() {
     let server = EtcdServer::start();
     let store = store_for(&server).await;
-    let grant = granted(&store, &claim("a", TTL).with_renewals(true)).await;
+    // No lease ends during the test, so only the second claim can reveal the revocation.
+    let grant = granted(&store, &claim("a", HOUR).with_renewals(true)).await;
     server.etcdctl(&["lease", "revoke", &format!("{:x}", grant.session)]);
-    let next = granted(&store, &claim("b", TTL).with_renewals(true)).await;
+    let next = granted(&store, &claim("b", HOUR).with_renewals(true)).await;
     assert_ne!(next.session, grant.session);
-    let notified = clock::timeout_at(clock::now().plus(GRACE), store.revalidation_needed()).await;
+    let notified = clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), store.revalidation_needed()).await;
     assert!(notified.is_some(), "no revalidation was requested");
 }
 
@@ -99,7 +99,7 @@ async fn unrenewed_claim_expires_while_its_lease_stays_alive() {
     let (left_grant, kept_grant) = (granted(&store, &left).await, granted(&store, &kept).await);
     assert_eq!(left_grant.session, kept_grant.session, "precondition: the lease is shared");
     let held = Held::new(&kept, &kept_grant);
-    let deadline = clock::now().plus(ttl).plus(store.guarantees().slack).plus(GRACE);
+    let deadline = clock::now().plus(ttl).plus(store.guarantees().slack).plus(WAIT_TIMEOUT);
     loop {
         assert!(matches!(renew(&store, &held).await, Renewal::Renewed(_)), "the renewed lock stays held");
         let view = store.inspect(&Query::One(left.name.clone())).await.unwrap().items.remove(0);
@@ -343,7 +343,7 @@ async fn hand_off_by_watch(holder: &Arc<EtcdStore>, waiter: &Arc<EtcdStore>, pro
         let waiter = waiter.clone();
         async move { waiter.wait_for_grant(&ticket).await }
     });
-    let mut watch_replies = std::iter::from_fn(|| replies.recv_timeout(GRACE).ok());
+    let mut watch_replies = std::iter::from_fn(|| replies.recv_timeout(WAIT_TIMEOUT).ok());
     let created = watch_replies.find(|(reply, _)| reply.body.ends_with(&CREATED));
     let took = created.expect("the server accepts the watch").1.since(started);
     assert!(took < FIRST_POLL, "the watch was only opened by a poll: {took:?}");

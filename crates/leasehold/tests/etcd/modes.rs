@@ -22,9 +22,7 @@ use crate::common::{
 };
 use crate::faults::wait_for_loss;
 use crate::peers::{Etcdctl, wait_for_keys};
-use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
 use crate::support::faults::{Waiter, abandon, connect, lock_soon, ms, unlock};
-use crate::support::own_process::test_path;
 use crate::support::requests::etcd::{acquires, keeps_alive, releases};
 use crate::support::store_calls::{busy, hold, queued, release, view};
 
@@ -165,28 +163,6 @@ fn foreign_keys_next_to_those_of_a_group_are_exclusive() {
         assert!(try_take(&locks, Shared).is_none() && try_take(&locks, one_of(9)).is_none(), "{key}");
         server.etcdctl(&["del", &key]);
     }
-}
-
-#[test]
-fn killed_holder_frees_only_its_own_permit() {
-    if let Some(url) = child_url() {
-        let _permit = lock_soon(&connect(&url).mutex(NAME).mode(ONE_OF_TWO).ttl(ms(6_000)));
-        send_to_parent("held");
-        return wait_for_parent();
-    }
-    let server = EtcdServer::start();
-    let locks = client(&server);
-    let mut child =
-        ClientProcess::start(test_path!("killed_holder_frees_only_its_own_permit"), &server.url(), |_| {});
-    assert_eq!(child.receive(), "held");
-    let survivor = take(&locks, ONE_OF_TWO);
-    let (next, last) = (wait(&locks, ONE_OF_TWO), wait(&locks, ONE_OF_TWO));
-    child.kill9();
-    let next = next.guard();
-    assert_eq!(keys(&server, NAME).len(), 3, "the dead holder's key must expire first");
-    assert!(!last.has_ended());
-    unlock(survivor);
-    [last.guard(), next].into_iter().for_each(unlock);
 }
 
 #[test]

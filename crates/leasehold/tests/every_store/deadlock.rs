@@ -13,7 +13,9 @@ use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::postgres::PostgresStore;
 use leasehold::stores::redis::RedisStore;
 use leasehold::stores::sqlite::SqliteStore;
-use leasehold::{Error, ErrorKind, Guard, Held, LockView, Locks, Owner, Page, Query, Released, clock};
+use leasehold::{
+    Error, ErrorKind, Guard, Held, LockView, Locks, Owner, Page, Query, Released, Ticket, clock,
+};
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
@@ -109,6 +111,24 @@ impl Hooks for Delayed {
     async fn inspect(&self, query: &Query) -> leasehold::Result<Page<LockView>> {
         clock::sleep(clock::jitter(ms(4))).await;
         self.0.inspect(query).await
+    }
+}
+
+/// Counts the checks for a cycle. Each begins by announcing the wait.
+#[derive(Debug)]
+struct Checks {
+    inner: Arc<dyn Store>,
+    begun: AtomicU64,
+}
+
+#[async_trait::async_trait]
+impl Hooks for Checks {
+    fn inner(&self) -> &dyn Store {
+        &*self.inner
+    }
+    async fn announce(&self, ticket: &Ticket, owner: &str) -> leasehold::Result<()> {
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        self.inner.announce(ticket, owner).await
     }
 }
 
@@ -237,7 +257,8 @@ async fn waits_without_an_owner_are_ignored(locks: &[Locks; 2]) {
 
 async fn owner_that_waits_for_itself_gets_an_error(locks: &[Locks; 2]) {
     let owner = Owner::new("absent-minded");
-    let mutex = locks[0].mutex("twice").owner(&owner);
+    let store = Arc::new(Hooked(Checks { inner: store_of(&locks[0]), begun: AtomicU64::new(0) }));
+    let mutex = Locks::over(store.clone()).unwrap().mutex("twice").owner(&owner);
     let guard = mutex.lock().await.unwrap();
     let start = clock::now();
     let error = in_time("the deadlock is reported", mutex.lock()).await.unwrap_err();
@@ -247,10 +268,8 @@ async fn owner_that_waits_for_itself_gets_an_error(locks: &[Locks; 2]) {
     assert!(text.contains(&format!("{owner} holds twice (token {token}, ")), "{text}");
     assert!(text.contains(&format!("and waits for twice; {owner} waits for itself")), "{text}");
     let after = clock::now().since(start);
-    assert!(
-        after >= Duration::from_secs(1) && after < Duration::from_secs(4),
-        "{after:?}: not found by the first check"
-    );
+    assert!(after >= Duration::from_secs(1), "checked after {after:?}");
+    assert_eq!(store.begun.load(Ordering::SeqCst), 1, "not found by the first check");
     assert!(mutex.try_lock().await.unwrap().is_none(), "try_lock cannot deadlock");
 }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Locks, Loss, Mutex, Released, Status, clock};
+use leasehold::{ErrorKind, Guard, Locks, Loss, Mode, Mutex, Released, Status, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;
@@ -14,7 +14,7 @@ use pollster::block_on;
 use rustix::process::Signal;
 
 use crate::support::faults::client_process::ClientProcess;
-use crate::support::faults::{Waiter, connect, lock, ms};
+use crate::support::faults::{Waiter, connect, lock, ms, unlock};
 
 /// A server that keeps its data when it is killed.
 trait Server {
@@ -60,6 +60,7 @@ macro_rules! suite {
             dead_server_fails_fast_and_the_guard_expires
             guard_is_lost_before_a_frozen_server_can_grant_again
             killed_holders_lock_is_free_within_the_guaranteed_time
+            killed_holder_frees_only_its_permit_when_its_lease_expires
             holder_paused_past_its_lease_sees_the_loss_immediately
         }
     };
@@ -157,6 +158,34 @@ fn killed_holders_lock_is_free_within_the_guaranteed_time(server: &mut impl Serv
     let next = waiter.guard_within(time_to_expire(&locks, ttl));
     println!("free {:?} after the kill, with a TTL of {ttl:?}", clock::now().since(killed));
     assert!(next.fencing_token().get() > token);
+}
+
+fn killed_holder_frees_only_its_permit_when_its_lease_expires(server: &mut impl Server, ttl: Duration) {
+    // The holder must keep its permit while the others queue.
+    let ttl = ttl.max(ms(6_000));
+    let locks = connect(&server.url());
+    let permit = locks.mutex("a").mode(Mode::Permit { count: 1, of: 2 }).ttl(ms(600_000));
+    let survivor = lock(&permit);
+    let mut other = ClientProcess::waiting(&server.url());
+    let valid_until = other.hold_permit("a", ttl, 2);
+    let (first, second) = (Waiter::start(&permit), Waiter::start(&permit));
+    other.kill9();
+    within(time_to_expire(&locks, ttl), "a waiter gets the permit", || {
+        first.has_ended() || second.has_ended()
+    });
+    assert!(clock::now() >= valid_until, "granted before the expiry");
+    let in_order = locks.guarantees().fifo;
+    let (next, last) =
+        if in_order || first.has_ended() { (first.guard(), second) } else { (second.guard(), first) };
+    let view = block_on(locks.show("a")).unwrap();
+    let mut tokens: Vec<_> = view.holders().map(|holder| holder.token).collect();
+    tokens.sort();
+    assert_eq!(tokens, [&survivor, &next].map(|guard| Some(guard.fencing_token())));
+    assert!(!last.has_ended() && (view.waiters == 1 || !in_order), "{view:?}");
+    assert!(block_on(permit.try_lock()).unwrap().is_none());
+    block_on(survivor.extend(ms(600_000))).unwrap();
+    unlock(survivor);
+    [last.guard(), next].into_iter().for_each(unlock);
 }
 
 fn holder_paused_past_its_lease_sees_the_loss_immediately(server: &mut impl Server, ttl: Duration) {

@@ -14,6 +14,7 @@ use leasehold::{
     Acquired, Binding, Claim, ErrorKind, FencingToken, Grant, Held, Holder, Name, Query, Record, Released,
     Renewal, Revoked, clock,
 };
+use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
@@ -166,24 +167,22 @@ async fn waiter_gets_the_lock_if_the_revoker_disappears() {
     for revokers_ttl in [Duration::from_millis(10), Duration::from_secs(4)] {
         let name = format!("left-{}", revokers_ttl.as_millis());
         let mine = with_ttl(Duration::from_secs(3), claim(&name));
-        let start = clock::now();
         let (held, _) = acquire(&*holders, &mine).await;
-        let waiter = claim(&name).with_queue(true);
+        let waiter = with_ttl(Duration::from_secs(3_600), claim(&name)).with_queue(true);
         let Ok(Acquired::Queued(ticket)) = others.acquire(&waiter).await else {
             panic!("the lock should be held")
         };
         // The revoker's lease expires before, or after, the expiry that the waiter knows.
         let by = with_ttl(revokers_ttl, revoker(&name));
         revoke(&*holders, &held, &by).await;
-        let mut reply = others.wait_for_grant(&ticket).await;
-        while !matches!(reply, Woken::Granted { .. }) {
-            assert!(clock::now().since(start) < Duration::from_secs(20), "{reply:?}");
-            if let Ok(Acquired::Granted(grant)) = others.acquire(&waiter).await {
-                reply = Woken::Granted { grant, sent: clock::read() };
-            } else {
-                reply = others.wait_for_grant(&ticket).await;
+        let granted = async {
+            while !matches!(others.wait_for_grant(&ticket).await, Woken::Granted { .. }) {
+                if let Ok(Acquired::Granted(_)) = others.acquire(&waiter).await {
+                    break;
+                }
             }
-        }
+        };
+        clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), granted).await.expect("the waiter gets the lock");
     }
 }
 

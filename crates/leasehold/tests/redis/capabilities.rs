@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use leasehold::{ErrorKind, Locks, Severity, clock};
-use leasehold_chaos::eventually;
 use leasehold_chaos::servers::{Builder, RedisServer};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 
+use crate::support::faults::HOUR;
 use crate::support::redis::call_count;
 
 async fn connect(server: &RedisServer, user: &str) -> Locks {
@@ -77,8 +78,9 @@ async fn waiters_poll_when_push_messages_are_unavailable() {
 async fn waiter_polls_after_losing_the_permission_to_subscribe() {
     let (server, user) = without("+ping");
     let locks = connect(&server, user).await;
-    let guard = leasehold::connect(&server.url()).await.unwrap().mutex("a").lock().await.unwrap();
-    let mutex = locks.mutex("a").ttl(Duration::from_secs(60));
+    // No lease ends during the test, so only a poll can find the release.
+    let guard = leasehold::connect(&server.url()).await.unwrap().mutex("a").ttl(HOUR).lock().await.unwrap();
+    let mutex = locks.mutex("a").ttl(HOUR);
     let waiter = tokio::spawn(async move { mutex.lock().await });
     let server = std::sync::Arc::new(server);
     let there = server.clone();
@@ -89,8 +91,8 @@ async fn waiter_polls_after_losing_the_permission_to_subscribe() {
     };
     tokio::task::spawn_blocking(cut).await.unwrap();
     guard.unlock().await.unwrap();
-    let got = clock::timeout_at(clock::now().plus(Duration::from_secs(15)), waiter).await;
-    drop(got.expect("the lock is acquired well within the TTL").unwrap().unwrap());
+    let got = clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), waiter).await;
+    drop(got.expect("the waiter gets the lock").unwrap().unwrap());
 }
 
 #[tokio::test]

@@ -16,7 +16,9 @@ use leasehold_chaos::{WAIT_TIMEOUT, eventually, within};
 use pollster::block_on;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::support::faults::{Waiter, abandon, connect, lock, ms, proxied, proxied_to, unlock};
+use crate::support::faults::{
+    Waiter, abandon, assert_never_waits_for, connect, lock, ms, proxied, proxied_to, unlock,
+};
 use crate::support::own_process::{is_isolated, test_path};
 use crate::support::redis::{acquire_free, current_thread, has_key, multi_thread, store_on};
 use crate::support::redis_server::{claim, store};
@@ -143,10 +145,19 @@ fn direct_sockets_log_in_over_tls_and_unix_sockets() {
         let mut ours = clients.lines().filter(|client| client.contains("cmd=eval"));
         assert!(ours.all(|client| client.contains(" db=3 ") && client.contains(" user=u ")), "{clients}");
         drop(mutex);
-        within(ms(4_000), "the sockets are closed with the store, before they count as idle", || {
-            direct_sockets(&server) == 0
-        });
+        eventually("the sockets are closed", || direct_sockets(&server) == 0);
     }
+}
+
+#[test]
+fn sockets_are_closed_with_the_store_and_not_once_they_are_idle() {
+    let server = RedisServer::start();
+    assert_never_waits_for("the check for idle sockets", ms(5_000), || {
+        let mutex = blocking::connect(&server.url()).unwrap().mutex("a");
+        until_direct(&server, || (0..10).for_each(|_| mutex.run(|_| ()).unwrap()));
+        drop(mutex);
+        eventually("the sockets are closed", || direct_sockets(&server) == 0);
+    });
 }
 
 #[test]

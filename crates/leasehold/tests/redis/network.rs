@@ -247,27 +247,25 @@ fn ten_thousand_locks_are_renewed_in_batches_of_a_hundred() {
 
 #[test]
 fn lease_counts_from_before_the_request_was_sent() {
-    let (_server, proxy, locks) = proxied();
-    let late = ms(600);
+    let (_server, proxy, locks) = proxied_to(RedisServer::start(), "?timeout=30s");
+    // Longer than the margin for clock drift, which is a hundredth of the lease.
+    let late = ms(1_000);
     proxy.delay_replies(late);
     let mutex = locks.mutex("a").ttl(ms(30_000));
-    let before = clock::now();
     let guard = lock(&mutex.clone().renew(false));
     // The reply's delay is deducted from the lease.
-    assert!(guard.valid_until() < before.plus(ms(30_000)), "{:?}", guard.remaining());
-    assert!(guard.remaining() + late < ms(30_000));
-    let sent = clock::now();
+    assert!(guard.remaining() + late < ms(30_000), "{:?}", guard.remaining());
     let left = block_on(guard.extend(ms(60_000))).unwrap();
-    assert!(left + late < ms(60_000) && guard.valid_until() < sent.plus(ms(60_000)), "{left:?}");
+    assert!(left.max(guard.remaining()) + late < ms(60_000), "{left:?}");
     proxy.delay_replies(ms(0));
     unlock(guard);
 
     // The same applies to background renewals.
     proxy.delay_replies(late);
-    let guard = lock(&locks.mutex("b").ttl(ms(6_000)));
+    let guard = lock(&locks.mutex("b").ttl(ms(30_000)));
     let first = guard.valid_until();
     eventually("a delayed renewal completes", || guard.valid_until() > first);
-    assert!(guard.remaining() + late < ms(6_000), "{:?}", guard.remaining());
+    assert!(guard.remaining() + late < ms(30_000), "{:?}", guard.remaining());
 }
 
 #[test]

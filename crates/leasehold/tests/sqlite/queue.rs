@@ -453,10 +453,10 @@ fn hand_off_to_an_abandoned_claim_is_passed_on() {
     let mine = claim(LONG);
     assert_eq!(enqueue(&store, &mine), 1);
     release(&store, &held);
-    assert_eq!(show(&store).holder.unwrap().id, Some(gone.id), "it was handed over");
-    let before = clock::now();
+    let (asked, holder) = (clock::now(), show(&store).holder.unwrap());
+    assert_eq!(holder.id, Some(gone.id), "it was handed over");
     let _grant = wait_for(&store, &mine);
-    assert!(clock::now().since(before) < Duration::from_secs(20), "only the end of its lease freed it");
+    assert!(clock::now() < asked.plus(holder.remaining.unwrap()), "only the end of its lease freed it");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Readers and permit holders that die, lose their rows or miss a reply.
+//! Readers and permit holders that lose their rows or miss a reply.
 
 use leasehold::{ErrorKind, Guard, Locks, Loss, Mode, Mutex};
 use leasehold_chaos::postgres::PostgresServer;
@@ -6,9 +6,7 @@ use leasehold_chaos::proxy::Fault;
 use pollster::block_on;
 
 use super::helpers::{TTL, client, hold, loss, mutex, proxied, renew};
-use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
-use crate::support::faults::{Waiter, lock, ms};
-use crate::support::own_process::test_path;
+use crate::support::faults::lock;
 use crate::support::requests::postgres::releases;
 
 fn permit(locks: &Locks) -> Mutex {
@@ -17,29 +15,6 @@ fn permit(locks: &Locks) -> Mutex {
 
 fn try_permit(locks: &Locks) -> Option<Guard> {
     block_on(permit(locks).try_lock()).unwrap()
-}
-
-#[test]
-fn killed_holder_frees_only_its_permit_when_its_lease_expires() {
-    const TEST: &str = test_path!("killed_holder_frees_only_its_permit_when_its_lease_expires");
-    if let Some(url) = child_url() {
-        let _guard = lock(&permit(&client(&url)).ttl(ms(6_000)));
-        send_to_parent("held");
-        return wait_for_parent();
-    }
-    let server = PostgresServer::start();
-    let locks = client(&server.url());
-    let survivor = lock(&permit(&locks));
-    let mut child = ClientProcess::start(TEST, &server.url(), |_| {});
-    assert_eq!(child.receive(), "held");
-    let (waiter, mut admin) = (Waiter::start(&permit(&locks)), server.session());
-    let expires: u64 = admin.sql("SELECT min(expires) FROM leasehold.holder").parse().unwrap();
-    child.kill9();
-    let next = waiter.guard();
-    // A token is the server's time of the grant.
-    assert!(next.fencing_token().get() >= expires, "granted before the expiry");
-    renew(&survivor);
-    assert!(try_permit(&locks).is_none());
 }
 
 #[test]

@@ -1,42 +1,35 @@
 //! Dead holders and waiters, and lost replies and messages.
 
-use leasehold::store::Mode;
-use leasehold::{ErrorKind, Released, clock};
+use leasehold::store::{Mode, refresh_interval};
+use leasehold::{Acquired, ErrorKind, Held, Released, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, PushFault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
-use crate::support::faults::client_process::{ClientProcess, child_url, send_to_parent, wait_for_parent};
-use crate::support::faults::{connect, lock, ms, proxied, queue_len};
+use crate::support::faults::client_process::ClientProcess;
+use crate::support::faults::{assert_never_waits_for, ms, proxied, queue_len};
 use crate::support::modes_client::{Client, LONG, ONE_OF_TWO, assert_nothing_left};
-use crate::support::own_process::test_path;
 use crate::support::requests::redis::releases;
 
 #[test]
-fn killed_holder_frees_only_its_permit_when_its_lease_expires() {
-    const TEST: &str = test_path!("killed_holder_frees_only_its_permit_when_its_lease_expires");
-    if let Some(url) = child_url() {
-        let _guard = lock(&connect(&url).mutex("a").mode(ONE_OF_TWO).ttl(ms(4_000)));
-        send_to_parent("held");
-        return wait_for_parent();
-    }
+fn permit_is_passed_on_when_its_lease_expires_and_not_at_the_next_refresh() {
     let server = RedisServer::start();
     let client = Client::new(&server.url());
     let survivor = client.hold(ONE_OF_TWO, LONG);
-    let mut child = ClientProcess::start(TEST, &server.url(), |_| {});
-    assert_eq!(child.receive(), "held");
-    child.kill9();
-    let (asked, remaining) = (clock::now(), client.view().other_holders[0].remaining.unwrap());
-    let (earliest, expires) = (asked.plus(remaining), clock::now().plus(remaining));
-    let [first, _] = [ONE_OF_TWO; 2].map(|mode| client.enqueue(mode));
-    client.admitted(&first);
-    let now = clock::now();
-    assert!(now >= earliest.minus(ms(2)), "{:?} early", earliest.since(now));
-    // Regular refreshes come three and six seconds after joining.
-    assert!(now < expires.plus(ms(1_700)), "{:?} late", now.since(expires));
+    assert_never_waits_for("a regular refresh", refresh_interval(ms(LONG)), || {
+        let (asked, ttl) = (clock::now(), 200);
+        client.hold(ONE_OF_TWO, ttl);
+        let next = client.claim(ONE_OF_TWO, LONG).with_queue(true);
+        let held = match block_on(client.store.acquire(&next)).unwrap() {
+            // After a stall, the lease has already ended.
+            Acquired::Granted(grant) => Held::new(&next, &grant),
+            _ => client.admitted(&next),
+        };
+        assert!(clock::now().since(asked) >= ms(ttl - 2), "admitted before the expiry");
+        client.release(&held);
+    });
     assert!(client.renews(&survivor));
-    assert_eq!((client.holder_count(), queue_len(&server, "a")), (2, 1));
 }
 
 #[test]
@@ -96,15 +89,15 @@ fn refresh_finds_a_member_whose_message_was_lost() {
 
 #[test]
 fn abandoned_permit_is_released() {
-    let server = RedisServer::start();
-    let client = Client::new(&server.url());
+    let (server, proxy, _) = proxied();
+    let client = Client::new(&proxy.url());
     let [first, _] = [ONE_OF_TWO; 2].map(|mode| client.hold(mode, LONG));
     // Never awaited.
-    client.enqueue(ONE_OF_TWO);
+    let abandoned = client.enqueue(ONE_OF_TWO);
     let other = Client::new(&server.url());
     let next = other.enqueue(ONE_OF_TWO);
-    let released = clock::now();
     client.release(&first);
     other.admitted(&next);
-    assert!(clock::now().since(released) < ms(25_000), "the lease of 30 s did not have to expire");
+    let sent = proxy.count(|command| releases("a")(command) && command.contains(&abandoned.id.to_string()));
+    assert!(sent > 0, "only the end of its lease freed it");
 }

@@ -100,8 +100,8 @@ fn foreign_lock_is_polled_with_backoff_and_passed_on_in_order() {
     // The first waiter polls, backing off from 10 ms to 500 ms.
     let start = clock::now();
     proxy.wait_for(12, refreshes("a"));
-    proxy.forget();
     let settled = clock::now();
+    proxy.forget();
     proxy.wait_for(8, refreshes("a"));
     let (eight, twelve) = (clock::now().since(settled), settled.since(start));
     println!("first 12 polls in {twelve:?}, next 8 in {eight:?}");
@@ -117,12 +117,13 @@ fn foreign_lock_is_polled_with_backoff_and_passed_on_in_order() {
 #[test]
 fn expired_foreign_lock_is_passed_on_in_order() {
     let (server, _proxy, locks) = proxied();
-    let taken = clock::now();
-    assert_eq!(server.cli(&["SET", "a", "somebody", "NX", "PX", "1500"]), "OK");
+    assert_eq!(server.cli(&["SET", "a", "somebody", "NX", "PX", "600000"]), "OK");
     let first = Waiter::start(&locks.mutex("a"));
     let second = Waiter::start(&connect(&server.url()).mutex("a"));
+    let shortened = clock::now();
+    assert_eq!(server.cli(&["PEXPIRE", "a", "1500"]), "1");
     both_in_turn(first, second);
-    let waited = clock::now().since(taken);
+    let waited = clock::now().since(shortened);
     assert!(waited >= ms(1_500), "{waited:?}");
     assert_no_queue(&server, "a");
 }
@@ -216,7 +217,7 @@ fn side_key_of_another_type_rejects_claims_but_allows_release() {
         let mutex = waiting.clone().on_wait(move |_| {
             let _ = sender.send(());
         });
-        let waiter = std::thread::spawn(move || block_on(mutex.lock_for(ms(10_000))));
+        let waiter = std::thread::spawn(move || block_on(mutex.lock_for(leasehold_chaos::WAIT_TIMEOUT)));
         joined.recv_timeout(leasehold_chaos::WAIT_TIMEOUT).unwrap();
         server.cli(&["DEL", key]);
         server.cli(&["SADD", key, "x"]);

@@ -18,7 +18,7 @@ use pollster::block_on;
 
 use super::helpers::{Nodes, is_acquire, is_release};
 use crate::support::contest::{Contest, url_of};
-use crate::support::faults::{connect, lock, ms};
+use crate::support::faults::{connect, in_time, lock, ms};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -36,10 +36,9 @@ fn contend_during_fault(inject: impl FnOnce(&mut Nodes), recover: impl FnOnce(&m
     nodes.wait_for_holders("a", 0);
 }
 
-/// Waits up to a few TTLs for the lock to be lost.
 #[track_caller]
 fn loss_of(guard: &Guard) -> Loss {
-    block_on(clock::timeout_at(clock::now().plus(TTL * 5), guard.lost())).expect("the loss is reported")
+    in_time("the loss is reported", guard.lost())
 }
 
 #[test]

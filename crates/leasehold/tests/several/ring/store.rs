@@ -5,6 +5,7 @@ use std::sync::Arc;
 use leasehold::stores::memory::{MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
 use leasehold::{ErrorKind, Locks, Loss, Name, Owner, Query, Released, Status, clock, connect};
+use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 
 use super::helpers::{Silent, names_at, url};
@@ -166,7 +167,7 @@ async fn broken_connection_revalidates_the_locks_of_its_node() {
         guard.changed().await;
         let changed = guard.changed();
         server.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
-        let notified = clock::timeout_at(clock::now().plus(ms(15_000)), changed).await;
+        let notified = clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), changed).await;
         assert!(notified.is_some(), "no revalidation on {at}");
         assert_eq!(guard.unlock().await.unwrap(), Released::Released);
     }

@@ -6,14 +6,14 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leasehold::{Guard, Locks, Status};
+use leasehold::{Guard, Locks, Mode, Status, clock};
 use leasehold_chaos::checker::boot_nanos;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;
 
-use super::{connect, ms};
+use super::{connect, lock, ms};
 use crate::support::own_process::{self, test_path};
 
 const URL: &str = "LEASEHOLD_TEST_URL";
@@ -91,6 +91,13 @@ impl ClientProcess {
         token_and_time(&output[0]).0
     }
 
+    /// Makes the child acquire and keep one of `of` permits. Returns the end of its first lease.
+    #[track_caller]
+    pub fn hold_permit(&mut self, name: &str, ttl: Duration, of: u32) -> clock::Instant {
+        self.order(&format!("permit {name} {} {of}", ttl.as_millis()));
+        clock::Instant::since_boot(Duration::from_nanos(self.receive().parse().unwrap()))
+    }
+
     /// Waits for the child's next grant. Returns its token and its time in boot-time nanoseconds.
     #[track_caller]
     pub fn receive_grant(&mut self) -> (u64, u64) {
@@ -155,6 +162,7 @@ type Guards = Arc<Mutex<Vec<Guard>>>;
 ///
 /// - `wait NAME TTL COUNT MODE` queues tasks in order, then replies `queued`. Each task reports `held TOKEN
 ///   NANOS` or `failed ERROR`. Mode `pass` unlocks at once and `hold` keeps the lock.
+/// - `permit NAME TTL OF` takes a permit, and replies with the end of its lease in boot-time nanoseconds.
 /// - `confirm` waits until the oldest guard is confirmed, and replies with its status before and after.
 /// - `unlock` unlocks the oldest guard, and replies with its status and the result.
 /// - `cancel` drops all waiters, and replies `cancelled` once they have left the queue.
@@ -181,6 +189,12 @@ fn serve() {
                     )));
                 }
                 send_to_parent("queued");
+            }
+            ["permit", name, ttl, of] => {
+                let mode = Mode::Permit { count: 1, of: of.parse().unwrap() };
+                let guard = lock(&locks.mutex(name).mode(mode).ttl(ms(ttl.parse().unwrap())));
+                send_to_parent(&guard.valid_until().after_boot().as_nanos().to_string());
+                guards.lock().unwrap_or_else(PoisonError::into_inner).push(guard);
             }
             ["confirm"] => {
                 let guard = oldest();

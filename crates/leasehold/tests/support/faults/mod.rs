@@ -31,6 +31,17 @@ pub fn in_time<T>(what: &str, work: impl Future<Output = T>) -> T {
     outcome
 }
 
+/// Asserts that `round` does not wait for a fixed `timer` of the library. It is repeated so often that such
+/// waits would add up to twice [`WAIT_TIMEOUT`]. Every round must pass.
+#[track_caller]
+pub fn assert_never_waits_for(what: &str, timer: Duration, mut round: impl FnMut()) {
+    let deadline = clock::now().plus(WAIT_TIMEOUT);
+    for done in 1..=(2 * WAIT_TIMEOUT).as_millis().div_ceil(timer.as_millis()) {
+        round();
+        assert!(clock::now() < deadline, "timed out after {done} rounds: they wait for {what}");
+    }
+}
+
 /// A server, a proxy, and a client that connects through the proxy. The scripts are already loaded.
 pub fn proxied() -> (RedisServer, Proxy, Locks) {
     proxied_to(RedisServer::start(), "")
