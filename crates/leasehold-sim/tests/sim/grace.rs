@@ -122,6 +122,21 @@ fn changing_ring_keeps_the_other_node_of_a_forgotten_lease() {
 }
 
 #[test]
+fn rivals_on_a_changing_ring_do_not_find_each_other_busy_while_the_new_node_is_in_its_grace() {
+    on_nodes(async |[old, new], process| {
+        new.flush();
+        let mutexes = [(); 4].map(|()| mutex(&process));
+        let tries = join_all(mutexes.iter().map(Mutex::try_lock)).await;
+        let waits = join_all(mutexes.iter().map(|mutex| mutex.lock_for(secs(2)))).await;
+        for outcome in tries.into_iter().chain(waits) {
+            assert!(outcome.unwrap_err().grace_left().is_some());
+        }
+        sleep(ms(100)).await;
+        assert_eq!((old.holds(&name()), old.waiters(&name())), (vec![], vec![]));
+    });
+}
+
+#[test]
 fn release_before_the_reclaim_is_no_loss() {
     on_nodes(async |[redis], process| {
         let guard = lock(&process).await;
@@ -216,6 +231,25 @@ fn replaced_master_renews_nothing_if_all_replicas_must_acknowledge() {
             let promoted = now();
             assert_eq!(guard.lost().await, Loss::Expired);
             assert!(now() < promoted.plus(GRACE));
+        });
+        script.await;
+    });
+}
+
+#[test]
+fn rivals_do_not_find_each_other_busy_while_a_replica_is_missing() {
+    scripted_with_grace(GRACE, async {
+        let sentinel = Sentinel::start();
+        sentinel.awaits_replicas.set(true);
+        let process = Process::start(add(sentinel.clone())).await;
+        let script = process.run(async move |process| {
+            sentinel.shard.stall_replication();
+            let mutexes = [(); 3].map(|()| mutex(&process).wait_for_store(true));
+            let tries = join_all(mutexes.iter().map(Mutex::try_lock)).await;
+            let waits = join_all(mutexes.iter().map(|mutex| mutex.lock_for(GRACE * 2))).await;
+            for outcome in tries.into_iter().chain(waits) {
+                assert!(outcome.unwrap_err().to_string().contains("replicas did not confirm"));
+            }
         });
         script.await;
     });

@@ -10,11 +10,22 @@ use super::renew::{RENEW_BATCH, confirm_call, parse_renewals};
 use super::replicate::parse_count;
 use super::script::ScriptRef;
 use super::store::RedisStore;
-use crate::types::{Error, Held, Renewal, Result};
+use crate::types::{Acquired, Claim, Error, Grant, Held, Renewal, Result};
 
 impl RedisStore {
     pub(super) fn awaits_replicas(&self) -> bool {
         self.client.context.config.replicas > 0
+    }
+
+    /// The reply to a claim, once the replicas have confirmed it. Without them a lock is not busy either: its
+    /// holder may be a claim that waits for them in vain.
+    pub(super) async fn confirmed(&self, claim: &Claim, reply: Acquired) -> Result<Acquired> {
+        if let Acquired::Granted(grant) = reply {
+            let ttl = self.acknowledged(Held::new(claim, &grant), grant.ttl).await?;
+            return Ok(Acquired::Granted(Grant { ttl, ..grant }));
+        }
+        let replicated = self.replicated_leases(&[], Some(claim.ttl)).await;
+        self.client.annotate(&claim.name, replicated.map(|_| reply).map_err(unconfirmed))
     }
 
     /// The part of a new `lease` that the replicas have.
@@ -34,7 +45,9 @@ impl RedisStore {
         if held.is_empty() {
             return;
         }
-        let leases = self.replicated_leases(&held).await.unwrap_or_else(|error| vec![Err(error); held.len()]);
+        let ttl = held.iter().filter_map(|held| held.extend).max();
+        let leases =
+            self.replicated_leases(&held, ttl).await.unwrap_or_else(|error| vec![Err(error); held.len()]);
         for ((held, result), lease) in held.into_iter().zip(results).zip(leases) {
             let lease = match lease {
                 // The next attempt finds out, and may reclaim it.
@@ -42,15 +55,14 @@ impl RedisStore {
                     Err(Error::unknown("the lock vanished before its replicas confirmed it"))
                 }
                 Ok(renewed) => Ok(renewed),
-                Err(cause) => Err(Error::unknown("the replicas did not confirm the lock").caused_by(cause)),
+                Err(cause) => Err(unconfirmed(cause)),
             };
             *result = self.client.annotate(&held.name, lease);
         }
     }
 
-    async fn replicated_leases(&self, held: &[&Held]) -> Result<Vec<Result<Renewal>>> {
+    async fn replicated_leases(&self, held: &[&Held], ttl: Option<Duration>) -> Result<Vec<Result<Renewal>>> {
         let (client, wanted) = (&*self.client, self.client.context.config.replicas);
-        let ttl = held.iter().filter_map(|held| held.extend).max();
         let timeout = client.context.timeout().min(ttl.unwrap_or(Duration::MAX) / 4);
         let mut replies = Vec::new();
         for by in [ScriptRef::Digest, ScriptRef::Text] {
@@ -73,4 +85,8 @@ impl RedisStore {
         let batches = held.chunks(RENEW_BATCH).zip(replies);
         Ok(batches.flat_map(|(batch, reply)| parse_renewals(client, batch.len(), reply)).collect())
     }
+}
+
+fn unconfirmed(cause: Error) -> Error {
+    Error::unknown("the replicas did not confirm the lock").caused_by(cause)
 }

@@ -53,7 +53,7 @@ use crate::clock::Instant;
 use crate::store::grace::{after_inspect, after_release, after_renewals, outsiders};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Finding, Grant, Guarantees, Held, LockView, Page, Query, Released, Renewal, Replication,
+    Acquired, Claim, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Replication,
     Result, Revoked, Ticket,
 };
 use acquire::Routing;
@@ -101,12 +101,10 @@ impl RedisStore {
 impl Store for RedisStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let call = self.client.context.shared.ledger.acquire(claim).await?;
-        let reply = acquire::acquire(&self.client, claim, Routing::default()).await;
-        if let (&Ok(Acquired::Granted(grant)), true) = (&reply, self.awaits_replicas()) {
-            let lease = Box::pin(self.acknowledged(Held::new(claim, &grant), grant.ttl)).await;
-            return call.answered(lease.map(|ttl| Acquired::Granted(Grant { ttl, ..grant })));
-        }
-        call.answered(self.client.annotate(&claim.name, reply))
+        call.answered(match acquire::acquire(&self.client, claim, Routing::default()).await {
+            Ok(reply) if self.awaits_replicas() => Box::pin(self.confirmed(claim, reply)).await,
+            reply => self.client.annotate(&claim.name, reply),
+        })
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
