@@ -1,4 +1,4 @@
-//! Stores of several nodes, one of which is down, was down, or gets a request late.
+//! A node that is down, was down, or gets a request late.
 
 use std::time::Duration;
 
@@ -13,12 +13,13 @@ use leasehold::{Broken, ErrorKind};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Direction::Up;
-use leasehold_sim::network::Fate::{Lost, Slow};
+use leasehold_sim::network::Fate::{Late, Lost, Slow};
 use leasehold_sim::network::{self, script};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
-use leasehold_sim::scripted;
+use leasehold_sim::stores::consul::Consul;
 use leasehold_sim::stores::redis::Redis;
+use leasehold_sim::{checks, scripted};
 
 use crate::claims::{claim, nodes, on, quorum, take};
 
@@ -103,6 +104,30 @@ fn break_on_a_quorum_removes_a_late_request_from_the_queue() {
             let outcome = Box::pin(join(breaking, late_request)).await.0.unwrap();
             assert!(matches!(outcome, Broken::Broken { .. }), "{outcome:?}");
             assert_eq!(nodes[0].waiters(&broken.name), []);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn consul_frees_the_lock_of_a_late_request_whose_tombstone_was_deleted() {
+    scripted(async {
+        let consul = Consul::with_query("");
+        on(add(consul.clone()), async move |process| {
+            let holders =
+                || consul.holds(&Name::new("a").unwrap()).iter().map(|it| it.id).collect::<Vec<_>>();
+            let _keeps_the_session_alive = process.locks.mutex("b").lock().await.unwrap();
+            sleep(ms(100)).await;
+            script(consul.servers()[0], [Late(secs(3))]);
+            let guard = process.locks.mutex("a").lock().await.unwrap();
+            let id = guard.claim_id();
+            guard.unlock().await.unwrap();
+            checks::excuse_leftover(id);
+            assert_eq!(consul.delete_tombstones(), 1);
+            sleep(secs(4)).await;
+            assert_eq!(holders(), [id]);
+            sleep(secs(8)).await;
+            assert_eq!(holders(), []);
         })
         .await;
     });

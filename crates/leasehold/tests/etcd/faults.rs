@@ -403,6 +403,21 @@ fn acquire_that_timed_out_on_a_live_connection_creates_nothing() {
 }
 
 #[test]
+fn late_request_whose_tombstone_was_deleted_does_not_keep_the_lock() {
+    let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
+    let late = proxy.inject(Fault::HoldRequest, acquires("a"));
+    let second_look = proxy.inject(Fault::HoldRequest, |it| releases("a")(it) && !it.has("gone/"));
+    // The first request times out and the retry succeeds. Their lease outlasts the test.
+    let _keeps_the_lease_alive = lock(&locks.mutex("b"));
+    unlock(lock(&locks.mutex("a")));
+    server.etcdctl(&["del", "leasehold:gone/", "--prefix"]);
+    late.release();
+    assert_eq!(keys(&server, "a").len(), 1);
+    second_look.let_go();
+    wait_until_free(&server, "a");
+}
+
+#[test]
 fn dropped_try_lock_that_its_release_overtakes_creates_nothing() {
     let ProxiedServer { server, proxy, locks } = ProxiedServer::start();
     let held = proxy.inject(Fault::HoldRequest, acquires("a"));

@@ -119,6 +119,16 @@ impl Consul {
         self.end_session(&session.expect("a holder"));
     }
 
+    /// Deletes the tombstones, like `consul kv delete -recurse`. Returns their number.
+    pub fn delete_tombstones(&self) -> usize {
+        let model = &mut *self.model.borrow_mut();
+        let tombstones = model.keys.under("").filter(|entry| entry.key.contains("/.gone/"));
+        let delete = |key: &str| serde_json::json!({"KV": {"Verb": "delete", "Key": key}});
+        let deletions: Vec<_> = tombstones.map(|entry| delete(&entry.key)).collect();
+        model.handle(&Request::put("txn", &serde_json::json!(deletions).to_string()), self.now());
+        deletions.len()
+    }
+
     fn now(&self) -> Duration {
         self.machine.now().boot.after_boot()
     }

@@ -29,7 +29,18 @@ impl ConsulStore {
         let now = clock::now();
         let (overdue, any_shared) = self.claims.overdue(now);
         join_all(overdue.iter().map(|overdue| self.reap_claim(overdue))).await;
-        if any_shared { now } else { Instant::FAR }
+        self.second_looks.take_due(|held| self.release_leftover(held)).await;
+        if any_shared || !self.second_looks.is_empty() { now } else { Instant::FAR }
+    }
+
+    /// Releases a claim again if a late request has locked its key, unless its id is back in use.
+    async fn release_leftover(&self, held: Held) -> Result<()> {
+        if !self.has_key(&held).await? || !self.claims.ledger.reap(held.id, false) {
+            return Ok(());
+        }
+        let reply = self.release_claim(&held).await;
+        self.claims.ledger.reaped(held.id, reply.is_ok());
+        reply.map(drop)
     }
 
     /// Releases a claim, unless it holds nothing and may still be waiting.

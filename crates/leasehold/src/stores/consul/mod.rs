@@ -44,6 +44,7 @@ use tokio::runtime::Handle;
 
 use crate::store::{Store, Woken};
 use crate::stores::round_trip;
+use crate::stores::shared_lease::SecondLooks;
 use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
     Result, Revoked, Ticket,
@@ -80,6 +81,7 @@ pub struct ConsulStore {
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
     claims: Claims,
+    second_looks: SecondLooks<Held>,
     waiting: Arc<Waiting>,
     groups: Groups,
     guarantees: Guarantees,
@@ -108,6 +110,7 @@ impl ConsulStore {
             keyspace: Keyspace::new(&config.prefix),
             sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
             claims: Claims::default(),
+            second_looks: SecondLooks::default(),
             waiting: Arc::new(Waiting::new(client.clone())),
             groups: Groups::default(),
             guarantees,

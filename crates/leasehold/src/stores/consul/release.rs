@@ -36,6 +36,10 @@ impl ConsulStore {
         } else {
             self.release_any(held, view.as_ref(), Scope::AnySession).await?
         };
+        if held.suspect && view.is_some() {
+            self.second_looks.add(Held { suspect: false, token: None, ..held.clone() });
+            self.claims.new_shared_claim.notify_one();
+        }
         self.waiting.forget(&held.name, held.id);
         Ok(released)
     }

@@ -56,6 +56,7 @@ impl EtcdStore {
             // Do not revoke the leases: another process may have renewed them.
             self.claims.forget(&entry);
         }
+        self.second_looks.take_due(|claim| self.delete_leftover(claim)).await;
         now
     }
 

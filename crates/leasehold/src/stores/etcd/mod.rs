@@ -46,6 +46,7 @@ use tokio::sync::Notify;
 use crate::clock::Instant;
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken};
+use crate::stores::shared_lease::SecondLooks;
 use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal, Result,
     Revoked, Ticket,
@@ -84,6 +85,8 @@ pub struct EtcdStore {
     leases: Leases,
     watches: Watches,
     claims: Claims,
+    /// The keys and values of released claims.
+    second_looks: SecondLooks<(Vec<u8>, Vec<u8>)>,
     queues: Queues,
     poller: Poller,
     guarantees: Guarantees,
@@ -130,6 +133,7 @@ impl EtcdStore {
             watches: Watches::new(client.clone()),
             leases,
             claims: Claims::default(),
+            second_looks: SecondLooks::default(),
             queues: Queues::default(),
             poller: Poller::default(),
             guarantees,

@@ -54,8 +54,18 @@ impl EtcdStore {
             return Ok(if keys.is_empty() { Released::NotHeld } else { Released::HeldByOther });
         };
         let released = self.delete(&entry, &key, is_suspect, deadline).await?;
+        if is_suspect {
+            self.second_looks.add((key, entry.value.clone()));
+        }
         self.forget(&entry);
         Ok(released)
+    }
+
+    /// Deletes the key of a released claim, if a late request has created it. No other claim has that value.
+    pub(super) async fn delete_leftover(&self, (key, value): (Vec<u8>, Vec<u8>)) -> Result<()> {
+        let request = TxnRequest::guarded(Compare::has_value(&key, &value), RequestOp::delete(&key));
+        self.client.write(request, self.client.deadline(None)).await?;
+        Ok(())
     }
 
     /// Forgets a claim whose key is permanently gone, and revokes its dedicated leases.

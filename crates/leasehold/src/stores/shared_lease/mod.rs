@@ -13,16 +13,19 @@
 //!    claim's [`Tenancy`], and no reply reports a lease beyond the target's end. An extension on etcd
 //!    renews the target too; otherwise the lease is [shortened](Tenancy::limit).
 //! 7. A move is conditional on the key's version, so one that arrives makes all others void.
+//! 8. A release that needed a tombstone is followed by a [second look](SecondLooks), in case that was deleted.
 //!
 //! The stores have the requests, and the waiters.
 
 mod lease;
 mod pool;
+mod second_look;
 mod tenancy;
 mod upkeep;
 
 pub(super) use lease::{Lease, LeaseKind, ReservedName, Seat, Term};
 pub(super) use pool::LeasePool;
+pub(super) use second_look::SecondLooks;
 pub(super) use tenancy::{Life, Tenancy};
 pub(super) use upkeep::{Renewals, overdue_claim, reap, renew_each, repeat};
 
