@@ -63,7 +63,7 @@ fn every_planted_bug_still_applies_and_names_its_store() {
     for entry in std::fs::read_dir(crate_folder.join("bugs")).expect("the bugs") {
         let path = entry.expect("a bug").path();
         let mut patch = Command::new("patch");
-        patch.args(["--dry-run", "--force", "--strip=1", "--input"]).arg(&path);
+        patch.args(["--dry-run", "--force", "--fuzz=0", "--strip=1", "--input"]).arg(&path);
         let applied = patch.current_dir(crate_folder.join("../..")).output().expect("the command `patch`");
         assert!(applied.status.success(), "{}: {}", path.display(), String::from_utf8_lossy(&applied.stdout));
         let text = std::fs::read_to_string(&path).expect("a patch");
