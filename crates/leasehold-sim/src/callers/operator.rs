@@ -27,6 +27,7 @@ pub(crate) async fn break_locks(process: Rc<Process>) {
         let Some((id, token)) = fastrand::choice(holders) else { continue };
         trace!("breaks {}", short(id));
         checks::breaking(&name, id);
+        checks::aiming_at(&name, token, id);
         let delay = pick(&[ms(0), ms(300)]);
         let outcome = process.locks.break_lock(name.as_bytes(), token, "a test", delay).await;
         // An earlier try may have gone unanswered, and still arrive.

@@ -7,7 +7,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leasehold::store::{ClaimId, Name};
+use leasehold::FencingToken;
+use leasehold::store::{ClaimId, Held, Name};
 
 use super::claims::{Stem, stem};
 use super::{forgotten, names};
@@ -29,6 +30,10 @@ struct State {
     ghosts: BTreeMap<(ClaimId, usize), Ghost>,
     breaking: Vec<(Name, ClaimId)>,
     broken: Vec<Stem>,
+    /// By lock and token: the claim that the operator saw with it.
+    aims: BTreeMap<(Name, FencingToken), ClaimId>,
+    /// For such a claim: the one that has taken its hold over and kept the token, as on etcd.
+    heirs: BTreeMap<ClaimId, ClaimId>,
     /// With a grace: the claims that may reclaim a hold that had ended, or that only a replaced master gave them.
     usurpers: BTreeSet<Stem>,
     /// The claims whose holders have asked for a longer lease than the TTL.
@@ -129,6 +134,20 @@ pub(super) fn breaking(name: &Name, id: ClaimId) {
     });
 }
 
+/// Records the token by which the operator names the claim that it breaks.
+pub(crate) fn aiming_at(name: &Name, token: FencingToken, id: ClaimId) {
+    STATE.with_borrow_mut(|state| state.aims.insert((name.clone(), token), id));
+}
+
+/// Records the hold that a break has found, if it has the token that the operator gave.
+pub(super) fn break_found(held: &Held) {
+    STATE.with_borrow_mut(|state| {
+        if let Some(&seen) = held.token.and_then(|token| state.aims.get(&(held.name.clone(), token))) {
+            state.heirs.insert(seen, held.id);
+        }
+    });
+}
+
 /// Announces that the attempt to break a lock can no longer take effect.
 pub fn done_breaking(id: ClaimId) {
     STATE.with_borrow_mut(|state| state.breaking.retain(|(_, other)| *other != id));
@@ -144,6 +163,7 @@ pub(super) fn extending(id: ClaimId, lease: Duration) {
 /// Gives a ghost to each hold that the next request may break.
 pub(super) fn expect_breaks() {
     for (name, id) in STATE.with_borrow(|state| state.breaking.clone()) {
+        let id = STATE.with_borrow(|state| state.heirs.get(&id).copied()).unwrap_or(id);
         let lease = STATE.with_borrow(|state| state.extensions.get(&id).copied()).unwrap_or(plan().ttl);
         for (node, backend) in backends().iter().enumerate() {
             for hold in backend.holds(&name).iter().filter(|hold| stem(hold.id) == stem(id)) {

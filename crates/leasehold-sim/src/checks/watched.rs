@@ -87,6 +87,9 @@ impl Store for Watched {
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
+        if !by.renewed && !matches!(self.level, Level::Node(_)) {
+            ghosts::break_found(held);
+        }
         self.sending(by);
         let sent = elapsed();
         self.store.revoke(held, by).await.inspect_err(|error| self.failed(&by.name, sent, error))
