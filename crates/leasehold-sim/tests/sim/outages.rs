@@ -132,3 +132,20 @@ fn consul_frees_the_lock_of_a_late_request_whose_tombstone_was_deleted() {
         .await;
     });
 }
+
+#[test]
+fn consul_extends_a_lock_although_its_idle_session_was_destroyed() {
+    scripted(async {
+        let consul = Consul::with_query("");
+        on(add(consul.clone()), async move |process| {
+            let guard = process.locks.mutex("a").lock().await.unwrap();
+            let earlier = process.locks.mutex("b").lock().await.unwrap();
+            earlier.extend(secs(120)).await.unwrap();
+            earlier.unlock().await.unwrap();
+            assert_eq!(consul.destroy_idle_sessions(), 1);
+            guard.extend(secs(120)).await.unwrap();
+            assert!(guard.remaining() > secs(100));
+        })
+        .await;
+    });
+}

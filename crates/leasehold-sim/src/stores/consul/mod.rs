@@ -119,6 +119,20 @@ impl Consul {
         self.end_session(&session.expect("a holder"));
     }
 
+    /// Destroys the sessions that hold no key. Returns their number.
+    pub fn destroy_idle_sessions(&self) -> usize {
+        let idle: Vec<String> = {
+            let model = self.model.borrow();
+            let is_idle =
+                |id: &&String| model.keys.under("").all(|entry| entry.session.as_ref() != Some(*id));
+            model.sessions().filter(is_idle).cloned().collect()
+        };
+        for session in &idle {
+            self.end_session(session);
+        }
+        idle.len()
+    }
+
     /// Deletes the tombstones, like `consul kv delete -recurse`. Returns their number.
     pub fn delete_tombstones(&self) -> usize {
         let model = &mut *self.model.borrow_mut();

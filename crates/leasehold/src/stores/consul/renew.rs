@@ -13,7 +13,7 @@ use super::extra_sessions::renew_extra;
 use super::keys::{Occupant, Value, encode_value, has_queue, holder_value, is_member, transfer, version_of};
 use super::leases::{Consul, Session, whole_millis};
 use super::members::Documents;
-use super::messages::{Entry, Txn};
+use super::messages::{Entry, Txn, mentions};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
@@ -192,13 +192,11 @@ impl ConsulStore {
         &self,
         held: &Held,
         old: &Session,
+        mut new: Arc<Session>,
         ttl: Duration,
         timeout: Duration,
     ) -> Result<Arc<Session>> {
         let (client, started) = (&self.renew_client, clock::now());
-        // The lock is unaffected.
-        let failed = || Error::unavailable("could not get a session to move the lock to");
-        let mut new = self.sessions.dedicated(client, ttl, timeout).await?;
         for is_replacement in [false, true] {
             if is_replacement {
                 new = self.sessions.create(client, ttl, false, timeout).await?;
@@ -211,11 +209,11 @@ impl ConsulStore {
                 Ok(false) => self.claims.cancel_move(held, &new),
                 Err(error) => {
                     self.give_up_move(held, new);
-                    return Err(failed().caused_by(error));
+                    return Err(no_target().caused_by(error));
                 }
             }
         }
-        Err(failed())
+        Err(no_target())
     }
 
     /// Ends a move that was not sent, or had no effect.
@@ -263,18 +261,39 @@ impl ConsulStore {
         timeout: Duration,
     ) -> Result<Renewal> {
         check_ttl(&self.guarantees, ttl)?;
+        let mut target = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
+        for is_replacement in [false, true] {
+            if is_replacement {
+                target = self.sessions.create(&self.renew_client, ttl, false, timeout).await?;
+            }
+            if let Some(renewal) = self.move_to(held, confirmed, target.clone(), ttl, timeout).await? {
+                return Ok(renewal);
+            }
+        }
+        Err(no_target())
+    }
+
+    /// Returns `None` if the target has ended, as an idle session may without notice. Nothing has changed then.
+    async fn move_to(
+        &self,
+        held: &Held,
+        confirmed: &Confirmed,
+        target: Arc<Session>,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<Option<Renewal>> {
         let old = confirmed.view.session();
-        let new = self.begin_move(held, old, ttl, timeout).await?;
+        let new = self.begin_move(held, old, target, ttl, timeout).await?;
         // Extend the claim first, or the reaper could release it during the move.
         if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
             self.give_up_move(held, new);
-            return Ok(Renewal::Lost);
+            return Ok(Some(Renewal::Lost));
         }
         host::reached(Branch::ConsulMovedSession);
         match self.write_move(held, confirmed, &new, timeout).await {
             Ok(Txn::Done(entries)) => {
                 if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
-                    return Ok(Renewal::Lost);
+                    return Ok(Some(Renewal::Lost));
                 }
                 let version = entries.last().map_or(confirmed.entry.version(), Entry::version);
                 self.claims.adopt(held, Granted { token: confirmed.token, version }, &new);
@@ -285,7 +304,13 @@ impl ConsulStore {
                 } else {
                     self.claims.keep_session(held, old);
                 }
-                Ok(Renewal::Renewed(new.remaining(clock::now())))
+                Ok(Some(Renewal::Renewed(new.remaining(clock::now()))))
+            }
+            Ok(Txn::Conflict(errors))
+                if mentions(&errors, "invalid session") && mentions(&errors, &new.id) =>
+            {
+                self.claims.cancel_move(held, &new);
+                Ok(None)
             }
             Ok(Txn::Conflict(_)) => {
                 self.claims.cancel_move(held, &new);
@@ -301,6 +326,11 @@ impl ConsulStore {
             }
         }
     }
+}
+
+/// The lock is unaffected.
+fn no_target() -> Error {
+    Error::unavailable("could not get a session to move the lock to")
 }
 
 fn action(held: &Held, tenancy: &Tenancy<Consul>, started: Instant) -> Action {
