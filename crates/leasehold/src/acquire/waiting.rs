@@ -323,10 +323,7 @@ impl<'a> PendingClaim<'a> {
                 return Ok(None);
             }
             match woken? {
-                Some(Woken::Granted { grant, sent }) => {
-                    let is_valid = valid_until(sent.boot, grant.ttl) > clock.now();
-                    return Ok(is_valid.then(|| self.granted(grant, sent)));
-                }
+                Some(Woken::Granted { grant, sent }) => return Ok(self.accept_hand_off(grant, sent)),
                 Some(Woken::Waiting(now)) => {
                     (ticket, should_notify, is_fresh) = (now, true, true);
                 }
@@ -337,6 +334,16 @@ impl<'a> PendingClaim<'a> {
                 None => {}
             }
         }
+    }
+
+    /// Returns `None` if half of the lease has passed, which might leave no time to renew it. The lease counts from
+    /// the waiter's last request, however long ago that was. A new submission tells how much is really left.
+    fn accept_hand_off(&mut self, grant: Grant, sent: Now) -> Option<WaitEnd<ReceivedGrant>> {
+        if valid_until(sent.boot, grant.ttl / 2) <= self.keeper.clock().now() {
+            host::reached(Branch::AgedHandOff);
+            return None;
+        }
+        Some(self.granted(grant, sent))
     }
 
     /// The part of the policy that was read ahead while the claim was queued, and has not elapsed yet.

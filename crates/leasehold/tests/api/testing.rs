@@ -10,7 +10,7 @@ use leasehold::{
     ErrorKind, FencingToken, KeyedLocks, KeyedMutex, Locks, Loss, Owner, RENEWALS_PER_TTL, Released, Status,
 };
 
-use crate::common::{ms, secs, spawn_lock, started};
+use crate::common::{in_time, ms, secs, spawn_lock, started};
 
 const TTL: Duration = leasehold::DEFAULT_TTL;
 
@@ -74,6 +74,19 @@ async fn paused_process_loses_its_lock_and_its_late_write_is_rejected() {
     assert_eq!((paused.status(), paused.lost().await), (Status::Lost, Loss::Expired));
     assert_eq!(paused.unlock().await.unwrap(), Released::HeldByOther);
     assert_eq!(next.status(), Status::Held);
+}
+
+#[tokio::test]
+async fn hand_off_leaves_half_a_lease_however_long_the_wait_was() {
+    for wait in [1, 10, 14, 16, 25, 29, 31, 55].map(secs) {
+        let world = World::new();
+        let holder = world.locks().mutex("bill").lock().await.unwrap();
+        let waiting = spawn_lock(world.locks().mutex("bill"));
+        world.advance(wait).await;
+        holder.unlock().await.unwrap();
+        let guard = in_time("the hand-off", waiting).await.unwrap().unwrap();
+        assert!(guard.remaining() > TTL.mul_f64(0.49), "{:?} after {wait:?}", guard.remaining());
+    }
 }
 
 #[tokio::test]
