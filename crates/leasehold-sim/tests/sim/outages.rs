@@ -1,5 +1,8 @@
 //! A node that is down, was down, or gets a request late.
 
+use std::cell::Cell;
+use std::iter::repeat_n;
+use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -7,13 +10,13 @@ use futures_util::future::{join, join_all};
 use leasehold::admin::Query;
 use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
-use leasehold::store::{Acquired, Name};
+use leasehold::store::{Acquired, Held, Name};
 use leasehold::stores::quorum::QuorumStore;
-use leasehold::{Broken, ErrorKind};
+use leasehold::{Broken, ErrorKind, Mode};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Direction::Up;
-use leasehold_sim::network::Fate::{Late, Lost, Slow};
+use leasehold_sim::network::Fate::{Delivered, Late, Lost, Slow};
 use leasehold_sim::network::{self, script};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
@@ -148,4 +151,57 @@ fn consul_extends_a_lock_although_its_idle_session_was_destroyed() {
         })
         .await;
     });
+}
+
+#[test]
+fn consul_frees_such_a_lock_also_after_the_claim_has_expired() {
+    scripted(async {
+        let consul = Consul::with_query("");
+        on(add(consul.clone()), async move |process| {
+            let (mine, holders) = (claim("a", secs(10)), || consul.holds(&Name::new("a").unwrap()).len());
+            let _keeps_the_session_alive = process.locks.mutex("b").ttl(secs(10)).lock().await.unwrap();
+            let mine = mine.with_renewals(true);
+            checks::excuse_leftover(mine.id);
+            sleep(ms(100)).await;
+            script(consul.servers()[0], [Late(secs(15))]);
+            assert!(process.store.acquire(&mine).await.is_err());
+            take(&*process.store, &mine).await;
+            sleep(secs(14)).await;
+            assert_eq!((holders(), consul.delete_tombstones()), (0, 1));
+            sleep(secs(2)).await;
+            assert_eq!(holders(), 1);
+            sleep(secs(8)).await;
+            assert_eq!(holders(), 0);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn consul_removes_a_late_waiter_whose_tombstone_was_deleted() {
+    let has_seen_one = Rc::new(Cell::new(false));
+    for earlier_requests in 0..6 {
+        let has_seen_one = has_seen_one.clone();
+        scripted(async move {
+            let consul = Consul::with_query("");
+            on(add(consul.clone()), async move |process| {
+                let (mutex, name) = (process.locks.mutex("a"), Name::new("a").unwrap());
+                let _reader = mutex.clone().mode(Mode::Shared).lock().await.unwrap();
+                let writer = claim("a", secs(30)).with_queue(true).with_renewals(true);
+                checks::excuse_leftover(writer.id);
+                sleep(ms(100)).await;
+                let fates = repeat_n(Delivered, earlier_requests).chain([Late(secs(3))]);
+                script(consul.servers()[0], fates);
+                let _ = process.store.acquire(&writer).await;
+                let _ = process.store.release(&Held::unanswered(&writer)).await;
+                consul.delete_tombstones();
+                sleep(secs(4)).await;
+                has_seen_one.set(has_seen_one.get() || !consul.waiters(&name).is_empty());
+                sleep(secs(8)).await;
+                assert_eq!(consul.waiters(&name), []);
+            })
+            .await;
+        });
+    }
+    assert!(has_seen_one.get());
 }

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use super::ConsulStore;
 use super::claims::Overdue;
 use super::keys::Value;
+use super::messages::Op;
 use super::release::Scope;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
@@ -17,6 +18,14 @@ use crate::types::{Held, Result};
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 /// When to check again on an overdue claim that may still be waiting.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a late request may have written, if its tombstone was deleted.
+#[derive(Clone, Debug)]
+pub(super) enum Leftover {
+    Holder(Held),
+    /// The key of a place in the queue, which is never used again.
+    Waiter(String),
+}
 
 impl ConsulStore {
     pub(super) fn start_maintenance(self: &Arc<Self>) {
@@ -29,8 +38,23 @@ impl ConsulStore {
         let now = clock::now();
         let (overdue, any_shared) = self.claims.overdue(now);
         join_all(overdue.iter().map(|overdue| self.reap_claim(overdue))).await;
-        self.second_looks.take_due(|held| self.release_leftover(held)).await;
+        self.second_looks.take_due(|leftover| self.remove_leftover(leftover)).await;
         if any_shared || !self.second_looks.is_empty() { now } else { Instant::FAR }
+    }
+
+    pub(super) fn look_again(&self, leftover: Leftover) {
+        self.second_looks.add(leftover);
+        self.claims.new_shared_claim.notify_one();
+    }
+
+    async fn remove_leftover(&self, leftover: Leftover) -> Result<()> {
+        match leftover {
+            Leftover::Holder(held) => self.release_leftover(held).await,
+            // To the other waiters, this looks like the end of its session.
+            Leftover::Waiter(key) => {
+                self.release_client.write(&[Op::new("delete", &key)], self.client.timeout).await.map(drop)
+            }
+        }
     }
 
     /// Releases a claim again if a late request has locked its key, unless its id is back in use.

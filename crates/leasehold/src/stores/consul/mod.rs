@@ -81,7 +81,7 @@ pub struct ConsulStore {
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
     claims: Claims,
-    second_looks: SecondLooks<Held>,
+    second_looks: SecondLooks<maintenance::Leftover>,
     waiting: Arc<Waiting>,
     groups: Groups,
     guarantees: Guarantees,

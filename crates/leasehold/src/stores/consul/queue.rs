@@ -11,6 +11,7 @@ use super::editor::Editor;
 use super::groups::{Group, Place, WAITER_TTL};
 use super::keys::{WAITER, encode_value, waiter_value};
 use super::leases::whole_millis;
+use super::maintenance::Leftover;
 use super::messages::mentions;
 use crate::clock;
 use crate::clock::host::{self, Branch};
@@ -101,6 +102,7 @@ impl ConsulStore {
         }
         if place.is_tainted.load(Ordering::Relaxed) {
             self.write_tombstone(place.id, place.session.lease()).await?;
+            self.look_again(Leftover::Waiter(place.key.clone()));
         }
         // The last waiter removes the mark.
         if editor.snapshot.queue().all(|waiter| waiter.key == place.key) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::claims::ClaimView;
 use super::keys::{Occupant, SEMAPHORE_FLAGS, Value, is_member, version_of};
 use super::leases::Session;
+use super::maintenance::Leftover;
 use super::messages::{Entry, Op, Txn, Version, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock::host::{self, Branch};
@@ -36,10 +37,6 @@ impl ConsulStore {
         } else {
             self.release_any(held, view.as_ref(), Scope::AnySession).await?
         };
-        if held.suspect && view.is_some() {
-            self.second_looks.add(Held { suspect: false, token: None, ..held.clone() });
-            self.claims.new_shared_claim.notify_one();
-        }
         self.waiting.forget(&held.name, held.id);
         Ok(released)
     }
@@ -91,6 +88,9 @@ impl ConsulStore {
         }
         if let Some(entry) = deleted.as_ref().filter(|_| view.is_none()) {
             self.destroy_dedicated_session(entry);
+        }
+        if view.is_some_and(|view| held.suspect || !view.is_clean) {
+            self.look_again(Leftover::Holder(Held { suspect: false, token: None, ..held.clone() }));
         }
         self.claims.forget(&held.name, held.id);
         Ok(released)
