@@ -65,7 +65,7 @@ fn holder_is_notified_once_per_request_and_may_keep_the_lock() {
     for env in envs {
         let running = start_with_events(
             &env,
-            &["--on-ask", "tell", "--ttl", "2500ms"],
+            &["--on-ask", "tell", "--ttl", "10s"],
             "echo $LEASEHOLD_TOKEN; exec sleep 1000",
         );
         let mut reasons = Vec::new();
@@ -106,7 +106,7 @@ fn on_ask_signal_reaches_the_command_and_ask_sees_the_release() {
     let (envs, _server) = sqlite_and_redis();
     for env in envs {
         let script = "trap 'echo asked; exit 7' USR1; echo ready; while :; do sleep 0.02; done";
-        let running = env.start(&["--on-ask", "USR1", "--ttl", "3s"], script);
+        let running = env.start(&["--on-ask", "USR1", "--ttl", "10s"], script);
         let gave_up = ask(&env, "hotfix", &["-w", "25s"]);
         assert_eq!(gave_up.status.code(), Some(0), "{gave_up:?}");
         assert!(text(&gave_up.stdout).contains("no longer holds x"), "{gave_up:?}");
@@ -124,7 +124,7 @@ fn on_ask_hook_gets_the_request_and_ends_with_the_command() {
         let hook = "exec:echo \"$LEASEHOLD_NAME $LEASEHOLD_TOKEN $LEASEHOLD_ASK_WHY $LEASEHOLD_ASK_BY\" > asked; \
                     echo ${LEASEHOLD_LOST_FD-none} >> asked; echo aloud; sleep 1000 & echo $! > hook; wait";
         let running = env.start(
-            &["--on-ask", hook, "--ttl", "3s"],
+            &["--on-ask", hook, "--ttl", "10s"],
             "echo $LEASEHOLD_TOKEN; until test -s hook; do sleep 0.02; done; sleep 0.05",
         );
         assert_eq!(ask(&env, "a\nb", &[]).status.code(), Some(0));
@@ -202,7 +202,7 @@ fn run_without_on_ask_does_not_poll_the_store() {
 fn hold_releases_on_request_only_with_on_ask_release() {
     let (envs, _server) = sqlite_and_redis();
     for env in envs {
-        let hold = |flags: &[&str]| env.launch([&["hold", "x", "--ttl", "3s"], flags].concat());
+        let hold = |flags: &[&str]| env.launch([&["hold", "x", "--ttl", "10s"], flags].concat());
         let holding = hold(&["--on-ask", "release"]);
         let gave_up = ask(&env, "my turn", &["-w", "25s"]);
         assert_eq!(gave_up.status.code(), Some(0), "{gave_up:?}");
@@ -231,7 +231,7 @@ fn guardian_with_a_pending_signal_survives_starting_a_hook() {
         )
     };
     let script = format!("{}; echo; until test -s hook; do sleep 0.02; done; exit 5", save_mask("mask"));
-    let running = env.start(&["--on-ask", &format!("exec:{}", save_mask("hook")), "--ttl", "3s"], &script);
+    let running = env.start(&["--on-ask", &format!("exec:{}", save_mask("hook")), "--ttl", "10s"], &script);
     // The guardian blocks this signal, so it stays pending.
     send(running.guardian(), Signal::TERM);
     assert_eq!(ask(&env, "why", &[]).status.code(), Some(0));

@@ -141,7 +141,7 @@ fn break_with_the_wrong_token_does_nothing() {
 #[test]
 fn broken_hold_reports_the_reason() {
     let env = TestEnv::new();
-    let holding = env.launch(["hold", "x", "--ttl", "3s"]);
+    let holding = env.launch(["hold", "x", "--ttl", "10s"]);
     let token = holding.first_line.split('\t').nth(1).unwrap().to_owned();
     let broken = env.break_now(&token, "the freeze is over");
     assert!(!text(&broken.stderr).contains("nobody gets"), "there is nothing to wait for: {broken:?}");

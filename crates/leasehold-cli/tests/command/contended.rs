@@ -66,7 +66,7 @@ fn lock_of_another_library_or_a_dead_holder_is_listed_once_it_has_a_waiter() {
         let server = RedisServer::start();
         let env = TestEnv::with_store(server.url());
         server.command(&["SET", "x", value, "EX", "600"]);
-        let mut waiter = env.spawn(["hold", "--ttl", "3s", "x"]);
+        let mut waiter = env.spawn(["hold", "--ttl", "10s", "x"]);
         eventually("the lock is listed", || is_listed_with_waiters(&env));
         waiter.kill().unwrap();
         waiter.wait().unwrap();

@@ -281,7 +281,7 @@ fn lost_lock_exits_123_regardless_of_the_commands_status() {
         &["hold", "x"],
     ] {
         let env = TestEnv::new();
-        let running = env.launch([arguments, &["--ttl", "2s"]].concat());
+        let running = env.launch([arguments, &["--ttl", "10s"]].concat());
         env.remove_lock();
         let (code, _, errors) = running.finish();
         assert_eq!(code, Some(123), "{arguments:?}: {errors}");

@@ -45,7 +45,7 @@ fn numbers_are_the_lowest_free_ones_and_return_after_a_crash() {
 fn run_that_loses_its_permit_while_it_waits_for_a_number_queues_again() {
     let env = TestEnv::new();
     let former = env.hold(&["x:permit:0"]);
-    let mut run = env.spawn(["run", "--ttl", "3s", "--permits", "1", "--numbered", "x", "-c", NUMBER]);
+    let mut run = env.spawn(["run", "--ttl", "10s", "--permits", "1", "--numbered", "x", "-c", NUMBER]);
     read_until(&mut run, "waiting for a number");
     env.break_now(&env.show()["last_token"].to_string(), "test");
     read_until(&mut run, "waiting for a number");

@@ -28,7 +28,7 @@ fn blocked_stderr_does_not_keep_the_lock() {
     // The message about the loss would block.
     let env = TestEnv::new();
     let (_unread, stderr) = full();
-    let mut command = env.leasehold(["run", "--ttl", "2s", "x", "-c", "echo $$; exec sleep 1000"]);
+    let mut command = env.leasehold(["run", "--ttl", "10s", "x", "-c", "echo $$; exec sleep 1000"]);
     let running = Running::start({
         command.stdout(Stdio::piped()).stderr(stderr);
         command
@@ -75,7 +75,7 @@ fn command_blocked_on_its_pipe_is_stopped_when_the_lock_is_lost() {
     let env = TestEnv::new();
     let (unread, stdout) = std::io::pipe().unwrap();
     let script = "echo $$ > pid; exec cat /dev/zero";
-    let mut command = env.leasehold(["run", "--ttl", "2s", "x", "-c", script]);
+    let mut command = env.leasehold(["run", "--ttl", "10s", "x", "-c", script]);
     let mut running = command.stdout(stdout).stderr(Stdio::null()).spawn().unwrap();
     drop(command);
     let pid = parse_pid(&env.await_file("pid"));

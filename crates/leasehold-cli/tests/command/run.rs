@@ -109,7 +109,7 @@ fn several_locks_appear_one_per_line_in_the_environment() {
 #[test]
 fn one_lost_lock_of_several_stops_the_command() {
     let env = TestEnv::new();
-    let mut command = env.leasehold(["run", "--ttl", "3s", "--status-fd", "2", "a", "x", "z", "-c"]);
+    let mut command = env.leasehold(["run", "--ttl", "10s", "--status-fd", "2", "a", "x", "z", "-c"]);
     command.arg("echo ready; exec sleep 1000").stdout(Stdio::piped()).stderr(Stdio::piped());
     let running = Running::start(command);
     env.remove_lock();

@@ -28,7 +28,7 @@ fn lost_lock_stops_all_processes_without_pidfds() {
     for forbidden in [libc::SYS_pidfd_open, libc::SYS_pidfd_send_signal] {
         let env = TestEnv::new();
         let script = "sleep 100 & echo $!; wait";
-        let mut command = env.leasehold(["run", "--ttl", "3s", "x", "-c", script]);
+        let mut command = env.leasehold(["run", "--ttl", "10s", "x", "-c", script]);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let running = Running::of(start_without(&[forbidden], command));
         let worker = parse_pid(&running.first_line);

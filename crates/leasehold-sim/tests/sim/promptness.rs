@@ -175,6 +175,41 @@ fn hand_off_is_pushed_after_the_slot_has_moved() {
     });
 }
 
+/// Releases a lock in a cluster at various times after `fault`, which strikes twice.
+fn assert_delays_by_at_most_one_refresh(fault: impl AsyncFn(&Cluster, u16) + Copy + 'static) {
+    for gap in [0, 1, 5, 20, 300, 3_000].map(ms) {
+        scripted(async move {
+            let cluster = Cluster::start();
+            let layout = add(cluster.clone());
+            let release = holder(&layout).await;
+            let (_process, served) = waiter(&layout).await;
+            for earlier_faults in 0..2 {
+                fault(&cluster, earlier_faults).await;
+                sleep(gap).await;
+            }
+            release.await;
+            let took = time(served).await;
+            assert!(took < secs(3) + AT_ONCE, "{took:?} after {gap:?}");
+        });
+    }
+}
+
+#[test]
+fn moving_channel_slots_delay_a_waiter_by_at_most_one_refresh() {
+    assert_delays_by_at_most_one_refresh(async |cluster, moved| {
+        // Channels are in the last slot of the lock's shard, which is the last shard.
+        assert_eq!(cluster.shard_of(slot_of(b"a")), cluster.shard_of(16_383 - moved));
+        cluster.end_move(cluster.begin_move(16_383 - moved, 0)).await;
+    });
+}
+
+#[test]
+fn broken_connections_delay_a_waiter_in_a_cluster_by_at_most_one_refresh() {
+    assert_delays_by_at_most_one_refresh(async |cluster, _| {
+        network::take_down(cluster.shards[cluster.shard_of(slot_of(b"a"))].master().machine, Duration::ZERO);
+    });
+}
+
 #[test]
 fn announced_failover_reveals_a_loss_at_once_although_the_old_master_is_silent() {
     scripted(async {

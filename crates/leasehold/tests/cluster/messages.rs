@@ -240,24 +240,21 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// Passes a lock between processes while calling `inject_fault` repeatedly, for at least six seconds and until it
-/// returns `true`. Returns the longest wait.
-fn contend_during(cluster: &Cluster, name: &str, mut inject_fault: impl FnMut() -> bool) -> Duration {
+/// returns `true`. The simulator's `promptness` tests say how long such a fault may delay a waiter.
+fn contend_during(cluster: &Cluster, name: &str, mut inject_fault: impl FnMut() -> bool) {
     const PROCESSES: usize = 4;
     /// The number of hand-offs between faults.
     const BETWEEN: u64 = 20;
     let stop = AtomicBool::new(false);
-    let (inside, longest, done) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+    let (inside, done) = (AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| {
         for _ in 0..PROCESSES {
             let locks: Locks = connect(&cluster.url());
-            let (stop, inside, longest, done) = (&stop, &inside, &longest, &done);
+            let (stop, inside, done) = (&stop, &inside, &done);
             scope.spawn(move || {
                 let mutex = locks.mutex(name).ttl(TTL);
                 while !stop.load(Ordering::Relaxed) {
-                    let started = clock::now();
-                    let guard = block_on(mutex.lock()).unwrap();
-                    let waited = u64::try_from(clock::now().since(started).as_millis()).unwrap();
-                    longest.fetch_max(waited, Ordering::Relaxed);
+                    let guard = block_on(mutex.lock_for(WAIT_TIMEOUT)).unwrap().expect("no waiter starves");
                     assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders");
                     done.fetch_add(1, Ordering::Relaxed);
                     assert_eq!(inside.fetch_sub(1, Ordering::SeqCst), 1);
@@ -276,17 +273,14 @@ fn contend_during(cluster: &Cluster, name: &str, mut inject_fault: impl FnMut() 
             eventually("the workers make progress", || done.load(Ordering::Relaxed) > before + BETWEEN);
         }
     });
-    let longest = Duration::from_millis(longest.into_inner());
-    println!("passed on {} times, longest wait {longest:?}", done.into_inner());
-    longest
 }
 
 #[test]
-fn repeatedly_moving_channel_slots_delays_waiters_by_at_most_two_refreshes() {
+fn every_waiter_is_served_while_channel_slots_keep_moving() {
     let cluster = Cluster::without_replicas(&[]);
     let name = name_apart(&cluster, "churned-");
     let mut gone = Vec::new();
-    let longest = contend_during(&cluster, &name, || {
+    contend_during(&cluster, &name, || {
         // Move whichever slot currently holds a channel.
         let slot = channels(&cluster, 0).first().map(|channel| cluster.slot(channel.as_bytes()));
         if let Some(slot) = slot.filter(|slot| !gone.contains(slot)) {
@@ -296,16 +290,14 @@ fn repeatedly_moving_channel_slots_delays_waiters_by_at_most_two_refreshes() {
         gone.len() > 3
     });
     assert!(gone.len() > 3, "{gone:?}");
-    // Refreshes are three seconds apart. An unreachable waiter leaves the queue after 7.5 seconds.
-    assert!(longest < ms(6_500), "{longest:?}");
     assert_no_subscribers(&cluster);
 }
 
 #[test]
-fn repeatedly_broken_message_connections_delay_waiters_by_at_most_two_refreshes() {
+fn every_waiter_is_served_while_message_connections_keep_breaking() {
     let cluster = Cluster::without_replicas(&[]);
     let name = cluster.name_at(0, "cut-");
-    let longest = contend_during(&cluster, &name, || {
+    contend_during(&cluster, &name, || {
         // Spare the command connection, which receives messages as a fallback: an acquire fails after three
         // broken connections.
         for client in cluster.nodes[0].cli(&["CLIENT", "LIST", "TYPE", "pubsub"]).lines() {
@@ -316,7 +308,6 @@ fn repeatedly_broken_message_connections_delay_waiters_by_at_most_two_refreshes(
         }
         true
     });
-    assert!(longest < ms(6_500), "{longest:?}");
     assert_no_subscribers(&cluster);
 }
 

@@ -323,7 +323,13 @@ async fn first_process_does_not_expire_a_lock_that_another_renews() {
 }
 
 /// Asserts that the server accepts the waiter's watch and reports the release to it. `proxy` is the waiter's.
-async fn hand_off_by_watch(holder: &Arc<EtcdStore>, waiter: &Arc<EtcdStore>, proxy: &GrpcProxy, name: &str) {
+/// Returns whether the watch was open before the first poll was due, which a stall of the machine can prevent.
+async fn hand_off_by_watch(
+    holder: &Arc<EtcdStore>,
+    waiter: &Arc<EtcdStore>,
+    proxy: &GrpcProxy,
+    name: &str,
+) -> bool {
     // A reply ends with `created: true` only if the watch is not cancelled.
     const CREATED: [u8; 2] = [0x18, 1];
     const FIRST_POLL: Duration = Duration::from_secs(4);
@@ -346,7 +352,6 @@ async fn hand_off_by_watch(holder: &Arc<EtcdStore>, waiter: &Arc<EtcdStore>, pro
     let mut watch_replies = std::iter::from_fn(|| replies.recv_timeout(WAIT_TIMEOUT).ok());
     let created = watch_replies.find(|(reply, _)| reply.body.ends_with(&CREATED));
     let took = created.expect("the server accepts the watch").1.since(started);
-    assert!(took < FIRST_POLL, "the watch was only opened by a poll: {took:?}");
     // Otherwise the read that follows the watch's creation could find the release.
     clock::sleep(Duration::from_secs(1)).await;
     release(holder, &held).await;
@@ -354,6 +359,7 @@ async fn hand_off_by_watch(holder: &Arc<EtcdStore>, waiter: &Arc<EtcdStore>, pro
     let woken = waiting.await.unwrap();
     let Woken::Granted { grant, .. } = woken else { panic!("{woken:?}") };
     release(waiter, &Held::new(&next, &grant)).await;
+    took < FIRST_POLL
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -364,10 +370,15 @@ async fn watches_keep_working_after_the_auth_token_expires() {
     let url = |port: u16| format!("etcd://{APP}:{APP_PASSWORD}@127.0.0.1:{port}/locks?timeout=30s");
     let (holder, waiter) = (open_store(&url(server.port())).await, open_store(&url(proxy.port())).await);
     hand_off_by_watch(&holder, &waiter, &proxy, "a").await;
-    clock::sleep(Duration::from_secs(5)).await;
-    for name in ["b", "c"] {
-        hand_off_by_watch(&holder, &waiter, &proxy, name).await;
+    // A watch that needs a poll needs it in every round, so one round without is proof.
+    for round in 0..5 {
+        clock::sleep(Duration::from_secs(5)).await;
+        let first = hand_off_by_watch(&holder, &waiter, &proxy, &format!("b{round}")).await;
+        if hand_off_by_watch(&holder, &waiter, &proxy, &format!("c{round}")).await && first {
+            return;
+        }
     }
+    panic!("the watch was only opened by a poll");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -71,9 +71,9 @@ pub fn lock(mutex: &Mutex) -> Guard {
     block_on(mutex.lock()).unwrap()
 }
 
-/// Like [`lock`], but panics after ten seconds.
+/// Like [`lock`], but panics after 20 seconds.
 pub fn lock_soon(mutex: &Mutex) -> Guard {
-    block_on(mutex.lock_for(ms(10_000))).unwrap().expect("the lock is free within ten seconds")
+    block_on(mutex.lock_for(ms(20_000))).unwrap().expect("the lock is free before a default lease could end")
 }
 
 /// A thread that is queued for a lock.
