@@ -12,7 +12,7 @@ FROM rust:1.89-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends musl-tools && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-RUN scripts/build-static && cp target/*-linux-musl/release/leasehold /leasehold
+RUN scripts/build-static && cp target/*-linux-musl/dist/leasehold /leasehold
 
 FROM scratch
 COPY --from=build /leasehold /leasehold

@@ -56,7 +56,7 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install -y musl-tools && scripts/build-static --profile=dist
+      - run: sudo apt-get update && sudo apt-get install -y musl-tools && scripts/build-static
       - run: target/x86_64-unknown-linux-musl/dist/leasehold run smoke -c "exit 0"
       - uses: actions/upload-artifact@v4
         with:
