@@ -8,7 +8,6 @@ use futures_util::future::join_all;
 use super::ConsulStore;
 use super::claims::Overdue;
 use super::keys::Value;
-use super::messages::Op;
 use super::release::Scope;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
@@ -18,14 +17,6 @@ use crate::types::{Held, Result};
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 /// When to check again on an overdue claim that may still be waiting.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-/// What a late request may have written, if its tombstone was deleted.
-#[derive(Clone, Debug)]
-pub(super) enum Leftover {
-    Holder(Held),
-    /// The key of a place in the queue, which is never used again.
-    Waiter(String),
-}
 
 impl ConsulStore {
     pub(super) fn start_maintenance(self: &Arc<Self>) {
@@ -40,31 +31,6 @@ impl ConsulStore {
         join_all(overdue.iter().map(|overdue| self.reap_claim(overdue))).await;
         self.second_looks.take_due(|leftover| self.remove_leftover(leftover)).await;
         if any_shared || !self.second_looks.is_empty() { now } else { Instant::FAR }
-    }
-
-    pub(super) fn look_again(&self, leftover: Leftover) {
-        self.second_looks.add(leftover);
-        self.claims.new_shared_claim.notify_one();
-    }
-
-    async fn remove_leftover(&self, leftover: Leftover) -> Result<()> {
-        match leftover {
-            Leftover::Holder(held) => self.release_leftover(held).await,
-            // To the other waiters, this looks like the end of its session.
-            Leftover::Waiter(key) => {
-                self.release_client.write(&[Op::new("delete", &key)], self.client.timeout).await.map(drop)
-            }
-        }
-    }
-
-    /// Releases a claim again if a late request has locked its key, unless its id is back in use.
-    async fn release_leftover(&self, held: Held) -> Result<()> {
-        if !self.has_key(&held).await? || !self.claims.ledger.reap(held.id, false) {
-            return Ok(());
-        }
-        let reply = self.release_claim(&held).await;
-        self.claims.ledger.reaped(held.id, reply.is_ok());
-        reply.map(drop)
     }
 
     /// Releases a claim, unless it holds nothing and may still be waiting.
@@ -85,7 +51,7 @@ impl ConsulStore {
         }
     }
 
-    async fn has_key(&self, held: &Held) -> Result<bool> {
+    pub(super) async fn has_key(&self, held: &Held) -> Result<bool> {
         let key = self.keyspace.holder_key(&held.name, held.id, held.mode);
         let entry = self.release_client.entry(&key, self.client.timeout).await?;
         Ok(entry.as_ref().and_then(Value::of).is_some_and(|value| value.id == held.id))

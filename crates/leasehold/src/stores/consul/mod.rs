@@ -22,6 +22,7 @@ mod groups;
 mod join;
 mod keys;
 mod leases;
+mod leftover;
 mod limiter;
 mod list;
 mod maintenance;
@@ -81,7 +82,7 @@ pub struct ConsulStore {
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
     claims: Claims,
-    second_looks: SecondLooks<maintenance::Leftover>,
+    second_looks: SecondLooks<leftover::Leftover>,
     waiting: Arc<Waiting>,
     groups: Groups,
     guarantees: Guarantees,

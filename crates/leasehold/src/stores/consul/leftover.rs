@@ -1,0 +1,40 @@
+//! The [second look](crate::stores::shared_lease::SecondLooks) after a tombstone.
+
+use super::ConsulStore;
+use super::messages::Op;
+use crate::types::{Held, Result};
+
+/// What a late request may have written, if its tombstone was deleted.
+#[derive(Clone, Debug)]
+pub(super) enum Leftover {
+    Holder(Held),
+    /// The key of a place in the queue, which is never used again.
+    Waiter(String),
+}
+
+impl ConsulStore {
+    pub(super) fn look_again(&self, leftover: Leftover) {
+        self.second_looks.add(leftover);
+        self.claims.new_shared_claim.notify_one();
+    }
+
+    pub(super) async fn remove_leftover(&self, leftover: Leftover) -> Result<()> {
+        match leftover {
+            Leftover::Holder(held) => self.release_leftover(held).await,
+            // To the other waiters, this looks like the end of its session.
+            Leftover::Waiter(key) => {
+                self.release_client.write(&[Op::new("delete", &key)], self.client.timeout).await.map(drop)
+            }
+        }
+    }
+
+    /// Releases a claim again if a late request has locked its key, unless its id is back in use.
+    async fn release_leftover(&self, held: Held) -> Result<()> {
+        if !self.has_key(&held).await? || !self.claims.ledger.reap(held.id, false) {
+            return Ok(());
+        }
+        let reply = self.release_claim(&held).await;
+        self.claims.ledger.reaped(held.id, reply.is_ok());
+        reply.map(drop)
+    }
+}
