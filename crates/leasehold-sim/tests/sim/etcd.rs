@@ -66,7 +66,8 @@ fn stall_during_the_confirming_read(mode: Mode) {
             sleep(ms(50)).await;
             break_lock(&holder).await;
             let broken_at = now();
-            sleep(TTL / 2).await;
+            // After half a lease, the waiter would resubmit its claim instead.
+            sleep(TTL / 3).await;
             let guard = call.await.unwrap();
             assert!(guard.valid_until() < broken_at.plus(TTL), "the lease outlasts the breaker's delay");
         });

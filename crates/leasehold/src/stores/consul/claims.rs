@@ -71,6 +71,14 @@ pub(super) struct Overdue {
     pub(super) is_final: bool,
 }
 
+/// What a late request may have written, if its tombstone was deleted.
+#[derive(Clone, Debug)]
+pub(super) enum Leftover {
+    Holder(Held),
+    /// The key of a place in the queue, which is never used again.
+    Waiter(String),
+}
+
 impl ClaimView {
     /// The session that holds the key, or is about to.
     pub(super) fn session(&self) -> &Arc<Session> {

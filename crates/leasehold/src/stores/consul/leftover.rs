@@ -1,16 +1,9 @@
 //! The [second look](crate::stores::shared_lease::SecondLooks) after a tombstone.
 
 use super::ConsulStore;
+use super::claims::Leftover;
 use super::messages::Op;
 use crate::types::{Held, Result};
-
-/// What a late request may have written, if its tombstone was deleted.
-#[derive(Clone, Debug)]
-pub(super) enum Leftover {
-    Holder(Held),
-    /// The key of a place in the queue, which is never used again.
-    Waiter(String),
-}
 
 impl ConsulStore {
     pub(super) fn look_again(&self, leftover: Leftover) {

@@ -82,7 +82,7 @@ pub struct ConsulStore {
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
     claims: Claims,
-    second_looks: SecondLooks<leftover::Leftover>,
+    second_looks: SecondLooks<claims::Leftover>,
     waiting: Arc<Waiting>,
     groups: Groups,
     guarantees: Guarantees,

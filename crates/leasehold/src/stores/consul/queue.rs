@@ -7,11 +7,11 @@ use tokio::sync::Notify;
 
 use super::ConsulStore;
 use super::change::{Change, Edit};
+use super::claims::Leftover;
 use super::editor::Editor;
 use super::groups::{Group, Place, WAITER_TTL};
 use super::keys::{WAITER, encode_value, waiter_value};
 use super::leases::whole_millis;
-use super::leftover::Leftover;
 use super::messages::mentions;
 use crate::clock;
 use crate::clock::host::{self, Branch};

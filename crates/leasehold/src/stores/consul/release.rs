@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use super::claims::ClaimView;
+use super::claims::{ClaimView, Leftover};
 use super::keys::{Occupant, SEMAPHORE_FLAGS, Value, is_member, version_of};
 use super::leases::Session;
-use super::leftover::Leftover;
 use super::messages::{Entry, Op, Txn, Version, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock::host::{self, Branch};

@@ -57,8 +57,13 @@ impl HasTable for Book {
         &mut self.table
     }
 
-    fn take_news(&mut self, id: ClaimId, _now: Instant) -> Option<Woken> {
+    fn take_news(&mut self, id: ClaimId, now: Instant) -> Option<Woken> {
         match self.table.take(id)? {
+            // Resending the claim yields a lease of known age.
+            Woken::Granted { grant, sent } if now.since(sent.boot) >= grant.ttl / 2 => {
+                host::reached(Branch::AgedHandOff);
+                Some(Woken::Look)
+            }
             Woken::Look => {
                 self.table.remove(id);
                 Some(Woken::Look)
