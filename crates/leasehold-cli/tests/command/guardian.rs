@@ -34,12 +34,16 @@ struct Guardian {
 impl Guardian {
     fn new(env: &TestEnv, on_lost: &Value, deadline: Duration, command: &[&str]) -> Self {
         let (control, remote) = pair();
-        let mut guardian = Command::new(LEASEHOLD);
+        // The program's name selects its role. Under `cargo test &` in a script, it would inherit an ignored SIGINT.
+        std::os::unix::fs::symlink(LEASEHOLD, env.path("leasehold-guardian")).unwrap();
+        let mut guardian = Command::new("env");
+        let path = format!("PATH={}:{}", env.dir.path().display(), std::env::var("PATH").unwrap());
+        guardian.args(["--default-signal", &path, "leasehold-guardian"]);
         let grace = Duration::from_millis(200);
         let policy =
             json!({ "on_lost": on_lost, "kill_after": grace, "margin": grace / 10, "linger": grace });
         let config = json!({ "policy": policy, "deadline": deadline, "leaves_running": false });
-        guardian.arg0("leasehold-guardian").arg(config.to_string()).args(command).current_dir(env.dir.path());
+        guardian.arg(config.to_string()).args(command).current_dir(env.dir.path());
         let guardian = guardian.stdin(Stdio::from(remote)).spawn().unwrap();
         Self { guardian, control }
     }
