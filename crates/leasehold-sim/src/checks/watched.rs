@@ -66,7 +66,10 @@ impl Watched {
     fn sending(&self, claim: &Claim) {
         match self.level {
             Level::Node(node) => leaks::sending(node, claim.id),
-            Level::Process(_) => claims::submitted(claim),
+            Level::Process(_) => {
+                claims::submitted(claim);
+                leaks::store_asked(claim.id);
+            }
         }
     }
 }
