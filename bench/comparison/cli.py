@@ -26,6 +26,8 @@ CLIENTS = list(dict.fromkeys([*LIBRARIES, *COMMANDS]))
 FAILURES = (BenchError, SubprocessError, OSError)
 # The features of the Rust client that a scenario needs.
 FEATURES = {"sqlite": "sqlite", "grace": "postgres"}
+# These run a benchmark with clients of its own.
+POSTGRES = {"postgres", "delayed-postgres"}
 
 # The clients of each chosen scenario.
 Plan = dict[str, list[str]]
@@ -65,19 +67,19 @@ def parse() -> tuple[argparse.Namespace, Plan]:
 
 def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Versions:
     versions = {}
-    if set(plan) - {"sqlite", "postgres"}:
+    if set(plan) - {"sqlite", *POSTGRES}:
         versions["Redis"] = re.findall(r"v=(\S+)", output("redis-server", "--version"))[0]
     needed = {
         LIBRARIES[client].language
         for name in plan
-        if name not in ("command", "postgres")
+        if name not in ("command", *POSTGRES)
         for client in plan[name]
     }
     needed.update(plan.get("command", []))
     install.HOME.mkdir(parents=True, exist_ok=True)
-    if "rust" in needed:
+    if "rust" in needed or "delayed-postgres" in plan:
         versions |= install.rust(",".join(FEATURES[name] for name in plan if name in FEATURES))
-    if "postgres" in plan:
+    if POSTGRES & set(plan):
         install.cargo_build("--profile", "bench", "-p", "leasehold-bench", "--bin", "postgres")
     if "leasehold" in needed and build_command:
         install.cargo_build("--release", "-p", "leasehold-cli")

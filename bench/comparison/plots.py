@@ -6,12 +6,13 @@ from pathlib import Path
 
 from .results import CPU, CYCLES, P50, PER_HAND_OFF, Case, Results, by_size, median
 from .scenarios import ALL
-from .tables import number
+from .tables import curves, number
 
 WIDTH = 760
 GRID = "#d8dee4"
 PALETTE = ("#cf222e", "#57606a", "#0969da", "#9a6700", "#8250df", "#1a7f37", "#bf3989", "#1b7c83", "#bc4c00")
 COLORS = dict(zip(ALL, PALETTE, strict=True))
+CURVE_COLORS = ("#cf222e", "#9a6700", "#0969da", "#1a7f37")
 ROW = 22
 PANEL = 290
 
@@ -94,6 +95,28 @@ def growth(cases: dict[str, Case], metric: str, unit: str, top: int) -> Iterator
         yield text(right + 24, top + 56 + ROW * row, f"&#9679; {client}", color=COLORS[client])
 
 
+def curve(ratios: dict[str, dict[int, float]]) -> Iterator[str]:
+    yield text(16, 20, "Free locks: throughput divided by rslock's or by ShedLock's, by workers (more is better)")
+    left, right, top, bottom = 70, WIDTH - 210, 48, PANEL - 40
+    sizes = sorted(next(iter(ratios.values())))
+    highest = math.ceil(2 * max(max(points.values()) for points in ratios.values())) / 2
+
+    def place(size: int, ratio: float) -> tuple[int, int]:
+        x = left + (right - left) * sizes.index(size) / (len(sizes) - 1)
+        return round(x), round(bottom + (top - bottom) * ratio / highest)
+
+    for tick in (halves / 2 for halves in range(round(2 * highest) + 1)):
+        ends = [place(sizes[0], tick), place(sizes[-1], tick)]
+        yield text(left - 10, ends[0][1], number(tick), "end")
+        yield line(ends, "#24292f" if tick == 1 else GRID)
+    yield from (text(place(size, 0)[0], bottom + 18, str(size), "middle") for size in sizes)
+    for row, ((label, points), color) in enumerate(zip(ratios.items(), CURVE_COLORS, strict=False)):
+        placed = [place(*point) for point in points.items()]
+        yield line(placed, color, 2)
+        yield from (dot(*point, color, 3) for point in placed)
+        yield text(right + 24, top + 8 + ROW * row, f"&#9679; {label}", color=color)
+
+
 def write(path: Path, title: str, height: int, elements: Iterable[str]) -> None:
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" viewBox="0 0 {WIDTH} {height}" '
@@ -112,6 +135,8 @@ def draw(results: Results, folder: Path) -> None:
         write(
             folder / "performance-handoff.svg", "Hand-off", 76 + ROW * len(cases["1"]), hand_off(cases["1"])
         )
+    if ratios := curves(results):
+        write(folder / "performance-curve.svg", "Throughput by workers", PANEL, curve(ratios))
     panels: list[str] = []
     for scenario, metric, unit in (("waiters", PER_HAND_OFF, "waiters"), ("held", CPU, "held locks")):
         if cases := results.scenarios.get(scenario):

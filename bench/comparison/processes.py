@@ -76,7 +76,7 @@ def wait_until_idle(*processes: Process) -> None:
     raise processes[0].error("did not become idle")
 
 
-def output(*command: str | Path) -> str:
+def output(*command: str | Path, timeout: float = TIMEOUT) -> str:
     """Runs a short command, detached from the terminal, and returns what it prints."""
     done = subprocess.run(
         command,
@@ -84,7 +84,7 @@ def output(*command: str | Path) -> str:
         capture_output=True,
         text=True,
         env=ENVIRONMENT,
-        timeout=TIMEOUT,
+        timeout=timeout,
         check=False,
         start_new_session=True,
     )

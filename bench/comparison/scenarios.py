@@ -10,7 +10,7 @@ from functools import partial
 from . import measure, modes
 from .clients import LIBRARIES, Client
 from .install import TARGET
-from .processes import BenchError, output, wait_until_idle
+from .processes import TIMEOUT, BenchError, output, wait_until_idle
 from .results import CYCLES, RELATIVE_TIME
 from .run import WARM_UP_SECONDS, Measurement, Run
 from .servers import Consul, Etcd, Postgres, Redis
@@ -20,6 +20,7 @@ MAX_THREADS = 1000
 # Seconds that the scenarios with a network add to each round trip.
 DELAY = 0.001
 NEW_NAMES = 20_000
+CURVE = tuple(2**power for power in range(10))
 
 
 def sizes(name: str, *wanted: int) -> list[int]:
@@ -182,10 +183,11 @@ def sqlite(run: Run) -> None:
         run.interleave(case, {"leasehold": measurement})
 
 
-def postgres(run: Run) -> None:
+def postgres(run: Run, delay: float = 0) -> None:
     """Each round is a run of the benchmark `postgres`, which interleaves rounds of its own."""
     for _ in range(run.rounds):
-        printed = output(TARGET / "release/postgres", "free")
+        options = ["--delay", str(delay)] if delay else []
+        printed = output(TARGET / "release/postgres", "free", *options, timeout=10 * TIMEOUT)
         for tasks, table in re.findall(r"^(\d+) tasks .*\n((?:.+\n?)+)", printed, re.MULTILINE):
             for label, cycles, time in re.findall(r"(\S.*?) +(\d+)  ([\d.]+) \(", table):
                 name = label.replace("Leasehold", "leasehold")
@@ -225,12 +227,17 @@ NOTIFYING = ("raw", *NOTIFIED)
 RENEWING = (*NOTIFIED, "rslock", "node-redlock")
 BLOCKING = ("leasehold", "raw", "raw-token")
 RUST = ("leasehold", "raw", "rslock")
+TOKENS = ("leasehold", "raw-token", "rslock")
 PYTHON = ("pyleasehold", "redis-py", "python-redis-lock")
 QUORUM = (*BLOCKING, "rslock", "redsync", "node-redlock")
 COMMANDS = ("leasehold", "flock", "consul", "etcdctl")
 
 SCENARIOS = {
     "free": Scenario("Free locks", "workers", partial(free, workers=(1, 64, 512)), FREE, 17, 0.15),
+    "curve": Scenario("Free locks by workers", "workers", partial(free, workers=CURVE), TOKENS, 11, 0.1),
+    "delayed-curve": Scenario(
+        "Free locks by workers, 1 ms away", "workers", partial(free, workers=CURVE, delay=DELAY), TOKENS, 7, 0.1
+    ),
     "fresh": Scenario("New names", "workers", partial(free, workers=(1, 64), fresh=True), RUST, 17, 0.1),
     "memory": Scenario("Redis memory for new names", "names", memory, RUST, 1, 1),
     "current-thread": Scenario("Current-thread runtime", "workers", current_thread, RUST, 21, 0.1),
@@ -255,5 +262,8 @@ SCENARIOS = {
     "command": Scenario("Running `true` under a lock", "Leasehold's store", command, COMMANDS, 15, 0.02),
     "sqlite": Scenario("SQLite", "case", sqlite, ("leasehold",), 5, 0.25),
     "grace": Scenario("Free locks with a grace period", "store, workers", grace, ("leasehold",), 21, 0.15),
-    "postgres": Scenario("PostgreSQL", "tasks", postgres, ("leasehold",), 1, 1),
+    "postgres": Scenario("PostgreSQL", "tasks", postgres, ("leasehold",), 3, 1),
+    "delayed-postgres": Scenario(
+        "PostgreSQL, 1 ms away", "tasks", partial(postgres, delay=DELAY), ("leasehold",), 1, 1
+    ),
 }

@@ -66,6 +66,13 @@ FIGURES = (
     ("Python, hand-off: time", "python", "hand-off", P50, "pyleasehold", "python-redis-lock"),
     ("the command on Redis: time", "command", "Redis", P50, "leasehold", "flock"),
 )
+# The label and the peer of each scenario that measures every number of workers.
+CURVES = {
+    "curve": ("Redis", "rslock"),
+    "delayed-curve": ("Redis, 1 ms away", "rslock"),
+    "postgres": ("PostgreSQL", "ShedLock's statements"),
+    "delayed-postgres": ("PostgreSQL, 1 ms away", "ShedLock's statements"),
+}
 
 Row = dict[str, str]
 
@@ -134,6 +141,26 @@ def figure_rows(results: Results) -> Iterator[Row]:
             yield {"figure": f"{label} / {other}" if other else label, "Leasehold": spread(values)}
 
 
+def curves(results: Results) -> dict[str, dict[int, float]]:
+    """Leasehold's throughput relative to its peer, by label and number of workers."""
+
+    def relative(case: Case, peer: str) -> float:
+        if RELATIVE_TIME in case["leasehold"][0]:
+            return 1 / median(case["leasehold"], RELATIVE_TIME)
+        return statistics.median(ratios(case, peer, CYCLES))
+
+    return {
+        label: {int(workers): relative(case, peer) for workers, case in cases.items()}
+        for scenario, (label, peer) in CURVES.items()
+        if (cases := results.scenarios.get(scenario)) and {"leasehold", peer} <= cases["1"].keys()
+    }
+
+
+def curve_rows(results: Results) -> Iterator[Row]:
+    for label, curve in curves(results).items():
+        yield {"throughput, by workers": label} | {str(size): f"{ratio:.2f}" for size, ratio in curve.items()}
+
+
 def report(results: Results) -> str:
     blocks = [
         "\n".join(f"- {key}: {value}" for key, value in results.about.items()),
@@ -144,6 +171,6 @@ def report(results: Results) -> str:
         blocks += [f"## {scenario.title}", *tables(median_rows(scenario.case_heading, cases))]
         if name in FITTED:
             blocks += tables(exponent_rows(scenario.case_heading, cases, FITTED[name]))
-    if summary := [*tables(summary_rows(results)), *tables(figure_rows(results))]:
+    if summary := [*tables(summary_rows(results)), *tables(figure_rows(results)), *tables(curve_rows(results))]:
         blocks += ["## Summary", *summary]
     return "\n\n".join(blocks)

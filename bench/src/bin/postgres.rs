@@ -1,11 +1,15 @@
 //! The PostgreSQL store with `fsync` on, beside ShedLock's statements and session advisory locks.
 //!
-//! `cargo run --profile bench -p leasehold-bench --bin postgres -- [--cycles N] [PART...]`. The parts are
-//! `free`, `hand-off`, `renewals`, `waiters` and `tables`; the default is all. `tables` runs N cycles, by
-//! default 10000. The server's data is in `TMPDIR`, which should be on a real disk.
+//! `cargo run --profile bench -p leasehold-bench --bin postgres -- [--cycles N] [--delay SECONDS] [PART...]`.
+//! The parts are `free`, `hand-off`, `renewals`, `waiters` and `tables`; the default is all. `tables` runs N cycles,
+//! by default 10000. With `--delay`, `free` goes through `leasehold-bench-delay`, which must have been built. The
+//! server's data is in `TMPDIR`, which should be on a real disk.
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
+#![allow(clippy::disallowed_types, reason = "a benchmark uses real sockets")]
 #![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
+use std::net::{Ipv4Addr, TcpStream};
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -16,15 +20,17 @@ use leasehold::{Locks, clock};
 use leasehold_bench::{
     compare, hand_offs, lock_and_unlock, measure, median, notify_on_wait, percentile, runtime,
 };
-use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::postgres::{PostgresServer, Session};
 use leasehold_chaos::proxy::Proxy;
+use leasehold_chaos::servers::free_port;
+use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls, Statement};
 
-const ROUNDS: usize = 5;
-const SPAN: Duration = Duration::from_millis(300);
+const ROUNDS: usize = 7;
+const SPAN: Duration = Duration::from_millis(150);
+const MAX_TASKS: usize = 512;
 const HAND_OFFS: usize = 100;
 /// The same pause as `hand_offs` makes, because an idle server is slower to respond.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -38,7 +44,7 @@ const CYCLING_TASKS: usize = 250;
 const SHEDLOCK_TABLE: &str = "\
     CREATE TABLE shedlock (name varchar(64) PRIMARY KEY, lock_until timestamp, locked_at timestamp, \
                            locked_by varchar(255));
-    INSERT INTO shedlock SELECT n, 'epoch', 'epoch', '' FROM generate_series(0, 63) n";
+    INSERT INTO shedlock SELECT n, 'epoch', 'epoch', '' FROM generate_series(0, 511) n";
 /// Equivalent to what ShedLock sends with `usingDbTime`, once the name has a row.
 const SHEDLOCK: [&str; 2] = [
     "UPDATE shedlock SET lock_until = timezone('utc', now()) + '30 s', locked_at = timezone('utc', now()), \
@@ -60,9 +66,12 @@ const PARTS: [Part; 5] = [
 
 fn main() {
     let (mut arguments, mut cycles, mut parts) = (std::env::args().skip(1), 10_000, Vec::new());
+    let mut delay = None;
     while let Some(argument) = arguments.next() {
         if argument == "--cycles" {
             cycles = arguments.next().and_then(|text| text.parse().ok()).expect("--cycles takes a number");
+        } else if argument == "--delay" {
+            delay = Some(arguments.next().expect("--delay takes seconds"));
         } else {
             let part = PARTS.into_iter().find(|(name, _)| *name == argument);
             parts.push(part.unwrap_or_else(|| panic!("the parts are {:?}", PARTS.map(|(name, _)| name))));
@@ -72,10 +81,11 @@ fn main() {
         parts.extend(PARTS);
     }
     // These restore PostgreSQL's defaults.
-    let server = PostgresServer::builder().setting("fsync", "on").setting("shared_buffers", "128MB").start();
+    let server = PostgresServer::builder().setting("fsync", "on").setting("shared_buffers", "128MB");
+    let server = server.setting("max_connections", "600").start();
     server.sql(SHEDLOCK_TABLE);
     println!("PostgreSQL {}, fsync {}", server.sql("SHOW server_version"), server.sql("SHOW fsync"));
-    let bench = Bench { runtime: runtime(2), server, cycles };
+    let bench = Bench { runtime: runtime(2), server, cycles, delay };
     for (_, part) in parts {
         part(&bench);
     }
@@ -85,6 +95,28 @@ struct Bench {
     runtime: Runtime,
     server: PostgresServer,
     cycles: usize,
+    delay: Option<String>,
+}
+
+/// The proxy that delays replies, and the URL that leads through it.
+struct Delayed(Child, String);
+
+impl Delayed {
+    fn start(server: &PostgresServer, seconds: &str) -> Self {
+        let own = (Ipv4Addr::LOCALHOST, free_port());
+        let [port, upstream] = [own.1, server.port()].map(|port| port.to_string());
+        let program = std::env::current_exe().unwrap().with_file_name("leasehold-bench-delay");
+        let child = Command::new(program).args([&port, &upstream, seconds]).spawn().unwrap();
+        let proxy = Self(child, server.url().replace(&format!(":{upstream}"), &format!(":{port}")));
+        eventually("the proxy listens", || TcpStream::connect(own).is_ok());
+        proxy
+    }
+}
+
+impl Drop for Delayed {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
 }
 
 impl Bench {
@@ -93,9 +125,8 @@ impl Bench {
         self.runtime.block_on(leasehold::connect(&format!("{url}?lock_schema={schema}&timeout=20s"))).unwrap()
     }
 
-    fn client(&self) -> Arc<Client> {
-        let (client, connection) =
-            self.runtime.block_on(tokio_postgres::connect(&self.server.url(), NoTls)).unwrap();
+    fn client(&self, url: &str) -> Arc<Client> {
+        let (client, connection) = self.runtime.block_on(tokio_postgres::connect(url, NoTls)).unwrap();
         self.runtime.spawn(connection);
         Arc::new(client)
     }
@@ -143,9 +174,11 @@ fn time(work: impl FnOnce()) -> Duration {
 
 fn free_locks(bench: &Bench) {
     count_round_trips(bench);
-    let locks = bench.connect(&bench.server.url(), "free");
-    for tasks in [1, 16, 64] {
-        let clients: Vec<_> = (0..tasks).map(|_| bench.client()).collect();
+    let delayed = bench.delay.as_ref().map(|seconds| Delayed::start(&bench.server, seconds));
+    let url = delayed.as_ref().map_or_else(|| bench.server.url(), |proxy| proxy.1.clone());
+    let (locks, mut clients) = (bench.connect(&url, "free"), Vec::new());
+    for tasks in (0..=MAX_TASKS.ilog2()).map(|power| 1 << power) {
+        clients.resize_with(tasks, || bench.client(&url));
         let [shedlock, advisory] = [SHEDLOCK, ADVISORY]
             .map(|sql| clients.iter().map(|client| bench.peer(client, sql)).collect::<Vec<_>>());
         let cycles = |peers: &[Peer]| {
@@ -193,7 +226,7 @@ fn hand_off(bench: &Bench) {
 fn time_hand_offs(bench: &Bench) {
     let runtime = &bench.runtime;
     let [holder, waiter] = [(); 2].map(|()| bench.connect(&bench.server.url(), "hand_off"));
-    let [first, second] = [(); 2].map(|()| bench.peer(&bench.client(), ADVISORY));
+    let [first, second] = [(); 2].map(|()| bench.peer(&bench.client(&bench.server.url()), ADVISORY));
     let advisory = || {
         runtime.block_on(first.execute(&first.lock, 0));
         let waiting = runtime.spawn(second.clone().cycle(0));
