@@ -12,9 +12,9 @@ use std::rc::Rc;
 use leasehold::clock::sleep;
 
 use crate::machine::elapsed;
-use crate::plan::{Interface, plan};
+use crate::plan::{Feature, Interface, plan};
 use crate::process::Process;
-use crate::random::span;
+use crate::random::{chance, span};
 use crate::report;
 pub(crate) use crowd::Crowd;
 pub(crate) use operator::break_locks;
@@ -35,7 +35,7 @@ pub(crate) async fn keep_calling(crowd: Rc<Crowd>, process: Rc<Process>) {
             Interface::Locks => is_free &= Box::pin(locks::call(&crowd, &process, is_free)).await,
             Interface::Store => store::call(&process).await,
         }
-        if fastrand::bool() {
+        if chance(if plan.has(Feature::Busy) { 0.05 } else { 0.5 }) {
             sleep(span(plan.latency / 10, plan.storm / 8)).await;
         }
     }

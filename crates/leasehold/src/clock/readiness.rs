@@ -46,6 +46,13 @@ impl Reactor {
         let is_likely = cfg!(panic = "unwind") && runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
         Some(Self::Runtime(if has_io || is_likely { runtime } else { store.clone() }))
     }
+
+    pub(crate) fn runtime(&self) -> Option<Id> {
+        match self {
+            Self::Thread => None,
+            Self::Runtime(runtime) => Some(runtime.id()),
+        }
+    }
 }
 
 /// The readiness of one socket. It is only a hint: a runtime that is blocked or has shut down reports nothing.

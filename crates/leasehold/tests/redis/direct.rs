@@ -27,7 +27,7 @@ use crate::support::requests::redis::{acquires, releases, renews, subscribes};
 /// The proxy's number for the command connection.
 const COMMAND_CONNECTION: u64 = 1;
 
-async fn cycle(locks: &Locks, name: &str) {
+pub(crate) async fn cycle(locks: &Locks, name: &str) {
     let guard = locks.mutex(name).lock().await.unwrap();
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
 }
@@ -48,7 +48,7 @@ fn until_direct(server: &RedisServer, mut work: impl FnMut()) {
 }
 
 /// Locks that have a direct socket through a proxy.
-fn service(parameters: &str) -> (RedisServer, Proxy, Locks, Runtime) {
+pub(crate) fn service(parameters: &str) -> (RedisServer, Proxy, Locks, Runtime) {
     let (server, proxy, locks) = proxied_to(RedisServer::start(), parameters);
     let runtime = multi_thread(1);
     until_direct(&server, || runtime.block_on(cycle(&locks, "warm-up")));
@@ -57,7 +57,7 @@ fn service(parameters: &str) -> (RedisServer, Proxy, Locks, Runtime) {
 }
 
 /// For each matching command, whether it came on a direct socket.
-fn were_direct(proxy: &Proxy, matches: impl Fn(&Command) -> bool) -> Vec<bool> {
+pub(crate) fn were_direct(proxy: &Proxy, matches: impl Fn(&Command) -> bool) -> Vec<bool> {
     let commands = proxy.commands().into_iter().filter(matches);
     commands.map(|command| command.connection != COMMAND_CONNECTION).collect()
 }

@@ -18,5 +18,6 @@ mod release_1;
 mod release_2;
 mod replicas;
 mod retention;
+mod shared_sockets;
 mod store;
 mod waiting;

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep};
 use leasehold::store::{Acquired, Claim, Held, Name, Woken};
@@ -174,5 +175,26 @@ fn waiter_that_is_woken_and_not_polled_loses_the_lock_after_one_lease() {
         assert!((ms(4900)..ms(5100)).contains(&now().since(released)));
         resume.send(()).unwrap();
         assert!(matches!(woken.await, Woken::Look));
+    });
+}
+
+#[test]
+fn busy_callers_that_begin_at_different_times_come_to_share_their_commits() {
+    scripted(async {
+        let (_postgres, process, _) = start(Replication::None).await;
+        let cycles = |number: u32| {
+            process.run(async move |process| {
+                sleep(ms(1) * number / 7).await;
+                let (mutex, began) = (process.locks.mutex(number.to_string()), now());
+                for _ in 0..100 {
+                    assert_eq!(mutex.lock().await.unwrap().unlock().await.unwrap(), Released::Released);
+                }
+                now().since(began)
+            })
+        };
+        let alone = cycles(0).await;
+        let slowest = join_all((0..8).map(cycles)).await.into_iter().max().unwrap();
+        // Two groups that take turns would need twice as long.
+        assert!(slowest < alone * 3 / 2, "{slowest:?} against {alone:?}");
     });
 }

@@ -3,6 +3,7 @@
 //! One batch is in flight at a time. Renewals and heartbeats bypass this queue, so they wait for at most one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::Row;
@@ -18,6 +19,8 @@ use crate::types::{Error, ErrorKind, Result};
 
 /// Bounds how long a batch occupies the connection and its rows.
 const MAX_BATCH: usize = 64;
+/// The longest that a batch waits for more requests.
+const MAX_LINGER: Duration = Duration::from_millis(1);
 
 /// Dropping it ends the task after the current batch.
 #[derive(Debug)]
@@ -47,7 +50,9 @@ impl Batcher {
 
 async fn run(shared: Arc<StoreContext>, mut queue: mpsc::UnboundedReceiver<Pending>) {
     let (mut batch, mut outage) = (Vec::new(), None::<Error>);
+    let mut expected = Expected { requests: 0, until: clock::now() };
     while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
+        expected.gather(&mut queue, &mut batch).await;
         batch.retain(|pending| !pending.caller.is_closed());
         // A backlog is served as long as the server replies. In an outage, its timeouts must not add up.
         if let Some(cause) = &outage {
@@ -61,18 +66,53 @@ async fn run(shared: Arc<StoreContext>, mut queue: mpsc::UnboundedReceiver<Pendi
         if batch.is_empty() {
             continue;
         }
-        let result = send(&shared, &mut batch).await;
-        if let Err(error) = &result {
-            for pending in batch.drain(..) {
-                let _ = pending.caller.send(Err(error.clone()));
+        let sent = clock::now();
+        match send(&shared, &mut batch).await {
+            Ok((rows, replies)) => {
+                (expected, outage) = (Expected::after(&replies, queue.len(), sent), None);
+                reply(&shared, batch.drain(..).zip(replies), &rows).await;
+            }
+            Err(error) => {
+                for pending in batch.drain(..) {
+                    let _ = pending.caller.send(Err(error.clone()));
+                }
+                outage = Some(error).filter(Error::is_transient);
             }
         }
-        outage = result.err().filter(Error::is_transient);
     }
 }
 
-/// On success, replies to the callers and empties `batch`.
-async fn send(shared: &StoreContext, batch: &mut Vec<Pending>) -> Result<()> {
+/// The requests that the next batch should wait for.
+///
+/// A busy caller sends its next request right after a reply. Without a short wait it would just miss the next batch,
+/// so the callers would form two groups, each of which waits for the other's commit.
+struct Expected {
+    requests: usize,
+    until: Instant,
+}
+
+impl Expected {
+    /// After a batch that was `sent` at this time, and during which further requests have `arrived`.
+    fn after(replies: &[Option<Reply>], arrived: usize, sent: Instant) -> Self {
+        let busy =
+            replies.iter().filter(|it| matches!(it, Some(Reply::Granted(_) | Reply::Released))).count();
+        let now = clock::now();
+        let until = now.plus((now.since(sent) / 2).min(MAX_LINGER));
+        Self { requests: (busy + arrived).min(MAX_BATCH), until }
+    }
+
+    async fn gather(&self, queue: &mut mpsc::UnboundedReceiver<Pending>, batch: &mut Vec<Pending>) {
+        while batch.len() < self.requests {
+            let more = queue.recv_many(batch, MAX_BATCH - batch.len());
+            if clock::timeout_at(self.until, more).await.is_none_or(|count| count == 0) {
+                return;
+            }
+            host::reached(Branch::GatheredBatch);
+        }
+    }
+}
+
+async fn send(shared: &StoreContext, batch: &mut [Pending]) -> Result<(Vec<Row>, Vec<Option<Reply>>)> {
     // The order in which rows are locked. The requests for one name keep theirs.
     batch.sort_by(|one, other| one.request.name().cmp(other.request.name()));
     batch.iter_mut().enumerate().for_each(|(item, pending)| pending.request.item = item);
@@ -83,19 +123,22 @@ async fn send(shared: &StoreContext, batch: &mut Vec<Pending>) -> Result<()> {
         // There is no schema.
         replies.fill_with(|| Some(Reply::NotHeld));
     }
+    Ok((rows, replies))
+}
+
+async fn reply(shared: &StoreContext, replies: impl Iterator<Item = (Pending, Option<Reply>)>, rows: &[Row]) {
     // Any caller without a grant may exit as soon as it has its reply, so the hand-offs go out first.
     let mut deferred = Vec::new();
-    for (Pending { caller, .. }, reply) in batch.drain(..).zip(replies) {
+    for (Pending { caller, .. }, reply) in replies {
         match reply {
             Some(grant @ Reply::Granted(_)) => drop(caller.send(Ok(grant))),
             reply => deferred.push((caller, reply)),
         }
     }
-    shared.announce_hand_offs(&rows).await;
+    shared.announce_hand_offs(rows).await;
     for (caller, reply) in deferred {
         let _ = caller.send(reply.ok_or_else(malformed));
     }
-    Ok(())
 }
 
 /// Calls `shortcut` if the schema has it, and otherwise `submit`. Both return the same rows.

@@ -1,11 +1,13 @@
-//! Direct sockets, which spare a lone claim or release the detour through the store's runtime.
+//! Direct sockets, which spare claims and releases the detour through the store's runtime.
 //!
 //! They belong to one command connection, go to the same server, and are replaced with it. They are opened in
 //! the background, so a caller never waits for one. See `docs/adr/0014-direct-sockets.md`.
 
+use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use redis::{Cmd, ProtocolVersion, RedisResult, Value};
@@ -13,15 +15,20 @@ use tokio::sync::OnceCell;
 
 use super::context::ServerContext;
 use super::dial::{OwnedConnection, Server};
-use super::socket::Socket;
+use super::pipeline::{CallId, Deferred, Outcome, Pipeline};
+use super::socket::{self, Socket};
 use crate::clock::readiness::Reactor;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::redis::batch::Job;
 use crate::stores::redis::error::Rejection;
 use crate::stores::redis::reply;
 
-/// More concurrent calls than this are batched on the command connection.
 pub(super) const MAX_SOCKETS: usize = 2;
+/// More concurrent calls than this go to the command connection, whose batches are larger.
+pub(super) const MAX_CALLS: usize = 96;
+/// Up to this many concurrent calls are sent at once. A batch would save less than waiting for it costs.
+pub(super) const FEW_CALLS: usize = 4;
 /// A socket is opened after this many calls lacked one, so that a short-lived process opens none.
 const MISSES_TO_OPEN: u32 = 16;
 /// A socket is closed once it has not been used between two checks.
@@ -40,9 +47,8 @@ pub(super) struct DirectSockets {
 struct Slot {
     /// Whether [`maintain`] is running. It ends only at a check, which limits the rate of new connections.
     is_maintained: bool,
-    is_borrowed: bool,
     was_used: bool,
-    socket: Option<Box<Socket>>,
+    pipeline: Pipeline,
 }
 
 impl DirectSockets {
@@ -52,16 +58,42 @@ impl DirectSockets {
         Self { context, dialler, slots, misses: AtomicU32::new(0), process: clock::process() }
     }
 
-    /// Borrows an idle socket, if there is one and the caller can wait for it.
-    pub(super) fn borrow(&self) -> Option<Borrowed<'_>> {
-        let reactor = self.reactor()?;
-        let Some(mut borrowed) = self.slots.iter().find_map(|slot| Borrowed::from(slot)) else {
-            if self.misses.fetch_add(1, Ordering::Relaxed) % MISSES_TO_OPEN == MISSES_TO_OPEN - 1 {
-                self.open();
-            }
-            return None;
+    /// Begins a call, or returns its job if no socket can take it. A call that `will_wait` for others
+    /// prefers a socket on which they already do.
+    pub(super) fn enter(&self, job: Box<Job>, will_wait: bool) -> Result<Call<'_>, Box<Job>> {
+        let Some(reactor) = self.reactor().filter(|it| !will_wait || it.runtime().is_some()) else {
+            return Err(job);
         };
-        (borrowed.socket.is_quiet() && borrowed.socket.readiness.attach(&reactor)).then_some(borrowed)
+        self.enter_if(|pipeline| will_wait && pipeline.has_unsent_calls(), job, &reactor)
+            .or_else(|job| self.enter_if(|pipeline| !pipeline.has_calls(), job, &reactor))
+            .or_else(|job| {
+                if self.misses.fetch_add(1, Ordering::Relaxed) % MISSES_TO_OPEN == MISSES_TO_OPEN - 1 {
+                    self.open();
+                }
+                self.enter_if(Pipeline::has_calls, job, &reactor)
+            })
+    }
+
+    fn enter_if(
+        &self,
+        is_suitable: impl Fn(&Pipeline) -> bool,
+        mut job: Box<Job>,
+        reactor: &Reactor,
+    ) -> Result<Call<'_>, Box<Job>> {
+        for slot in &self.slots {
+            let mut deferred = Deferred::default();
+            let mut state = locked(slot);
+            if is_suitable(&state.pipeline) {
+                match state.pipeline.enter(job, reactor, &mut deferred) {
+                    Ok(id) => {
+                        state.was_used = true;
+                        return Ok(Call { slot, id: Some(id), process: self.process });
+                    }
+                    Err(refused) => job = refused,
+                }
+            }
+        }
+        Err(job)
     }
 
     fn reactor(&self) -> Option<Reactor> {
@@ -83,12 +115,11 @@ impl DirectSockets {
         spawn_boxed(&self.context.runtime, maintain(Arc::downgrade(slot), dial));
     }
 
-    /// Closes the idle sockets. After a failed call, they are probably broken too.
+    /// Closes the sockets once their calls have ended. After a failed call, they are probably broken too.
     pub(super) fn close(&self) {
         for slot in &self.slots {
-            let socket = locked(slot).socket.take();
-            // Outside the lock: this drops the last caller's waker.
-            drop(socket);
+            let mut deferred = Deferred::default();
+            locked(slot).pipeline.retire(&mut deferred);
         }
     }
 }
@@ -134,7 +165,7 @@ fn run_id(info: &Value) -> Option<String> {
 async fn maintain(slot: Weak<Mutex<Slot>>, dial: impl Future<Output = Option<RedisResult<Socket>>>) {
     let timed_out = || Err(io::Error::from(io::ErrorKind::TimedOut).into());
     match (dial.await.unwrap_or_else(timed_out), slot.upgrade()) {
-        (Ok(socket), Some(slot)) => locked(&slot).socket = Some(Box::new(socket)),
+        (Ok(socket), Some(slot)) => locked(&slot).pipeline = Pipeline::new(socket),
         (Ok(_), None) => return,
         (Err(error), _) => tracing::debug!(%error, "could not open a direct socket"),
     }
@@ -142,43 +173,68 @@ async fn maintain(slot: Weak<Mutex<Slot>>, dial: impl Future<Output = Option<Red
         clock::sleep(IDLE_CHECK_INTERVAL).await;
         let Some(slot) = slot.upgrade() else { return };
         let mut slot = locked(&slot);
-        let is_active = std::mem::take(&mut slot.was_used) && slot.socket.is_some();
-        if !is_active && !slot.is_borrowed {
+        let is_active = std::mem::take(&mut slot.was_used) && slot.pipeline.is_open();
+        if !is_active && !slot.pipeline.has_calls() {
             let _closed = std::mem::take(&mut *slot);
             return drop(slot);
         }
     }
 }
 
-/// A socket for one call. It returns to its slot only after a reply; otherwise it is closed.
-pub(super) struct Borrowed<'a> {
-    socket: Box<Socket>,
-    loan: Loan<'a>,
+/// One job's place on a socket. Dropping it cancels the job if it is unsent, and discards its reply otherwise.
+pub(super) struct Call<'a> {
+    slot: &'a Mutex<Slot>,
+    /// `None` once the call has ended.
+    id: Option<CallId>,
+    /// A forked child must not touch the socket: the parent's replies would shift to the wrong callers.
+    process: u32,
 }
 
-struct Loan<'a>(&'a Mutex<Slot>, Option<Box<Socket>>);
+impl Call<'_> {
+    /// Ends the call and returns its job, unless another caller has sent that.
+    pub(super) fn withdraw(&mut self) -> Option<Box<Job>> {
+        let id = self.id.filter(|_| clock::process() == self.process)?;
+        let mut deferred = Deferred::default();
+        let job = locked(self.slot).pipeline.withdraw(id, &mut deferred)?;
+        self.id = None;
+        Some(job)
+    }
 
-impl Drop for Loan<'_> {
+    /// Sends the job, unless another caller has. Returns `None` at the deadline.
+    pub(super) async fn outcome(mut self, deadline: Instant) -> Option<Outcome> {
+        let id = self.id?;
+        let outcome = socket::poll_until(deadline, |cx, timer| {
+            if clock::process() != self.process {
+                return Poll::Pending;
+            }
+            let mut deferred = Deferred::default();
+            let mut slot = locked(self.slot);
+            slot.pipeline.poll(id, cx.waker(), timer, &mut deferred)
+        })
+        .await?;
+        self.id = None;
+        Some(outcome)
+    }
+}
+
+impl Drop for Call<'_> {
     fn drop(&mut self) {
-        let mut slot = locked(self.0);
-        (slot.is_borrowed, slot.socket) = (false, self.1.take());
+        if let Some(id) = self.id.filter(|_| std::process::id() == self.process) {
+            let mut deferred = Deferred::default();
+            locked(self.slot).pipeline.cancel(id, &mut deferred);
+        }
     }
 }
 
-impl<'a> Borrowed<'a> {
-    fn from(slot: &'a Mutex<Slot>) -> Option<Self> {
-        let mut state = locked(slot);
-        let socket = state.socket.take()?;
-        (state.is_borrowed, state.was_used) = (true, true);
-        Some(Self { socket, loan: Loan(slot, None) })
-    }
-
-    /// Returns the reply, or `None` at the deadline.
-    pub(super) async fn call(mut self, command: &Cmd, deadline: Instant) -> Option<RedisResult<Value>> {
-        let reply = self.socket.call(command, deadline).await;
-        if matches!(reply, Some(Ok(_))) && !self.socket.is_runtime_blocked() {
-            self.loan.1 = Some(self.socket);
+/// Lets the other tasks of this thread run, so that their jobs join the same write.
+pub(super) async fn let_others_join() {
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
         }
-        reply
-    }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -5,6 +5,7 @@ pub(super) mod context;
 pub(super) mod dial;
 mod direct;
 mod listener;
+mod pipeline;
 mod proxy;
 mod routes;
 mod socket;
@@ -32,6 +33,7 @@ use crate::types::{Error, ErrorKind, Result};
 use context::ServerContext;
 use dial::{OwnedConnection, PushHandler};
 use direct::DirectSockets;
+use pipeline::Outcome;
 use routes::Routes;
 
 /// The minimum age at which a connection to a demoted master is replaced: DNS may still point to it.
@@ -183,16 +185,25 @@ impl Connection {
     }
 
     /// Runs a job, batched with others that are ready. Error replies are returned as values.
-    pub(super) async fn submit(self: &Arc<Self>, job: Box<Job>, options: SendOptions) -> Result<Value> {
+    pub(super) async fn submit(self: &Arc<Self>, mut job: Box<Job>, options: SendOptions) -> Result<Value> {
         let gone = |kind| {
             self.closed.store(true, Ordering::Release);
             Err(Error::new(kind, "the connection's runtime has shut down").on_store(&self.context.location))
         };
         let others = self.batcher.load.fetch_add(1, Ordering::Relaxed);
         let _in_flight = InFlight(&self.batcher.load);
-        if options.asking || others < direct::MAX_SOCKETS {
-            // Boxed to keep the future of batched jobs small.
-            return Box::pin(self.submit_alone(job, options)).await.map(single_reply);
+        let (is_alone, will_wait) = (others < direct::MAX_SOCKETS, others >= direct::FEW_CALLS);
+        // A burst of claims that join a queue is left to the batcher, which rations them.
+        let may_share = others < direct::MAX_CALLS && !job.joins;
+        if (is_alone || may_share) && !options.asking && !options.is_ordered && self.batcher.is_running() {
+            match self.direct.enter(job, will_wait) {
+                // Boxed to keep the future of batched jobs small.
+                Ok(call) => return Box::pin(self.submit_directly(call, will_wait, options)).await,
+                Err(refused) => job = refused,
+            }
+        }
+        if options.asking || is_alone {
+            return Box::pin(self.submit_alone(job, options)).await;
         }
         let sent = clock::now();
         let reply = pin!(self.batcher.submit(job, options));
@@ -205,41 +216,51 @@ impl Connection {
         }
     }
 
-    /// Sends a job as a command of its own, on a direct socket if possible.
-    async fn submit_alone(self: &Arc<Self>, job: Box<Job>, options: SendOptions) -> Result<Value> {
-        let call = |by| command(std::slice::from_ref(&job), by);
-        if !options.asking
-            && !options.is_ordered
-            && self.batcher.is_running()
-            && let Some(socket) = self.direct.borrow()
-        {
+    /// Completes a call on a direct socket.
+    async fn submit_directly(
+        self: &Arc<Self>,
+        mut call: direct::Call<'_>,
+        will_wait: bool,
+        options: SendOptions,
+    ) -> Result<Value> {
+        if will_wait {
+            direct::let_others_join().await;
+        } else {
             // If replies arrive before the first read, the task might otherwise never yield. A nested executor
             // cannot yield, hence the timeout.
             clock::timeout_at(clock::now().plus(MAX_YIELD), tokio::task::coop::consume_budget()).await;
-            host::reached(Branch::DirectSocket);
-            let (command, sent) = (call(ScriptRef::Digest), clock::now());
-            let reply = pin!(socket.call(&command, options.deadline));
-            match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {
-                // The next connection may lead to another master, and has not revalidated this grant.
-                Some(Ok(_)) if !self.is_open() => {
-                    return Err(self.no_reply(Some(io::Error::from(io::ErrorKind::ConnectionAborted).into())));
-                }
-                Some(Ok(reply)) if Rejection::matches(&reply, Rejection::is_unknown_script) => {}
-                Some(Ok(reply)) => return Ok(self.check_demotion(reply)),
-                None => {
-                    // What has silenced this socket has probably silenced the older connection too.
-                    self.direct.close();
-                    return Err(self.unanswered(sent, None));
-                }
-                Some(Err(error)) => {
-                    // The command connection and its subscription may be intact. Find out before the retry.
-                    self.direct.close();
-                    let _ = Box::pin(self.send(&redis::cmd("PING"), options.deadline)).await;
-                    return Err(self.no_reply(Some(error)));
-                }
+        }
+        if clock::now() >= options.deadline && call.withdraw().is_some() {
+            // The caller's executor was blocked, which says nothing about the connection.
+            return Err(self.no_reply(None));
+        }
+        host::reached(Branch::DirectSocket);
+        let (outcome, sent) = (pin!(call.outcome(options.deadline)), clock::now());
+        match self.unless_abandoned(outcome).await.ok_or_else(|| self.abandoned_error())? {
+            // The next connection may lead to another master, and has not revalidated this grant.
+            Some(Outcome::Reply(_) | Outcome::Resend(_)) if !self.is_open() => {
+                Err(self.no_reply(Some(io::Error::from(io::ErrorKind::ConnectionAborted).into())))
+            }
+            Some(Outcome::Reply(reply)) => Ok(self.check_demotion(reply)),
+            Some(Outcome::Resend(job)) => Box::pin(self.submit_alone(job, options)).await,
+            None => {
+                // What has silenced this socket has probably silenced the older connection too.
+                self.direct.close();
+                Err(self.unanswered(sent, None))
+            }
+            Some(Outcome::Broken(error)) => {
+                // The command connection may be dead too, without having noticed it. Find out before the retry.
+                self.direct.close();
+                let _ = Box::pin(self.send(&redis::cmd("PING"), options.deadline)).await;
+                Err(self.no_reply(Some(error)))
             }
         }
-        Box::pin(self.eval(options.asking, options.deadline, call)).await
+    }
+
+    /// Sends a job as a command of its own.
+    async fn submit_alone(self: &Arc<Self>, job: Box<Job>, options: SendOptions) -> Result<Value> {
+        let call = |by| command(std::slice::from_ref(&job), by);
+        self.eval(options.asking, options.deadline, call).await.map(single_reply)
     }
 
     /// Sends one command. Error replies are returned as values.

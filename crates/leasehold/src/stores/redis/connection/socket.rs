@@ -1,4 +1,4 @@
-//! A socket that carries one command at a time. Its caller writes the command and reads the reply.
+//! A non-blocking socket whose callers write the commands and read the replies themselves.
 
 use std::future::poll_fn;
 use std::io::{self, BufRead as _, BufReader, Read, Write};
@@ -20,7 +20,6 @@ trait Stream: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Stream for T {}
 
-/// Discard it after a call that got no reply, or the next call would get that reply.
 pub(super) struct Socket {
     reader: Reader,
     pub(super) readiness: Readiness,
@@ -34,7 +33,11 @@ impl Socket {
     /// `stream` must be non-blocking, and `readiness` must refer to its socket.
     pub(super) fn new(stream: impl Read + Write + Send + 'static, readiness: Readiness) -> Self {
         Self {
-            reader: Reader { stream: BufReader::new(Box::new(stream)), parser: Parser::new() },
+            reader: Reader {
+                stream: BufReader::new(Box::new(stream)),
+                parser: Parser::new(),
+                may_have_more: false,
+            },
             readiness,
             runtime: Handle::current(),
             missed_events: 0,
@@ -51,9 +54,10 @@ impl Socket {
         Ok(())
     }
 
-    /// Like [`call`](Self::call), without a deadline.
+    /// Sends one command and returns its reply. If this is cancelled, the socket must be discarded.
     pub(super) async fn request(&mut self, command: &Cmd) -> RedisResult<Value> {
-        self.call(command, Instant::FAR).await.unwrap_or(Ok(Value::Nil))
+        self.write(&command.get_packed_command())?;
+        poll_until(Instant::FAR, |cx, timer| self.poll_reply(cx, timer)).await.unwrap_or(Ok(Value::Nil))
     }
 
     /// Whether the server has neither closed the idle socket nor sent anything on it.
@@ -66,22 +70,14 @@ impl Socket {
         self.missed_events >= MAX_MISSED_EVENTS
     }
 
-    /// Returns the reply, or `None` at the deadline. The command must fit into the empty send buffer.
-    pub(super) async fn call(&mut self, command: &Cmd, deadline: Instant) -> Option<RedisResult<Value>> {
+    /// The commands must fit into the send buffer.
+    pub(super) fn write(&mut self, commands: &[u8]) -> RedisResult<()> {
         let stream = self.reader.stream.get_mut();
-        if let Err(error) = stream.write_all(&command.get_packed_command()).and_then(|()| stream.flush()) {
-            return Some(Err(error.into()));
-        }
-        loop {
-            let until = deadline.min(clock::now().plus(READ_INTERVAL));
-            let reply = clock::timeout_at(until, poll_fn(|cx| self.poll_reply(cx, until))).await;
-            if reply.is_some() || until == deadline {
-                return reply;
-            }
-        }
+        Ok(stream.write_all(commands).and_then(|()| stream.flush())?)
     }
 
-    fn poll_reply(&mut self, cx: &mut Context<'_>, timer: Instant) -> Poll<RedisResult<Value>> {
+    /// `timer` is when the caller would have polled without an event.
+    pub(super) fn poll_reply(&mut self, cx: &mut Context<'_>, timer: Instant) -> Poll<RedisResult<Value>> {
         let (reply, was_reported) =
             ready!(self.readiness.poll_read(cx, &self.runtime, || self.reader.read()));
         self.missed_events = if was_reported || clock::now() < timer { 0 } else { self.missed_events + 1 };
@@ -89,9 +85,25 @@ impl Socket {
     }
 }
 
+/// Polls for a reply on every wake-up, and on a timer whose time `poll` gets. Returns `None` at the deadline.
+pub(super) async fn poll_until<T>(
+    deadline: Instant,
+    mut poll: impl FnMut(&mut Context<'_>, Instant) -> Poll<T>,
+) -> Option<T> {
+    loop {
+        let timer = deadline.min(clock::now().plus(READ_INTERVAL));
+        let reply = clock::timeout_at(timer, poll_fn(|cx| poll(cx, timer))).await;
+        if reply.is_some() || timer == deadline {
+            return reply;
+        }
+    }
+}
+
 struct Reader {
     stream: BufReader<Box<dyn Stream>>,
     parser: Parser,
+    /// Whether the parser may have buffered the next reply together with the last.
+    may_have_more: bool,
 }
 
 impl Reader {
@@ -101,12 +113,14 @@ impl Reader {
 
     /// Returns `None` until the reply is complete. The parser keeps the part that has arrived.
     fn read(&mut self) -> Option<RedisResult<Value>> {
-        if self.is_quiet() {
+        if !self.may_have_more && self.is_quiet() {
             return None;
         }
         // redis-rs reports `WouldBlock` as a timeout. After a real one, the next read finds the socket closed.
-        Some(self.parser.parse_value(&mut self.stream))
-            .filter(|reply| !reply.as_ref().is_err_and(redis::RedisError::is_timeout))
+        let reply = Some(self.parser.parse_value(&mut self.stream))
+            .filter(|reply| !reply.as_ref().is_err_and(redis::RedisError::is_timeout));
+        self.may_have_more = reply.is_some();
+        reply
     }
 }
 
@@ -129,6 +143,9 @@ mod tests {
                 assert_eq!(socket.reader.read(), Some(redis::parse_redis_value(reply)));
             }
         }
+        server.write_all(b":1\r\n:2\r\n").unwrap();
+        let replies = [(); 3].map(|()| socket.reader.read());
+        assert_eq!(replies, [Some(Ok(Value::Int(1))), Some(Ok(Value::Int(2))), None]);
         server.write_all(b"$7\r\nlh").unwrap();
         server.shutdown(std::net::Shutdown::Both).unwrap();
         assert!(socket.reader.read().unwrap().is_err());

@@ -1,0 +1,108 @@
+//! Concurrent calls on one direct socket.
+
+use std::task::{Context, Waker};
+
+use futures_util::future::join_all;
+use leasehold::{ErrorKind, Guard, Locks, Result};
+use leasehold_chaos::eventually;
+use leasehold_chaos::proxy::{Command, Fault};
+
+use crate::direct::{cycle, service, were_direct};
+use crate::support::requests::redis::acquires;
+
+const CALLS: usize = 12;
+
+/// Tries the locks `0`, `1` and so on at once.
+async fn try_all(locks: &Locks) -> Vec<Result<Option<Guard>>> {
+    join_all((0..CALLS).map(async |number| locks.mutex(format!("n{number}")).try_lock().await)).await
+}
+
+fn were_granted(results: &[Result<Option<Guard>>]) -> Vec<bool> {
+    results.iter().map(|result| result.as_ref().unwrap().is_some()).collect()
+}
+
+fn is_batch(command: &Command) -> bool {
+    command.mentions("n5") && command.mentions("n6")
+}
+
+#[test]
+fn concurrent_claims_share_a_command_and_get_their_own_replies() {
+    let (server, proxy, locks, runtime) = service("");
+    let is_free: Vec<_> = (0..CALLS).map(|number| number % 3 != 1).collect();
+    for number in (0..CALLS).filter(|number| !is_free[*number]) {
+        server.cli(&["SET", &format!("n{number}"), "other"]);
+    }
+    let results = runtime.block_on(try_all(&locks));
+    assert_eq!(were_granted(&results), is_free);
+    assert!(were_direct(&proxy, is_batch)[0]);
+    for guard in results.iter().flatten().flatten() {
+        let stored = server.cli(&["GET", &guard.name().to_string()]);
+        assert!(stored.contains(&format!(":{}:", guard.fencing_token())), "{stored}");
+    }
+}
+
+#[test]
+fn caller_that_is_dropped_or_not_polled_does_not_hold_up_the_others() {
+    for is_dropped in [true, false] {
+        let (server, proxy, locks, runtime) = service("?timeout=10m");
+        server.cli(&["SET", "busy", "other"]);
+        let (_entered, reply) = (runtime.enter(), proxy.inject(Fault::HoldReply, acquires("a")));
+        let [first, second] = ["a", "busy"].map(|name| locks.mutex(name));
+        let (mut first, mut second) = (Box::pin(first.try_lock()), Box::pin(second.try_lock()));
+        let cx = &mut Context::from_waker(Waker::noop());
+        assert!(first.as_mut().poll(cx).is_pending() && second.as_mut().poll(cx).is_pending());
+        reply.wait();
+        let first = (!is_dropped).then_some(first);
+        reply.release();
+        assert!(runtime.block_on(second).unwrap().is_none());
+        assert_eq!(were_direct(&proxy, acquires("busy")), [true]);
+        match first {
+            Some(first) => assert!(runtime.block_on(first).unwrap().is_some()),
+            None => eventually("the lock is released", || server.cli(&["EXISTS", "a"]) == "0"),
+        }
+    }
+}
+
+#[test]
+fn claims_on_a_broken_socket_are_all_sent_again() {
+    for fault in [Fault::CutBeforeRequest, Fault::CutBeforeReply] {
+        let (_server, proxy, locks, runtime) = service("");
+        let cut = proxy.inject(fault, is_batch);
+        assert_eq!(were_granted(&runtime.block_on(try_all(&locks))), [true; CALLS]);
+        assert!(cut.happened());
+    }
+}
+
+#[test]
+fn flushed_scripts_lose_no_claim_of_a_batch() {
+    let (server, proxy, locks, runtime) = service("");
+    server.cli(&["SCRIPT", "FLUSH"]);
+    assert_eq!(were_granted(&runtime.block_on(try_all(&locks))), [true; CALLS]);
+    assert_eq!(were_direct(&proxy, is_batch), [true]);
+}
+
+#[test]
+fn forbidden_name_fails_alone() {
+    let (server, proxy, locks, runtime) = service("");
+    server.cli(&["ACL", "SETUSER", "default", "resetkeys", "~n[^5]*", "~[^n]*"]);
+    let mut results = runtime.block_on(try_all(&locks));
+    assert_eq!(results.remove(5).unwrap_err().kind(), ErrorKind::Rejected);
+    assert_eq!(were_granted(&results), [true; CALLS - 1]);
+    assert_eq!(were_direct(&proxy, is_batch), [true]);
+}
+
+#[test]
+fn large_claims_do_not_fill_the_send_buffer_of_a_frozen_server() {
+    let (server, proxy, locks, runtime) = service("?timeout=10m");
+    let mutex = |number| locks.mutex(format!("n{number}")).label(format!("{number:3000}"));
+    let mutexes: Vec<_> = (0..40).map(mutex).collect();
+    let (_entered, mut all) = (runtime.enter(), Box::pin(join_all(mutexes.iter().map(|it| it.try_lock()))));
+    server.pause();
+    assert!(all.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    server.resume();
+    let guards = runtime.block_on(all);
+    assert_eq!(were_granted(&guards), [true; 40]);
+    let first_use = |number| were_direct(&proxy, |it| it.mentions(format!("n{number}")))[0];
+    assert!((1..=4).contains(&(0..40).filter(|number| first_use(*number)).count()));
+    runtime.block_on(cycle(&locks, "a"));
+}
