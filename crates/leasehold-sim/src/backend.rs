@@ -107,6 +107,14 @@ impl Layout {
         }
     }
 
+    pub(crate) fn has_quorum(&self) -> bool {
+        match self {
+            Self::Node(_) => false,
+            Self::Quorum(_) => true,
+            Self::Ring(old, new) => old.has_quorum() || new.has_quorum(),
+        }
+    }
+
     /// Whether the nodes for which `has` is true are enough to keep all others from a lock.
     pub(crate) fn is_blocked(&self, has: &dyn Fn(usize) -> bool) -> bool {
         !self.is_held(&|node| !has(node))

@@ -140,9 +140,11 @@ pub(super) fn store_granted(layout: &Layout, name: &Name, id: ClaimId) {
     STATE.with_borrow_mut(|state| state.winners.insert(stem(id), attempts));
 }
 
-/// A claim that is submitted again gives up its grant. Unless it gets another, its attempts count as failed.
-pub(super) fn store_asked(id: ClaimId) {
-    STATE.with_borrow_mut(|state| state.winners.remove(&stem(id)));
+/// A claim that is submitted to a quorum again gives up its grant. Unless it gets another, its attempts have failed.
+pub(super) fn store_asked(layout: &Layout, id: ClaimId) {
+    if layout.has_quorum() {
+        STATE.with_borrow_mut(|state| state.winners.remove(&stem(id)));
+    }
 }
 
 /// Checks a release that a store of several nodes has confirmed. A minority may get it later, and a quorum releases

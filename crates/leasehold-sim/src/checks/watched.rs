@@ -64,11 +64,11 @@ impl Watched {
     }
 
     fn sending(&self, claim: &Claim) {
-        match self.level {
-            Level::Node(node) => leaks::sending(node, claim.id),
-            Level::Process(_) => {
+        match &self.level {
+            Level::Node(node) => leaks::sending(*node, claim.id),
+            Level::Process(layout) => {
                 claims::submitted(claim);
-                leaks::store_asked(claim.id);
+                leaks::store_asked(layout, claim.id);
             }
         }
     }

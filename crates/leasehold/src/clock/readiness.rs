@@ -28,7 +28,8 @@ const WITHOUT_IO_ADVICE: &str = "this tokio runtime has no I/O, so tokio panicke
 pub(crate) enum Reactor {
     /// Its thread, which is blocked in [`poller::block_on`].
     Thread,
-    Runtime(Handle),
+    /// The `watcher` reports to a task of the `caller`, which is often the same runtime.
+    Runtime { watcher: Handle, caller: Id },
 }
 
 impl Reactor {
@@ -44,13 +45,17 @@ impl Reactor {
             return None;
         }
         let is_likely = cfg!(panic = "unwind") && runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
-        Some(Self::Runtime(if has_io || is_likely { runtime } else { store.clone() }))
+        Some(Self::Runtime {
+            caller: runtime.id(),
+            watcher: if has_io || is_likely { runtime } else { store.clone() },
+        })
     }
 
+    /// The caller's runtime.
     pub(crate) fn runtime(&self) -> Option<Id> {
         match self {
             Self::Thread => None,
-            Self::Runtime(runtime) => Some(runtime.id()),
+            Self::Runtime { caller, .. } => Some(*caller),
         }
     }
 }
@@ -116,10 +121,14 @@ pub(crate) struct Descriptor {
 
 impl Descriptor {
     fn attach(&mut self, reactor: &Reactor) -> bool {
-        let Reactor::Runtime(runtime) = reactor else {
+        let Reactor::Runtime { watcher, .. } = reactor else {
             self.registration = None;
             return true;
         };
+        self.register(watcher)
+    }
+
+    fn register(&mut self, runtime: &Handle) -> bool {
         if self.registration.as_ref().is_none_or(|(id, _)| *id != runtime.id()) {
             let _entered = runtime.enter();
             #[allow(deprecated, reason = "its successor is unsafe; an `OwnedFd` meets the condition")]
@@ -158,7 +167,7 @@ impl Descriptor {
     /// Consumes an event, or arranges a wake-up for the next one.
     fn poll_event(&mut self, cx: &mut Context<'_>, fallback: &Handle) -> Poll<()> {
         if self.registration.is_none() {
-            self.attach(&Reactor::Runtime(fallback.clone()));
+            self.register(fallback);
         }
         match self.registration.as_ref().map(|(_, socket)| socket.poll_read_ready(cx)) {
             Some(Poll::Ready(Ok(mut event))) => {

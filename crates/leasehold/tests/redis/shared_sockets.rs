@@ -2,17 +2,19 @@
 
 use std::task::{Context, Waker};
 
-use futures_util::future::join_all;
-use leasehold::{ErrorKind, Guard, Locks, Result};
+use futures_util::future::{join_all, poll_immediate};
+use leasehold::{ErrorKind, Guard, Locks, Mutex, Result};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Fault};
 
 use crate::direct::{cycle, service, were_direct};
+use crate::support::faults::ms;
+use crate::support::redis::current_thread;
 use crate::support::requests::redis::acquires;
 
 const CALLS: usize = 12;
 
-/// Tries the locks `0`, `1` and so on at once.
+/// Tries the locks `n0`, `n1` and so on at once.
 async fn try_all(locks: &Locks) -> Vec<Result<Option<Guard>>> {
     join_all((0..CALLS).map(async |number| locks.mutex(format!("n{number}")).try_lock().await)).await
 }
@@ -64,6 +66,34 @@ fn caller_that_is_dropped_or_not_polled_does_not_hold_up_the_others() {
 }
 
 #[test]
+fn busy_runtime_does_not_share_its_socket_with_another() {
+    let (_server, proxy, locks, _runtime) = service("?timeout=10m");
+    let (busy, other, mutex) = (current_thread(), current_thread(), locks.mutex("a"));
+    let (mut first, reply) = (Box::pin(mutex.try_lock()), proxy.inject(Fault::HoldReply, acquires("a")));
+    assert!(busy.block_on(poll_immediate(&mut first)).is_none());
+    reply.wait();
+    reply.release();
+    other.block_on(cycle(&locks, "b"));
+    assert!(busy.block_on(first).unwrap().is_some());
+    let connection = |name| proxy.commands().into_iter().find(|it| acquires(name)(it)).unwrap().connection;
+    assert_ne!(connection("a"), connection("b"));
+}
+
+#[test]
+fn blocked_runtime_with_several_calls_falls_back_to_the_keeper() {
+    let (_server, proxy, locks, runtime) = service("");
+    proxy.delay_replies(ms(2));
+    // The task blocks the only worker, so the runtime reports no events.
+    let task = runtime.spawn(tokio::task::unconstrained(async move {
+        eventually("the keeper takes over", || {
+            pollster::block_on(join_all(["a", "b", "c", "d"].map(|name| cycle(&locks, name))));
+            were_direct(&proxy, acquires("a")).contains(&false)
+        });
+    }));
+    pollster::block_on(task).unwrap();
+}
+
+#[test]
 fn claims_on_a_broken_socket_are_all_sent_again() {
     for fault in [Fault::CutBeforeRequest, Fault::CutBeforeReply] {
         let (_server, proxy, locks, runtime) = service("");
@@ -96,7 +126,7 @@ fn large_claims_do_not_fill_the_send_buffer_of_a_frozen_server() {
     let (server, proxy, locks, runtime) = service("?timeout=10m");
     let mutex = |number| locks.mutex(format!("n{number}")).label(format!("{number:3000}"));
     let mutexes: Vec<_> = (0..40).map(mutex).collect();
-    let (_entered, mut all) = (runtime.enter(), Box::pin(join_all(mutexes.iter().map(|it| it.try_lock()))));
+    let (_entered, mut all) = (runtime.enter(), Box::pin(join_all(mutexes.iter().map(Mutex::try_lock))));
     server.pause();
     assert!(all.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     server.resume();

@@ -27,7 +27,7 @@ use crate::stores::redis::reply;
 pub(super) const MAX_SOCKETS: usize = 2;
 /// More concurrent calls than this go to the command connection, whose batches are larger.
 pub(super) const MAX_CALLS: usize = 96;
-/// Up to this many concurrent calls are sent at once. A batch would save less than waiting for it costs.
+/// Up to this many concurrent calls are sent immediately. A batch would save less than waiting for it costs.
 pub(super) const FEW_CALLS: usize = 4;
 /// A socket is opened after this many calls lacked one, so that a short-lived process opens none.
 const MISSES_TO_OPEN: u32 = 16;

@@ -17,13 +17,13 @@ use crate::stores::redis::batch::{Job, Operation, command, split_reply};
 use crate::stores::redis::error::Rejection;
 use crate::stores::redis::script::ScriptRef;
 
-/// Bounds the jobs of all calls, because a write must never find the send buffer full.
+/// Bounds the arguments of all calls, because a write that finds the send buffer full breaks the socket.
 const MAX_BYTES: usize = 8 * 1024;
 
 /// How a call on a direct socket ended.
 pub(super) enum Outcome {
     Reply(Value),
-    /// The job was not sent, or its command was refused, perhaps because of another job.
+    /// The job's command failed as a whole, perhaps because of another job. The scripts are idempotent.
     Resend(Box<Job>),
     /// The job may have been executed.
     Broken(RedisError),
@@ -75,7 +75,7 @@ pub(super) struct Pipeline {
     socket: Option<Box<Socket>>,
     /// A retired socket takes no more calls, and is closed after the last one.
     is_retired: bool,
-    /// The runtime that watches the socket for the present calls. A blocked thread shares it with nobody.
+    /// The runtime of the pending calls. Another one, or a blocked thread, would be held up whenever it is busy.
     runtime: Option<Id>,
     /// In order of arrival.
     calls: Vec<Call>,
@@ -112,18 +112,17 @@ impl Pipeline {
         deferred: &mut Deferred,
     ) -> Result<CallId, Box<Job>> {
         let Some(socket) = self.socket.as_mut().filter(|_| !self.is_retired) else { return Err(job) };
-        if self.calls.is_empty() {
-            if !(socket.is_quiet() && socket.readiness.attach(reactor)) {
-                self.retire(deferred);
-                return Err(job);
-            }
-            self.runtime = reactor.runtime();
-        } else {
+        if self.calls.iter().any(Call::is_pending) {
             let bytes: usize = self.calls.iter().map(|call| call.job.size()).sum();
             if self.runtime.is_none() || self.runtime != reactor.runtime() || bytes + job.size() > MAX_BYTES {
                 return Err(job);
             }
             host::reached(Branch::SharedSocket);
+        } else if socket.is_quiet() && socket.readiness.attach(reactor) {
+            self.runtime = reactor.runtime();
+        } else {
+            self.retire(deferred);
+            return Err(job);
         }
         self.last_id += 1;
         let id = CallId(self.last_id);
@@ -201,7 +200,7 @@ impl Pipeline {
         call
     }
 
-    /// Writes the unsent jobs at once, with one command for each kind. Releases go first, since a claim may want their lock.
+    /// Writes the unsent jobs together, with one command for each kind. Releases go first, since a claim may want their lock.
     fn send(&mut self) -> Result<(), RedisError> {
         let mut bytes = Vec::new();
         let next_kind = |calls: &[Call]| {
@@ -230,13 +229,9 @@ impl Pipeline {
     }
 
     /// Reads the replies that have arrived, and arranges a wake-up for the next. `reader` needs none.
-    fn receive(
-        &mut self,
-        reader: CallId,
-        mut timer: Instant,
-        deferred: &mut Deferred,
-    ) -> Result<(), RedisError> {
+    fn receive(&mut self, reader: CallId, timer: Instant, deferred: &mut Deferred) -> Result<(), RedisError> {
         let Some(socket) = &mut self.socket else { return Ok(()) };
+        let mut timer = Some(timer);
         // A caller without a waker has not finished yielding, so it is about to poll.
         while let Some(waker) =
             self.calls.iter().filter(|call| call.is_pending()).find_map(|call| call.waker.as_ref())
@@ -261,7 +256,7 @@ impl Pipeline {
             }
             self.next_reply += 1;
             // One event reports all the replies that have arrived.
-            timer = Instant::FAR;
+            timer = None;
         }
         Ok(())
     }

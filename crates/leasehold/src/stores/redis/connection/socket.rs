@@ -57,7 +57,7 @@ impl Socket {
     /// Sends one command and returns its reply. If this is cancelled, the socket must be discarded.
     pub(super) async fn request(&mut self, command: &Cmd) -> RedisResult<Value> {
         self.write(&command.get_packed_command())?;
-        poll_until(Instant::FAR, |cx, timer| self.poll_reply(cx, timer)).await.unwrap_or(Ok(Value::Nil))
+        poll_until(Instant::FAR, |cx, timer| self.poll_reply(cx, Some(timer))).await.unwrap_or(Ok(Value::Nil))
     }
 
     /// Whether the server has neither closed the idle socket nor sent anything on it.
@@ -76,11 +76,18 @@ impl Socket {
         Ok(stream.write_all(commands).and_then(|()| stream.flush())?)
     }
 
-    /// `timer` is when the caller would have polled without an event.
-    pub(super) fn poll_reply(&mut self, cx: &mut Context<'_>, timer: Instant) -> Poll<RedisResult<Value>> {
+    /// `timer` is when the caller would have polled without an event. Without one, no event is expected.
+    pub(super) fn poll_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        timer: Option<Instant>,
+    ) -> Poll<RedisResult<Value>> {
         let (reply, was_reported) =
             ready!(self.readiness.poll_read(cx, &self.runtime, || self.reader.read()));
-        self.missed_events = if was_reported || clock::now() < timer { 0 } else { self.missed_events + 1 };
+        if let Some(timer) = timer {
+            self.missed_events =
+                if was_reported || clock::now() < timer { 0 } else { self.missed_events + 1 };
+        }
         Poll::Ready(reply)
     }
 }
