@@ -6,6 +6,7 @@ use futures_util::future::{join_all, poll_immediate};
 use leasehold::{ErrorKind, Guard, Locks, Mutex, Result};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Fault};
+use leasehold_chaos::servers::RedisServer;
 
 use crate::direct::{cycle, service, were_direct};
 use crate::support::faults::ms;
@@ -14,9 +15,13 @@ use crate::support::requests::redis::acquires;
 
 const CALLS: usize = 12;
 
-/// Tries the locks `n0`, `n1` and so on at once.
-async fn try_all(locks: &Locks) -> Vec<Result<Option<Guard>>> {
-    join_all((0..CALLS).map(async |number| locks.mutex(format!("n{number}")).try_lock().await)).await
+/// Tries the locks `n0`, `n1` and so on. The server answers none before all have begun.
+async fn try_all(server: &RedisServer, locks: &Locks) -> Vec<Result<Option<Guard>>> {
+    let mut all = join_all((0..CALLS).map(async |number| locks.mutex(format!("n{number}")).try_lock().await));
+    server.pause();
+    assert!(poll_immediate(&mut all).await.is_none());
+    server.resume();
+    all.await
 }
 
 fn were_granted(results: &[Result<Option<Guard>>]) -> Vec<bool> {
@@ -29,12 +34,12 @@ fn is_batch(command: &Command) -> bool {
 
 #[test]
 fn concurrent_claims_share_a_command_and_get_their_own_replies() {
-    let (server, proxy, locks, runtime) = service("");
+    let (server, proxy, locks, runtime) = service("?timeout=10m");
     let is_free: Vec<_> = (0..CALLS).map(|number| number % 3 != 1).collect();
     for number in (0..CALLS).filter(|number| !is_free[*number]) {
         server.cli(&["SET", &format!("n{number}"), "other"]);
     }
-    let results = runtime.block_on(try_all(&locks));
+    let results = runtime.block_on(try_all(&server, &locks));
     assert_eq!(were_granted(&results), is_free);
     assert!(were_direct(&proxy, is_batch)[0]);
     for guard in results.iter().flatten().flatten() {
@@ -81,7 +86,7 @@ fn busy_runtime_does_not_share_its_socket_with_another() {
 
 #[test]
 fn blocked_runtime_with_several_calls_falls_back_to_the_keeper() {
-    let (_server, proxy, locks, runtime) = service("");
+    let (_server, proxy, locks, runtime) = service("?timeout=10m");
     proxy.delay_replies(ms(2));
     // The task blocks the only worker, so the runtime reports no events.
     let task = runtime.spawn(tokio::task::unconstrained(async move {
@@ -96,26 +101,26 @@ fn blocked_runtime_with_several_calls_falls_back_to_the_keeper() {
 #[test]
 fn claims_on_a_broken_socket_are_all_sent_again() {
     for fault in [Fault::CutBeforeRequest, Fault::CutBeforeReply] {
-        let (_server, proxy, locks, runtime) = service("");
+        let (server, proxy, locks, runtime) = service("?timeout=10m");
         let cut = proxy.inject(fault, is_batch);
-        assert_eq!(were_granted(&runtime.block_on(try_all(&locks))), [true; CALLS]);
+        assert_eq!(were_granted(&runtime.block_on(try_all(&server, &locks))), [true; CALLS]);
         assert!(cut.happened());
     }
 }
 
 #[test]
 fn flushed_scripts_lose_no_claim_of_a_batch() {
-    let (server, proxy, locks, runtime) = service("");
+    let (server, proxy, locks, runtime) = service("?timeout=10m");
     server.cli(&["SCRIPT", "FLUSH"]);
-    assert_eq!(were_granted(&runtime.block_on(try_all(&locks))), [true; CALLS]);
+    assert_eq!(were_granted(&runtime.block_on(try_all(&server, &locks))), [true; CALLS]);
     assert_eq!(were_direct(&proxy, is_batch), [true]);
 }
 
 #[test]
 fn forbidden_name_fails_alone() {
-    let (server, proxy, locks, runtime) = service("");
+    let (server, proxy, locks, runtime) = service("?timeout=10m");
     server.cli(&["ACL", "SETUSER", "default", "resetkeys", "~n[^5]*", "~[^n]*"]);
-    let mut results = runtime.block_on(try_all(&locks));
+    let mut results = runtime.block_on(try_all(&server, &locks));
     assert_eq!(results.remove(5).unwrap_err().kind(), ErrorKind::Rejected);
     assert_eq!(were_granted(&results), [true; CALLS - 1]);
     assert_eq!(were_direct(&proxy, is_batch), [true]);
