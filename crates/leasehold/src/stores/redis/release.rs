@@ -60,6 +60,7 @@ pub(super) async fn send_release(
     let tombstone = may_tombstone && held.suspect;
     let mut job = Box::new(release_job(&keys, client.keyspace.slot_of(&keys), held, tombstone));
     job.variant = client.keyspace.variant_of(&keys);
+    job.is_contended = held.session & HANDED_OFF != 0;
     let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
     match client.check_reply(connection.submit(job, options).await?)? {
         Value::Int(RELEASED) => Ok(Released::Released),

@@ -193,8 +193,8 @@ impl Connection {
         let others = self.batcher.load.fetch_add(1, Ordering::Relaxed);
         let _in_flight = InFlight(&self.batcher.load);
         let (is_alone, will_wait) = (others < direct::MAX_SOCKETS, others >= direct::FEW_CALLS);
-        // A burst of claims that join a queue is left to the batcher, which rations them.
-        let may_share = others < direct::MAX_CALLS && !job.joins;
+        // The batcher rations claims that join a queue, and writes them together with the releases that serve it.
+        let may_share = others < direct::MAX_CALLS && !job.is_contended;
         if (is_alone || may_share) && !options.asking && !options.is_ordered && self.batcher.is_running() {
             match self.direct.enter(job, will_wait) {
                 // Boxed to keep the future of batched jobs small.
