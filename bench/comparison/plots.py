@@ -96,7 +96,9 @@ def growth(cases: dict[str, Case], metric: str, unit: str, top: int) -> Iterator
 
 
 def curve(ratios: dict[str, dict[int, float]]) -> Iterator[str]:
-    yield text(16, 20, "Free locks: throughput divided by rslock's or by ShedLock's, by workers (more is better)")
+    yield text(
+        16, 20, "Free locks: throughput divided by rslock's or by ShedLock's, by workers (more is better)"
+    )
     left, right, top, bottom = 70, WIDTH - 210, 48, PANEL - 40
     sizes = sorted(next(iter(ratios.values())))
     highest = math.ceil(2 * max(max(points.values()) for points in ratios.values())) / 2

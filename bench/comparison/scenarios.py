@@ -236,7 +236,12 @@ SCENARIOS = {
     "free": Scenario("Free locks", "workers", partial(free, workers=(1, 64, 512)), FREE, 17, 0.15),
     "curve": Scenario("Free locks by workers", "workers", partial(free, workers=CURVE), TOKENS, 11, 0.1),
     "delayed-curve": Scenario(
-        "Free locks by workers, 1 ms away", "workers", partial(free, workers=CURVE, delay=DELAY), TOKENS, 7, 0.1
+        "Free locks by workers, 1 ms away",
+        "workers",
+        partial(free, workers=CURVE, delay=DELAY),
+        TOKENS,
+        7,
+        0.1,
     ),
     "fresh": Scenario("New names", "workers", partial(free, workers=(1, 64), fresh=True), RUST, 17, 0.1),
     "memory": Scenario("Redis memory for new names", "names", memory, RUST, 1, 1),

@@ -171,6 +171,10 @@ def report(results: Results) -> str:
         blocks += [f"## {scenario.title}", *tables(median_rows(scenario.case_heading, cases))]
         if name in FITTED:
             blocks += tables(exponent_rows(scenario.case_heading, cases, FITTED[name]))
-    if summary := [*tables(summary_rows(results)), *tables(figure_rows(results)), *tables(curve_rows(results))]:
+    if summary := [
+        *tables(summary_rows(results)),
+        *tables(figure_rows(results)),
+        *tables(curve_rows(results)),
+    ]:
         blocks += ["## Summary", *summary]
     return "\n\n".join(blocks)
