@@ -49,10 +49,16 @@ fn connect_fails_without_enough_descriptors_to_renew() {
     let children = (0..MAX_DESCRIPTORS).map(|left| {
         let mut command = own_process::rerun(this_test!());
         command.env(LEFT, left.to_string());
-        command.stdout(Stdio::null()).spawn().unwrap()
+        command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
     });
     let children: Vec<_> = children.collect();
-    let codes: Vec<_> = children.into_iter().map(|mut child| child.wait().unwrap().code()).collect();
+    let mut codes = Vec::new();
+    for child in children {
+        let output = child.wait_with_output().unwrap();
+        // Tokio panics for lack of descriptors. This way, that is shown only if the test fails.
+        eprint!("{}", String::from_utf8_lossy(&output.stderr));
+        codes.push(output.status.code());
+    }
     let first_kept = codes.iter().position(|code| *code == Some(KEPT)).expect("no limit was sufficient");
     assert!(first_kept > 2, "connecting needs some descriptors: {codes:?}");
     let (rejected, kept) = codes.split_at(first_kept);
