@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::task::{Context, Poll};
 
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, Id};
 
 use super::net::{DetachedStream, TcpStream};
 
@@ -15,6 +15,10 @@ pub(crate) enum Reactor {}
 impl Reactor {
     pub(crate) fn current(_: bool, _: &Handle) -> Option<Self> {
         None
+    }
+
+    pub(crate) fn runtime(&self) -> Option<Id> {
+        match *self {}
     }
 }
 
