@@ -78,11 +78,23 @@ fn reclaim_on_a_node_counts_only_within_that_nodes_lease() {
             let guard = lock(&process).await;
             restarted.restart_from(Snapshot::default(), outage);
             sleep(outage + GRACE / 2).await;
-            assert_eq!(restarted.holds(&name()).len(), 1, "it is reclaimed");
+            assert_eq!(restarted.holds(&name()).len(), usize::from(counts), "reclaimed");
             network::take_down(other.0.machine, GRACE);
             assert_eq!(guard.extend(GRACE).await.is_ok(), counts);
         });
     }
+}
+
+#[test]
+fn handle_does_not_count_a_node_that_returned_after_its_lease() {
+    on_nodes(async |[restarted, other, _], process| {
+        let guard = lock(&process).await;
+        restarted.restart_from(Snapshot::default(), GRACE);
+        sleep(GRACE * 3 / 2).await;
+        let handle = guard.hand_over().await.unwrap();
+        network::take_down(other.0.machine, GRACE);
+        assert!(process.locks.renew(&handle, GRACE).await.is_err());
+    });
 }
 
 #[test]

@@ -90,6 +90,12 @@ impl Lock {
         self.attempt.as_ref().is_some_and(|attempt| attempt.is_in_flight(index))
     }
 
+    /// What to send to a node. A reclaim after that node's lease would not count, but a handle would count its hold.
+    fn request(&self, index: usize) -> Held {
+        let has_lapsed = self.attempt.as_ref().is_some_and(|attempt| attempt.has_lapsed(index));
+        Held { tenure: self.held.tenure.clone().filter(|_| !has_lapsed), ..self.held.clone() }
+    }
+
     /// The lock as one node knows it, if that node may have it.
     fn for_node(self, index: usize) -> Option<Self> {
         let held = match &self.attempt {
@@ -109,10 +115,10 @@ impl Lock {
 
 /// Returns each reply with its lock's position.
 async fn renew_at(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Result<Renewal>)> {
-    let (held, rest): (Vec<_>, Vec<_>) = locks.into_iter().map(|it| (it.held, (it.at, it.attempt))).unzip();
+    let requests: Vec<_> = locks.iter().map(|lock| lock.request(node.index)).collect();
     let sent = clock::now();
-    let mut replies = node.renew(&held).await;
-    for (((_, attempt), held), reply) in rest.iter().zip(&held).zip(&mut replies) {
+    let mut replies = node.renew(&requests).await;
+    for (Lock { attempt, held, .. }, reply) in locks.iter().zip(&mut replies) {
         let (Some(attempt), Ok(renewal)) = (attempt, reply) else { continue };
         // A reclaim counts only within that node's own lease. It may have forgotten a later grant too.
         if held.tenure_in(Stage::Held).is_some() && attempt.has_lapsed(node.index) {
@@ -123,7 +129,7 @@ async fn renew_at(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Result<Renew
             Renewal::Lost => attempt.record_loss(node.index, held.token),
         }
     }
-    rest.into_iter().map(|(at, _)| at).zip(replies).collect()
+    locks.into_iter().map(|lock| lock.at).zip(replies).collect()
 }
 
 /// Waits for the node's replies to the locks' claims, and renews those that it has granted.
