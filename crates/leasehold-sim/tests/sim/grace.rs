@@ -92,8 +92,9 @@ fn handle_does_not_count_a_node_that_returned_after_its_lease() {
         restarted.restart_from(Snapshot::default(), GRACE);
         sleep(GRACE * 3 / 2).await;
         let handle = guard.hand_over().await.unwrap();
+        let heir = Process::start(process.layout.clone()).await;
         network::take_down(other.0.machine, GRACE);
-        assert!(process.locks.renew(&handle, GRACE).await.is_err());
+        assert!(heir.run(async move |heir| heir.locks.renew(&handle, GRACE).await).await.is_err());
     });
 }
 
