@@ -10,13 +10,13 @@ use futures_util::future::{join, join_all};
 use leasehold::admin::Query;
 use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
-use leasehold::store::{Acquired, Held, Name};
+use leasehold::store::{Acquired, Held, Name, Store as _};
 use leasehold::stores::quorum::QuorumStore;
 use leasehold::{Broken, ErrorKind, Mode};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Direction::Up;
-use leasehold_sim::network::Fate::{Delivered, Late, Lost, Slow};
+use leasehold_sim::network::Fate::{Delivered, Late, Lost, Slow, SlowReply};
 use leasehold_sim::network::{self, script};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
@@ -204,4 +204,29 @@ fn consul_removes_a_late_waiter_whose_tombstone_was_deleted() {
         });
     }
     assert!(has_seen_one.get());
+}
+
+#[test]
+fn lease_that_has_aged_on_one_node_is_renewed_before_the_guard_is_returned() {
+    for is_broken_meanwhile in [false, true] {
+        scripted(async move {
+            let [old, new] = nodes();
+            script(new.machine, [SlowReply(ms(1600))]);
+            on(Layout::ring(Layout::Node(0), Layout::Node(1)), async move |process| {
+                let (mutex, name) = (process.locks.mutex("a").ttl(secs(2)), Name::new("a").unwrap());
+                let meanwhile = async {
+                    sleep(secs(1)).await;
+                    let mut first = claim("a", secs(2));
+                    first.id = old.holds(&name)[0].id;
+                    if is_broken_meanwhile {
+                        old.release(&Held::unanswered(&first)).await.unwrap();
+                    }
+                };
+                let guard = join(mutex.lock(), meanwhile).await.0.unwrap();
+                assert!(guard.remaining() > ms(1800), "{:?}", guard.remaining());
+                guard.extend(secs(2)).await.unwrap();
+            })
+            .await;
+        });
+    }
 }

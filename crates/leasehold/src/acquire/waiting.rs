@@ -13,9 +13,11 @@ use crate::clock::{self, Clock, Instant, Now};
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::observe::Attempt;
 use crate::store::Woken;
-use crate::store::lease::valid_until;
+use crate::store::lease::{DEFAULT_TTL, valid_until};
 use crate::store::ledger::{ClaimState, Standing};
-use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Holder, Name, Owner, Result, Ticket};
+use crate::types::{
+    Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Held, Holder, Name, Owner, Renewal, Result, Ticket,
+};
 
 /// How often a claim is submitted in a row when the replies are lost, or arrive after the lease has expired.
 const MAX_SUBMISSIONS: u32 = 3;
@@ -380,6 +382,12 @@ impl<'a> PendingClaim<'a> {
                 {
                     self.too_slow()
                 }
+                Ok(Acquired::Granted(grant)) if self.is_nearly_over(&grant, sent) => {
+                    match Box::pin(self.renew_first(grant, sent)).await {
+                        Some((grant, sent)) => return Ok((Acquired::Granted(grant), sent)),
+                        None => self.too_slow(),
+                    }
+                }
                 Ok(reply) => return Ok((reply, sent)),
                 // A changing ring has given up one node because the other is down. A new id would queue for
                 // the first again, and the waiters would pass it around without ever seeing the outage.
@@ -396,6 +404,29 @@ impl<'a> PendingClaim<'a> {
                 return Err(error);
             }
         }
+    }
+
+    /// Whether less than a third of the lease is left. Resubmitting a claim does not extend a grant, and a store
+    /// with several nodes may have held one of them for long. A hand-off may grant only the default TTL.
+    fn is_nearly_over(&self, grant: &Grant, sent: Now) -> bool {
+        let left = valid_until(sent.boot, grant.ttl).since(self.keeper.clock().now());
+        left < self.claim.ttl.min(DEFAULT_TTL) / 3
+    }
+
+    /// Renews a grant before the caller starts its work, while losing it costs only another submission. Returns
+    /// `None` if it is lost.
+    async fn renew_first(&mut self, grant: Grant, granted: Now) -> Option<(Grant, Now)> {
+        let (clock, held) = (self.keeper.clock(), Held::new(self.claim, &grant));
+        let sent = clock.read();
+        let (grant, sent) = match self.keeper.store().renew(&[held]).await.pop() {
+            Some(Ok(Renewal::Renewed(ttl))) => (Grant { ttl, ..grant }, sent),
+            Some(Ok(Renewal::Lost)) => {
+                self.state.lost(Some(grant.token));
+                return None;
+            }
+            Some(Err(_)) | None => (grant, granted),
+        };
+        (valid_until(sent.boot, grant.ttl) > clock.now()).then_some((grant, sent))
     }
 
     fn is_outage_after_queueing(&self, error: &Error) -> bool {
