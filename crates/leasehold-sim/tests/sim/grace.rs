@@ -99,6 +99,18 @@ fn handle_does_not_count_a_node_that_returned_after_its_lease() {
 }
 
 #[test]
+fn slow_renewal_reclaims_nothing_after_a_hand_over() {
+    on_nodes(async |[flushed, _, _], process| {
+        let guard = lock(&process).await;
+        flushed.flush();
+        network::cut(process.machine, flushed.0.machine, ms(50));
+        guard.hand_over().await.unwrap();
+        sleep(secs(1)).await;
+        assert_eq!(flushed.holds(&name()), []);
+    });
+}
+
+#[test]
 fn guard_that_took_a_lock_over_does_not_reclaim_on_a_quorum() {
     on_nodes(async |[first, second, _], process| {
         let handle = lock(&process).await.hand_over().await.unwrap();

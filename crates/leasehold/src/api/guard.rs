@@ -326,6 +326,8 @@ impl Guard {
         self.keeper().stop(self.held_lock());
         let held = Held { binding: Binding::Expiry, ..self.held_lock().held.clone() };
         self.keeper().renew_now(self.held_lock(), held).await?;
+        // The handle could not tell of a reclaim that a slow renewal sends later.
+        self.held_lock().end_tenure();
         self.lock.leave();
         Ok(())
     }
