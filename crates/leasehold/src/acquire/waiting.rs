@@ -238,6 +238,19 @@ async fn log_while_queued(keeper: &Keeper, ticket: &Ticket, options: &WaitOption
     }
 }
 
+/// Renews a grant before the caller starts its work, while losing it costs only another submission. Returns
+/// `None` if it is lost.
+async fn renew_first(keeper: &Keeper, claim: &Claim, grant: Grant, granted: Now) -> Option<(Grant, Now)> {
+    let (clock, held) = (keeper.clock(), Held::new(claim, &grant));
+    let sent = clock.read();
+    let (grant, sent) = match keeper.store().renew(&[held]).await.pop() {
+        Some(Ok(Renewal::Renewed(ttl))) => (Grant { ttl, ..grant }, sent),
+        Some(Ok(Renewal::Lost)) => return None,
+        Some(Err(_)) | None => (grant, granted),
+    };
+    (valid_until(sent.boot, grant.ttl) > clock.now()).then_some((grant, sent))
+}
+
 /// Reads the policy about `step` ahead and returns the time reached, or `None` if it has run out.
 pub(crate) fn policy_until(clock: &Clock, waits: &mut Waits, step: Duration) -> Option<Instant> {
     policy_span(waits, step).map(|span| clock.now().plus(span))
@@ -383,9 +396,9 @@ impl<'a> PendingClaim<'a> {
                     self.too_slow()
                 }
                 Ok(Acquired::Granted(grant)) if self.is_nearly_over(&grant, sent) => {
-                    match Box::pin(self.renew_first(grant, sent)).await {
+                    match Box::pin(renew_first(self.keeper, self.claim, grant, sent)).await {
                         Some((grant, sent)) => return Ok((Acquired::Granted(grant), sent)),
-                        None => self.too_slow(),
+                        None => self.start_over(self.too_slow()).await?,
                     }
                 }
                 Ok(reply) => return Ok((reply, sent)),
@@ -411,22 +424,6 @@ impl<'a> PendingClaim<'a> {
     fn is_nearly_over(&self, grant: &Grant, sent: Now) -> bool {
         let left = valid_until(sent.boot, grant.ttl).since(self.keeper.clock().now());
         left < self.claim.ttl.min(DEFAULT_TTL) / 3
-    }
-
-    /// Renews a grant before the caller starts its work, while losing it costs only another submission. Returns
-    /// `None` if it is lost.
-    async fn renew_first(&mut self, grant: Grant, granted: Now) -> Option<(Grant, Now)> {
-        let (clock, held) = (self.keeper.clock(), Held::new(self.claim, &grant));
-        let sent = clock.read();
-        let (grant, sent) = match self.keeper.store().renew(&[held]).await.pop() {
-            Some(Ok(Renewal::Renewed(ttl))) => (Grant { ttl, ..grant }, sent),
-            Some(Ok(Renewal::Lost)) => {
-                self.state.lost(Some(grant.token));
-                return None;
-            }
-            Some(Err(_)) | None => (grant, granted),
-        };
-        (valid_until(sent.boot, grant.ttl) > clock.now()).then_some((grant, sent))
     }
 
     fn is_outage_after_queueing(&self, error: &Error) -> bool {
