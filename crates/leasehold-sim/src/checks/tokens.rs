@@ -80,7 +80,10 @@ pub(super) fn check(belief: &Belief, is_sound: bool) {
     let Belief { layout, name, id, token, mode, .. } = belief.clone();
     let (submitted, clock) = submission(id).map(|it| (it.time, it.clock)).unwrap_or_default();
     // Other nodes can make up for a lost hold, which then looks sound although a rival came in between.
-    let is_sound = is_sound && (matches!(layout, Layout::Node(_)) || !has_lost_data_since(&name, submitted));
+    // So can an earlier hold with the same id, if its release was lost.
+    let is_reused = with_lock(&name, |lock| lock.grants.iter().any(|it| it.id == id && it.token != token));
+    let may_seem_sound = is_reused || !matches!(layout, Layout::Node(_));
+    let is_sound = is_sound && !(may_seem_sound && has_lost_data_since(&name, submitted));
     let is_resumable = STATE.with_borrow(|state| state.resumable.contains(&id));
     let (is_exclusive, received) = (mode.is_exclusive(), elapsed());
     with_lock(&name, |lock| {
