@@ -79,7 +79,8 @@ fn has_met_a_loss(id: ClaimId) -> bool {
 
 fn is_excused(id: ClaimId) -> bool {
     STATE.with_borrow(|state| {
-        state.leftovers.contains(&stem(id)) || state.exposed.contains(&id) && has_met_a_loss(id)
+        let is_exposed = state.exposed.iter().any(|other| stem(*other) == stem(id));
+        state.leftovers.contains(&stem(id)) || is_exposed && has_met_a_loss(id)
     })
 }
 
