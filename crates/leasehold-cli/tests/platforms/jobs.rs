@@ -90,6 +90,8 @@ fn runner_kills_the_job_of_a_dead_guardian() {
 #[test]
 fn grandchild_that_a_forwarded_signal_orphans_is_stopped() {
     use rustix::process::{Pid, Signal, kill_process};
+    // Under `nohup` the job would inherit an ignored signal. A handler is not inherited.
+    signal_hook::flag::register(signal_hook::consts::SIGHUP, std::sync::Arc::default()).unwrap();
     let machine = Machine::native();
     let runner = machine.start_family(&SHORT_LEASE);
     let successor = machine.start_successor();
