@@ -59,6 +59,9 @@ impl Holding<'_> {
                     if error.kind() == ErrorKind::Lost && self.guard.status() == Status::Lost => {}
                 // The cancelled request may have moved the lock meanwhile.
                 Some(Err(error)) if has_cancelled && error.is_transient() => {}
+                // A break can come between the renewal and its confirmation by the replicas.
+                Some(Err(error))
+                    if error.kind() == ErrorKind::Unknown && checks::is_broken(self.guard.claim_id()) => {}
                 Some(Err(error)) => check_error(&error, began),
                 Some(Ok(_)) => {}
                 None => has_cancelled = true,

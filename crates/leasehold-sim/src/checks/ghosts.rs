@@ -134,6 +134,11 @@ pub(super) fn breaking(name: &Name, id: ClaimId) {
     });
 }
 
+/// Whether an operator has begun to break this claim's lock.
+pub(crate) fn is_broken(id: ClaimId) -> bool {
+    STATE.with_borrow(|state| state.broken.contains(&stem(id)))
+}
+
 /// Records the token by which the operator names the claim that it breaks.
 pub(crate) fn aiming_at(name: &Name, token: FencingToken, id: ClaimId) {
     STATE.with_borrow_mut(|state| state.aims.insert((name.clone(), token), id));

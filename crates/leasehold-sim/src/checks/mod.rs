@@ -21,7 +21,7 @@ pub use beliefs::{Belief, Believed, servers_changed, valid_until};
 pub(crate) use causes::{Trouble, check_error, check_loss, rejecting, trouble, troubled_by};
 pub(crate) use claims::{claims_on, was_told_of_loss};
 pub(crate) use forgotten::cannot_reclaim;
-pub(crate) use ghosts::aiming_at;
+pub(crate) use ghosts::{aiming_at, is_broken};
 pub use ghosts::{done_breaking, losing_holds, reclaiming};
 pub use grace::may_start_grace;
 pub(crate) use grace::{check_busy, count_grant};
