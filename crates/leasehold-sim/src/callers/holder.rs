@@ -61,7 +61,9 @@ impl Holding<'_> {
                 Some(Err(error)) if has_cancelled && error.is_transient() => {}
                 // A break can come between the renewal and its confirmation by the replicas.
                 Some(Err(error))
-                    if error.kind() == ErrorKind::Unknown && checks::is_broken(self.guard.claim_id()) => {}
+                    if error.kind() == ErrorKind::Unknown
+                        && plan.grace.is_some()
+                        && checks::is_broken(self.guard.claim_id()) => {}
                 Some(Err(error)) => check_error(&error, began),
                 Some(Ok(_)) => {}
                 None => has_cancelled = true,
