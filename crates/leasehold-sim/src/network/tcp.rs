@@ -246,7 +246,8 @@ impl Connection {
         let fate =
             if *writes == Direction::Up || fastrand::u8(..8) == 0 { Fate::draw() } else { Fate::Delivered };
         self.0.with(|wire| {
-            if bytes.is_empty() || wire.pipes[*writes as usize].is_ended() {
+            // A silent connection also swallows the news that its server has restarted.
+            if bytes.is_empty() || !wire.is_silent && wire.pipes[*writes as usize].is_ended() {
                 return;
             }
             let delay = if let Fate::Late(delay) = fate { delay } else { plan.delay() };
