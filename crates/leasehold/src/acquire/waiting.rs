@@ -3,13 +3,18 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::deadlock::DeadlockDetector;
+use crate::acquire::reply_timeout::reply_by;
 use crate::acquire::retry::{Retry, Waits};
 use crate::clock::host::{self, Branch};
+use crate::clock::task::spawn_on;
 use crate::clock::{self, Clock, Instant, Now};
+use crate::keeper::lanes::Place;
+use crate::keeper::releases::EarlierReleases;
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::observe::Attempt;
 use crate::store::Woken;
@@ -39,6 +44,9 @@ const MAX_OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long a waiter that gives up waits for confirmation that it has left the queue.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// How long a claim waits in its lane, at most. The caller ahead may not be polled, or the store may be silent.
+const MAX_LANE_WAIT: Duration = Duration::from_secs(1);
 
 /// The callback of `on_wait` or `on_outage`.
 #[derive(Clone)]
@@ -152,7 +160,7 @@ pub(crate) async fn acquire(
     let mut waits: Option<Waits> = None;
     let mut outage: Option<Outage> = None;
     loop {
-        let reply = clock.timeout_at(deadline, pending.submit()).await;
+        let reply = reply_by(clock, deadline, pin!(pending.submit_after_releases(options))).await;
         if matches!(reply, Some(Ok(_))) {
             keeper.record_served();
             outage = None;
@@ -170,7 +178,9 @@ pub(crate) async fn acquire(
                     continue;
                 };
                 if matches!(outcome, WaitEnd::Busy(_)) {
+                    let released = pending.earlier.as_ref().map_or(Ok(()), EarlierReleases::check_finished);
                     pending.leave().await;
+                    released.map_err(|error| error.on_store(&keeper.store().location()))?;
                 }
                 return Ok(outcome);
             }
@@ -271,6 +281,10 @@ struct PendingClaim<'a> {
     keeper: &'a Keeper,
     claim: &'a mut Claim,
     state: ClaimState,
+    /// Its place among this process's claims for the lock, until it is first sent.
+    place: Option<Place>,
+    /// The releases that preceded the call, until they are known to have finished.
+    earlier: Option<EarlierReleases<'a>>,
     /// The ids that it has left to the keeper to release.
     former_ids: Vec<ClaimId>,
     /// The position and holder last passed to the callback.
@@ -285,7 +299,19 @@ struct PendingClaim<'a> {
 impl<'a> PendingClaim<'a> {
     fn new(keeper: &'a Keeper, claim: &'a mut Claim) -> Self {
         let (state, former_ids) = Default::default();
-        Self { keeper, claim, state, former_ids, reported: None, detector: None, policy: None }
+        let place = claim.queue.then(|| keeper.lanes().enter(&claim.name, claim.mode));
+        let earlier = keeper.releases().of(&claim.name);
+        Self {
+            keeper,
+            claim,
+            state,
+            place,
+            earlier,
+            former_ids,
+            reported: None,
+            detector: None,
+            policy: None,
+        }
     }
 
     /// Waits for a hand-off or the end of the wait. Returns `None` if the claim must be submitted again.
@@ -379,14 +405,60 @@ impl<'a> PendingClaim<'a> {
         }
     }
 
+    /// Submits the claim. If it is refused while a release that preceded the call may have been on its way, waits
+    /// for that and submits it again. Waiting first would delay the claims that the release does not affect.
+    async fn submit_after_releases(&mut self, options: &WaitOptions<'_>) -> Result<(Acquired, Now)> {
+        loop {
+            let reply = self.submit(options.deadline).await;
+            let Some(earlier) = &self.earlier else { return reply };
+            let is_queued = matches!(reply, Ok((Acquired::Queued(_), _)));
+            let is_refused = match &reply {
+                Ok((Acquired::Granted(_), _)) => false,
+                Ok((Acquired::Busy(_), _)) => true,
+                // The release will hand the lock over, unless the waiter gives up or sees a deadlock before.
+                Ok((Acquired::Queued(_), _)) => {
+                    options.owner.is_some() || !options.retry.is_some_and(Retry::is_endless)
+                }
+                Err(error) => error.kind() == ErrorKind::QueueFull,
+            };
+            if !is_refused {
+                return reply;
+            }
+            let finished = earlier.finished().await;
+            if !is_queued {
+                self.replace_id();
+            }
+            finished.map_err(|error| error.on_store(&self.keeper.store().location()))?;
+            self.earlier = None;
+        }
+    }
+
+    /// Sends the claim once, in its turn. Also returns when that was.
+    async fn send(&mut self, deadline: Instant) -> (Result<Acquired>, Now) {
+        let (store, clock, mut place) = (self.keeper.store(), self.keeper.clock(), self.place.take());
+        let called = clock.read();
+        let may_be_fifo = || !store.is_connected() || store.guarantees().fifo;
+        let Some(mut place) = place.take_if(|place| place.must_wait() && may_be_fifo()) else {
+            return (store.acquire(self.claim).await, called);
+        };
+        let limit = called.boot.plus(MAX_LANE_WAIT.min(deadline.since(called.boot) / 2));
+        let (store, clock, claim) = (store.clone(), clock.clone(), self.claim.clone());
+        // The keeper sends it, so that it leaves even if its caller is not polled again.
+        let sending = spawn_on(self.keeper.runtime(), async move {
+            place.turn(&clock, limit).await;
+            let sent = clock.read();
+            (store.acquire(&claim).await, sent)
+        });
+        sending.await.unwrap_or_else(|_| (Err(Error::unknown("the store did not reply")), called))
+    }
+
     /// Submits the claim until the store gives a usable reply. Also returns when that request was sent.
-    async fn submit(&mut self) -> Result<(Acquired, Now)> {
+    async fn submit(&mut self, deadline: Instant) -> Result<(Acquired, Now)> {
         let mut tries = 0;
         loop {
             tries += 1;
-            let sent = self.keeper.clock().read();
             self.state.submit(self.claim)?;
-            let reply = self.keeper.store().acquire(self.claim).await;
+            let (reply, sent) = self.send(deadline).await;
             self.state.answered(&reply);
             let error = match reply {
                 // The lease expired before the reply arrived. Ask for the current state.

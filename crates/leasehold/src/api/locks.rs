@@ -189,7 +189,7 @@ impl Locks {
     /// # Cancel safety
     /// Safe: it only reads.
     pub async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        shielded(self.keeper.store().inspect(query)).await
+        shielded(self.keeper.inspect(query)).await
     }
 
     /// Revokes the lock `name` if it is held with the token `expected`. Meant for operators when a holder is

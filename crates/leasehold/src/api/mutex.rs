@@ -113,7 +113,7 @@ impl Mutex {
 
     pub(crate) async fn show(&self) -> Result<LockView> {
         let name = self.name.clone()?;
-        let page = shielded(self.keeper.store().inspect(&Query::One(name.clone()))).await?;
+        let page = shielded(self.keeper.inspect(&Query::One(name.clone()))).await?;
         Ok(page.items.into_iter().next().unwrap_or_else(|| LockView::free(name)))
     }
 

@@ -206,6 +206,12 @@ impl HeldLock {
         }
     }
 
+    /// Until when a release that finds the lock gone has discovered a loss. `None` if one has been reported.
+    pub(crate) fn trusted_until(&self) -> Option<Instant> {
+        let state = self.state();
+        (!state.is_loss_reported).then(|| state.lease.valid_until())
+    }
+
     /// Ends the right to reclaim. It must precede the release.
     pub(crate) fn end_tenure(&self) {
         if let Some(tenure) = self.held.tenure_in(Stage::Held) {

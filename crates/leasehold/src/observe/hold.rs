@@ -13,7 +13,7 @@ use super::observer::{Observer, millis};
 use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant};
 use crate::store::lease::{Loss, Margin};
-use crate::types::{ClaimId, Error, FencingToken, Name, Renewal};
+use crate::types::{ClaimId, Error, FencingToken, Held, Name, Renewal};
 
 /// Where the events of a hold are reported. Shared with its `HeldLock`.
 #[derive(Debug)]
@@ -197,5 +197,14 @@ impl HoldReporter<'_> {
         let Self { observer, keys, span, name, token } = self;
         observer.with_keys(keys, |keys| count(&keys.reclaims));
         tracing::info!(target: TARGET, parent: span, lock = %name, %token, "lock reclaimed");
+    }
+}
+
+impl Observer {
+    /// Reports a loss that the release of a dropped guard has discovered. The hold's span has ended by then.
+    pub(crate) fn lost_before_release(&self, held: &Held, keys: Option<&Keys>) {
+        let Some(token) = held.token else { return };
+        let reporter = HoldReporter { observer: self, keys, span: &Span::none(), name: &held.name, token };
+        catch_panic(|| reporter.loss(Loss::Removed));
     }
 }

@@ -29,6 +29,7 @@ mod once;
 mod options;
 mod outages;
 mod prefix_log;
+mod program_order;
 mod run;
 mod runtime_log;
 mod set;

@@ -15,6 +15,7 @@ mod kubernetes;
 mod modes;
 mod network;
 mod probe;
+mod program_order;
 mod proxied;
 mod recovery;
 mod revoke_etcd_consul;

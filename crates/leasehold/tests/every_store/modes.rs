@@ -58,11 +58,11 @@ async fn quorum_has_elections_and_rejects_readers_and_permits() {
     }
 }
 
-fn node_url(node: &RedisServer) -> String {
+pub(crate) fn node_url(node: &RedisServer) -> String {
     format!("{}%3Ftimeout=30s", node.url())
 }
 
-fn url_of(scheme: &str, nodes: &[RedisServer]) -> String {
+pub(crate) fn url_of(scheme: &str, nodes: &[RedisServer]) -> String {
     let nodes: Vec<_> = nodes.iter().map(|node| format!("node={}", node_url(node))).collect();
     format!("{scheme}:?{}", nodes.join("&"))
 }

@@ -1,11 +1,12 @@
 //! Concurrent calls on one direct socket.
 
+use std::pin::Pin;
 use std::task::{Context, Waker};
 
 use futures_util::future::{join_all, poll_immediate};
 use leasehold::{ErrorKind, Guard, Locks, Mutex, Result};
 use leasehold_chaos::eventually;
-use leasehold_chaos::proxy::{Command, Fault};
+use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
 
 use crate::direct::{cycle, service, were_direct};
@@ -13,7 +14,7 @@ use crate::support::faults::ms;
 use crate::support::redis::current_thread;
 use crate::support::requests::redis::acquires;
 
-const CALLS: usize = 12;
+const CALLS: usize = 4;
 
 /// Tries the locks `n0`, `n1` and so on. The server answers none before all have begun.
 async fn try_all(server: &RedisServer, locks: &Locks) -> Vec<Result<Option<Guard>>> {
@@ -28,12 +29,8 @@ fn were_granted(results: &[Result<Option<Guard>>]) -> Vec<bool> {
     results.iter().map(|result| result.as_ref().unwrap().is_some()).collect()
 }
 
-fn is_batch(command: &Command) -> bool {
-    command.mentions("n5") && command.mentions("n6")
-}
-
 #[test]
-fn concurrent_claims_share_a_command_and_get_their_own_replies() {
+fn concurrent_claims_share_a_socket_and_get_their_own_replies() {
     let (server, proxy, locks, runtime) = service("?timeout=10m");
     let is_free: Vec<_> = (0..CALLS).map(|number| number % 3 != 1).collect();
     for number in (0..CALLS).filter(|number| !is_free[*number]) {
@@ -41,7 +38,7 @@ fn concurrent_claims_share_a_command_and_get_their_own_replies() {
     }
     let results = runtime.block_on(try_all(&server, &locks));
     assert_eq!(were_granted(&results), is_free);
-    assert!(were_direct(&proxy, is_batch)[0]);
+    assert!(were_direct(&proxy, acquires("n2"))[0]);
     for guard in results.iter().flatten().flatten() {
         let stored = server.cli(&["GET", &guard.name().to_string()]);
         assert!(stored.contains(&format!(":{}:", guard.fencing_token())), "{stored}");
@@ -102,28 +99,28 @@ fn blocked_runtime_with_several_calls_falls_back_to_the_keeper() {
 fn claims_on_a_broken_socket_are_all_sent_again() {
     for fault in [Fault::CutBeforeRequest, Fault::CutBeforeReply] {
         let (server, proxy, locks, runtime) = service("?timeout=10m");
-        let cut = proxy.inject(fault, is_batch);
+        let cut = proxy.inject(fault, acquires("n2"));
         assert_eq!(were_granted(&runtime.block_on(try_all(&server, &locks))), [true; CALLS]);
         assert!(cut.happened());
     }
 }
 
 #[test]
-fn flushed_scripts_lose_no_claim_of_a_batch() {
+fn flushed_scripts_lose_no_claim() {
     let (server, proxy, locks, runtime) = service("?timeout=10m");
     server.cli(&["SCRIPT", "FLUSH"]);
     assert_eq!(were_granted(&runtime.block_on(try_all(&server, &locks))), [true; CALLS]);
-    assert_eq!(were_direct(&proxy, is_batch), [true]);
+    assert!(were_direct(&proxy, acquires("n2"))[0]);
 }
 
 #[test]
 fn forbidden_name_fails_alone() {
     let (server, proxy, locks, runtime) = service("?timeout=10m");
-    server.cli(&["ACL", "SETUSER", "default", "resetkeys", "~n[^5]*", "~[^n]*"]);
+    server.cli(&["ACL", "SETUSER", "default", "resetkeys", "~n[^2]*", "~[^n]*"]);
     let mut results = runtime.block_on(try_all(&server, &locks));
-    assert_eq!(results.remove(5).unwrap_err().kind(), ErrorKind::Rejected);
+    assert_eq!(results.remove(2).unwrap_err().kind(), ErrorKind::Rejected);
     assert_eq!(were_granted(&results), [true; CALLS - 1]);
-    assert_eq!(were_direct(&proxy, is_batch), [true]);
+    assert_eq!(were_direct(&proxy, acquires("n2")), [true]);
 }
 
 #[test]
@@ -140,4 +137,24 @@ fn large_claims_do_not_fill_the_send_buffer_of_a_frozen_server() {
     let first_use = |number| were_direct(&proxy, |it| it.mentions(format!("n{number}")))[0];
     assert!((1..=4).contains(&(0..40).filter(|number| first_use(*number)).count()));
     runtime.block_on(cycle(&locks, "a"));
+}
+
+#[test]
+fn every_request_leaves_after_one_poll() {
+    fn poll_once(work: &mut (impl Future + Unpin)) {
+        assert!(Pin::new(work).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+    let (server, _proxy, locks, runtime) = service("?timeout=10m");
+    let (_entered, held) = (runtime.enter(), || server.cli(&["KEYS", "n*"]).split_whitespace().count());
+    let mut claims = join_all((0..20).map(async |number| locks.mutex(format!("n{number}")).lock().await));
+    server.pause();
+    poll_once(&mut claims);
+    server.resume();
+    eventually("all are locked", || held() == 20);
+
+    let mut releases = join_all(runtime.block_on(claims).into_iter().map(|guard| guard.unwrap().unlock()));
+    server.pause();
+    poll_once(&mut releases);
+    server.resume();
+    eventually("all are released", || held() == 0);
 }

@@ -3,7 +3,6 @@
 //! They belong to one command connection, go to the same server, and are replaced with it. They are opened in
 //! the background, so a caller never waits for one. See `docs/adr/0014-direct-sockets.md`.
 
-use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -25,10 +24,8 @@ use crate::stores::redis::error::Rejection;
 use crate::stores::redis::reply;
 
 pub(super) const MAX_SOCKETS: usize = 2;
-/// More concurrent calls than this go to the command connection, whose batches are larger.
-pub(super) const MAX_CALLS: usize = 96;
-/// Up to this many concurrent calls are sent immediately. A batch would save less than waiting for it costs.
-pub(super) const FEW_CALLS: usize = 4;
+/// More concurrent calls than this go to the command connection, which batches them.
+pub(super) const MAX_CALLS: usize = 4;
 /// A socket is opened after this many calls lacked one, so that a short-lived process opens none.
 const MISSES_TO_OPEN: u32 = 16;
 /// A socket is closed once it has not been used between two checks.
@@ -58,20 +55,15 @@ impl DirectSockets {
         Self { context, dialler, slots, misses: AtomicU32::new(0), process: clock::process() }
     }
 
-    /// Begins a call, or returns its job if no socket can take it. A call that `will_wait` for others
-    /// prefers a socket on which they already do.
-    pub(super) fn enter(&self, job: Box<Job>, will_wait: bool) -> Result<Call<'_>, Box<Job>> {
-        let Some(reactor) = self.reactor().filter(|it| !will_wait || it.runtime().is_some()) else {
-            return Err(job);
-        };
-        self.enter_if(|pipeline| will_wait && pipeline.has_unsent_calls(), job, &reactor)
-            .or_else(|job| self.enter_if(|pipeline| !pipeline.has_calls(), job, &reactor))
-            .or_else(|job| {
-                if self.misses.fetch_add(1, Ordering::Relaxed) % MISSES_TO_OPEN == MISSES_TO_OPEN - 1 {
-                    self.open();
-                }
-                self.enter_if(Pipeline::has_calls, job, &reactor)
-            })
+    /// Begins a call, or returns its job if no socket can take it.
+    pub(super) fn enter(&self, job: Box<Job>) -> Result<Call<'_>, Box<Job>> {
+        let Some(reactor) = self.reactor() else { return Err(job) };
+        self.enter_if(|pipeline| !pipeline.has_calls(), job, &reactor).or_else(|job| {
+            if self.misses.fetch_add(1, Ordering::Relaxed) % MISSES_TO_OPEN == MISSES_TO_OPEN - 1 {
+                self.open();
+            }
+            self.enter_if(Pipeline::has_calls, job, &reactor)
+        })
     }
 
     fn enter_if(
@@ -191,16 +183,7 @@ pub(super) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Ends the call and returns its job, unless another caller has sent that.
-    pub(super) fn withdraw(&mut self) -> Option<Box<Job>> {
-        let id = self.id.filter(|_| clock::process() == self.process)?;
-        let mut deferred = Deferred::default();
-        let job = locked(self.slot).pipeline.withdraw(id, &mut deferred)?;
-        self.id = None;
-        Some(job)
-    }
-
-    /// Sends the job, unless another caller has. Returns `None` at the deadline.
+    /// Sends the job. Returns `None` at the deadline.
     pub(super) async fn outcome(mut self, deadline: Instant) -> Option<Outcome> {
         let id = self.id?;
         let outcome = socket::poll_until(deadline, |cx, timer| {
@@ -224,17 +207,4 @@ impl Drop for Call<'_> {
             locked(self.slot).pipeline.cancel(id, &mut deferred);
         }
     }
-}
-
-/// Lets the other tasks of this thread run, so that their jobs join the same write.
-pub(super) async fn let_others_join() {
-    let mut has_yielded = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }

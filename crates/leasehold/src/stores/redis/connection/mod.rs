@@ -192,13 +192,13 @@ impl Connection {
         };
         let others = self.batcher.load.fetch_add(1, Ordering::Relaxed);
         let _in_flight = InFlight(&self.batcher.load);
-        let (is_alone, will_wait) = (others < direct::MAX_SOCKETS, others >= direct::FEW_CALLS);
+        let is_alone = others < direct::MAX_SOCKETS;
         // The batcher rations claims that join a queue, and writes them together with the releases that serve it.
         let may_share = others < direct::MAX_CALLS && !job.is_contended;
         if (is_alone || may_share) && !options.asking && !options.is_ordered && self.batcher.is_running() {
-            match self.direct.enter(job, will_wait) {
+            match self.direct.enter(job) {
                 // Boxed to keep the future of batched jobs small.
-                Ok(call) => return Box::pin(self.submit_directly(call, will_wait, options)).await,
+                Ok(call) => return Box::pin(self.submit_directly(call, options)).await,
                 Err(refused) => job = refused,
             }
         }
@@ -219,24 +219,16 @@ impl Connection {
     /// Completes a call on a direct socket.
     async fn submit_directly(
         self: &Arc<Self>,
-        mut call: direct::Call<'_>,
-        will_wait: bool,
+        call: direct::Call<'_>,
         options: SendOptions,
     ) -> Result<Value> {
-        if will_wait {
-            direct::let_others_join().await;
-        } else {
-            // If replies arrive before the first read, the task might otherwise never yield. A nested executor
-            // cannot yield, hence the timeout.
-            clock::timeout_at(clock::now().plus(MAX_YIELD), tokio::task::coop::consume_budget()).await;
-        }
-        if clock::now() >= options.deadline && call.withdraw().is_some() {
-            // The caller's executor was blocked, which says nothing about the connection.
-            return Err(self.no_reply(None));
-        }
         host::reached(Branch::DirectSocket);
         let (outcome, sent) = (pin!(call.outcome(options.deadline)), clock::now());
-        match self.unless_abandoned(outcome).await.ok_or_else(|| self.abandoned_error())? {
+        let outcome = self.unless_abandoned(outcome).await.ok_or_else(|| self.abandoned_error())?;
+        // If replies arrive before the first read, the task might otherwise never yield. A nested executor
+        // cannot yield, hence the timeout.
+        clock::timeout_at(clock::now().plus(MAX_YIELD), tokio::task::coop::consume_budget()).await;
+        match outcome {
             // The next connection may lead to another master, and has not revalidated this grant.
             Some(Outcome::Reply(_) | Outcome::Resend(_)) if !self.is_open() => {
                 Err(self.no_reply(Some(io::Error::from(io::ErrorKind::ConnectionAborted).into())))

@@ -1,9 +1,8 @@
 //! The calls that share one direct socket.
 //!
-//! No task serves the socket. Whichever caller is polled sends the jobs of all, in batches, and reads the replies
+//! No task serves the socket. Each caller writes its job when it is first polled, and reads the replies
 //! of all. The socket's readiness wakes the caller that has waited longest.
 
-use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
 use redis::{RedisError, Value};
@@ -13,7 +12,7 @@ use super::socket::Socket;
 use crate::clock::Instant;
 use crate::clock::host::{self, Branch};
 use crate::clock::readiness::Reactor;
-use crate::stores::redis::batch::{Job, Operation, command, split_reply};
+use crate::stores::redis::batch::{Job, command, single_reply};
 use crate::stores::redis::error::Rejection;
 use crate::stores::redis::script::ScriptRef;
 
@@ -23,7 +22,7 @@ const MAX_BYTES: usize = 8 * 1024;
 /// How a call on a direct socket ended.
 pub(super) enum Outcome {
     Reply(Value),
-    /// The job's command failed as a whole, perhaps because of another job. The scripts are idempotent.
+    /// The server does not have the script.
     Resend(Box<Job>),
     /// The job may have been executed.
     Broken(RedisError),
@@ -31,8 +30,8 @@ pub(super) enum Outcome {
 
 enum Stage {
     Unsent,
-    /// The job has this position in the command with this number.
-    Sent(u64, usize),
+    /// As the command with this number.
+    Sent(u64),
     Answered(Value),
     Refused,
     Broken(RedisError),
@@ -80,9 +79,8 @@ pub(super) struct Pipeline {
     /// In order of arrival.
     calls: Vec<Call>,
     last_id: u64,
-    /// The number of jobs in each command that awaits its reply.
-    commands: VecDeque<usize>,
-    /// The number of the first of those commands.
+    /// The number of the next command to be written, and of the next to be answered.
+    next_command: u64,
     next_reply: u64,
 }
 
@@ -97,11 +95,6 @@ impl Pipeline {
 
     pub(super) fn has_calls(&self) -> bool {
         !self.calls.is_empty()
-    }
-
-    /// Whether a new job would share a write with an earlier one.
-    pub(super) fn has_unsent_calls(&self) -> bool {
-        self.calls.last().is_some_and(|call| matches!(call.stage, Stage::Unsent))
     }
 
     /// Adds a call, or returns its job if the socket cannot take it.
@@ -144,7 +137,7 @@ impl Pipeline {
             if !known.as_ref().is_some_and(|known| known.will_wake(waker)) {
                 deferred.dropped.extend(known.replace(waker.clone()));
             }
-            if let Err(error) = self.send().and_then(|()| self.receive(id, timer, deferred)) {
+            if let Err(error) = self.send(at).and_then(|()| self.receive(id, timer, deferred)) {
                 self.fail(&error, deferred);
             }
         }
@@ -157,12 +150,6 @@ impl Pipeline {
             Stage::Broken(error) => Outcome::Broken(error),
             _ => Outcome::Resend(job),
         })
-    }
-
-    /// Ends a call whose job has not been sent, and returns that.
-    pub(super) fn withdraw(&mut self, id: CallId, deferred: &mut Deferred) -> Option<Box<Job>> {
-        let at = self.position(id).filter(|at| matches!(self.calls[*at].stage, Stage::Unsent))?;
-        Some(self.remove(at, deferred).job)
     }
 
     /// Ends a call whose caller no longer waits.
@@ -200,59 +187,34 @@ impl Pipeline {
         call
     }
 
-    /// Writes the unsent jobs together, with one command for each kind. Releases go first, since a claim may want their lock.
-    fn send(&mut self) -> Result<(), RedisError> {
-        let mut bytes = Vec::new();
-        let next_kind = |calls: &[Call]| {
-            let unsent = calls.iter().filter(|call| matches!(call.stage, Stage::Unsent));
-            unsent.map(|call| call.job.kind()).min_by_key(|(operation, _)| *operation == Operation::Acquire)
+    /// Writes the job of a call, unless it has been sent.
+    fn send(&mut self, at: usize) -> Result<(), RedisError> {
+        let (Call { job, stage: stage @ Stage::Unsent, .. }, Some(socket)) =
+            (&mut self.calls[at], &mut self.socket)
+        else {
+            return Ok(());
         };
-        while let Some(kind) = next_kind(&self.calls) {
-            let number = self.next_reply + self.commands.len() as u64;
-            let mut batch = Vec::new();
-            for Call { job, stage, .. } in &mut self.calls {
-                if matches!(stage, Stage::Unsent) && job.kind() == kind {
-                    *stage = Stage::Sent(number, batch.len());
-                    batch.push(&**job);
-                }
-            }
-            if batch.len() > 1 {
-                host::reached(Branch::SharedCommand);
-            }
-            command(&batch, ScriptRef::Digest).write_packed_command(&mut bytes);
-            self.commands.push_back(batch.len());
-        }
-        match &mut self.socket {
-            Some(socket) if !bytes.is_empty() => socket.write(&bytes),
-            _ => Ok(()),
-        }
+        *stage = Stage::Sent(self.next_command);
+        self.next_command += 1;
+        socket.write(&command(std::slice::from_ref(job), ScriptRef::Digest).get_packed_command())
     }
 
     /// Reads the replies that have arrived, and arranges a wake-up for the next. `reader` needs none.
     fn receive(&mut self, reader: CallId, timer: Instant, deferred: &mut Deferred) -> Result<(), RedisError> {
         let Some(socket) = &mut self.socket else { return Ok(()) };
         let mut timer = Some(timer);
-        // A caller without a waker has not finished yielding, so it is about to poll.
+        // A caller without a waker has only just entered, so it is about to poll.
         while let Some(waker) =
             self.calls.iter().filter(|call| call.is_pending()).find_map(|call| call.waker.as_ref())
         {
             let Poll::Ready(reply) = socket.poll_reply(&mut Context::from_waker(waker), timer) else { break };
-            let (reply, size) = (reply?, self.commands.pop_front().unwrap_or(1));
-            let is_refused = match &reply {
-                Value::ServerError(error) => {
-                    size > 1 && error.code() != "GRACE" || Rejection::of(error).is_unknown_script()
-                }
-                _ => false,
-            };
-            let mut replies = split_reply(reply, size);
-            for call in &mut self.calls {
-                if let Stage::Sent(command, position) = call.stage
-                    && command == self.next_reply
-                {
-                    let reply = std::mem::take(&mut replies[position]);
-                    call.stage = if is_refused { Stage::Refused } else { Stage::Answered(reply) };
-                    deferred.woken.extend(call.waker.take_if(|_| call.id != reader));
-                }
+            let reply = reply?;
+            let is_next =
+                |call: &&mut Call| matches!(call.stage, Stage::Sent(number) if number == self.next_reply);
+            if let Some(call) = self.calls.iter_mut().find(is_next) {
+                let is_refused = Rejection::matches(&reply, Rejection::is_unknown_script);
+                call.stage = if is_refused { Stage::Refused } else { Stage::Answered(single_reply(reply)) };
+                deferred.woken.extend(call.waker.take_if(|_| call.id != reader));
             }
             self.next_reply += 1;
             // One event reports all the replies that have arrived.

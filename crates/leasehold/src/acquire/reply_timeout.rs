@@ -1,0 +1,58 @@
+//! A timeout that counts only the store's time.
+//!
+//! A claim can take several steps, such as connecting or opening a session, and each begins when the caller polls.
+//! With a plain timeout, a caller that polls late would leave the store no time for the next step, and blame it.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures_util::FutureExt as _;
+use futures_util::task::AtomicWaker;
+
+use crate::clock::task::locked;
+use crate::clock::{Clock, Instant};
+
+/// Returns the output of `work`, or `None` at `deadline`. The time from each wake-up of `work` to the next poll
+/// postpones the deadline.
+pub(super) async fn reply_by<F: Future>(
+    clock: &Clock,
+    mut deadline: Instant,
+    mut work: Pin<&mut F>,
+) -> Option<F::Output> {
+    if deadline == Instant::FAR {
+        return Some(work.await);
+    }
+    let timed =
+        Arc::new(TimedWaker { clock: clock.clone(), caller: AtomicWaker::new(), woken: Mutex::new(None) });
+    let (waker, mut timer) = (Waker::from(timed.clone()), clock.sleep_until(deadline));
+    poll_fn(|cx| {
+        timed.caller.register(cx.waker());
+        let woken = locked(&timed.woken).take();
+        if let Some(woken) = woken.filter(|woken| *woken < deadline) {
+            deadline = deadline.plus(clock.now().since(woken));
+            timer = clock.sleep_until(deadline);
+        }
+        if let Poll::Ready(output) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Poll::Ready(Some(output));
+        }
+        timer.poll_unpin(cx).map(|()| None)
+    })
+    .await
+}
+
+struct TimedWaker {
+    clock: Clock,
+    caller: AtomicWaker,
+    /// The first wake-up since the last poll.
+    woken: Mutex<Option<Instant>>,
+}
+
+impl Wake for TimedWaker {
+    fn wake(self: Arc<Self>) {
+        let now = self.clock.now();
+        locked(&self.woken).get_or_insert(now);
+        self.caller.wake();
+    }
+}

@@ -1,0 +1,111 @@
+//! What follows a drop or a cancellation sees that release, and a late poll is not the store's fault.
+
+use std::sync::Arc;
+
+use leasehold::keyed::KeyedLocks;
+use leasehold::store::Store;
+use leasehold::stores::memory::{Fault, MemoryStore, Verb};
+use leasehold::{Acquired, Claim, ErrorKind, Held, Locks, Released, Result, Retry, blocking, clock};
+use tokio::sync::Semaphore;
+
+use crate::common::{in_time, locks_over, memory, ms, secs, started};
+use crate::support::hooked::{Hooked, Hooks};
+
+/// A store whose releases each wait for a permit.
+#[derive(Debug)]
+struct SlowReleases(MemoryStore, Semaphore);
+
+#[async_trait::async_trait]
+impl Hooks for SlowReleases {
+    fn inner(&self) -> &dyn Store {
+        &self.0
+    }
+    async fn release(&self, held: &Held) -> Result<Released> {
+        self.1.acquire().await.unwrap().forget();
+        self.0.release(held).await
+    }
+}
+
+fn slow_releases() -> (Arc<Hooked<SlowReleases>>, Locks) {
+    locks_over(Hooked(SlowReleases(MemoryStore::new(), Semaphore::new(0))))
+}
+
+/// Begins `call` while the release of a dropped guard of `a` is on its way.
+async fn after_a_drop<T>(call: impl AsyncFnOnce(&Locks) -> Result<T>) -> T {
+    let (store, locks) = slow_releases();
+    drop(locks.mutex("a").lock().await.unwrap());
+    let call = started(call(&locks));
+    store.1.add_permits(100);
+    in_time("the call", call).await.unwrap()
+}
+
+#[tokio::test]
+async fn every_kind_of_call_sees_the_release_of_a_dropped_guard() {
+    assert!(after_a_drop(async |locks| locks.mutex("a").try_lock().await).await.is_some());
+    assert!(after_a_drop(async |locks| locks.rw_lock("a").try_read().await).await.is_some());
+    assert!(after_a_drop(async |locks| locks.semaphore("a", 2).try_acquire().await).await.is_some());
+    assert!(after_a_drop(async |locks| locks.all(["a", "b"]).try_lock().await).await.is_some());
+    assert!(after_a_drop(async |locks| locks.election("a").leader().await).await.is_none());
+    drop(after_a_drop(async |locks| locks.mutex("a").retry(Retry::never()).lock().await).await);
+    drop(after_a_drop(async |locks| locks.mutex("a").max_queue(0).lock().await).await);
+    after_a_drop(async |locks| KeyedLocks::new(locks).tries(1, ms(1)).acquire("a").await).await;
+}
+
+#[test]
+fn lock_is_never_busy_after_its_guard_is_dropped() {
+    let mutex = blocking::connect("memory:").unwrap().mutex("a");
+    for round in 0..10_000 {
+        assert!(mutex.try_lock().unwrap().is_some(), "round {round}");
+    }
+}
+
+#[tokio::test]
+async fn slow_release_is_an_outage_at_the_deadline_and_delays_no_other_lock() {
+    let (store, locks) = slow_releases();
+    let _other = locks.mutex("b").lock().await.unwrap();
+    drop(locks.mutex("a").lock().await.unwrap());
+    assert!(in_time("another lock", locks.mutex("b").try_lock()).await.unwrap().is_none());
+    let error = in_time("the deadline", locks.mutex("a").lock_for(ms(20))).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    store.1.add_permits(100);
+}
+
+#[tokio::test]
+async fn failing_release_is_an_outage_and_not_a_busy_lock() {
+    let (store, locks) = memory();
+    store.inject(Verb::Release, std::iter::repeat_n(Fault::Refuse, 1_000));
+    drop(locks.mutex("a").lock().await.unwrap());
+    let error = in_time("the try", locks.mutex("a").try_lock()).await.unwrap_err();
+    assert!(
+        error.kind() == ErrorKind::Unavailable && error.to_string().contains("earlier release"),
+        "{error}"
+    );
+}
+
+/// A store whose claims take two steps, like one that opens a session first.
+#[derive(Debug)]
+struct TwoSteps(MemoryStore);
+
+#[async_trait::async_trait]
+impl Hooks for TwoSteps {
+    fn inner(&self) -> &dyn Store {
+        &self.0
+    }
+    async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
+        let mut steps = 0..2;
+        std::future::poll_fn(|cx| {
+            cx.waker().wake_by_ref();
+            steps.next().map_or(std::task::Poll::Ready(()), |_| std::task::Poll::Pending)
+        })
+        .await;
+        self.0.acquire(claim).await
+    }
+}
+
+#[tokio::test]
+async fn free_lock_is_granted_to_a_caller_that_polls_after_its_deadline() {
+    let mutex = locks_over(Hooked(TwoSteps(MemoryStore::new()))).1.mutex("a");
+    let call = started(mutex.lock_for(secs(2)));
+    clock::sleep(secs(2)).await;
+    assert!(call.await.unwrap().is_some());
+}

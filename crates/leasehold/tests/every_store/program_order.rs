@@ -1,0 +1,96 @@
+//! Calls through one `Locks` take effect in the order in which they were made, on real servers.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
+use leasehold::{Locks, Mode, clock};
+use leasehold_chaos::cluster::Cluster;
+use leasehold_chaos::consul::ConsulAgent;
+use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::sentinel::Deployment;
+use leasehold_chaos::servers::RedisServer;
+
+use crate::modes::{node_url, url_of};
+
+const TIMEOUT: Duration = Duration::from_secs(170);
+
+macro_rules! stores {
+    ($($store:ident, $rounds:literal: $servers:ident = $start:expr => $url:expr;)*) => {
+        $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $store() {
+            let $servers = $start;
+            check(&leasehold::connect(&$url).await.unwrap(), $rounds).await;
+        })*
+    };
+}
+
+stores! {
+    sqlite, 10_000: directory = tempfile::tempdir().unwrap() => format!("sqlite:{}/locks.db", directory.path().display());
+    redis, 10_000: server = RedisServer::start() => format!("{}?timeout=30s", server.url());
+    sentinel, 300: deployment = Deployment::start().without_failover() => format!("{}?timeout=30s", deployment.url());
+    cluster, 300: cluster = Cluster::without_replicas(&[]).without_failover() => format!("{}?timeout=30s", cluster.url());
+    quorum, 300: nodes = [(); 3].map(|()| RedisServer::start()) => url_of("quorum", &nodes);
+    ring, 300: nodes = [(); 2].map(|()| RedisServer::start()) => url_of("ring", &nodes);
+    ring_that_changes, 300: nodes = [(); 2].map(|()| RedisServer::start())
+        => format!("ring:?removing={}&adding={}", node_url(&nodes[0]), node_url(&nodes[1]));
+    postgres, 300: server = PostgresServer::start() => format!("{}?timeout=30s", server.url());
+    etcd, 300: server = EtcdServer::start() => format!("{}?timeout=30s", server.url());
+    consul, 300: agent = ConsulAgent::start() => format!("{}?timeout=30s", agent.url());
+}
+
+pub(crate) async fn check(locks: &Locks, rounds: u32) {
+    let checks = Box::pin(async {
+        free_after_drops_and_cancellations(locks, rounds).await;
+        if locks.guarantees().fifo {
+            burst_is_served_in_order(locks).await;
+        }
+    });
+    clock::timeout_at(clock::now().plus(TIMEOUT), checks).await.expect("it ends in time");
+}
+
+async fn free_after_drops_and_cancellations(locks: &Locks, rounds: u32) {
+    let mutex = locks.mutex("dropped");
+    for round in 0..rounds {
+        assert!(mutex.try_lock().await.unwrap().is_some(), "busy after drop {round}");
+    }
+    for round in 0..20 {
+        drop(mutex.lock().now_or_never());
+        assert!(mutex.try_lock().await.unwrap().is_some(), "busy after cancellation {round}");
+        assert_eq!(locks.show("dropped").await.unwrap().holder, None);
+    }
+    for mode in
+        [Mode::Shared, Mode::Permit { count: 2, of: 3 }].into_iter().filter(|_| locks.guarantees().all_modes)
+    {
+        let mutex = locks.mutex(format!("dropped {mode}"));
+        for round in 0..20 {
+            assert!(
+                mutex.clone().mode(mode).try_lock().await.unwrap().is_some(),
+                "{mode} is busy in round {round}"
+            );
+            assert!(mutex.try_lock().await.unwrap().is_some(), "busy after {mode} in round {round}");
+        }
+    }
+}
+
+async fn burst_is_served_in_order(locks: &Locks) {
+    let (mutex, mut checked) = (locks.mutex("burst"), 0);
+    while checked < 5 {
+        let (first, started) = (mutex.lock().await.unwrap(), clock::now());
+        let waiters =
+            join_all((0..10).map(async |_| mutex.run(async |held| held.fencing_token()).await.unwrap()));
+        let (tokens, took) = join(waiters, async {
+            while locks.show("burst").await.unwrap().waiters < 10 {}
+            drop(first);
+            clock::now().since(started)
+        })
+        .await;
+        // The order is promised for claims that the store takes within a second.
+        if took < Duration::from_secs(1) {
+            assert!(tokens.is_sorted(), "{tokens:?}");
+            checked += 1;
+        }
+    }
+}
