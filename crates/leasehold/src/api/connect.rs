@@ -210,6 +210,7 @@ impl Connector {
     ///
     /// # Default
     /// Such warnings are only logged.
+    #[doc(hidden)]
     pub fn setup_warnings(mut self, warnings: Sender<Finding>) -> Self {
         self.warnings = Some(warnings);
         self
@@ -229,6 +230,7 @@ impl Connector {
     ///
     /// # Errors
     /// As for [`location`](Self::location).
+    #[doc(hidden)]
     pub fn is_embedded(&self) -> Result<bool> {
         Ok(self.parsed()?.is_embedded())
     }
@@ -238,6 +240,7 @@ impl Connector {
     ///
     /// # Errors
     /// As for [`location`](Self::location).
+    #[doc(hidden)]
     pub fn environment_warnings(&self) -> Result<Vec<String>> {
         Ok(self.parsed()?.environment_warnings().into_iter().collect())
     }

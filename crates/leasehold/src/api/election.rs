@@ -4,6 +4,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leasehold_macros::owned_future;
+
 use crate::api::guard::{Guard, WeakGuard};
 use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
@@ -11,7 +13,6 @@ use crate::api::run::{RunOutcome, unless};
 use crate::api::stop::Stop;
 use crate::clock::Instant;
 use crate::clock::task::locked;
-use crate::observe::log_failed_claim;
 use crate::store::breaking::is_breaker;
 use crate::types::{Error, ErrorKind, Holder, Result};
 
@@ -44,7 +45,12 @@ pub struct Election {
 
 impl Election {
     pub(super) fn new(mutex: Mutex) -> Self {
-        Self { mutex: mutex.wait_for_store(true), terms: Arc::default() }
+        // Limits that suit a request's lock would end a standby's campaign, or a leader's term.
+        let mutex = mutex.configure(|options| {
+            (options.max_wait, options.max_queue, options.retry) = Default::default();
+            (options.max_hold, options.renew, options.wait_for_store) = (None, true, true);
+        });
+        Self { mutex, terms: Arc::default() }
     }
 
     option_methods!(common);
@@ -63,8 +69,9 @@ impl Election {
     ///
     /// # Errors
     /// As [`Mutex::lock`].
-    pub async fn campaign(&self) -> Result<Guard> {
-        Ok(self.begin(self.mutex.lock().await?))
+    pub fn campaign(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
+        let election = self.clone();
+        async move { Ok(election.begin(election.mutex.lock().await?)) }
     }
 
     /// Becomes the leader if there is none, and returns `None` otherwise.
@@ -73,8 +80,9 @@ impl Election {
     ///
     /// # Errors
     /// As [`Mutex::try_lock`].
-    pub async fn try_campaign(&self) -> Result<Option<Guard>> {
-        Ok(self.mutex.try_lock().await?.map(|term| self.begin(term)))
+    pub fn try_campaign(&self) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        let election = self.clone();
+        async move { Ok(election.mutex.try_lock().await?.map(|term| election.begin(term))) }
     }
 
     /// Waits up to `timeout` to become the leader, and then returns `None`.
@@ -83,11 +91,16 @@ impl Election {
     ///
     /// # Errors
     /// As [`Mutex::lock_for`].
-    pub async fn campaign_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        Ok(self.mutex.lock_for(timeout).await?.map(|term| self.begin(term)))
+    pub fn campaign_for(
+        &self,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        let election = self.clone();
+        async move { Ok(election.mutex.lock_for(timeout).await?.map(|term| election.begin(term))) }
     }
 
     fn begin(&self, term: Guard) -> Guard {
+        let term = term.into_term();
         let mut terms = locked(&self.terms);
         terms.retain(WeakGuard::is_held);
         terms.push(term.downgrade());
@@ -112,13 +125,16 @@ impl Election {
     ///
     /// # Errors
     /// As [`campaign`](Self::campaign). A loss is not an error.
-    pub async fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T + Clone) -> Result<T> {
-        let mut pause = Duration::ZERO;
-        loop {
-            let term = self.next_term(pause).await?;
-            pause = PAUSE;
-            if let RunOutcome::Finished(output) = term.run(work.clone()).await {
-                return Ok(output);
+    pub fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T + Clone) -> owned_future!(Result<T>) {
+        let (election, work) = (self.clone(), Box::new(work));
+        async move {
+            let mut pause = Duration::ZERO;
+            loop {
+                let term = election.next_term(pause).await?;
+                pause = PAUSE;
+                if let RunOutcome::Finished(output) = term.run((*work).clone()).await {
+                    return Ok(output);
+                }
             }
         }
     }
@@ -127,23 +143,31 @@ impl Election {
     /// hands over to the next candidate, so the process can exit at once. To let it finish a step, use
     /// [`run_gracefully`](Self::run_gracefully).
     ///
+    /// If `work` can fail, end with `.await?.transpose()?`. The compiler does not warn of a `Result` inside an `Option`.
+    ///
     /// # Errors
     /// As [`campaign`](Self::campaign). If the hand-over fails, it is retried in the background.
-    pub async fn run_until<T>(
+    pub fn run_until<T>(
         &self,
         shutdown: impl Future,
         work: impl AsyncFnOnce(&Guard) -> T + Clone,
-    ) -> Result<Option<T>> {
-        let mut shutdown = pin!(async { drop(shutdown.await) });
-        let mut pause = Duration::ZERO;
-        loop {
-            let Some(term) = self.next_term_unless(&mut shutdown, pause).await? else { return Ok(None) };
-            pause = PAUSE;
-            let outcome = unless(&mut shutdown, unless(term.lost(), work.clone()(&term))).await;
-            match (outcome, term.unlock_after_work().await) {
-                (Err(()), _) => return Ok(None),
-                (Ok(Ok(output)), true) => return Ok(Some(output)),
-                _lost => {}
+    ) -> owned_future!(Result<Option<T>>) {
+        let (election, work) = (self.clone(), Box::new(work));
+        async move {
+            let mut shutdown = pin!(async { drop(shutdown.await) });
+            let mut pause = Duration::ZERO;
+            loop {
+                let Some(term) = election.next_term_unless(&mut shutdown, pause).await? else {
+                    return Ok(None);
+                };
+                pause = PAUSE;
+                let working = unless(term.lost(), Box::pin((*work).clone()(&term)));
+                let outcome = term.attend(unless(&mut shutdown, working)).await;
+                match (outcome, term.unlock_after_work().await) {
+                    (Err(()), _) => return Ok(None),
+                    (Ok(Ok(output)), true) => return Ok(Some(output)),
+                    _lost => {}
+                }
             }
         }
     }
@@ -174,31 +198,35 @@ impl Election {
     ///
     /// # Errors
     /// As [`run_until`](Self::run_until).
-    pub async fn run_gracefully<T>(
+    pub fn run_gracefully<T>(
         &self,
         shutdown: impl Future,
         grace: Duration,
         work: impl AsyncFnOnce(&Guard, Stop) -> T + Clone,
-    ) -> Result<Option<T>> {
-        let clock = self.mutex.clock();
-        let mut shutdown = pin!(async { drop(shutdown.await) });
-        let (mut pause, mut is_stopping) = (Duration::ZERO, false);
-        while !is_stopping {
-            let Some(term) = self.next_term_unless(&mut shutdown, pause).await? else { break };
-            pause = PAUSE;
-            let (request, stop) = Stop::new(clock.clone());
-            let out_of_grace = async {
-                shutdown.as_mut().await;
-                is_stopping = true;
-                drop(request);
-                clock.sleep(grace).await;
-            };
-            let outcome = unless(out_of_grace, unless(term.lost(), work.clone()(&term, stop))).await;
-            if let (Ok(Ok(output)), true) = (outcome, term.unlock_after_work().await) {
-                return Ok(Some(output));
+    ) -> owned_future!(Result<Option<T>>) {
+        let (election, work) = (self.clone(), Box::new(work));
+        async move {
+            let clock = election.mutex.clock();
+            let mut shutdown = pin!(async { drop(shutdown.await) });
+            let (mut pause, mut is_stopping) = (Duration::ZERO, false);
+            while !is_stopping {
+                let Some(term) = election.next_term_unless(&mut shutdown, pause).await? else { break };
+                pause = PAUSE;
+                let (request, stop) = Stop::new(clock.clone());
+                let out_of_grace = async {
+                    shutdown.as_mut().await;
+                    is_stopping = true;
+                    drop(request);
+                    clock.sleep(grace).await;
+                };
+                let working = unless(term.lost(), Box::pin((*work).clone()(&term, stop)));
+                let outcome = term.attend(unless(out_of_grace, working)).await;
+                if let (Ok(Ok(output)), true) = (outcome, term.unlock_after_work().await) {
+                    return Ok(Some(output));
+                }
             }
+            Ok(None)
         }
-        Ok(None)
     }
 
     /// Like [`next_term`](Self::next_term), but returns `None` when `shutdown` resolves.
@@ -230,7 +258,7 @@ impl Election {
                 Err(error) if is_endless && may_pass(&error) => {
                     (pause, failures) = (PAUSE, failures + 1);
                     if failures.is_power_of_two() {
-                        log_failed_claim(self.mutex.name()?, &error);
+                        self.mutex.keeper.observer().failed_claim(self.mutex.name()?, &error);
                     }
                 }
                 outcome => return outcome,
@@ -243,9 +271,12 @@ impl Election {
     ///
     /// # Errors
     /// `Invalid` for an invalid name, or any store error.
-    pub async fn leader(&self) -> Result<Option<Holder>> {
-        let holder = self.mutex.show().await?.holder;
-        Ok(holder.filter(|holder| holder.mode.is_exclusive() && !is_breaker(holder)))
+    pub fn leader(&self) -> impl Future<Output = Result<Option<Holder>>> + Send + use<> {
+        let election = self.clone();
+        async move {
+            let holder = election.mutex.show().await?.holder;
+            Ok(holder.filter(|holder| holder.mode.is_exclusive() && !is_breaker(holder)))
+        }
     }
 
     /// Follows the leader without campaigning. No I/O.

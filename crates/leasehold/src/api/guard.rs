@@ -8,10 +8,11 @@ use std::time::Duration;
 use crate::acquire::local_queue::LockRef;
 use crate::acquire::self_wait::CallerHold;
 use crate::api::run::{RunOutcome, shows_loss, unless};
-use crate::clock::task::shielded;
+use crate::clock::task::{catch_panic, shielded};
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
 use crate::keeper::held_lock::HeldLock;
+use crate::observe::TARGET;
 use crate::store::breaking::{self, Ask};
 use crate::store::check_ttl;
 use crate::store::lease::{Loss, Status};
@@ -25,7 +26,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A held lock, renewed in the background until it is unlocked or dropped.
 ///
 /// Dropping a guard releases the lock in the background; [`unlock`](Self::unlock) waits and returns the
-/// result. A guard can be dropped anywhere, even outside a runtime. After `std::mem::forget` the lock is
+/// result. Either way, later calls through the same [`Locks`](crate::Locks) see the release.
+/// A guard can be dropped anywhere, even outside a runtime. After `std::mem::forget` the lock is
 /// renewed for as long as the process lives.
 ///
 /// # Process exit
@@ -55,15 +57,23 @@ pub struct Guard {
     lock: LockRef,
     /// For a read-write lock: records the caller while the guard lives.
     _caller_hold: Option<Arc<CallerHold>>,
+    _term: Option<Box<Term>>,
 }
 
 impl Guard {
     pub(crate) fn new(lock: LockRef) -> Self {
-        Self { lock, _caller_hold: None }
+        Self { lock, _caller_hold: None, _term: None }
     }
 
     pub(super) fn with_caller_hold(self, hold: Arc<CallerHold>) -> Self {
-        Self { lock: self.lock, _caller_hold: Some(hold) }
+        Self { _caller_hold: Some(hold), ..self }
+    }
+
+    /// Makes this the guard of an election, which logs the beginning and the end of its term.
+    pub(super) fn into_term(self) -> Self {
+        let (name, token) = (self.name(), self.fencing_token());
+        catch_panic(|| tracing::info!(target: TARGET, lock = %name, %token, "elected"));
+        Self { _term: Some(Box::new(Term(self.held_lock().clone(), token))), ..self }
     }
 
     pub(crate) fn held_lock(&self) -> &Arc<HeldLock> {
@@ -209,6 +219,7 @@ impl Guard {
     ///
     /// # Cancel safety
     /// As [`extend`](Self::extend).
+    #[doc(hidden)]
     pub fn extending(
         &self,
         ttl: Duration,
@@ -241,7 +252,8 @@ impl Guard {
     }
 
     /// Releases the lock. Returns [`Released::Released`] if this claim held it until now, and `NotHeld` or
-    /// `HeldByOther` if it was already lost. Once the store has replied, nothing more is sent for this claim.
+    /// `HeldByOther` if it was already lost, which is also logged and counted as a loss.
+    /// Once the store has replied, nothing more is sent for this claim.
     ///
     /// A hand-off within the process ([`Fairness::LocalFirst`](crate::Fairness)) returns `Released` without a
     /// request, because the lock was [`Held`](Status::Held) at that moment.
@@ -263,13 +275,24 @@ impl Guard {
     /// cancelled work from finished work, and returns the result of the latter.
     ///
     /// # Cancel safety
-    /// Safe: dropping the future drops `work` first, then releases the lock.
+    /// As [`Mutex::run`](crate::Mutex::run).
     ///
     /// # Round trips
     /// As [`unlock`](Self::unlock). If the release fails, it is retried in the background.
-    pub async fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> RunOutcome<T> {
-        let output = unless(self.lost(), work(&self)).await;
-        RunOutcome::new(output, self.unlock_after_work().await)
+    pub fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> impl Future<Output = RunOutcome<T>> {
+        let work = Box::new(work);
+        async move {
+            let output = self.attend(unless(self.lost(), Box::pin((*work)(&self)))).await;
+            RunOutcome::new(output, self.unlock_after_work().await)
+        }
+    }
+
+    /// Awaits work under this lock, and warns if the caller drops it halfway.
+    pub(crate) async fn attend<F: Future>(&self, work: F) -> F::Output {
+        let unfinished = UnfinishedWork(self);
+        let output = work.await;
+        std::mem::forget(unfinished);
+        output
     }
 
     /// Releases the lock, and returns whether it was held until now.
@@ -330,6 +353,28 @@ impl Guard {
         self.held_lock().end_tenure();
         self.lock.leave();
         Ok(())
+    }
+}
+
+struct UnfinishedWork<'a>(&'a Guard);
+
+impl Drop for UnfinishedWork<'_> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.0.keeper().observer().dropped_work(self.0.name(), self.0.fencing_token());
+        }
+    }
+}
+
+/// A leader's term. Unless it was lost, dropping it logs the resignation.
+struct Term(Arc<HeldLock>, FencingToken);
+
+impl Drop for Term {
+    fn drop(&mut self) {
+        let Self(lock, token) = self;
+        if lock.status() != Status::Lost {
+            catch_panic(|| tracing::info!(target: TARGET, lock = %lock.held.name, %token, "resigned"));
+        }
     }
 }
 

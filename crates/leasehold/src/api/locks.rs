@@ -9,6 +9,7 @@ use crate::acquire::local_queue::LocalQueues;
 use crate::acquire::self_wait::CallerHolds;
 use crate::api::election::Election;
 use crate::api::mutex::Mutex;
+use crate::api::options::LockOptions;
 use crate::api::rw_lock::RwLock;
 use crate::api::semaphore::Semaphore;
 use crate::api::set::MutexSet;
@@ -45,6 +46,7 @@ pub struct Locks {
     queues: Arc<LocalQueues>,
     holds: Arc<CallerHolds>,
     detects_self_waits: bool,
+    defaults: Arc<LockOptions>,
 }
 
 impl Locks {
@@ -66,6 +68,7 @@ impl Locks {
             queues: Arc::default(),
             holds: Arc::default(),
             detects_self_waits: true,
+            defaults: Arc::default(),
         })
     }
 
@@ -80,10 +83,29 @@ impl Locks {
         &self.keeper
     }
 
+    /// Sets the options with which every handle starts. It applies to the result and its clones.
+    ///
+    /// An [`Election`] takes no limits on waiting or holding from them. [`KeyedLocks`](crate::keyed::KeyedLocks) keep
+    /// their own TTL, which is not renewed, and their own number of tries.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> leasehold::Result<()> {
+    /// # use std::time::Duration;
+    /// let options = leasehold::LockOptions::new().ttl(Duration::from_secs(10));
+    /// let locks = leasehold::connect("memory:").await?.default_options(options);
+    /// assert!(locks.mutex("bill").lock().await?.remaining() <= Duration::from_secs(10));
+    /// # Ok(()) }
+    /// ```
+    #[must_use = "this returns the changed value"]
+    pub fn default_options(self, options: LockOptions) -> Self {
+        Self { defaults: Arc::new(options), ..self }
+    }
+
     /// Returns a handle to the lock `name`: 1 to 512 arbitrary bytes that do not start with `leasehold:`. No
     /// I/O; an invalid name is reported on first use.
     pub fn mutex(&self, name: impl AsRef<[u8]>) -> Mutex {
-        Mutex::new(self.keeper.clone(), self.queues.clone(), Name::new(name))
+        Mutex::new(self.keeper.clone(), self.queues.clone(), Name::new(name), self.defaults.clone())
     }
 
     /// Returns a handle to the semaphore `name`, with 1 to 1,000,000 `permits`. No I/O; an invalid name or
@@ -116,7 +138,8 @@ impl Locks {
     }
 
     /// Returns a handle to several locks that are acquired together; see [`MutexSet`]. Duplicate names count
-    /// once. No I/O; an invalid name, an empty set or more than 65,536 names are reported on first use.
+    /// once, and an empty set is always free. No I/O; an invalid name or more than 65,536 names are
+    /// reported on first use.
     pub fn all<N: AsRef<[u8]>>(&self, names: impl IntoIterator<Item = N>) -> MutexSet {
         MutexSet::new(self.template(), &mut names.into_iter().map(Name::new))
     }
@@ -409,6 +432,7 @@ impl Locks {
 
     /// The file whose kernel lock shows that this process is alive, if the store has one (SQLite). If a child
     /// inherits the descriptor, this process's death does not free its locks until the child has exited too.
+    #[doc(hidden)]
     pub fn liveness_file(&self) -> Option<Arc<File>> {
         self.keeper.store().liveness_file()
     }
@@ -424,6 +448,9 @@ impl Locks {
     ///
     /// Dropped guards are released in the background, which stops when the process exits. So await this at
     /// the end of a program that keeps its locks in a `static` or calls `std::process::exit`.
+    ///
+    /// A spawned task keeps its guard until it ends. So first stop your tasks, then await them, and close last;
+    /// `docs/web-service.md` has an example.
     ///
     /// # Cancel safety
     /// Safe: the releases continue.

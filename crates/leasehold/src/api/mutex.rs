@@ -4,6 +4,8 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use leasehold_macros::owned_future;
+
 use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, LockRef, QueueKey, QueueTurn};
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{self, OUTAGE_RETRY_DELAY, WaitEnd, WaitOptions};
@@ -30,7 +32,8 @@ const MAX_PASSES: u32 = 999_999;
 /// A handle to a named lock. Creating, cloning and dropping it is cheap and does no I/O.
 ///
 /// Each acquisition is a separate claim: two tasks that lock the same `Mutex` exclude each other just as two
-/// machines do.
+/// machines do. So a task that locks it twice waits for itself. The futures own a clone of the handle, and can be
+/// spawned or stored.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -59,8 +62,8 @@ impl Mutex {
         keeper: Arc<Keeper>,
         queues: Arc<LocalQueues>,
         name: std::result::Result<Name, InvalidName>,
+        options: Arc<LockOptions>,
     ) -> Self {
-        let options = Arc::default();
         Self {
             keeper,
             name,
@@ -75,6 +78,12 @@ impl Mutex {
     /// Returns a mutex with the same options and another name.
     pub(crate) fn named(&self, name: std::result::Result<Name, InvalidName>) -> Self {
         Self { name, queue: OnceLock::new(), ..self.clone() }
+    }
+
+    /// A clone for a future to own. This handle keeps the local queue, which learns from one call for the next.
+    pub(crate) fn owned(&self) -> Self {
+        drop(self.local_queue());
+        self.clone()
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -142,12 +151,15 @@ impl Mutex {
     /// # Round trips
     /// One if the lock is free. Giving up after a wait takes one more (at most 250 ms), to name the holder in
     /// the error. Waiters that give up together share it.
-    pub async fn lock(&self) -> Result<Guard> {
-        match self.acquire(Some(&self.options.retry), Instant::FAR).await? {
-            Ok(guard) => Ok(guard),
-            Err(report) => {
-                let why = shielded(self.explain(report)).await;
-                Err(self.error(ErrorKind::Busy, format!("gave up waiting for the lock{why}")))
+    pub fn lock(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
+        let mutex = self.owned();
+        async move {
+            match mutex.acquire(Some(&mutex.options.retry), Instant::FAR).await? {
+                Ok(guard) => Ok(guard),
+                Err(report) => {
+                    let why = shielded(mutex.explain(report)).await;
+                    Err(mutex.error(ErrorKind::Busy, format!("gave up waiting for the lock{why}")))
+                }
             }
         }
     }
@@ -168,7 +180,8 @@ impl Mutex {
         self.clock().timeout_at(self.clock().now().plus(INSPECT_TIMEOUT), view).await
     }
 
-    /// Acquires the lock if it is free, and returns `None` otherwise. Never waits or queues.
+    /// Acquires the lock if it is free, and returns `None` otherwise. Never queues, and waits only for a release
+    /// that these [`Locks`](crate::Locks) have begun: after `drop(guard)`, the lock is not busy with that guard.
     ///
     /// Match on the `Some`, as in the example. `let _guard = bill.try_lock().await?` and `if let Ok(_guard) =
     /// bill.try_lock().await` also continue when the lock is busy, without a compiler warning.
@@ -192,8 +205,9 @@ impl Mutex {
     /// println!("held with token {}", guard.fencing_token());
     /// # Ok(()) }
     /// ```
-    pub async fn try_lock(&self) -> Result<Option<Guard>> {
-        Ok(self.acquire(None, Instant::FAR).await?.ok())
+    pub fn try_lock(&self) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        let mutex = self.owned();
+        async move { Ok(mutex.acquire(None, Instant::FAR).await?.ok()) }
     }
 
     /// Waits up to `timeout` for the lock, and returns `None` if it stayed busy. Makes at least one attempt.
@@ -210,12 +224,15 @@ impl Mutex {
     ///
     /// # Round trips
     /// One if the lock is free.
-    pub async fn lock_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        if timeout.is_zero() {
-            return self.try_lock().await;
+    pub fn lock_for(&self, timeout: Duration) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        let mutex = self.owned();
+        async move {
+            if timeout.is_zero() {
+                return mutex.try_lock().await;
+            }
+            let deadline = mutex.clock().now().plus(timeout);
+            Ok(mutex.acquire(Some(&mutex.options.retry), deadline).await?.ok())
         }
-        let deadline = self.clock().now().plus(timeout);
-        Ok(self.acquire(Some(&self.options.retry), deadline).await?.ok())
     }
 
     /// Waits for the lock, runs `work`, and releases the lock.
@@ -229,7 +246,9 @@ impl Mutex {
     /// is then discarded, because the lock did not protect it. [`Guard::run`] returns it.
     ///
     /// # Cancel safety
-    /// Safe: dropping the future drops `work` first, then releases the lock.
+    /// Dropping the future drops `work`, releases the lock, and logs a warning. **What `work` has started elsewhere,
+    /// as with `spawn_blocking`, goes on without the lock.** A web server drops a handler when its client hangs up, so
+    /// [spawn this future](crate#in-a-web-handler) there.
     ///
     /// # Round trips
     /// Two if the lock is free.
@@ -245,11 +264,17 @@ impl Mutex {
     /// assert_eq!(total, 18);
     /// # Ok(()) }
     /// ```
-    pub async fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
-        self.run_holding(self.lock().await?, work).await
+    ///
+    /// If the compiler says "implementation of `AsyncFnOnce` is not general enough", change `|held| async { .. }` to
+    /// `async |held| { .. }`.
+    pub fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<T>) {
+        let (mutex, work) = (self.owned(), Box::new(work));
+        async move { mutex.run_holding(mutex.lock().await?, work).await }
     }
 
     /// Like [`run`](Self::run) if the lock is free. Otherwise returns `None` without calling `work`.
+    ///
+    /// If `work` can fail, end with `.await?.transpose()?`. The compiler does not warn of a `Result` inside an `Option`.
     ///
     /// # Errors
     /// As [`run`](Self::run), but never `Busy`.
@@ -259,17 +284,20 @@ impl Mutex {
     ///
     /// # Round trips
     /// Two; one if the lock is busy.
-    pub async fn try_run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<Option<T>> {
-        let Some(guard) = self.try_lock().await? else { return Ok(None) };
-        self.run_holding(guard, work).await.map(Some)
+    pub fn try_run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<Option<T>>) {
+        let (mutex, work) = (self.owned(), Box::new(work));
+        async move {
+            let Some(guard) = mutex.try_lock().await? else { return Ok(None) };
+            mutex.run_holding(guard, work).await.map(Some)
+        }
     }
 
     pub(super) async fn run_holding<T>(
         &self,
         guard: Guard,
-        work: impl AsyncFnOnce(&Guard) -> T,
+        work: Box<impl AsyncFnOnce(&Guard) -> T>,
     ) -> Result<T> {
-        self.protected(guard.run(work).await)
+        self.protected(guard.run(*work).await)
     }
 
     /// The result of work under this lock, unless the lock was lost.

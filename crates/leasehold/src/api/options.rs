@@ -13,8 +13,8 @@ use crate::types::{Error, Fairness, Owner, Replication, Ticket};
 /// How a lock is acquired and held.
 ///
 /// [`Mutex`](crate::Mutex), [`MutexSet`](crate::MutexSet) and their [`blocking`](crate::blocking) versions
-/// have the same builder methods. Use this type to share options between locks, or to build them before
-/// connecting. Invalid values are reported when locking.
+/// have the same builder methods. Use this type to share options between locks, or to set the
+/// [defaults](crate::Locks::default_options) of all. Invalid values are reported when locking.
 ///
 /// ```
 /// use std::time::Duration;

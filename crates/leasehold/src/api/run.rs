@@ -1,4 +1,7 @@
 //! Work under a lock: how it is cancelled, and how it ends.
+//!
+//! Each `run` boxes the work's closure, and then its future. An async function reserves room for an argument and again
+//! for the place that it moves to, so every layer would otherwise double their size.
 
 use std::pin::pin;
 use std::task::Poll;

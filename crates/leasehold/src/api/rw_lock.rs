@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leasehold_macros::owned_future;
+
 use crate::acquire::self_wait::{Caller, CallerHolds};
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
@@ -63,8 +65,8 @@ impl RwLock {
     ///
     /// # Errors
     /// As [`Mutex::lock`]; `Deadlock` if the caller holds the write lock.
-    pub async fn read(&self) -> Result<Guard> {
-        self.lock(Mode::Shared).await
+    pub fn read(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
+        self.clone().lock(Mode::Shared)
     }
 
     /// Acquires a read lock, or returns `None` if it would have to wait.
@@ -73,8 +75,8 @@ impl RwLock {
     ///
     /// # Errors
     /// As [`Mutex::try_lock`].
-    pub async fn try_read(&self) -> Result<Option<Guard>> {
-        self.lock_for(Mode::Shared, Duration::ZERO).await
+    pub fn try_read(&self) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        self.clone().lock_for(Mode::Shared, Duration::ZERO)
     }
 
     /// Waits up to `timeout` for a read lock, and then returns `None`.
@@ -83,24 +85,25 @@ impl RwLock {
     ///
     /// # Errors
     /// As [`Mutex::lock_for`]; `Deadlock` if the caller holds the write lock.
-    pub async fn read_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        self.lock_for(Mode::Shared, timeout).await
+    pub fn read_for(&self, timeout: Duration) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        self.clone().lock_for(Mode::Shared, timeout)
     }
 
     /// Waits for a read lock, runs `work`, and releases the lock. A loss cancels `work`.
     ///
     /// # Errors
     /// As [`Mutex::run`]; `Deadlock` if the caller holds the write lock.
-    pub async fn run_read<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
-        self.mutex.run_holding(self.read().await?, work).await
+    pub fn run_read<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<T>) {
+        let (lock, work) = (self.clone(), Box::new(work));
+        async move { lock.mutex.run_holding(lock.read().await?, work).await }
     }
 
     /// Waits for the write lock.
     ///
     /// # Errors
     /// As [`Mutex::lock`]; `Deadlock` if the caller holds a read lock.
-    pub async fn write(&self) -> Result<Guard> {
-        self.lock(Mode::Exclusive).await
+    pub fn write(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
+        self.clone().lock(Mode::Exclusive)
     }
 
     /// Acquires the write lock, or returns `None` if it would have to wait.
@@ -109,8 +112,8 @@ impl RwLock {
     ///
     /// # Errors
     /// As [`Mutex::try_lock`].
-    pub async fn try_write(&self) -> Result<Option<Guard>> {
-        self.lock_for(Mode::Exclusive, Duration::ZERO).await
+    pub fn try_write(&self) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        self.clone().lock_for(Mode::Exclusive, Duration::ZERO)
     }
 
     /// Waits up to `timeout` for the write lock, and then returns `None`.
@@ -119,25 +122,26 @@ impl RwLock {
     ///
     /// # Errors
     /// As [`Mutex::lock_for`]; `Deadlock` if the caller holds a read lock.
-    pub async fn write_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        self.lock_for(Mode::Exclusive, timeout).await
+    pub fn write_for(&self, timeout: Duration) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        self.clone().lock_for(Mode::Exclusive, timeout)
     }
 
     /// Waits for the write lock, runs `work`, and releases the lock. A loss cancels `work`.
     ///
     /// # Errors
     /// As [`Mutex::run`]; `Deadlock` if the caller holds a read lock.
-    pub async fn run_write<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
-        self.mutex.run_holding(self.write().await?, work).await
+    pub fn run_write<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<T>) {
+        let (lock, work) = (self.clone(), Box::new(work));
+        async move { lock.mutex.run_holding(lock.write().await?, work).await }
     }
 
-    async fn lock(&self, mode: Mode) -> Result<Guard> {
+    async fn lock(self, mode: Mode) -> Result<Guard> {
         let (mutex, caller) = (self.mutex.clone().mode(mode), self.caller().await);
         let guard = unless(self.self_wait(mode, &caller), Box::pin(mutex.lock())).await??;
         Ok(self.register(guard, caller))
     }
 
-    async fn lock_for(&self, mode: Mode, timeout: Duration) -> Result<Option<Guard>> {
+    async fn lock_for(self, mode: Mode, timeout: Duration) -> Result<Option<Guard>> {
         let (mutex, caller) = (self.mutex.clone().mode(mode), self.caller().await);
         let locking = Box::pin(mutex.lock_for(timeout));
         let guard = if timeout <= mutex.options.deadlock_after {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use leasehold_macros::owned_future;
+
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
@@ -48,8 +50,8 @@ impl Semaphore {
     ///
     /// # Errors
     /// As [`Mutex::lock`].
-    pub async fn acquire(&self) -> Result<Guard> {
-        self.taking(1).lock().await
+    pub fn acquire(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
+        self.taking(1).lock()
     }
 
     /// Acquires a permit if one is free and no claim is waiting, and returns `None` otherwise.
@@ -58,8 +60,8 @@ impl Semaphore {
     ///
     /// # Errors
     /// As [`Mutex::try_lock`].
-    pub async fn try_acquire(&self) -> Result<Option<Guard>> {
-        self.taking(1).try_lock().await
+    pub fn try_acquire(&self) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        self.taking(1).try_lock()
     }
 
     /// Waits up to `timeout` for a permit, and then returns `None`.
@@ -68,32 +70,37 @@ impl Semaphore {
     ///
     /// # Errors
     /// As [`Mutex::lock_for`].
-    pub async fn acquire_for(&self, timeout: Duration) -> Result<Option<Guard>> {
-        self.taking(1).lock_for(timeout).await
+    pub fn acquire_for(
+        &self,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        self.taking(1).lock_for(timeout)
     }
 
     /// Waits for a permit, runs `work`, and releases it. A loss cancels `work`.
     ///
     /// # Errors
     /// As [`Mutex::run`].
-    pub async fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
-        self.taking(1).run(work).await
+    pub fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<T>) {
+        self.taking(1).run(work)
     }
 
     /// Like [`run`](Self::run) if a permit is free. Otherwise returns `None` without calling `work`.
     ///
+    /// If `work` can fail, end with `.await?.transpose()?`. The compiler does not warn of a `Result` inside an `Option`.
+    ///
     /// # Errors
     /// As [`Mutex::try_run`].
-    pub async fn try_run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> Result<Option<T>> {
-        self.taking(1).try_run(work).await
+    pub fn try_run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<Option<T>>) {
+        self.taking(1).try_run(work)
     }
 
     /// Waits for `count` permits, which are granted and released together.
     ///
     /// # Errors
     /// As [`Mutex::lock`]; `Invalid` unless `count` is between 1 and the limit.
-    pub async fn acquire_many(&self, count: u32) -> Result<Guard> {
-        self.taking(count).lock().await
+    pub fn acquire_many(&self, count: u32) -> impl Future<Output = Result<Guard>> + Send + use<> {
+        self.taking(count).lock()
     }
 
     /// Acquires `count` permits if that many are free and no claim is waiting, and returns `None` otherwise.
@@ -102,8 +109,8 @@ impl Semaphore {
     ///
     /// # Errors
     /// As [`Mutex::try_lock`]; `Invalid` unless `count` is between 1 and the limit.
-    pub async fn try_acquire_many(&self, count: u32) -> Result<Option<Guard>> {
-        self.taking(count).try_lock().await
+    pub fn try_acquire_many(&self, count: u32) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        self.taking(count).try_lock()
     }
 
     /// Waits up to `timeout` for `count` permits, and then returns `None`.
@@ -112,16 +119,20 @@ impl Semaphore {
     ///
     /// # Errors
     /// As [`Mutex::lock_for`]; `Invalid` unless `count` is between 1 and the limit.
-    pub async fn acquire_many_for(&self, count: u32, timeout: Duration) -> Result<Option<Guard>> {
-        self.taking(count).lock_for(timeout).await
+    pub fn acquire_many_for(
+        &self,
+        count: u32,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
+        self.taking(count).lock_for(timeout)
     }
 
     /// Waits for `count` permits, runs `work`, and releases them. A loss cancels `work`.
     ///
     /// # Errors
     /// As [`Mutex::run`]; `Invalid` unless `count` is between 1 and the limit.
-    pub async fn run_many<T>(&self, count: u32, work: impl AsyncFnOnce(&Guard) -> T) -> Result<T> {
-        self.taking(count).run(work).await
+    pub fn run_many<T>(&self, count: u32, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<T>) {
+        self.taking(count).run(work)
     }
 
     fn taking(&self, count: u32) -> Mutex {

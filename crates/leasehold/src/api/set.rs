@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use leasehold_macros::owned_future;
 use tokio::task::unconstrained;
 
 use crate::acquire::retry::Retry;
@@ -21,7 +22,7 @@ use crate::api::options::{LockOptions, option_methods};
 use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::Instant;
 use crate::clock::collections::{HashMap, HashSet};
-use crate::observe::{BusyReport, log_failed_claim};
+use crate::observe::BusyReport;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, Name, Released, Result};
 
@@ -94,7 +95,7 @@ impl MutexSet {
     /// Waits until all the locks are held.
     ///
     /// # Errors
-    /// As [`Mutex::lock`], and `Invalid` for an empty set. After an error none of the locks is held.
+    /// As [`Mutex::lock`]. After an error none of the locks is held.
     ///
     /// # Cancel safety
     /// As [`Mutex::lock`].
@@ -102,13 +103,16 @@ impl MutexSet {
     /// # Round trips
     /// As many as for one lock if all are free, because they are claimed concurrently. Each wait adds up to
     /// two.
-    pub async fn lock(&self) -> Result<GuardSet> {
-        match self.acquire(Some(&self.template.options.retry), Instant::FAR).await? {
-            Ok(guards) => Ok(guards),
-            Err(Busy(name, report)) => {
-                let message = format!("gave up waiting for a lock of the set{report}");
-                let error = self.error(ErrorKind::Busy, message);
-                Err(name.iter().fold(error, Error::for_name))
+    pub fn lock(&self) -> impl Future<Output = Result<GuardSet>> + Send + use<> {
+        let set = self.clone();
+        async move {
+            match set.acquire(Some(&set.template.options.retry), Instant::FAR).await? {
+                Ok(guards) => Ok(guards),
+                Err(Busy(name, report)) => {
+                    let message = format!("gave up waiting for a lock of the set{report}");
+                    let error = set.error(ErrorKind::Busy, message);
+                    Err(name.iter().fold(error, Error::for_name))
+                }
             }
         }
     }
@@ -125,8 +129,9 @@ impl MutexSet {
     ///
     /// # Round trips
     /// As many as for one lock; one more if one is busy.
-    pub async fn try_lock(&self) -> Result<Option<GuardSet>> {
-        Ok(self.acquire(None, Instant::FAR).await?.ok())
+    pub fn try_lock(&self) -> impl Future<Output = Result<Option<GuardSet>>> + Send + use<> {
+        let set = self.clone();
+        async move { Ok(set.acquire(None, Instant::FAR).await?.ok()) }
     }
 
     /// Waits up to `timeout` for all the locks, trying each at least once. Returns `None` on timeout: match
@@ -140,12 +145,18 @@ impl MutexSet {
     ///
     /// # Round trips
     /// As [`lock`](Self::lock).
-    pub async fn lock_for(&self, timeout: Duration) -> Result<Option<GuardSet>> {
-        if timeout.is_zero() {
-            return self.try_lock().await;
+    pub fn lock_for(
+        &self,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Option<GuardSet>>> + Send + use<> {
+        let set = self.clone();
+        async move {
+            if timeout.is_zero() {
+                return set.try_lock().await;
+            }
+            let deadline = set.template.clock().now().plus(timeout);
+            Ok(set.acquire(Some(&set.template.options.retry), deadline).await?.ok())
         }
-        let deadline = self.template.clock().now().plus(timeout);
-        Ok(self.acquire(Some(&self.template.options.retry), deadline).await?.ok())
     }
 
     /// Waits for all the locks, runs `work`, and releases them. If one is lost, `work` is dropped at its next
@@ -155,15 +166,18 @@ impl MutexSet {
     /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if a lock was lost before `work` finished.
     ///
     /// # Cancel safety
-    /// Safe: dropping the future drops `work` first, then releases the locks.
+    /// As [`Mutex::run`].
     ///
     /// # Round trips
     /// Two if all are free.
-    pub async fn run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<T> {
-        self.protected(self.lock().await?.run_naming_loss(work).await)
+    pub fn run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> owned_future!(Result<T>) {
+        let (set, work) = (self.clone(), Box::new(work));
+        async move { set.protected(set.lock().await?.run_naming_loss(work).await) }
     }
 
     /// Like [`run`](Self::run) if all the locks are free. Otherwise returns `None` without calling `work`.
+    ///
+    /// If `work` can fail, end with `.await?.transpose()?`. The compiler does not warn of a `Result` inside an `Option`.
     ///
     /// # Errors
     /// As [`run`](Self::run), but never `Busy`.
@@ -173,9 +187,12 @@ impl MutexSet {
     ///
     /// # Round trips
     /// Two.
-    pub async fn try_run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> Result<Option<T>> {
-        let Some(guards) = self.try_lock().await? else { return Ok(None) };
-        self.protected(guards.run_naming_loss(work).await).map(Some)
+    pub fn try_run<T>(&self, work: impl AsyncFnOnce(&GuardSet) -> T) -> owned_future!(Result<Option<T>>) {
+        let (set, work) = (self.clone(), Box::new(work));
+        async move {
+            let Some(guards) = set.try_lock().await? else { return Ok(None) };
+            set.protected(guards.run_naming_loss(work).await).map(Some)
+        }
     }
 
     /// The result of work under these locks, unless the named one was lost.
@@ -271,7 +288,7 @@ impl MutexSet {
         let tolerates = !is_out_of_time && !options.wait_for_store;
         if tolerates && is_new {
             if let Some(name) = error.name().or_else(|| self.names.iter().flatten().next()) {
-                log_failed_claim(name, error);
+                self.template.keeper.observer().failed_claim(name, error);
             }
             if let Some(Callback(callback)) = &options.on_outage {
                 callback(error);
@@ -288,9 +305,6 @@ impl MutexSet {
     /// One mutex per name, sorted bytewise.
     fn sorted(&self) -> Result<Vec<Mutex>> {
         let mut names = self.names()?.to_vec();
-        if names.is_empty() {
-            return Err(Error::invalid("a set of locks has no names"));
-        }
         if names.len() > MAX_NAMES {
             let message = format!("a set of locks has too many names; the limit is {MAX_NAMES}");
             return Err(Error::invalid(message).advise("let several keys share a lock: see Locks::striped"));
@@ -373,7 +387,6 @@ async fn release_all(guards: Vec<Guard>) {
 /// ```
 #[must_use = "the locks are released when the set is dropped"]
 pub struct GuardSet {
-    /// Never empty.
     guards: Vec<Guard>,
 }
 
@@ -405,12 +418,12 @@ impl GuardSet {
             Status::Unsure => 1,
             Status::Lost => 2,
         };
-        self.guards.iter().map(Guard::status).max_by_key(rank).unwrap_or(Status::Lost)
+        self.guards.iter().map(Guard::status).max_by_key(rank).unwrap_or(Status::Held)
     }
 
     /// The shortest [`Guard::remaining`] among the locks. Zero once one is lost. No I/O.
     pub fn remaining(&self) -> Duration {
-        self.guards.iter().map(Guard::remaining).min().unwrap_or_default()
+        self.guards.iter().map(Guard::remaining).min().unwrap_or(Duration::MAX)
     }
 
     /// The earliest [`Guard::valid_until`] among the locks. No I/O.
@@ -451,7 +464,7 @@ impl GuardSet {
     pub async fn extend(&self, ttl: Duration) -> Result<Duration> {
         let replies = join_unconstrained(self.guards.iter().map(|guard| guard.extend(ttl))).await;
         let left = replies.into_iter().collect::<Result<Vec<_>>>()?;
-        Ok(left.into_iter().min().unwrap_or_default())
+        Ok(left.into_iter().min().unwrap_or(Duration::MAX))
     }
 
     /// Releases all the locks concurrently, and returns each result in the order given; see
@@ -473,16 +486,24 @@ impl GuardSet {
     /// Runs `work` and releases the locks; see [`Guard::run`].
     ///
     /// # Cancel safety
-    /// Safe: dropping the future drops `work` first, then releases the locks.
+    /// As [`Mutex::run`].
     ///
     /// # Round trips
     /// As many as for one lock.
-    pub async fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> RunOutcome<T> {
-        self.run_naming_loss(work).await.0
+    pub fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> impl Future<Output = RunOutcome<T>> {
+        let work = Box::new(work);
+        async move { self.run_naming_loss(work).await.0 }
     }
 
-    async fn run_naming_loss<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> (RunOutcome<T>, Option<Name>) {
-        let output = unless(self.lost(), work(&self)).await;
+    async fn run_naming_loss<T>(
+        self,
+        work: Box<impl AsyncFnOnce(&Self) -> T>,
+    ) -> (RunOutcome<T>, Option<Name>) {
+        let working = unless(self.lost(), Box::pin((*work)(&self)));
+        let output = match self.guards.first() {
+            Some(first) => first.attend(working).await,
+            None => working.await,
+        };
         let lost = self.unlock_after_work().await;
         match output {
             Ok(output) => (RunOutcome::new(Ok(output), lost.is_none()), lost),

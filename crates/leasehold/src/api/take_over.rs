@@ -40,15 +40,23 @@ impl Mutex {
     ///
     /// # Round trips
     /// Four; more on etcd, Consul and a quorum.
-    pub async fn take_over(&self, handle: &Handle) -> Result<Guard> {
-        let taken = Box::pin(shielded(self.succeed(handle.held()))).await;
-        let gone = "the handle has been used, or its lock has expired or been released";
-        taken
-            .map_err(|error| self.with_context(error))?
-            .ok_or_else(|| self.error(ErrorKind::Lost, gone.into()))
+    pub fn take_over(&self, handle: &Handle) -> impl Future<Output = Result<Guard>> + Send + use<> {
+        let (mutex, old) = (self.clone(), handle.held());
+        async move {
+            let LockOptions { ttl, tell_after, .. } = *mutex.options;
+            let mut attempt = mutex.keeper.observer().attempt(mutex.name().ok(), ttl, false, tell_after);
+            let taken = attempt.within(Box::pin(shielded(mutex.succeed(old))).as_mut()).await;
+            let gone = "the handle has been used, or its lock has expired or been released";
+            let lock = taken
+                .and_then(|lock| lock.ok_or_else(|| Error::new(ErrorKind::Lost, gone)))
+                .map_err(|error| mutex.with_context(error))
+                .inspect_err(|error| attempt.end_failed(error))?;
+            attempt.end_granted(lock.token());
+            Ok(Guard::new(lock.tracked(&attempt)))
+        }
     }
 
-    async fn succeed(&self, old: Held) -> Result<Option<Guard>> {
+    async fn succeed(&self, old: Held) -> Result<Option<LockRef>> {
         let (store, LockOptions { ttl, renew, max_hold, replicas, .. }) =
             (self.keeper.store(), &*self.options);
         if (&old.name, old.mode) != (self.name()?, self.mode) {
@@ -81,7 +89,7 @@ impl Mutex {
         let received = ReceivedGrant { grant, sent, state: ClaimState::default() };
         let lock = self.keeper.keep(&claim, &received, *renew, *max_hold);
         std::mem::forget(armed);
-        Ok(Some(Guard::new(LockRef::new(self.keeper.clone(), lock, grant.token))))
+        Ok(Some(LockRef::new(self.keeper.clone(), lock, grant.token)))
     }
 }
 

@@ -13,6 +13,7 @@ use tracing::span::Entered;
 use super::catalog::{RESULTS, ResultLabel, TARGET};
 use super::keys::{Keys, add, count, has_recorder, measure};
 use super::observer::{Observer, millis};
+use super::throttle::warn_throttled;
 use super::wait_history::{BusyReport, WaitHistory};
 use crate::clock::Instant;
 use crate::clock::task::{catch_panic, locked};
@@ -59,13 +60,13 @@ impl Observer {
             outcome: ResultLabel::Cancelled,
         }
     }
-}
 
-/// Logs an error after which a waiter or candidate tries again.
-pub(crate) fn log_failed_claim(name: &Name, error: &Error) {
-    catch_panic(|| {
-        tracing::warn!(target: TARGET, lock = %name, %error, "could not claim the lock, trying again");
-    });
+    /// Logs an error after which a waiter or candidate tries again.
+    pub(crate) fn failed_claim(&self, name: &Name, error: &Error) {
+        catch_panic(|| {
+            warn_throttled!(self.failed_claims, lock = %name, %error, "could not claim the lock, trying again");
+        });
+    }
 }
 
 /// An acquisition in progress, which reports its result when dropped. Without a recorder or subscriber it
@@ -179,7 +180,7 @@ impl Attempt<'_> {
     pub(crate) fn failed(&self, name: &Name, error: &Error) -> bool {
         let is_new = self.record(|history, now| history.record_error(error, now));
         if is_new {
-            log_failed_claim(name, error);
+            self.observer.failed_claim(name, error);
         }
         is_new
     }

@@ -10,6 +10,7 @@ use super::attempt::{Attempt, Traced};
 use super::catalog::TARGET;
 use super::keys::{Keys, add, count, measure};
 use super::observer::{Observer, millis};
+use super::throttle::warn_throttled;
 use crate::clock::task::catch_panic;
 use crate::clock::{Clock, Instant};
 use crate::store::lease::{Loss, Margin};
@@ -167,14 +168,14 @@ impl HoldReporter<'_> {
         let margin_ms = millis(margin.left);
         match answer {
             Err(error) => {
-                tracing::warn!(
-                    target: TARGET, parent: span, lock = %name, %token, margin_ms, %error,
+                warn_throttled!(
+                    observer.failed_renewals, parent: span, lock = %name, %token, margin_ms, %error,
                     "renewal failed, trying again"
                 );
             }
             Ok(Renewal::Renewed(_)) if margin.is_late() => {
-                tracing::warn!(
-                    target: TARGET, parent: span, lock = %name, %token, margin_ms,
+                warn_throttled!(
+                    observer.late_renewals, parent: span, lock = %name, %token, margin_ms,
                     ttl_ms = millis(margin.granted), "renewed late"
                 );
             }
@@ -201,6 +202,15 @@ impl HoldReporter<'_> {
 }
 
 impl Observer {
+    pub(crate) fn dropped_work(&self, name: &Name, token: FencingToken) {
+        catch_panic(|| {
+            warn_throttled!(
+                self.dropped_work, lock = %name, %token,
+                "work was dropped before it finished; whatever it has started goes on without the lock"
+            );
+        });
+    }
+
     /// Reports a loss that the release of a dropped guard has discovered. The hold's span has ended by then.
     pub(crate) fn lost_before_release(&self, held: &Held, keys: Option<&Keys>) {
         let Some(token) = held.token else { return };

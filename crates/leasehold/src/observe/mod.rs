@@ -23,7 +23,13 @@
 //! | `renewed late`: less than half of the previous lease (`ttl_ms`) was left, unless the maximum hold caps it | warn | `lock`, `token`, `margin_ms`, `ttl_ms` |
 //! | `renewal failed, trying again` | warn | `lock`, `token`, `margin_ms`, `error` |
 //! | `lock lost` | warn | `lock`, `token`, `loss` |
+//! | `work was dropped before it finished; ..`: the future of a `run` was cancelled | warn | `lock`, `token` |
+//! | `elected`, `resigned` | info | `lock`, `token` |
 //! | `the function for labels of locks panicked` (once; such locks are counted as `other`) | warn | `lock` |
+//!
+//! The warnings about renewals, claims, releases and dropped work are each limited to three in 30 s for one `Locks`.
+//! Further ones have the level debug, and the next warning counts them in its field `omitted`. `lock lost` is always a
+//! warning, also if only the release discovers the loss.
 //!
 //! An [`ACQUIRE_SPAN`] `follows_from` the [`HOLD_SPAN`] it waited for, if that is in this process. Otherwise
 //! its fields `holder_token` and `holder_claim` match the [`HOLD_SPAN`] in the other process. Stores log
@@ -34,9 +40,10 @@ mod catalog;
 mod hold;
 mod keys;
 mod observer;
+mod throttle;
 mod wait_history;
 
-pub(crate) use self::attempt::{Attempt, log_failed_claim};
+pub(crate) use self::attempt::Attempt;
 pub use self::catalog::*;
 pub(crate) use self::hold::{HoldReporter, HoldTelemetry, HoldTracker};
 pub(crate) use self::keys::Keys;

@@ -9,6 +9,7 @@ use tracing::Span;
 
 use super::catalog::{LOCK_LABEL, OTHER_LOCKS, TARGET};
 use super::keys::{Keys, count, describe, has_recorder, set};
+use super::throttle::{Throttles, warn_throttled};
 use crate::clock::Clock;
 use crate::clock::collections::HashMap;
 use crate::clock::task::{catch_panic, locked};
@@ -45,6 +46,7 @@ pub(crate) struct Observer {
     plain: Arc<Keys>,
     labels: OnceLock<Labels>,
     met_data: Once,
+    pub(super) throttles: Throttles,
     /// The spans of this process's traced holds, by the claim ID that others see. In an `Arc`, because
     /// cloning a span calls the subscriber.
     holds: Mutex<HashMap<ClaimId, Arc<Span>>>,
@@ -59,6 +61,7 @@ impl Observer {
             location,
             labels: OnceLock::new(),
             met_data: Once::new(),
+            throttles: Throttles::default(),
             holds: Mutex::default(),
         }
     }
@@ -220,8 +223,8 @@ impl Observer {
                     self.with_keys(keys, |Keys { releases: [.., failed], .. }| count(failed));
                 }
                 catch_panic(|| {
-                    tracing::warn!(
-                        target: TARGET, lock = %held.name, claim = %held.id,
+                    warn_throttled!(
+                        self.failed_releases, lock = %held.name, claim = %held.id,
                         "could not release; it ends by its TTL"
                     );
                 });

@@ -4,12 +4,14 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::clock::Instant;
-use crate::types::{ClaimId, Error, Holder, LockView};
+use crate::types::{ClaimId, Error, Holder, LockView, Record};
 
 /// A lease is reported as not renewed after this time: a little more than the default renewal interval.
 const UNRENEWED_AFTER: Duration = Duration::from_secs(4);
 /// Two readings of a lease's expiry count as equal within this tolerance.
 const EXPIRY_TOLERANCE: Duration = Duration::from_millis(100);
+/// The usual cause is a task that locks a mutex which it already holds.
+const OWN_HOLD: &str = "the holder is this process";
 
 /// What a waiter has observed so far.
 #[derive(Debug)]
@@ -175,9 +177,15 @@ impl BusyReport {
         if view.waiters > 0 {
             parts.push(format!("{} waiting", view.waiters));
         }
+        parts.extend(view.holder.iter().any(is_this_process).then(|| OWN_HOLD.to_owned()));
         parts.extend(self.summary.clone());
         parts.join("; ")
     }
+}
+
+fn is_this_process(holder: &Holder) -> bool {
+    let own = Record::of_this_process();
+    holder.record.as_ref().is_some_and(|record| record.pid == own.pid && record.host == own.host)
 }
 
 /// Formats as a suffix for an error message.
@@ -187,6 +195,9 @@ impl fmt::Display for BusyReport {
             write!(f, ": held by {holder}")?;
         }
         if let Some(summary) = &self.summary {
+            if self.holder.iter().any(is_this_process) {
+                write!(f, "; {OWN_HOLD}")?;
+            }
             write!(f, "; {summary}")?;
         }
         Ok(())

@@ -14,6 +14,7 @@ use crate::store::drift;
 use crate::types::{ErrorKind, Result};
 
 /// The key in a holder's metadata that names the slot which it runs.
+#[doc(hidden)]
 pub const SLOT_METADATA: &str = "leasehold.slot";
 
 /// The result of [`Mutex::begin_once`].
@@ -31,6 +32,7 @@ pub const SLOT_METADATA: &str = "leasehold.slot";
 /// ```
 #[derive(Debug)]
 #[must_use = "the job may have run already"]
+#[doc(hidden)]
 pub enum Begun {
     /// The lock is held, and the job has to run.
     Due(Guard, PendingRun),
@@ -48,6 +50,7 @@ impl Mutex {
     ///
     /// # Cancel safety
     /// Dropping the future releases the lock.
+    #[doc(hidden)]
     pub async fn begin_once(&self, schedule: &Schedule) -> Result<Begun> {
         let (clock, called) = (self.clock(), self.clock().now());
         let deadline = self.options.max_wait.map_or(Instant::FAR, |wait| called.plus(wait));

@@ -74,6 +74,7 @@ pub(super) struct Scheduled {
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping it ends the run as interrupted"]
+#[doc(hidden)]
 pub struct RunLog(pub(super) AssertUnwindSafe<Arc<Writer>>);
 
 impl RunLog {

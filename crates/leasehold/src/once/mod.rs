@@ -7,17 +7,13 @@
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> leasehold::Result<()> {
-//! # async fn send_report() -> std::io::Result<()> { Ok(()) }
-//! use leasehold::once::{self, Outcome, Schedule};
+//! # async fn main() -> anyhow::Result<()> {
+//! # async fn send_report() -> anyhow::Result<()> { Ok(()) }
+//! use leasehold::once::{self, Schedule};
 //!
 //! let locks = leasehold::connect("memory:").await?;
 //! let daily = Schedule::every(once::DAY)?.time_zone("Europe/Berlin")?;
-//! match locks.mutex("report").run_once(&daily, async |_held| send_report().await).await? {
-//!     Outcome::Ran(result) => println!("sent: {result:?}"),
-//!     Outcome::Unrecorded(result, why) => println!("sent, and may be sent again: {result:?}, {why}"),
-//!     Outcome::Skipped(past) => println!("{} has sent it", past.run.host()),
-//! }
+//! locks.mutex("report").run_once(&daily, async |_held| send_report().await).await?.into_result()?;
 //! # Ok(()) }
 //! ```
 

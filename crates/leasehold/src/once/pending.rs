@@ -32,6 +32,7 @@ const OVERTIME: Duration = Duration::from_secs(5);
 /// # }
 /// ```
 #[derive(Debug)]
+#[doc(hidden)]
 pub enum Recorded {
     /// Later holders find it.
     Kept,
@@ -51,6 +52,7 @@ pub enum Recorded {
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct PendingRun {
     draft: Box<Draft>,
     pub(super) log: Option<RunLog>,

@@ -86,6 +86,7 @@ pub struct Run {
 
 impl Run {
     /// Reads a [note](crate::Locks::notes). Returns `None` if its kind is not that of a run.
+    #[doc(hidden)]
     pub fn from_note(name: Name, kind: String, record: Record) -> Option<Self> {
         let is_run = [KEY_PREFIX, PERIOD_PREFIX, LATEST_PREFIX].iter().any(|prefix| kind.starts_with(prefix));
         is_run.then_some(Self { name, kind, record })

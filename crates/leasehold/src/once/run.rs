@@ -1,6 +1,7 @@
 //! A whole run: lock, look for an earlier run, work, record, unlock.
 
 use futures_util::FutureExt as _;
+use leasehold_macros::owned_future;
 
 use super::begin::Begun;
 use super::history::State;
@@ -36,6 +37,20 @@ pub enum Outcome<T> {
     Skipped(PastRun),
 }
 
+impl<T, E: From<Error>> Outcome<Result<T, E>> {
+    /// The job's value if it ran here, or `None` if it had run already.
+    ///
+    /// # Errors
+    /// The job's own error, or else the reason why its run was [not recorded](Self::Unrecorded).
+    pub fn into_result(self) -> Result<Option<T>, E> {
+        match self {
+            Self::Ran(result) => result.map(Some),
+            Self::Unrecorded(result, why) => result.and_then(|_| Err(why.into())),
+            Self::Skipped(_) => Ok(None),
+        }
+    }
+}
+
 impl Mutex {
     /// Waits for the lock, and runs `work` unless it has run in this period; see [`once`](crate::once).
     ///
@@ -44,47 +59,58 @@ impl Mutex {
     /// so the next holder repeats it. [`max_hold`](Self::max_hold) counts from the start of `work`, which is then
     /// recorded as failed with code 122 before it loses the lock. A slow store delays that by at most 5 s.
     ///
+    /// Only the outermost `Result` counts. If `work` is itself a [`run`](Self::run), end it with `.await?`, so that it
+    /// returns the job's error and not `Ok(Err(..))`.
+    ///
     /// # Errors
-    /// As [`begin_once`](Self::begin_once); `Lost` if a loss of the lock cancelled `work`.
+    /// As [`lock`](Self::lock); `Invalid` if the lock is not exclusive, or the store cannot keep a record for one
+    /// period; `Lost` if a loss of the lock cancelled `work`.
+    /// With [`wait_for_store`](Self::wait_for_store), a look-up that meets an outage starts over while the wait lasts.
     ///
     /// # Cancel safety
-    /// Dropping the future drops `work` first, then releases the lock. Work that had finished may or may not
+    /// As [`run`](Self::run). Work that had finished may or may not
     /// have been recorded.
     ///
     /// # Round trips
-    /// Those of [`Turn::check_since`](super::Turn::check_since) and [`PendingRun::record`], and two more if
-    /// the lock is free.
-    pub async fn run_once<T, E>(
+    /// If the lock is free: three if the job has succeeded, and usually ten if it is due.
+    pub fn run_once<T, E>(
         &self,
         schedule: &Schedule,
         work: impl AsyncFnOnce(&Guard) -> Result<T, E>,
-    ) -> Result<Outcome<Result<T, E>>> {
-        let (guard, run) = match Box::pin(self.begin_once(schedule)).await? {
-            Begun::Due(guard, run) => (guard, run),
-            Begun::Done(past) => return Ok(Outcome::Skipped(past)),
-        };
-        let result = unless(guard.lost(), work(&guard)).await;
-        Box::pin(finish(guard, run, result)).await
+    ) -> owned_future!(Result<Outcome<Result<T, E>>>) {
+        let (mutex, schedule, work) = (self.owned(), schedule.clone(), Box::new(work));
+        async move {
+            let (guard, run) = match Box::pin(mutex.begin_once(&schedule)).await? {
+                Begun::Due(guard, run) => (guard, run),
+                Begun::Done(past) => return Ok(Outcome::Skipped(past)),
+            };
+            let result = guard.attend(unless(guard.lost(), Box::pin((*work)(&guard)))).await;
+            Box::pin(finish(guard, run, result)).await
+        }
     }
 
     /// Like [`run`](Self::run), and adds the run to the lock's [history](crate::Locks::history).
     ///
     /// # Errors
-    /// As [`run`](Self::run) and [`RunLog::start`]. A failure to write the history is only logged.
+    /// As [`run`](Self::run); `Invalid` if the lock is not exclusive.
+    /// A failure to write the history is only logged.
     ///
     /// # Cancel safety
-    /// Dropping the future drops `work` first, then releases the lock.
+    /// As [`run`](Self::run).
     ///
     /// # Round trips
     /// Three more than [`run`](Self::run).
-    pub async fn run_recorded<T, E>(
+    pub fn run_recorded<T, E>(
         &self,
         work: impl AsyncFnOnce(&Guard) -> Result<T, E>,
-    ) -> Result<Result<T, E>> {
-        let guard = self.lock().await?;
-        let log = RunLog::start(&guard).await?;
-        let result = unless(guard.lost(), work(&guard)).await;
-        Box::pin(finish_recorded(self, guard, log, result)).await
+    ) -> owned_future!(Result<Result<T, E>>) {
+        let (mutex, work) = (self.owned(), Box::new(work));
+        async move {
+            let guard = mutex.lock().await?;
+            let log = RunLog::start(&guard).await?;
+            let result = guard.attend(unless(guard.lost(), Box::pin((*work)(&guard)))).await;
+            Box::pin(finish_recorded(&mutex, guard, log, result)).await
+        }
     }
 }
 

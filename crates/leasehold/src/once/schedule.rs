@@ -139,6 +139,7 @@ impl Schedule {
     }
 
     /// A warning if a store with these guarantees may evict records, unless that is [allowed](Self::allow_eviction).
+    #[doc(hidden)]
     pub fn eviction_warning(&self, store: &Guarantees) -> Option<&'static str> {
         (store.may_evict && !self.allows_eviction).then_some(
             "the store may evict the record of this run, and the job then runs again; set maxmemory-policy noeviction",
@@ -146,26 +147,31 @@ impl Schedule {
     }
 
     /// The [window](Self::tick_window) of a tick.
+    #[doc(hidden)]
     pub fn window(&self) -> Duration {
         self.window
     }
 
     /// The length of a period.
+    #[doc(hidden)]
     pub fn length(&self) -> Duration {
         self.per
     }
 
     /// The key given to [`slot`](Self::slot).
+    #[doc(hidden)]
     pub fn slot_key(&self) -> Option<&str> {
         self.key.as_deref()
     }
 
     /// Whether the job runs again after a failed run.
+    #[doc(hidden)]
     pub fn retries_failed(&self) -> bool {
         self.retry_failed
     }
 
     /// The name of the time zone.
+    #[doc(hidden)]
     pub fn zone_name(&self) -> &str {
         self.periods.zone_name()
     }
@@ -177,11 +183,13 @@ impl Schedule {
     }
 
     /// A moment in the zone's local time, such as `Sun 2026-03-29 06:00:00`.
+    #[doc(hidden)]
     pub fn local_time(&self, moment: SystemTime) -> String {
         self.periods.local(moment.try_into().unwrap_or(Timestamp::MAX))
     }
 
     /// The current period, which began at `start`, for a message: `today (UTC)`, or `in the period since ..`.
+    #[doc(hidden)]
     pub fn describe(&self, start: SystemTime) -> String {
         self.periods.describe(start.try_into().unwrap_or(Timestamp::MAX))
     }

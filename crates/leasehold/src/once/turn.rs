@@ -38,6 +38,7 @@ use crate::types::{Error, ErrorKind, Query, Result};
 /// ```
 #[derive(Debug)]
 #[must_use = "the job may have run already"]
+#[doc(hidden)]
 pub enum Turn {
     /// It has run.
     Done(PastRun),

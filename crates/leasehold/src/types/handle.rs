@@ -3,6 +3,8 @@
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
 use super::{Binding, ClaimId, FencingToken, Held, InvalidName, Mode, Name, percent, stable_hash};
 
 /// The basic format, with one token.
@@ -18,7 +20,7 @@ const SUSPECT: &str = "lh3";
 ///
 /// The text is opaque. It contains only letters, digits and `.-_~%`, so it needs no shell quoting, and ends
 /// in a checksum that detects corruption and truncation. Anyone with the handle can release the lock, and
-/// anyone who can read the store can construct it.
+/// anyone who can read the store can construct it. Serde reads and writes it as that text.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -128,6 +130,18 @@ impl FromStr for Handle {
         parse(text).ok_or_else(|| {
             InvalidName::new("this is not a lock handle: pass it exactly as `acquire` printed it".into())
         })
+    }
+}
+
+impl Serialize for Handle {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Handle {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
     }
 }
 

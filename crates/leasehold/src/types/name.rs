@@ -119,6 +119,7 @@ impl InvalidName {
 /// assert!(!Escaped(b"\x1b[2J").to_string().contains('\x1b')); // a terminal can show it
 /// ```
 #[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
 pub struct Escaped<'a>(pub &'a [u8]);
 
 impl fmt::Display for Escaped<'_> {

@@ -191,6 +191,7 @@ pub struct Holder {
 impl Holder {
     /// A warning if this holder, on the store at `location`, may be an application's data: on Redis, where locks
     /// and data share their keys, a foreign key without an expiry.
+    #[doc(hidden)]
     pub fn data_key_warning(&self, location: &str) -> Option<&'static str> {
         (self.foreign.is_some() && self.remaining.is_none() && is_redis(location)).then_some(
             "another program's key has the name of this lock and never expires; if it is data, rename the \

@@ -69,3 +69,25 @@ async fn connected_redis_store_provides_a_fence() {
         guard.unlock().await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn handle_travels_in_json() {
+    let mutex = leasehold::connect("memory:").await.unwrap().mutex("a");
+    let handle = mutex.lock().await.unwrap().hand_over().await.unwrap();
+    let json = serde_json::to_string(&handle).unwrap();
+    assert_eq!(json, format!("\"{handle}\""));
+    assert!(mutex.take_over(&serde_json::from_str(&json).unwrap()).await.is_ok());
+    assert!(serde_json::from_str::<leasehold::admin::Handle>("\"lh1.damaged\"").is_err());
+}
+
+#[test]
+fn outcome_of_a_job_becomes_a_result_that_hides_no_error() {
+    use leasehold::once::Outcome;
+    let shown =
+        |outcome: Outcome<anyhow::Result<u8>>| outcome.into_result().map_err(|error| error.to_string());
+    let (failed, why) = (|| Err(anyhow::anyhow!("failed")), || leasehold::Error::invalid("unrecorded"));
+    assert_eq!(shown(Outcome::Ran(Ok(17))), Ok(Some(17)));
+    assert_eq!(shown(Outcome::Ran(failed())).unwrap_err(), "failed");
+    assert_eq!(shown(Outcome::Unrecorded(failed(), why())).unwrap_err(), "failed");
+    assert_eq!(shown(Outcome::Unrecorded(Ok(17), why())).unwrap_err(), why().to_string());
+}

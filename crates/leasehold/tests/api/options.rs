@@ -49,3 +49,25 @@ async fn set_ignores_the_fairness_of_its_options() {
     let (guards, _) = tokio::join!(biased; set.lock(), guard.unlock());
     assert_ne!(guards.unwrap().guards()[0].claim_id(), first_claim, "passed on within the process");
 }
+
+#[tokio::test]
+async fn default_options_reach_every_kind_of_handle_but_do_not_limit_a_campaign() {
+    let ttl = std::time::Duration::from_secs(10);
+    let defaults = leasehold::LockOptions::new().ttl(ttl).max_wait(std::time::Duration::ZERO);
+    let world = leasehold::testing::World::new();
+    let locks = world.locks().default_options(defaults);
+    let mut guards = locks.all(["a"]).lock().await.unwrap();
+    guards.push(locks.mutex("b").label("changes no TTL").lock().await.unwrap());
+    guards.push(locks.semaphore("c", 2).acquire().await.unwrap());
+    guards.push(locks.rw_lock("d").read().await.unwrap());
+    guards.push(locks.striped("e", 2).stripe_for("key").lock().await.unwrap());
+    guards.push(locks.election("f").campaign().await.unwrap());
+    assert!(guards.guards().iter().all(|guard| guard.remaining() <= ttl), "{guards:?}");
+    assert!(locks.mutex("g").ttl(2 * ttl).lock().await.unwrap().remaining() > ttl);
+
+    assert_eq!(locks.mutex("f").lock().await.unwrap_err().kind(), leasehold::ErrorKind::Busy);
+    let standby = tokio::spawn(locks.election("f").campaign());
+    world.advance(ttl).await;
+    drop(guards);
+    assert!(world.until(standby).await.unwrap().is_ok());
+}

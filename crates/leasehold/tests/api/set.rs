@@ -59,9 +59,6 @@ async fn set_keeps_the_requested_order_drops_duplicates_and_releases_together() 
 #[tokio::test]
 async fn invalid_sets_and_stripes_are_rejected_before_any_io() {
     let (store, locks) = memory();
-    let none: [&str; 0] = [];
-    let error = locks.all(none).lock().await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("no names"), "{error}");
     assert_eq!(locks.all(["a", ""]).try_lock().await.unwrap_err().kind(), ErrorKind::Invalid);
     assert_eq!(locks.all(["a", "b"]).ttl(ms(1)).lock().await.unwrap_err().kind(), ErrorKind::Invalid);
     for stripes in [0, MAX_STRIPES + 1, u32::MAX] {
@@ -485,4 +482,12 @@ async fn zero_max_wait_makes_one_attempt() {
     let guards = set.lock().await.unwrap();
     assert_eq!(set.lock().await.unwrap_err().kind(), ErrorKind::Busy);
     drop(guards);
+}
+
+#[tokio::test]
+async fn empty_set_is_free_and_never_lost() {
+    let none = memory().1.all::<&str>([]);
+    let guards = none.lock().await.unwrap();
+    assert!(guards.status() == Status::Held && !guards.remaining().is_zero());
+    assert_eq!(none.try_run(async |_| 17).await.unwrap(), Some(17));
 }

@@ -307,3 +307,16 @@ async fn spans_and_events_contain_no_password() {
     let all = format!("{:?} {:?}", log.spans.lock().unwrap(), log.events.lock().unwrap());
     assert!(!all.contains("s3cret-w0rd"), "the password was logged");
 }
+
+#[tokio::test]
+async fn lock_that_is_taken_over_has_its_spans() {
+    isolate!();
+    let (log, _store, locks) = setup();
+    let handle = locks.mutex("a").lock().await.unwrap().hand_over().await.unwrap();
+    locks.mutex("a").take_over(&handle).await.unwrap().unlock().await.unwrap();
+    assert!(locks.mutex("a").take_over(&handle).await.is_err());
+    let outcomes =
+        |name| log.spans(name, "a").iter().map(|(_, it)| it.get("outcome").to_owned()).collect::<Vec<_>>();
+    assert_eq!(outcomes(ACQUIRE_SPAN), ["granted", "granted", "lost"]);
+    assert_eq!(outcomes(HOLD_SPAN), ["left", "unlocked"]);
+}

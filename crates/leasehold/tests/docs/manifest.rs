@@ -122,7 +122,7 @@ fn published_packages_are_complete() {
         |package: &&serde_json::Value| package["source"].is_null() && package["publish"].is_null();
     let names: BTreeSet<&str> =
         all.iter().filter(published).map(|package| package["name"].as_str().unwrap()).collect();
-    assert_eq!(names, BTreeSet::from(["leasehold", "leasehold-cli"]));
+    assert_eq!(names, BTreeSet::from(["leasehold", "leasehold-cli", "leasehold-macros"]));
     for package in all.iter().filter(published) {
         let name = package["name"].as_str().unwrap();
         assert_eq!(

@@ -211,9 +211,8 @@ fn optional_guard_methods() -> Vec<(String, String)> {
     let mut methods = Vec::new();
     for file in files("crates/leasehold/src/api", ".rs") {
         for item in read(&file).split("\n\n") {
-            let is_match =
-                |line: &&str| line.starts_with("    pub ") && line.contains("-> Result<Option<Guard");
-            if let Some(signature) = item.lines().find(is_match) {
+            let signature = item.split_once("\n    pub ").and_then(|(_, rest)| rest.split('{').next());
+            if let Some(signature) = signature.filter(|it| it.contains("Result<Option<Guard")) {
                 let name = signature.split_once("fn ").unwrap().1.split(['(', '<']).next().unwrap();
                 methods.push((format!(".{name}("), item.to_owned()));
             }

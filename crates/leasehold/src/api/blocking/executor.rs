@@ -25,6 +25,7 @@ const ABOVE_COOP_BUDGET: u32 = 1_000;
 /// let locks = leasehold::blocking::block_on(leasehold::Connector::new("memory:").connect())?;
 /// # Ok::<(), leasehold::Error>(())
 /// ```
+#[doc(hidden)]
 pub fn block_on<F: Future>(work: F) -> F::Output {
     // A task that has spent tokio's cooperative budget makes no progress until it yields, which this cannot.
     let mut work = pin!(tokio::task::unconstrained(work));

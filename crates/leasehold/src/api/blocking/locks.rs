@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::executor::block_on;
 use super::{Election, Mutex, MutexSet, RwLock, Semaphore, Striped};
+use crate::api::options::LockOptions;
 use crate::store::breaking::{Asked, Broken};
 use crate::types::{
     FencingToken, Finding, Guarantees, Handle, LockView, Name, Note, Page, Query, Record, Released, Renewal,
@@ -37,6 +38,12 @@ impl From<crate::Locks> for Locks {
 }
 
 impl Locks {
+    /// Sets the options with which every handle starts; see [`Locks::default_options`](crate::Locks::default_options).
+    #[must_use = "this returns the changed value"]
+    pub fn default_options(self, options: LockOptions) -> Self {
+        Self(self.0.default_options(options))
+    }
+
     /// Returns a handle to the lock `name`.
     pub fn mutex(&self, name: impl AsRef<[u8]>) -> Mutex {
         Mutex(self.0.mutex(name))

@@ -78,6 +78,8 @@ impl Mutex {
 
     /// Like [`run`](Self::run) if the lock is free. Otherwise returns `None` without calling `work`.
     ///
+    /// If `work` can fail, end with `?.transpose()?`. The compiler does not warn of a `Result` inside an `Option`.
+    ///
     /// # Errors
     /// As [`Mutex::try_run`](crate::Mutex::try_run).
     pub fn try_run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<Option<T>> {

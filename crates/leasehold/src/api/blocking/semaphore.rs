@@ -69,6 +69,8 @@ impl Semaphore {
 
     /// Like [`run`](Self::run) if a permit is free. Otherwise returns `None` without calling `work`.
     ///
+    /// If `work` can fail, end with `?.transpose()?`. The compiler does not warn of a `Result` inside an `Option`.
+    ///
     /// # Errors
     /// As [`Semaphore::try_run`](crate::Semaphore::try_run).
     pub fn try_run<T>(&self, work: impl FnOnce(&Guard) -> T) -> Result<Option<T>> {

@@ -75,6 +75,8 @@ impl MutexSet {
 
     /// Like [`run`](Self::run) if all the locks are free. Otherwise returns `None` without calling `work`.
     ///
+    /// If `work` can fail, end with `?.transpose()?`. The compiler does not warn of a `Result` inside an `Option`.
+    ///
     /// # Errors
     /// As [`MutexSet::try_run`](crate::MutexSet::try_run).
     pub fn try_run<T>(&self, work: impl FnOnce(&GuardSet) -> T) -> Result<Option<T>> {

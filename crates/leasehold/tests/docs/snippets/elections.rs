@@ -6,8 +6,8 @@ use std::time::Duration;
 use leasehold::testing::World;
 use leasehold::{FencingToken, Locks};
 
-async fn schedule_jobs(_: FencingToken) {
-    std::future::pending::<()>().await;
+async fn schedule(_: FencingToken) -> anyhow::Result<()> {
+    std::future::pending().await
 }
 
 async fn step(_: FencingToken) -> anyhow::Result<()> {
@@ -16,12 +16,12 @@ async fn step(_: FencingToken) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn leader_resigns_at_the_shutdown() -> leasehold::Result<()> {
+async fn leader_resigns_at_the_shutdown() -> anyhow::Result<()> {
     let locks = leasehold::connect("memory:").await?;
     let shutdown = leasehold::clock::sleep(Duration::from_millis(50));
     let election = locks.election("scheduler").ttl(Duration::from_secs(10)).label("10.0.0.7:8080");
     // `shutdown` is any future, such as `tokio::signal::ctrl_c()`.
-    election.run_until(shutdown, async |term| schedule_jobs(term.fencing_token()).await).await?;
+    election.run_until(shutdown, async |term| schedule(term.fencing_token()).await).await?.transpose()?;
     assert!(election.campaign_for(Duration::from_secs(5)).await?.is_some());
     Ok(())
 }

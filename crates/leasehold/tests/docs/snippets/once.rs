@@ -1,14 +1,15 @@
-use leasehold::once::{self, Outcome, Schedule};
+use leasehold::once::{self, Schedule};
 
 #[tokio::test]
-async fn job_runs_and_is_recorded() -> leasehold::Result<()> {
+async fn job_runs_and_is_recorded() -> anyhow::Result<()> {
     let locks = leasehold::connect("memory:").await?;
-    let send_report = async || "17".parse::<u8>();
+    let send_report = async || anyhow::Ok(17);
 
     let daily = Schedule::every(once::DAY)?.time_zone("Europe/Berlin")?;
     let outcome = locks.mutex("nightly").run_once(&daily, async |_held| send_report().await).await?;
+    let sent = outcome.into_result()?; // the job's error, or None if it had run already
 
-    assert!(matches!(outcome, Outcome::Ran(Ok(17))), "{outcome:?}");
+    assert_eq!(sent, Some(17));
     assert_eq!(locks.recorded_runs().await?.len(), 1);
     Ok(())
 }
