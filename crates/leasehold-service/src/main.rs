@@ -16,7 +16,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
-use leasehold::{Election, Locks};
+use leasehold::{Election, LockOptions, Locks};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgPool};
 use tokio::net::TcpListener;
@@ -33,8 +33,9 @@ const POSTING_INTERVAL: Duration = Duration::from_millis(200);
 struct App {
     pool: PgPool,
     locks: Locks,
-    ttl: Duration,
     election: Election,
+    /// Each task holds a receiver, so that the shutdown can wait for it.
+    tasks: watch::Sender<()>,
 }
 
 #[tokio::main]
@@ -43,13 +44,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let ttl = env::var("LOCK_TTL_SECONDS").map_or(Ok(10), |seconds| seconds.parse());
     let ttl = Duration::from_secs(ttl.map_err(|_| "LOCK_TTL_SECONDS is not a whole number")?);
     // One URL serves both. The locks have a connection of their own, so a full pool delays no renewal.
-    let locks = leasehold::connect(&url).await?;
+    let locks = leasehold::connect(&url).await?.default_options(LockOptions::new().ttl(ttl));
     let pool = open_pool(&url, ttl).await?;
     // Replicas that start together would otherwise collide in CREATE TABLE.
-    locks.mutex("schema").ttl(ttl).run(async |_| pool.execute(billing::SCHEMA).await).await??;
+    locks.mutex("schema").run(async |_| pool.execute(billing::SCHEMA).await).await??;
 
-    let election = locks.election("posting").ttl(ttl);
-    let app = App { pool, locks, ttl, election };
+    let election = locks.election("posting");
+    let app = App { pool, locks, election, tasks: watch::Sender::new(()) };
     let routes = Router::new()
         .route("/tenants/{tenant}/invoices", post(create_invoice))
         .route("/leader", get(leader))
@@ -60,6 +61,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let serve = axum::serve(listener, routes).with_graceful_shutdown(stopped(stop.clone()));
     tokio::try_join!(async { Ok::<_, Box<dyn Error>>(serve.await?) }, async { Ok(lead(&app, stop).await?) })?;
+    app.tasks.closed().await;
+    app.locks.close().await;
     Ok(())
 }
 
@@ -114,8 +117,17 @@ async fn leader(State(app): State<App>) -> (StatusCode, &'static str) {
 }
 
 async fn create_invoice(State(app): State<App>, Path(tenant): Path<i64>) -> (StatusCode, String) {
-    // Dropping the guard releases the lock, also if the client disconnects.
-    let guard = match app.locks.mutex(format!("tenant:{tenant}")).ttl(app.ttl).lock_for(MAX_WAIT).await {
+    let running = app.tasks.subscribe();
+    // The server drops this handler if the client hangs up. A task keeps the lock until its work has ended.
+    let billing = tokio::spawn(async move {
+        let _running = running;
+        bill(&app, tenant).await
+    });
+    billing.await.unwrap_or_else(|error| failure(&error))
+}
+
+async fn bill(app: &App, tenant: i64) -> (StatusCode, String) {
+    let guard = match app.locks.mutex(format!("tenant:{tenant}")).lock_for(MAX_WAIT).await {
         Ok(Some(guard)) => guard,
         Ok(None) => return (StatusCode::TOO_MANY_REQUESTS, "this tenant is busy: try again\n".into()),
         Err(error) => return failure(&error),

@@ -1,36 +1,67 @@
 //! A distributed mutex with leases, fencing tokens and fair queues, on Redis, PostgreSQL, etcd, Consul,
 //! Kubernetes or SQLite.
 //!
+//! # Run work under a lock
+//!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> leasehold::Result<()> {
-//! # async fn write_report(_: leasehold::FencingToken) {}
-//! use std::time::Duration;
+//! # async fn main() -> anyhow::Result<()> {
+//! # async fn write_report(_: leasehold::FencingToken) -> std::io::Result<()> { Ok(()) }
+//! let locks = leasehold::connect("memory:").await?; // or redis://127.0.0.1:6379; once per process
 //!
-//! let locks = leasehold::connect("memory:").await?; // or redis://127.0.0.1:6379, sqlite:~/locks.db
-//! let report = locks.mutex("tenant:123:report"); // cheap handle, no I/O
-//!
-//! let guard = report.lock().await?; // waits its turn; renewed in the background
-//! write_report(guard.fencing_token()).await; // the resource rejects older tokens
-//! guard.unlock().await?; // reports whether it was still held; dropping also releases
-//!
-//! if let Some(guard) = report.try_lock().await? {
-//!     write_report(guard.fencing_token()).await; // it was free
-//! }
-//! let Some(guard) = report.lock_for(Duration::from_secs(5)).await? else {
-//!     return Ok(()); // still busy after five seconds
-//! };
-//! write_report(guard.fencing_token()).await;
+//! locks.mutex("report").run(async |held| write_report(held.fencing_token()).await).await??;
 //! # Ok(()) }
 //! ```
 //!
-//! [`try_lock`](Mutex::try_lock) and [`lock_for`](Mutex::lock_for) return `None` if the lock is busy. Write
-//! `let Some(guard) = .. else`, as above: `let guard = ..` also compiles, and then continues without the
-//! lock.
+//! [`run`](Mutex::run) waits its turn, renews the lock while the work runs, and releases it. If the lock is lost, it
+//! cancels the work and fails. The first `?` is for the lock, and the second for the work.
 //!
-//! [`Semaphore`] admits a limited number of holders, [`RwLock`] many readers or one writer, and [`Election`]
-//! elects one instance as leader. All use the same [`Guard`]. The feature `once` adds `Mutex::run_once`, which
-//! runs a scheduled job once per period, not once per replica.
+//! # Give up if it is busy
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> anyhow::Result<()> {
+//! # use std::time::Duration;
+//! # async fn write_report() -> std::io::Result<()> { Ok(()) }
+//! # let locks = leasehold::connect("memory:").await?;
+//! let report = locks.mutex("report").max_wait(Duration::from_secs(5)); // zero: try once
+//! match report.run(async |_| write_report().await).await {
+//!     Err(error) if error.kind() == leasehold::ErrorKind::Busy => println!("{error}"), // names the holder
+//!     result => result??,
+//! }
+//! # Ok(()) }
+//! ```
+//!
+//! [`Locks::default_options`] sets this limit, or the TTL, for all locks at once.
+//!
+//! # In a web handler
+//!
+//! A server drops a handler when its client hangs up. Spawn the `run`, so that the lock lasts as long as the work.
+//! `docs/web-service.md` in the repository has a whole service, with its shutdown.
+//!
+//! ```
+//! # fn charge_unless_paid(_: u64) -> anyhow::Result<()> { Ok(()) }
+//! async fn pay(locks: &leasehold::Locks, order: u64) -> anyhow::Result<()> {
+//!     let payment = locks.mutex(format!("order:{order}")).run(async move |_| {
+//!         tokio::task::spawn_blocking(move || charge_unless_paid(order)).await?
+//!     });
+//!     tokio::spawn(payment).await??
+//! }
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> anyhow::Result<()> { pay(&leasehold::connect("memory:").await?, 17).await }
+//! ```
+//!
+//! # The other kinds of lock
+//!
+//! | to | write |
+//! |---|---|
+//! | admit four at a time | [`locks.semaphore(name, 4)`](Semaphore)`.run(work).await??` |
+//! | admit many readers or one writer | [`locks.rw_lock(name)`](RwLock)`.run_read(work).await??`, or `run_write` |
+//! | hold several locks | [`locks.all(names)`](MutexSet)`.run(work).await??` |
+//! | work on one replica, and fail over | [`locks.election(name)`](Election)`.run(work).await??` |
+//! | run a job once per period (feature `once`) | `locks.mutex(name).run_once(&schedule, work).await?.into_result()?` |
+//! | keep a lock in a struct | `locks.mutex(name).lock().await?`, which returns a [`Guard`] |
+//! | lock without async | the same names in [`blocking`] |
 //!
 //! # Which store?
 //!

@@ -33,8 +33,7 @@ impl Stuck {
         let mut blocker = database.session();
         blocker.sql("BEGIN; LOCK TABLE usage");
         let request = replica.start_invoice(7);
-        let waiting = "SELECT count(*) FROM pg_locks WHERE relation = 'usage'::regclass AND NOT granted";
-        eventually("the request reads the usage", || database.sql(waiting) == "1");
+        until_usage_is_read(database);
         Self { blocker, request }
     }
 
@@ -42,6 +41,11 @@ impl Stuck {
         self.blocker.sql("COMMIT");
         self.request
     }
+}
+
+fn until_usage_is_read(database: &PostgresServer) {
+    let waiting = "SELECT count(*) FROM pg_locks WHERE relation = 'usage'::regclass AND NOT granted";
+    eventually("the request reads the usage", || database.sql(waiting) == "1");
 }
 
 /// Waits until all invoices are posted. Returns them as `number:cents`, and the latest term.
@@ -120,4 +124,19 @@ fn stopped_replica_finishes_its_requests_and_hands_over() {
         let view = locks.show(name).unwrap();
         assert!(view.holder.is_none() && view.waiters == 0, "{view:?}");
     }
+}
+
+#[test]
+fn request_whose_client_hangs_up_keeps_its_lock_and_is_finished_before_the_exit() {
+    let (database, [mut first, second, _third]) = deployment();
+    let mut blocker = database.session();
+    blocker.sql("BEGIN; LOCK TABLE usage");
+    first.abandon_invoice(7, || until_usage_is_read(&database));
+    first.signal(Signal::TERM);
+    let (retry, locks) = (second.start_invoice(7), leasehold::blocking::connect(&database.url()).unwrap());
+    eventually("the retry waits", || locks.show("tenant:7").unwrap().waiters == 1);
+    blocker.sql("COMMIT");
+    assert_eq!(retry.join().unwrap().unwrap().status, 201);
+    assert!(first.exit_status().success());
+    assert_eq!(posted(&database).0, "1:100 2:0");
 }

@@ -1,7 +1,7 @@
 //! One process of the service.
 
-use std::io::{self, BufRead as _, BufReader};
-use std::net::TcpStream;
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::{Shutdown, TcpStream};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::channel;
 use std::thread::{self, JoinHandle};
@@ -43,6 +43,16 @@ impl Replica {
     pub(crate) fn start_invoice(&self, tenant: u32) -> JoinHandle<io::Result<Response>> {
         let port = self.port;
         thread::spawn(move || request(port, "POST", &format!("/tenants/{tenant}/invoices"), &[], ""))
+    }
+
+    /// Asks for an invoice, and hangs up once `wait` returns.
+    pub(crate) fn abandon_invoice(&self, tenant: u32, wait: impl FnOnce()) {
+        let mut client = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
+        write!(client, "POST /tenants/{tenant}/invoices HTTP/1.1\r\nhost: shop\r\n\r\n").unwrap();
+        wait();
+        client.shutdown(Shutdown::Write).unwrap();
+        client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        assert_eq!(io::read_to_string(client).unwrap(), "", "the server drops the handler");
     }
 
     pub(crate) fn invoice(&self, tenant: u32) -> Response {

@@ -15,4 +15,5 @@ mod sentinel;
 mod several;
 mod start;
 mod testing;
+mod web_service;
 mod which_store;
