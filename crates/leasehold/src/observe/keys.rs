@@ -1,15 +1,48 @@
-//! Metric keys, and the calls into the recorder.
+//! Metric keys, and the calls into the recorders.
+//!
+//! Each version of the crate `metrics` has a recorder of its own, and the application's exporter is installed in
+//! only one. So everything is reported to both supported versions.
 
 use std::sync::Once;
 use std::time::Duration;
-
-use metrics::{Key, Label, Level, Metadata, SharedString, Unit};
 
 use super::catalog::{
     ACQUISITIONS, BY, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind, LAST_SUCCESS, LOCK_LABEL, LOST, METRICS,
     REASON, REASONS, RECLAIMS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN, RENEWAL_RESULTS, RENEWALS, RESULT,
     RESULTS, STORE_LABEL, TARGET, WAIT, WAITERS,
 };
+
+/// Evaluates `$body` for each version, and returns both results. In it, `$facade` is that version's crate, and
+/// `$key` its half of the [`Key`] of that name.
+macro_rules! in_both {
+    (|$facade:ident $(, $key:ident)?| $body:expr) => {
+        (
+            {
+                use ::metrics as $facade;
+                $(let $key = &$key.0;)?
+                $body
+            },
+            {
+                use ::metrics_0_25 as $facade;
+                $(let $key = &$key.1;)?
+                $body
+            },
+        )
+    };
+}
+
+/// Registers a key with each recorder, and evaluates `$body` with the handle.
+macro_rules! with_handles {
+    ($register:ident($key:ident), |$handle:ident| $body:expr) => {
+        in_both!(|facade, $key| facade::with_recorder(|recorder| {
+            let metadata = const { &facade::Metadata::new(TARGET, facade::Level::INFO, Some(TARGET)) };
+            let $handle = recorder.$register($key, metadata);
+            $body;
+        }))
+    };
+}
+
+type Key = (metrics::Key, metrics_0_25::Key);
 
 /// The keys of all metrics for one store and lock label. Cached, because building a key costs more than using
 /// it.
@@ -32,9 +65,9 @@ pub(crate) struct Keys {
 
 impl Keys {
     pub(super) fn new(store: &str, lock: Option<&str>) -> Self {
-        let mut base = vec![Label::new(STORE_LABEL, store.to_owned())];
-        base.extend(lock.map(|lock| Label::new(LOCK_LABEL, lock.to_owned())));
-        let plain = |name: &'static str| Key::from_parts(name, base.clone());
+        let mut base = vec![(STORE_LABEL, store)];
+        base.extend(lock.map(|lock| (LOCK_LABEL, lock)));
+        let plain = |name: &'static str| key(name, &base);
         Self {
             acquisitions: each(ACQUISITIONS, &base, RESULT, RESULTS),
             wait: each(WAIT, &base, RESULT, RESULTS),
@@ -56,74 +89,74 @@ impl Keys {
     pub(super) fn register(&self) {
         // Try again if the recorder panicked the first time.
         self.registered.call_once_force(|_| {
-            metrics::with_recorder(|recorder| {
-                let counters =
-                    [&self.acquisitions[..], &self.renewals, &self.lost, &self.releases, &self.hand_offs];
-                for key in counters.into_iter().flatten().chain([&self.reclaims]) {
-                    let _ = recorder.register_counter(key, &METADATA);
-                }
-                for key in [&self.waiters, &self.held] {
-                    let _ = recorder.register_gauge(key, &METADATA);
-                }
-            });
+            let counters =
+                [&self.acquisitions[..], &self.renewals, &self.lost, &self.releases, &self.hand_offs];
+            for key in counters.into_iter().flatten().chain([&self.reclaims]) {
+                with_handles!(register_counter(key), |counter| drop(counter));
+            }
+            for key in [&self.waiters, &self.held] {
+                with_handles!(register_gauge(key), |gauge| drop(gauge));
+            }
         });
     }
+}
+
+fn key(name: &'static str, labels: &[(&'static str, &str)]) -> Key {
+    in_both!(|facade| {
+        let labels = labels.iter().map(|&(label, value)| facade::Label::new(label, value.to_owned()));
+        facade::Key::from_parts(name, labels.collect::<Vec<_>>())
+    })
 }
 
 /// One key for each value of the label.
 fn each<const N: usize>(
     name: &'static str,
-    base: &[Label],
+    base: &[(&'static str, &str)],
     label: &'static str,
     values: [&'static str; N],
 ) -> [Key; N] {
-    values.map(|value| {
-        let mut labels = base.to_vec();
-        labels.push(Label::from_static_parts(label, value));
-        Key::from_parts(name, labels)
-    })
+    values.map(|value| key(name, &[base, &[(label, value)]].concat()))
 }
 
-static METADATA: Metadata<'static> = Metadata::new(TARGET, Level::INFO, Some(TARGET));
+/// Whether a recorder is installed, which `metrics` has no call for. Without one it passes a zero-sized static.
+/// An installed recorder of that size is in a `Box`, which allocates nothing and has its alignment as its address.
+pub(super) fn has_recorder() -> bool {
+    let (older, newer) = in_both!(|facade| facade::with_recorder(|recorder| {
+        size_of_val(recorder) > 0 || std::ptr::from_ref(recorder).addr() == align_of_val(recorder)
+    }));
+    older || newer
+}
 
 // Metrics are registered on every use. That picks up a recorder installed late, and is cheap without one.
 
-/// Whether a recorder is installed. The no-op recorder can be recognised only by its size of zero.
-pub(super) fn has_recorder() -> bool {
-    metrics::with_recorder(|recorder| size_of_val(recorder) > 0)
-}
-
 pub(super) fn count(key: &Key) {
-    metrics::with_recorder(|recorder| recorder.register_counter(key, &METADATA).increment(1));
+    with_handles!(register_counter(key), |counter| counter.increment(1));
 }
 
 pub(super) fn measure(key: &Key, duration: Duration) {
-    metrics::with_recorder(|recorder| {
-        recorder.register_histogram(key, &METADATA).record(duration.as_secs_f64());
-    });
+    with_handles!(register_histogram(key), |histogram| histogram.record(duration.as_secs_f64()));
 }
 
 pub(super) fn add(key: &Key, difference: f64) {
-    metrics::with_recorder(|recorder| recorder.register_gauge(key, &METADATA).increment(difference));
+    with_handles!(register_gauge(key), |gauge| gauge.increment(difference));
 }
 
 pub(super) fn set(key: &Key, value: f64) {
-    metrics::with_recorder(|recorder| recorder.register_gauge(key, &METADATA).set(value));
+    with_handles!(register_gauge(key), |gauge| gauge.set(value));
 }
 
-/// Sends units and help texts to the recorder.
+/// Sends units and help texts to the recorders.
 pub(super) fn describe() {
-    metrics::with_recorder(|recorder| {
+    in_both!(|facade| facade::with_recorder(|recorder| {
+        let (count, seconds) = (Some(facade::Unit::Count), Some(facade::Unit::Seconds));
         for metric in METRICS {
-            let (name, help) = (metric.name.into(), SharedString::const_str(metric.help));
+            let (name, help) = (metric.name.into(), metric.help.into());
             match metric.kind {
-                Kind::Counter => recorder.describe_counter(name, Some(Unit::Count), help),
-                Kind::Gauge if metric.name == LAST_SUCCESS => {
-                    recorder.describe_gauge(name, Some(Unit::Seconds), help);
-                }
-                Kind::Gauge => recorder.describe_gauge(name, Some(Unit::Count), help),
-                Kind::Histogram => recorder.describe_histogram(name, Some(Unit::Seconds), help),
+                Kind::Counter => recorder.describe_counter(name, count, help),
+                Kind::Gauge if metric.name == LAST_SUCCESS => recorder.describe_gauge(name, seconds, help),
+                Kind::Gauge => recorder.describe_gauge(name, count, help),
+                Kind::Histogram => recorder.describe_histogram(name, seconds, help),
             }
         }
-    });
+    }));
 }

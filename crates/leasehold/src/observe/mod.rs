@@ -3,8 +3,8 @@
 //!
 //! [`METRICS`] lists the metrics. Each has the label [`STORE_LABEL`] (the URL's scheme, such as `redis`,
 //! never the URL), and [`LOCK_LABEL`] if [`Locks::metric_labels`](crate::Locks::metric_labels) is set.
-//! Install the recorder before connecting, which is when metrics are described and gauges start counting. A
-//! zero-sized recorder is indistinguishable from none, and is ignored.
+//! Install the recorder before connecting, which is when metrics are described and gauges start counting.
+//! It may be one for `metrics` 0.24 or 0.25.
 //!
 //! Spans and events have the target [`TARGET`]. Names in them are escaped, and they never contain passwords.
 //!

@@ -13,6 +13,7 @@ mod election;
 mod events;
 mod exits;
 mod explanations;
+mod exporters;
 mod faulty_store;
 mod fork;
 mod futures;

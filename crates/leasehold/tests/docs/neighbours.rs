@@ -18,8 +18,11 @@ tonic = "0.14"
 "#;
 
 /// These need different versions of SQLite, of which a program can link only one.
-const DATABASES: [&str; 2] =
-    ["sqlx = \"0.8\"\nsea-orm = \"1\"\ndiesel = \"2\"", "rusqlite = \"0.37\"\ndiesel = \"2\""];
+const DATABASES: [&str; 3] = [
+    "sqlx = \"0.8\"\nsea-orm = \"1\"\ndiesel = \"2\"",
+    "rusqlite = \"0.37\"\ndiesel = \"2\"",
+    "rusqlite = \"0.44\"",
+];
 
 #[test]
 #[ignore = "needs registry"]
