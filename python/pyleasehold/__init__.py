@@ -28,7 +28,7 @@ from ._errors import (
 from ._held import Held, current
 from ._locks import Election, Lock, Locks, Once, Recorded, RwLock, connect
 from ._native import VERSION as _VERSION
-from ._native import History, Holder, Run
+from ._reports import History, Holder, Run
 
 __version__: str = _VERSION
 __all__ = [

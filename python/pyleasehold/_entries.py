@@ -6,6 +6,9 @@ import _thread
 import os
 import sys
 from contextvars import ContextVar
+from weakref import ref
+
+from . import _native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -13,7 +16,6 @@ if TYPE_CHECKING:
     from types import CodeType, FrameType
     from typing import Any
 
-    from . import _native
     from ._loop import Watch
 
 # `inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR`
@@ -23,9 +25,9 @@ _EXIT_STACK = frozenset({"enter_context", "enter_async_context"})
 _WRAPPERS = _EXIT_STACK | {"__enter__", "__aenter__"}
 
 # By the name of the lock and the thread, which alone adds to its list.
-OPEN: dict[tuple[bytes, int], list[Entry]] = {}
+OPEN: dict[tuple[bytes, int], list[ref[Entry]]] = {}
 # The entries that wrappers have made for this context.
-_INDIRECT: ContextVar[tuple[Entry, ...]] = ContextVar("pyleasehold.entries", default=())
+_INDIRECT: ContextVar[tuple[ref[Entry], ...]] = ContextVar("pyleasehold.entries", default=())
 
 
 def running_task() -> Any:
@@ -48,29 +50,17 @@ def _anchor_of(frame: FrameType) -> FrameType:
     return frame
 
 
-def _back_from(code: CodeType, position: int) -> Iterator[str]:
-    """The instruction at a position, which can point into the cache behind it, and then the earlier ones."""
+def _enters_for_itself(code: CodeType, position: int) -> bool:
+    """Tells `with` and an `ExitStack` from a pool's worker, which calls whatever it is sent, even `__enter__`.
+
+    Behind a wrapper, both have the same thread, context and frames. Only the instruction differs.
+    """
     from opcode import opname
 
-    return (opname[it] for it in code.co_code[position::-2] if opname[it] != "CACHE")
-
-
-def _enters_for_itself(code: CodeType, position: int) -> bool:
-    """Tells `with` and an `ExitStack` from a pool's worker, which calls whatever it is sent, even `__enter__`."""
-    names = _back_from(code, position)
+    names = (opname[it] for it in code.co_code[position::-2] if opname[it] != "CACHE")
     # From Python 3.14 on, `with` compiles to LOAD_SPECIAL and a call.
     is_statement = "CALL" not in next(names) or next(names) == "LOAD_SPECIAL"
     return is_statement or not _EXIT_STACK.isdisjoint(code.co_names)
-
-
-def _consumer_of(frame: FrameType) -> tuple[int, CodeType] | None:
-    """Describes the frame that loops over a generator. A reference to it would keep the generator, and its lock."""
-    while frame.f_code.co_flags & _GENERATOR and (back := frame.f_back):
-        frame = back
-        code = frame.f_code
-        if not code.co_flags & _GENERATOR and next(_back_from(code, frame.f_lasti)) in ("FOR_ITER", "SEND"):
-            return id(frame), code
-    return None
 
 
 def _stack() -> Iterator[FrameType]:
@@ -80,64 +70,62 @@ def _stack() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-class Entry:
-    """One pass through a `with` statement."""
+class Entry(_native.Share):
+    """One pass through a `with` statement, which owns it. After a call of `__enter__` by hand, the lock does."""
 
-    __slots__ = (
-        "anchor",
-        "consumer",
-        "hold",
-        "is_direct",
-        "keys",
-        "position",
-        "site",
-        "store",
-        "task",
-        "thread",
-        "watch",
-    )
+    # For a statement: the ids of its lock and its frame, and its line.
+    statement: tuple[int, int, int] | None = None
+    watch: Watch | None = None
+    _siblings: dict[ref[Entry], Entry | None] | None = None
 
-    def __init__(
-        self, hold: _native.Hold, store: object, keys: list[bytes], frame: FrameType, watch: Watch | None
+    def open(
+        self,
+        hold: _native.Hold,
+        store: object,
+        keys: list[bytes],
+        frame: FrameType,
+        siblings: dict[ref[Entry], Entry | None],
     ) -> None:
         self.hold, self.store, self.keys = hold, store, keys
-        self.watch, self.task = watch, running_task()
-        self.thread = thread = _thread.get_ident()
-        anchor, self.consumer = frame, None
+        self.task, self.thread, self._ref = running_task(), _thread.get_ident(), ref(self)
+        anchor = frame
         if (code := frame.f_code).co_flags & _GENERATOR or code.co_name in _WRAPPERS:
             anchor = _anchor_of(frame)
-            self.consumer = _consumer_of(anchor)
         # The function that the lock is held for.
         self.anchor: FrameType | None = anchor
         self.is_direct, self.position = anchor is frame, anchor.f_lasti
         self.site = frame if anchor is frame else site_of(frame)
         if anchor is not frame:
-            _INDIRECT.set((*(entry for entry in _INDIRECT.get() if entry.anchor), self))
+            _INDIRECT.set((*(it for it in _INDIRECT.get() if it()), self._ref))
+        self._siblings = siblings
+        siblings[self._ref] = None if self.statement else self
         for key in keys:
-            OPEN.setdefault((key, thread), []).append(self)
+            OPEN.setdefault((key, self.thread), []).append(self._ref)
 
     def close(self) -> None:
+        """Undoes `open`. It can be repeated, and can follow an interruption of either."""
+        if self.watch:
+            self.watch.stop(None)
         self.anchor = self.site = self.task = self.watch = None
+        if self._siblings is None:
+            return
+        self._siblings.pop(self._ref, None)
         for key in self.keys:
             place = key, self.thread
             # A fork empties the table.
-            if self in (entries := OPEN.get(place, [])):
-                entries.remove(self)
-                if not entries:
-                    OPEN.pop(place, None)
+            if self._ref in (entries := OPEN.get(place, [])):
+                entries.remove(self._ref)
+            if not entries:
+                OPEN.pop(place, None)
 
     def encloses_caller(self) -> bool:
         """Whether the running code is inside this statement.
 
         Having its thread is not enough: a pool's thread can enter a generator for one request, and then serve another.
         """
-        if not self.is_direct and self not in _INDIRECT.get():
+        if not self.is_direct and self._ref not in _INDIRECT.get():
             return False
         return any(it is self.anchor and _enters_for_itself(it.f_code, self.position) for it in _stack())
-
-    def is_iterated_by_caller(self) -> bool:
-        """Whether the running code seems to be in a `for` loop over this statement's generator."""
-        return self.consumer is not None and any((id(it), it.f_code) == self.consumer for it in _stack())
 
 
 def blocked_by_wait(store: object, key: bytes, is_blocking: bool) -> list[Entry]:
@@ -146,10 +134,11 @@ def blocked_by_wait(store: object, key: bytes, is_blocking: bool) -> list[Entry]
     loop = task and sys.modules["asyncio"].get_running_loop()
     return [
         entry
-        for entry in OPEN.get((key, _thread.get_ident()), [])[:]
-        if entry.store == store
+        for it in OPEN.get((key, _thread.get_ident()), [])[:]
+        if (entry := it())
+        and entry.store == store
         and (
-            entry.encloses_caller() or entry.is_iterated_by_caller()
+            entry.encloses_caller()
             if entry.task is None or entry.task is task
             # A blocking wait stops all tasks of its loop.
             else is_blocking and entry.task.get_loop() is loop

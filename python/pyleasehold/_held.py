@@ -13,7 +13,10 @@ from ._waiting import block, bridge
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from datetime import timedelta
+    from types import FrameType
     from typing import Literal, NoReturn, Self
+
+    from ._loop import Bridge
 
 CURRENT: ContextVar[Held] = ContextVar("pyleasehold.current")
 
@@ -98,17 +101,18 @@ class Held(Block):
         """Gives the lock up without freeing it, and returns a text that another process passes to `Lock.take_over`.
 
         Nobody renews it meanwhile: it expires after the lock's TTL, or after `ttl` if that is longer. Here it then
-        counts as released. If the store's part fails, the lock is released.
+        counts as released. If the store refuses or is down, the lock stays held. Only a failure between the
+        two requests releases it; `status` tells.
         """
-        return block(self._handing_over(ttl))
+        self._check_can_end()
+        block(self._hold.prepare_hand_over(ttl))
+        return block(self._hold.hand_over())
 
     async def hand_over_async(self, ttl: float | timedelta | None = None) -> str:
         """Like `hand_over`."""
-        return await bridge().wait(self._handing_over(ttl))
-
-    def _handing_over(self, ttl: float | timedelta | None) -> _native.Call[str]:
         self._check_can_end()
-        return self._hold.hand_over(ttl)
+        await bridge().wait(self._hold.prepare_hand_over(ttl))
+        return await bridge().wait(self._hold.hand_over())
 
     def release(self) -> None:
         """Releases the lock. A second call does nothing.
@@ -133,14 +137,24 @@ class Held(Block):
         if self._hold.depth > 1:
             raise RuntimeError("an enclosing `with` relies on this lock, and releases it at its end")
 
+    def _enter(self, frame: FrameType, loop: Bridge | None) -> None:
+        entry = self._entry(frame)
+        try:
+            entry.join(self._hold)
+            self._begin(entry, self._hold, frame, loop)
+        except BaseException:
+            entry.end()
+            entry.close()
+            raise
+
     def __enter__(self) -> Self:
         """Raises `LockLost`, without running the body, if the lock is lost or released."""
-        self._begin(self._hold, sys._getframe(1), None)
+        self._enter(sys._getframe(1), None)
         return self
 
     async def __aenter__(self) -> Self:
         """Like `with`, but a loss of the lock cancels the body, and is raised as `LockLost`."""
-        self._begin(self._hold, sys._getframe(1), bridge())
+        self._enter(sys._getframe(1), bridge())
         return self
 
     def __copy__(self) -> Self:

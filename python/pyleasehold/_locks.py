@@ -8,10 +8,12 @@ from weakref import WeakKeyDictionary, ref
 
 from . import _native, _process
 from ._entries import blocked_by_wait
+from ._errands import WARNING, log
 from ._errors import AlreadyRan, Busy, InvalidArgument, LeaseholdError, LockLost
 from ._held import Acquired, Held
-from ._native import History, Holder, Options
+from ._native import Options
 from ._recipe import Recipe
+from ._reports import History, Holder
 from ._scope import Scope
 from ._waiting import block, bridge
 
@@ -172,6 +174,9 @@ class Election(Lock):
         self._term[0] = ref(hold)
         return super()._held(hold, kind)
 
+    def _cancelled(self, hold: _native.Hold) -> None:
+        """That is how a leader resigns."""
+
     @property
     def is_leader(self) -> bool:
         """Whether this object holds a term. No I/O. For probes: the answer can change at any moment."""
@@ -242,12 +247,12 @@ class _Job(_Decorator):
 
         record(hold, error).result()
 
-    def _end_async(self, hold: _native.Hold, error: BaseException | None) -> Awaitable[None]:
+    async def _end_async(self, hold: _native.Hold, error: BaseException | None) -> None:
         import asyncio
 
         from ._record import record
 
-        return asyncio.wrap_future(record(hold, error))
+        await asyncio.wrap_future(record(hold, error))
 
 
 class Recorded(_Job):
@@ -315,7 +320,7 @@ class Once(_Job):
             raise error
         else:
             message = f"skipped: {error}; retry_failed=True runs it again, and raise_failed=True raises"
-            _process.log(_process.WARNING, message, {"event": "skipped", "lock": self._shown_name})
+            log(WARNING, message, {"event": "skipped", "lock": self._shown_name})
 
     def _decorate(
         self, function: object, changes: dict[str, Any], *skipping: type[LeaseholdError]
@@ -612,7 +617,7 @@ def connect(url: str, *, credentials: _Credentials | None = None) -> Locks:
 
     It checks the URL, but connects only on first use, and again after a fork. Call it once, at import time.
 
-    credentials: called with the store's address for each login, on a thread of its own. It returns a password or
-    token, or `(user, password)`. If it raises, that attempt fails as `Unavailable`.
+    credentials: called with the store's address for each login, on a thread or greenlet of its own. It returns a
+    password or token, or `(user, password)`. If it raises, that attempt fails as `Unavailable`.
     """
     return Locks(url, credentials=credentials)

@@ -71,8 +71,8 @@ class Bridge:
                 await woken
             return done[0]
         finally:
-            self.callbacks.pop(number, None)
             call.cancel()
+            self.callbacks.pop(number, None)
 
     def watch(self, hold: _native.Hold) -> Watch:
         return Watch(self, hold)
@@ -108,6 +108,7 @@ class Watch:
         self._call.cancel()
         if not self._has_cancelled:
             return False
+        self._has_cancelled = False
         return self._task.uncancel() <= self._cancelling and isinstance(error, asyncio.CancelledError)
 
 

@@ -7,13 +7,13 @@ import os
 import sys
 from weakref import WeakSet, ref
 
-from . import _native
+from . import _green, _native
 from ._entries import OPEN
+from ._errands import deliver_logs
 
 # Importing `typing`, `logging` or `asyncio` takes several times as long as importing this package.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from typing import Any, Protocol
 
     class _World(Protocol):
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
         def _retries(self, call: _native.Call[Any]) -> None: ...
 
 
-INFO, WARNING = 20, 30
-
 # The holds from `acquire`. Each reference removes itself.
 holds: set[ref[_native.Hold]] = set()
 stores: WeakSet[_native.Store] = WeakSet()
@@ -35,16 +33,11 @@ world: _World | None = None
 _prepared_in = 0
 
 
-def log(level: int, message: str, fields: Mapping[str, object] | None = None) -> None:
-    """The fields become attributes of the record, except those that it already has."""
-    import logging
-
-    logger = logging.getLogger("pyleasehold")
-    if logger.isEnabledFor(level):
-        record = logger.makeRecord(logger.name, level, __file__, 0, "%s", (message,), None)
-        for name, value in (fields or {}).items():
-            vars(record).setdefault(name, value)
-        logger.handle(record)
+def flush_logs() -> None:
+    if (relay := _green.relay()) and relay.runs_errands:
+        deliver_logs()
+    else:
+        _native.flush_logs()
 
 
 def forward_logs() -> None:
@@ -70,8 +63,9 @@ def prepare() -> None:
 def _at_exit() -> None:
     """Releases what is still held, unless another thread may be using it, and waits briefly for the store."""
     _native.stop_logs()
-    if len(sys._current_frames()) == 1:
-        entered = [entry.hold for entries in list(OPEN.values()) for entry in entries]
+    flush_logs()
+    if sum(frame.f_code is not deliver_logs.__code__ for frame in sys._current_frames().values()) == 1:
+        entered = [entry.hold for entries in list(OPEN.values()) for it in entries if (entry := it())]
         for hold in [*entered, *(reference() for reference in list(holds))]:
             if hold:
                 # A cancelled release goes on in the background.

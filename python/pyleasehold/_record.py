@@ -37,9 +37,7 @@ def _code(error: BaseException | None) -> int | None:
 
 def record(hold: _native.Hold, error: BaseException | None) -> Future[None]:
     """Records the run and releases the lock, on a thread that no cancellation stops and that an exit waits for."""
-    call, result = hold.release(_code(error)), Future[None]()
-    if _process.world is not None:
-        _process.world._retries(call)
+    result = Future[None]()
     result.set_running_or_notify_cancel()
 
     def finish() -> None:
@@ -50,9 +48,19 @@ def record(hold: _native.Hold, error: BaseException | None) -> Future[None]:
         else:
             result.set_result(None)
 
+    thread = threading.Thread(target=finish, name="pyleasehold-record", daemon=False)
+    call = hold.release(_code(error))
     try:
-        threading.Thread(target=finish, name="pyleasehold-record", daemon=False).start()
-    except RuntimeError:
-        # The interpreter is shutting down, or has too many threads.
-        finish()
+        if _process.world is not None:
+            _process.world._retries(call)
+        try:
+            thread.start()
+        except RuntimeError:
+            # The interpreter is shutting down, or has too many threads.
+            finish()
+    except BaseException:
+        if thread.ident is None:
+            # Otherwise the traceback would keep the lock.
+            call.cancel()
+        raise
     return result

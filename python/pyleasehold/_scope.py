@@ -8,6 +8,7 @@ import sys
 from . import _native, _process
 from ._block import Block
 from ._entries import OPEN, blocked_by_wait, running_task
+from ._errands import INFO, log
 from ._errors import Deadlock, InvalidArgument, LeaseholdError
 from ._held import Held
 from ._recipe import Recipe
@@ -64,7 +65,7 @@ class Scope(Block):
 
     def _skipped(self, error: LeaseholdError) -> None:
         """Reports why a decorated function returns None."""
-        _process.log(_process.INFO, f"skipped: {error}", {"event": "skipped", "lock": self._shown_name})
+        log(INFO, f"skipped: {error}", {"event": "skipped", "lock": self._shown_name})
 
     def _filled_store(self) -> _native.Store:
         """The store, for a request about this lock. Raises if this is a template, which names no lock."""
@@ -117,16 +118,39 @@ class Scope(Block):
 
     def __enter__(self) -> Held:
         """Waits for the lock. Raises `Busy`, without running the body, when `wait` runs out."""
-        hold = (self._is_reentrant and self._enclosing()) or block(self._waiting(True))
-        self._begin(hold, sys._getframe(1), None)
-        return self._held(hold)
+        frame = sys._getframe(1)
+        entry = self._entry(frame)
+        try:
+            if hold := self._is_reentrant and self._enclosing():
+                entry.join(hold)
+            else:
+                call = self._waiting(True)
+                call.grant_to(entry)
+                hold = block(call)
+            self._begin(entry, hold, frame, None)
+            return self._held(hold)
+        except BaseException:
+            entry.end()
+            entry.close()
+            raise
 
     async def __aenter__(self) -> Held:
         """Like `with`, but a loss of the lock cancels the body, and is raised as `LockLost`."""
         frame, loop = sys._getframe(1), bridge()
-        hold = (self._is_reentrant and self._enclosing()) or await loop.wait(self._waiting(False))
-        self._begin(hold, frame, loop)
-        return self._held(hold)
+        entry = self._entry(frame)
+        try:
+            if hold := self._is_reentrant and self._enclosing():
+                entry.join(hold)
+            else:
+                call = self._waiting(False)
+                call.grant_to(entry)
+                hold = await loop.wait(call)
+            self._begin(entry, hold, frame, loop)
+            return self._held(hold)
+        except BaseException:
+            entry.end()
+            entry.close()
+            raise
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Recipe.make, (self._recipe, self._side, {}, self._recipe.braces)

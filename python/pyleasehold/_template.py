@@ -2,7 +2,7 @@
 
 import re
 import string
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, MappingView, Sequence
 from typing import Any
 
 from ._errors import InvalidArgument
@@ -50,7 +50,23 @@ def _filled(text: object, values: Mapping[str, Any]) -> object:
         if "." not in text and "[" not in text and {str, int}.issuperset(map(type, values.values())):
             return text.format_map(values)
         return _FORMATTER.vformat(text, (), values)
-    return [_filled(it, values) for it in text] if isinstance(text, tuple) else text
+    if isinstance(text, tuple):
+        _check_each_names_one(text, values)
+        return [_filled(it, values) for it in text]
+    return text
+
+
+def _check_each_names_one(names: tuple[object, ...], values: Mapping[str, Any]) -> None:
+    """Raises if a name of `all` is given several values. Beside other templates, a tuple is one compound key."""
+    templates = [it for it in names if isinstance(it, str) and "{" in it]
+    single = (str, bytes, tuple) if len(templates) > 1 else (str, bytes)
+    for field in (field for it in templates for _, field, _, _ in _FORMATTER.parse(it) if field):
+        value, _ = _FORMATTER.get_field(field, (), values)
+        if isinstance(value, Sequence | MappingView) and not isinstance(value, single):
+            raise TypeError(
+                f"{{{field}}} is a {type(value).__name__}, but a template names one lock; "
+                "make the names inside the function, and use `with locks.all(names):`"
+            )
 
 
 class Template:

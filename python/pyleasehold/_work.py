@@ -9,14 +9,13 @@ import warnings
 from collections.abc import AsyncGenerator, Awaitable, Coroutine, Generator, Iterable
 from typing import Any, Literal, TypeVar
 
+from ._errands import WARNING, log
 from ._held import Held
 
 _T = TypeVar("_T")
 
 # How the tasks of Celery, Dramatiq, Huey and Taskiq are queued or run.
 _TASK_METHODS = ("apply_async", "send_with_options", "call_local", "kiq")
-# A container is judged by its first items, so that a large result costs nothing.
-_SAMPLE = 4
 
 
 def is_async(function: object) -> bool:
@@ -68,37 +67,33 @@ def warn_if_route(function: object) -> None:
 
 
 @functools.lru_cache(256)
-def _kind(of: type) -> Literal["deferred", "future", "awaitable", "lazy", "worker", "container"] | None:
+def _kind(of: type) -> Literal["deferred", "awaitable", "lazy"] | None:
     if issubclass(of, Coroutine | Generator | AsyncGenerator):
         return "deferred"
     if all(hasattr(of, method) for method in ("add_done_callback", "cancel", "done")):
-        return "future"
+        return "lazy"
     # Clients and pools are awaitable only in order to connect.
     if issubclass(of, Awaitable) and not hasattr(of, "__aenter__"):
         return "awaitable"
     if of in (map, filter, itertools.starmap) or issubclass(of, contextlib._GeneratorContextManagerBase):
         return "lazy"
-    if all(hasattr(of, method) for method in ("is_alive", "join", "start")):
-        return "worker"
-    return "container" if of in (list, tuple, set, dict) else None
+    return None
 
 
-def _is_pending(value: Any, kind: str | None) -> bool:
-    if kind == "future":
-        return not value.done()
-    return value.is_alive() if kind == "worker" else kind in ("deferred", "lazy")
-
-
-def _warn_of(result: type) -> None:
+def _warn_of(result: type, held: Held) -> None:
     message = (
-        f"the {result.__name__} that the function returned goes on without the lock; "
-        "finish it first, or use `with` inside if that is intended"
+        f"the {result.__name__} that the function returned may go on without the lock; "
+        "return its result, or use `with` inside if that is intended"
     )
-    warnings.warn(message, RuntimeWarning, stacklevel=4)
+    try:
+        warnings.warn(message, RuntimeWarning, stacklevel=4)
+    except RuntimeWarning:
+        # Even under `-W error`, a mere doubt must not fail work that has run.
+        log(WARNING, message, {"event": "unfinished result", "lock": held._hold.shown_name})
 
 
 def finished(result: _T, held: Held, was_awaited: bool, is_term: bool = False) -> _T:
-    """Returns the result. Raises if it is work that has not begun, and warns if it may be unfinished.
+    """Returns the result. By its type, raises if it is work that has not begun, and warns if it may be unfinished.
 
     A future is only warned of: it may be shared, it cannot always be stopped, and the lock may be meant for its
     submission alone. The result of a term may also be a generator expression over finished work.
@@ -113,18 +108,12 @@ def finished(result: _T, held: Held, was_awaited: bool, is_term: bool = False) -
             value.close()
         if held._hold.is_job:
             # The job has not run, so nothing is recorded.
-            held._hold.release(None).cancel()
+            held._hold.release_in_background()
         raise TypeError(
             f"the function returned a {type(value).__name__}, which would run without the lock; "
             "put the lock directly on an `async def` that awaits it, or use `with` inside"
         )
     # An `async def` could have awaited its result, which may be an ORM's row.
-    if kind == "awaitable" and not was_awaited:
-        _warn_of(of)
-    items: Any = (value.values() if type(value) is dict else value) if kind == "container" else [value]
-    for item in tuple(itertools.islice(items, _SAMPLE)):
-        of_item: type = type(item)
-        if (kind := _kind(of_item)) and _is_pending(item, kind):
-            _warn_of(of_item)
-            break
+    if kind != "awaitable" or not was_awaited:
+        _warn_of(of, held)
     return result

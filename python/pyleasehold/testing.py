@@ -9,11 +9,18 @@ The real client runs, with its renewals. Only the store and the clock are simula
 
 from __future__ import annotations
 
+import os
+import re
+import tempfile
 import threading
+import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import cache
+from pathlib import Path
 from typing import Any, Self
+from urllib.parse import unquote
 
 from . import _native, _process
 from ._entries import running_task
@@ -25,8 +32,29 @@ __all__ = ["World"]
 _START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
+@cache
+def _marker(process: int) -> Path:
+    """A file that exists while this process has a World. Meanwhile, its descendants refuse to connect."""
+    marker = Path(tempfile.gettempdir(), f"pyleasehold-world-{process}-{uuid.uuid4().hex}")
+    os.environ["PYLEASEHOLD_WORLDS"] = f"{marker}{os.pathsep}{os.environ.get('PYLEASEHOLD_WORLDS', '')}"
+    return marker
+
+
+# Now, because a pool or a fork server can be older than the World.
+# pytest imports this module even where there is no temporary directory.
+with suppress(FileNotFoundError):
+    _marker(os.getpid())
+
+
+def _prefix(url: str, location: str) -> str:
+    """What keeps the names of a URL apart from others on its server. The extension module calls it."""
+    options = re.findall(r"[?&](?:prefix|keyPrefix|lock_schema)=([^&]*)", unquote(url))
+    paths = re.findall(r"(?:etcd|consul|kubernetes)[^:/]*://[^/&]*/([^?&]*)", location)
+    return " ".join(sorted({*options, *paths}))
+
+
 class World:
-    """Inside `with World():`, every `Locks` of this process uses one empty, private store, whatever its URL.
+    """Inside `with World():`, every `Locks` of this process uses an empty, private store: one for each prefix.
 
     Its clock stands still, except in `advance` and while a call waits with a limit. If the call waits because of
     `busy` or `unavailable`, its time passes at once; otherwise at about the usual speed.
@@ -41,13 +69,15 @@ class World:
     def __enter__(self) -> Self:
         if _process.world is not None:
             raise RuntimeError("another World is open in this process")
+        _marker(os.getpid()).touch()
         self._opened, _process.world = _native.World(), self
         return self
 
     def __exit__(self, *error: object) -> None:
         self._world.close()
+        _marker(os.getpid()).unlink(missing_ok=True)
         self._opened = _process.world = None
-        _native.flush_logs()
+        _process.flush_logs()
 
     @property
     def _world(self) -> _native.World:
@@ -65,12 +95,12 @@ class World:
         if running_task():
             raise RuntimeError("tasks must run while the time passes; use `await world.advance_async(...)`")
         block(self._world.advance(span))
-        _native.flush_logs()
+        _process.flush_logs()
 
     async def advance_async(self, span: float | timedelta) -> None:
         """Like `advance`, and lets other tasks react."""
         await bridge().wait(self._world.advance(span))
-        _native.flush_logs()
+        _process.flush_logs()
 
     def lose(self, name: str | bytes) -> None:
         """Takes a lock from its holders. Those that renew it know on return, unless the store is unavailable.
@@ -81,7 +111,7 @@ class World:
         self._busy.pop(key, None)
         if not self._world.lose(key):
             raise LookupError(f"nobody holds the lock {name!r}")
-        _native.flush_logs()
+        _process.flush_logs()
 
     @contextmanager
     def busy(self, name: str | bytes) -> Iterator[None]:

@@ -29,7 +29,8 @@ def settle_account(account_id: int) -> None:
 def queue_once(account_id: int) -> None:
     """Queues a task, or raises `Busy` while another for this account is queued or running."""
     lock = account.format(account_id=account_id)
-    handle = lock.acquire().hand_over(ttl=600)  # the longest time in the queue
+    with lock as held:
+        handle = held.hand_over(ttl=600)  # the longest time in the queue
     try:
         settle_handed_over.delay(account_id, handle)
     except Exception:

@@ -6,7 +6,7 @@ LEASEHOLD_STORE=redis://localhost CELERY_BROKER_URL=redis://localhost celery --a
 import os
 
 import pyleasehold
-from celery import Celery
+from celery import Celery, Task
 
 app = Celery("tasks")
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
@@ -17,8 +17,14 @@ def synchronize(account_id, fencing_token):
 
 
 # The lock is renewed for as long as the task runs, and outlives a killed worker by at most `ttl`.
-@app.task
-@locks.mutex("sync:{account_id}", ttl=10).skip_if_busy
-def sync_account(account_id):
-    synchronize(account_id, pyleasehold.current().fencing_token)
-    return "done"
+@app.task(bind=True, max_retries=None)
+def sync_account(task: Task, account_id: int) -> str | None:
+    lock = locks.mutex(f"sync:{account_id}", ttl=10, label=task.request.id)
+    if held := lock.try_acquire():
+        with held:
+            synchronize(account_id, held.fencing_token)
+        return "done"
+    if any(holder.label != task.request.id for holder in lock.holders()):
+        return None
+    # With `acks_late`, a killed worker's task comes again and meets its own lock. A skip would lose the work.
+    raise task.retry(countdown=2)

@@ -1,7 +1,7 @@
 //! Tells an event loop which calls to poll, without the GIL.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
@@ -102,6 +102,20 @@ pub(crate) struct Bell(Arc<Shared>, u32);
 impl Bell {
     pub(crate) fn waker(&self, call: u64) -> Waker {
         Arc::new(Ringer(self.0.clone(), call)).into()
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakBell {
+        WeakBell(Arc::downgrade(&self.0))
+    }
+}
+
+/// Does not keep the socket open.
+pub(crate) struct WeakBell(Weak<Shared>);
+
+impl WeakBell {
+    /// Reports the number 0. Returns false if the bell is gone.
+    pub(crate) fn ring(&self) -> bool {
+        self.0.upgrade().map(|shared| Arc::new(Ringer(shared, 0)).wake()).is_some()
     }
 }
 

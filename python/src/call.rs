@@ -12,6 +12,7 @@ use pyo3::prelude::*;
 
 use crate::bell::Bell;
 use crate::convert::{exception, raised};
+use crate::exit::Share;
 use crate::process::{Owned, locked};
 
 /// How often a waiting main thread runs Python's signal handlers.
@@ -31,11 +32,14 @@ struct Running {
 
 /// A request that starts when it is first waited for or polled. Dropping it cancels it.
 #[pyclass(frozen, module = "pyleasehold._native")]
-pub(crate) struct Call(Mutex<Option<Owned<Running>>>);
+pub(crate) struct Call(Mutex<Option<Owned<Running>>>, Mutex<Option<Py<Share>>>);
 
 impl Call {
     pub(crate) fn new(future: impl Future<Output = leasehold::Result<Reply>> + Send + 'static) -> Self {
-        Self(Mutex::new(Some(Owned::new(Running { future: Box::pin(future), waker: None }))))
+        Self(
+            Mutex::new(Some(Owned::new(Running { future: Box::pin(future), waker: None }))),
+            Mutex::new(None),
+        )
     }
 
     /// Replaces the future of a call that has not started.
@@ -50,6 +54,15 @@ impl Call {
         Ok(())
     }
 
+    fn finish(&self, py: Python<'_>, result: leasehold::Result<Reply>) -> PyResult<Py<PyAny>> {
+        let value = result.map_err(|error| raised(py, &error))?(py)?;
+        let share = locked(&self.1).take();
+        if let Some(share) = share {
+            share.get().join(value.extract(py)?);
+        }
+        Ok(value)
+    }
+
     fn take(&self, py: Python<'_>) -> PyResult<Owned<Running>> {
         let running = locked(&self.0).take();
         running.ok_or_else(|| exception(py, "LeaseholdError", "this call has ended".into()))
@@ -62,10 +75,6 @@ fn ours<'a>(py: Python<'_>, running: &'a mut Owned<Running>) -> PyResult<&'a mut
         .ok_or_else(|| exception(py, "Unsupported", "this call began before a fork; repeat it".into()))
 }
 
-fn finish(py: Python<'_>, result: leasehold::Result<Reply>) -> PyResult<Py<PyAny>> {
-    result.map_err(|error| raised(py, &error))?(py)
-}
-
 fn is_main_thread(py: Python<'_>) -> PyResult<bool> {
     let threading = py.import("threading")?;
     threading.call_method0("main_thread")?.getattr("ident")?.eq(threading.call_method0("get_ident")?)
@@ -73,6 +82,11 @@ fn is_main_thread(py: Python<'_>) -> PyResult<bool> {
 
 #[pymethods]
 impl Call {
+    /// Makes `share` join the resulting hold before Python sees it.
+    fn grant_to(&self, share: Py<Share>) {
+        *locked(&self.1) = Some(share);
+    }
+
     /// Blocks without the GIL. An exception from a signal handler cancels the call.
     fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let mut running = self.take(py)?;
@@ -83,7 +97,8 @@ impl Call {
             // Also after a grant, which is still released if a handler raises here.
             py.check_signals()?;
             if let Some(result) = result {
-                return finish(py, result);
+                running.drop_spent();
+                return self.finish(py, result);
             }
             // Other threads get no signals, and keep their place in a queue better without asking for the GIL.
             deadline = if is_main_thread(py)? { clock::now().plus(SIGNAL_INTERVAL) } else { Instant::FAR };
@@ -96,7 +111,8 @@ impl Call {
         let Running { future, waker } = ours(py, &mut running)?;
         let waker = waker.get_or_insert_with(|| bell.waker(number));
         if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(waker)) {
-            return Ok(Some((finish(py, result)?,)));
+            running.drop_spent();
+            return Ok(Some((self.finish(py, result)?,)));
         }
         *locked(&self.0) = Some(running);
         Ok(None)
@@ -105,6 +121,7 @@ impl Call {
     /// Ends the call now, even if a traceback keeps the object alive.
     fn cancel(&self) {
         let running = locked(&self.0).take();
-        drop(running);
+        let share = locked(&self.1).take();
+        drop((running, share));
     }
 }

@@ -25,7 +25,14 @@ pub(crate) fn raised(py: Python<'_>, error: &Error) -> PyErr {
         ErrorKind::Deadlock => "Deadlock",
         _ => "LeaseholdError",
     };
-    exception(py, class, error.to_string())
+    match error.advice() {
+        // Python's hooks for a fork do what the library advises.
+        Some(advice) if advice.contains("suspend_for_fork") => {
+            let ours = "the fork skipped Python's hooks: start uWSGI with --lazy-apps, or take no lock before the fork";
+            exception(py, class, error.clone().advise(ours).to_string())
+        }
+        _ => exception(py, class, error.to_string()),
+    }
 }
 
 pub(crate) fn invalid(py: Python<'_>, message: String) -> PyErr {

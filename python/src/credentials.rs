@@ -1,24 +1,38 @@
 //! A Python function as the source of credentials.
 
+use std::sync::Arc;
+
 use leasehold::{Connector, Credentials};
 use pyo3::prelude::*;
+use tokio::sync::mpsc;
 
-/// The library calls `callback` on a thread for that login alone, which may therefore wait for the GIL.
+use crate::errands::Errand;
+
 pub(crate) fn with_callback(connector: Connector, callback: Py<PyAny>) -> Connector {
+    let callback = Arc::new(callback);
     connector.credentials(move |location| {
-        let answer = Python::try_attach(|py| ask(callback.bind(py), &location));
-        std::future::ready(answer.unwrap_or_else(|| Err("the interpreter is shutting down".into())))
+        let (callback, (sender, mut answers)) = (callback.clone(), mpsc::channel(1));
+        Errand("log_in", Box::new(move |py| (&*callback, location, Login(sender)).into_pyobject(py))).post();
+        async move { answers.recv().await.unwrap_or_else(|| Err("the interpreter could not call it".into())) }
     })
 }
 
-/// The error is text, because showing a `PyErr` would make the keeper's thread wait for the GIL.
-fn ask(callback: &Bound<'_, PyAny>, location: &str) -> Result<Credentials, String> {
-    let answer = callback.call1((location,)).map_err(|error| error.to_string())?;
-    if let Ok(token) = answer.extract::<String>() {
-        return Ok(Credentials::token(token));
+/// A login that waits for its credentials, unless it has timed out.
+#[pyclass(frozen, module = "pyleasehold._native")]
+pub(crate) struct Login(mpsc::Sender<Result<Credentials, String>>);
+
+#[pymethods]
+impl Login {
+    fn answer(&self, answer: &Bound<'_, PyAny>) {
+        let pair =
+            || answer.extract::<(String, String)>().map(|(user, secret)| Credentials::new(user, secret));
+        let credentials = answer.extract::<String>().map(Credentials::token).or_else(|_| pair());
+        // Without the value, which is a secret.
+        let wrong = "it must return a str, or a tuple of the user and the password";
+        let _ = self.0.try_send(credentials.map_err(|_| wrong.into()));
     }
-    // Without the value, which is a secret.
-    let wrong = "it must return a str, or a tuple of the user and the password";
-    let (user, password) = answer.extract::<(String, String)>().map_err(|_| wrong)?;
-    Ok(Credentials::new(user, password))
+
+    fn fail(&self, why: String) {
+        let _ = self.0.try_send(Err(why));
+    }
 }

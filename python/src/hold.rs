@@ -81,7 +81,7 @@ pub(crate) struct Hold {
     #[pyo3(get)]
     is_job: bool,
     /// The `with` statements that use it.
-    depth: AtomicU32,
+    pub(crate) depth: AtomicU32,
     /// `None` once released.
     active: Mutex<Option<Owned<Active>>>,
 }
@@ -191,16 +191,15 @@ impl Hold {
         self.depth.load(Ordering::Relaxed)
     }
 
-    /// Counts a `with` statement. Returns why its body must not run, if so.
-    fn enter(&self) -> Option<String> {
-        self.depth.fetch_add(1, Ordering::Relaxed);
+    /// Why the body of a `with` must not run, if so.
+    fn obstacle(&self) -> Option<String> {
         let loss = self.read(Err("it has been released"), Err(FORKED), |active| Ok(active.loss()));
         loss.unwrap_or_else(|why| Some(why.into()))
     }
 
-    /// Undoes `enter`. Returns whether that was the last statement.
-    fn leave(&self) -> bool {
-        self.depth.fetch_sub(1, Ordering::Relaxed) == 1
+    /// Records no run, and does not wait.
+    pub(crate) fn release_in_background(&self) {
+        drop(self.take());
     }
 
     #[getter]
@@ -242,20 +241,23 @@ impl Hold {
         ))
     }
 
-    /// Returns the handle.
+    /// Tries what `hand_over` needs, while a refusal still leaves the lock held.
     #[pyo3(signature = (ttl))]
-    fn hand_over(&self, py: Python<'_>, ttl: Option<&Bound<'_, PyAny>>) -> PyResult<Call> {
+    fn prepare_hand_over(&self, py: Python<'_>, ttl: Option<&Bound<'_, PyAny>>) -> PyResult<Call> {
         let ttl = ttl.map(|ttl| convert::duration(ttl, "ttl")).transpose()?;
         if self.tokens.len() > 1 {
             return Err(exception(py, "Unsupported", "only a single lock can be handed over".into()));
         }
+        let renewal =
+            self.read(None, None, |it| Some(it.guard.extending(ttl.unwrap_or_else(|| it.guard.lease_ttl()))));
+        let renewal = renewal.ok_or_else(|| self.ended(py))?;
+        Ok(Call::new(async move { renewal.await.map(|_| reply(None::<bool>)) }))
+    }
+
+    /// Returns the handle.
+    fn hand_over(&self, py: Python<'_>) -> PyResult<Call> {
         let guard = self.take().ok_or_else(|| self.ended(py))?.guard;
-        Ok(Call::new(async move {
-            if let Some(ttl) = ttl {
-                guard.extend(ttl).await?;
-            }
-            Ok(reply(guard.hand_over().await?.to_string()))
-        }))
+        Ok(Call::new(async move { Ok(reply(guard.hand_over().await?.to_string())) }))
     }
 
     /// Releases the lock, and raises if it was lost. A job that runs once is recorded first, if `code` is given.

@@ -7,11 +7,13 @@ mod bell;
 mod call;
 mod convert;
 mod credentials;
-mod history;
+mod errands;
+mod exit;
 mod hold;
 mod logs;
 mod options;
 mod process;
+mod reports;
 mod store;
 mod world;
 
@@ -25,17 +27,21 @@ mod _native {
     #[pymodule_export]
     use crate::call::Call;
     #[pymodule_export]
-    use crate::history::{History, Run};
+    use crate::credentials::Login;
+    #[pymodule_export]
+    use crate::errands::{ring_for_errands, take_errands};
+    #[pymodule_export]
+    use crate::exit::{Exit, Share};
     #[pymodule_export]
     use crate::hold::Hold;
     #[pymodule_export]
-    use crate::logs::{flush_logs, forward_logs, stop_logs};
+    use crate::logs::{flush_logs, forward_logs, stop_logs, take_logs};
     #[pymodule_export]
-    use crate::options::{Options, Schedule, encode_names, show_name};
+    use crate::options::{Options, Schedule, encode_names, seconds, show_name};
     #[pymodule_export]
     use crate::process::{after_fork, before_fork};
     #[pymodule_export]
-    use crate::store::{Holder, Store};
+    use crate::store::Store;
     #[pymodule_export]
     use crate::world::World;
 

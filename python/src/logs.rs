@@ -1,19 +1,20 @@
-//! Passes the library's events to Python's `logging`. They go through a queue and a thread of their own, because
+//! Passes the library's events to Python's `logging`. They go through a queue and an errand, because
 //! the thread that renews locks must never wait for the GIL.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use pyo3::types::IntoPyDict as _;
+use pyo3::types::{IntoPyDict as _, PyDict, PyTuple};
 use tracing::field::{Field, Visit};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-use crate::process::locked;
+use crate::errands::{self, Errand};
+use crate::process::{PerProcess, locked};
 
 /// Later events are dropped while this many wait for the GIL.
 const MAX_QUEUED: usize = 10_000;
@@ -31,62 +32,28 @@ tokio::task_local! {
 struct State {
     /// Each with Python's level.
     events: VecDeque<(u8, Record)>,
-    has_thread: bool,
+    has_errand: bool,
     is_stopped: bool,
 }
 
+#[derive(Default)]
 struct Queue {
-    process: u32,
     state: Mutex<State>,
     drained: Condvar,
-    /// In a forked child, the queue that replaces this one, which may have been locked during the fork.
-    forked: OnceLock<Box<Queue>>,
 }
 
+static QUEUE: PerProcess<Queue> = PerProcess::new();
+
 impl Queue {
-    fn new() -> Self {
-        let (state, drained, forked) = Default::default();
-        Self { process: std::process::id(), state, drained, forked }
-    }
-
-    fn current() -> &'static Self {
-        static FIRST: LazyLock<Queue> = LazyLock::new(Queue::new);
-        let mut queue = &*FIRST;
-        while queue.process != std::process::id() {
-            queue = queue.forked.get_or_init(|| Box::new(Self::new()));
-        }
-        queue
-    }
-
-    fn push(&'static self, level: u8, record: Record) {
+    fn push(&self, level: u8, record: Record) {
         let mut state = locked(&self.state);
         if state.is_stopped || state.events.len() >= MAX_QUEUED {
             return;
         }
         state.events.push_back((level, record));
-        if !state.has_thread {
+        if !state.has_errand {
             // After a failure, the next event tries again.
-            let thread = std::thread::Builder::new().name("leasehold-log".into());
-            state.has_thread = thread.spawn(|| self.drain()).is_ok();
-        }
-    }
-
-    fn drain(&self) {
-        loop {
-            let mut state = locked(&self.state);
-            let events = std::mem::take(&mut state.events);
-            if events.is_empty() {
-                state.has_thread = false;
-                return self.drained.notify_all();
-            }
-            drop(state);
-            Python::try_attach(|py| {
-                for (level, record) in events {
-                    if let Err(error) = record.log(py, level) {
-                        error.write_unraisable(py, None);
-                    }
-                }
-            });
+            state.has_errand = Errand("deliver_logs", Box::new(|py| Ok(PyTuple::empty(py)))).post();
         }
     }
 }
@@ -106,18 +73,19 @@ struct Record {
     fields: Vec<(&'static str, Value)>,
 }
 
+/// Those of `pyleasehold._errands.log`.
+type Arguments<'py> = (u8, String, Bound<'py, PyDict>);
+
 impl Record {
     fn add(&mut self, field: &Field, shown: &dyn fmt::Debug, value: Value) {
         let _ = write!(self.shown, " {field}={shown:?}");
         self.fields.push((field.name(), value));
     }
 
-    fn log(self, py: Python<'_>, level: u8) -> PyResult<()> {
+    fn arguments(self, py: Python<'_>, level: u8) -> PyResult<Arguments<'_>> {
         let fields = self.fields.into_py_dict(py)?;
         fields.set_item("event", &self.message)?;
-        py.import("pyleasehold._process")?
-            .call_method1("log", (level, self.message + &self.shown, fields))?;
-        Ok(())
+        Ok((level, self.message + &self.shown, fields))
     }
 }
 
@@ -166,7 +134,7 @@ impl Subscriber for Forwarder {
             Level::INFO => 20,
             _ => 10,
         };
-        Queue::current().push(level, record);
+        QUEUE.current().push(level, record);
     }
 
     // No span is enabled.
@@ -185,28 +153,42 @@ fn is_ours(metadata: &Metadata<'_>) -> bool {
 
 /// Starts forwarding events, with or without those of the debug level.
 #[pyfunction]
-pub(crate) fn forward_logs(with_debug: bool) {
+pub(crate) fn forward_logs(py: Python<'_>, with_debug: bool) -> PyResult<()> {
     static INSTALLED: OnceLock<bool> = OnceLock::new();
     WITH_DEBUG.store(with_debug, Ordering::Relaxed);
     // Now, with the GIL, so that no fork comes in between.
-    Queue::current();
+    QUEUE.current();
     INSTALLED.get_or_init(|| tracing::subscriber::set_global_default(Forwarder).is_ok());
+    errands::prepare(py)
 }
 
-/// Delivers the queued events and drops later ones, so that no thread enters an interpreter that shuts down.
+/// Takes the queued events. An empty result ends the errand.
 #[pyfunction]
-pub(crate) fn stop_logs(py: Python<'_>) {
-    locked(&Queue::current().state).is_stopped = true;
-    flush_logs(py);
+pub(crate) fn take_logs(py: Python<'_>) -> PyResult<Vec<Arguments<'_>>> {
+    let queue = QUEUE.current();
+    let mut state = locked(&queue.state);
+    let events = std::mem::take(&mut state.events);
+    if events.is_empty() {
+        state.has_errand = false;
+        queue.drained.notify_all();
+    }
+    drop(state);
+    events.into_iter().map(|(level, record)| record.arguments(py, level)).collect()
+}
+
+/// Drops later events, so that no thread enters an interpreter that shuts down.
+#[pyfunction]
+pub(crate) fn stop_logs() {
+    locked(&QUEUE.current().state).is_stopped = true;
 }
 
 /// Waits briefly until the queued events are delivered.
 #[pyfunction]
 pub(crate) fn flush_logs(py: Python<'_>) {
-    let queue = Queue::current();
+    let queue = QUEUE.current();
     py.detach(|| {
         let state = locked(&queue.state);
-        let waited = queue.drained.wait_timeout_while(state, FLUSH_TIMEOUT, |state| state.has_thread);
+        let waited = queue.drained.wait_timeout_while(state, FLUSH_TIMEOUT, |state| state.has_errand);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     });
 }

@@ -28,6 +28,12 @@ pub(crate) fn show_name(name: &Bound<'_, PyAny>) -> PyResult<String> {
     Ok(convert::name(name)?.to_string())
 }
 
+/// Checks the argument `what`, which is a number or a `timedelta`.
+#[pyfunction]
+pub(crate) fn seconds(value: &Bound<'_, PyAny>, what: &str) -> PyResult<f64> {
+    Ok(convert::duration(value, what)?.as_secs_f64())
+}
+
 fn positive(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duration> {
     let span = Some(convert::duration(value, what)?).filter(|span| !span.is_zero());
     span.ok_or_else(|| invalid(value.py(), format!("{what} must be more than zero")))

@@ -1,7 +1,7 @@
 //! What a fork must leave alone.
 
 use std::cell::RefCell;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use leasehold::stores::sqlite::{Suspended, suspend_for_fork};
 use pyo3::prelude::*;
@@ -27,6 +27,11 @@ impl<T> Owned<T> {
         if self.is_ours() { self.value.as_mut() } else { None }
     }
 
+    /// Drops a value that owns nothing any more, which saves a system call.
+    pub(crate) fn drop_spent(mut self) {
+        self.value = None;
+    }
+
     pub(crate) fn into_inner(mut self) -> Option<T> {
         if self.is_ours() { self.value.take() } else { None }
     }
@@ -37,6 +42,21 @@ impl<T> Drop for Owned<T> {
         if self.value.is_some() && !self.is_ours() {
             std::mem::forget(self.value.take());
         }
+    }
+}
+
+/// A static that a forked child replaces, because it may have been locked during the fork.
+pub(crate) struct PerProcess<T>(OnceLock<Box<(u32, T, Self)>>);
+
+impl<T: Default> PerProcess<T> {
+    pub(crate) const fn new() -> Self {
+        Self(OnceLock::new())
+    }
+
+    pub(crate) fn current(&self) -> &T {
+        let (process, value, forked) =
+            &**self.0.get_or_init(|| Box::new((std::process::id(), T::default(), Self::new())));
+        if *process == std::process::id() { value } else { forked.current() }
     }
 }
 

@@ -4,17 +4,17 @@ use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
 
 use leasehold::once::{Begun, PastRun, RunLog};
-use leasehold::{Connector, Locks, Mode, MutexSet, Name, admin, clock};
+use leasehold::{Connector, Locks, MutexSet, Name, admin, clock};
+use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use crate::call::{Call, Reply, reply};
 use crate::convert::{self, exception, invalid, raised};
-use crate::history::History;
 use crate::hold::{Hold, Job};
 use crate::options::{Options, Schedule};
 use crate::process::{Owned, locked};
-use crate::{credentials, logs, world};
+use crate::{credentials, logs, reports, world};
 
 /// How long closing or exiting waits for releases in flight.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,6 +23,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 #[pyclass(frozen, weakref, module = "pyleasehold._native")]
 pub(crate) struct Store {
     connector: Connector,
+    url: String,
     #[pyo3(get)]
     location: String,
     /// Whether other hosts cannot see its locks.
@@ -37,9 +38,10 @@ impl Store {
     }
 
     fn locks(&self, py: Python<'_>) -> PyResult<Locks> {
-        if let Some(locks) = world::locks(py)?.or_else(|| self.connected()) {
+        if let Some(locks) = world::locks(py, &self.url, &self.location)?.or_else(|| self.connected()) {
             return Ok(locks);
         }
+        world::check_no_parent_has_one(py)?;
         let locks = self.connector.clone().connect_lazy().map_err(|error| raised(py, &error))?;
         *locked(&self.locks) = Some(Owned::new(locks.clone()));
         Ok(locks)
@@ -70,7 +72,13 @@ impl Store {
         let failed = |error| raised(url.py(), &error);
         let location = connector.location().map_err(failed)?.to_string();
         let is_embedded = connector.is_embedded().map_err(failed)?;
-        Ok(Self { connector, location, is_embedded, locks: Mutex::new(None) })
+        Ok(Self {
+            connector,
+            url: convert::text(url, "url")?.into(),
+            location,
+            is_embedded,
+            locks: Mutex::new(None),
+        })
     }
 
     /// Whether it, or one of its nodes, is in memory, so that connecting again would make another store.
@@ -145,7 +153,10 @@ impl Store {
     /// Returns a `History`.
     fn history(&self, name: &Bound<'_, PyAny>) -> PyResult<Call> {
         let (locks, name) = (self.locks(name.py())?, convert::name(name)?);
-        Ok(Call::new(async move { Ok(reply(History(locks.history(name.as_bytes()).await?))) }))
+        Ok(Call::new(async move {
+            let history = locks.history(name.as_bytes()).await?;
+            Ok::<Reply, _>(Box::new(move |py| reports::history(py, &history)))
+        }))
     }
 
     /// Returns the number of runs whose records it deleted.
@@ -162,16 +173,25 @@ impl Store {
         Ok(Call::new(async move {
             let mut holders = Vec::new();
             for name in names {
-                holders.extend(locks.show(name.as_bytes()).await?.holders().cloned().map(Holder));
+                holders.extend(locks.show(name.as_bytes()).await?.holders().cloned());
             }
-            Ok(reply(holders))
+            Ok::<Reply, _>(Box::new(move |py| {
+                holders
+                    .iter()
+                    .map(|it| reports::holder(py, it))
+                    .collect::<PyResult<Vec<_>>>()?
+                    .into_py_any(py)
+            }))
         }))
     }
 
     /// Returns a `Holder` or `None`.
     fn leader(&self, name: &Bound<'_, PyAny>) -> PyResult<Call> {
         let election = self.locks(name.py())?.election(convert::name(name)?.as_bytes());
-        Ok(Call::new(async move { Ok(reply(election.leader().await?.map(Holder))) }))
+        Ok(Call::new(async move {
+            let leader = election.leader().await?;
+            Ok::<Reply, _>(Box::new(move |py| leader.map_or(Ok(py.None()), |it| reports::holder(py, &it))))
+        }))
     }
 
     /// Waits briefly for the releases that run in the background.
@@ -215,71 +235,4 @@ fn already_ran(past: PastRun, schedule: &leasehold::once::Schedule) -> Reply {
         error.value(py).setattr("started", started.map(|since| since.as_secs_f64()))?;
         Err(error)
     })
-}
-
-/// A holder of a lock, as the store reports it. For another library's lock, only `mode` and `remaining` are known.
-#[pyclass(frozen, module = "pyleasehold")]
-pub(crate) struct Holder(admin::Holder);
-
-#[pymethods]
-impl Holder {
-    /// The name of its host.
-    #[getter]
-    fn host(&self) -> Option<&str> {
-        Some(&self.0.record.as_ref()?.host)
-    }
-
-    /// Its process id on that host.
-    #[getter]
-    fn pid(&self) -> Option<u32> {
-        Some(self.0.record.as_ref()?.pid)
-    }
-
-    /// The `label` of its lock.
-    #[getter]
-    fn label(&self) -> Option<&str> {
-        self.0.record.as_ref()?.label.as_deref()
-    }
-
-    /// The `owner` of its lock.
-    #[getter]
-    fn owner(&self) -> Option<&str> {
-        self.0.record.as_ref()?.owner.as_deref()
-    }
-
-    /// The token of its grant.
-    #[getter]
-    fn fencing_token(&self) -> Option<u64> {
-        self.0.token.map(leasehold::FencingToken::get)
-    }
-
-    /// "exclusive", "shared" for a reader, or "permit".
-    #[getter]
-    fn mode(&self) -> &'static str {
-        match self.0.mode {
-            Mode::Exclusive => "exclusive",
-            Mode::Shared => "shared",
-            _ => "permit",
-        }
-    }
-
-    /// The seconds until its lease expires, unless it is renewed.
-    #[getter]
-    fn remaining(&self) -> Option<f64> {
-        self.0.remaining.map(|left| left.as_secs_f64())
-    }
-
-    /// The Unix time of its grant, if the store has a clock.
-    #[getter]
-    fn since(&self) -> Option<f64> {
-        self.0.since_unix_micros.map(|micros| Duration::from_micros(micros).as_secs_f64())
-    }
-
-    fn __str__(&self) -> String {
-        self.0.to_string()
-    }
-
-    fn __repr__(&self) -> String {
-        format!("<Holder {}>", self.0)
-    }
 }

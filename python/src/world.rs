@@ -1,5 +1,6 @@
 //! The library's simulated store and clock, in place of every store of this process.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use futures_util::future::{Either, select};
 use leasehold::blocking::block_on;
 use leasehold::clock::{self, Instant};
 use leasehold::store::{Acquired, Claim, Store as _};
-use leasehold::{Locks, testing};
+use leasehold::{Locks, Name, testing};
 use pyo3::prelude::*;
 
 use crate::call::{Call, reply};
@@ -21,22 +22,82 @@ const SLOW_STEP: Duration = Duration::from_millis(50);
 const FAST_STEP: Duration = Duration::from_secs(3600);
 const MAX_ADVANCE: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
 
-static OPEN: Mutex<Option<Owned<(testing::World, Locks)>>> = Mutex::new(None);
-
-fn open(py: Python<'_>) -> PyResult<Option<(testing::World, Locks)>> {
-    let open = locked(&OPEN).as_mut().map(|open| open.get().cloned());
-    // Falling back to the real store would let a test touch it.
-    let forked = || exception(py, "Unsupported", "a World does not reach into a forked process".into());
-    open.map(|open| open.ok_or_else(forked)).transpose()
+struct Open {
+    /// Has the clock, and the store for URLs without a prefix.
+    world: testing::World,
+    by_prefix: BTreeMap<String, (testing::World, Locks)>,
+    /// What a rival holds, also under a prefix that is first used later.
+    occupied: BTreeSet<Name>,
 }
 
-/// The locks that replace all others while a world is open.
-pub(crate) fn locks(py: Python<'_>) -> PyResult<Option<Locks>> {
-    Ok(open(py)?.map(|(_, locks)| locks))
+impl Open {
+    fn locks(&mut self, prefix: String) -> leasehold::Result<Locks> {
+        if let Some((_, locks)) = self.by_prefix.get(&prefix) {
+            return Ok(locks.clone());
+        }
+        let world = self.world.with_another_store();
+        for name in &self.occupied {
+            occupy(&world, name)?;
+        }
+        let locks = world.locks();
+        self.by_prefix.insert(prefix, (world, locks.clone()));
+        Ok(locks)
+    }
+
+    /// Under all prefixes or none.
+    fn occupy(&mut self, name: Name) -> leasehold::Result<bool> {
+        for (done, (world, _)) in self.by_prefix.values().enumerate() {
+            if !occupy(world, &name)? {
+                for (world, _) in self.by_prefix.values().take(done) {
+                    world.lose(name.as_bytes());
+                }
+                return Ok(false);
+            }
+        }
+        self.occupied.insert(name);
+        Ok(true)
+    }
+
+    fn lose(&mut self, name: &Name) -> bool {
+        self.occupied.remove(name);
+        self.by_prefix.values().fold(false, |was_held, (world, _)| world.lose(name.as_bytes()) | was_held)
+    }
+}
+
+fn occupy(world: &testing::World, name: &Name) -> leasehold::Result<bool> {
+    let claim = Claim::new(name.clone(), clock::claim_id(), world.store().guarantees().most_ttl);
+    Ok(matches!(block_on(world.store().acquire(&claim))?, Acquired::Granted(_)))
+}
+
+static OPEN: Mutex<Option<Owned<Open>>> = Mutex::new(None);
+
+/// Falling back to the real store would let a test touch it.
+fn in_child(py: Python<'_>) -> PyErr {
+    exception(py, "Unsupported", "a World does not reach into a forked process or another child".into())
+}
+
+/// `pyleasehold.testing` names a file for each ancestor, which exists while that has a world.
+pub(crate) fn check_no_parent_has_one(py: Python<'_>) -> PyResult<()> {
+    let markers = std::env::var_os("PYLEASEHOLD_WORLDS").unwrap_or_default();
+    if std::env::split_paths(&markers).any(|marker| marker.exists()) { Err(in_child(py)) } else { Ok(()) }
+}
+
+fn with_open<T>(py: Python<'_>, work: impl FnOnce(&mut Open) -> T) -> PyResult<T> {
+    let done = locked(&OPEN).as_mut().map(|open| open.get().map(work));
+    done.ok_or_else(|| invalid(py, "the World is closed".into()))?.ok_or_else(|| in_child(py))
+}
+
+/// The locks that replace those of `url` while a world is open.
+pub(crate) fn locks(py: Python<'_>, url: &str, location: &str) -> PyResult<Option<Locks>> {
+    if locked(&OPEN).is_none() {
+        return Ok(None);
+    }
+    let prefix = py.import("pyleasehold.testing")?.call_method1("_prefix", (url, location))?.extract()?;
+    with_open(py, |open| open.locks(prefix))?.map(Some).map_err(|error| raised(py, &error))
 }
 
 fn world(py: Python<'_>) -> PyResult<testing::World> {
-    open(py)?.map(|(world, _)| world).ok_or_else(|| invalid(py, "the World is closed".into()))
+    with_open(py, |open| open.world.clone())
 }
 
 /// Lets the keeper react to a change.
@@ -56,8 +117,8 @@ impl World {
     #[new]
     fn new() -> Self {
         let world = testing::World::new();
-        let (start, locks) = (world.now(), world.locks());
-        *locked(&OPEN) = Some(Owned::new((world, locks)));
+        let (start, by_prefix) = (world.now(), [(String::new(), (world.clone(), world.locks()))].into());
+        *locked(&OPEN) = Some(Owned::new(Open { world, by_prefix, occupied: BTreeSet::new() }));
         Self { start }
     }
 
@@ -86,14 +147,14 @@ impl World {
     fn occupy(&self, py: Python<'_>, name: &Bound<'_, PyAny>) -> PyResult<bool> {
         let world = world(py)?;
         settle(py, &world);
-        let claim = Claim::new(convert::name(name)?, clock::claim_id(), world.store().guarantees().most_ttl);
-        let answer = block_on(world.store().acquire(&claim)).map_err(|error| raised(py, &error))?;
-        Ok(matches!(answer, Acquired::Granted(_)))
+        let name = convert::name(name)?;
+        with_open(py, |open| open.occupy(name))?.map_err(|error| raised(py, &error))
     }
 
     fn lose(&self, py: Python<'_>, name: &Bound<'_, PyAny>) -> PyResult<bool> {
         let world = world(py)?;
-        let was_held = world.lose(convert::name(name)?.as_bytes());
+        let name = convert::name(name)?;
+        let was_held = with_open(py, |open| open.lose(&name))?;
         settle(py, &world);
         Ok(was_held)
     }
@@ -116,10 +177,12 @@ impl World {
         call.wrap(py, |mut work| async move {
             loop {
                 let step = pin!(async {
+                    // Fixed before the sleep, so that the steps of several waiters overlap instead of adding up.
+                    let target = world.now().plus(if is_fast { FAST_STEP } else { SLOW_STEP });
                     if !is_fast {
                         clock::sleep(SLOW_STEP).await;
                     }
-                    world.advance(if is_fast { FAST_STEP } else { SLOW_STEP }).await;
+                    world.advance(target.since(world.now())).await;
                 });
                 if let Either::Left((result, _)) = select(&mut work, step).await {
                     return result;

@@ -89,6 +89,16 @@ fn holds() {
 }
 
 #[test]
+fn interrupts() {
+    on_redis("interrupts");
+}
+
+#[test]
+fn green() {
+    on_redis("green");
+}
+
+#[test]
 fn grace() {
     on_redis("grace");
 }

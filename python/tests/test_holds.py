@@ -174,3 +174,13 @@ def test_log_records_have_fields(locks, lock_world, caplog):
     records = {record.event: record for record in caplog.records}
     assert (records["lock lost"].lock, records["lock lost"].token) == ("17", held.fencing_token)
     assert records["skipped"].lock == "17"
+
+
+def test_refused_hand_over_keeps_the_lock(locks, name, lock_world):
+    with locks.mutex(name) as held:
+        with pytest.raises(InvalidArgument, match="TTL"):
+            held.hand_over(1e12)
+        with lock_world.unavailable(), pytest.raises(Unavailable):
+            asyncio.run(held.hand_over_async())
+        lock_world.advance(100)
+        assert held.status == "held" and locks.mutex(name).try_acquire() is None

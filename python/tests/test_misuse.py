@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pyleasehold
 import pytest
 from pyleasehold import Busy, InvalidArgument, current
-from support import TIMEOUT, printed, program
+from support import printed, program
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -139,14 +139,10 @@ def test_job_that_calls_itself_skips_its_own_slot(locks, name):
 
 
 def test_work_that_may_be_unfinished_is_warned_of(locks, name):
-    timer = threading.Timer(TIMEOUT, print)
-    timer.daemon = True
-    timer.start()
     managers = contextmanager(generator)(), asynccontextmanager(async_generator)()
-    for result in (map(print, [1]), timer, [Future()], {"rows": generator()}, Query(), *managers):
+    for result in (map(print, [1]), Query(), *managers):
         with pytest.warns(RuntimeWarning, match="without the lock"):
             assert locks.mutex(name)(lambda it: it)(result) is result
-    timer.cancel()
 
 
 def test_finished_work_and_resources_are_returned(locks, name):
@@ -291,3 +287,23 @@ def test_joblib_sends_a_decorated_function_to_its_workers(redis_url, name):
         print(Parallel(2)(delayed(work)(7) for _ in range(3)))
     """
     assert printed(*program(redis_url, name, code)) == ["[True, True, True]"]
+
+
+def test_result_is_not_asked_and_a_doubt_fails_no_job(locks, name, caplog):
+    class RemoteJob(Future):
+        def __getattribute__(self, attribute):
+            pytest.fail(f"{attribute} was read")
+
+    for slot, result in enumerate([RemoteJob(), Future(), [RemoteJob()], map(print, [])]):
+        job = locks.once(name, per=3600, slot=str(slot), retry_failed=True)(lambda it: it)
+        assert [job(result) is result, job(result) is None] == [True, True]
+    assert {run.state for run in locks.history(name).runs} == {"succeeded"}
+    assert "without the lock" in caplog.text
+
+
+def test_template_of_a_set_refuses_several_values(locks, name):
+    transfer = locks.all([name + "{ids}", name])(lambda ids: pytest.fail("it ran"))
+    for ids in ([1, 2], (1, 2), range(2), {1: 2}.keys()):
+        with pytest.raises(TypeError, match="names one lock"):
+            transfer(ids)
+    assert locks.all(["{a}", "{b}"]).format(a=(1, 2), b=(3, 4)).name == "(1, 2)"

@@ -30,9 +30,6 @@ def test_own_hold_is_found_through_wrappers(locks, name):
     with ExitStack() as stack, pytest.raises(Deadlock):
         stack.enter_context(lock)
         stack.enter_context(lock)
-    for _ in holding(lock):
-        with pytest.raises(Deadlock):
-            lock.acquire()
     with lock.acquire(), pytest.raises(Deadlock):
         locks.all([name + "-other", name]).acquire()
     with lock, pytest.raises(Deadlock):
@@ -60,9 +57,6 @@ def test_task_gets_deadlock_for_its_own_lock_and_for_blocking_its_holder(locks, 
         lock.acquire()
 
     async def main():
-        async for _ in rows():
-            with pytest.raises(Deadlock):
-                await lock.acquire_async()
         for outer in (lock, asynccontextmanager(rows)()):
             async with outer:
                 with pytest.raises(Deadlock, match="enclosing"):
@@ -214,3 +208,47 @@ def test_acquire_inside_a_reentrant_lock_is_told_to_use_with(locks, name):
     lock = locks.mutex(name, max_hold=TIMEOUT, reentrant=True)
     with lock, pytest.raises(Deadlock, match=r"not acquire\(\)"):
         lock.acquire()
+
+
+def test_lock_of_an_abandoned_async_generator_is_waited_for(locks, name):
+    lock = locks.mutex(name, max_hold=TIMEOUT)
+
+    async def tokens():
+        async with lock as held:
+            yield held.fencing_token
+
+    async def main():
+        async for token in tokens():
+            break
+        async with lock as held:
+            assert held.fencing_token > token
+
+    asyncio.run(main())
+
+
+def test_loop_over_a_generator_waits_for_its_lock_with_a_warning(locks, name, lock_world, caplog):
+    def lose_after_the_warning():
+        eventually(lambda: lock_world.advance(1) or "still waiting" in caplog.text)
+        lock_world.lose(name)
+
+    lock = locks.mutex(name, reentrant=True)
+    with ThreadPoolExecutor(1) as pool, pytest.raises(LockLost):
+        for outer in holding(lock):
+            pool.submit(lose_after_the_warning)
+            with lock as inner:
+                assert inner.fencing_token > outer.fencing_token
+
+
+def test_wrapper_is_reentered_by_its_statement_but_not_by_a_worker(locks, name):
+    lock = locks.mutex(name, wait=0, reentrant=True)
+    with contextmanager(holding)(lock) as outer:
+        assert lock(current)().fencing_token == outer.fencing_token
+
+    def worker(first, second):
+        first()
+        second()
+
+    manager = contextmanager(holding)(lock)
+    with pytest.raises(Busy):
+        worker(manager.__enter__, lock(current))
+    manager.__exit__(None, None, None)

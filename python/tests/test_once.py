@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 import functools
+import json
 import pickle
 import signal
 import socket
@@ -197,3 +198,17 @@ def test_recorded_job_has_a_history(locks, name):
         assert not locks.history(name).succeeded_within(3600)
     history = asyncio.run(locks.history_async(name))
     assert history.succeeded_within(3600) and history.last_success.fencing_token == held.fencing_token
+
+
+def test_history_and_holders_can_be_pickled_and_turned_into_json(locks, name):
+    with locks.recorded(name, label="nightly") as held:
+        reports = locks.mutex(name).holders()
+    reports.append(locks.history(name))
+    holder, history = pickle.loads(pickle.dumps(reports))
+    assert (
+        holder.label == "nightly"
+        and history.succeeded_within(3600)
+        and history.last_success in {*history.runs}
+    )
+    holder, history = json.loads(json.dumps(reports))
+    assert holder["fencing_token"] == history["runs"][0]["fencing_token"] == held.fencing_token

@@ -242,3 +242,53 @@ def test_no_page_installs_a_package_by_name():
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
     targets = [found for page in pages for found in re.findall(r"pip install\s+(\S+)", page.read_text())]
     assert targets and all(target.startswith(("./", '"git+')) for target in targets), targets
+
+
+@pytest.mark.parametrize("callback", ["credentials", "handler"])
+def test_callback_that_still_runs_does_not_abort_the_exit(redis_url, name, callback):
+    code = f"""
+        import asyncio, logging, threading, time
+        began = threading.Event()
+        def poll(_):
+            began.set()
+            while True: time.sleep(0.001)
+        class Slow:
+            def __del__(self, sleep=time.sleep): sleep(0.2)  # lets it wake during finalization
+        sys.modules["slow"] = Slow()
+        logging.getLogger("pyleasehold").addFilter(poll)
+        async def main():
+            store = pyleasehold.connect({redis_url!r}, credentials=poll) if {callback == "credentials"} else locks
+            task = asyncio.create_task(store.mutex(name, max_hold=1).acquire_async())
+            await asyncio.to_thread(began.wait)
+        asyncio.run(main())
+    """
+    assert printed(*program(redis_url, name, code)) == []
+
+
+def test_fork_without_hooks_names_the_option_of_uwsgi(tmp_path, name):
+    code = """
+        import ctypes
+        locks.mutex(name).acquire().release()
+        if not ctypes.PyDLL(None).fork():
+            try: locks.mutex(name).acquire()
+            except pyleasehold.Rejected as error: print(error)
+            os._exit(0)
+        os.wait()
+    """
+    [error] = printed(*program(f"sqlite:{tmp_path}/locks.db", name, code))
+    assert "--lazy-apps" in error and "::" not in error
+
+
+def test_cancelled_work_is_warned_of_once_unless_a_leader_resigns(name):
+    code = """
+        import asyncio
+        async def work():
+            asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+        async def main():
+            for lock in [locks.election("leader"), *(locks.mutex(f"order:{it}") for it in range(50))]:
+                await asyncio.wait([asyncio.create_task(lock(work)())])
+        asyncio.run(main())
+    """
+    [warning] = run(*program("memory:", name, code)).stderr.splitlines()
+    assert "work under the lock order:0 was cancelled" in warning

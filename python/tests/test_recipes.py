@@ -277,3 +277,60 @@ def test_django_lock_is_held_until_the_transaction_ends(redis_url, name):
         "failed 0 1",
         "lost 0 1",
     ]
+
+
+def test_celery_task_of_a_killed_worker_is_not_skipped_when_it_comes_again(start, server, redis_url, name):
+    worker = f"""
+        import os, redis, tasks
+        from celery.signals import task_retry, task_success
+        server = redis.Redis.from_url({redis_url!r})
+        def synchronize(account_id, fencing_token):
+            if server.incr("{name}-attempts") == 1:
+                server.persist("{name}:sync:7")
+                os.kill(os.getpid(), 9)
+        @task_retry.connect
+        def expire(**_):
+            server.delete("{name}:sync:7")
+        @task_success.connect
+        def report(result, **_):
+            server.rpush("{name}-results", str(result))
+        tasks.synchronize = synchronize
+        tasks.app.conf.update(broker_url={redis_url!r}, task_default_queue={name!r}, worker_lost_wait=0.1)
+        tasks.app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
+        tasks.sync_account.delay(7)
+        tasks.app.worker_main("worker --concurrency=1 --without-mingle --without-gossip --without-heartbeat".split())
+    """
+    start(sys.executable, "-c", textwrap.dedent(worker), stdout=subprocess.DEVNULL)
+    assert eventually(lambda: server.lpop(f"{name}-results")) == b"done"
+
+
+def test_django_work_keeps_its_lock_when_the_client_hangs_up(start, redis_url, name):
+    code = """
+        import asyncio, async_view, django.conf, uvicorn
+        django.conf.settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="x")
+        from django.core.asgi import get_asgi_application
+        from django.urls import path
+        async def view(request):
+            task = asyncio.create_task(async_view.charge(request, 7))
+            try: return await asyncio.shield(task)
+            except asyncio.CancelledError:
+                task.cancel()
+                print("cancelled")
+                raise
+        urlpatterns = [path("", view)]
+        async_view.book = lambda *_: (print("began"), input(), print("ended"))
+        uvicorn.run(get_asgi_application(), fd=int(sys.argv[1]), log_level="error")
+    """
+    with listening() as listener:
+        web = start(*program(redis_url, name, code), str(listener.fileno()), pass_fds=[listener.fileno()])
+        client = http.client.HTTPConnection(*listener.getsockname(), timeout=TIMEOUT)
+    with closing(client):
+        client.request("GET", "/")
+        assert line(web) == "began"
+    assert line(web) == "cancelled"
+    with closing(client):
+        client.request("GET", "/")
+        eventually(lambda: waiters(os.environ["LEASEHOLD_STORE"], "account:7"))
+        web.stdin.write(b"\n\n")
+        assert [line(web) for _ in range(3)] == ["ended", "began", "ended"]
+        assert client.getresponse().status == 200

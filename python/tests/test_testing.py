@@ -1,13 +1,15 @@
 """`pyleasehold.testing`, as an application's tests use it. No server runs."""
 
 import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pyleasehold
 import pytest
 from pyleasehold import Busy, Deadlock, LockLost, Unavailable
 from pyleasehold.testing import World
-from support import TIMEOUT, printed, program
+from support import TIMEOUT, line, printed, program
 
 locks = pyleasehold.connect("redis+unix:///no/such/socket")
 report = locks.mutex("report", wait=600)
@@ -127,3 +129,43 @@ def test_busy_job_skips_a_templated_slot(lock_world):
     with lock_world.busy("events"):
         assert handle(1) is None
     assert handle(1) == 1
+
+
+def test_many_waiters_do_not_speed_up_the_clock(lock_world):
+    def wait(number):
+        time.sleep(number / 400)  # spreads their steps
+        with pytest.raises(Busy):
+            locks.mutex("report", wait=1).acquire()
+
+    began = time.monotonic()
+    with report, ThreadPoolExecutor(20) as pool:
+        list(pool.map(wait, range(20)))
+    assert (lock_world.now - START).total_seconds() <= time.monotonic() - began
+
+
+@pytest.mark.parametrize("url", ["redis+unix:///no/such/socket?prefix=", "etcd://127.0.0.1:1/"])
+def test_prefixes_are_separate_and_share_the_faults(lock_world, url):
+    shop, same, blog = (pyleasehold.connect(url + it).mutex("report", wait=0) for it in ("a", "a", "b"))
+    with lock_world.busy("report"):
+        assert shop.try_acquire() is None
+    with pytest.raises(LockLost), shop as first, blog as second:
+        assert same.try_acquire() is None
+        lock_world.lose("report")
+    with pytest.raises(LockLost), shop as first, blog as second, lock_world.unavailable():
+        lock_world.advance(30)
+        assert (first.status, second.status) == ("lost", "lost")
+
+
+def test_spawned_child_refuses_the_real_store_while_the_world_lasts(start, tmp_path):
+    code = """
+        import pyleasehold.testing
+        for _ in sys.stdin:
+            try: locks.mutex(name)(print)("locked")
+            except pyleasehold.Unsupported: print("refused")
+    """
+    child = start(*program(f"sqlite:{tmp_path}/locks.db", "x", code))
+    with World():
+        child.stdin.write(b"\n")
+        assert line(child) == "refused" and not list(tmp_path.iterdir())
+    child.stdin.write(b"\n")
+    assert line(child) == "locked"

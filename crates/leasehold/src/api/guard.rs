@@ -234,6 +234,12 @@ impl Guard {
         }
     }
 
+    /// The TTL of each renewal. For the Python package.
+    #[doc(hidden)]
+    pub fn lease_ttl(&self) -> Duration {
+        self.held_lock().state().lease.ttl()
+    }
+
     /// Reads the lock's remaining TTL from the store. Zero if this claim no longer holds it.
     ///
     /// # Errors

@@ -1,0 +1,84 @@
+"""What the store reports. The extension module fills these in."""
+
+from __future__ import annotations
+
+from . import _native
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from datetime import timedelta
+    from typing import Literal
+
+
+class _Report(dict[str, object]):
+    """A dict, so that `json` and `pickle` take it as it is. Its keys are also attributes."""
+
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        cls.__module__ = "pyleasehold"
+        for key in cls.__annotations__:
+            setattr(cls, key, property(lambda self, key=key: self[key]))  # type: ignore[misc]
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return hash(self.get("fencing_token"))
+
+
+class Holder(_Report):
+    """A holder of a lock. For another library's lock, only `mode` and `remaining` are known."""
+
+    host: str | None
+    pid: int | None
+    label: str | None
+    owner: str | None
+    fencing_token: int | None
+    mode: Literal["exclusive", "shared", "permit"]
+    remaining: float | None
+    """The seconds until its lease expires, unless it is renewed."""
+    since: float | None
+    """The Unix time of its grant, if the store has a clock."""
+    description: str
+
+    def __str__(self) -> str:
+        return self.description
+
+    def __repr__(self) -> str:
+        return f"<Holder {self}>"
+
+
+class Run(_Report):
+    """One run of a job."""
+
+    state: Literal["running", "succeeded", "failed", "interrupted", "lost", "vanished"]
+    started: float
+    """As Unix time."""
+    duration: float | None
+    """The seconds that it took or has been running, unless it vanished."""
+    code: int | None
+    """Its exit code, if it has one; 1 for an exception."""
+    host: str
+    pid: int
+    fencing_token: int
+
+    def __repr__(self) -> str:
+        return f'<Run {self.state} on "{repr(self.host)[1:-1]}", token {self.fencing_token}>'
+
+
+class History(_Report):
+    """The last runs of a job, on any host."""
+
+    runs: list[Run]
+    """The last 20, newest first."""
+    last_success: Run | None
+    """Even if more than 20 have failed since."""
+    read_at: float
+    """As Unix time, by the store's clock where it has one."""
+
+    def succeeded_within(self, span: float | timedelta) -> bool:
+        """Whether the last success had ended at most this long ago when the history was read."""
+        limit, run = _native.seconds(span, "span"), self.last_success
+        # A run on a clock that was far ahead must not count until that time comes.
+        return run is not None and abs(self.read_at - run.started - (run.duration or 0)) <= limit
+
+    def __repr__(self) -> str:
+        return f"<History of {len(self.runs)} runs>"

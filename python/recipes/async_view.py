@@ -1,0 +1,31 @@
+"""An async Django view whose work keeps its lock when the client hangs up.
+
+Django then cancels the view, but nothing can stop the thread of `sync_to_async`. A lock on the view would pass to the
+client's retry while that thread still works. So the lock goes on the function that the thread runs.
+"""
+
+import os
+
+import pyleasehold
+from asgiref.sync import sync_to_async
+from django.http import HttpRequest, HttpResponse
+
+locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
+
+
+def book(account_id: int, held: pyleasehold.Held) -> None:
+    """Your work. A retry runs it again afterwards, so check whether it is done."""
+
+
+@sync_to_async
+@locks.mutex("account:{account_id}", wait=30)
+def book_alone(account_id: int) -> None:
+    book(account_id, pyleasehold.current())
+
+
+async def charge(request: HttpRequest, account_id: int) -> HttpResponse:
+    try:
+        await book_alone(account_id)
+    except pyleasehold.Busy:
+        return HttpResponse("the account is busy", status=409)
+    return HttpResponse("charged")

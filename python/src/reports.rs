@@ -1,0 +1,53 @@
+//! What the store reports, as the classes of `pyleasehold._reports`.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use leasehold::{FencingToken, Mode, admin, once};
+use pyo3::prelude::*;
+
+fn empty<'py>(py: Python<'py>, class: &str) -> PyResult<Bound<'py, PyAny>> {
+    py.import("pyleasehold._reports")?.call_method0(class)
+}
+
+fn unix(time: SystemTime) -> f64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}
+
+pub(crate) fn history(py: Python<'_>, history: &once::History) -> PyResult<Py<PyAny>> {
+    let fields = empty(py, "History")?;
+    fields.set_item("runs", history.runs().iter().map(|it| run(py, it)).collect::<PyResult<Vec<_>>>()?)?;
+    fields.set_item("last_success", history.last_success().map(|it| run(py, it)).transpose()?)?;
+    fields.set_item("read_at", unix(history.read_at()))?;
+    Ok(fields.unbind())
+}
+
+fn run(py: Python<'_>, run: &once::Entry) -> PyResult<Py<PyAny>> {
+    let fields = empty(py, "Run")?;
+    fields.set_item("state", run.state.as_str())?;
+    fields.set_item("started", unix(run.started))?;
+    fields.set_item("duration", run.duration.map(|span| span.as_secs_f64()))?;
+    fields.set_item("code", run.code)?;
+    fields.set_item("host", run.host.as_str())?;
+    fields.set_item("pid", run.pid)?;
+    fields.set_item("fencing_token", run.token.get())?;
+    Ok(fields.unbind())
+}
+
+pub(crate) fn holder(py: Python<'_>, holder: &admin::Holder) -> PyResult<Py<PyAny>> {
+    let (fields, record) = (empty(py, "Holder")?, holder.record.as_ref());
+    let mode = match holder.mode {
+        Mode::Exclusive => "exclusive",
+        Mode::Shared => "shared",
+        _ => "permit",
+    };
+    fields.set_item("host", record.map(|it| &*it.host))?;
+    fields.set_item("pid", record.map(|it| it.pid))?;
+    fields.set_item("label", record.and_then(|it| it.label.as_deref()))?;
+    fields.set_item("owner", record.and_then(|it| it.owner.as_deref()))?;
+    fields.set_item("fencing_token", holder.token.map(FencingToken::get))?;
+    fields.set_item("mode", mode)?;
+    fields.set_item("remaining", holder.remaining.map(|left| left.as_secs_f64()))?;
+    fields.set_item("since", holder.since_unix_micros.map(|it| Duration::from_micros(it).as_secs_f64()))?;
+    fields.set_item("description", holder.to_string())?;
+    Ok(fields.unbind())
+}
