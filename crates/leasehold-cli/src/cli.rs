@@ -85,8 +85,8 @@ Examples:
 pub(crate) enum Command {
     /// Runs a command while holding a lock
     Run(Box<RunArgs>),
-    /// Holds a lock until it is signalled or another process exits
-    Hold(HoldArgs),
+    /// Holds a lock until it is signalled, another process exits or its input closes
+    Hold(Box<HoldArgs>),
     /// Acquires a lock, leaves it held, and prints a handle for renewing and releasing it
     Acquire(AcquireArgs),
     /// Extends locks that were taken by `acquire`

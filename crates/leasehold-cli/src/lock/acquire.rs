@@ -68,6 +68,9 @@ pub(crate) async fn acquire_locks(
 ) -> Result<(Signals, Locks, GuardSet), ExitStatus> {
     let mut signals = Signals::listen(front)
         .map_err(|error| reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE))?;
+    if lock.ignores_signals {
+        signals.ignore();
+    }
     match unless_terminated(&mut signals, connect_and_lock(store, lock, reporter)).await? {
         Ok((locks, Some(guard))) => Ok((signals, locks, guard)),
         Ok((_, None)) => Err(lock.busy_code.into()),

@@ -139,6 +139,7 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// The validated form of [`LockArgs`].
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct LockRequest {
     /// Without duplicates, in the order given.
     pub(crate) names: Vec<Name>,
@@ -156,6 +157,8 @@ pub(crate) struct LockRequest {
     pub(crate) note_retention: Duration,
     /// Whether each permit comes with a [number](super::numbers).
     pub(crate) is_numbered: bool,
+    /// Whether signals are meant for the caller, as with `hold --stdin`.
+    pub(crate) ignores_signals: bool,
     /// The runs that wait for this process.
     pub(crate) enclosing: Enclosing,
     /// What the record says about this process, as far as it has room.
@@ -212,6 +215,7 @@ impl LockRequest {
             ttl: args.ttl,
             note_retention: Duration::ZERO,
             is_numbered: false,
+            ignores_signals: false,
             enclosing,
             owner,
         })

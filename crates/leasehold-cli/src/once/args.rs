@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use leasehold::once::{DAY, Schedule};
 
+use crate::lock::request::{LockRequest, MAX_TTL};
 use crate::parse;
 
 #[derive(Args, Debug)]
@@ -55,8 +56,35 @@ pub(crate) struct Period {
 }
 
 impl OnceArgs {
-    /// The error is a usage message.
-    pub(crate) fn schedule(&self, per: Duration) -> Result<Schedule, String> {
+    /// Checks that `lock` can be the job's, adds what the job needs, and returns its schedule. The error is a usage
+    /// message.
+    pub(crate) fn apply(&self, lock: &mut LockRequest) -> Result<Option<Schedule>, String> {
+        if self.record && (!lock.mode.is_exclusive() || lock.names.len() > 1) {
+            return Err("--record takes exactly one lock, without --shared or --permits".into());
+        }
+        let Some(per) = self.once_per.map(|per| per.length) else { return Ok(None) };
+        if !lock.mode.is_exclusive() {
+            return Err(
+                "--once-per needs an exclusive lock: with --shared or --permits, several runs could start \
+                    at once"
+                    .into(),
+            );
+        }
+        if lock.names.len() > 1 {
+            return Err("--once-per takes exactly one lock".into());
+        }
+        if per > MAX_TTL {
+            return Err("--once-per is more than 366 days".into());
+        }
+        if self.once_per.is_some_and(|per| per.is_ambiguous) {
+            lock.warnings.push("warning: M in --once-per means months; write 5min or 5months".into());
+        }
+        let schedule = self.schedule(per)?;
+        lock.note_retention = schedule.length();
+        Ok(Some(schedule))
+    }
+
+    fn schedule(&self, per: Duration) -> Result<Schedule, String> {
         let mut schedule = Schedule::every(per).map_err(|error| format!("--once-per: {error}"))?;
         if let Some(zone) = &self.time_zone {
             schedule = schedule.time_zone(zone).map_err(|error| format!("--time-zone: {error}"))?;

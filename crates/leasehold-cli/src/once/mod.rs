@@ -1,7 +1,8 @@
-//! `leasehold run --once-per`: its flags, and what it says about a schedule and an earlier run.
+//! `--once-per` of `run` and `hold`: its flags, its records, and what it says about a schedule and an earlier run.
 
 pub(crate) mod args;
 pub(crate) mod history;
+pub(crate) mod recording;
 
 use std::ops::Range;
 use std::time::UNIX_EPOCH;

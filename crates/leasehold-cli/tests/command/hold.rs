@@ -1,11 +1,12 @@
-//! `hold`: until a signal, the end of another process, or the loss of the lock.
+//! `hold`: until a signal, the end of another process or of its input, or the loss of the lock.
 
-use std::process::{Child, Command};
+use std::io::Write as _;
+use std::process::{Child, Command, Stdio};
 
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 
-use crate::common::{TestEnv, expect_line, text};
+use crate::common::{Running, TestEnv, expect_line, send, text};
 
 fn sleeper() -> Child {
     Command::new("sleep").arg("1000").spawn().unwrap()
@@ -100,4 +101,66 @@ fn killed_hold_frees_the_lock() {
     holding.finish();
     let next = env.hold(&["x", "-w", "20s"]);
     assert_eq!(next.terminate().0, Some(0));
+}
+
+fn close_with(mut holding: Running, written: &str) -> Running {
+    holding.child.stdin.take().unwrap().write_all(written.as_bytes()).unwrap();
+    holding
+}
+
+#[test]
+fn with_stdin_signals_end_neither_a_hold_nor_a_wait() {
+    let env = TestEnv::new();
+    let arguments = ["hold", "x", "--stdin", "--ttl", "10s"];
+    let holding = env.launch_with_stdin(arguments);
+    let waiting = env.leasehold(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    env.await_waiters(1);
+    for signal in [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR2, Signal::TSTP] {
+        holding.signal(signal);
+        send(waiting.id().cast_signed(), signal);
+    }
+    env.await_renewals(1);
+    assert_eq!(env.show()["holder"]["pid"], holding.pid());
+    close_with(holding, &"more than a pipe takes".repeat(10_000)).exits(0);
+    let next = Running::of(waiting);
+    env.remove_lock();
+    let (code, printed, _) = next.finish();
+    assert_eq!((code, &*printed), (Some(123), "lost\n"));
+}
+
+#[test]
+fn job_counts_only_with_an_exit_code_and_shares_its_record_with_run() {
+    let env = TestEnv::new();
+    let job =
+        ["hold", "x", "--stdin", "--once-per", "1day", "--slot", "a", "--retry-failed", "--metrics-file=m"];
+    for written in ["", "256", "0\n1\n", "done", &format!("0{:100}", 1)] {
+        let errors = close_with(env.launch_with_stdin(job), written).exits(125);
+        assert!(errors.contains("counts as a crash"), "{errors}");
+    }
+    for arguments in [&job[..], &["hold", "x", "--stdin", "--record"]] {
+        let losing = env.launch_with_stdin(arguments);
+        losing.child.stdin.as_ref().unwrap().write_all(b"0").unwrap();
+        env.remove_lock();
+        close_with(losing, "").exits(123);
+    }
+    close_with(env.launch_with_stdin(job), "3\r\n").exits(3);
+    env.exits(3, ["run", "x", "--once-per", "1day", "--slot", "a", "--", "true"]);
+    close_with(env.launch_with_stdin(job), "0").exits(0);
+    assert!(env.await_file("m").contains("leasehold_last_success_timestamp_seconds{"));
+
+    let (input, _open) = std::io::pipe().unwrap();
+    let skipped = env.leasehold(job).stdin(input).output().unwrap();
+    assert_eq!((skipped.status.code(), text(&skipped.stdout)), (Some(0), ""));
+    let history = env.exits(0, ["once", "history", "x"]);
+    let counts =
+        ["succeeded", "failed", "lost", "interrupted"].map(|it| text(&history.stdout).matches(it).count());
+    assert_eq!(counts, [1, 1, 2, 5], "{history:?}");
+}
+
+#[test]
+fn flags_that_contradict_stdin_are_refused() {
+    for flags in ["--record", "--once-per 1h", "--stdin --parent 1", "--stdin --on-ask release"] {
+        let refused = TestEnv::new().exits(64, ["hold", "x"].into_iter().chain(flags.split(' ')));
+        assert!(text(&refused.stderr).contains("--stdin"), "{refused:?}");
+    }
 }

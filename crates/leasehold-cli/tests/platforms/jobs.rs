@@ -1,5 +1,6 @@
 //! `run` and `hold`: a job and its descendants are dead before the lock passes on.
 
+use std::io::{Read as _, Write as _};
 use std::process::Stdio;
 
 use crate::actor::is_alive;
@@ -152,4 +153,19 @@ fn hold_lasts_until_its_parent_exits() {
     drop(parent);
     holder.exits(0);
     machine.exits(0, &["run", "-n", "x", "-c", "exit 0"]);
+}
+
+#[test]
+fn closing_the_input_cancels_a_wait_and_ends_a_hold() {
+    let machine = Machine::native();
+    let mut hold = machine.command(&["hold", "x", "--stdin", "--record"]);
+    let mut holding = Running::start(hold.stdin(Stdio::piped()).stdout(Stdio::piped()));
+    holding.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let mut waiting = Running::start(&mut hold);
+    eventually("the second waits", || machine.show()["waiters"] == 1);
+    drop(waiting.0.stdin.take());
+    waiting.exits(125);
+    holding.0.stdin.take().unwrap().write_all(b"7\n").unwrap();
+    holding.exits(7);
+    assert_eq!(machine.show()["held"], false);
 }

@@ -79,6 +79,11 @@ impl Signals {
         Ok(Self { front, ..Self::subscribe(&wanted)? })
     }
 
+    /// Reports no more signals. Their handlers stay installed, so they have no effect.
+    pub(crate) fn ignore(&mut self) {
+        self.streams.clear();
+    }
+
     /// Listens for what a full-screen program must handle: termination and resumption.
     pub(crate) fn for_screen() -> io::Result<Self> {
         use nix::sys::signal::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM};

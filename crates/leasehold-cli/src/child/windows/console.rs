@@ -38,7 +38,10 @@ pub(crate) fn is_termination(_: i32) -> bool {
 
 /// Listens for console events. While it exists, ^C does not end this process.
 #[derive(Debug)]
-pub(crate) struct Signals(CtrlC, CtrlBreak, CtrlClose);
+pub(crate) struct Signals {
+    events: (CtrlC, CtrlBreak, CtrlClose),
+    is_ignoring: bool,
+}
 
 impl Signals {
     pub(crate) fn listen(_front: Option<Descriptor>) -> io::Result<Self> {
@@ -46,7 +49,12 @@ impl Signals {
     }
 
     pub(crate) fn for_screen() -> io::Result<Self> {
-        Ok(Self(ctrl_c()?, ctrl_break()?, ctrl_close()?))
+        Ok(Self { events: (ctrl_c()?, ctrl_break()?, ctrl_close()?), is_ignoring: false })
+    }
+
+    /// Reports no more events.
+    pub(crate) fn ignore(&mut self) {
+        self.is_ignoring = true;
     }
 
     #[expect(clippy::unused_self, reason = "the signature that Unix needs")]
@@ -56,10 +64,13 @@ impl Signals {
 
     /// Waits for the next event, which every process of the console gets. Cancel safe.
     pub(crate) async fn next(&mut self) -> SignalEvent {
+        if self.is_ignoring {
+            return std::future::pending().await;
+        }
         let number = tokio::select! {
-            _ = self.0.recv() => INT.into(),
-            _ = self.1.recv() => INT.into(),
-            _ = self.2.recv() => OnLost::TERM,
+            _ = self.events.0.recv() => INT.into(),
+            _ = self.events.1.recv() => INT.into(),
+            _ = self.events.2.recv() => OnLost::TERM,
         };
         SignalEvent::Signal(number, true)
     }

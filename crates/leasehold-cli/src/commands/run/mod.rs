@@ -4,7 +4,6 @@ pub(crate) mod args;
 mod explain;
 mod help;
 mod plan;
-mod recording;
 mod runner;
 
 use std::ffi::OsString;

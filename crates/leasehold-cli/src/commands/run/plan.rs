@@ -9,8 +9,7 @@ use super::args::RunArgs;
 use crate::child::{self, OnLost, StopPolicy};
 use crate::lock::numbers;
 use crate::lock::process_info::ProcessInfo;
-use crate::lock::request::{LockRequest, MAX_TTL};
-use crate::once::args::OnceArgs;
+use crate::lock::request::LockRequest;
 
 /// The flags of `run`, and the values derived from them.
 #[derive(Debug)]
@@ -47,11 +46,7 @@ impl RunPlan {
             numbers::check(&lock)?;
             lock.is_numbered = true;
         }
-        let once = once(&args.once, &lock)?;
-        if args.once.once_per.is_some_and(|per| per.is_ambiguous) {
-            lock.warnings.push("warning: M in --once-per means months; write 5min or 5months".into());
-        }
-        lock.note_retention = once.as_ref().map_or(Duration::ZERO, Schedule::length);
+        let once = args.once.apply(&mut lock)?;
         let policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;
         let command = match &args.shell_command {
             Some(text) => child::shell(text),
@@ -59,27 +54,6 @@ impl RunPlan {
         };
         Ok(Self { args, lock, command, policy, once })
     }
-}
-
-fn once(args: &OnceArgs, lock: &LockRequest) -> Result<Option<Schedule>, String> {
-    if args.record && (!lock.mode.is_exclusive() || lock.names.len() > 1) {
-        return Err("--record takes exactly one lock, without --shared or --permits".into());
-    }
-    let Some(per) = args.once_per.map(|per| per.length) else { return Ok(None) };
-    if !lock.mode.is_exclusive() {
-        return Err(
-            "--once-per needs an exclusive lock: with --shared or --permits, several runs could start \
-                    at once"
-                .into(),
-        );
-    }
-    if lock.names.len() > 1 {
-        return Err("--once-per takes exactly one lock".into());
-    }
-    if per > MAX_TTL {
-        return Err("--once-per is more than 366 days".into());
-    }
-    args.schedule(per).map(Some)
 }
 
 #[cfg(test)]

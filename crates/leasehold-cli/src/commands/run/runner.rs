@@ -5,13 +5,12 @@ use std::ffi::OsString;
 use std::pin::{Pin, pin};
 
 use leasehold::clock::{self, Instant};
-use leasehold::once::{PastRun, PendingRun, Recorded, State};
-use leasehold::{ErrorKind, Guard, GuardSet, Locks, Loss, Name, Released};
+use leasehold::once::State;
+use leasehold::{Guard, GuardSet, Locks, Loss, Name, Released};
 use serde_json::json;
 
 use super::args::OnAsk;
 use super::plan::RunPlan;
-use super::recording::{Recording, await_record};
 use crate::child::{
     self, Descriptor, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext,
     SignalEvent, Signals,
@@ -25,7 +24,7 @@ use crate::lock::held::{BreakLookup, Removal, break_lookup, find_removal, reject
 use crate::lock::numbers;
 use crate::lock::release::{Answer, Effort, describe_release, release_locks};
 use crate::lock::reporter::Reporter;
-use crate::once;
+use crate::once::recording::{Recording, retry_check};
 use crate::output::json::{millis, with_mode};
 use crate::output::text;
 use crate::runtime::complete;
@@ -152,7 +151,7 @@ impl<'a> Run<'a> {
             reporter,
             signals,
             locks: locks.clone(),
-            recording: Recording::default(),
+            recording: Recording::new(&plan.args.once, plan.once.clone()),
             terminated: None,
             break_lookup: None,
             leftovers: Vec::new(),
@@ -165,23 +164,19 @@ impl<'a> Run<'a> {
     /// Returns the guard if the command is due. Otherwise it releases the locks, and returns the status.
     async fn begin(&mut self, guard: GuardSet, called: Instant) -> Result<GuardSet, ExitStatus> {
         self.report_acquired(&guard);
-        let lookup = self.recording.begin(self.plan, &self.locks, &guard.guards()[0], called, self.reporter);
+        let lookup = self.recording.begin(&self.locks, &guard.guards()[0], called, self.reporter);
         let error = match unless_terminated(self.signals, Box::pin(lookup)).await {
             Ok(Ok(None)) => return Ok(guard),
-            Ok(Ok(Some(past))) => return Err(self.skip(guard, &past).await),
+            Ok(Ok(Some(code))) => return Err(self.skip(guard, code).await),
             Ok(Err(error)) => error,
             Err(status) => {
                 let _ = guard.unlock().await;
                 return Err(status);
             }
         };
-        let why = format!("cannot check whether the job already ran: {error}");
-        let may_pass = error.is_transient() || error.kind() == ErrorKind::Lost;
-        if !may_pass || self.plan.lock.store_deadline(called).is_none_or(|deadline| clock::now() >= deadline)
-        {
+        if let Err(why) = retry_check(&error, &self.plan.lock, called, self.reporter) {
             return Err(self.give_up(guard, &why).await);
         }
-        self.reporter.progress(&format!("{why}; retrying"));
         self.ending = Ending::Unchecked;
         self.release_all(guard, true).await;
         Err(exit::FAILURE.into())
@@ -384,8 +379,23 @@ impl<'a> Run<'a> {
     async fn finish(&mut self, guard: GuardSet, mut outcome: JobEnd, granted_at: Instant) -> ExitStatus {
         let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.status };
         let own_code = code.code();
-        if let Some(slot) = self.recording.pending.take().filter(|_| outcome.executed && !outcome.lost) {
-            code = self.record(&slot, &guard.guards()[0], code, &mut outcome).await;
+        if outcome.executed && !outcome.lost {
+            let first = &guard.guards()[0];
+            let record = self.recording.record(
+                &self.locks,
+                first,
+                code,
+                self.reporter,
+                self.signals,
+                &mut self.terminated,
+            );
+            if let Some(status) = record.await {
+                code = status;
+            } else {
+                outcome.lost = true;
+                let lookup = find_removal(self.locks.clone(), first.name().clone(), first.fencing_token());
+                self.break_lookup = Some(Box::pin(lookup));
+            }
         }
         self.end_history(outcome.state(self.was_told_to_stop, self.front_is_gone), own_code).await;
         let until = granted_at.plus(self.plan.args.hold_at_least.unwrap_or_default());
@@ -406,8 +416,7 @@ impl<'a> Run<'a> {
         }
         let was_lost = outcome.lost;
         self.release(guard, &mut outcome).await;
-        // A record of `--once-per` has confirmed the lock already.
-        if outcome.lost && !was_lost && !keeps_holding && self.plan.once.is_none() {
+        if outcome.lost && !was_lost && !keeps_holding && !self.recording.confirms_lock() {
             self.end_history(State::Lost, own_code).await;
         }
         // A loss after the command has finished is no reason to repeat it.
@@ -418,7 +427,7 @@ impl<'a> Run<'a> {
     }
 
     async fn end_history(&mut self, state: State, code: u8) {
-        self.recording.end(state, code, self.reporter, self.signals, &mut self.terminated).await;
+        self.recording.end(state, Some(code), self.reporter, self.signals, &mut self.terminated).await;
     }
 
     /// Releases the locks, and reports who broke one that was lost.
@@ -455,11 +464,8 @@ impl<'a> Run<'a> {
         replies
     }
 
-    /// Reports the earlier run, releases the lock, and returns that run's exit code.
-    async fn skip(&mut self, guard: GuardSet, past: &PastRun) -> ExitStatus {
-        if let Some(schedule) = &self.plan.once {
-            self.reporter.already_ran(&past.run, once::message(past, schedule), once::needs_attention(past));
-        }
+    /// Releases the lock, and returns the earlier run's exit code.
+    async fn skip(&mut self, guard: GuardSet, code: u8) -> ExitStatus {
         for (name, reply) in self.release_all(guard, false).await {
             match reply {
                 // A loss is harmless here, because nothing ran.
@@ -467,54 +473,7 @@ impl<'a> Run<'a> {
                 Err(message) => self.reporter.note(&message),
             }
         }
-        past.run.code().into()
-    }
-
-    /// Records the command's result for `--once-per`. Returns the status to exit with.
-    async fn record(
-        &mut self,
-        slot: &PendingRun,
-        guard: &Guard,
-        status: ExitStatus,
-        outcome: &mut JobEnd,
-    ) -> ExitStatus {
-        let code = status.code();
-        let (name, details) = (guard.name(), json!({ "slot": slot.slot(), "code": code }));
-        let attempts = slot.record(guard, code);
-        let written = await_record(guard, attempts, self.reporter, self.signals, &mut self.terminated).await;
-        match written.map_err(|error| error.on_store(&self.locks.location())) {
-            Ok(Recorded::Kept) => self.reporter.event("recorded", details, None),
-            Ok(Recorded::NotAsLatest(error)) => {
-                self.reporter.event("recorded", details, None);
-                self.reporter.note(&format!(
-                    "if the store's clock is set back, the command may run for an earlier period: {error}"
-                ));
-            }
-            Ok(Recorded::NotKept) => {
-                let message = format!(
-                    "the run of {name} for slot \"{}\" was not recorded: it took longer than --once-per",
-                    slot.slot()
-                );
-                self.reporter.event("not-kept", details, Some(message));
-            }
-            Err(error) if error.kind() == ErrorKind::Lost => {
-                self.reporter.note(&format!("the command ran, and may run again: {error}"));
-                outcome.lost = true;
-                let break_lookup = find_removal(self.locks.clone(), name.clone(), guard.fencing_token());
-                self.break_lookup = Some(Box::pin(break_lookup));
-            }
-            Err(error) => {
-                let why = format!(
-                    "the command exited with {code}, but that could not be recorded, so it may run again: \
-                     {error}"
-                );
-                if code == 0 {
-                    return self.reporter.failed(&why, exit::FAILURE);
-                }
-                self.reporter.failed(&why, code);
-            }
-        }
-        status
+        code.into()
     }
 
     fn handle_ask(&self, guardian: &GuardianHandle, request: &ReleaseRequest) {

@@ -1,0 +1,342 @@
+//! `leasehold hold`: holds a lock until a signal arrives, another process exits or its input closes.
+
+mod input;
+
+use clap::{Args, ValueEnum};
+use leasehold::clock::{self, Instant};
+use leasehold::once::State;
+use leasehold::{GuardSet, Locks, Loss, Name, Released};
+use serde_json::json;
+
+use self::input::Input;
+use crate::child::{self, Process, SignalEvent, Signals};
+use crate::exit::{self, ExitStatus, Failure};
+use crate::lock::acquire::{acquire_again, acquire_locks, register};
+use crate::lock::ask_listener::AskListener;
+use crate::lock::held::{Removal, break_lookup, renewal_change};
+use crate::lock::process_info::{Parent, ProcessInfo};
+use crate::lock::release::{Effort, release_locks};
+use crate::lock::reporter::Reporter;
+use crate::lock::request::{LockArgs, LockRequest};
+use crate::once::args::OnceArgs;
+use crate::once::recording::{Recording, retry_check};
+use crate::output::print;
+use crate::telemetry::args::MetricsArgs;
+use crate::telemetry::instrumented;
+
+#[derive(Args, Debug)]
+#[command(after_help = HOLD_HELP)]
+pub(crate) struct HoldArgs {
+    #[command(flatten)]
+    pub(crate) lock: LockArgs,
+
+    /// Also release when this process exits; a shell's own pid is $$
+    #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
+    pub(crate) parent: Option<i32>,
+
+    /// Return once the lock is held, and keep it in the background until the --parent exits
+    #[arg(long, requires = "parent")]
+    pub(crate) detach: bool,
+
+    /// Keep the lock until standard input closes, and ignore signals. Closing it also cancels a wait
+    #[arg(long, conflicts_with_all = ["detach", "parent"])]
+    stdin: bool,
+
+    #[command(flatten)]
+    once: OnceArgs,
+
+    /// How to respond to `leasehold ask`
+    #[arg(long, value_name = "ACTION", default_value = "tell")]
+    pub(crate) on_ask: HoldOnAsk,
+
+    #[command(flatten)]
+    pub(crate) metrics: MetricsArgs,
+
+    /// Write messages to standard error as JSON objects, one per line
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum HoldOnAsk {
+    /// Print the request and keep the lock
+    Tell,
+    /// Print the request and release the lock
+    Release,
+}
+
+const HOLD_HELP: &str = "\
+Prints the name and the fencing token of each lock, separated by a tab. Releases on INT, TERM, HUP or QUIT, \
+or when the parent exits. Unlike `leasehold run`, it stops nothing if the lock is lost.
+
+With --stdin, start the work after the line with the token, and close the input once the work has ended. Any \
+further output, or its end, means that the lock is lost. --once-per and --record need --stdin: write the work's \
+exit code before closing, or the run counts as a crash. A job that already ran prints no token.
+
+Exit codes:
+  with --once-per or --record: the code that was written, or that of the earlier run; 125 after a crash
+  0     the lock was held and released; with --detach: it is held now
+  64    invalid arguments
+  123   the lock was lost
+  124   the lock was not acquired in time (see -E)
+  125   Leasehold failed, or could not release: the lock then expires after its TTL
+
+Examples:
+  leasehold hold deploy --label 'freeze for the release'
+  leasehold hold catalog --shared
+  leasehold hold invoices --stdin --once-per 1day
+  leasehold hold deploy --parent $$ --detach || exit";
+
+/// With `--detach`, `starter` is the foreground process that waits for the grant.
+pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> Result<ExitStatus, Failure> {
+    let mut info = ProcessInfo::this_process("leasehold hold", true);
+    info.parent =
+        args.parent.and_then(child::identity).map(|process| Parent { process, is_detached: args.detach });
+    info.slot.clone_from(&args.once.slot);
+    let mut lock = LockRequest::check(&args.lock, info).map_err(Failure::Flags)?;
+    lock.ignores_signals = args.stdin;
+    let recording = Recording::new(&args.once, args.once.apply(&mut lock).map_err(Failure::Flags)?);
+    if recording.is_recorded() && !args.stdin {
+        return Err(Failure::usage("a job's exit code is read from standard input: add --stdin"));
+    }
+    if args.stdin && args.on_ask == HoldOnAsk::Release {
+        return Err(Failure::usage("with --stdin, only the caller releases: remove --on-ask release"));
+    }
+    if args.detach && lock.busy_code == 0 {
+        return Err(Failure::usage(
+            "with --detach, exit code 0 means that the lock is held: remove --quiet-if-busy and -E 0",
+        ));
+    }
+    // Attach before acquiring, so that a parent that has already exited is detected.
+    let parent = args.parent.map(child::watch_process).transpose().map_err(|error| {
+        let code = if error.kind() == std::io::ErrorKind::WouldBlock { exit::FAILURE } else { exit::USAGE };
+        Failure::Exit(code, format!("--parent {}: {error}", args.parent.unwrap_or_default()))
+    })?;
+    let reporter = Reporter::new(&lock, args.json);
+    reporter.warn_about(&lock);
+    let starter = match starter.map(child::watch_process).transpose() {
+        Ok(starter) => starter,
+        Err(error) => return Ok(reporter.failed(&format!("--detach: {error}"), exit::FAILURE)),
+    };
+    let caller = Caller { parent, starter, input: args.stdin.then(Input::watch).transpose()? };
+    let work = acquire_and_hold(store, &lock, &caller, recording, args.on_ask, &reporter);
+    Ok(instrumented("hold", &args.metrics, &lock.names, &reporter, Box::pin(work)).await)
+}
+
+async fn acquire_and_hold(
+    store: &str,
+    lock: &LockRequest,
+    caller: &Caller,
+    recording: Recording,
+    on_ask: HoldOnAsk,
+    reporter: &Reporter,
+) -> ExitStatus {
+    let begun = async {
+        let called = clock::now();
+        let (signals, locks, guard) = acquire_locks(store, lock, reporter, None).await?;
+        let mut holding = Holding { lock, reporter, caller, locks, signals, recording, on_ask };
+        holding.begin(guard, called).await.map(|guard| (holding, guard))
+    };
+    let (mut holding, guard) = tokio::select! {
+        biased;
+        () = exited(caller.starter.as_ref()) => return exit::FAILURE.into(),
+        why = caller.gone() => {
+            return reporter.failed(&format!("{why} before the lock was free"), exit::FAILURE);
+        }
+        begun = begun => match begun {
+            Ok(begun) => begun,
+            Err(status) => return status,
+        },
+    };
+    // A failed write is no reason to release, except that with --detach it means the starter was
+    // interrupted.
+    let printed = print_tokens(&guard);
+    if caller.starter.is_some() && printed.and_then(|()| child::close_output()).is_err() {
+        holding.release(guard, false).await;
+        return exit::FAILURE.into();
+    }
+    let lost = holding.hold(&guard).await;
+    holding.finish(guard, lost).await
+}
+
+fn print_tokens(guard: &GuardSet) -> std::io::Result<()> {
+    let lines = guard.guards().iter().map(|guard| format!("{}\t{}\n", guard.name(), guard.fencing_token()));
+    print(&lines.collect::<String>())
+}
+
+/// Resolves when the process exits, or never for `None`.
+async fn exited(process: Option<&Process>) {
+    match process {
+        Some(process) => process.exited().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Whom the lock is held for.
+struct Caller {
+    parent: Option<Process>,
+    starter: Option<Process>,
+    input: Option<Input>,
+}
+
+impl Caller {
+    /// Resolves to the reason once the lock is no longer needed. Cancel safe.
+    async fn gone(&self) -> &'static str {
+        if let Some(input) = &self.input {
+            input.closed().await;
+            "standard input closed"
+        } else {
+            exited(self.parent.as_ref()).await;
+            "the parent exited"
+        }
+    }
+}
+
+struct Holding<'a> {
+    lock: &'a LockRequest,
+    reporter: &'a Reporter,
+    caller: &'a Caller,
+    locks: Locks,
+    signals: Signals,
+    recording: Recording,
+    on_ask: HoldOnAsk,
+}
+
+impl Holding<'_> {
+    /// Returns the guard if the work is due. Otherwise it releases the locks, and returns the status.
+    async fn begin(&mut self, mut guard: GuardSet, called: Instant) -> Result<GuardSet, ExitStatus> {
+        let (lock, reporter) = (self.lock, self.reporter);
+        let failed = |why: String| reporter.failed(&why, exit::FAILURE);
+        loop {
+            if let Err(why) = register(&self.locks, &guard, lock.ttl).await {
+                self.release(guard, false).await;
+                return Err(failed(why));
+            }
+            let checked = self.recording.begin(&self.locks, &guard.guards()[0], called, reporter).await;
+            let Some(obstacle) = checked.transpose() else { return Ok(guard) };
+            self.release(guard, obstacle.is_err()).await;
+            match obstacle {
+                Ok(earlier_code) => return Err(earlier_code.into()),
+                Err(error) => retry_check(&error, lock, called, reporter).map_err(failed)?,
+            }
+            guard = acquire_again(&self.locks, lock, reporter, &mut self.signals, Some(called)).await?;
+        }
+    }
+
+    /// Returns whether it ended with a loss.
+    async fn hold(&mut self, guard: &GuardSet) -> bool {
+        let mut asks = AskListener::new(guard, self.lock.ttl, true);
+        let mut is_unsure = false;
+        loop {
+            tokio::select! {
+                (name, why) = guard.lost() => {
+                    if self.caller.input.is_some() {
+                        // First, because the exit can wait for the store.
+                        let _ = print("lost\n");
+                    }
+                    let message = format!("the lock {name} is lost: {why}");
+                    self.reporter.event("lost", json!({ "reason": why.to_string() }), Some(message));
+                    self.report_break(guard, &name, why).await;
+                    break true;
+                }
+                event = self.signals.next() => match event {
+                    SignalEvent::Signal(number, _) if child::is_termination(number) => break false,
+                    SignalEvent::Signal(..) | SignalEvent::FrontGone => {}
+                },
+                _ = self.caller.gone() => break false,
+                () = guard.changed() => {
+                    if let Some(message) = renewal_change(guard, &self.lock.names, &mut is_unsure) {
+                        self.reporter.note(&message);
+                    }
+                }
+                request = asks.next(guard) => {
+                    self.reporter.event("asked", request.details(), Some(request.message()));
+                    if self.on_ask == HoldOnAsk::Release {
+                        break false;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Records a job's run, and releases the locks.
+    async fn finish(&mut self, guard: GuardSet, mut lost: bool) -> ExitStatus {
+        let Some(input) = self.caller.input.as_ref().filter(|_| self.recording.is_recorded()) else {
+            let code = self.release(guard, lost).await;
+            return if lost { exit::LOST } else { code }.into();
+        };
+        let (written, reporter, mut terminated) = (input.exit_code(), self.reporter, None);
+        let (state, status) = match written {
+            _ if lost => (State::Lost, None),
+            Ok(code) => {
+                let (first, signals) = (&guard.guards()[0], &mut self.signals);
+                let record = self.recording.record(
+                    &self.locks,
+                    first,
+                    code.into(),
+                    reporter,
+                    signals,
+                    &mut terminated,
+                );
+                match record.await {
+                    None => (State::Lost, None),
+                    status if code == 0 => (State::Succeeded, status),
+                    status => (State::Failed, status),
+                }
+            }
+            Err(why) => {
+                let why = format!("{why}, so the run counts as a crash");
+                (State::Interrupted, Some(reporter.failed(&why, exit::FAILURE)))
+            }
+        };
+        self.recording.end(state, written.ok(), reporter, &mut self.signals, &mut terminated).await;
+        if state == State::Succeeded {
+            reporter.last_success.set(Some(std::time::UNIX_EPOCH + clock::wall()));
+        }
+        lost = status.is_none();
+        if self.release(guard, lost).await == exit::LOST && !lost {
+            lost = true;
+            if !self.recording.confirms_lock() {
+                self.recording
+                    .end(State::Lost, written.ok(), reporter, &mut self.signals, &mut terminated)
+                    .await;
+            }
+        }
+        status.filter(|_| !lost).unwrap_or(exit::LOST.into())
+    }
+
+    /// Releases the locks. Returns 0 if all were still held and are now released.
+    async fn release(&mut self, guard: GuardSet, lost: bool) -> u8 {
+        let mut code = 0;
+        let effort = if lost { Effort::Brief } else { Effort::Retry(&mut self.signals) };
+        for (name, reply) in release_locks(&self.locks, guard, effort, self.reporter).await.0 {
+            match reply {
+                Ok(Some(Released::Released) | None) => {}
+                Ok(Some(Released::NotHeld | Released::HeldByOther)) => {
+                    if !lost {
+                        self.reporter.note(&format!("the lock {name} was no longer held at release"));
+                    }
+                    code = exit::LOST;
+                }
+                Err(message) => {
+                    code = if code == 0 { exit::FAILURE } else { code };
+                    self.reporter.note(&message);
+                }
+            }
+        }
+        code
+    }
+
+    /// Reports who broke the lock, if it was broken.
+    async fn report_break(&self, guard: &GuardSet, name: &Name, why: Loss) {
+        let Some(lookup) = break_lookup(&self.locks, guard, name, why) else { return };
+        match lookup.await {
+            Some(Removal::Broken(name, note)) => {
+                let message = format!("the lock {name} was broken {}", note.summary());
+                self.reporter.event("broken", note.json(), Some(message));
+            }
+            Some(Removal::Store(message)) => self.reporter.note(&message),
+            None => {}
+        }
+    }
+}
