@@ -38,9 +38,11 @@ class _OwningExit:
     def __get__(self, block: Block | None, _: object = None) -> object:
         if block is None:
             return self._function
-        frame = sys._getframe().f_back
-        entry = _offered.entry = Entry()
-        entry.statement = frame and (id(block), id(frame), frame.f_lineno)
+        frame = sys._getframe(1)
+        entry = Entry()
+        entry.statement = id(block), id(frame), frame.f_lineno
+        entry.watch = entry.siblings = None
+        _offered.entry = entry
         return _native.Exit(self._function, block, entry)
 
 
@@ -67,7 +69,9 @@ class Block:
         entry: Entry | None = _offered.__dict__.pop("entry", None)
         if entry and entry.statement == (id(self), id(frame), frame.f_lineno) and not entry.has_ended:
             return entry
-        return Entry()
+        entry = Entry()
+        entry.statement = entry.watch = entry.siblings = None
+        return entry
 
     def _begin(self, entry: Entry, hold: _native.Hold, frame: FrameType, loop: Bridge | None) -> None:
         """With a `loop`, a loss cancels the running task."""
@@ -93,7 +97,7 @@ class Block:
     def _end(self, hold: _native.Hold, error: BaseException | None) -> None:
         call = hold.release(None)
         try:
-            block(call)
+            block(call, is_prepared=True)
         except BaseException:
             # Otherwise the traceback would keep a release that has not begun, and so the lock.
             call.cancel()

@@ -49,11 +49,12 @@ def decorate(
         filled, held = scope_for(args, kwargs)._for_call(scope, skipping), None
         try:
             with filled as held:
-                token = _held.CURRENT.set(held)
+                outer = _held.CURRENT.get(None)
                 try:
+                    _held.CURRENT.set(held)
                     return _work.finished(function(*args, **kwargs), held, False)
                 finally:
-                    _held.CURRENT.reset(token)
+                    _held.CURRENT.set(outer)
         except skipping as error:
             if held is not None:
                 raise
@@ -64,11 +65,12 @@ def decorate(
         filled, held = scope_for(args, kwargs)._for_call(scope, skipping), None
         try:
             async with filled as held:
-                token = _held.CURRENT.set(held)
+                outer = _held.CURRENT.get(None)
                 try:
+                    _held.CURRENT.set(held)
                     return _work.finished(await function(*args, **kwargs), held, True)
                 finally:
-                    _held.CURRENT.reset(token)
+                    _held.CURRENT.set(outer)
         except skipping as error:
             if held is not None:
                 raise

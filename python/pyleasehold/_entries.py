@@ -73,10 +73,27 @@ def _stack() -> Iterator[FrameType]:
 class Entry(_native.Share):
     """One pass through a `with` statement, which owns it. After a call of `__enter__` by hand, the lock does."""
 
-    # For a statement: the ids of its lock and its frame, and its line.
-    statement: tuple[int, int, int] | None = None
-    watch: Watch | None = None
-    _siblings: dict[ref[Entry], Entry | None] | None = None
+    __slots__ = (
+        "__weakref__",
+        "_ref",
+        "anchor",
+        "hold",
+        "is_direct",
+        "keys",
+        "position",
+        "siblings",
+        "site",
+        "statement",
+        "store",
+        "task",
+        "thread",
+        "watch",
+    )
+
+    # Whoever makes an entry sets these three, because an `__init__` would slow every lock down.
+    statement: tuple[int, int, int] | None  # the ids of its lock and its frame, and its line
+    watch: Watch | None
+    siblings: dict[ref[Entry], Entry | None] | None
 
     def open(
         self,
@@ -97,7 +114,7 @@ class Entry(_native.Share):
         self.site = frame if anchor is frame else site_of(frame)
         if anchor is not frame:
             _INDIRECT.set((*(it for it in _INDIRECT.get() if it()), self._ref))
-        self._siblings = siblings
+        self.siblings = siblings
         siblings[self._ref] = None if self.statement else self
         for key in keys:
             OPEN.setdefault((key, self.thread), []).append(self._ref)
@@ -107,9 +124,9 @@ class Entry(_native.Share):
         if self.watch:
             self.watch.stop(None)
         self.anchor = self.site = self.task = self.watch = None
-        if self._siblings is None:
+        if self.siblings is None:
             return
-        self._siblings.pop(self._ref, None)
+        self.siblings.pop(self._ref, None)
         for key in self.keys:
             place = key, self.thread
             # A fork empties the table.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from ._loop import Bridge
 
-CURRENT: ContextVar[Held] = ContextVar("pyleasehold.current")
+CURRENT: ContextVar[Held | None] = ContextVar("pyleasehold.current")
 
 
 def current() -> Held:

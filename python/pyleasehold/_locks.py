@@ -245,14 +245,14 @@ class _Job(_Decorator):
     def _end(self, hold: _native.Hold, error: BaseException | None) -> None:
         from ._record import record
 
-        record(hold, error).result()
+        record(hold, error)
 
     async def _end_async(self, hold: _native.Hold, error: BaseException | None) -> None:
         import asyncio
 
-        from ._record import record
+        from ._record import record_on_thread
 
-        await asyncio.wrap_future(record(hold, error))
+        await asyncio.wrap_future(record_on_thread(hold, error))
 
 
 class Recorded(_Job):

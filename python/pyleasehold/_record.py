@@ -1,5 +1,7 @@
 """Records how a job that runs once has ended."""
 
+from __future__ import annotations
+
 import inspect
 import signal
 import threading
@@ -8,7 +10,8 @@ from concurrent.futures import Future
 from itertools import pairwise
 from types import FrameType
 
-from . import _native, _process
+from . import _green, _native, _process
+from ._errors import LeaseholdError
 from ._waiting import block
 
 
@@ -35,8 +38,46 @@ def _code(error: BaseException | None) -> int | None:
     return code if isinstance(code, int) and 0 <= code <= 255 else 1
 
 
-def record(hold: _native.Hold, error: BaseException | None) -> Future[None]:
-    """Records the run and releases the lock, on a thread that no cancellation stops and that an exit waits for."""
+def _recording(hold: _native.Hold, error: BaseException | None) -> _native.Call[None]:
+    call = hold.release(_code(error))
+    if _process.world is not None:
+        _process.world._retries(call)
+    return call
+
+
+def record(hold: _native.Hold, error: BaseException | None) -> None:
+    """Records the run and releases the lock. After an interruption, a thread finishes that.
+
+    The main thread begins by itself, because a signal handler that raises can break `Thread.start`.
+    """
+    if _green.relay() or threading.current_thread() is not threading.main_thread():
+        return record_on_thread(hold, error).result()
+    bell = _native.Bell(False)
+    call = _recording(hold, error)
+    try:
+        while call.poll(bell, 0) is None:
+            bell.wait()
+    except LeaseholdError:
+        raise
+    except BaseException:
+        _on_thread(call)
+        raise
+
+
+def record_on_thread(hold: _native.Hold, error: BaseException | None) -> Future[None]:
+    call = _recording(hold, error)
+    try:
+        return _on_thread(call)
+    except BaseException:
+        # Otherwise the traceback could keep a call that has not begun, and so the lock. A green thread
+        # that is killed here has already spawned its successor.
+        if not _green.relay():
+            call.cancel()
+        raise
+
+
+def _on_thread(call: _native.Call[None]) -> Future[None]:
+    """No cancellation stops the thread, and an exit waits for it."""
     result = Future[None]()
     result.set_running_or_notify_cancel()
 
@@ -48,19 +89,9 @@ def record(hold: _native.Hold, error: BaseException | None) -> Future[None]:
         else:
             result.set_result(None)
 
-    thread = threading.Thread(target=finish, name="pyleasehold-record", daemon=False)
-    call = hold.release(_code(error))
     try:
-        if _process.world is not None:
-            _process.world._retries(call)
-        try:
-            thread.start()
-        except RuntimeError:
-            # The interpreter is shutting down, or has too many threads.
-            finish()
-    except BaseException:
-        if thread.ident is None:
-            # Otherwise the traceback would keep the lock.
-            call.cancel()
-        raise
+        threading.Thread(target=finish, name="pyleasehold-record", daemon=False).start()
+    except RuntimeError:
+        # The interpreter is shutting down, or has too many threads.
+        finish()
     return result

@@ -15,9 +15,10 @@ if TYPE_CHECKING:
     _T = TypeVar("_T")
 
 
-def block(call: _native.Call[_T]) -> _T:
+def block(call: _native.Call[_T], is_prepared: bool = False) -> _T:
     """Blocks this thread, or under gevent and eventlet only this greenlet."""
-    _process.prepare()
+    if not is_prepared:
+        _process.prepare()
     if "greenlet" in sys.modules and (relay := _green.relay()):
         return relay.wait(call)
     return call.wait()

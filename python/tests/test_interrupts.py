@@ -77,6 +77,8 @@ def interrupt_often(lock: Lock, work: Callable[[], object], times: int) -> None:
             times -= error.__traceback__.tb_next is not None
             # While the traceback lives, as it does in an error tracker. Only a release frees the lock in time.
             lock.acquire().release()
+    with pytest.raises(LookupError):
+        pyleasehold.current()
 
 
 @pytest.mark.parametrize("store", ["memory:", pytest.param(None, marks=pytest.mark.long, id="redis")])

@@ -258,7 +258,8 @@ def test_callback_that_still_runs_does_not_abort_the_exit(redis_url, name, callb
         logging.getLogger("pyleasehold").addFilter(poll)
         async def main():
             store = pyleasehold.connect({redis_url!r}, credentials=poll) if {callback == "credentials"} else locks
-            task = asyncio.create_task(store.mutex(name, max_hold=1).acquire_async())
+            global kept
+            kept = asyncio.create_task(store.mutex(name, max_hold=1).acquire_async())
             await asyncio.to_thread(began.wait)
         asyncio.run(main())
     """
