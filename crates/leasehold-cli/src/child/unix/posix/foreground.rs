@@ -19,6 +19,7 @@ use rustix::process::{
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
+use super::witness::Witness;
 use crate::child::policy::StopPolicy;
 use crate::exit::ExitStatus;
 
@@ -48,6 +49,7 @@ pub(super) struct Foreground {
     runner: Pid,
     command: Pid,
     loan: Loan,
+    witness: Option<Witness>,
     /// Whether the guardian has sent a signal that may end the command.
     is_terminated: bool,
     /// The signal of ^C or ^\, if the command has died of one that the guardian did not send.
@@ -58,11 +60,21 @@ impl Foreground {
     /// `None` without a controlling terminal.
     pub(super) fn new(command: Pid) -> Option<Self> {
         let (terminal, runner) = (File::open("/dev/tty").ok()?, getpgid(getppid()).ok()?);
-        Some(Self { terminal, runner, command, loan: Loan::Unused, is_terminated: false, interrupt: None })
+        Some(Self {
+            terminal,
+            runner,
+            command,
+            loan: Loan::Unused,
+            witness: None,
+            is_terminated: false,
+            interrupt: None,
+        })
     }
 
     /// Standard output and error must still be the user's.
     pub(super) fn lend_at_start(&mut self, stdin: &OwnedFd) {
+        // Without one, only a stop of the command itself is noticed.
+        self.witness = Witness::join(self.command).ok();
         let kind = |file: BorrowedFd<'_>| fstat(file).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let is_pipe = |file: BorrowedFd<'_>| matches!(kind(file), Ok(FileType::Fifo | FileType::Socket));
         // A script's `&` and `xargs` pass /dev/null, and go on meanwhile.
@@ -78,8 +90,18 @@ impl Foreground {
 
     /// Takes note of a child that has stopped or ended.
     pub(super) fn child_changed(&mut self, pid: Pid, status: WaitStatus) {
+        if self.witness.as_ref().and_then(Witness::pid) == Some(pid) {
+            match status.stopping_signal().and_then(Signal::from_named_raw) {
+                Some(Signal::TSTP) => self.resume(),
+                Some(_) => {}
+                None => self.witness = None,
+            }
+        }
         if pid != self.command {
             return;
+        }
+        if let Some(witness) = self.witness.take_if(|_| !status.stopped()) {
+            witness.dismiss();
         }
         match status.stopping_signal().or(status.terminating_signal()).and_then(Signal::from_named_raw) {
             Some(Signal::TTIN | Signal::TTOU) => self.loan = Loan::Wanted,

@@ -7,6 +7,7 @@ mod listing;
 mod packets;
 mod tree;
 mod wakeups;
+mod witness;
 
 pub(crate) use self::{
     descriptors::{inherited_descriptors, note_inherited_descriptors, open_descriptor},
