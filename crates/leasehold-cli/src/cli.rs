@@ -1,6 +1,7 @@
 //! The command line: global flags and the list of subcommands.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -52,6 +53,14 @@ pub(crate) struct Cli {
 
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+impl Cli {
+    /// A copy of the parser. A start needs one more for each setting, and copying is cheaper than building.
+    pub(crate) fn parser() -> clap::Command {
+        static PARSER: LazyLock<clap::Command> = LazyLock::new(<Cli as clap::CommandFactory>::command);
+        PARSER.clone()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
+use clap::{ArgMatches, Command, FromArgMatches as _};
 
 use self::settings::{Configured, Origin, SETTINGS, Setting, Settings, ValueKind};
 use self::sources::Sources;
@@ -35,7 +35,7 @@ impl From<clap::Error> for ParseError {
 
 /// Parses the command line, with defaults from the environment and configuration files.
 pub(crate) fn parse(argv: &[OsString]) -> Result<(Cli, Settings), ParseError> {
-    let matches = Cli::command().try_get_matches_from(argv)?;
+    let matches = Cli::parser().try_get_matches_from(argv)?;
     if !needs_settings(&matches) {
         return Ok((Cli::from_arg_matches(&matches)?, Settings::default()));
     }
@@ -44,7 +44,7 @@ pub(crate) fn parse(argv: &[OsString]) -> Result<(Cli, Settings), ParseError> {
     let matches = if settings.found.is_empty() {
         matches
     } else {
-        with_defaults(&settings, Cli::command()).try_get_matches_from(argv)?
+        with_defaults(&settings, Cli::parser()).try_get_matches_from(argv)?
     };
     Ok((Cli::from_arg_matches(&matches)?, settings))
 }
@@ -67,10 +67,10 @@ pub(crate) fn printable(argv: &[OsString], error: clap::Error) -> clap::Error {
     if !error.use_stderr() || plain.clone().eq(argv.iter().map(|argument| argument.to_string_lossy())) {
         return error;
     }
-    match Cli::command().try_get_matches_from(plain) {
+    match Cli::parser().try_get_matches_from(plain) {
         Err(error) => error,
         Ok(_) => {
-            Cli::command().error(error.kind(), "an argument is invalid and contains unprintable characters")
+            Cli::parser().error(error.kind(), "an argument is invalid and contains unprintable characters")
         }
     }
 }
@@ -174,7 +174,7 @@ mod tests {
     use crate::config::settings::STORE;
 
     fn settings(line: &[&str], files: Vec<PathBuf>) -> Result<Settings, String> {
-        let matches = Cli::command().try_get_matches_from(line).unwrap();
+        let matches = Cli::parser().try_get_matches_from(line).unwrap();
         read(&matches, &Sources { files, named: true })
     }
 
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn settings_match_flags_and_avoid_exported_variables() {
-        let command = Cli::command();
+        let command = Cli::parser();
         let run = command.find_subcommand("run").unwrap();
         for setting in SETTINGS {
             let place = if setting.is_global() { &command } else { run };
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn shown_defaults_match_flag_defaults() {
         let line = ["leasehold", "run", "x", "--", "true"];
-        let matches = Cli::command().try_get_matches_from(line).unwrap();
+        let matches = Cli::parser().try_get_matches_from(line).unwrap();
         let run = matches.subcommand().unwrap().1;
         for setting in SETTINGS
             .iter()

@@ -2,7 +2,6 @@
 
 use std::error::Error as _;
 
-use clap::CommandFactory as _;
 use clap::error::ContextKind;
 use leasehold::Connector;
 
@@ -20,7 +19,7 @@ pub(crate) fn validate(setting: &Setting, values: &[String]) -> Result<(), Strin
     for value in values {
         let flag = format!("{}={value}", setting.flag());
         let line = ["leasehold", "run", &flag, "name", "--", "true"];
-        if let Err(error) = Cli::command().try_get_matches_from(line) {
+        if let Err(error) = Cli::parser().try_get_matches_from(line) {
             let why = match (error.source(), error.get(ContextKind::ValidValue)) {
                 (Some(reason), _) => reason.to_string(),
                 (None, Some(choices)) => format!("expected one of {choices}"),
