@@ -6,6 +6,8 @@ on:
     tags: ["v*"]
   pull_request:
   workflow_dispatch:
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read
@@ -23,14 +25,70 @@ jobs:
       image: rust:1.95-bookworm
       options: --init --privileged
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
+      - uses: actions/checkout@v7
+        with:
+          fetch-depth: 0
+      - run: rustup component add clippy rustfmt
+      - uses: actions/setup-go@v7
         with:
           go-version: stable
           cache: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
+      - run: scripts/test compatibility && scripts/test platforms posix
+        env:
+          # As in .ci/run, so that no dependency is built again.
+          CARGO_PROFILE_DEV_DEBUG: "false"
+
+  toolchains:
+    name: Rust ${{ matrix.rust }}, in unusual folders
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        rust: ["1.89", stable]
+    env:
+      CARGO_TARGET_DIR: ${{ github.workspace }}/the target
+      CARGO_BUILD_BUILD_DIR: ${{ github.workspace }}/the build
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          path: the checkout
+      - run: rustup toolchain install ${{ matrix.rust }} --profile minimal
+      - run: cargo +${{ matrix.rust }} test --locked --no-fail-fast
+        working-directory: the checkout
+
+  promises:
+    name: Advisories, and the API of the last release
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          fetch-depth: 0
+      - run: rustup update stable && cargo install --locked cargo-deny cargo-semver-checks
+      - run: cargo deny --locked check advisories
+      - run: >-
+          cargo semver-checks --package leasehold --release-type minor
+          --baseline-rev "$(sed -n 's/^commit //p' scripts/last-release.txt)"
+
+  newest:
+    name: The newest dependencies
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+      - run: rustup update stable
+      - run: scripts/test newest
+      - if: ${{ !cancelled() }}
+        run: scripts/test rusqlite
+      - if: ${{ !cancelled() }}
+        run: cargo update && cargo test --no-fail-fast -- --skip dependencies_support_the_minimum_rust_version
+        env:
+          CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS: allow
 
   platforms:
     name: Tests without servers on ${{ matrix.os }}
@@ -41,7 +99,7 @@ jobs:
       matrix:
         os: [ubuntu-24.04, macos-15, windows-2025]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - if: runner.os != 'Windows'
         run: cargo test --locked --no-fail-fast
       - if: runner.os == 'Windows'
@@ -50,18 +108,31 @@ jobs:
         run: cargo test --locked --package leasehold-cli --test platforms
 
   static:
-    name: Static binary for Linux
-    needs: platforms
-    runs-on: ubuntu-24.04
+    name: Static binary on ${{ matrix.os }}
+    runs-on: ${{ matrix.os }}
     timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm]
     steps:
-      - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install -y musl-tools && scripts/build-static
-      - run: target/x86_64-unknown-linux-musl/dist/leasehold run smoke -c "exit 0"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/checkout@v7
+      - run: docker build --file packaging/Dockerfile --tag leasehold .
+      - name: Take the program from the image, and pack it with its licences
+        run: |
+          mkdir static dist
+          docker cp "$(docker create leasehold):/leasehold" static
+          static/leasehold run smoke -- true
+          cp LICENSE-* static
+          scripts/list-licences leasehold-cli >static/LICENSE-THIRD-PARTY
+          name=$(static/leasehold --version | tr ' ' -)-$(uname -m)-unknown-linux-musl
+          mv static "$name"
+          tar --owner=0 --group=0 -czf "dist/$name.tar.gz" "$name"
+          cd dist && sha256sum "$name.tar.gz" >SHA256SUMS
+      - uses: actions/upload-artifact@v7
         with:
-          name: leasehold-x86_64-unknown-linux-musl
-          path: target/x86_64-unknown-linux-musl/dist/leasehold
+          name: release-static-${{ matrix.os }}
+          path: dist
           if-no-files-found: error
 
   files:
@@ -79,11 +150,11 @@ jobs:
     steps:
       # On Windows too, the scripts need their own line ends, and the packages' licences are links.
       - run: git config --global core.autocrlf false && git config --global core.symlinks true
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: The tag names the version in Cargo.toml
         if: github.ref_type == 'tag'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
       - if: runner.os == 'Linux'
@@ -95,7 +166,7 @@ jobs:
         run: >-
           docker run --rm --volume "$PWD/target/dist:/dist:ro" debian:10
           sh -c 'dpkg --install /dist/*.deb && leasehold run smoke -- true'
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release-${{ matrix.os }}
           path: target/dist
@@ -104,13 +175,13 @@ jobs:
   release:
     name: Draft release
     if: github.ref_type == 'tag'
-    needs: [everything, platforms, files]
+    needs: [everything, toolchains, promises, platforms, static, files]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           pattern: release-*
       - name: Join the checksums

@@ -1,11 +1,14 @@
 //! Runs each file of the Python tests with the servers that it needs, against the extension that Cargo has built.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod last_release;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use leasehold_chaos::built;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::kubernetes::ApiServer;
@@ -18,7 +21,6 @@ fn package() -> &'static Path {
 
 /// Runs the Python of `target/test-tools/{tools}` in a temporary directory, with the package on its path.
 fn python(tools: &str, arguments: &[&str], servers: &[(&str, String)]) {
-    let deps = std::env::current_exe().unwrap().parent().unwrap().to_owned();
     let folder = tempfile::tempdir().unwrap();
     let staged = folder.path().join("pyleasehold");
     fs::create_dir(&staged).unwrap();
@@ -27,13 +29,13 @@ fn python(tools: &str, arguments: &[&str], servers: &[(&str, String)]) {
     for file in files.filter(|file| file.is_file() && file.extension().is_some_and(|it| it != "so")) {
         fs::copy(&file, staged.join(file.file_name().unwrap())).unwrap();
     }
-    symlink(deps.join("lib_native.so"), staged.join("_native.abi3.so")).unwrap();
+    symlink(built("LEASEHOLD_TEST_EXTENSION"), staged.join("_native.abi3.so")).unwrap();
     let program: PathBuf = package().join("../target/test-tools").join(tools).join("bin/python");
     let status = Command::new(&program)
         .args(arguments)
         .current_dir(folder.path())
         .env("PYTHONPATH", folder.path())
-        .env("LEASEHOLD_TEST_COMMAND", deps.with_file_name("leasehold"))
+        .env("LEASEHOLD_TEST_COMMAND", built("LEASEHOLD_TEST_COMMAND"))
         .envs(servers.iter().map(|(name, url)| (format!("LEASEHOLD_TEST_{name}"), url)))
         .status()
         .unwrap_or_else(|error| panic!("{}: {error}: run scripts/install-test-tools", program.display()));

@@ -38,7 +38,7 @@ pub mod wall_clock;
 
 use std::time::{Duration, Instant};
 
-pub use process::tool;
+pub use process::{built, tool};
 
 /// The default timeout for waits. It is generous, because only a failing test reaches it.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

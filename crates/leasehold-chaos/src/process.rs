@@ -167,6 +167,16 @@ pub fn tool(name: &str) -> PathBuf {
     found.unwrap_or_else(|| panic!("{name} is missing: run scripts/install-test-tools"))
 }
 
+/// The path of a file that Cargo builds but does not tell the test about. `scripts/run-tests` puts it into `variable`.
+#[track_caller]
+pub fn built(variable: &str) -> PathBuf {
+    let path = std::env::var_os(variable);
+    path.unwrap_or_else(|| {
+        panic!("run this test with scripts/test NAME, or set {variable} to the file's absolute path")
+    })
+    .into()
+}
+
 pub(crate) fn temp_dir(server: &str) -> TempDir {
     TempDir::with_prefix(format!("leasehold-{server}-")).expect("a temporary directory")
 }

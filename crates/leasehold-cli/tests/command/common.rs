@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock, Once};
 
 pub(crate) use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
@@ -45,7 +45,7 @@ impl TestEnv {
     /// Builds a `leasehold` command. It has no terminal, so the spawned process is the runner itself.
     pub(crate) fn leasehold<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Command {
         let mut command = new_session();
-        command.arg(LEASEHOLD).args(arguments).current_dir(self.dir.path());
+        command.arg(LEASEHOLD).args(arguments).envs(program_as_l()).current_dir(self.dir.path());
         command.env("LEASEHOLD_STORE", self.url()).env_remove("NO_COLOR");
         // Ignore the developer's own configuration.
         command.env("LEASEHOLD_CONFIG", "/dev/null").stdin(Stdio::null());
@@ -117,7 +117,7 @@ impl TestEnv {
     fn piped(&self, arguments: &[&str]) -> Command {
         let mut command = new_session();
         command.args(arguments).current_dir(self.dir.path());
-        command.env("L", LEASEHOLD).env("LEASEHOLD_STORE", self.url()).env("LEASEHOLD_CONFIG", "/dev/null");
+        command.envs(program_as_l()).env("LEASEHOLD_STORE", self.url()).env("LEASEHOLD_CONFIG", "/dev/null");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
@@ -197,12 +197,30 @@ pub(crate) fn sqlite_and_redis() -> ([TestEnv; 2], RedisServer) {
     ([TestEnv::new(), remote], server)
 }
 
-/// Runs the arguments in a new session without a terminal. Signals are reset to their defaults, because the
-/// tests may have inherited ignored ones, for example from `nohup` or from `&` in a script.
+/// The variables with which a script calls the program as `$L`. That is a bare name, because its path may have spaces.
+pub(crate) fn program_as_l() -> [(&'static str, String); 2] {
+    let folder = Path::new(LEASEHOLD).parent().unwrap().display();
+    [("L", "leasehold".into()), ("PATH", format!("{folder}:{}", std::env::var("PATH").unwrap()))]
+}
+
+/// A command that ignores no signal, although the tests may: for example under `nohup`, or after `&` in a script.
+pub(crate) fn with_default_signals(program: &str) -> Command {
+    static HANDLED: Once = Once::new();
+    HANDLED.call_once(|| {
+        let status = fs::read_to_string("/proc/self/status").unwrap();
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
+        let ignored = u128::from_str_radix(mask.trim(), 16).unwrap();
+        // A handler that does nothing has the same effect here, but an exec resets it. `Command` resets SIGPIPE.
+        for signal in (1..32).filter(|&it| ignored & (1 << (it - 1)) != 0 && it != Signal::PIPE.as_raw()) {
+            signal_hook::flag::register(signal, Arc::default()).unwrap();
+        }
+    });
+    Command::new(program)
+}
+
+/// Runs the arguments in a new session without a terminal.
 pub(crate) fn new_session() -> Command {
-    let mut command = Command::new("env");
-    command.args(["--default-signal", "setsid"]);
-    command
+    with_default_signals("setsid")
 }
 
 /// A process that has printed its first line.

@@ -19,7 +19,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common;
-use crate::common::{LEASEHOLD, TestEnv};
+use crate::common::{LEASEHOLD, TestEnv, with_default_signals};
 
 /// Deadlines, as times since boot.
 const EXPIRED: Duration = Duration::from_nanos(1);
@@ -34,11 +34,9 @@ struct Guardian {
 impl Guardian {
     fn new(env: &TestEnv, on_lost: &Value, deadline: Duration, command: &[&str]) -> Self {
         let (control, remote) = pair();
-        // The program's name selects its role. Under `cargo test &` in a script, it would inherit an ignored SIGINT.
-        std::os::unix::fs::symlink(LEASEHOLD, env.path("leasehold-guardian")).unwrap();
-        let mut guardian = Command::new("env");
-        let path = format!("PATH={}:{}", env.dir.path().display(), std::env::var("PATH").unwrap());
-        guardian.args(["--default-signal", &path, "leasehold-guardian"]);
+        let mut guardian = with_default_signals(LEASEHOLD);
+        // The program's name selects its role.
+        guardian.arg0("leasehold-guardian");
         let grace = Duration::from_millis(200);
         let policy =
             json!({ "on_lost": on_lost, "kill_after": grace, "margin": grace / 10, "linger": grace });
@@ -65,7 +63,9 @@ impl Guardian {
     }
 
     fn receive(&self) -> Value {
-        receive(&self.control).expect("the guardian exited")
+        // The portable back end also reports the command's process groups.
+        let mut messages = std::iter::from_fn(|| receive(&self.control));
+        messages.find(|message| message.get("Groups").is_none()).expect("the guardian exited")
     }
 
     #[track_caller]

@@ -42,7 +42,7 @@ fn names_that_do_not_fit_into_the_environment_are_left_out_of_it() {
 fn local_store_can_be_forbidden() {
     let (env, server) = (TestEnv::new(), RedisServer::start());
     std::fs::write(env.path("config"), "local-store = \"deny\"\n").unwrap();
-    let cron = "env -i HOME=$PWD $L --config config";
+    let cron = r#"env -i HOME=$PWD "$(command -v $L)" --config config"#;
     let errors = env.expect(&format!("{cron} run x -- echo ran"), 64, "");
     assert!(errors.contains("no store is set") && errors.contains("config:1"), "{errors}");
     assert!(!env.path(".local").exists());

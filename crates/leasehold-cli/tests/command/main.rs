@@ -24,6 +24,7 @@ mod history;
 mod hold;
 mod inspect;
 mod large_listings;
+mod last_release;
 mod limits;
 mod listing;
 mod metrics;

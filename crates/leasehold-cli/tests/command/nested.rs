@@ -64,7 +64,8 @@ fn nested_run_of_the_same_lock_fails_at_once() {
 }
 
 #[test]
-#[ignore = "needs redis"]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+#[cfg_attr(not(leasehold_posix), ignore = "needs redis")]
 fn waiting_for_the_scripts_own_hold_fails_at_once() {
     let (envs, _server) = sqlite_and_redis();
     for env in envs {
@@ -85,6 +86,7 @@ fn waiting_for_the_scripts_own_hold_fails_at_once() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn wait_that_the_script_can_end_only_gets_a_warning() {
     let env = TestEnv::new();
     let queued = "until $L show --json $x | grep -q '\"waiters\":1'; do sleep 0.05; done";
@@ -113,7 +115,8 @@ fn ring_of(names: &[&str]) -> String {
 }
 
 #[test]
-#[ignore = "needs redis, postgres"]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+#[cfg_attr(not(leasehold_posix), ignore = "needs redis, postgres")]
 fn nested_runs_in_opposite_orders_fail_one_without_an_owner() {
     let ([sqlite, redis], _server) = sqlite_and_redis();
     let postgres = PostgresServer::start();
@@ -136,7 +139,8 @@ fn inner_runs_inherit_the_owner_and_may_wait_for_each_other() {
 }
 
 #[test]
-#[ignore = "needs script"]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+#[cfg_attr(not(leasehold_posix), ignore = "needs script")]
 fn own_hold_is_recognised_on_a_terminal() {
     let env = TestEnv::new();
     let typed = "$L hold x --parent $$ --detach\n$L run x -- true; echo $? >fg\n\
@@ -146,6 +150,7 @@ fn own_hold_is_recognised_on_a_terminal() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn waits_with_a_limit_keep_their_exit_code() {
     let env = TestEnv::new();
     let errors =
@@ -159,6 +164,7 @@ fn waits_with_a_limit_keep_their_exit_code() {
 }
 
 #[test]
+#[ignore = "needs gnu-timeout"]
 fn cycle_that_a_command_ends_by_itself_fails_nobody() {
     let until = |name, part| format!("until $L show --json {name} | grep -q {part}; do sleep 0.05; done");
     let (a_is_held, b_is_held) = (until("a", "held.:true"), until("b", "held.:true"));
@@ -179,6 +185,7 @@ fn cycle_that_a_command_ends_by_itself_fails_nobody() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn inner_run_in_the_background_that_closes_a_cycle_only_gets_a_warning() {
     let env = TestEnv::new();
     let until = |name, part| format!("until $L show --json {name} | grep -q {part}; do sleep 0.05; done");

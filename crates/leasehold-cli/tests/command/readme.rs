@@ -25,7 +25,7 @@ fn commands(text: &str) -> Vec<&str> {
 /// Runs `leasehold` with arguments parsed by a shell, expects success, and returns its output.
 fn run(arguments: &str, home: &Path) -> String {
     let out = Command::new("/bin/sh")
-        .args(["-c", &format!("{} {arguments}", env!("CARGO_BIN_EXE_leasehold"))])
+        .args(["-c", &format!("\"$0\" {arguments}"), env!("CARGO_BIN_EXE_leasehold")])
         .env_clear()
         .env("HOME", home)
         .env("PATH", std::env::var_os("PATH").unwrap())

@@ -39,6 +39,7 @@ fn lost_lock_stops_all_processes_without_pidfds() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn hold_ends_with_its_parent_without_pidfds() {
     let env = TestEnv::new();
     let mut parent = Command::new("sleep").arg("1000").spawn().unwrap();
@@ -69,6 +70,7 @@ fn file_size_limit_is_reported_and_the_command_still_gets_sigxfsz() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn run_takes_no_lock_if_an_essential_system_call_is_denied() {
     for (forbidden, name) in [
         (libc::SYS_prctl, "prctl"),

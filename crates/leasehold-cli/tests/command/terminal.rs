@@ -14,7 +14,8 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::tcgetpgrp;
 
 use crate::common::{
-    LEASEHOLD, TestEnv, children, events, eventually, is_alive, new_session, parse_pid, send, state,
+    LEASEHOLD, TestEnv, children, events, eventually, is_alive, new_session, parse_pid, program_as_l, send,
+    state,
 };
 
 /// A pseudo-terminal and its session leader, by default a shell with job control.
@@ -43,8 +44,8 @@ impl Terminal {
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let slave = || Stdio::from(rustix::fs::open(&name, flags, Mode::empty()).unwrap());
         let mut leader = new_session();
-        leader.arg("--ctty").args(program);
-        leader.env("LEASEHOLD_STORE", env.url()).env("L", LEASEHOLD).env("PS1", "$ ").env("TERM", "dumb");
+        leader.arg("-c").args(program);
+        leader.env("LEASEHOLD_STORE", env.url()).envs(program_as_l()).env("PS1", "$ ").env("TERM", "dumb");
         leader.env("LEASEHOLD_CONFIG", "/dev/null");
         leader.stdin(slave()).stdout(slave()).stderr(slave()).current_dir(env.dir.path());
         let leader = leader.spawn().unwrap();
@@ -185,6 +186,7 @@ fn interrupt_ends_the_wait_for_a_lock() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn stopped_job_keeps_its_lease_and_resumes() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);
@@ -208,6 +210,7 @@ fn stopped_job_keeps_its_lease_and_resumes() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn job_stopped_while_waiting_starts_when_resumed() {
     let env = TestEnv::new();
     let holder = env.start(&[], "echo ready; exec sleep 100");
@@ -236,6 +239,7 @@ fn job_stopped_while_waiting_starts_when_resumed() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn guardian_keeps_the_standard_input_until_the_command_starts() {
     let env = TestEnv::new();
     let holder = env.start(&[], "echo ready; exec sleep 100");
@@ -305,6 +309,18 @@ fn command_is_not_left_stopped_without_job_control() {
 }
 
 #[test]
+fn child_is_not_left_stopped_under_a_command_that_does_not_stop() {
+    let env = TestEnv::new();
+    // The outer shell reports no stop, like one that waits in `vfork`.
+    let script = "trap : TSTP; sh -c 'echo ready; read line; echo got $line'; exit 4";
+    let mut terminal = Terminal::with(&env, &[LEASEHOLD, "run", "x", "--", "sh", "-c", script]);
+    terminal.wait_for("ready");
+    terminal.type_text("\x1amore\n");
+    terminal.wait_for("got more");
+    assert_eq!(terminal.leader.wait().unwrap().code(), Some(4));
+}
+
+#[test]
 #[ignore = "needs python3"]
 fn job_continued_while_stopping_keeps_running() {
     let env = TestEnv::new();
@@ -339,6 +355,7 @@ fn job_continued_while_stopping_keeps_running() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn background_job_that_configures_the_terminal_resumes_in_the_foreground() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);
@@ -408,6 +425,7 @@ fn unopened_status_fd_is_rejected_on_a_terminal() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn front_process_waits_for_the_command_of_a_dead_runner_despite_unwritable_stderr() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);
@@ -421,10 +439,11 @@ fn front_process_waits_for_the_command_of_a_dead_runner_despite_unwritable_stder
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn background_job_stops_on_read_and_resumes_in_the_foreground() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);
-    let command = terminal.pid_after("$L run x -- sh -c 'echo pid $$; read line; echo got $line' &\n");
+    let command = terminal.pid_after("$L run x -- bash -c 'echo pid $$; read line; echo got $line' &\n");
     terminal.wait_for_stopped_job();
     assert_eq!(state(command), Some('T'));
     terminal.type_text("fg\n");
@@ -445,6 +464,7 @@ fn signal_to_the_front_process_reaches_the_command() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn killing_the_front_or_the_runner_ends_the_command() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);
@@ -473,6 +493,7 @@ fn killing_the_front_or_the_runner_ends_the_command() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn store_url_is_not_in_the_arguments_of_child_processes() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);
@@ -544,6 +565,7 @@ fn documented_interactive_shell_holds_the_lock_until_it_exits() {
 }
 
 #[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn interrupted_command_leaves_nothing_running_even_if_the_runner_is_late() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);

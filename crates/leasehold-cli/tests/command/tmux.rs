@@ -2,7 +2,9 @@
 
 use std::process::Command;
 
-use crate::common::{LEASEHOLD, TestEnv, children, eventually, is_alive, parse_pid, state, text};
+use crate::common::{
+    TestEnv, children, eventually, is_alive, parse_pid, program_as_l, state, text, with_default_signals,
+};
 
 const PLAIN_SHELL: &str = "exec bash --norc --noprofile --noediting";
 
@@ -21,16 +23,15 @@ impl Tmux {
         let size = ["new-session", "-d", "-x", "80", "-y", "24"];
         let home = env.dir.path().to_str().unwrap();
         let store = format!("LEASEHOLD_STORE={}", env.url());
-        let program = format!("L={LEASEHOLD}");
-        terminal.tmux(&[&size[..], &["-c", home, "-e", &store, "-e", &program, shell]].concat());
+        terminal.tmux(&[&size[..], &["-c", home, "-e", &store, shell]].concat());
         terminal.type_line("PS1='$ '; clear; echo on''line");
         terminal.wait_until("the shell has started", |screen| screen.starts_with("online"));
         terminal
     }
 
     pub(crate) fn tmux(&self, arguments: &[&str]) -> String {
-        let mut command = Command::new("env");
-        command.args(["--default-signal", "tmux"]);
+        let mut command = with_default_signals("tmux");
+        command.envs(program_as_l());
         command.arg("-S").arg(self.dir.path().join("tmux")).args(["-f", "/dev/null"]).args(arguments);
         // Some tests check colours.
         command
@@ -113,7 +114,8 @@ impl Drop for Tmux {
 }
 
 #[test]
-#[ignore = "needs tmux"]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+#[cfg_attr(not(leasehold_posix), ignore = "needs tmux")]
 fn interrupt_stop_and_foreground_work_as_without_leasehold() {
     let env = TestEnv::new();
     let window = Tmux::with_shell(&env, PLAIN_SHELL);

@@ -7,6 +7,7 @@ use crate::common::TestEnv;
 const PREAMBLE: &str = r#"
     cd "$(mktemp -d)" && chmod 755 . || exit
     trap "rm -r '$PWD'" EXIT
+    L=$(command -v $L)
     ln "$L" program 2> /dev/null || cp "$L" program
     L=$PWD/program
     unset LEASEHOLD_STORE

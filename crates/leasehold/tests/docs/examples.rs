@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use leasehold_chaos::servers::RedisServer;
 
-use crate::example_programs::sqlite;
-
 #[path = "../../examples/obtain_refresh.rs"]
 mod obtain_refresh;
 #[path = "../../examples/six_lines.rs"]
@@ -21,6 +19,13 @@ First lock released!
 Forth Lock acquired!
 Forth Lock released!
 ";
+
+/// A temporary SQLite store and its URL.
+pub(crate) fn sqlite() -> (tempfile::TempDir, String) {
+    let folder = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}", folder.path().join("locks.db").display());
+    (folder, url)
+}
 
 async fn six_lines(url: &str, work: Duration) {
     let mut out = Vec::new();

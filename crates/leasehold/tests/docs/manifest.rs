@@ -1,4 +1,4 @@
-//! Checks the minimum Rust version, dependency rules, features and published packages.
+//! Checks the minimum Rust version, features and published packages.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,51 +68,6 @@ fn dependencies_support_the_minimum_rust_version() {
         let ours = package["source"].is_null();
         assert!(!ours || needs == Some(msrv()), "{name} states {needs:?} and not that of the workspace");
     }
-}
-
-/// The rule of `deny.toml` that a package violates, given its `{p}|{l}` line from `cargo tree`.
-fn violation(package: &str, rules: &toml::Table) -> Option<&'static str> {
-    let (package, license) = package.split_once('|').unwrap();
-    let (name, version) = package.split_once(' ').unwrap();
-    let strings = |list: &toml::Value| -> Vec<String> { list.clone().try_into().unwrap() };
-    let is_named = |rule: &&toml::Value| rule["crate"].as_str() == Some(name);
-    let mut allowed = strings(&rules["licenses"]["allow"]);
-    for exception in rules["licenses"]["exceptions"].as_array().unwrap().iter().filter(is_named) {
-        allowed.extend(strings(&exception["allow"]));
-    }
-    let license = spdx::Expression::parse_mode(license, spdx::ParseMode::LAX);
-    let is_allowed = |wanted: &spdx::LicenseReq| allowed.iter().any(|id| *id == wanted.to_string());
-    if rules["bans"]["deny"].as_array().unwrap().iter().any(|rule| is_named(&rule)) {
-        Some("deny.toml bans it")
-    } else if !license.is_ok_and(|license| license.evaluate(is_allowed)) {
-        Some("its licence is not among those that deny.toml allows")
-    } else if version.contains("://") {
-        Some("it does not come from crates.io")
-    } else {
-        None
-    }
-}
-
-#[test]
-fn dependencies_comply_with_deny_toml() {
-    let rules: toml::Table = read("deny.toml").parse().unwrap();
-    let tree = cargo(
-        "tree --workspace --locked --all-features --target all --prefix none --no-dedupe --format {p}|{l}",
-    );
-    // Crates that depend on themselves for their tests are marked with a star.
-    let packages = tree.lines().filter(|line| !line.is_empty()).map(|line| line.trim_end_matches(" (*)"));
-    let packages: BTreeSet<&str> = packages.collect();
-    assert!(packages.len() > 20);
-    for package in packages {
-        assert_eq!(violation(package, &rules), None, "{package}");
-    }
-    assert_eq!(violation("a v1.0.0|MIT OR GPL-3.0-only", &rules), None);
-    assert!(violation("a v1.0.0|MIT AND GPL-3.0-only", &rules).unwrap().contains("licence"));
-    assert!(violation("a v1.0.0|", &rules).unwrap().contains("licence"));
-    assert!(violation("a v1.0.0|CDLA-Permissive-2.0", &rules).unwrap().contains("licence"));
-    assert_eq!(violation("webpki-root-certs v1.0.0|CDLA-Permissive-2.0", &rules), None);
-    assert!(violation("openssl-sys v0.9.0|MIT", &rules).unwrap().contains("bans"));
-    assert!(violation("a v1.0.0 (https://example.org/a#0123)|MIT", &rules).unwrap().contains("crates.io"));
 }
 
 #[test]

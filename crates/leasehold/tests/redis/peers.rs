@@ -41,10 +41,7 @@ fn node(program: &str) -> Command {
 
 /// An example of `leasehold-chaos`, which `cargo test --workspace` builds.
 fn rslock() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let path = test.ancestors().nth(2).unwrap().join("examples/peer_rslock");
-    assert!(path.exists(), "{} is missing: cargo build -p leasehold-chaos --examples", path.display());
-    path
+    leasehold_chaos::built("LEASEHOLD_TEST_RSLOCK")
 }
 
 /// Runs a peer that tries the lock once and does not release it. Returns whether it succeeded.

@@ -8,6 +8,7 @@ use crate::processes::OTHER;
 use crate::support::processes::Process;
 
 #[test]
+#[cfg_attr(any(not(target_os = "linux"), leasehold_posix), ignore = "needs Linux")]
 fn holder_keeps_its_lock_after_reading_the_files() {
     let (directory, path) = temp_path();
     let store = open(&path);
@@ -27,6 +28,7 @@ fn holder_keeps_its_lock_after_reading_the_files() {
 }
 
 #[test]
+#[cfg_attr(any(not(target_os = "linux"), leasehold_posix), ignore = "needs Linux")]
 fn index_of_the_log_is_not_reset_under_a_process_that_read_the_files() {
     let (directory, path) = temp_path();
     let _store = open(&path);

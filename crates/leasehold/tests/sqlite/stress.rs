@@ -147,7 +147,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+#[cfg_attr(any(not(target_os = "linux"), leasehold_posix), ignore = "needs Linux")]
 fn forks_backups_and_kills_leave_one_holder_and_an_intact_file() {
     let (seed, wanted) = (setting("LEASEHOLD_TEST_SEED", 1), setting("LEASEHOLD_TEST_FORKS", 40));
     println!("seed {seed}");

@@ -89,7 +89,7 @@ impl Shop {
 
 #[test]
 fn order_is_charged_once_despite_a_retry_and_a_shutdown() -> anyhow::Result<()> {
-    let (runtime, (_folder, url)) = (tokio::runtime::Runtime::new()?, crate::example_programs::sqlite());
+    let (runtime, (_folder, url)) = (tokio::runtime::Runtime::new()?, crate::examples::sqlite());
     let ((begun, charges), (stop, stopped)) = (mpsc::channel(), oneshot::channel::<()>());
     let shop = Arc::new(Shop { charges: Mutex::default(), begun });
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;

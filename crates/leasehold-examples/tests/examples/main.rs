@@ -1,13 +1,16 @@
 //! The multi-process examples always succeed with the lock and always fail without it.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod programs;
+
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 
-use crate::example_programs::{Outcome, run, sqlite};
-use crate::repo::read;
+use crate::programs::{Outcome, run, sqlite};
+
+const COOKBOOK: &str = include_str!("../../../../docs/cookbook.md");
 
 // The examples' last lines, which `docs/cookbook.md` must quote.
 const TEN_COUPONS: &str = "10 users have one of 10 coupons.";
@@ -22,7 +25,7 @@ const BY_THE_SECOND: &str = "The report was written by the second holder.";
 #[track_caller]
 fn assert_outcome(outcome: &Outcome, code: i32, verdict: &str) {
     assert_eq!((outcome.code, outcome.verdict()), (Some(code), verdict));
-    assert!(read("docs/cookbook.md").contains(verdict), "docs/cookbook.md lacks: {verdict}");
+    assert!(COOKBOOK.contains(verdict), "docs/cookbook.md lacks: {verdict}");
 }
 
 #[track_caller]

@@ -1,9 +1,7 @@
 //! Finds and runs the compiled example programs.
-#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufReader, Read};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -60,29 +58,18 @@ impl Drop for Running {
     }
 }
 
-/// The example's binary. `cargo test` builds it unless restricted with `--test`.
-fn program(example: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let profile = test.ancestors().nth(2).expect("it is in target/debug/deps");
-    let program = profile.join("examples").join(example);
-    let how = "cargo build -p leasehold --all-features --examples";
-    assert!(is_current(&program), "{} is missing or older than its sources: {how}", program.display());
-    program
-}
-
-/// Whether the binary includes all stores and is newer than the sources in its dep-info file.
-fn is_current(program: &Path) -> bool {
-    let changed = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
-    let Some(built) = changed(program) else { return false };
-    let Ok(sources) = std::fs::read_to_string(program.with_extension("d")) else { return false };
-    let Some((_, sources)) = sources.split_once(": ") else { return false };
-    // `cargo run --example` builds only the default stores.
-    if !sources.contains("/stores/etcd/mod.rs") {
-        return false;
+fn program(example: &str) -> &'static str {
+    match example {
+        "coupon" => env!("CARGO_BIN_EXE_example_coupon"),
+        "cron" => env!("CARGO_BIN_EXE_example_cron"),
+        "fenced_write" => env!("CARGO_BIN_EXE_example_fenced_write"),
+        "leader" => env!("CARGO_BIN_EXE_example_leader"),
+        "process_job" => env!("CARGO_BIN_EXE_example_process_job"),
+        "rate_limit" => env!("CARGO_BIN_EXE_example_rate_limit"),
+        "striped_counter" => env!("CARGO_BIN_EXE_example_striped_counter"),
+        "tenant_settings" => env!("CARGO_BIN_EXE_example_tenant_settings"),
+        _ => panic!("no example is named {example}"),
     }
-    let sources = sources.replace("\\ ", "\0");
-    let mut sources = sources.split_whitespace().map(|source| source.replace('\0', " "));
-    sources.all(|source| changed(Path::new(&source)).is_some_and(|changed| changed <= built))
 }
 
 /// A temporary SQLite store and its URL.

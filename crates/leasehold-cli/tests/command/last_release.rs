@@ -1,0 +1,134 @@
+//! The command of the last release shares each store with today's, as during an upgrade or a rollback.
+
+use std::process::{Command, Stdio};
+
+use leasehold_chaos::consul::ConsulAgent;
+use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::servers::RedisServer;
+
+use crate::common::{LEASEHOLD, Running, TestEnv, new_session, read_until, text};
+
+/// A host with one version of the command.
+struct Host<'a> {
+    program: &'a str,
+    env: &'a TestEnv,
+}
+
+impl Host<'_> {
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = new_session();
+        command.arg(self.program).args(arguments.split_whitespace());
+        command.env("LEASEHOLD_STORE", self.env.url()).env("LEASEHOLD_CONFIG", "/dev/null");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Asserts the exit code, and returns the output.
+    #[track_caller]
+    fn exits(&self, code: i32, arguments: &str) -> String {
+        let output = self.command(arguments).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{} {arguments}: {output:?}", self.program);
+        text(&output.stdout).trim().to_owned()
+    }
+
+    /// A job that prints its token, and runs until its input closes.
+    fn job(&self, arguments: &str) -> Command {
+        let mut command = self.command(&format!("run {arguments}"));
+        command.args(["-c", "echo $LEASEHOLD_TOKEN; cat"]).stdin(Stdio::piped());
+        command
+    }
+}
+
+/// Ends a job, and returns its token.
+fn finish(mut job: Running) -> u64 {
+    let token = job.first_line.parse().unwrap();
+    drop(job.child.stdin.take());
+    job.exits(0);
+    token
+}
+
+fn lock_passes_on(first: &Host<'_>, second: &Host<'_>) {
+    let holder = Running::start(first.job("x"));
+    second.exits(124, "run -n x -- true");
+    assert!(second.exits(0, "show --json x").contains(&holder.first_line));
+    let mut waiter = second.job("--verbose x").spawn().unwrap();
+    read_until(&mut waiter, "waiting for x");
+    let earlier = finish(holder);
+    let successor = Running::of(waiter);
+    first.exits(124, "run -n x -- true");
+    assert!(finish(successor) > earlier);
+}
+
+fn handle_passes_on(first: &Host<'_>, second: &Host<'_>) {
+    let line = first.exits(0, "acquire --ttl 5m handed");
+    let handle = line.rsplit('\t').next().unwrap();
+    second.exits(0, &format!("renew {handle}"));
+    first.exits(124, "run -n handed -- true");
+    second.exits(0, &format!("release {handle}"));
+    first.exits(0, "run -n handed -- true");
+}
+
+fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
+    let job = "run --once-per 1h --slot one report -- printenv LEASEHOLD_TOKEN";
+    let token: u64 = first.exits(0, job).parse().unwrap();
+    assert_eq!(second.exits(0, job), "");
+    assert!(second.exits(0, "once history report").contains(&token.to_string()));
+    second.exits(0, "once check report --within 1h");
+}
+
+fn modes_are_shared(first: &Host<'_>, second: &Host<'_>) {
+    for (admitted, refused) in [("--shared r", "r"), ("--permits 2 p", "--permits 2 p")] {
+        let jobs = [first, second].map(|host| Running::start(host.job(&format!("-n {admitted}"))));
+        for host in [first, second] {
+            host.exits(124, &format!("run -n {refused} -- true"));
+        }
+        let [earlier, later] = jobs.map(finish);
+        assert!(earlier < later);
+    }
+}
+
+type Scenario = fn(&Host<'_>, &Host<'_>);
+
+/// Each version in turn is the first to use a new store.
+fn share<Server>(start: fn() -> Server, url: fn(&Server) -> String, further: &[Scenario]) {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    for programs in [[released.as_str(), LEASEHOLD], [LEASEHOLD, released.as_str()]] {
+        let server = start();
+        let env = TestEnv::with_store(url(&server));
+        let [first, second] = programs.map(|program| Host { program, env: &env });
+        for scenario in [lock_passes_on, handle_passes_on, job_runs_once].iter().chain(further) {
+            scenario(&first, &second);
+        }
+    }
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_sqlite() {
+    share(TestEnv::new, TestEnv::url, &[modes_are_shared]);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_redis() {
+    share(RedisServer::start, RedisServer::url, &[modes_are_shared]);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_postgres() {
+    share(PostgresServer::start, PostgresServer::url, &[modes_are_shared]);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_etcd() {
+    share(EtcdServer::start, EtcdServer::url, &[modes_are_shared]);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_consul() {
+    share(ConsulAgent::start, ConsulAgent::url, &[]);
+}
