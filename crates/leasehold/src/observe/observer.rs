@@ -270,7 +270,7 @@ mod tests {
 
     fn label(observer: &Observer, name: &str) -> Option<String> {
         let keys = observer.keys(Some(&Name::new(name).unwrap()));
-        keys.held.labels().find(|label| label.key() == LOCK_LABEL).map(|label| label.value().to_owned())
+        keys.held.0.labels().find(|label| label.key() == LOCK_LABEL).map(|label| label.value().to_owned())
     }
 
     #[test]
