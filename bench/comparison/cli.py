@@ -16,7 +16,7 @@ from pathlib import Path
 from subprocess import SubprocessError
 
 from . import install, plots, tables
-from .clients import LIBRARIES
+from .clients import LIBRARIES, library_of
 from .processes import BenchError, output
 from .results import Results
 from .run import Run
@@ -28,9 +28,23 @@ FAILURES = (BenchError, SubprocessError, OSError)
 FEATURES = {"sqlite": "sqlite", "grace": "postgres"}
 # These run a benchmark with clients of its own.
 POSTGRES = {"postgres", "delayed-postgres"}
+# These need more than the Rust client with mutexes on Redis.
+WITHOUT_COMMITS = {"command", "python", "modes", "holders", *FEATURES, *POSTGRES}
 
 # The clients of each chosen scenario.
 Plan = dict[str, list[str]]
+
+
+def commits(revisions: str) -> list[str]:
+    """Resolves names such as `HEAD~2`, so that a saved build always means the same code."""
+    found = []
+    for revision in revisions.split(","):
+        resolve = ["rev-parse", "--quiet", "--verify", "--short", f"{revision}^{{commit}}"]
+        try:
+            found.append(output("git", "-C", install.ROOT, *resolve))
+        except FAILURES:
+            raise argparse.ArgumentTypeError(f"{revision!r} is not a commit of this repository") from None
+    return list(dict.fromkeys(found))
 
 
 def parse() -> tuple[argparse.Namespace, Plan]:
@@ -38,6 +52,7 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     add = parser.add_argument
     add("scenarios", nargs="*", metavar="SCENARIO", help=f"{', '.join(SCENARIOS)} (default: all)")
     add("--only", metavar="CLIENT,...", default=",".join(CLIENTS), help=", ".join(CLIENTS))
+    add("--commits", type=commits, default=[], metavar="COMMIT,...", help="earlier versions, as more peers")
     add("--rounds", type=int, metavar="N", help="the default depends on the scenario")
     add("--seconds", type=float, metavar="S", help="per client and round; the TTL in held, holders, recovery")
     add("--url-options", default="", metavar="A=B", help="appended to Leasehold's Redis URLs")
@@ -62,6 +77,11 @@ def parse() -> tuple[argparse.Namespace, Plan]:
             plan[name] = clients
         elif options.scenarios:
             parser.error(f"{name} needs one of {', '.join(SCENARIOS[name].clients)}")
+    for name, clients in plan.items():
+        if name not in WITHOUT_COMMITS:
+            clients += [f"leasehold@{commit}" for commit in options.commits]
+        elif options.scenarios and options.commits:
+            parser.error(f"{name} cannot run with --commits")
     return options, plan
 
 
@@ -70,7 +90,7 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
     if set(plan) - {"sqlite", *POSTGRES}:
         versions["Redis"] = re.findall(r"v=(\S+)", output("redis-server", "--version"))[0]
     needed = {
-        LIBRARIES[client].language
+        LIBRARIES[library_of(client)].language
         for name in plan
         if name not in ("command", *POSTGRES)
         for client in plan[name]
@@ -113,6 +133,8 @@ def describe(versions: install.Versions) -> dict[str, str]:
 
 def run_all(options: argparse.Namespace, plan: Plan) -> Results:
     results = Results(describe(prepare(plan, build_command=not options.leasehold, wheel=options.wheel)))
+    for commit in options.commits:
+        install.earlier(commit)
     leasehold = (options.leasehold or install.TARGET / "release/leasehold").resolve()
     for name, clients in plan.items():
         scenario, start = SCENARIOS[name], time.monotonic()

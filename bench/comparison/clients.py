@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from .install import HOME, JAVA_CLASSES, SOURCES, TARGET
+from .install import HOME, JAVA_CLASSES, SOURCES, TARGET, client_of
 from .processes import ENVIRONMENT, TIMEOUT, Command, Process
 
 
@@ -40,15 +40,20 @@ PROGRAMS: dict[str, Command] = {
 }
 
 
+def library_of(name: str) -> str:
+    """A client's name is `LIBRARY`, or `leasehold@COMMIT`."""
+    return name.partition("@")[0]
+
+
 class Client(Process):
     """One process that uses one library. It serves one request at a time."""
 
     def __init__(self, name: str, urls: list[str], ttl: int = 30, variant: str = "") -> None:
-        self.library = LIBRARIES[name]
+        library, _, commit = name.partition("@")
+        self.library = LIBRARIES[library]
+        program = [client_of(commit)] if commit else PROGRAMS[self.library.language]
         env = ENVIRONMENT | {"NODE_PATH": str(HOME / "node/node_modules")}
-        super().__init__(
-            [*PROGRAMS[self.library.language], name + variant, str(ttl), *urls], piped=True, env=env
-        )
+        super().__init__([*program, library + variant, str(ttl), *urls], piped=True, env=env)
 
     def send(self, *words: str | float) -> None:
         assert self.child.stdin

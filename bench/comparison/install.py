@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 from .processes import Command, output
@@ -51,6 +52,25 @@ def rust(features: str) -> Versions:
         "redis-rs": locked["redis"],
         "rslock": locked["rslock"],
     }
+
+
+def client_of(commit: str) -> Path:
+    return HOME / "commits" / commit
+
+
+def earlier(commit: str) -> None:
+    """Builds the Rust client of another commit, once."""
+    # Cargo tells checkouts apart only by the times of their files. So the commits keep out of this checkout's
+    # folder, and `--touch` makes each newer than the last build.
+    target = HOME / "commits/target"
+    if not client_of(commit).exists():
+        with tempfile.TemporaryDirectory(dir=HOME) as name:
+            folder = Path(name)
+            run("git", "archive", "--output", folder / "tree.tar", commit)
+            run("tar", "--extract", "--touch", "--file", "tree.tar", cwd=folder)
+            options = ["--locked", "--profile", "bench", "-p", "leasehold-bench-client"]
+            run("cargo", "build", *options, "--target-dir", target, cwd=folder)
+        shutil.copy(target / "release/leasehold-bench-client", client_of(commit))
 
 
 def go() -> Versions:

@@ -90,9 +90,10 @@ def growth(cases: dict[str, Case], metric: str, unit: str, top: int) -> Iterator
     yield from (text(x(tick), bottom + 18, number(tick), "middle") for tick in x.ticks)
     for row, (client, curve) in enumerate(sorted(curves.items(), key=lambda item: -item[1][-1][1])):
         points = [(x(size), y(value)) for size, value in curve]
-        yield line(points, COLORS[client], 3 if client == "leasehold" else 1.5)
-        yield from (dot(*point, COLORS[client], 3) for point in points)
-        yield text(right + 24, top + 56 + ROW * row, f"&#9679; {client}", color=COLORS[client])
+        color = COLORS.get(client, "#8c959f")
+        yield line(points, color, 3 if client == "leasehold" else 1.5)
+        yield from (dot(*point, color, 3) for point in points)
+        yield text(right + 24, top + 56 + ROW * row, f"&#9679; {client}", color=color)
 
 
 def curve(ratios: dict[str, dict[int, float]]) -> Iterator[str]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import quote
 
-from .clients import Client
+from .clients import Client, library_of
 from .results import Case, Metrics
 from .servers import DelayedRedis, Redis
 
@@ -40,7 +40,7 @@ class Run:
         return [self.stack.enter_context(Client(name, urls, variant=variant)) for _ in range(count)]
 
     def urls(self, name: str, servers: list[Redis]) -> list[str]:
-        if name != "leasehold":
+        if library_of(name) != "leasehold":
             return [server.url for server in servers]
         urls = [f"{server.url}?{self.url_options}".removesuffix("?") for server in servers]
         return urls if len(urls) == 1 else ["quorum:?" + "&".join(f"node={quote(url, ':/')}" for url in urls)]

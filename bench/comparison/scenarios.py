@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from . import measure, modes
-from .clients import LIBRARIES, Client
+from .clients import LIBRARIES, Client, library_of
 from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
 from .results import CYCLES, RELATIVE_TIME
@@ -24,7 +24,8 @@ CURVE = tuple(2**power for power in range(10))
 
 
 def sizes(name: str, *wanted: int) -> list[int]:
-    return [size for size in wanted if size <= MAX_THREADS or LIBRARIES[name].language != "python"]
+    is_python = LIBRARIES[library_of(name)].language == "python"
+    return [size for size in wanted if size <= MAX_THREADS or not is_python]
 
 
 def free(

@@ -119,7 +119,7 @@ def exponent_rows(heading: str, cases: dict[str, Case], metrics: tuple[str, ...]
 def summary_rows(results: Results) -> Iterator[Row]:
     for label, scenario, size, metric in SUMMARY:
         case = results.scenarios.get(scenario, {}).get(size, {})
-        if "leasehold" not in case or len(case) == 1:
+        if "leasehold" not in case or all(name.startswith("leasehold") for name in case):
             continue
         peers = [name for name in case if not name.startswith(("leasehold", "raw"))]
         ranked = sorted(((median(case[name], metric), name) for name in peers), reverse=metric != P50)
@@ -161,6 +161,18 @@ def curve_rows(results: Results) -> Iterator[Row]:
         yield {"throughput, by workers": label} | {str(size): f"{ratio:.2f}" for size, ratio in curve.items()}
 
 
+def commit_rows(results: Results) -> Iterator[Row]:
+    for scenario, cases in results.scenarios.items():
+        for peer in next(iter(cases.values()), {}):
+            if "@" in peer and all(
+                "leasehold" in case and CYCLES in case[peer][0] for case in cases.values()
+            ):
+                yield {f"{scenario}: throughput, divided by": peer} | {
+                    size: f"{statistics.median(ratios(case, peer, CYCLES)):.2f}"
+                    for size, case in cases.items()
+                }
+
+
 def report(results: Results) -> str:
     blocks = [
         "\n".join(f"- {key}: {value}" for key, value in results.about.items()),
@@ -175,6 +187,7 @@ def report(results: Results) -> str:
         *tables(summary_rows(results)),
         *tables(figure_rows(results)),
         *tables(curve_rows(results)),
+        *tables(commit_rows(results)),
     ]:
         blocks += ["## Summary", *summary]
     return "\n\n".join(blocks)
