@@ -89,6 +89,21 @@ fn lost_release_is_repeated_when_the_new_master_is_unreachable_at_first() {
 }
 
 #[test]
+fn every_process_hears_of_a_failover_at_once() {
+    let report = scripted(async {
+        let sentinel = Sentinel::start();
+        let (layout, mut processes) = (add(sentinel.clone()), Vec::new());
+        for _ in 0..8 {
+            processes.push(Process::start(layout.clone()).await);
+        }
+        sentinel.promote(1);
+        sentinel.announce();
+        sleep(secs(1) / 25).await;
+    });
+    assert_eq!(report.branches.get(&Branch::MasterReplaced), Some(&8));
+}
+
+#[test]
 fn tombstone_that_a_failover_loses_is_written_again() {
     scripted(async {
         let sentinel = Sentinel::start();

@@ -108,16 +108,16 @@ async fn subscribe(
         Ok(Err(error)) => return not_connected(&error),
         Err(error) => return not_connected(&error),
     };
-    let mut subscribe = redis::cmd("SUBSCRIBE");
-    subscribe.arg(&CHANNELS);
-    match clock::timeout_at(deadline, connection.send_packed_command(&subscribe)).await {
-        Some(Ok(Value::ServerError(error))) => {
+    // One by one, because redis-rs can take the confirmation of a second channel for the next command's reply.
+    for channel in CHANNELS {
+        let subscribe = redis::cmd("SUBSCRIBE").arg(channel).to_owned();
+        let reply = clock::timeout_at(deadline, connection.send_packed_command(&subscribe)).await?.ok()?;
+        if let Value::ServerError(error) = reply {
             tracing::warn!(%error, "cannot subscribe to a sentinel, polling it instead");
-            Some(connection)
+            break;
         }
-        Some(Ok(_)) => Some(connection),
-        Some(Err(_)) | None => None,
     }
+    Some(connection)
 }
 
 /// Polls all sentinels, because the subscribed one may be on the minority side of a partition.
