@@ -13,7 +13,7 @@ use crate::acquire::retry::{Retry, Waits};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_on;
 use crate::clock::{self, Clock, Instant, Now};
-use crate::keeper::lanes::Place;
+use crate::keeper::lanes::{Place, Rivals};
 use crate::keeper::releases::EarlierReleases;
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::observe::Attempt;
@@ -103,9 +103,12 @@ pub(crate) fn tolerated_outage(ttl: Duration) -> Duration {
 /// wait is endless and the store has served a claim before, which shows that the configuration is right. A grace
 /// period is no outage: every waiter outlasts it, within its own limits.
 pub(crate) fn is_outage(keeper: &Keeper, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
-    let is_endless = deadline == Instant::FAR && retry.is_some_and(Retry::is_endless);
     error.is_transient() && error.grace_left().is_none()
-        || error.has_passing_cause() && is_endless && keeper.has_served()
+        || error.has_passing_cause() && is_endless(retry, deadline) && keeper.has_served()
+}
+
+fn is_endless(retry: Option<&Retry>, deadline: Instant) -> bool {
+    deadline == Instant::FAR && retry.is_some_and(Retry::is_endless)
 }
 
 /// When the store stopped serving the claim, and its latest error.
@@ -131,18 +134,6 @@ impl Outage {
         let half = (clock.now().since(self.since) / 8).min(MAX_OUTAGE_PAUSE / 2);
         half + clock.random_fraction(half)
     }
-
-    /// The result of a timeout: busy, or the store's error if the caller was waiting for the store or its grace.
-    fn end(
-        outage: Option<Self>,
-        options: &WaitOptions<'_>,
-        holder: Option<Holder>,
-    ) -> Result<WaitEnd<ReceivedGrant>> {
-        match outage.filter(|outage| options.wait_for_store || outage.has_met_grace) {
-            Some(outage) => Err(outage.error.after_waiting()),
-            None => Ok(WaitEnd::Busy(holder)),
-        }
-    }
 }
 
 /// Submits `claim` until it is granted, the deadline passes, or the policy runs out. Its id is replaced
@@ -166,8 +157,8 @@ pub(crate) async fn acquire(
             outage = None;
         }
         let holder = match reply {
-            None if waits.is_none() => return Err(pending.no_reply()),
-            None => return Outage::end(outage, options, None),
+            None if waits.is_none() => return pending.no_reply(),
+            None => return pending.time_out(outage, options, None),
             Some(Ok((Acquired::Granted(grant), sent))) => return Ok(pending.granted(grant, sent)),
             Some(Ok((Acquired::Busy(holder), _))) => Some(holder),
             Some(Ok((Acquired::Queued(ticket), _))) => {
@@ -178,9 +169,8 @@ pub(crate) async fn acquire(
                     continue;
                 };
                 if matches!(outcome, WaitEnd::Busy(_)) {
-                    let released = pending.earlier.as_ref().map_or(Ok(()), EarlierReleases::check_finished);
+                    pending.check_released()?;
                     pending.leave().await;
-                    released.map_err(|error| error.on_store(&keeper.store().location()))?;
                 }
                 return Ok(outcome);
             }
@@ -210,7 +200,7 @@ pub(crate) async fn acquire(
         let pause = outage.as_ref().map_or(Duration::ZERO, |outage| outage.pause(clock));
         let rest = pending.rest_of_policy().map(|rest| rest.min(pause.max(FALLBACK_DELAY)));
         let Some(wait) = rest.or_else(|| policy_span(waits, pause)) else {
-            return Outage::end(outage, options, holder);
+            return pending.time_out(outage, options, holder);
         };
         if holder.is_some() {
             // A store with several nodes may have released some of them.
@@ -225,7 +215,7 @@ pub(crate) async fn acquire(
         clock.sleep_until(again.min(deadline)).await;
         options.attempt.log_if_slow(&pending.claim.name);
         if clock.now() >= deadline {
-            return Outage::end(outage, options, holder);
+            return pending.time_out(outage, options, holder);
         }
     }
 }
@@ -283,6 +273,8 @@ struct PendingClaim<'a> {
     state: ClaimState,
     /// Its place among this process's claims for the lock, until it is first sent.
     place: Option<Place>,
+    /// Set if it had to wait there.
+    rivals: Option<Rivals>,
     /// The releases that preceded the call, until they are known to have finished.
     earlier: Option<EarlierReleases<'a>>,
     /// The ids that it has left to the keeper to release.
@@ -306,6 +298,7 @@ impl<'a> PendingClaim<'a> {
             claim,
             state,
             place,
+            rivals: None,
             earlier,
             former_ids,
             reported: None,
@@ -417,18 +410,20 @@ impl<'a> PendingClaim<'a> {
                 Ok((Acquired::Busy(_), _)) => true,
                 // The release will hand the lock over, unless the waiter gives up or sees a deadlock before.
                 Ok((Acquired::Queued(_), _)) => {
-                    options.owner.is_some() || !options.retry.is_some_and(Retry::is_endless)
+                    options.owner.is_some() || !is_endless(options.retry, options.deadline)
                 }
                 Err(error) => error.kind() == ErrorKind::QueueFull,
             };
             if !is_refused {
                 return reply;
             }
-            let finished = earlier.finished().await;
-            if !is_queued {
-                self.replace_id();
+            match earlier.finished().await {
+                Ok(()) if is_queued => {}
+                Ok(()) => self.replace_id(),
+                // A waiter outlasts the retries of the release, and hears of it only if it gives up before.
+                Err(_) if options.retry.is_some() && reply.is_ok() => return reply,
+                Err(error) => return Err(self.qualify(error).on_store(&self.keeper.store().location())),
             }
-            finished.map_err(|error| error.on_store(&self.keeper.store().location()))?;
             self.earlier = None;
         }
     }
@@ -438,16 +433,23 @@ impl<'a> PendingClaim<'a> {
         let (store, clock, mut place) = (self.keeper.store(), self.keeper.clock(), self.place.take());
         let called = clock.read();
         let may_be_fifo = || !store.is_connected() || store.guarantees().fifo;
-        let Some(mut place) = place.take_if(|place| place.must_wait() && may_be_fifo()) else {
-            return (store.acquire(self.claim).await, called);
+        let Some(mut place) = place.take_if(|place| place.rivals.is_some() && may_be_fifo()) else {
+            let reply = store.acquire(self.claim).await;
+            if let Some(place) = place {
+                place.leave(reply.is_ok());
+            }
+            return (reply, called);
         };
+        self.rivals = place.rivals.take();
         let limit = called.boot.plus(MAX_LANE_WAIT.min(deadline.since(called.boot) / 2));
         let (store, clock, claim) = (store.clone(), clock.clone(), self.claim.clone());
         // The keeper sends it, so that it leaves even if its caller is not polled again.
         let sending = spawn_on(self.keeper.runtime(), async move {
             place.turn(&clock, limit).await;
             let sent = clock.read();
-            (store.acquire(&claim).await, sent)
+            let reply = store.acquire(&claim).await;
+            place.leave(reply.is_ok());
+            (reply, sent)
         });
         sending.await.unwrap_or_else(|_| (Err(Error::unknown("the store did not reply")), called))
     }
@@ -538,12 +540,35 @@ impl<'a> PendingClaim<'a> {
         error.for_name(&self.claim.name)
     }
 
-    /// The error for a deadline that passed before the store's first reply.
-    fn no_reply(&self) -> Error {
-        Error::new(ErrorKind::Unknown, "the store did not reply before the deadline")
+    /// The result of a timeout: busy, or the store's error if the caller was waiting for the store or its grace.
+    fn time_out(
+        &self,
+        outage: Option<Outage>,
+        options: &WaitOptions<'_>,
+        holder: Option<Holder>,
+    ) -> Result<WaitEnd<ReceivedGrant>> {
+        match outage.filter(|outage| options.wait_for_store || outage.has_met_grace) {
+            Some(outage) => Err(outage.error.after_waiting()),
+            None => self.check_released().map(|()| WaitEnd::Busy(holder)),
+        }
+    }
+
+    /// The result if the deadline passes before the store's first usable reply.
+    fn no_reply(&self) -> Result<WaitEnd<ReceivedGrant>> {
+        self.check_released()?;
+        if self.rivals.as_ref().is_some_and(Rivals::were_answered) {
+            return Ok(WaitEnd::Busy(None));
+        }
+        Err(Error::new(ErrorKind::Unknown, "the store did not reply before the deadline")
             .for_name(&self.claim.name)
             .on_store(&self.keeper.store().location())
-            .advise("the lock, if it was granted, is being released in the background")
+            .advise("the lock, if it was granted, is being released in the background"))
+    }
+
+    /// Fails if the lock may be busy only because a release that preceded the call is still unfinished.
+    fn check_released(&self) -> Result<()> {
+        let released = self.earlier.as_ref().map_or(Ok(()), EarlierReleases::check_finished);
+        released.map_err(|error| self.qualify(error).on_store(&self.keeper.store().location()))
     }
 
     fn too_slow(&self) -> Error {

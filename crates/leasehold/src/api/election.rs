@@ -46,10 +46,7 @@ pub struct Election {
 impl Election {
     pub(super) fn new(mutex: Mutex) -> Self {
         // Limits that suit a request's lock would end a standby's campaign, or a leader's term.
-        let mutex = mutex.configure(|options| {
-            (options.max_wait, options.max_queue, options.retry) = Default::default();
-            (options.max_hold, options.renew, options.wait_for_store) = (None, true, true);
-        });
+        let mutex = mutex.configure(LockOptions::clear_limits).wait_for_store(true);
         Self { mutex, terms: Arc::default() }
     }
 

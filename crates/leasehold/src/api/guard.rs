@@ -57,12 +57,12 @@ pub struct Guard {
     lock: LockRef,
     /// For a read-write lock: records the caller while the guard lives.
     _caller_hold: Option<Arc<CallerHold>>,
-    _term: Option<Box<Term>>,
+    term: Option<Box<Term>>,
 }
 
 impl Guard {
     pub(crate) fn new(lock: LockRef) -> Self {
-        Self { lock, _caller_hold: None, _term: None }
+        Self { lock, _caller_hold: None, term: None }
     }
 
     pub(super) fn with_caller_hold(self, hold: Arc<CallerHold>) -> Self {
@@ -73,7 +73,7 @@ impl Guard {
     pub(super) fn into_term(self) -> Self {
         let (name, token) = (self.name(), self.fencing_token());
         catch_panic(|| tracing::info!(target: TARGET, lock = %name, %token, "elected"));
-        Self { _term: Some(Box::new(Term(self.held_lock().clone(), token))), ..self }
+        Self { term: Some(Box::new(Term(Some(self.held_lock().clone()), token))), ..self }
     }
 
     pub(crate) fn held_lock(&self) -> &Arc<HeldLock> {
@@ -274,7 +274,11 @@ impl Guard {
     /// # Round trips
     /// One; none for a hand-off within the process.
     pub async fn unlock(self) -> Result<Released> {
-        shielded(self.lock.unlock()).await
+        let reply = shielded(self.lock.unlock()).await;
+        if let Some(term) = self.term.filter(|_| shows_loss(&reply)) {
+            term.end_silently();
+        }
+        reply
     }
 
     /// Runs `work` and releases the lock, like [`Mutex::run`](crate::Mutex::run). After a loss it tells
@@ -358,6 +362,9 @@ impl Guard {
         // The handle could not tell of a reclaim that a slow renewal sends later.
         self.held_lock().end_tenure();
         self.lock.leave();
+        if let Some(term) = self.term.take() {
+            term.end_silently();
+        }
         Ok(())
     }
 }
@@ -373,12 +380,18 @@ impl Drop for UnfinishedWork<'_> {
 }
 
 /// A leader's term. Unless it was lost, dropping it logs the resignation.
-struct Term(Arc<HeldLock>, FencingToken);
+struct Term(Option<Arc<HeldLock>>, FencingToken);
+
+impl Term {
+    fn end_silently(mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for Term {
     fn drop(&mut self) {
         let Self(lock, token) = self;
-        if lock.status() != Status::Lost {
+        if let Some(lock) = lock.take().filter(|lock| lock.status() != Status::Lost) {
             catch_panic(|| tracing::info!(target: TARGET, lock = %lock.held.name, %token, "resigned"));
         }
     }

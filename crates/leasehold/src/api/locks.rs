@@ -85,8 +85,8 @@ impl Locks {
 
     /// Sets the options with which every handle starts. It applies to the result and its clones.
     ///
-    /// An [`Election`] takes no limits on waiting or holding from them. [`KeyedLocks`](crate::keyed::KeyedLocks) keep
-    /// their own TTL, which is not renewed, and their own number of tries.
+    /// An [`Election`] and [`KeyedLocks`](crate::keyed::KeyedLocks) take no limits on waiting or holding from them.
+    /// Keyed locks also keep their own TTL, because nothing renews it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -319,6 +319,12 @@ impl LockOptions {
         self
     }
 
+    /// Removes every limit on waiting and holding.
+    pub(super) fn clear_limits(&mut self) {
+        (self.max_wait, self.max_queue, self.retry) = Default::default();
+        (self.max_hold, self.renew) = (None, true);
+    }
+
     pub(super) fn set_replicas(&mut self, count: u32, timeout: Duration, is_required: bool) {
         let on_disk = self.replicas.is_some_and(|(replication, _)| replication.on_disk);
         self.replicas = Some((Replication::new(count, timeout).on_disk(on_disk), is_required));

@@ -5,6 +5,7 @@
 //! Claims that can hold the lock together are sent together.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
@@ -32,6 +33,8 @@ struct Lane {
     /// Claims with a lower number are no longer waited for, and are not part of `sent`.
     first: u64,
     waiting: BTreeMap<u64, (Share, oneshot::Sender<()>)>,
+    /// Counts the store's answers, from when a claim first had to wait.
+    answers: Option<Arc<AtomicU64>>,
 }
 
 /// A part of a lock: `count` of `of`.
@@ -73,7 +76,11 @@ impl Lanes {
             lane.waiting.insert(number, (share, sender));
             turn
         });
-        Place { lanes: self.clone(), name: name.clone(), number, share, turn }
+        let rivals = (!may_send).then(|| {
+            let answers = lane.answers.get_or_insert_default().clone();
+            Rivals { at_entry: answers.load(Ordering::Relaxed), answers }
+        });
+        Place { lanes: self.clone(), name: name.clone(), number, share, turn, rivals, is_answered: false }
     }
 
     /// Changes a lane, and gives the turn to the claims that now fit.
@@ -93,7 +100,21 @@ impl Lanes {
     }
 }
 
-/// A claim's place in its lane. Drop it once the store has answered.
+/// The claims for which a claim has had to wait.
+#[derive(Clone, Debug)]
+pub(crate) struct Rivals {
+    answers: Arc<AtomicU64>,
+    at_entry: u64,
+}
+
+impl Rivals {
+    /// If so, the store works and the lock is contended, even if the claim itself runs out of time.
+    pub(crate) fn were_answered(&self) -> bool {
+        self.answers.load(Ordering::Relaxed) > self.at_entry
+    }
+}
+
+/// A claim's place in its lane. Dropping it lets the next claim go.
 #[derive(Debug)]
 pub(crate) struct Place {
     lanes: Arc<Lanes>,
@@ -101,11 +122,15 @@ pub(crate) struct Place {
     number: u64,
     share: Share,
     turn: Option<oneshot::Receiver<()>>,
+    /// Set if the claim must wait for its turn.
+    pub(crate) rivals: Option<Rivals>,
+    is_answered: bool,
 }
 
 impl Place {
-    pub(crate) fn must_wait(&self) -> bool {
-        self.turn.is_some()
+    /// Leaves the lane, because the claim's request has ended.
+    pub(crate) fn leave(mut self, is_answered: bool) {
+        self.is_answered = is_answered;
     }
 
     /// Waits until the claim may be sent, or until `limit`.
@@ -125,6 +150,9 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         self.lanes.change(&self.name, |lane| {
+            if let Some(answers) = &lane.answers {
+                answers.fetch_add(self.is_answered.into(), Ordering::Relaxed);
+            }
             if lane.waiting.remove(&self.number).is_none() && self.number >= lane.first {
                 lane.sent.count -= self.share.count;
             }

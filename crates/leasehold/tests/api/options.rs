@@ -71,3 +71,13 @@ async fn default_options_reach_every_kind_of_handle_but_do_not_limit_a_campaign(
     drop(guards);
     assert!(world.until(standby).await.unwrap().is_ok());
 }
+
+#[tokio::test]
+async fn default_options_do_not_shorten_the_lease_of_a_key() {
+    let (world, short) = (leasehold::testing::World::new(), std::time::Duration::from_secs(5));
+    let locks = world.locks().default_options(leasehold::LockOptions::new().ttl(short).max_hold(short));
+    let keys = leasehold::keyed::KeyedLocks::new(&locks);
+    keys.acquire("a").await.unwrap();
+    world.advance(10 * short).await;
+    assert!(locks.mutex("a").try_lock().await.unwrap().is_none());
+}

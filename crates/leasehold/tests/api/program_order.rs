@@ -109,3 +109,39 @@ async fn free_lock_is_granted_to_a_caller_that_polls_after_its_deadline() {
     clock::sleep(secs(2)).await;
     assert!(call.await.unwrap().is_some());
 }
+
+#[tokio::test]
+async fn waiter_outlasts_the_retries_of_an_earlier_release() {
+    let (store, locks) = memory();
+    store.inject(Verb::Release, [Fault::Refuse; 4]);
+    drop(locks.mutex("a").lock().await.unwrap());
+    assert!(locks.mutex("a").lock_for(secs(20)).await.unwrap().is_some());
+}
+
+/// A store whose claims each wait for a permit.
+#[derive(Debug)]
+struct SlowClaims(MemoryStore, Semaphore);
+
+#[async_trait::async_trait]
+impl Hooks for SlowClaims {
+    fn inner(&self) -> &dyn Store {
+        &self.0
+    }
+    async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
+        self.1.acquire().await.unwrap().forget();
+        self.0.acquire(claim).await
+    }
+}
+
+#[tokio::test]
+async fn claim_that_runs_out_of_time_behind_another_is_busy_only_if_the_store_answered_that() {
+    let (store, locks) = locks_over(Hooked(SlowClaims(MemoryStore::new(), Semaphore::new(0))));
+    let mutex = locks.mutex("a");
+    let (first, second) = (started(mutex.lock()), started(mutex.lock_for(secs(2))));
+    store.1.add_permits(1);
+    let _guard = first.await.unwrap();
+    assert!(second.await.unwrap().is_none());
+
+    let _unanswered = started(locks.mutex("b").lock());
+    assert_eq!(locks.mutex("b").lock_for(ms(20)).await.unwrap_err().kind(), ErrorKind::Unknown);
+}

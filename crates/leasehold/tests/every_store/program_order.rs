@@ -76,21 +76,20 @@ async fn free_after_drops_and_cancellations(locks: &Locks, rounds: u32) {
 }
 
 async fn burst_is_served_in_order(locks: &Locks) {
-    let (mutex, mut checked) = (locks.mutex("burst"), 0);
-    while checked < 5 {
+    let mutex = locks.mutex("burst");
+    for _ in 0..5 {
         let (first, started) = (mutex.lock().await.unwrap(), clock::now());
         let waiters =
             join_all((0..10).map(async |_| mutex.run(async |held| held.fencing_token()).await.unwrap()));
         let (tokens, took) = join(waiters, async {
-            while locks.show("burst").await.unwrap().waiters < 10 {}
+            while locks.show("burst").await.unwrap().waiters < 10 {
+                clock::sleep(Duration::from_millis(2)).await;
+            }
             drop(first);
             clock::now().since(started)
         })
         .await;
         // The order is promised for claims that the store takes within a second.
-        if took < Duration::from_secs(1) {
-            assert!(tokens.is_sorted(), "{tokens:?}");
-            checked += 1;
-        }
+        assert!(tokens.is_sorted() || took >= Duration::from_secs(1), "{tokens:?}");
     }
 }

@@ -29,6 +29,7 @@ use self::table::{LOG_TARGET, Table};
 use crate::acquire::retry::Retry;
 use crate::api::locks::Locks;
 use crate::api::mutex::Mutex;
+use crate::api::options::LockOptions;
 use crate::clock::task::catch_panic;
 use crate::stores::memory::MemoryStore;
 use crate::types::{Error, ErrorKind, Escaped, FencingToken, MAX_NAME_BYTES, Name, Owner, Released, Result};
@@ -157,7 +158,8 @@ pub struct KeyedLocks {
 impl KeyedLocks {
     /// Creates keyed locks on the store of `locks`.
     pub fn new(locks: &Locks) -> Self {
-        let template = locks.mutex("").ttl(DEFAULT_KEYED_TTL).renew(false);
+        let template =
+            locks.mutex("").configure(LockOptions::clear_limits).ttl(DEFAULT_KEYED_TTL).renew(false);
         let table = Arc::new(Table::new(locks.clock().clone()));
         Self { template, tries: 0, delay: Duration::ZERO, table }
             .tries(DEFAULT_KEYED_TRIES, DEFAULT_KEYED_DELAY)
