@@ -143,6 +143,10 @@ impl Store for Watched {
         self.store.announce(ticket, owner).await
     }
 
+    fn needs_prompt_polls(&self, name: &Name) -> bool {
+        self.store.needs_prompt_polls(name)
+    }
+
     fn renewal_group(&self, name: &Name) -> u64 {
         self.store.renewal_group(name)
     }

@@ -10,6 +10,7 @@ mod grace;
 mod jobs;
 mod kubernetes;
 mod kubernetes_model;
+mod late_polls;
 mod outages;
 mod postgres;
 mod promptness;

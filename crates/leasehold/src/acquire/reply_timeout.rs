@@ -5,34 +5,33 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::FutureExt as _;
 use futures_util::task::AtomicWaker;
 
-use crate::clock::task::locked;
 use crate::clock::{Clock, Instant};
 
 /// Returns the output of `work`, or `None` at `deadline`. The time from each wake-up of `work` to the next poll
-/// postpones the deadline.
+/// postpones the deadline, for the later steps too.
 pub(super) async fn reply_by<F: Future>(
     clock: &Clock,
-    mut deadline: Instant,
+    deadline: &mut Instant,
     mut work: Pin<&mut F>,
 ) -> Option<F::Output> {
-    if deadline == Instant::FAR {
+    if *deadline == Instant::FAR {
         return Some(work.await);
     }
     let timed =
         Arc::new(TimedWaker { clock: clock.clone(), caller: AtomicWaker::new(), woken: Mutex::new(None) });
-    let (waker, mut timer) = (Waker::from(timed.clone()), clock.sleep_until(deadline));
+    let (waker, mut timer) = (Waker::from(timed.clone()), clock.sleep_until(*deadline));
     poll_fn(|cx| {
         timed.caller.register(cx.waker());
-        let woken = locked(&timed.woken).take();
-        if let Some(woken) = woken.filter(|woken| *woken < deadline) {
-            deadline = deadline.plus(clock.now().since(woken));
-            timer = clock.sleep_until(deadline);
+        let woken = timed.woken().take();
+        if let Some(woken) = woken.filter(|woken| *woken < *deadline) {
+            *deadline = deadline.plus(clock.now().since(woken));
+            timer = clock.sleep_until(*deadline);
         }
         if let Poll::Ready(output) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
             return Poll::Ready(Some(output));
@@ -49,10 +48,17 @@ struct TimedWaker {
     woken: Mutex<Option<Instant>>,
 }
 
+impl TimedWaker {
+    /// Not `locked`, where the simulator suspends the thread: h2 wakes its tasks under a mutex of its own.
+    fn woken(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.woken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 impl Wake for TimedWaker {
     fn wake(self: Arc<Self>) {
         let now = self.clock.now();
-        locked(&self.woken).get_or_insert(now);
+        self.woken().get_or_insert(now);
         self.caller.wake();
     }
 }

@@ -145,13 +145,13 @@ pub(crate) async fn acquire(
     claim: &mut Claim,
     options: &WaitOptions<'_>,
 ) -> Result<WaitEnd<ReceivedGrant>> {
-    let WaitOptions { retry, deadline, .. } = *options;
+    let WaitOptions { retry, mut deadline, .. } = *options;
     let clock = keeper.clock();
     let mut pending = PendingClaim::new(keeper, claim);
     let mut waits: Option<Waits> = None;
     let mut outage: Option<Outage> = None;
     loop {
-        let reply = reply_by(clock, deadline, pin!(pending.submit_after_releases(options))).await;
+        let reply = reply_by(clock, &mut deadline, pin!(pending.submit_after_releases(options))).await;
         if matches!(reply, Some(Ok(_))) {
             keeper.record_served();
             outage = None;
@@ -165,9 +165,8 @@ pub(crate) async fn acquire(
                 let Some(retry) = retry else { return Ok(WaitEnd::Busy(ticket.holder().cloned())) };
                 let waits = waits.get_or_insert_with(|| retry.waits_with(clock));
                 // Boxed: it is three times the size of a free lock's request.
-                let Some(outcome) = Box::pin(pending.wait_in_queue(ticket, waits, options)).await? else {
-                    continue;
-                };
+                let waiting = Box::pin(pending.wait_in_queue(ticket, waits, options, &mut deadline));
+                let Some(outcome) = waiting.await? else { continue };
                 if matches!(outcome, WaitEnd::Busy(_)) {
                     pending.check_released()?;
                     pending.leave().await;
@@ -212,7 +211,7 @@ pub(crate) async fn acquire(
             holder.as_ref().map_or_else(|| outage.as_ref()?.error.grace_left(), |it| it.remaining);
         let until_end = remaining.unwrap_or(Duration::MAX).saturating_add(MIN_DELAY);
         let again = clock.now().plus(wait.min(until_end).max(MIN_DELAY));
-        clock.sleep_until(again.min(deadline)).await;
+        reply_by(clock, &mut deadline, pin!(clock.sleep_until(again))).await;
         options.attempt.log_if_slow(&pending.claim.name);
         if clock.now() >= deadline {
             return pending.time_out(outage, options, holder);
@@ -313,6 +312,7 @@ impl<'a> PendingClaim<'a> {
         mut ticket: Ticket,
         waits: &mut Waits,
         options: &WaitOptions<'_>,
+        deadline: &mut Instant,
     ) -> Result<Option<WaitEnd<ReceivedGrant>>> {
         let clock = self.keeper.clock();
         let endless = options.retry.is_some_and(Retry::is_endless);
@@ -348,7 +348,9 @@ impl<'a> PendingClaim<'a> {
             }
             let woken = self.keeper.store().wait_for_grant(&ticket);
             let logging = log_while_queued(self.keeper, &ticket, options);
-            let woken = clock.timeout_at(until.min(options.deadline), async {
+            let woken = clock.timeout_at(until, async {
+                let woken = pin!(woken);
+                let woken = reply_by(clock, deadline, woken);
                 tokio::select! { biased; woken = woken => woken, never = logging => match never {} }
             });
             let woken = DeadlockDetector::watch(self.detector.as_mut(), &ticket, woken).await;
@@ -356,13 +358,13 @@ impl<'a> PendingClaim<'a> {
                 self.replace_id();
                 return Ok(None);
             }
-            match woken? {
+            match woken?.flatten() {
                 Some(Woken::Granted { grant, sent }) => return Ok(self.accept_hand_off(grant, sent)),
                 Some(Woken::Waiting(now)) => {
                     (ticket, should_notify, is_fresh) = (now, true, true);
                 }
                 Some(Woken::Look) => return Ok(None),
-                None if clock.now() >= options.deadline => {
+                None if clock.now() >= *deadline => {
                     return Ok(Some(WaitEnd::Busy(ticket.holder().cloned())));
                 }
                 None => {}
@@ -391,7 +393,7 @@ impl<'a> PendingClaim<'a> {
     /// lock to this claim. If this is slow or cancelled, the keeper takes over.
     async fn leave(&mut self) {
         let Some(held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else { return };
-        let left = self.keeper.store().release(&held);
+        let left = self.keeper.release(&held);
         let clock = self.keeper.clock();
         if let Some(Ok(_)) = clock.timeout_at(clock.now().plus(LEAVE_TIMEOUT), left).await {
             self.state = ClaimState::default();
@@ -433,22 +435,29 @@ impl<'a> PendingClaim<'a> {
         let (store, clock, mut place) = (self.keeper.store(), self.keeper.clock(), self.place.take());
         let called = clock.read();
         let may_be_fifo = || !store.is_connected() || store.guarantees().fifo;
-        let Some(mut place) = place.take_if(|place| place.rivals.is_some() && may_be_fifo()) else {
+        let rivals = place.as_mut().and_then(|place| place.rivals.take_if(|_| may_be_fifo()));
+        let must_wait = rivals.is_some();
+        if must_wait {
+            self.rivals = rivals;
+        } else if !store.needs_prompt_polls(&self.claim.name) {
             let reply = store.acquire(self.claim).await;
             if let Some(place) = place {
                 place.leave(reply.is_ok());
             }
             return (reply, called);
-        };
-        self.rivals = place.rivals.take();
+        }
         let limit = called.boot.plus(MAX_LANE_WAIT.min(deadline.since(called.boot) / 2));
         let (store, clock, claim) = (store.clone(), clock.clone(), self.claim.clone());
         // The keeper sends it, so that it leaves even if its caller is not polled again.
         let sending = spawn_on(self.keeper.runtime(), async move {
-            place.turn(&clock, limit).await;
+            if let Some(place) = place.as_mut().filter(|_| must_wait) {
+                place.turn(&clock, limit).await;
+            }
             let sent = clock.read();
             let reply = store.acquire(&claim).await;
-            place.leave(reply.is_ok());
+            if let Some(place) = place {
+                place.leave(reply.is_ok());
+            }
             (reply, sent)
         });
         sending.await.unwrap_or_else(|_| (Err(Error::unknown("the store did not reply")), called))
@@ -509,7 +518,7 @@ impl<'a> PendingClaim<'a> {
         host::reached(Branch::NewId);
         // A claim that does not wait would find the lock busy with its predecessor.
         if let Some(held) = self.state.to_release(self.claim).filter(|_| !self.claim.queue) {
-            self.keeper.store().release(&held).await.map_err(|error| self.qualify(error))?;
+            self.keeper.release(&held).await.map_err(|error| self.qualify(error))?;
             self.state.forget();
         }
         let error = self.qualify(error.for_new_claim());

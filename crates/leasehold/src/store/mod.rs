@@ -179,6 +179,13 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         self.company(name)
     }
 
+    /// Whether a claim or release of `name` holds up others while it is not polled, because they take turns.
+    /// The keeper then runs these calls, instead of the caller.
+    #[doc(hidden)]
+    fn needs_prompt_polls(&self, _name: &Name) -> bool {
+        false
+    }
+
     /// Extends or confirms held locks, in as few round trips as possible. Returns one result per item.
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>>;
 

@@ -93,6 +93,10 @@ impl Store for LazyStore {
         self.store().await?.announce(ticket, owner).await
     }
 
+    fn needs_prompt_polls(&self, name: &Name) -> bool {
+        self.store.get().is_some_and(|store| store.needs_prompt_polls(name))
+    }
+
     fn renewal_group(&self, name: &Name) -> u64 {
         self.store.get().map_or(0, |store| store.renewal_group(name))
     }

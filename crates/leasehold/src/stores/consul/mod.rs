@@ -204,6 +204,10 @@ impl Store for ConsulStore {
         self.query(query).await.map_err(|error| error.on_store(&self.client.location))
     }
 
+    fn needs_prompt_polls(&self, _name: &Name) -> bool {
+        true
+    }
+
     fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
     }

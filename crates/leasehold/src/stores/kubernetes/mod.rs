@@ -191,6 +191,10 @@ impl Store for KubernetesStore {
         Woken::Look
     }
 
+    fn needs_prompt_polls(&self, _name: &Name) -> bool {
+        true
+    }
+
     fn renewal_group(&self, name: &Name) -> u64 {
         stable_hash(b"", name.as_bytes())
     }

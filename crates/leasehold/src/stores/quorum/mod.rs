@@ -29,8 +29,8 @@ use tokio::runtime::Handle;
 
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, ClaimId, Error, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal,
-    Result, Revoked, Ticket,
+    Acquired, Claim, ClaimId, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released,
+    Renewal, Result, Revoked, Ticket,
 };
 use state::Quorum;
 
@@ -152,6 +152,10 @@ impl Store for QuorumStore {
         self.0.revalidate.notified().await;
     }
 
+    fn needs_prompt_polls(&self, name: &Name) -> bool {
+        self.0.nodes.iter().filter_map(|node| node.opened()).any(|store| store.needs_prompt_polls(name))
+    }
+
     fn guarantees(&self) -> Guarantees {
         self.0.guarantees()
     }
@@ -172,7 +176,6 @@ mod tests {
     use super::*;
     use crate::clock;
     use crate::stores::memory::MemoryStore;
-    use crate::types::Name;
 
     #[tokio::test]
     async fn node_still_opening_after_the_grace_period_gets_the_claim() {

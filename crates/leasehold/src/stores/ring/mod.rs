@@ -260,6 +260,13 @@ impl Store for RingStore {
         store.announce(ticket, owner).await
     }
 
+    fn needs_prompt_polls(&self, name: &Name) -> bool {
+        match self.placement(name) {
+            Placement::At(node) => self.nodes[node].store.needs_prompt_polls(name),
+            Placement::Migrating(..) => true,
+        }
+    }
+
     fn renewal_group(&self, name: &Name) -> u64 {
         match self.placement(name) {
             Placement::At(node) => node as u64,
