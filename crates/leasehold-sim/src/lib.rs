@@ -9,6 +9,7 @@ mod host;
 mod jobs;
 pub mod machine;
 pub mod network;
+mod ordinary;
 pub mod plan;
 pub mod process;
 pub mod random;
@@ -18,4 +19,5 @@ pub mod scheduler;
 pub mod stores;
 
 pub use jobs::simulate_job;
+pub use ordinary::simulate_ordinary;
 pub use run::{plan_of, scripted, scripted_with_grace, simulate};

@@ -76,7 +76,7 @@ impl Crowd {
 }
 
 /// A mode that the process's store has.
-pub(super) fn choose_mode(process: &Process) -> Mode {
+pub(crate) fn choose_mode(process: &Process) -> Mode {
     let permits = |count| Mode::Permit { count, of: 3 };
     let has_modes = plan().has(Feature::Modes) && process.store.guarantees().all_modes;
     if has_modes && plan().has(Feature::Semaphore) {
@@ -102,7 +102,7 @@ pub(super) async fn interrupted<T>(work: impl Future<Output = T>) -> Option<T> {
 }
 
 /// Sometimes cancels `work`.
-pub(super) async fn cancellable<T>(work: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn cancellable<T>(work: impl Future<Output = T>) -> Option<T> {
     let output = if chance(plan().cancel) { interrupted(work).await } else { Some(work.await) };
     if output.is_none() {
         trace!("has cancelled");

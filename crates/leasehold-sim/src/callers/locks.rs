@@ -43,7 +43,7 @@ fn choose_style() -> Style {
     pick(&styles)
 }
 
-fn choose_options() -> LockOptions {
+pub(crate) fn choose_options() -> LockOptions {
     let plan = plan();
     let mut options = LockOptions::new().ttl(plan.ttl).renew(!(plan.has(Feature::Unrenewed) && chance(0.5)));
     if plan.has(Feature::Owners) {

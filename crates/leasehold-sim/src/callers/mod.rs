@@ -16,7 +16,8 @@ use crate::plan::{Feature, Interface, plan};
 use crate::process::Process;
 use crate::random::{chance, span};
 use crate::report;
-pub(crate) use crowd::Crowd;
+pub(crate) use crowd::{Crowd, cancellable, choose_mode};
+pub(crate) use locks::choose_options;
 pub(crate) use operator::break_locks;
 
 const MAX_CALLS: usize = 30;

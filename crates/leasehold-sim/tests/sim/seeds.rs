@@ -46,6 +46,18 @@ fn scheduled_jobs_run_once_for_each_tick() {
 }
 
 #[test]
+fn nothing_goes_wrong_without_a_fault() {
+    for (first, store) in (0..).step_by(3).zip(STORES) {
+        for seed in first..first + 2 {
+            let report = leasehold_sim::simulate_ordinary(store, seed);
+            let replay = format!("scripts/simulate --no-faults --store {} --from {seed} --trace", store.name);
+            assert_eq!(report.failure, None, "{replay}");
+            assert!(report.grants > 0, "{replay}");
+        }
+    }
+}
+
+#[test]
 fn same_seed_gives_the_same_history() {
     for store in STORES {
         let reports = [100, 101, 100].map(|seed| simulate(store, seed));
