@@ -23,8 +23,9 @@
 //! | `renewed late`: less than half of the previous lease (`ttl_ms`) was left, unless the maximum hold caps it | warn | `lock`, `token`, `margin_ms`, `ttl_ms` |
 //! | `renewal failed, trying again` | warn | `lock`, `token`, `margin_ms`, `error` |
 //! | `lock lost` | warn | `lock`, `token`, `loss` |
-//! | `work was dropped before it finished; ..`: the future of a `run` was cancelled | warn | `lock`, `token` |
-//! | `elected`, `resigned` | info | `lock`, `token` |
+//! | `work was dropped before it finished; whatever it has started goes on without the lock`: the future of a `run` was cancelled | warn | `lock`, `token` |
+//! | `elected` | info | `lock`, `token` |
+//! | `resigned` | info | `lock`, `token` |
 //! | `the function for labels of locks panicked` (once; such locks are counted as `other`) | warn | `lock` |
 //!
 //! The warnings about renewals, claims, releases and dropped work are each limited to three in 30 s for one `Locks`.
