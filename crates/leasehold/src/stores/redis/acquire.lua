@@ -222,8 +222,6 @@ for i = 1, count do
     if not is_uniform then
       record, ttl, options = ARGV[count + i], ARGV[2 * count + i], decode(ARGV[3 * count + i])
     end
-    -- Waiters with equal join times would be served in the order of their random ids.
-    if options.wait then options.wait.arrival = string.format('%.0f', now + i - 1) end
     replies[i] = take(lock, fence, last, ARGV[i], record, ttl, options)
   end
 end

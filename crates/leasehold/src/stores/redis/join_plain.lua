@@ -29,16 +29,15 @@ function join_plainly(lock, fence, claim, record, ttl, wait, now, now_text, rule
   local known = pcall('HGET', alive, 'p' .. process)
   if type(known) == 'table' then return end
   if #ttl > 5 or #ttl == 5 and ttl > '30000' then ttl = '30000' end
-  local since = wait.arrival or now_text
-  local entry = 'x 1 ' .. claim .. ' ' .. process .. ' ' .. ttl .. ' 1 ' .. since .. ' ' .. record
+  local entry = 'x 1 ' .. claim .. ' ' .. process .. ' ' .. ttl .. ' 1 ' .. now_text .. ' ' .. record
   local set = pcall('SET', key('waiter') .. ':' .. claim, entry, 'NX', 'PX', QUEUE_TTL_MS)
   if not set or set.err then return end
   local heartbeat = now_text .. ' ' .. wait.window .. ' ' .. wait.attempt
   if pcall('SET', key('heard') .. ':' .. process, heartbeat, 'PX', wait.window).err then return end
   if known then call('HSET', alive, 'p' .. process, heartbeat) end
-  if type(pcall('ZADD', order, since, claim)) == 'table' then return end
+  if type(pcall('ZADD', order, now_text, claim)) == 'table' then return end
   call('PEXPIRE', order, QUEUE_TTL_MS)
   local position = pcall('ZRANK', order, claim)
-  if type(position) == 'number' then return {holder, left, position + 1, since} end
+  if type(position) == 'number' then return {holder, left, position + 1, now_text} end
 end
 

@@ -70,7 +70,6 @@ end
 -- - attempt: echoed in the grant.
 -- - limit: the maximum queue length, if any.
 -- - since: the original join time in us, if the claim is rejoining.
--- - arrival: the join time in us of a claim in a batch, which the script sets.
 -- Returns the position and the join time, or an error.
 function Queue:join(claim, value, options, ttl, record)
   local wait = options.wait
@@ -102,7 +101,7 @@ function Queue:join(claim, value, options, ttl, record)
     -- With a free lock and an empty queue the claim does not wait: it is about to get the lock.
     if count >= limit and (value or count > 0) then return redis.error_reply('QUEUEFULL ' .. count) end
   end
-  if not since or tonumber(since) > self.now then since = wait.arrival or self.now_text end
+  if not since or tonumber(since) > self.now then since = self.now_text end
   if #ttl > 5 or tonumber(ttl) > 30000 then ttl = '30000' end
   -- Formatting is slow.
   local tokens = options.tokens == 1 and '1' or options.tokens
