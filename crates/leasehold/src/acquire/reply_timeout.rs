@@ -5,8 +5,10 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::task::AtomicWaker;
@@ -24,11 +26,11 @@ pub(super) async fn reply_by<F: Future>(
         return Some(work.await);
     }
     let timed =
-        Arc::new(TimedWaker { clock: clock.clone(), caller: AtomicWaker::new(), woken: Mutex::new(None) });
+        Arc::new(TimedWaker { clock: clock.clone(), caller: AtomicWaker::new(), woken: NEVER.into() });
     let (waker, mut timer) = (Waker::from(timed.clone()), clock.sleep_until(*deadline));
     poll_fn(|cx| {
         timed.caller.register(cx.waker());
-        let woken = timed.woken().take();
+        let woken = timed.take_woken();
         if let Some(woken) = woken.filter(|woken| *woken < *deadline) {
             *deadline = deadline.plus(clock.now().since(woken));
             timer = clock.sleep_until(*deadline);
@@ -41,24 +43,27 @@ pub(super) async fn reply_by<F: Future>(
     .await
 }
 
+const NEVER: u64 = u64::MAX;
+
 struct TimedWaker {
     clock: Clock,
     caller: AtomicWaker,
-    /// The first wake-up since the last poll.
-    woken: Mutex<Option<Instant>>,
+    /// The first wake-up since the last poll, in nanoseconds since boot. A mutex would let the simulator suspend
+    /// the thread, while h2 wakes its tasks under a mutex of its own.
+    woken: AtomicU64,
 }
 
 impl TimedWaker {
-    /// Not `locked`, where the simulator suspends the thread: h2 wakes its tasks under a mutex of its own.
-    fn woken(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.woken.lock().unwrap_or_else(PoisonError::into_inner)
+    fn take_woken(&self) -> Option<Instant> {
+        let nanos = self.woken.swap(NEVER, Ordering::AcqRel);
+        (nanos != NEVER).then(|| Instant::since_boot(Duration::from_nanos(nanos)))
     }
 }
 
 impl Wake for TimedWaker {
     fn wake(self: Arc<Self>) {
-        let now = self.clock.now();
-        self.woken().get_or_insert(now);
+        let now = u64::try_from(self.clock.now().after_boot().as_nanos()).unwrap_or(NEVER);
+        self.woken.fetch_min(now, Ordering::AcqRel);
         self.caller.wake();
     }
 }
