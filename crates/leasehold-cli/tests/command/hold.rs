@@ -103,7 +103,7 @@ fn killed_hold_frees_the_lock() {
     assert_eq!(next.terminate().0, Some(0));
 }
 
-fn close_with(mut holding: Running, written: &str) -> Running {
+pub(crate) fn close_with(mut holding: Running, written: &str) -> Running {
     holding.child.stdin.take().unwrap().write_all(written.as_bytes()).unwrap();
     holding
 }

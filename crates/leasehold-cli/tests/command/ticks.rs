@@ -51,6 +51,30 @@ fn calls_within_the_window_are_one_tick_across_midnight() {
 
 #[test]
 #[ignore = "needs redis"]
+fn hold_finds_the_period_as_run_does() {
+    let server = RedisServer::builder().own_clock().start();
+    server.command(&["CONFIG", "SET", "maxmemory", "64mb"]);
+    server.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    let env = TestEnv::with_store(server.url());
+    // The periods begin at 18:00 UTC.
+    let flags =
+        "--once-per 1day --time-zone Asia/Tokyo --period-start 03:00 --tick-window 1h --allow-eviction";
+    let hold = ["hold", "x", "--stdin"].into_iter().chain(flags.split(' '));
+    set_clock(&server, 18 * 3600 - 600);
+    env.expect(&format!("$L run {flags} x -- echo ran"), 0, "ran\n");
+
+    set_clock(&server, 18 * 3600 + 600);
+    let (input, _open) = std::io::pipe().unwrap();
+    let skipped = env.leasehold(hold.clone()).stdin(input).output().unwrap();
+    assert_eq!((skipped.status.code(), text(&skipped.stdout)), (Some(0), ""));
+    assert!(!text(&skipped.stderr).contains("evict"), "{skipped:?}");
+
+    set_clock(&server, 20 * 3600);
+    crate::hold::close_with(env.launch_with_stdin(hold), "3").exits(3);
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn look_up_outlasts_a_reset_and_with_a_wait_an_outage() {
     let server = RedisServer::start();
     let proxy = Proxy::start(server.port());
