@@ -1,6 +1,6 @@
 //! `hold`: until a signal, the end of another process or of its input, or the loss of the lock.
 
-use std::io::Write as _;
+use std::io::{BufRead as _, Write as _};
 use std::process::{Child, Command, Stdio};
 
 use leasehold_chaos::servers::RedisServer;
@@ -122,10 +122,33 @@ fn with_stdin_signals_end_neither_a_hold_nor_a_wait() {
     env.await_renewals(1);
     assert_eq!(env.show()["holder"]["pid"], holding.pid());
     close_with(holding, &"more than a pipe takes".repeat(10_000)).exits(0);
-    let next = Running::of(waiting);
+    let mut next = Running::of(waiting);
     env.remove_lock();
-    let (code, printed, _) = next.finish();
-    assert_eq!((code, &*printed), (Some(123), "lost\n"));
+    expect_loss(&mut next);
+    close_with(next, "").exits(123);
+}
+
+fn expect_loss(holding: &mut Running) {
+    let mut line = String::new();
+    holding.stdout.read_line(&mut line).unwrap();
+    assert_eq!(line, "lost\n");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn with_stdin_an_expired_lock_is_not_freed_before_the_work_ends() {
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
+    let mut holding = env.launch_with_stdin(["hold", "x", "--stdin", "--ttl", "3s"]);
+    // The store's lease outlasts the holder's, as after renewals whose replies were lost.
+    let mut client = server.connect();
+    for command in ["MULTI", "PEXPIRE x 60000", "CLIENT PAUSE 60000 WRITE", "EXEC"] {
+        client.call(&command.split(' ').collect::<Vec<_>>()).unwrap();
+    }
+    expect_loss(&mut holding);
+    server.cli(&["CLIENT", "UNPAUSE"]);
+    env.exits(124, ["run", "x", "-w", "1s", "--", "true"]);
+    close_with(holding, "").exits(123);
 }
 
 #[test]
@@ -159,7 +182,8 @@ fn job_counts_only_with_an_exit_code_and_shares_its_record_with_run() {
 
 #[test]
 fn flags_that_contradict_stdin_are_refused() {
-    for flags in ["--record", "--once-per 1h", "--stdin --parent 1", "--stdin --on-ask release"] {
+    for flags in ["--record", "--once-per 1h", "--stdin y", "--stdin --parent 1", "--stdin --on-ask release"]
+    {
         let refused = TestEnv::new().exits(64, ["hold", "x"].into_iter().chain(flags.split(' ')));
         assert!(text(&refused.stderr).contains("--stdin"), "{refused:?}");
     }

@@ -38,7 +38,7 @@ pub(crate) struct HoldArgs {
     #[arg(long, requires = "parent")]
     pub(crate) detach: bool,
 
-    /// Keep the lock until standard input closes, and ignore signals. Closing it also cancels a wait
+    /// Keep one lock until standard input closes, and ignore signals. Closing it also cancels a wait
     #[arg(long, conflicts_with_all = ["detach", "parent"])]
     stdin: bool,
 
@@ -99,6 +99,9 @@ pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> R
     if recording.is_recorded() && !args.stdin {
         return Err(Failure::usage("a job's exit code is read from standard input: add --stdin"));
     }
+    if args.stdin && lock.names.len() > 1 {
+        return Err(Failure::usage("--stdin takes exactly one name: start one `hold` for each lock"));
+    }
     if args.stdin && args.on_ask == HoldOnAsk::Release {
         return Err(Failure::usage("with --stdin, only the caller releases: remove --on-ask release"));
     }
@@ -156,6 +159,10 @@ async fn acquire_and_hold(
         return exit::FAILURE.into();
     }
     let lost = holding.hold(&guard).await;
+    if let Some(input) = &caller.input {
+        // After a loss, the store may still have the lock, which then protects the work while that stops.
+        input.closed().await;
+    }
     holding.finish(guard, lost).await
 }
 
@@ -231,7 +238,7 @@ impl Holding<'_> {
             tokio::select! {
                 (name, why) = guard.lost() => {
                     if self.caller.input.is_some() {
-                        // First, because the exit can wait for the store.
+                        // First, because the report can wait for the store.
                         let _ = print("lost\n");
                     }
                     let message = format!("the lock {name} is lost: {why}");
