@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import sys
 import time
+from opcode import opmap
 
 from . import _native
 from ._entries import Entry, running_task, site_of
@@ -14,40 +15,39 @@ from ._waiting import block, bridge
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from functools import partial
     from types import FrameType, TracebackType
-    from typing import TypeVar
-    from weakref import ref
+    from typing import Any
 
-    from ._loop import Bridge
-
-    _F = TypeVar("_F")
+    from ._held import Held
+else:
+    # `functools` is slow to import.
+    from _functools import partial
 
 # The seconds between warnings of cancelled work.
 _WARNING_INTERVAL = 60
 _next_warning = 0.0
-# Its `entry` belongs to the `__exit__` that this thread has just looked up.
-_offered = _thread._local()
+# The instructions by which `with` and `async with`, and nothing else, look their exit up.
+_WITH = {opmap.get(it) for it in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")}
 
 
 class _OwningExit:
-    """Binds `__exit__` to a new entry, which ends when the statement drops that method. See src/exit.rs."""
+    """Gives a statement an exit that owns its entry, and anyone else the plain method. See src/exit.rs."""
 
-    def __init__(self, function: object) -> None:
-        self._function = function
+    def __init__(self, plain: Any, is_async: bool) -> None:
+        self._plain, self._is_async = plain, is_async
 
-    def __get__(self, block: Block | None, _: object = None) -> object:
-        if block is None:
-            return self._function
+    def __get__(self, lock: Block | None, kind: type | None = None) -> object:
         frame = sys._getframe(1)
+        if lock is None or frame.f_code.co_code[frame.f_lasti] not in _WITH:
+            return self._plain.__get__(lock, kind)
         entry = Entry()
-        entry.statement = id(block), id(frame), frame.f_lineno
-        entry.watch = entry.siblings = None
-        _offered.entry = entry
-        return _native.Exit(self._function, block, entry)
-
-
-def _owning(function: _F) -> _F:
-    return _OwningExit(function)  # type: ignore[return-value]
+        entry.share = share = _native.Share()
+        if self._is_async:
+            return partial(_native.Owner.outlive, share.offer(entry, lock, frame), Block._aexit, lock, entry)
+        method: Any = partial(Block._exit, lock, entry)
+        method.owner = share.offer(entry, lock, frame)
+        return method
 
 
 class Block:
@@ -55,35 +55,64 @@ class Block:
 
     __slots__ = ("_entries", "_keys", "_store_id")
 
-    # In order. Threads can change and copy it without a mutex. A value keeps an entry that no statement owns.
-    _entries: dict[ref[Entry], Entry | None]
+    # Those made by hand, as an ordered set, which threads can change and copy without a mutex.
+    _entries: dict[Entry, None]
     # The names as bytes.
     _keys: list[bytes]
     # Equal for connections to one store.
     _store_id: object
     # Whether the exit records a run.
     _is_job = False
+    _is_reentrant: bool
 
-    def _entry(self, frame: FrameType) -> Entry:
-        """The entry of the statement that is entering, or else a new one."""
-        entry: Entry | None = _offered.__dict__.pop("entry", None)
-        if entry and entry.statement == (id(self), id(frame), frame.f_lineno) and not entry.has_ended:
-            return entry
-        entry = Entry()
-        entry.statement = entry.watch = entry.siblings = None
-        return entry
+    if TYPE_CHECKING:
 
-    def _begin(self, entry: Entry, hold: _native.Hold, frame: FrameType, loop: Bridge | None) -> None:
-        """With a `loop`, a loss cancels the running task."""
-        if loss := hold.obstacle():
-            raise LockLost(f"the lock {hold.shown_name} was lost before the work could begin: {loss}")
-        if loop is not None:
-            entry.watch = loop.watch(hold)
-        entry.open(hold, self._store_id, self._keys, frame, self._entries)
+        def _enclosing(self) -> _native.Hold | None: ...
+        def _waiting(self, is_blocking: bool) -> _native.Call[_native.Hold]: ...
+        def _held(self, hold: _native.Hold) -> Held: ...
 
-    def _find(self, frame: FrameType) -> Entry:
+    def __enter__(self) -> Held:
+        """Waits for the lock. The body does not run if `wait` runs out (`Busy`) or the hold has ended (`LockLost`)."""
+        frame = sys._getframe(1)
+        entry = _native.offered(self, frame) or Entry.by_hand()
+        try:
+            if hold := self._is_reentrant and self._enclosing():
+                entry.share.join(hold)
+            else:
+                call = self._waiting(True)
+                call.grant_to(entry.share)
+                hold = block(call)
+            entry.open(self, hold, frame)
+            return self._held(hold)
+        except BaseException:
+            entry.share.end()
+            self._entries.pop(entry, None)
+            raise
+
+    async def __aenter__(self) -> Held:
+        """Like `with`, but a loss of the lock cancels the body, and is raised as `LockLost`."""
+        frame, loop = sys._getframe(1), bridge()
+        entry = _native.offered(self, frame) or Entry.by_hand()
+        try:
+            if hold := self._is_reentrant and self._enclosing():
+                entry.share.join(hold)
+            else:
+                call = self._waiting(False)
+                call.grant_to(entry.share)
+                hold = await loop.wait(call)
+            entry.open(self, hold, frame)
+            entry.watch = loop.watch(hold, entry.share)
+            return self._held(hold)
+        except BaseException:
+            entry.share.end()
+            self._entries.pop(entry, None)
+            raise
+
+    def _take(self, frame: FrameType) -> Entry:
         """The entry for a call of `__exit__` by hand. A wrapper's methods usually stay in their thread or task."""
-        found = entries = [entry for it in list(self._entries) if (entry := it())]
+        # A fork or the garbage collector can take an entry off the first list.
+        known = dict.fromkeys(_native.entries(self._keys[0], None)) | self._entries
+        found = entries = [it for it in known if it.lock == id(self)]
         if len(entries) != 1:
             site = site_of(frame)
             found = [entry for entry in entries if entry.site is site]
@@ -92,6 +121,7 @@ class Block:
                 found = [entry for entry in entries if (entry.task or entry.thread) == caller]
             if not found:
                 raise RuntimeError(f"{self!r} was not entered here; use acquire() and release() instead")
+        self._entries.pop(found[-1], None)
         return found[-1]
 
     def _end(self, hold: _native.Hold, error: BaseException | None) -> None:
@@ -132,41 +162,41 @@ class Block:
             fields = {"event": event, "lock": hold.shown_name, "error": str(failure)}
             log(WARNING, f"{event}: {failure}", fields)
 
-    @_owning
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-        _own: Entry | None = None,
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Releases the lock. Raises `LockLost` if it was lost and the body raised nothing."""
-        entry = _own or self._find(sys._getframe(1))
-        entry.close()
-        hold = entry.hold
+        self._exit(self._take(sys._getframe(1)), kind, error, traceback)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Releases the lock. A cancellation from outside takes precedence over a loss."""
+        await self._aexit(self._take(sys._getframe(1)), kind, error, traceback)
+
+    if not TYPE_CHECKING:
+        __exit__, __aexit__ = _OwningExit(__exit__, False), _OwningExit(__aexit__, True)
+
+    def _exit(self, entry: Entry, kind: object, error: BaseException | None, traceback: object) -> None:
+        # The body may have left by hand, and entered again.
+        entry = entry if entry.share else self._take(sys._getframe(1))
+        hold, is_last, entry.task = entry.hold, entry.share.leave(), None
         try:
-            if entry.leave():
+            if is_last:
                 self._end(hold, error)
             elif loss := hold.loss():
                 raise LockLost(f"the lock {hold.shown_name} was lost: {loss}")
         except LeaseholdError as failure:
             self._release_failed(hold, failure, error)
 
-    @_owning
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-        _own: Entry | None = None,
+    async def _aexit(
+        self, entry: Entry, kind: object, error: BaseException | None, traceback: object
     ) -> None:
-        """Releases the lock. A cancellation from outside takes precedence over a loss."""
-        entry = _own or self._find(sys._getframe(1))
+        entry = entry if entry.share else self._take(sys._getframe(1))
         hold = entry.hold
         was_cancelled_by_loss = entry.watch is not None and entry.watch.stop(error)
-        entry.watch = None
-        entry.close()
-        loss, is_last = hold.loss(), entry.leave()
+        loss, is_last = hold.loss(), entry.share.leave()
+        entry.task = entry.watch = None
         if loss or was_cancelled_by_loss or isinstance(error, GeneratorExit):
             if is_last:
                 # The store may be unreachable, and a coroutine that is being closed cannot wait.

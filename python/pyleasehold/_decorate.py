@@ -24,11 +24,12 @@ def _scopes(function: Callable[..., Any], scope: Scope, changes: dict[str, Any])
         changes = changes | template.fill({})
         fixed = scope._changed(changes) if changes else scope
         return lambda args, kwargs: fixed
+    starred = [it.name for it in signature.parameters.values() if it.kind is it.VAR_POSITIONAL]
 
     def filled(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Scope:
         bound = signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        return scope._changed(changes | template.fill(bound.arguments))
+        return scope._changed(changes | template.fill(bound.arguments, starred))
 
     return filled
 

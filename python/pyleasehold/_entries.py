@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import _thread
-import os
 import sys
 from contextvars import ContextVar
+from opcode import opname
 from weakref import ref
 
 from . import _native
+from ._errors import LockLost
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from types import CodeType, FrameType
     from typing import Any
 
+    from ._block import Block
     from ._loop import Watch
 
 # `inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR`
@@ -24,8 +26,6 @@ _EXIT_STACK = frozenset({"enter_context", "enter_async_context"})
 # The functions that enter a lock for their caller.
 _WRAPPERS = _EXIT_STACK | {"__enter__", "__aenter__"}
 
-# By the name of the lock and the thread, which alone adds to its list.
-OPEN: dict[tuple[bytes, int], list[ref[Entry]]] = {}
 # The entries that wrappers have made for this context.
 _INDIRECT: ContextVar[tuple[ref[Entry], ...]] = ContextVar("pyleasehold.entries", default=())
 
@@ -55,8 +55,6 @@ def _enters_for_itself(code: CodeType, position: int) -> bool:
 
     Behind a wrapper, both have the same thread, context and frames. Only the instruction differs.
     """
-    from opcode import opname
-
     names = (opname[it] for it in code.co_code[position::-2] if opname[it] != "CACHE")
     # From Python 3.14 on, `with` compiles to LOAD_SPECIAL and a call.
     is_statement = "CALL" not in next(names) or next(names) == "LOAD_SPECIAL"
@@ -70,77 +68,44 @@ def _stack() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-class Entry(_native.Share):
+class Entry:
     """One pass through a `with` statement, which owns it. After a call of `__enter__` by hand, the lock does."""
 
-    __slots__ = (
-        "__weakref__",
-        "_ref",
-        "anchor",
-        "hold",
-        "is_direct",
-        "keys",
-        "position",
-        "siblings",
-        "site",
-        "statement",
-        "store",
-        "task",
-        "thread",
-        "watch",
-    )
+    # Its maker sets this, because an `__init__` would slow every lock down.
+    share: _native.Share
+    is_by_hand = False
+    watch: Watch | None = None
 
-    # Whoever makes an entry sets these three, because an `__init__` would slow every lock down.
-    statement: tuple[int, int, int] | None  # the ids of its lock and its frame, and its line
-    watch: Watch | None
-    siblings: dict[ref[Entry], Entry | None] | None
+    @classmethod
+    def by_hand(cls) -> Entry:
+        entry = cls()
+        entry.share, entry.is_by_hand = _native.Share(), True
+        return entry
 
-    def open(
-        self,
-        hold: _native.Hold,
-        store: object,
-        keys: list[bytes],
-        frame: FrameType,
-        siblings: dict[ref[Entry], Entry | None],
-    ) -> None:
-        self.hold, self.store, self.keys = hold, store, keys
-        self.task, self.thread, self._ref = running_task(), _thread.get_ident(), ref(self)
-        anchor = frame
-        if (code := frame.f_code).co_flags & _GENERATOR or code.co_name in _WRAPPERS:
-            anchor = _anchor_of(frame)
+    def open(self, lock: Block, hold: _native.Hold, frame: FrameType) -> None:
+        """Makes it one of `_native.entries`, until its share leaves."""
+        self.hold, self.store, self.keys = hold, lock._store_id, lock._keys
+        self.task, self.thread = running_task(), _thread.get_ident()
         # The function that the lock is held for.
-        self.anchor: FrameType | None = anchor
-        self.is_direct, self.position = anchor is frame, anchor.f_lasti
-        self.site = frame if anchor is frame else site_of(frame)
-        if anchor is not frame:
-            _INDIRECT.set((*(it for it in _INDIRECT.get() if it()), self._ref))
-        self.siblings = siblings
-        siblings[self._ref] = None if self.statement else self
-        for key in keys:
-            OPEN.setdefault((key, self.thread), []).append(self._ref)
-
-    def close(self) -> None:
-        """Undoes `open`. It can be repeated, and can follow an interruption of either."""
-        if self.watch:
-            self.watch.stop(None)
-        self.anchor = self.site = self.task = self.watch = None
-        if self.siblings is None:
-            return
-        self.siblings.pop(self._ref, None)
-        for key in self.keys:
-            place = key, self.thread
-            # A fork empties the table.
-            if self._ref in (entries := OPEN.get(place, [])):
-                entries.remove(self._ref)
-            if not entries:
-                OPEN.pop(place, None)
+        self.anchor = frame
+        self.site: object = frame
+        if (code := frame.f_code).co_flags & _GENERATOR or code.co_name in _WRAPPERS:
+            self.anchor = _anchor_of(frame)
+            if self.anchor is not frame:
+                self.site = site_of(frame)
+                _INDIRECT.set((*(it for it in _INDIRECT.get() if it()), ref(self)))
+        self.position, self.lock = self.anchor.f_lasti, id(lock)
+        if loss := self.share.open(self, self.keys, self.thread):
+            raise LockLost(f"the lock {hold.shown_name} was lost before the work could begin: {loss}")
+        if self.is_by_hand:
+            lock._entries[self] = None
 
     def encloses_caller(self) -> bool:
         """Whether the running code is inside this statement.
 
         Having its thread is not enough: a pool's thread can enter a generator for one request, and then serve another.
         """
-        if not self.is_direct and self._ref not in _INDIRECT.get():
+        if self.site is not self.anchor and ref(self) not in _INDIRECT.get():
             return False
         return any(it is self.anchor and _enters_for_itself(it.f_code, self.position) for it in _stack())
 
@@ -151,8 +116,8 @@ def blocked_by_wait(store: object, key: bytes, is_blocking: bool) -> list[Entry]
     loop = task and sys.modules["asyncio"].get_running_loop()
     return [
         entry
-        for it in OPEN.get((key, _thread.get_ident()), [])[:]
-        if (entry := it())
+        for entry in _native.entries(key, _thread.get_ident())
+        if key in entry.keys
         and entry.store == store
         and (
             entry.encloses_caller()
@@ -161,7 +126,3 @@ def blocked_by_wait(store: object, key: bytes, is_blocking: bool) -> list[Entry]
             else is_blocking and entry.task.get_loop() is loop
         )
     ]
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=OPEN.clear)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 INFO, WARNING = 20, 30
-# For the extension module, which must not get a later monkey-patch.
+# For the extension module, while no hub runs the errands. It must start a real thread, in spite of any monkey-patch.
 start_thread = _thread.start_new_thread
 
 

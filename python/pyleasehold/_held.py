@@ -7,16 +7,13 @@ from contextvars import ContextVar
 
 from . import _native
 from ._block import Block
-from ._errors import LockLost
+from ._errors import LeaseholdError, LockLost
 from ._waiting import block, bridge
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from datetime import timedelta
-    from types import FrameType
-    from typing import Literal, NoReturn, Self
-
-    from ._loop import Bridge
+    from typing import Any, Literal, NoReturn, Self
 
 CURRENT: ContextVar[Held | None] = ContextVar("pyleasehold.current")
 
@@ -40,6 +37,8 @@ class Held(Block):
     """
 
     __slots__ = ("__weakref__", "_hold", "_names")
+
+    _is_reentrant = True
 
     def __init__(
         self, hold: _native.Hold, names: tuple[str | bytes, ...], keys: list[bytes], store_id: object
@@ -101,18 +100,34 @@ class Held(Block):
         """Gives the lock up without freeing it, and returns a text that another process passes to `Lock.take_over`.
 
         Nobody renews it meanwhile: it expires after the lock's TTL, or after `ttl` if that is longer. Here it then
-        counts as released. If the store refuses or is down, the lock stays held. Only a failure between the
-        two requests releases it; `status` tells.
+        counts as released. It first extends the lease, and an error there leaves the lock held. A later error, a
+        cancellation or an interrupt releases it; `status` tells.
         """
         self._check_can_end()
-        block(self._hold.prepare_hand_over(ttl))
-        return block(self._hold.hand_over())
+        call: _native.Call[Any] = self._hold.prepare_hand_over(ttl)
+        try:
+            block(call)
+            return block(call := self._hold.hand_over())
+        except BaseException as error:
+            self._abandon(call, error)
+            raise
 
     async def hand_over_async(self, ttl: float | timedelta | None = None) -> str:
         """Like `hand_over`."""
         self._check_can_end()
-        await bridge().wait(self._hold.prepare_hand_over(ttl))
-        return await bridge().wait(self._hold.hand_over())
+        call: _native.Call[Any] = self._hold.prepare_hand_over(ttl)
+        try:
+            await bridge().wait(call)
+            return await bridge().wait(call := self._hold.hand_over())
+        except BaseException as error:
+            self._abandon(call, error)
+            raise
+
+    def _abandon(self, call: _native.Call[Any], error: BaseException) -> None:
+        call.cancel()
+        if not isinstance(error, LeaseholdError):
+            # Nobody gets a handle, and the lease may already be long.
+            self._hold.release_in_background()
 
     def release(self) -> None:
         """Releases the lock. A second call does nothing.
@@ -137,24 +152,10 @@ class Held(Block):
         if self._hold.depth > 1:
             raise RuntimeError("an enclosing `with` relies on this lock, and releases it at its end")
 
-    def _enter(self, frame: FrameType, loop: Bridge | None) -> None:
-        entry = self._entry(frame)
-        try:
-            entry.join(self._hold)
-            self._begin(entry, self._hold, frame, loop)
-        except BaseException:
-            entry.end()
-            entry.close()
-            raise
+    def _enclosing(self) -> _native.Hold:
+        return self._hold
 
-    def __enter__(self) -> Self:
-        """Raises `LockLost`, without running the body, if the lock is lost or released."""
-        self._enter(sys._getframe(1), None)
-        return self
-
-    async def __aenter__(self) -> Self:
-        """Like `with`, but a loss of the lock cancels the body, and is raised as `LockLost`."""
-        self._enter(sys._getframe(1), bridge())
+    def _held(self, hold: _native.Hold) -> Self:
         return self
 
     def __copy__(self) -> Self:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from weakref import WeakKeyDictionary, ref
+from weakref import ref
 
 from . import _native, _process
 from ._entries import blocked_by_wait
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 # The seconds between a lost term and the next campaign.
 _PAUSE = 0.1
-# The slot that each hold of a job runs.
-_slots: WeakKeyDictionary[_native.Hold, str | None] = WeakKeyDictionary()
+# The slot that each hold of a job runs. Weak in the way of `_process.holds`.
+_slots: dict[ref[_native.Hold], str | None] = {}
 
 
 class _Decorator(Scope):
@@ -292,13 +292,13 @@ class Once(_Job):
         self._slot, self._skips_own_slot = slot, False
 
     def _held(self, hold: _native.Hold, kind: type[Held] = Held) -> Held:
-        _slots[hold] = self._slot
+        _slots[ref(hold, _slots.pop)] = self._slot
         return super()._held(hold, kind)
 
     def _waiting(self, is_blocking: bool) -> _native.Call[_native.Hold]:
         if self._skips_own_slot:
             key, world = self._keys[0], _process.world
-            running = [_slots.get(it.hold) for it in blocked_by_wait(self._store_id, key, is_blocking)]
+            running = [_slots.get(ref(it.hold)) for it in blocked_by_wait(self._store_id, key, is_blocking)]
             if self._slot in running or (world is not None and key in world._busy):
                 raise Busy(f"the slot {self._slot!r} of {self._shown_name} is running")
         return super()._waiting(is_blocking)
@@ -377,7 +377,7 @@ class Locks:
         self._store, self._url, self._credentials = _native.Store(url, credentials), url, credentials
         self._store_id = object() if self._store.is_private else (url, self.location)
         _check_local_store(self._store)
-        _process.stores.add(self._store)
+        _process.stores.add(ref(self._store, _process.stores.discard))
         _process.forward_logs()
 
     @property

@@ -74,21 +74,21 @@ class Bridge:
             call.cancel()
             self.callbacks.pop(number, None)
 
-    def watch(self, hold: _native.Hold) -> Watch:
-        return Watch(self, hold)
+    def watch(self, hold: _native.Hold, share: _native.Share) -> Watch:
+        return Watch(self, hold, share)
 
 
 class Watch:
     """Cancels the current task if a lock is lost, as `asyncio.timeout` does when its time is up."""
 
-    __slots__ = ("_bridge", "_call", "_cancelling", "_has_cancelled", "_hold", "_number", "_task")
+    __slots__ = ("_bridge", "_call", "_cancelling", "_has_cancelled", "_hold", "_number", "_share", "_task")
 
-    def __init__(self, bridge: Bridge, hold: _native.Hold) -> None:
+    def __init__(self, bridge: Bridge, hold: _native.Hold, share: _native.Share) -> None:
         task = asyncio.current_task()
         if task is None:
             raise RuntimeError("`async with` on a lock needs an asyncio task")
         self._bridge, self._call, self._number = bridge, hold.lost(None), next(bridge.numbers)
-        self._hold = hold
+        self._hold, self._share = hold, share
         self._task, self._cancelling, self._has_cancelled = task, task.cancelling(), False
         if self._call.poll(bridge.bell, self._number) is None:
             bridge.callbacks[self._number] = self._poll
@@ -99,7 +99,7 @@ class Watch:
         done = self._call.poll(self._bridge.bell, self._number)
         if done is None:
             self._bridge.callbacks[self._number] = self._poll
-        elif done[0]:
+        elif done[0] and self._share:
             self._has_cancelled = self._task.cancel(f"the lock {self._hold.shown_name} was lost")
 
     def stop(self, error: BaseException | None) -> bool:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-from weakref import WeakSet, ref
+from weakref import ref
 
 from . import _green, _native
-from ._entries import OPEN
 from ._errands import deliver_logs
 
 # Importing `typing`, `logging` or `asyncio` takes several times as long as importing this package.
@@ -25,9 +24,9 @@ if TYPE_CHECKING:
         def _retries(self, call: _native.Call[Any]) -> None: ...
 
 
-# The holds from `acquire`. Each reference removes itself.
+# The holds from `acquire`. Each reference removes itself, and without Python code; src/errands.rs says why.
 holds: set[ref[_native.Hold]] = set()
-stores: WeakSet[_native.Store] = WeakSet()
+stores: set[ref[_native.Store]] = set()
 # The open `testing.World`.
 world: _World | None = None
 _prepared_in = 0
@@ -43,6 +42,8 @@ def flush_logs() -> None:
 def forward_logs() -> None:
     logging = sys.modules.get("logging")
     _native.forward_logs(bool(logging and logging.getLogger("pyleasehold").isEnabledFor(logging.DEBUG)))
+    # The main thread may connect, and leave the locking to others.
+    _green.relay()
 
 
 def prepare() -> None:
@@ -65,14 +66,14 @@ def _at_exit() -> None:
     _native.stop_logs()
     flush_logs()
     if sum(frame.f_code is not deliver_logs.__code__ for frame in sys._current_frames().values()) == 1:
-        entered = [entry.hold for entries in list(OPEN.values()) for it in entries if (entry := it())]
+        entered = [entry.hold for entry in _native.take_entries()]
         for hold in [*entered, *(reference() for reference in list(holds))]:
             if hold:
                 # A cancelled release goes on in the background.
                 hold.release(None).cancel()
-    for store in list(stores):
-        if call := store.flush():
-            call.wait()
+    for it in list(stores):
+        if (store := it()) and (call := store.flush()):
+            call.wait(False)
 
 
 atexit.register(_at_exit)
@@ -80,3 +81,4 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_native.before_fork, after_in_parent=_native.after_fork, after_in_child=_native.after_fork
     )
+    os.register_at_fork(after_in_child=_native.take_entries)

@@ -7,21 +7,30 @@ from . import _native
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from datetime import timedelta
-    from typing import Literal
+    from typing import Any, Literal
 
 
-class _Report(dict[str, object]):
-    """A dict, so that `json` and `pickle` take it as it is. Its keys are also attributes."""
+def _plain(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_plain(it) for it in value]
+    return value.to_dict() if isinstance(value, _Report) else value
 
-    __slots__ = ()
+
+class _Report:
+    """Each annotation of a subclass becomes a read-only attribute."""
 
     def __init_subclass__(cls) -> None:
         cls.__module__ = "pyleasehold"
         for key in cls.__annotations__:
-            setattr(cls, key, property(lambda self, key=key: self[key]))  # type: ignore[misc]
+            setattr(cls, key, property(lambda self, key=key: self._field(key)))  # type: ignore[misc]
 
-    def __hash__(self) -> int:  # type: ignore[override]
-        return hash(self.get("fencing_token"))
+    def _field(self, key: str) -> object:
+        value = vars(self)[key]
+        return value.copy() if isinstance(value, list) else value
+
+    def to_dict(self) -> dict[str, Any]:
+        """The attributes, as plain values that `json` takes."""
+        return {key: _plain(value) for key, value in vars(self).items()}
 
 
 class Holder(_Report):

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import _thread
-import sys
 
 from . import _native, _process
 from ._block import Block
-from ._entries import OPEN, blocked_by_wait, running_task
+from ._entries import blocked_by_wait, running_task
 from ._errands import INFO, log
 from ._errors import Deadlock, InvalidArgument, LeaseholdError
 from ._held import Held
 from ._recipe import Recipe
-from ._waiting import block, bridge
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -81,10 +79,9 @@ class Scope(Block):
 
     def _waiting(self, is_blocking: bool) -> _native.Call[_native.Hold]:
         """The request for the lock, unless it would wait for its own caller for ever."""
-        if OPEN:
-            for key in self._keys:
-                if (key, _thread.get_ident()) in OPEN and not self._options.has_limit:
-                    self._check_self_wait(key, is_blocking)
+        for key in self._keys:
+            if _native.entries(key, _thread.get_ident()) and not self._options.has_limit:
+                self._check_self_wait(key, is_blocking)
         call = self._acquiring()
         if _process.world is not None:
             _process.world._waits(call, self._keys, self._options.has_limit, self._is_job, is_blocking)
@@ -115,42 +112,6 @@ class Scope(Block):
 
     def _held(self, hold: _native.Hold, kind: type[Held] = Held) -> Held:
         return kind(hold, self._names, self._keys, self._store_id)
-
-    def __enter__(self) -> Held:
-        """Waits for the lock. Raises `Busy`, without running the body, when `wait` runs out."""
-        frame = sys._getframe(1)
-        entry = self._entry(frame)
-        try:
-            if hold := self._is_reentrant and self._enclosing():
-                entry.join(hold)
-            else:
-                call = self._waiting(True)
-                call.grant_to(entry)
-                hold = block(call)
-            self._begin(entry, hold, frame, None)
-            return self._held(hold)
-        except BaseException:
-            entry.end()
-            entry.close()
-            raise
-
-    async def __aenter__(self) -> Held:
-        """Like `with`, but a loss of the lock cancels the body, and is raised as `LockLost`."""
-        frame, loop = sys._getframe(1), bridge()
-        entry = self._entry(frame)
-        try:
-            if hold := self._is_reentrant and self._enclosing():
-                entry.join(hold)
-            else:
-                call = self._waiting(False)
-                call.grant_to(entry)
-                hold = await loop.wait(call)
-            self._begin(entry, hold, frame, loop)
-            return self._held(hold)
-        except BaseException:
-            entry.end()
-            entry.close()
-            raise
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Recipe.make, (self._recipe, self._side, {}, self._recipe.braces)

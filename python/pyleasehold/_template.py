@@ -2,6 +2,7 @@
 
 import re
 import string
+from collections import deque
 from collections.abc import Collection, Mapping, MappingView, Sequence
 from typing import Any
 
@@ -51,18 +52,16 @@ def _filled(text: object, values: Mapping[str, Any]) -> object:
             return text.format_map(values)
         return _FORMATTER.vformat(text, (), values)
     if isinstance(text, tuple):
-        _check_each_names_one(text, values)
         return [_filled(it, values) for it in text]
     return text
 
 
-def _check_each_names_one(names: tuple[object, ...], values: Mapping[str, Any]) -> None:
-    """Raises if a name of `all` is given several values. Beside other templates, a tuple is one compound key."""
-    templates = [it for it in names if isinstance(it, str) and "{" in it]
-    single = (str, bytes, tuple) if len(templates) > 1 else (str, bytes)
+def _check_each_names_one(names: Any, values: Mapping[str, Any], starred: Collection[str]) -> None:
+    """Raises if a name of `all` is given several values. A tuple can be one compound key, unless it is `*args`."""
+    templates = [it for it in names if isinstance(it, str)]
     for field in (field for it in templates for _, field, _, _ in _FORMATTER.parse(it) if field):
         value, _ = _FORMATTER.get_field(field, (), values)
-        if isinstance(value, Sequence | MappingView) and not isinstance(value, single):
+        if field in starred or isinstance(value, list | deque | range | MappingView):
             raise TypeError(
                 f"{{{field}}} is a {type(value).__name__}, but a template names one lock; "
                 "make the names inside the function, and use `with locks.all(names):`"
@@ -94,8 +93,10 @@ class Template:
         if self._identifying:
             recipe.braces = "fields"
 
-    def fill(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments that change."""
+    def fill(self, values: Mapping[str, Any], starred: Collection[str] = ()) -> dict[str, Any]:
+        """The arguments that change. `starred` has the name of a function's `*args`."""
+        if "names" in self._identifying:
+            _check_each_names_one(self._identifying["names"], values, starred)
         changes = {key: _filled(text, values) for key, text in self._identifying.items()}
         for key, text in self._describing.items():
             # A mere description must not fail the call.

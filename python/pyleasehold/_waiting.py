@@ -21,7 +21,17 @@ def block(call: _native.Call[_T], is_prepared: bool = False) -> _T:
         _process.prepare()
     if "greenlet" in sys.modules and (relay := _green.relay()):
         return relay.wait(call)
-    return call.wait()
+    try:
+        done = call.wait(True)
+        while done is None:
+            import threading
+
+            # Other threads get no signals, and keep their place in a queue better without asking for the GIL.
+            done = call.wait(threading.get_ident() == threading.main_thread().ident)
+        return done[0]
+    except BaseException:
+        call.cancel()
+        raise
 
 
 def bridge() -> Bridge:

@@ -75,11 +75,6 @@ fn ours<'a>(py: Python<'_>, running: &'a mut Owned<Running>) -> PyResult<&'a mut
         .ok_or_else(|| exception(py, "Unsupported", "this call began before a fork; repeat it".into()))
 }
 
-fn is_main_thread(py: Python<'_>) -> PyResult<bool> {
-    let threading = py.import("threading")?;
-    threading.call_method0("main_thread")?.getattr("ident")?.eq(threading.call_method0("get_ident")?)
-}
-
 #[pymethods]
 impl Call {
     /// Makes `share` join the resulting hold before Python sees it.
@@ -87,22 +82,21 @@ impl Call {
         *locked(&self.1) = Some(share);
     }
 
-    /// Blocks without the GIL. An exception from a signal handler cancels the call.
-    fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+    /// Blocks without the GIL. Returns the result in a tuple or, if `is_brief`, `None` when it is time to run the
+    /// signal handlers.
+    fn wait(&self, py: Python<'_>, is_brief: bool) -> PyResult<Option<(Py<PyAny>,)>> {
         let mut running = self.take(py)?;
-        let mut deadline = clock::now().plus(SIGNAL_INTERVAL);
-        loop {
-            let future = ours(py, &mut running)?.future.as_mut();
-            let result = py.detach(|| block_on(clock::timeout_at(deadline, future)));
-            // Also after a grant, which is still released if a handler raises here.
-            py.check_signals()?;
-            if let Some(result) = result {
-                running.drop_spent();
-                return self.finish(py, result);
-            }
-            // Other threads get no signals, and keep their place in a queue better without asking for the GIL.
-            deadline = if is_main_thread(py)? { clock::now().plus(SIGNAL_INTERVAL) } else { Instant::FAR };
+        let deadline = if is_brief { clock::now().plus(SIGNAL_INTERVAL) } else { Instant::FAR };
+        let future = ours(py, &mut running)?.future.as_mut();
+        let result = py.detach(|| block_on(clock::timeout_at(deadline, future)));
+        // Also after a grant, which is still released if a handler raises here.
+        py.check_signals()?;
+        if let Some(result) = result {
+            running.drop_spent();
+            return Ok(Some((self.finish(py, result)?,)));
         }
+        *locked(&self.0) = Some(running);
+        Ok(None)
     }
 
     /// Returns the result in a tuple, or `None` if `bell` will report `number` when it is worth polling again.

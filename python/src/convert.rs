@@ -1,5 +1,6 @@
 //! Arguments from Python, and errors to it.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use leasehold::{Error, ErrorKind, Name};
@@ -7,9 +8,19 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyInt, PyString};
 
+/// Like `import`, but a loaded module is found without `__import__`, which gevent replaces with Python code.
+pub(crate) fn module<'py>(py: Python<'py>, name: &str) -> PyResult<Bound<'py, PyAny>> {
+    static LOADED: OnceLock<Py<PyAny>> = OnceLock::new();
+    if let Some(found) = LOADED.get().and_then(|all| all.bind(py).get_item(name).ok()) {
+        return Ok(found);
+    }
+    let _ = LOADED.set(py.import("sys")?.getattr("modules")?.unbind());
+    Ok(py.import(name)?.into_any())
+}
+
 /// An exception of the class `name` in `pyleasehold._errors`.
 pub(crate) fn exception(py: Python<'_>, name: &str, message: String) -> PyErr {
-    let made = py.import("pyleasehold._errors").and_then(|errors| errors.call_method1(name, (message,)));
+    let made = module(py, "pyleasehold._errors").and_then(|errors| errors.call_method1(name, (message,)));
     made.map_or_else(|failure| failure, PyErr::from_value)
 }
 
@@ -79,7 +90,7 @@ pub(crate) fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duratio
         Err(_) if value.is_instance_of::<PyInt>() => {
             return Err(invalid(py, format!("{what} is out of range")));
         }
-        Err(_) if value.is_instance(&py.import("datetime")?.getattr("timedelta")?)? => {
+        Err(_) if value.is_instance(&module(py, "datetime")?.getattr("timedelta")?)? => {
             value.call_method0("total_seconds")?.extract()?
         }
         Err(_) => return Err(wrong()),
@@ -107,7 +118,7 @@ pub(crate) fn zone(value: &Bound<'_, PyAny>) -> PyResult<String> {
     if let Ok(name) = name.cast::<PyString>() {
         return Ok(name.to_str()?.into());
     }
-    if value.eq(value.py().import("datetime")?.getattr("UTC")?)? {
+    if value.eq(module(value.py(), "datetime")?.getattr("UTC")?)? {
         return Ok("UTC".into());
     }
     Err(wrong_type(value, "time_zone", "a str such as 'Europe/Berlin', or a zone with such a name"))

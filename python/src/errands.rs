@@ -9,6 +9,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use crate::bell::{Bell, WeakBell};
+use crate::convert::module;
 use crate::process::{PerProcess, locked};
 
 type Prepared<'py> = (Bound<'py, PyAny>, Bound<'py, PyTuple>);
@@ -19,19 +20,20 @@ pub(crate) struct Errand(pub(crate) &'static str, pub(crate) Arguments);
 
 #[derive(Default)]
 struct Green {
-    hubs: Vec<WeakBell>,
+    /// That of the main thread.
+    hub: Option<WeakBell>,
     errands: Vec<Errand>,
 }
 
-/// Empty unless the process is monkey-patched.
+/// Empty unless threads are monkey-patched.
 static GREEN: PerProcess<Mutex<Green>> = PerProcess::new();
 /// Kept, because importing can run Python code.
-static MODULE: OnceLock<Py<PyModule>> = OnceLock::new();
+static MODULE: OnceLock<Py<PyAny>> = OnceLock::new();
 
 /// Call it with the GIL before the first errand of each process, so that no fork comes in between.
 pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
     GREEN.current();
-    let _ = MODULE.set(py.import("pyleasehold._errands")?.unbind());
+    let _ = MODULE.set(module(py, "pyleasehold._errands")?.unbind());
     Ok(())
 }
 
@@ -43,8 +45,7 @@ impl Errand {
     /// Passes it to a greenlet or a Python thread, without waiting for the GIL. Returns false if that fails.
     pub(crate) fn post(self) -> bool {
         let mut green = locked(GREEN.current());
-        green.hubs.retain(WeakBell::ring);
-        if !green.hubs.is_empty() {
+        if green.hub.as_ref().is_some_and(WeakBell::ring) {
             green.errands.push(self);
             return true;
         }
@@ -68,7 +69,8 @@ impl Errand {
 /// From now on, errands ring this bell with the number 0, and wait for `take_errands`.
 #[pyfunction]
 pub(crate) fn ring_for_errands(bell: &Bell) {
-    locked(GREEN.current()).hubs.push(bell.downgrade());
+    // At once, for those that a destroyed hub has left.
+    locked(GREEN.current()).hub.insert(bell.downgrade()).ring();
 }
 
 /// The waiting errands, each as a function and its arguments.

@@ -2,138 +2,182 @@
 //!
 //! A signal handler can raise between almost any two steps of Python code, even before the first line of
 //! `__exit__`, but never inside native code. A statement looks `__exit__` up before it enters, and drops the result
-//! when it ends, however that happens. So that result is an [`Exit`], whose drop does what is left to do.
+//! when it ends, however that happens. So that result carries an [`Owner`], whose drop does what is left to do.
+//!
+//! Nothing here runs Python code; `errands` says why.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use pyo3::prelude::*;
-use pyo3::types::PyString;
-use pyo3::{PyTraverseError, PyVisit};
+use pyo3::types::{PyList, PyTuple, PyWeakrefReference};
 
 use crate::hold::Hold;
 use crate::process::locked;
 
-/// One statement's share in a hold.
-#[pyclass(frozen, subclass, module = "pyleasehold._native")]
-#[derive(Default)]
-pub(crate) struct Share {
-    hold: Mutex<Option<Py<Hold>>>,
-    is_counted: AtomicBool,
-    has_ended: AtomicBool,
+/// The hash of a lock's name, a thread, and a serial number.
+type Place = (isize, u64, u64);
+
+/// The open entries.
+static OPEN: Mutex<BTreeMap<Place, Py<PyWeakrefReference>>> = Mutex::new(BTreeMap::new());
+static SERIAL: AtomicU64 = AtomicU64::new(0);
+static OFFERS: Mutex<Vec<Offer>> = Mutex::new(Vec::new());
+
+/// The entry of a statement that has looked `__exit__` up, and is about to enter. The numbers are addresses.
+struct Offer {
+    lock_and_frame: (usize, usize),
+    share: usize,
+    entry: Py<PyAny>,
 }
+
+fn take_offer(is_wanted: impl Fn(&Offer) -> bool) -> Option<Py<PyAny>> {
+    let mut offers = locked(&OFFERS);
+    offers.iter().rposition(is_wanted).map(|at| offers.remove(at).entry)
+}
+
+/// Takes the entry of the statement in `frame` that is entering `lock`.
+#[pyfunction]
+pub(crate) fn offered(lock: &Bound<'_, PyAny>, frame: &Bound<'_, PyAny>) -> Option<Py<PyAny>> {
+    take_offer(|it| it.lock_and_frame == (lock.as_ptr().addr(), frame.as_ptr().addr()))
+}
+
+/// The open entries whose names have the hash of `key`, of one thread or of all.
+#[pyfunction]
+#[pyo3(signature = (key, thread))]
+pub(crate) fn entries<'py>(key: &Bound<'py, PyAny>, thread: Option<u64>) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    let hash = key.hash()?;
+    let places = (hash, thread.unwrap_or(0), 0)..=(hash, thread.unwrap_or(u64::MAX), u64::MAX);
+    Ok(locked(&OPEN).range(places).filter_map(|(_, it)| it.bind(key.py()).upgrade()).collect())
+}
+
+/// Takes all open entries off the list.
+#[pyfunction]
+pub(crate) fn take_entries(py: Python<'_>) -> Vec<Bound<'_, PyAny>> {
+    let open = std::mem::take(&mut *locked(&OPEN));
+    open.values().filter_map(|it| it.bind(py).upgrade()).collect()
+}
+
+#[derive(Default)]
+struct State {
+    hold: Option<Py<Hold>>,
+    is_counted: bool,
+    places: Vec<Place>,
+    /// To the coroutine of `__aexit__`, with the [`Owner`] as its callback.
+    exiting: Option<Py<PyWeakrefReference>>,
+}
+
+impl State {
+    fn unlist(&mut self) {
+        while let Some(place) = self.places.pop() {
+            locked(&OPEN).remove(&place);
+        }
+    }
+
+    fn leave(&mut self) -> bool {
+        self.unlist();
+        let own = u32::from(std::mem::take(&mut self.is_counted));
+        self.hold.as_ref().is_some_and(|hold| hold.get().depth.fetch_sub(own, Relaxed) == own)
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.unlist();
+    }
+}
+
+/// One entry's share in a hold.
+#[pyclass(frozen, module = "pyleasehold._native")]
+pub(crate) struct Share(Mutex<State>);
 
 #[pymethods]
 impl Share {
     #[new]
     fn new() -> Self {
-        Self::default()
+        Self(Mutex::default())
     }
 
-    /// Whether `end` has been called.
-    #[getter]
-    fn has_ended(&self) -> bool {
-        self.has_ended.load(Relaxed)
+    /// Whether it has joined, and not left.
+    fn __bool__(&self) -> bool {
+        locked(&self.0).is_counted
+    }
+
+    /// Keeps `entry` for `offered`, until the result is dropped.
+    fn offer(this: Py<Self>, entry: Py<PyAny>, lock: &Bound<'_, PyAny>, frame: &Bound<'_, PyAny>) -> Owner {
+        let lock_and_frame = (lock.as_ptr().addr(), frame.as_ptr().addr());
+        locked(&OFFERS).push(Offer { lock_and_frame, share: this.as_ptr().addr(), entry });
+        Owner(this)
     }
 
     /// Counts itself among the statements that use `hold`.
     pub(crate) fn join(&self, hold: Py<Hold>) {
         hold.get().depth.fetch_add(1, Relaxed);
-        self.is_counted.store(true, Relaxed);
-        *locked(&self.hold) = Some(hold);
+        let mut state = locked(&self.0);
+        (state.hold, state.is_counted) = (Some(hold), true);
     }
 
-    /// Undoes `join`. Returns whether no statement is left.
+    /// Lists `entry` for `entries`. Returns why the body must not run, if so.
+    fn open(
+        &self,
+        entry: &Bound<'_, PyAny>,
+        keys: &Bound<'_, PyList>,
+        thread: u64,
+    ) -> PyResult<Option<String>> {
+        let entry = PyWeakrefReference::new(entry)?;
+        let mut state = locked(&self.0);
+        for key in keys {
+            let place = (key.hash()?, thread, SERIAL.fetch_add(1, Relaxed));
+            state.places.push(place);
+            locked(&OPEN).insert(place, entry.clone().unbind());
+        }
+        Ok(state.hold.as_ref().and_then(|hold| hold.get().obstacle()))
+    }
+
+    /// Undoes `join` and `open`. Returns whether no statement is left.
     fn leave(&self) -> bool {
-        let own = u32::from(self.is_counted.swap(false, Relaxed));
-        locked(&self.hold).as_ref().is_some_and(|hold| hold.get().depth.fetch_sub(own, Relaxed) == own)
+        locked(&self.0).leave()
     }
 
     /// Leaves, and releases in the background what the last statement has not released.
     fn end(&self) {
-        self.has_ended.store(true, Relaxed);
-        let is_last = self.leave();
-        let hold = locked(&self.hold).take();
-        if let Some(hold) = hold.filter(|_| is_last) {
+        let mut state = std::mem::take(&mut *locked(&self.0));
+        if state.leave()
+            && let Some(hold) = &state.hold
+        {
             hold.get().release_in_background();
         }
     }
 }
 
-/// A bound `__exit__` or `__aexit__`.
+/// Ends a share when it is dropped. It must never be in a variable, which a traceback would keep.
 #[pyclass(frozen, module = "pyleasehold._native")]
-pub(crate) struct Exit {
-    function: Py<PyAny>,
-    block: Py<PyAny>,
-    entry: Py<Share>,
-}
+pub(crate) struct Owner(Py<Share>);
 
 #[pymethods]
-impl Exit {
-    #[new]
-    fn new(function: Py<PyAny>, block: Py<PyAny>, entry: Py<Share>) -> Self {
-        Self { function, block, entry }
+impl Owner {
+    /// Makes the coroutine of an `async def`, which runs none of its code, and lives for as long as that does.
+    #[pyo3(signature = (function, *arguments))]
+    fn outlive<'py>(
+        this: &Bound<'py, Self>,
+        function: &Bound<'py, PyAny>,
+        arguments: &Bound<'py, PyTuple>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let coroutine = function.call1(arguments)?;
+        let exiting = PyWeakrefReference::new_with(&coroutine, this)?.unbind();
+        let _earlier = locked(&this.get().0.get().0).exiting.replace(exiting);
+        Ok(coroutine)
     }
 
-    /// There is no `__clear__`: the drop must come after the `finally` blocks of a generator that is being collected.
-    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        visit.call(&self.block)?;
-        visit.call(&self.entry)
-    }
-
-    fn __call__(
-        this: &Bound<'_, Self>,
-        kind: &Bound<'_, PyAny>,
-        error: &Bound<'_, PyAny>,
-        traceback: &Bound<'_, PyAny>,
-    ) -> PyResult<Py<PyAny>> {
-        let (py, Self { function, block, entry }) = (this.py(), this.get());
-        let own = entry.get().is_counted.load(Relaxed).then_some(entry);
-        let result = function.call1(py, (block, kind, error, traceback, own))?;
-        if own.is_none() || result.is_none(py) {
-            return Ok(result);
-        }
-        Ok(Py::new(py, Exiting { coroutine: result, _exit: this.clone().unbind() })?.into_any())
+    /// The coroutine is gone.
+    fn __call__(&self, _reference: &Bound<'_, PyAny>) {
+        self.0.get().end();
     }
 }
 
-impl Drop for Exit {
+impl Drop for Owner {
     fn drop(&mut self) {
-        let was_open = self.entry.get().is_counted.load(Relaxed);
-        self.entry.get().end();
-        if was_open {
-            Python::try_attach(|py| {
-                let in_flight = PyErr::take(py);
-                if let Err(error) = self.entry.call_method0(py, "close") {
-                    error.write_unraisable(py, None);
-                }
-                if let Some(error) = in_flight {
-                    error.restore(py);
-                }
-            });
-        }
-    }
-}
-
-/// The coroutine of `__aexit__`, which keeps its [`Exit`] while the statement awaits it.
-#[pyclass(frozen, module = "pyleasehold._native")]
-struct Exiting {
-    coroutine: Py<PyAny>,
-    _exit: Py<Exit>,
-}
-
-#[pymethods]
-impl Exiting {
-    fn __await__(this: Py<Self>) -> Py<Self> {
-        this
-    }
-
-    fn __next__(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        self.coroutine.call_method1(py, pyo3::intern!(py, "send"), (py.None(),))
-    }
-
-    /// For `send`, `throw` and `close`.
-    fn __getattr__(&self, name: &Bound<'_, PyString>) -> PyResult<Py<PyAny>> {
-        self.coroutine.getattr(name.py(), name)
+        take_offer(|it| it.share == self.0.as_ptr().addr());
+        self.0.get().end();
     }
 }

@@ -112,6 +112,12 @@ impl Hold {
         self.read(None, None, |active| Some(active.guard.mode()))
     }
 
+    /// Why the body of a `with` must not run, if so.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        let loss = self.read(Err("it has been released"), Err(FORKED), |active| Ok(active.loss()));
+        loss.unwrap_or_else(|why| Some(why.into()))
+    }
+
     fn ended(&self, py: Python<'_>) -> PyErr {
         exception(py, "LockLost", format!("this process no longer holds the lock {}", self.shown_name()))
     }
@@ -189,12 +195,6 @@ impl Hold {
     #[getter]
     fn depth(&self) -> u32 {
         self.depth.load(Ordering::Relaxed)
-    }
-
-    /// Why the body of a `with` must not run, if so.
-    fn obstacle(&self) -> Option<String> {
-        let loss = self.read(Err("it has been released"), Err(FORKED), |active| Ok(active.loss()));
-        loss.unwrap_or_else(|why| Some(why.into()))
     }
 
     /// Records no run, and does not wait.

@@ -31,7 +31,7 @@ mod _native {
     #[pymodule_export]
     use crate::errands::{ring_for_errands, take_errands};
     #[pymodule_export]
-    use crate::exit::{Exit, Share};
+    use crate::exit::{Owner, Share, entries, offered, take_entries};
     #[pymodule_export]
     use crate::hold::Hold;
     #[pymodule_export]

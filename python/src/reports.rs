@@ -5,8 +5,23 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use leasehold::{FencingToken, Mode, admin, once};
 use pyo3::prelude::*;
 
-fn empty<'py>(py: Python<'py>, class: &str) -> PyResult<Bound<'py, PyAny>> {
-    py.import("pyleasehold._reports")?.call_method0(class)
+use crate::convert::module;
+
+/// A report that is being filled in.
+struct Fields<'py>(Bound<'py, PyAny>);
+
+impl<'py> Fields<'py> {
+    fn set_item(&self, name: &str, value: impl IntoPyObject<'py>) -> PyResult<()> {
+        self.0.getattr("__dict__")?.set_item(name, value)
+    }
+
+    fn unbind(self) -> Py<PyAny> {
+        self.0.unbind()
+    }
+}
+
+fn empty<'py>(py: Python<'py>, class: &str) -> PyResult<Fields<'py>> {
+    module(py, "pyleasehold._reports")?.call_method0(class).map(Fields)
 }
 
 fn unix(time: SystemTime) -> f64 {

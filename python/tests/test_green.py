@@ -60,3 +60,47 @@ def test_gevent_runs_for_as_long_as_somebody_waits(redis_url: str, name: str) ->
         print(green.wait())
     """
     assert printed(*program(redis_url, name, code, PATCHES["gevent"])) == ["worked", "True"]
+
+
+def test_errands_of_a_pool_thread_run_on_the_main_hub(name: str, patch: str) -> None:
+    code = f"""
+        import logging, threading
+        threads, logged = set(), threading.Event()
+        class Handler(logging.Handler):
+            def emit(self, record):
+                threads.add(os.readlink("/proc/thread-self"))
+                logged.set()
+        logging.getLogger("pyleasehold").addHandler(Handler())
+        def lose():
+            held = locks.mutex(name, max_hold=1).acquire()
+            green.sleep(0)
+            held.wait_lost()
+        if green.__name__ == "gevent": green.get_hub().threadpool.apply(lose)
+        else: __import__("eventlet.tpool").tpool.execute(lose)
+        print(logged.wait({TIMEOUT / 6}), threads == {{os.readlink("/proc/thread-self")}})
+    """
+    assert printed(*program("memory:", name, code, patch)) == ["True True"]
+
+
+@pytest.mark.parametrize("has_hub", [False, True])
+def test_real_threads_log_in_and_leave_no_descriptors(
+    server: Redis, redis_url: str, name: str, patch: str, has_hub: bool
+) -> None:
+    server.execute_command("ACL", "SETUSER", name, "on", ">secret", "~*", "&*", "+@all")
+    code = f"""
+        import gc, threading
+        gc.disable()
+        lock = pyleasehold.connect({redis_url!r}, credentials=lambda _: (name, "secret")).mutex(name)
+        def work():
+            if {has_hub}: green.sleep(0.001)
+        def left_by(work):
+            before = len(os.listdir("/proc/self/fd"))
+            for _ in range(30):
+                thread = threading.Thread(target=lambda: [work(), work()])
+                thread.start()
+                thread.join()
+            return len(os.listdir("/proc/self/fd")) - before
+        print(left_by(lock(work)) - left_by(work))
+    """
+    [left] = printed(*program(redis_url, name, code, patch.removesuffix(")") + "thread=False)"))
+    assert int(left) < 30

@@ -1,11 +1,13 @@
 """Extending and handing over, sets, credentials, closing, and the fields of log records."""
 
 import asyncio
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pyleasehold
 import pytest
 from pyleasehold import Busy, InvalidArgument, LockLost, Unavailable, Unsupported, current
+from redis import Redis
 from support import TIMEOUT, command, eventually, printed, program
 
 
@@ -184,3 +186,29 @@ def test_refused_hand_over_keeps_the_lock(locks, name, lock_world):
             asyncio.run(held.hand_over_async())
         lock_world.advance(100)
         assert held.status == "held" and locks.mutex(name).try_acquire() is None
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_abandoned_hand_over_releases_the_lock(
+    locks: pyleasehold.Locks, server: Redis, name: str, is_async: bool
+) -> None:
+    held = locks.mutex(name).acquire()
+
+    async def cancel() -> None:
+        asyncio.current_task().cancel()
+        await held.hand_over_async(600)
+
+    earlier = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    server.client_pause(TIMEOUT * 1000, all=False)
+    try:
+        with pytest.raises(asyncio.CancelledError if is_async else KeyboardInterrupt):
+            if is_async:
+                asyncio.run(cancel())
+            else:
+                signal.setitimer(signal.ITIMER_REAL, 0.5)
+                held.hand_over(600)
+    finally:
+        server.client_unpause()
+        signal.signal(signal.SIGALRM, earlier)
+    assert held.status == "released"
+    eventually(lambda: not locks.mutex(name).holders())

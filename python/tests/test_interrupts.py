@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import inspect
 import random
 import signal
 import time
@@ -94,7 +95,7 @@ def test_5000_interrupts_leave_no_lock_held(
         interrupt_often(lock, (lambda: use(lock)) if use else lock(lambda: None), 5000)
 
     asyncio.run(main())
-    assert not lock._entries
+    assert not lock._entries and not pyleasehold._native.entries(name.encode(), None)
 
 
 def test_interrupted_jobs_leave_no_lock_held(name: str) -> None:
@@ -142,3 +143,32 @@ def test_exit_that_was_only_looked_at_releases_nothing(locks: Locks, name: str) 
     for _ in holds:
         lock.__exit__(None, None, None)
     assert not lock.holders()
+
+
+def test_exit_that_is_looked_up_by_hand_is_a_plain_method(locks: Locks, name: str) -> None:
+    lock = locks.mutex(name)
+    method, held = lock.__exit__, lock.__enter__()
+    del method
+    assert held.status == "held" and inspect.iscoroutinefunction(lock.__aexit__)
+    lock.__exit__(None, None, None)
+
+
+def test_body_can_leave_by_hand_and_enter_again(locks: Locks, name: str) -> None:
+    lock = locks.mutex(name, wait=0)
+    with lock:
+        lock.__exit__(None, None, None)
+        held = lock.__enter__()
+    assert held.status == "released"
+
+
+def test_exit_stack_of_a_collected_generator_releases(locks: Locks, name: str) -> None:
+    def rows(cycle: list[object]) -> Iterator[pyleasehold.Held]:
+        with ExitStack() as stack:
+            yield stack.enter_context(locks.mutex(name))
+
+    cycle = []
+    cycle.append(rows(cycle))
+    held = next(cycle[0])
+    del cycle
+    gc.collect()
+    assert held.status == "released"

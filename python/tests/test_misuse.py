@@ -5,6 +5,7 @@ import copy
 import functools
 import pickle
 import threading
+from collections import namedtuple
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from unittest.mock import Mock
@@ -303,7 +304,14 @@ def test_result_is_not_asked_and_a_doubt_fails_no_job(locks, name, caplog):
 
 def test_template_of_a_set_refuses_several_values(locks, name):
     transfer = locks.all([name + "{ids}", name])(lambda ids: pytest.fail("it ran"))
-    for ids in ([1, 2], (1, 2), range(2), {1: 2}.keys()):
+    for ids in ([1, 2], range(2), {1: 2}.keys()):
         with pytest.raises(TypeError, match="names one lock"):
             transfer(ids)
-    assert locks.all(["{a}", "{b}"]).format(a=(1, 2), b=(3, 4)).name == "(1, 2)"
+    with pytest.raises(TypeError, match="names one lock"):
+        locks.all([name + "{ids}", name + "{tenant}"])(lambda tenant, *ids: pytest.fail("it ran"))(1, 2, 3)
+
+
+def test_template_of_a_set_takes_a_compound_key(locks: pyleasehold.Locks, name: str) -> None:
+    for key in ((1, 2), namedtuple("Cell", "x y")(1, 2), bytearray(b"a")):
+        assert locks.all([name + "{key}", name])(lambda key: current().name)(key) == f"{name}{key}"
+    assert locks.all([name + "{ids[0]}"])(lambda *ids: current().name)(1, 2) == name + "1"

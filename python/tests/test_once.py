@@ -200,15 +200,25 @@ def test_recorded_job_has_a_history(locks, name):
     assert history.succeeded_within(3600) and history.last_success.fencing_token == held.fencing_token
 
 
+def test_reports_are_read_only_objects_and_no_containers(locks: pyleasehold.Locks, name: str) -> None:
+    with locks.recorded(name):
+        [holder] = locks.mutex(name).holders()
+    history = locks.history(name)
+    history.runs.clear()
+    assert len({*history.runs, *locks.history(name).runs}) == 2
+    for report in (holder, history, history.last_success):
+        assert json.loads(json.dumps(report, default=str)) == str(report)
+        with pytest.raises(TypeError):
+            iter(report)
+    with pytest.raises(AttributeError):
+        holder.pid = 1
+
+
 def test_history_and_holders_can_be_pickled_and_turned_into_json(locks, name):
     with locks.recorded(name, label="nightly") as held:
         reports = locks.mutex(name).holders()
     reports.append(locks.history(name))
     holder, history = pickle.loads(pickle.dumps(reports))
-    assert (
-        holder.label == "nightly"
-        and history.succeeded_within(3600)
-        and history.last_success in {*history.runs}
-    )
-    holder, history = json.loads(json.dumps(reports))
+    assert holder.label == "nightly" and history.succeeded_within(3600)
+    holder, history = json.loads(json.dumps([holder.to_dict(), history.to_dict()]))
     assert holder["fencing_token"] == history["runs"][0]["fencing_token"] == held.fencing_token

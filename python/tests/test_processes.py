@@ -80,6 +80,40 @@ def test_interpreter_shuts_down_while_threads_wait_for_the_gil(locks, redis_url,
     assert locks.mutex(f"{name}-kept-0").holders(), "a thread that may still work keeps its lock"
 
 
+@pytest.mark.parametrize("use", ["job()", "asyncio.run(task())", "wait()"])
+def test_daemon_thread_can_be_in_any_function_at_exit(name: str, use: str) -> None:
+    """Leaves a thread at each call of Python code. One with Rust beneath it would abort the process."""
+    code = f"""
+        import asyncio, contextlib, itertools, queue, threading, time
+        numbers, stopped, held = itertools.count(), queue.SimpleQueue(), locks.mutex(name).acquire()
+        def job():
+            with locks.once(str(next(numbers)), per=60): pass
+        async def task():
+            async with locks.mutex(str(next(numbers))): pass
+        def wait():
+            held.wait_lost(0.1)
+        seen = set()
+        def stop(frame, event, _):
+            if event == "call" and frame.f_code not in seen and (
+                frame.f_globals["__name__"].startswith("pyleasehold") or frame.f_code.co_name in ("remove", "main_thread")
+            ):
+                seen.add(frame.f_code)
+                stopped.put(True)
+                while True: time.sleep(0.05)
+        def work():
+            sys.setprofile(stop)
+            {use}
+            stopped.put(False)
+        {use}
+        while threading.Thread(target=work, daemon=True).start() or stopped.get(): pass
+        class Slow:
+            def __del__(self, sleep=time.sleep): sleep(0.2)  # the threads wake up during the shutdown
+        sys.modules["slow"] = Slow()
+        print(len(seen) > 2)
+    """
+    assert printed(*program("memory:", name, code)) == ["True"]
+
+
 def test_forked_child_has_its_own_locks_and_leaves_its_parents_alone(url, name):
     code = """
         import asyncio
