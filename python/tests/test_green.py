@@ -43,7 +43,8 @@ def test_handlers_and_credentials_run_on_the_hub(
 
 def test_600_waiters_share_one_descriptor(redis_url: str, name: str, patch: str) -> None:
     code = """
-        import resource
+        import logging, resource
+        logging.disable(logging.WARNING)  # of long waits, on a slow machine
         resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
         lock = locks.mutex(name)
         with lock:
