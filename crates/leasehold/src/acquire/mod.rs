@@ -2,7 +2,7 @@
 
 mod deadlock;
 pub(crate) mod local_queue;
-mod reply_timeout;
+pub(crate) mod reply_timeout;
 pub(crate) mod retry;
 pub(crate) mod self_wait;
 pub(crate) mod waiting;

@@ -15,8 +15,7 @@ use futures_util::task::AtomicWaker;
 
 use crate::clock::{Clock, Instant};
 
-/// Returns the output of `work`, or `None` at `deadline`. The time from each wake-up of `work` to the next poll
-/// postpones the deadline, for the later steps too.
+/// Returns the output of `work`, or `None` at `deadline`, which is postponed as by [`postponing`].
 pub(super) async fn reply_by<F: Future>(
     clock: &Clock,
     deadline: &mut Instant,
@@ -25,22 +24,31 @@ pub(super) async fn reply_by<F: Future>(
     if *deadline == Instant::FAR {
         return Some(work.await);
     }
-    let timed =
-        Arc::new(TimedWaker { clock: clock.clone(), caller: AtomicWaker::new(), woken: NEVER.into() });
-    let (waker, mut timer) = (Waker::from(timed.clone()), clock.sleep_until(*deadline));
+    let (timed, mut timer) = (TimedWaker::new(clock), clock.sleep_until(*deadline));
     poll_fn(|cx| {
-        timed.caller.register(cx.waker());
-        let woken = timed.take_woken();
-        if let Some(woken) = woken.filter(|woken| *woken < *deadline) {
-            *deadline = deadline.plus(clock.now().since(woken));
-            timer = clock.sleep_until(*deadline);
-        }
-        if let Poll::Ready(output) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
+        let before = *deadline;
+        if let Poll::Ready(output) = timed.poll(work.as_mut(), deadline, cx) {
             return Poll::Ready(Some(output));
+        }
+        if *deadline != before {
+            timer = clock.sleep_until(*deadline);
         }
         timer.poll_unpin(cx).map(|()| None)
     })
     .await
+}
+
+/// Awaits `work`, and adds the time from each of its wake-ups to the next poll to the deadline of the later steps.
+pub(crate) async fn postponing<F: Future>(
+    clock: &Clock,
+    deadline: &mut Instant,
+    mut work: Pin<&mut F>,
+) -> F::Output {
+    if *deadline == Instant::FAR {
+        return work.await;
+    }
+    let timed = TimedWaker::new(clock);
+    poll_fn(|cx| timed.poll(work.as_mut(), deadline, cx)).await
 }
 
 const NEVER: u64 = u64::MAX;
@@ -54,6 +62,26 @@ struct TimedWaker {
 }
 
 impl TimedWaker {
+    fn new(clock: &Clock) -> Arc<Self> {
+        Arc::new(Self { clock: clock.clone(), caller: AtomicWaker::new(), woken: NEVER.into() })
+    }
+
+    fn poll<F: Future>(
+        self: &Arc<Self>,
+        work: Pin<&mut F>,
+        deadline: &mut Instant,
+        cx: &Context<'_>,
+    ) -> Poll<F::Output> {
+        self.caller.register(cx.waker());
+        // A test that advances its `World` past the deadline, and only then polls, would never reach a later one.
+        if let Some(woken) = self.take_woken().filter(|woken| *woken < *deadline)
+            && self.clock.as_simulated().is_none()
+        {
+            *deadline = deadline.plus(self.clock.now().since(woken));
+        }
+        work.poll(&mut Context::from_waker(&Waker::from(self.clone())))
+    }
+
     fn take_woken(&self) -> Option<Instant> {
         let nanos = self.woken.swap(NEVER, Ordering::AcqRel);
         (nanos != NEVER).then(|| Instant::since_boot(Duration::from_nanos(nanos)))

@@ -276,6 +276,8 @@ struct PendingClaim<'a> {
     rivals: Option<Rivals>,
     /// The releases that preceded the call, until they are known to have finished.
     earlier: Option<EarlierReleases<'a>>,
+    /// Whether the store has refused it before those releases had finished.
+    was_refused: bool,
     /// The ids that it has left to the keeper to release.
     former_ids: Vec<ClaimId>,
     /// The position and holder last passed to the callback.
@@ -299,6 +301,7 @@ impl<'a> PendingClaim<'a> {
             place,
             rivals: None,
             earlier,
+            was_refused: false,
             former_ids,
             reported: None,
             detector: None,
@@ -426,7 +429,7 @@ impl<'a> PendingClaim<'a> {
                 Err(_) if options.retry.is_some() && reply.is_ok() => return reply,
                 Err(error) => return Err(self.qualify(error).on_store(&self.keeper.store().location())),
             }
-            self.earlier = None;
+            (self.earlier, self.was_refused) = (None, true);
         }
     }
 
@@ -565,7 +568,7 @@ impl<'a> PendingClaim<'a> {
     /// The result if the deadline passes before the store's first usable reply.
     fn no_reply(&self) -> Result<WaitEnd<ReceivedGrant>> {
         self.check_released()?;
-        if self.rivals.as_ref().is_some_and(Rivals::were_answered) {
+        if self.was_refused || self.rivals.as_ref().is_some_and(Rivals::were_answered) {
             return Ok(WaitEnd::Busy(None));
         }
         Err(Error::new(ErrorKind::Unknown, "the store did not reply before the deadline")

@@ -376,7 +376,7 @@ impl Locks {
     /// # Round trips
     /// One.
     pub async fn release(&self, handle: &Handle) -> Result<Released> {
-        shielded(self.keeper.store().release(&handle.held())).await
+        shielded(self.keeper.release(&handle.held())).await
     }
 
     /// The guarantees of this server, as detected when connecting.

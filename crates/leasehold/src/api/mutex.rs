@@ -7,6 +7,7 @@ use std::time::Duration;
 use leasehold_macros::owned_future;
 
 use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, LockRef, QueueKey, QueueTurn};
+use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{self, OUTAGE_RETRY_DELAY, WaitEnd, WaitOptions};
 use crate::api::guard::Guard;
@@ -371,7 +372,11 @@ impl Mutex {
         wait: &WaitOptions<'_>,
     ) -> Result<WaitEnd<LockRef>> {
         let started = wait.wait_for_store.then(|| self.clock().now());
-        match queue.enter(self.clock(), retry, wait.deadline, wait.attempt).await? {
+        let mut deadline = wait.deadline;
+        let entering = pin!(queue.enter(self.clock(), retry, deadline, wait.attempt));
+        let entered = postponing(self.clock(), &mut deadline, entering).await?;
+        let wait = &WaitOptions { deadline, ..*wait };
+        match entered {
             Entered::Passed(lock) => Ok(WaitEnd::Granted(lock)),
             Entered::TimedOut => {
                 if let Some(left) = self.keeper.grace_left() {

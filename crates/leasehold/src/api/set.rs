@@ -7,6 +7,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -14,6 +15,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use leasehold_macros::owned_future;
 use tokio::task::unconstrained;
 
+use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{Callback, OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::api::guard::Guard;
@@ -215,8 +217,10 @@ impl MutexSet {
         // The guards of a prefix of `mutexes`.
         let mut held: Vec<Guard> = Vec::with_capacity(mutexes.len());
         let (mut waited, mut was_busy, mut outage) = (false, false, None);
+        let (clock, mut postponed) = (self.template.clock(), deadline);
         let ended = loop {
-            let tried = try_all(&mutexes[held.len()..], deadline).await;
+            let trying = try_all(&mutexes[held.len()..], postponed);
+            let tried = postponing(clock, &mut postponed, pin!(trying)).await;
             held.extend(tried.granted);
             was_busy |= tried.busy.is_some();
             let busy = match (tried.failed, tried.busy) {
@@ -246,9 +250,9 @@ impl MutexSet {
             // The surplus must be released before the next try, which would otherwise find it busy.
             let next = &mutexes[held.len()];
             let name = next.name().ok().cloned();
-            let next = next.acquire(Some(retry), deadline);
+            let mut next = Box::pin(join(next.acquire(Some(retry), postponed), release_all(tried.surplus)));
             waited = true;
-            let (reply, ()) = join(next, release_all(tried.surplus)).await;
+            let (reply, ()) = postponing(clock, &mut postponed, next.as_mut()).await;
             match reply {
                 Ok(Ok(guard)) => {
                     outage = None;
@@ -271,7 +275,7 @@ impl MutexSet {
                     && error.is_transient()
                     && error.grace_left().is_none()
                     && !self.template.options.wait_for_store
-                    && self.template.clock().now() >= deadline =>
+                    && clock.now() >= deadline =>
             {
                 Ok(Err(Busy(None, BusyReport::default())))
             }

@@ -41,6 +41,11 @@ async fn loss_that_only_the_release_discovers_is_reported_once() {
         assert_lines(&log(), &["WARN lock lost"]);
     }
 
+    store.inject(Verb::Release, [Fault::Refuse; 2]);
+    lost_guard().await.unlock().await.unwrap_err();
+    in_time("the release", locks.clone().close()).await;
+    assert_lines(&log(), &["WARN lock lost"]);
+
     // The second attempt finds the lock gone because the first has released it.
     store.inject(Verb::Release, [Fault::LoseReply]);
     drop(locks.mutex("a").lock().await.unwrap());

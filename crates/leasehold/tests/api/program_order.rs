@@ -5,7 +5,10 @@ use std::sync::Arc;
 use leasehold::keyed::KeyedLocks;
 use leasehold::store::Store;
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
-use leasehold::{Acquired, Claim, ErrorKind, Held, Locks, Released, Result, Retry, blocking, clock};
+use leasehold::testing::World;
+use leasehold::{
+    Acquired, Claim, ErrorKind, Fairness, Held, Locks, Released, Result, Retry, blocking, clock,
+};
 use tokio::sync::Semaphore;
 
 use crate::common::{in_time, locks_over, memory, ms, secs, started};
@@ -108,6 +111,26 @@ async fn free_lock_is_granted_to_a_caller_that_polls_after_its_deadline() {
     let call = started(mutex.lock_for(secs(2)));
     clock::sleep(secs(2)).await;
     assert!(call.await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn set_and_local_waiter_get_locks_that_were_released_within_their_limit() {
+    let locks = locks_over(Hooked(TwoSteps(MemoryStore::new()))).1;
+    let local = locks.mutex("c").fairness(Fairness::LocalFirst { max: 1 });
+    let (guard, turn) = (locks.mutex("a").lock().await.unwrap(), started(local.lock()));
+    let (set, local) = (started(locks.all(["a", "b"]).lock_for(secs(2))), started(local.lock_for(secs(2))));
+    drop((guard, turn));
+    clock::sleep(secs(2)).await;
+    assert_eq!((set.await.unwrap().is_some(), local.await.unwrap().is_some()), (true, true));
+}
+
+#[tokio::test]
+async fn wait_ends_if_a_world_is_advanced_past_its_limit_before_the_next_poll() {
+    let world = World::new();
+    let _guard = world.locks().mutex("a").lock().await.unwrap();
+    let call = started(world.locks().mutex("a").lock_for(secs(60)));
+    world.advance(secs(61)).await;
+    assert!(in_time("the call", call).await.unwrap().is_none());
 }
 
 #[tokio::test]
