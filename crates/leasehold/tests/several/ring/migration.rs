@@ -14,6 +14,7 @@ use leasehold_chaos::servers::RedisServer;
 
 use super::helpers::{migrating_names, names_at, phases};
 use crate::support::faults::{HOUR, ms};
+use crate::support::hooked::{Hooked, Hooks};
 use crate::support::yielding::{Yielding, drop_after};
 
 async fn is_held(locks: &Locks, name: &str) -> bool {
@@ -349,13 +350,23 @@ async fn excessive_clock_skew_is_an_error_and_leaves_nothing() {
     }
 }
 
+/// Hides that the keeper should run the ring's calls, so that each of their steps takes one poll of the caller.
+#[derive(Debug)]
+struct PolledByCaller(RingStore);
+
+impl Hooks for PolledByCaller {
+    fn inner(&self) -> &dyn Store {
+        &self.0
+    }
+}
+
 #[tokio::test]
 async fn migrating_lock_cancelled_at_any_await_leaves_nothing() {
     let stores: [Arc<MemoryStore>; 2] = Default::default();
     let [old, new] = &stores;
     let node = |store: &Arc<MemoryStore>, name: &str| Node::new(Yielding::over(store)).named(name);
     let ring = RingStore::new(vec![node(old, "old").removing(), node(new, "new").adding()]).unwrap();
-    let locks = Locks::over(Arc::new(ring)).unwrap();
+    let locks = Locks::over(Arc::new(Hooked(PolledByCaller(ring)))).unwrap();
     // Clients that each use only one node.
     let others = [old, new].map(|store| Locks::over(store.clone()).unwrap());
     // From here on, each node counts on from its last token.
