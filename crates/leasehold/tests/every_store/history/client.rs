@@ -136,7 +136,11 @@ impl Client {
                     turn += 1;
                     let token = guard.fencing_token().get();
                     self.log.record(Kind::Granted { caller, share, token, asked });
-                    self.hold(&guard, caller, &mut rng).await;
+                    // Consul admits readers one by one. On a slow machine, a brief hold ends before the next begins.
+                    let waited = Duration::from_nanos(boot_nanos() - asked);
+                    let extra =
+                        if mode == Mode::Shared { (waited / 4).min(ms(1000)) } else { Duration::ZERO };
+                    self.hold(&guard, caller, extra, &mut rng).await;
                     if rng.bool()
                         && let Err(error) = guard.unlock().await
                     {
@@ -153,10 +157,10 @@ impl Client {
     }
 
     /// Holds briefly, or for several renewals, and records each lease.
-    async fn hold(&self, guard: &Guard, caller: Caller, rng: &mut Rng) {
+    async fn hold(&self, guard: &Guard, caller: Caller, extra: Duration, rng: &mut Rng) {
         let _holding = Holding(&self.log, caller);
         let longest = if rng.u8(..30) == 0 { 400 } else { 30 };
-        let end = clock::now().plus(ms(rng.u64(..longest)));
+        let end = clock::now().plus(extra + ms(rng.u64(..longest)));
         loop {
             // The status is read last, so the guard stood by this lease at the time `at`.
             let (until, at) = (guard.valid_until(), boot_nanos());
