@@ -124,6 +124,15 @@ class Block:
         self._entries.pop(found[-1], None)
         return found[-1]
 
+    def _successor(self, entry: Entry) -> Entry:
+        """For a body that has left by hand: the entry with which it came back, or else the old one."""
+        caller = running_task() or _thread.get_ident()
+        for later in reversed(list(self._entries)):
+            if (later.task or later.thread) == caller:
+                self._entries.pop(later, None)
+                return later
+        return entry
+
     def _end(self, hold: _native.Hold, error: BaseException | None) -> None:
         call = hold.release(None)
         try:
@@ -178,8 +187,8 @@ class Block:
         __exit__, __aexit__ = _OwningExit(__exit__, False), _OwningExit(__aexit__, True)
 
     def _exit(self, entry: Entry, kind: object, error: BaseException | None, traceback: object) -> None:
-        # The body may have left by hand, and entered again.
-        entry = entry if entry.share else self._take(sys._getframe(1))
+        if not entry.share and not (entry := self._successor(entry)).share:
+            return
         hold, is_last, entry.task = entry.hold, entry.share.leave(), None
         try:
             if is_last:
@@ -192,7 +201,8 @@ class Block:
     async def _aexit(
         self, entry: Entry, kind: object, error: BaseException | None, traceback: object
     ) -> None:
-        entry = entry if entry.share else self._take(sys._getframe(1))
+        if not entry.share and not (entry := self._successor(entry)).share:
+            return
         hold = entry.hold
         was_cancelled_by_loss = entry.watch is not None and entry.watch.stop(error)
         loss, is_last = hold.loss(), entry.share.leave()

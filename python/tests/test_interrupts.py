@@ -5,6 +5,7 @@ import gc
 import inspect
 import random
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -159,6 +160,18 @@ def test_body_can_leave_by_hand_and_enter_again(locks: Locks, name: str) -> None
         lock.__exit__(None, None, None)
         held = lock.__enter__()
     assert held.status == "released"
+
+
+def test_body_that_has_left_by_hand_releases_no_lock_of_another_thread(locks: Locks, name: str) -> None:
+    lock, holds = locks.mutex(name, wait=0), []
+    with pytest.raises(pyleasehold.Busy), lock:
+        lock.__exit__(None, None, None)
+        other = threading.Thread(target=lambda: holds.append(lock.__enter__()))
+        other.start()
+        other.join(60)
+        lock.__enter__()
+    assert holds[0].status == "held"
+    holds[0].release()
 
 
 def test_exit_stack_of_a_collected_generator_releases(locks: Locks, name: str) -> None:
