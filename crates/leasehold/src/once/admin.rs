@@ -1,19 +1,25 @@
 //! Reading histories, and listing and deleting the records of runs.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use super::history::{History, State};
-use super::log;
+use super::log::{self, MAX_RETENTION};
+use super::orders::Orders;
 use super::record::{KEY_PREFIX, Run};
 use super::schedule::checked_slot;
 use crate::api::locks::Locks;
 use crate::clock::task::shielded;
-use crate::types::{Name, Result};
+use crate::store::note::{self, Reading};
+use crate::types::{ErrorKind, FencingToken, Name, ORDERS_KIND, Result};
 
 /// Bounds the reads of a history that keeps changing.
 const MAX_REREADS: usize = 3;
+/// After this many swaps the orders are overwritten. A quorum whose nodes have different notes can swap none.
+const MAX_SWAPS: usize = 10;
 
 impl Locks {
-    /// Reads the last runs of the job `name`. They are kept for 35 days after the last one, or for two periods if
-    /// that is longer, and at most for the store's longest TTL.
+    /// Reads the last runs of the job `name`. They are kept for two periods and 35 days after the last one,
+    /// and at most for the store's longest TTL.
     ///
     /// # Errors
     /// `Invalid` for an invalid name, or any store error.
@@ -22,16 +28,23 @@ impl Locks {
     /// Safe: it only reads.
     ///
     /// # Round trips
-    /// One or two, and two more if the last run has no end. Nothing is listed.
+    /// One or two, and two more if the last run has no end; one more if it did not end by itself. Nothing is listed.
     pub async fn history(&self, name: impl AsRef<[u8]>) -> Result<History> {
-        let name = Name::new(name)?;
+        self.read_history(Name::new(name)?, None).await
+    }
+
+    /// `kind` is that of the latest record, in case the history is gone.
+    pub(super) async fn read_history(&self, name: Name, kind: Option<String>) -> Result<History> {
         let read = || shielded(log::read(&**self.keeper().store(), self.clock(), &name));
         let ((mut history, mut version), mut holder) = (read().await?, None);
         for _ in 0..MAX_REREADS {
             if history.runs().first().is_none_or(|run| run.state != State::Running) {
                 break;
             }
-            holder = self.show(name.as_bytes()).await?.holder.and_then(|holder| holder.token);
+            let view = self.show(name.as_bytes()).await?;
+            // During a grace period, the run may yet reclaim its lock.
+            holder =
+                view.holder.and_then(|holder| holder.token).or(view.grace_left.map(|_| FencingToken::new(0)));
             // A run that has ended and released since the first read has not vanished.
             let before = version;
             (history, version) = read().await?;
@@ -39,13 +52,67 @@ impl Locks {
                 break;
             }
         }
-        if let Some(kind) = history.record_kind.clone()
+        if let Some(kind) = history.record_kind.clone().or(kind)
             && let Some(note) = self.note(name.as_bytes(), &kind).await?
         {
-            history.add_recorded(&Run { name, kind, record: note.record });
+            history.add_recorded(&Run { name: name.clone(), kind, record: note.record });
         }
         history.settle(holder);
+        if history.runs().first().is_some_and(|run| matches!(run.state, State::Lost | State::Vanished))
+            && let Ok(orders) = Orders::of(&self.reading(ORDERS_KIND, &name).await?)
+            && let Some(stopped) = orders.stopped(&name)
+        {
+            history.add_recorded(&stopped);
+        }
         Ok(history)
+    }
+
+    pub(super) async fn reading(&self, kind: &str, name: &Name) -> Result<Reading> {
+        shielded(note::look(&**self.keeper().store(), kind, name)).await
+    }
+
+    /// By the store's clock where it has one.
+    pub(super) fn time_of(&self, reading: &Reading) -> SystemTime {
+        UNIX_EPOCH + reading.now.unwrap_or_else(|| self.clock().read().wall)
+    }
+
+    pub(super) fn orders_retention(&self) -> Duration {
+        self.guarantees().most_note_ttl().min(MAX_RETENTION)
+    }
+
+    /// Changes a job's orders, without losing another operator's change. With `repairs`, it replaces damaged ones.
+    pub(super) async fn change_orders<T>(
+        &self,
+        name: &Name,
+        repairs: bool,
+        change: impl Fn(&mut Orders, SystemTime) -> Result<T>,
+    ) -> Result<T> {
+        let (store, mut swaps) = (&**self.keeper().store(), 0);
+        loop {
+            let reading = self.reading(ORDERS_KIND, name).await?;
+            let (now, keep) = (self.time_of(&reading), self.orders_retention());
+            let before = match Orders::of(&reading) {
+                Err(error) if !repairs => return Err(error.for_name(name)),
+                before => before.ok(),
+            };
+            let mut orders = before.clone().unwrap_or_default();
+            let answer = change(&mut orders, now)?;
+            let record = orders.encode(now + keep);
+            if before == Some(orders) {
+                return Ok(answer);
+            }
+            match shielded(note::swap(store, ORDERS_KIND, name, reading.id(), &record, keep)).await {
+                Ok(Some(_)) => return Ok(answer),
+                Ok(None) if swaps < MAX_SWAPS => swaps += 1,
+                Err(error) if error.kind() != ErrorKind::Unsupported => return Err(error),
+                _ => {
+                    return self
+                        .write_note(name.as_bytes(), ORDERS_KIND, &record, keep)
+                        .await
+                        .map(|()| answer);
+                }
+            }
+        }
     }
 
     /// Lists the recorded runs of all jobs that [run once](crate::once), by name and time. Meant for operators,
@@ -73,10 +140,15 @@ impl Locks {
         let runs = if let Some(slot) = slot {
             let kind = format!("{KEY_PREFIX}{}", checked_slot(slot)?);
             let note = self.note(name.as_bytes(), &kind).await?;
-            Vec::from_iter(note.map(|note| Run { name, kind, record: note.record }))
+            Vec::from_iter(note.map(|note| Run { name: name.clone(), kind, record: note.record }))
         } else {
             all(self).await?.into_iter().filter(|run| run.name == name).collect()
         };
+        let unstop = |orders: &mut Orders, _| {
+            orders.stop.take_if(|(kind, _)| slot.is_none() || kind.strip_prefix(KEY_PREFIX) == slot);
+            Ok(())
+        };
+        self.change_orders(&name, false, unstop).await?;
         for run in &runs {
             self.erase_note(run.name.as_bytes(), &run.kind).await?;
         }

@@ -1,13 +1,18 @@
 //! The blocking versions of running once.
 
+use std::time::Duration;
+
 use futures_util::FutureExt as _;
 
 use super::begin::Begun;
-use super::history::History;
+use super::fleet::JobList;
+use super::history::{Entry, History};
 use super::log::RunLog;
+use super::orders::Pause;
 use super::record::Run;
 use super::run::{Outcome, finish, finish_recorded};
 use super::schedule::Schedule;
+use super::status::JobStatus;
 use crate::api::blocking::{Guard, Locks, Mutex, block_on};
 use crate::types::Result;
 
@@ -35,14 +40,73 @@ impl Mutex {
     /// # Errors
     /// As [`Mutex::run_recorded`](crate::Mutex::run_recorded).
     pub fn run_recorded<T, E>(&self, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<Result<T, E>> {
+        let called = self.0.clock().now();
         let guard = self.lock()?;
-        let log = block_on(RunLog::start(&guard.0))?;
+        let log = block_on(RunLog::start_since(&guard.0, called, None))?;
         let result = guard.0.lost().now_or_never().map_or_else(|| Ok(work(&guard)), Err);
         block_on(finish_recorded(&self.0, guard.0, log, result))
     }
 }
 
 impl Locks {
+    /// Lists all jobs with their states.
+    ///
+    /// # Errors
+    /// As [`Locks::jobs`](crate::Locks::jobs).
+    #[inline]
+    pub fn jobs(&self) -> Result<JobList> {
+        block_on(self.0.jobs())
+    }
+
+    /// Lists the jobs whose names start with `prefix`; with `scan`, from all notes instead of an index.
+    ///
+    /// # Errors
+    /// As [`Locks::find_jobs`](crate::Locks::find_jobs).
+    #[inline]
+    pub fn find_jobs(&self, prefix: &[u8], scan: bool) -> Result<JobList> {
+        block_on(self.0.find_jobs(prefix, scan))
+    }
+
+    /// The state of the job `name`, if the store knows it.
+    ///
+    /// # Errors
+    /// As [`Locks::job`](crate::Locks::job).
+    pub fn job(&self, name: impl AsRef<[u8]>) -> Result<Option<JobStatus>> {
+        block_on(self.0.job(name))
+    }
+
+    /// Lets the job `name` start no run for `span`.
+    ///
+    /// # Errors
+    /// As [`Locks::pause_job`](crate::Locks::pause_job).
+    pub fn pause_job(&self, name: impl AsRef<[u8]>, span: Duration, reason: &str) -> Result<Pause> {
+        block_on(self.0.pause_job(name, span, reason))
+    }
+
+    /// Ends the pause of the job `name`. Returns whether it had one.
+    ///
+    /// # Errors
+    /// As [`Locks::resume_job`](crate::Locks::resume_job).
+    pub fn resume_job(&self, name: impl AsRef<[u8]>) -> Result<bool> {
+        block_on(self.0.resume_job(name))
+    }
+
+    /// Stops the run of the job `name`, so that no host repeats it.
+    ///
+    /// # Errors
+    /// As [`Locks::stop_job`](crate::Locks::stop_job).
+    pub fn stop_job(&self, name: impl AsRef<[u8]>, reason: &str) -> Result<Option<Entry>> {
+        block_on(self.0.stop_job(name, reason))
+    }
+
+    /// Retires the job `name`. Returns whether the store knew it.
+    ///
+    /// # Errors
+    /// As [`Locks::forget_job`](crate::Locks::forget_job).
+    pub fn forget_job(&self, name: impl AsRef<[u8]>) -> Result<bool> {
+        block_on(self.0.forget_job(name))
+    }
+
     /// Reads the last runs of the job `name`.
     ///
     /// # Errors

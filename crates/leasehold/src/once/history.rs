@@ -4,20 +4,35 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
-use super::record::{Run, from_millis, millis};
-use crate::types::{FencingToken, Record};
+use super::record::{Run, Target, from_millis, millis};
+use crate::types::{FencingToken, MAX_RECORD_BYTES, Record};
 
-/// No release takes a note of this kind for the record of a finished run.
-pub(super) const KIND: &str = "once-history";
 const MAX_RUNS: usize = 20;
 /// With this limit, a full history fits into one note.
 const MAX_HOST_BYTES: usize = 96;
 /// Followed by the token.
 const RUN_PREFIX: &str = "run:";
 const RECORD_KIND: &str = "record";
+// Release 4 erases the next three when it rewrites a history, so nothing may depend on them.
+/// Followed by the token: the cause, label and slot of a run.
+const DETAILS_PREFIX: &str = "about:";
+const ATTEMPT: &str = "attempt";
+const OLDER_FAILURES: &str = "older-failures";
+const MAX_DETAIL_CHARS: usize = 100;
+/// The cause of a run that an operator stopped.
+const STOPPED: &str = "stopped";
+
+/// What stopping the newest run needs to know of it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Attempt {
+    pub(super) token: u64,
+    pub(super) ttl: Duration,
+    /// `None` if it leaves no record.
+    pub(super) target: Option<Target>,
+}
 
 /// How a run ended, or that it has not.
 ///
@@ -31,9 +46,9 @@ pub enum State {
     Running,
     /// It ended with code 0.
     Succeeded,
-    /// It ended with another code, reached its time limit, or could not start.
+    /// It ended with another code, crashed, reached its time limit, or could not start.
     Failed,
-    /// It was cancelled, panicked, or was ended by a signal.
+    /// It was cancelled, panicked, or was ended by a signal that asks for that, such as TERM.
     Interrupted,
     /// It lost its lock.
     Lost,
@@ -94,6 +109,12 @@ pub struct Entry {
     pub pid: u32,
     /// The token of its grant.
     pub token: FencingToken,
+    /// What ended it, if the code does not say: `time limit`, `could not start`, `stopped` or `signal SEGV`.
+    pub cause: Option<String>,
+    /// The first 100 characters of its lock's label.
+    pub label: Option<String>,
+    /// The key of its slot.
+    pub slot: Option<String>,
 }
 
 impl Entry {
@@ -103,7 +124,7 @@ impl Entry {
     }
 
     fn encode(&self) -> (String, String) {
-        let Self { state, started, duration, code, host, pid, token } = self;
+        let Self { state, started, duration, code, host, pid, token, .. } = self;
         let mut host = host.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?");
         while host.len() > MAX_HOST_BYTES {
             host.pop();
@@ -125,7 +146,27 @@ impl Entry {
             host: host.into(),
             pid: pid.parse().ok()?,
             token: FencingToken::new(key.strip_prefix(RUN_PREFIX)?.parse().ok()?),
+            cause: None,
+            label: None,
+            slot: None,
         })
+    }
+
+    fn encode_details(&self) -> Option<(String, String)> {
+        let cut = |text: &str| text.chars().take(MAX_DETAIL_CHARS).collect::<String>().replace('\n', " ");
+        let parts =
+            [&self.cause, &self.label, &self.slot].map(|part| cut(part.as_deref().unwrap_or_default()));
+        parts
+            .iter()
+            .any(|part| !part.is_empty())
+            .then(|| (format!("{DETAILS_PREFIX}{}", self.token), parts.join("\n")))
+    }
+
+    fn with_details(self, record: &Record) -> Self {
+        let Some(text) = record.metadata.get(&format!("{DETAILS_PREFIX}{}", self.token)) else { return self };
+        let mut parts = text.split('\n');
+        let mut next = || parts.next().filter(|part| !part.is_empty()).map(String::from);
+        Self { cause: next(), label: next(), slot: next(), ..self }
     }
 }
 
@@ -140,6 +181,9 @@ impl Serialize for Entry {
             "host": self.host,
             "pid": self.pid,
             "token": self.token.get(),
+            "cause": self.cause,
+            "label": self.label,
+            "slot": self.slot,
         });
         fields.serialize(serializer)
     }
@@ -161,6 +205,11 @@ pub struct History {
     /// The kind of the note that has the latest record of the job.
     pub(super) record_kind: Option<String>,
     pub(super) read_at: SystemTime,
+    pub(super) attempt: Option<Box<Attempt>>,
+    /// The failures since the last success that are no longer among the entries.
+    older_failures: u32,
+    /// Whether the note had runs, and all could be read.
+    pub(super) is_whole: bool,
 }
 
 impl History {
@@ -186,23 +235,65 @@ impl History {
         self.read_at
     }
 
-    /// Leaves out what cannot be read.
-    pub(super) fn decode(record: &Record, read_at: SystemTime) -> Self {
-        let mut entries: Vec<_> =
-            record.metadata.iter().filter_map(|(key, it)| Entry::decode(key, it)).collect();
-        entries.sort_by_key(|entry| Reverse(entry.token));
-        Self { entries, record_kind: record.metadata.get(RECORD_KIND).cloned(), read_at }
+    /// The runs that have ended since the last success.
+    pub(super) fn failures(&self) -> u32 {
+        let since = self.runs().iter().take_while(|run| run.state != State::Succeeded);
+        since
+            .filter(|run| run.state != State::Running)
+            .fold(self.older_failures, |sum, _| sum.saturating_add(1))
     }
 
+    /// Leaves out what cannot be read.
+    pub(super) fn decode(record: &Record, read_at: SystemTime) -> Self {
+        let stored = record.metadata.iter().filter(|(key, _)| key.starts_with(RUN_PREFIX));
+        let count = stored.clone().count();
+        let mut entries = Vec::with_capacity(count);
+        entries.extend(stored.filter_map(|(key, it)| Some(Entry::decode(key, it)?.with_details(record))));
+        entries.sort_by_key(|entry| Reverse(entry.token));
+        let field = |key| record.metadata.get(key);
+        Self {
+            is_whole: count > 0 && entries.len() == count,
+            entries,
+            record_kind: field(RECORD_KIND).cloned(),
+            read_at,
+            attempt: field(ATTEMPT).and_then(|text| serde_json::from_str(text).ok()),
+            older_failures: field(OLDER_FAILURES).and_then(|text| text.parse().ok()).unwrap_or(0),
+        }
+    }
+
+    /// If the note gets full, the oldest runs lose their details.
     pub(super) fn encode(&self) -> Record {
         let kind = self.record_kind.clone().map(|kind| (RECORD_KIND.into(), kind));
-        Record { metadata: self.entries.iter().map(Entry::encode).chain(kind).collect(), ..Record::default() }
+        let mut record = Record {
+            metadata: self.entries.iter().map(Entry::encode).chain(kind).collect(),
+            ..Record::default()
+        };
+        let attempt =
+            self.attempt.as_ref().and_then(|it| Some((ATTEMPT.into(), serde_json::to_string(it).ok()?)));
+        let failures =
+            (self.older_failures > 0).then(|| (OLDER_FAILURES.into(), self.older_failures.to_string()));
+        let mut size = record.encode().len();
+        let extras =
+            attempt.into_iter().chain(failures).chain(self.entries.iter().filter_map(Entry::encode_details));
+        record.metadata.extend(extras.take_while(|field| {
+            size += json!(field).to_string().len();
+            size <= MAX_RECORD_BYTES
+        }));
+        record
     }
 
     /// Adds a run, or replaces what is known of it.
     pub(super) fn put(&mut self, entry: Entry) {
         self.entries.retain(|other| other.token != entry.token);
-        self.entries.insert(self.entries.partition_point(|other| other.token > entry.token), entry);
+        let place = self.entries.partition_point(|other| other.token > entry.token);
+        self.entries.insert(place, entry);
+        if self.runs().iter().any(|run| run.state == State::Succeeded) {
+            self.older_failures = 0;
+        } else if place < MAX_RUNS
+            && self.entries.get(MAX_RUNS).is_some_and(|run| run.state != State::Succeeded)
+        {
+            self.older_failures = self.older_failures.saturating_add(1);
+        }
         let success = self.last_success().filter(|entry| !self.runs().contains(entry)).cloned();
         self.entries.truncate(MAX_RUNS);
         self.entries.extend(success);
@@ -213,11 +304,14 @@ impl History {
         let (Some(token), Some(started), Some(ended)) = (run.token(), run.started(), run.ended()) else {
             return;
         };
-        if self
-            .entries
-            .iter()
-            .all(|entry| entry.token != token || matches!(entry.state, State::Running | State::Lost))
-        {
+        let known = self.entries.iter_mut().find(|entry| entry.token == token);
+        if run.was_stopped() {
+            // That record is written while the run still works, so it tells nothing of the end.
+            if let Some(entry) = known.filter(|entry| entry.state != State::Succeeded) {
+                entry.cause = Some(STOPPED.into());
+            }
+        } else if known.as_ref().is_none_or(|entry| matches!(entry.state, State::Running | State::Lost)) {
+            let label = known.and_then(|entry| entry.label.take());
             let (state, code) = (State::of_code(run.code()), Some(run.code()));
             let duration = Some(ended.duration_since(started).unwrap_or_default());
             self.put(Entry {
@@ -228,6 +322,9 @@ impl History {
                 host: run.host().into(),
                 pid: run.pid(),
                 token,
+                cause: None,
+                label,
+                slot: run.slot().map(Into::into),
             });
         }
     }
@@ -252,8 +349,8 @@ mod tests {
 
     use super::*;
     use crate::once::period::YEAR;
+    use crate::types::MAX_NOTE_KIND_BYTES;
     use crate::types::arbitrary::{check, mutated_text};
-    use crate::types::{MAX_NOTE_KIND_BYTES, MAX_RECORD_BYTES};
 
     fn entry(age: u64, state: State, host: &str) -> Entry {
         let (started, token) = (UNIX_EPOCH + YEAR * 200, FencingToken::new(u64::MAX - age));
@@ -265,6 +362,9 @@ mod tests {
             host: host.into(),
             pid: u32::MAX,
             token,
+            cause: None,
+            label: None,
+            slot: None,
         }
     }
 
@@ -273,7 +373,8 @@ mod tests {
         let (mut history, host) = (History::decode(&Record::default(), UNIX_EPOCH), "é\"\n\\".repeat(99));
         history.record_kind = Some("\"".repeat(MAX_NOTE_KIND_BYTES));
         for age in (0..50).rev() {
-            history.put(entry(age, if age < 40 { State::Interrupted } else { State::Succeeded }, &host));
+            let state = if age < 40 { State::Interrupted } else { State::Succeeded };
+            history.put(Entry { label: Some(host.clone()), ..entry(age, state, &host) });
         }
         assert!(history.encode().encode().len() <= MAX_RECORD_BYTES);
         let read = History::decode(&history.encode(), UNIX_EPOCH);

@@ -5,20 +5,25 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures_util::future::join;
 use tokio::runtime::Handle;
 
-use super::history::{Entry, History, KIND, State};
+use super::card::Card;
+use super::history::{Attempt, Entry, History, State};
 use super::job::{Job, LOG_TARGET};
 use super::period::DAY;
-use super::record::Run;
+use super::record::{Run, Target};
+use super::situation::Situation;
 use crate::api::guard::Guard;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{Clock, Instant};
 use crate::store::lease::Status;
 use crate::store::{Store, note};
-use crate::types::{ClaimId, Error, ErrorKind, Name, Record, Result};
+use crate::types::{CARD_KIND, ClaimId, Error, ErrorKind, HISTORY_KIND, Name, Record, Result};
 
-const MIN_DAYS: u32 = 35;
+/// How long a silent job stays known after it has become overdue.
+pub(super) const RETENTION: Duration = DAY.saturating_mul(35);
+pub(super) const MAX_RETENTION: Duration = DAY.saturating_mul(800);
 /// How long a write may delay a job, or its release.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The same after a loss, when the store is probably away.
@@ -31,7 +36,7 @@ type Stored = (History, Option<ClaimId>);
 
 /// One round trip.
 pub(super) async fn read(store: &dyn Store, clock: &Clock, name: &Name) -> Result<Stored> {
-    let (note, now) = note::read_with_time(store, KIND, name).await?;
+    let note::Reading { note, now, .. } = note::look(store, HISTORY_KIND, name).await?;
     let (record, id) = note.map(|note| (note.record, note.id)).unzip();
     let now = UNIX_EPOCH + now.unwrap_or_else(|| clock.read().wall);
     Ok((History::decode(&record.unwrap_or_default(), now), id))
@@ -50,13 +55,25 @@ fn start_timeout(job: &Job) -> Duration {
     TIMEOUT.min(job.lock.valid_until().since(job.clock().now()) / 4)
 }
 
-/// What a schedule adds to a history.
+/// What a run adds to the notes of its job.
 #[derive(Debug, Default)]
 pub(super) struct Scheduled {
-    pub(super) per: Duration,
+    pub(super) label: Option<String>,
+    pub(super) slot: Option<String>,
+    pub(super) target: Option<Target>,
+    /// The new card, and the claim of the one that it replaces.
+    pub(super) card: Option<(Card, Option<ClaimId>)>,
     pub(super) record_kind: Option<String>,
     /// The records that the run has found.
     pub(super) runs: Vec<Run>,
+}
+
+impl Scheduled {
+    fn retention(&self) -> Duration {
+        let limit = self.card.as_ref().and_then(|(card, _)| card.overdue_after).unwrap_or_default();
+        let record = self.target.as_ref().map(|target| target.keep).unwrap_or_default();
+        (RETENTION + record).saturating_add(limit).min(MAX_RETENTION)
+    }
 }
 
 /// A run that its job's [`History`] shows as running. If it is dropped without an end, the history is told in
@@ -78,10 +95,11 @@ pub(super) struct Scheduled {
 pub struct RunLog(pub(super) AssertUnwindSafe<Arc<Writer>>);
 
 impl RunLog {
-    /// Adds a run to the history of the guard's lock. If the store fails, the run appears only with its end.
+    /// Adds a run to the history of the guard's lock. If that write fails, the run appears only with its end.
     ///
     /// # Errors
-    /// `Invalid` if the guard is not exclusive.
+    /// `Invalid` if the guard is not exclusive, `Paused` if the job is paused, or the store's error if it cannot
+    /// tell that. An outage is retried for one lease.
     ///
     /// # Cancel safety
     /// The history may show an interrupted run.
@@ -89,11 +107,41 @@ impl RunLog {
     /// # Round trips
     /// Two.
     pub async fn start(guard: &Guard) -> Result<Self> {
+        Self::start_since(guard, guard.clock().now(), None).await
+    }
+
+    /// Like [`start`](Self::start), for a caller that began to wait for the lock at `called`. The job is overdue if
+    /// no other run starts for `overdue_after`.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start); also `Paused` if the call fell into a pause.
+    ///
+    /// # Cancel safety
+    /// As [`start`](Self::start).
+    pub async fn start_since(
+        guard: &Guard,
+        called: Instant,
+        overdue_after: Option<Duration>,
+    ) -> Result<Self> {
         if !guard.mode().is_exclusive() {
             let error = Error::invalid("a history needs an exclusive lock, not a read lock or a permit");
             return Err(Job::of(guard).located(error));
         }
-        Ok(Self::open(guard, Scheduled::default(), None).await)
+        let job = Job::of(guard);
+        let (situation, history) = Box::pin(join(Situation::read(&job), read_ahead(&job))).await;
+        let Situation { time, label, card, card_id, orders } = situation?;
+        let now = time.at(job.clock().now());
+        if let Some(pause) = orders.against(time.at(called), now) {
+            return Err(job.located(pause.error()));
+        }
+        // Without a limit the card stays, because this may be a scheduled job that is run by hand.
+        let card = overdue_after.map(|limit| {
+            let mut card = Card::of_run(card, job.token, now);
+            card.overdue_after = Some(limit);
+            (card, card_id)
+        });
+        let runs = Vec::from_iter(orders.stopped(job.name()));
+        Ok(Self::open(guard, Scheduled { label, card, runs, ..Scheduled::default() }, history).await)
     }
 
     pub(super) async fn open(guard: &Guard, scheduled: Scheduled, known: Option<(Stored, Instant)>) -> Self {
@@ -107,9 +155,19 @@ impl RunLog {
             started: started.map_or_else(OnceLock::new, OnceLock::from),
             stored: Mutex::new(known.map(|(stored, _)| stored)),
             has_ended: AtomicBool::new(false),
+            ttl: guard.lease_ttl(),
+            cause: OnceLock::new(),
         })));
-        log.0.report(log.0.write(State::Running, None, start_timeout(&log.0.job) * 4 / 5).await);
+        let timeout = start_timeout(&log.0.job) * 4 / 5;
+        let (entry, card) =
+            Box::pin(join(log.0.write(State::Running, None, timeout), log.0.write_card(timeout))).await;
+        log.0.report(entry.and(card));
         log
+    }
+
+    /// Sets the [cause](Entry::cause) that the end will have. No I/O.
+    pub fn set_cause(&self, cause: &str) {
+        self.0.set_cause(cause);
     }
 
     /// Writes how the run ended. Call it before the release, or the run seems to have vanished meanwhile.
@@ -161,9 +219,30 @@ pub(super) struct Writer {
     /// What the store has, by the last read or confirmed write.
     stored: Mutex<Option<Stored>>,
     has_ended: AtomicBool,
+    ttl: Duration,
+    cause: OnceLock<String>,
 }
 
 impl Writer {
+    pub(super) fn set_cause(&self, cause: &str) {
+        self.cause.get_or_init(|| cause.into());
+    }
+
+    async fn write_card(&self, timeout: Duration) -> Result<()> {
+        let (job, Some((card, old))) = (&self.job, &self.scheduled.card) else { return Ok(()) };
+        let (store, keep) = (&*job.store, self.scheduled.retention());
+        let record =
+            card.encode(self.started.get().copied().or(card.counts_for()).unwrap_or(UNIX_EPOCH) + keep);
+        let attempt = || async {
+            match note::swap(store, CARD_KIND, job.name(), *old, &record, keep).await {
+                Ok(Some(_)) => Ok(()),
+                Err(error) if error.kind() != ErrorKind::Unsupported => Err(error),
+                _ => note::write(store, CARD_KIND, job.name(), &record, keep).await,
+            }
+        };
+        job.retry(job.clock().now().plus(timeout), Error::is_transient, attempt).await
+    }
+
     pub(super) async fn close(&self, code: Option<u8>) {
         let state = match self.job.lock.status() {
             Status::Lost => State::Lost,
@@ -195,7 +274,13 @@ impl Writer {
                 let waited = job.clock().now().since(self.began);
                 let started = *self.started.get_or_init(|| history.read_at - waited);
                 let Record { host, pid, .. } = Record::of_this_process();
-                history.put(Entry { state, started, duration, code, host, pid, token: job.token });
+                let (token, Scheduled { label, slot, target, .. }) = (job.token, &self.scheduled);
+                let (cause, label, slot) = (self.cause.get().cloned(), label.clone(), slot.clone());
+                history.put(Entry { state, started, duration, code, host, pid, token, cause, label, slot });
+                if history.runs().first().is_some_and(|newest| newest.token == token) {
+                    let attempt = Attempt { token: token.get(), ttl: self.ttl, target: target.clone() };
+                    history.attempt = (state == State::Running).then(|| attempt.into());
+                }
                 if self.replace(history, id, swaps.fetch_add(1, Ordering::Relaxed) < MAX_SWAPS).await? {
                     return Ok(());
                 }
@@ -218,9 +303,9 @@ impl Writer {
     /// Returns false if another writer came first.
     async fn replace(&self, history: History, old: Option<ClaimId>, may_swap: bool) -> Result<bool> {
         let (store, name, record) = (&*self.job.store, self.job.name(), history.encode());
-        let keep = (DAY * MIN_DAYS).max(self.scheduled.per * 2);
+        let keep = self.scheduled.retention();
         if may_swap {
-            match note::swap(store, KIND, name, old, &record, keep).await {
+            match note::swap(store, HISTORY_KIND, name, old, &record, keep).await {
                 Ok(id) => {
                     *locked(&self.stored) = id.map(|id| (history, Some(id)));
                     return Ok(id.is_some());
@@ -229,6 +314,6 @@ impl Writer {
                 Err(error) => return Err(error),
             }
         }
-        note::write(store, KIND, name, &record, keep).await.map(|()| true)
+        note::write(store, HISTORY_KIND, name, &record, keep).await.map(|()| true)
     }
 }

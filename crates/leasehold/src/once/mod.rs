@@ -2,8 +2,9 @@
 //!
 //! A lock keeps two runs from overlapping. [`Mutex::run_once`](crate::Mutex::run_once) also keeps the second
 //! from repeating the work: the first records its result in the store while it holds the lock, and later
-//! holders look for that record. The command's `--once-per` uses the same records.
-//! [`Locks::history`](crate::Locks::history) tells how the last runs ended.
+//! holders look for that record. The command's `--cron` and `--once-per` use the same records.
+//! [`Locks::history`](crate::Locks::history) tells how the last runs ended, and
+//! [`Locks::jobs`](crate::Locks::jobs) how all jobs are doing.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -20,24 +21,34 @@
 mod admin;
 mod begin;
 mod blocking;
+mod card;
+mod control;
+mod cron;
+mod fleet;
 mod history;
 mod job;
 mod log;
+mod orders;
 mod pending;
 mod period;
 mod record;
 mod run;
 mod schedule;
+mod situation;
 mod slot;
+mod status;
 mod tick;
 mod turn;
 
 pub use begin::{Begun, SLOT_METADATA};
+pub use fleet::{DamagedJob, JobList};
 pub use history::{Entry, History, State};
 pub use log::RunLog;
+pub use orders::Pause;
 pub use pending::{PendingRun, Recorded};
-pub use period::{DAY, MONTH, WEEK, YEAR};
+pub use period::{DAY, MONTH, WEEK, YEAR, named_period};
 pub use record::Run;
 pub use run::Outcome;
 pub use schedule::Schedule;
+pub use status::{JobState, JobStatus};
 pub use turn::{PastRun, Turn};

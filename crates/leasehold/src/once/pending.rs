@@ -9,13 +9,14 @@ use futures_util::future::join;
 use super::job::{Job, LOG_TARGET};
 use super::log::RunLog;
 use super::record::{self, Tick};
+use super::schedule::Schedule;
 use super::slot::Slot;
 use crate::api::guard::Guard;
 use crate::clock::Instant;
 use crate::clock::task::{RemoteTask, spawn_on};
 use crate::store::lease::Status;
 use crate::store::note;
-use crate::types::{Error, ErrorKind, Held, Renewal, Result};
+use crate::types::{Error, ErrorKind, Held, KEPT_UNTIL, Renewal, Result};
 
 /// The code of a run that reached its time limit, as with the command's `--max-time`.
 const TIMED_OUT: u8 = 122;
@@ -72,7 +73,7 @@ impl PendingRun {
         Self { draft: Box::new(draft), log: Some(log), limit: None }
     }
 
-    /// The key of its slot, or the number of period lengths from the Unix epoch to its start.
+    /// The key of its slot, the Unix time of its tick, or the number of period lengths from the Unix epoch to its start.
     pub fn slot(&self) -> String {
         self.draft.slot.text()
     }
@@ -141,6 +142,7 @@ impl PendingRun {
                         "the job reached its maximum hold, and may run again");
                 }
                 if let Some(log) = log {
+                    log.set_cause("time limit");
                     log.close(Some(TIMED_OUT)).await;
                 }
             };
@@ -158,7 +160,7 @@ impl PendingRun {
 /// All of a record that is known at the start.
 #[derive(Clone, Debug)]
 pub(super) struct Draft {
-    pub(super) per: Duration,
+    pub(super) schedule: Schedule,
     pub(super) slot: Slot,
     /// Whether the slot has the record of another run.
     pub(super) replaces: bool,
@@ -175,27 +177,30 @@ impl Draft {
     async fn write(&self, job: &Job, code: u8) -> Result<Recorded> {
         let (deadline, elapsed) = (job.lock.valid_until(), job.clock().now().since(self.began));
         let times = self.started..self.started + elapsed;
-        let record = &record::encode(self.slot.text(), job.token, code, self.tick, times);
+        let ended = times.end;
+        let mut record = record::encode(self.slot.text(), job.token, code, self.tick, times);
         // Keep it for two periods if the store allows, so that late hosts and slow clocks still find it.
         let keep = match &self.slot {
-            Slot::Key(_) => self.per.saturating_sub(elapsed),
-            Slot::Period(_) => (self.per * 2).min(job.store.guarantees().most_note_ttl()),
+            Slot::Key(_) => self.schedule.per.saturating_sub(elapsed),
+            _ => self.schedule.two_periods(ended).min(job.store.guarantees().most_note_ttl()),
         };
         if keep.is_zero() {
             return Ok(Recorded::NotKept);
         }
+        record.metadata.insert(KEPT_UNTIL.into(), record::millis(ended + keep).to_string());
+        let record = &record;
         let write = |kind: String| async move {
             job.retry(deadline, may_pass, || note::write(&*job.store, &kind, job.name(), record, keep)).await
         };
-        let record = write(self.slot.kind(self.per));
+        let record = write(self.slot.kind(self.schedule.per));
         let (record, copy) = match self.slot {
             Slot::Key(_) => (record.await, Ok(())),
             // A write erases first, and a crash must leave one copy of that other record.
-            Slot::Period(_) if self.replaces => {
+            _ if self.replaces => {
                 record.await?;
                 (Ok(()), write(self.latest.clone()).await)
             }
-            Slot::Period(_) => join(record, write(self.latest.clone())).await,
+            _ => join(record, write(self.latest.clone())).await,
         };
         record.map(|()| copy.map_or_else(Recorded::NotAsLatest, |()| Recorded::Kept))
     }

@@ -20,6 +20,26 @@ pub const MONTH: Duration = Duration::from_secs(2_630_016);
 pub const YEAR: Duration = Duration::from_secs(31_557_600);
 const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
+/// The length of `hourly`, `daily`, `weekly`, `monthly` or `yearly`.
+#[doc(hidden)]
+pub fn named_period(word: &str) -> Option<Duration> {
+    let named = [("hourly", HOUR), ("daily", DAY), ("weekly", WEEK), ("monthly", MONTH), ("yearly", YEAR)];
+    named.into_iter().find(|(name, _)| *name == word).map(|(_, length)| length)
+}
+
+/// A length in the largest unit that divides it, as the command takes it.
+pub(super) fn length_text(length: Duration) -> String {
+    let units =
+        [(YEAR, "year"), (MONTH, "month"), (WEEK, "week"), (DAY, "day"), (HOUR, "h"), (HOUR / 60, "min")];
+    let Some((unit, name)) =
+        units.into_iter().find(|(unit, _)| length.as_nanos().is_multiple_of(unit.as_nanos()))
+    else {
+        return format!("{length:?}");
+    };
+    let count = length.as_nanos() / unit.as_nanos();
+    format!("{count}{name}{}", if count > 1 && unit >= DAY { "s" } else { "" })
+}
+
 /// A division of time into periods, without gaps or overlaps.
 #[derive(Clone, Debug)]
 pub(super) struct Periods {

@@ -4,18 +4,22 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
-use crate::types::{FencingToken, Name, Record};
+pub(super) use crate::types::LATEST_PREFIX;
+use crate::types::{FencingToken, KEPT_UNTIL, Name, Record};
 
 /// Followed by the key of a slot.
 pub(super) const KEY_PREFIX: &str = "once:key:";
 /// Followed by the length in milliseconds, a colon, and the number of such lengths from the Unix epoch to the
 /// start of the run.
 pub(super) const PERIOD_PREFIX: &str = "once:period:";
-/// Followed by the length in milliseconds: a copy of the latest record.
-pub(super) const LATEST_PREFIX: &str = "once-latest:";
+/// Takes the place of the length for a cron line, whose number is the Unix time of the tick.
+pub(super) const CRON: &str = "cron";
+/// The code of a run that was stopped: the command's for a lost lock.
+const STOPPED_CODE: u8 = 123;
+const STOPPED: &str = "stopped";
 const SLOT: &str = "slot";
 const TOKEN: &str = "token";
 const CODE: &str = "code";
@@ -28,13 +32,33 @@ const CALLED: &str = "called-ms";
 const COUNTS_FOR: &str = "counts-for-ms";
 
 /// The place of a run in its schedule.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(super) struct Tick {
+    #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub(super) called: SystemTime,
     /// A moment in the period that it counts for.
+    #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub(super) counts_for: SystemTime,
     /// When a run of release 3 would have started instead: now, or at the boundary that is about to come.
+    #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub(super) dated: SystemTime,
+}
+
+/// Where and for how long a run is to be recorded.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Target {
+    pub(super) kind: String,
+    pub(super) tick: Tick,
+    pub(super) keep: Duration,
+}
+
+fn write_time<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
+    millis(*time).serialize(serializer)
+}
+
+fn read_time<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<SystemTime, D::Error> {
+    from_millis(u64::deserialize(deserializer)?)
+        .ok_or_else(|| serde::de::Error::custom("beyond the year 9999"))
 }
 
 pub(super) fn millis(time: SystemTime) -> u64 {
@@ -64,6 +88,15 @@ pub(super) fn encode(
         (TOKEN.into(), token.to_string()),
         (CODE.into(), code.to_string()),
     ]);
+    record
+}
+
+/// The record of a run that an operator stops.
+pub(super) fn of_stop(target: &Target, token: FencingToken, ran: Range<SystemTime>) -> Record {
+    let slot = target.kind.strip_prefix(KEY_PREFIX).or(target.kind.rsplit(':').next()).unwrap_or_default();
+    let until = ran.end.checked_add(target.keep).map_or(u64::MAX, millis);
+    let mut record = encode(slot.into(), token, STOPPED_CODE, target.tick, ran);
+    record.metadata.extend([(STOPPED.into(), "true".into()), (KEPT_UNTIL.into(), until.to_string())]);
     record
 }
 
@@ -97,7 +130,7 @@ impl Run {
         &self.name
     }
 
-    /// The length of the job's periods; `None` for a slot.
+    /// The length of the job's periods; `None` for a slot or a cron line.
     pub fn period(&self) -> Option<Duration> {
         let rest = self.kind.strip_prefix(PERIOD_PREFIX).or(self.kind.strip_prefix(LATEST_PREFIX))?;
         rest.split(':').next()?.parse().ok().map(Duration::from_millis)
@@ -132,6 +165,11 @@ impl Run {
     /// When it ended; `None` if that cannot be read.
     pub fn ended(&self) -> Option<SystemTime> {
         self.time(ENDED)
+    }
+
+    /// Whether an operator [stopped](crate::Locks::stop_job) it.
+    pub fn was_stopped(&self) -> bool {
+        self.record.metadata.contains_key(STOPPED)
     }
 
     pub(super) fn called(&self) -> Option<SystemTime> {

@@ -33,7 +33,7 @@ pub enum Outcome<T> {
     Ran(T),
     /// It ran here, but may run again: the lock was lost, or the store could not record the run.
     Unrecorded(T, Error),
-    /// It had run already, and may have failed then.
+    /// It had run already, and may have failed then. Or its tick was [paused](PastRun::pause).
     Skipped(PastRun),
 }
 
@@ -64,7 +64,7 @@ impl Mutex {
     ///
     /// # Errors
     /// As [`lock`](Self::lock); `Invalid` if the lock is not exclusive, or the store cannot keep a record for one
-    /// period; `Lost` if a loss of the lock cancelled `work`.
+    /// period; `Lost` if a loss of the lock cancelled `work`; `Paused` for a slot of a paused job.
     /// With [`wait_for_store`](Self::wait_for_store), a look-up that meets an outage starts over while the wait lasts.
     ///
     /// # Cancel safety
@@ -92,7 +92,8 @@ impl Mutex {
     /// Like [`run`](Self::run), and adds the run to the lock's [history](crate::Locks::history).
     ///
     /// # Errors
-    /// As [`run`](Self::run); `Invalid` if the lock is not exclusive.
+    /// As [`run`](Self::run); `Invalid` if the lock is not exclusive; `Paused` if the job is
+    /// [paused](crate::Locks::pause_job), or the store's error if it cannot tell that.
     /// A failure to write the history is only logged.
     ///
     /// # Cancel safety
@@ -106,8 +107,9 @@ impl Mutex {
     ) -> owned_future!(Result<Result<T, E>>) {
         let (mutex, work) = (self.owned(), Box::new(work));
         async move {
+            let called = mutex.clock().now();
             let guard = mutex.lock().await?;
-            let log = RunLog::start(&guard).await?;
+            let log = RunLog::start_since(&guard, called, None).await?;
             let result = guard.attend(unless(guard.lost(), Box::pin((*work)(&guard)))).await;
             Box::pin(finish_recorded(&mutex, guard, log, result)).await
         }

@@ -1,32 +1,40 @@
 //! How often a job may run.
 
+use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
+use jiff::tz::{Offset, TimeZone};
+use serde::{Deserialize, Serialize};
 
-use super::period::{DAY, Periods};
+use super::cron::Cron;
+use super::period::{DAY, Periods, length_text};
 use crate::types::{Error, Guarantees, Result};
 
 pub(super) const MAX_SLOT_BYTES: usize = 100;
 const MAX_DAYS: u32 = 366;
 const DEFAULT_WINDOW: Duration = Duration::from_secs(5);
 
-/// How often a job may run: once per period, or once for a key.
+/// How often a job may run: once per tick of a cron line, once per period, or once for a key.
 ///
 /// A run counts for the period in which it was called, however long it waits for the lock. Name the scheduler's
 /// time zone, so that each period has one tick.
 ///
 /// ```
 /// use leasehold::once::{DAY, Schedule, WEEK};
+/// let nightly = Schedule::cron("0 23 * * 1-5")?.time_zone("Europe/Berlin")?;
 /// let weekly = Schedule::every(WEEK)?.time_zone("America/Chicago")?.period_start("sun 06:00")?;
 /// let migration = Schedule::every(30 * DAY)?.slot("v8")?.retry_failed(true);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Debug)]
 pub struct Schedule {
+    /// With a cron line, a day.
     pub(super) per: Duration,
+    cron: Option<Arc<Cron>>,
+    pub(super) overdue_after: Option<Duration>,
     zone: Option<TimeZone>,
     start: Option<String>,
     periods: Periods,
@@ -50,6 +58,8 @@ impl Schedule {
         let periods = Periods::new(length, None, None)?;
         Ok(Self {
             per: length,
+            cron: None,
+            overdue_after: None,
             zone: None,
             start: None,
             periods,
@@ -59,6 +69,36 @@ impl Schedule {
             allows_eviction: false,
             awaits_other_slots: false,
         })
+    }
+
+    /// One run for each tick of a cron line, in the host's [zone](Self::time_zone). A call belongs to the last
+    /// tick, or to the next if it comes within the [window](Self::tick_window) before that.
+    ///
+    /// It takes five fields as Debian's cron reads them, six with the second first, or `@daily` and its kind.
+    ///
+    /// # Errors
+    /// `Invalid`, naming the field, if the expression is wrong or never fires; also if the host's zone is unknown.
+    pub fn cron(expression: &str) -> Result<Self> {
+        Self::cron_in(expression, "local")
+    }
+
+    /// Like [`cron`](Self::cron) with a zone, but works on a host whose own zone is unknown.
+    ///
+    /// # Errors
+    /// `Invalid` for a wrong expression or an unknown zone.
+    #[doc(hidden)]
+    pub fn cron_in(expression: &str, zone: &str) -> Result<Self> {
+        Self { cron: Some(Arc::new(Cron::parse(expression)?)), ..Self::every(DAY)? }.time_zone(zone)
+    }
+
+    /// Sets when the job is [overdue](super::JobState::Overdue): with a cron line, this long after a tick without a
+    /// start; otherwise this long after its last start.
+    ///
+    /// # Default
+    /// A minute after a tick, or after a whole period, without a start; at most half a period. For a slot, never.
+    #[must_use = "this returns the changed value"]
+    pub fn overdue_after(self, limit: Duration) -> Self {
+        Self { overdue_after: Some(limit), ..self }
     }
 
     /// Uses the days, weeks and months of a zone, such as `Europe/Berlin`, `UTC`, or `local` for the host's.
@@ -73,9 +113,14 @@ impl Schedule {
     /// Sets when a period starts: `12:00`, or `sun 06:00` for weeks, or `15 06:00` for months.
     ///
     /// # Errors
-    /// `Invalid` if the text does not fit the length of the period.
+    /// `Invalid` if the text does not fit the length of the period, or with a cron line.
     pub fn period_start(self, when: &str) -> Result<Self> {
+        self.refuse_cron("start of a period")?;
         Self { start: Some(when.into()), ..self }.divided()
+    }
+
+    fn refuse_cron(&self, what: &str) -> Result<()> {
+        self.cron.as_ref().map_or(Ok(()), |_| Err(Error::invalid(format!("a cron line takes no {what}"))))
     }
 
     fn divided(self) -> Result<Self> {
@@ -86,8 +131,9 @@ impl Schedule {
     /// zone and the start then have no effect.
     ///
     /// # Errors
-    /// `Invalid` unless the key has 1 to 100 printable ASCII characters.
+    /// `Invalid` unless the key has 1 to 100 printable ASCII characters, or with a cron line.
     pub fn slot(self, key: &str) -> Result<Self> {
+        self.refuse_cron("slot")?;
         Ok(Self { key: Some(checked_slot(key)?.into()), ..self })
     }
 
@@ -104,6 +150,9 @@ impl Schedule {
     /// tick, even across the start of a period. Any other call this close to the end of a period that has had its
     /// run is early: it waits, and runs for the next period. Zero turns both rules off.
     ///
+    /// With a cron line, every call this close before a tick waits for it. The window is then at most 6 hours, and
+    /// is cut to a quarter of the gaps beside each tick.
+    ///
     /// # Default
     /// 5 s, or a quarter of the period if that is shorter.
     ///
@@ -112,8 +161,9 @@ impl Schedule {
     pub fn tick_window(self, window: Duration) -> Result<Self> {
         let most = self.per / 4;
         if window > most {
+            let whole = if self.cron.is_some() { "a day" } else { "the period" };
             return Err(Error::invalid(format!(
-                "a tick's window can be at most a quarter of the period: {most:?}"
+                "a tick's window can be at most a quarter of {whole}: {most:?}"
             )));
         }
         Ok(Self { window, ..self })
@@ -176,9 +226,14 @@ impl Schedule {
         self.periods.zone_name()
     }
 
-    /// The period that contains `moment`; `None` beyond the year 9999.
+    /// The period that contains `moment`, which for a cron line runs from tick to tick; `None` at the limits of the
+    /// calendar.
     pub fn period_at(&self, moment: SystemTime) -> Option<Range<SystemTime>> {
-        let period = self.periods.around(moment.try_into().ok()?)?;
+        let moment = moment.try_into().ok()?;
+        let period = match &self.cron {
+            Some(cron) => cron.around(moment, self.zone.as_ref()?)?,
+            None => self.periods.around(moment)?,
+        };
         Some(period.start.try_into().ok()?..period.end.try_into().ok()?)
     }
 
@@ -191,7 +246,81 @@ impl Schedule {
     /// The current period, which began at `start`, for a message: `today (UTC)`, or `in the period since ..`.
     #[doc(hidden)]
     pub fn describe(&self, start: SystemTime) -> String {
+        if self.cron.is_some() {
+            return format!("for the tick of {} ({})", self.local_time(start), self.zone_name());
+        }
         self.periods.describe(start.try_into().unwrap_or(Timestamp::MAX))
+    }
+
+    /// The expression given to [`cron`](Self::cron).
+    #[doc(hidden)]
+    pub fn cron_line(&self) -> Option<&str> {
+        self.cron.as_ref().map(|cron| cron.text.as_str())
+    }
+
+    /// The tick of a cron line that a call belongs to.
+    #[doc(hidden)]
+    pub fn tick_of(&self, called: SystemTime) -> Option<SystemTime> {
+        let Range { start: last, end: next } = self.period_at(called)?;
+        let gap = next.duration_since(last).ok()?.min(self.period_at(next)?.end.duration_since(next).ok()?);
+        Some(if called + self.window.min(gap / 4) >= next { next } else { last })
+    }
+
+    /// Two periods, or the time from `now` to the second following tick.
+    pub(super) fn two_periods(&self, now: SystemTime) -> Duration {
+        let by_ticks =
+            || self.period_at(self.period_at(self.tick_of(now)?)?.end)?.end.duration_since(now).ok();
+        self.cron.as_ref().and_then(|_| by_ticks()).unwrap_or(self.per * 2)
+    }
+
+    /// The length of a period that exceeds `most`, if there is one.
+    pub(super) fn period_beyond(&self, most: Duration) -> Option<Duration> {
+        self.cron.as_ref().map_or(Some(self.per).filter(|per| *per > most), |cron| cron.gap_beyond(most))
+    }
+
+    /// `None` for a slot.
+    pub(super) fn stored(&self, now: SystemTime) -> Option<StoredSchedule> {
+        let (zone, now) = (self.zone.as_ref(), Timestamp::try_from(now).ok()?);
+        self.key.is_none().then(|| StoredSchedule {
+            cron: self.cron_line().map(Into::into),
+            per: self.per,
+            zone: zone.and_then(TimeZone::iana_name).map(Into::into),
+            offset: zone.map(|zone| zone.to_offset(now).seconds()),
+            start: self.start.as_ref().map(|start| start.split_whitespace().collect::<Vec<_>>().join(" ")),
+        })
+    }
+}
+
+/// Such as `0 3 * * * (Europe/Berlin)`, `every 1week from sun 06:00 (UTC)` or `slot v8`.
+impl fmt::Display for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (length, zone) = (length_text(self.per), self.zone_name());
+        match (&self.key, self.cron_line(), &self.start) {
+            (Some(key), ..) => write!(f, "slot {key}"),
+            (_, Some(line), _) => write!(f, "{line} ({zone})"),
+            (.., Some(start)) => write!(f, "every {length} from {} ({zone})", start.escape_debug()),
+            _ => write!(f, "every {length} ({zone})"),
+        }
+    }
+}
+
+/// What another host needs to know a schedule's periods.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct StoredSchedule {
+    cron: Option<String>,
+    per: Duration,
+    zone: Option<String>,
+    /// In seconds east of UTC. It stands in for a zone without a name, such as a copied `/etc/localtime`.
+    offset: Option<i32>,
+    start: Option<String>,
+}
+
+impl StoredSchedule {
+    pub(super) fn restore(&self) -> Result<Schedule> {
+        let fixed = || Offset::from_seconds(self.offset?).ok().map(TimeZone::fixed);
+        let zone = self.zone.as_deref().map(zone).transpose()?.or_else(fixed);
+        let cron = self.cron.as_deref().map(Cron::parse).transpose()?.map(Arc::new);
+        Schedule { cron, zone, start: self.start.clone(), ..Schedule::every(self.per)? }.divided()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::record::{KEY_PREFIX, LATEST_PREFIX, PERIOD_PREFIX};
+use super::record::{CRON, KEY_PREFIX, LATEST_PREFIX, PERIOD_PREFIX};
 use super::schedule::Schedule;
 
 /// Where a run is recorded.
@@ -12,10 +12,15 @@ pub(super) enum Slot {
     /// The number of period lengths since the Unix epoch, regardless of time zone. The times in the record
     /// decide which calendar period it counts for.
     Period(u64),
+    /// The Unix time of a tick of a cron line.
+    Tick(u64),
 }
 
 impl Slot {
     pub(super) fn at(schedule: &Schedule, time: SystemTime) -> Self {
+        if schedule.cron_line().is_some() {
+            return Self::Tick(number(Duration::from_secs(1), time));
+        }
         schedule.key.clone().map_or_else(|| Self::Period(number(schedule.per, time)), Self::Key)
     }
 
@@ -24,13 +29,14 @@ impl Slot {
         match self {
             Self::Key(key) => format!("{KEY_PREFIX}{key}"),
             Self::Period(number) => format!("{PERIOD_PREFIX}{}:{number}", per.as_millis()),
+            Self::Tick(time) => format!("{PERIOD_PREFIX}{CRON}:{time}"),
         }
     }
 
     pub(super) fn text(&self) -> String {
         match self {
             Self::Key(key) => key.clone(),
-            Self::Period(number) => number.to_string(),
+            Self::Period(number) | Self::Tick(number) => number.to_string(),
         }
     }
 }
@@ -44,13 +50,28 @@ fn number(per: Duration, time: SystemTime) -> u64 {
 pub(super) fn latest(schedule: &Schedule) -> String {
     match &schedule.key {
         Some(key) => Slot::Key(key.clone()).kind(schedule.per),
+        None if schedule.cron_line().is_some() => format!("{LATEST_PREFIX}{CRON}"),
         None => format!("{LATEST_PREFIX}{}", schedule.per.as_millis()),
     }
+}
+
+/// Whether this kind has the latest record of another schedule, which counts too: a job may change between a
+/// period and a cron line.
+pub(super) fn is_counterpart(schedule: &Schedule, kind: &str) -> bool {
+    let is_cron = schedule.cron_line().is_some();
+    schedule.key.is_none() && kind.strip_prefix(LATEST_PREFIX).is_some_and(|rest| (rest == CRON) != is_cron)
 }
 
 /// The kinds of the other notes that can matter to a call, in case that copy was not written.
 pub(super) fn around(schedule: &Schedule, called: SystemTime, now: SystemTime) -> Vec<String> {
     let Schedule { per, window, .. } = *schedule;
+    if schedule.cron_line().is_some() {
+        let own = schedule.tick_of(called);
+        let before = |tick: &SystemTime| Some(schedule.period_at(*tick - Duration::from_secs(1))?.start);
+        let recent = std::iter::successors(schedule.tick_of(now), before).take(3);
+        let ticks = recent.take_while(|tick| Some(*tick) > own).chain(own);
+        return ticks.map(|tick| Slot::at(schedule, tick).kind(per)).collect();
+    }
     let Some(period) = schedule.period_at(called).filter(|_| schedule.key.is_none()) else {
         return Vec::new();
     };

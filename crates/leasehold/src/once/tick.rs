@@ -24,10 +24,13 @@ pub(super) fn decide<'a>(
     now: SystemTime,
     runs: &'a [Run],
 ) -> Option<Verdict<'a>> {
-    let settles = |run: &Run| run.code() == 0 || !schedule.retry_failed;
+    let settles = |run: &Run| settles(schedule, run);
     if schedule.key.is_some() {
         let due = Verdict::Due(Tick { called, counts_for: now, dated: now });
         return Some(runs.iter().find(|run| settles(run)).map_or(due, Verdict::Skip));
+    }
+    if schedule.cron_line().is_some() {
+        return decide_by_line(schedule, called, runs);
     }
     let call = Call { at: called, period: schedule.period_at(called)?, window: schedule.window, now };
     let mut tick = call.tick(runs);
@@ -35,14 +38,35 @@ pub(super) fn decide<'a>(
     let counting = || runs.iter().filter(|run| run.counts_for().is_none_or(|at| at >= period.start));
     // A past period is not reopened, neither by a slow waiter nor by a clock that was set back.
     let is_past = counting().any(|run| run.counts_for() >= Some(period.end) || call.is_overtaken_by(run));
-    // A failure that was retried successfully may still have its record.
-    match counting().max_by_key(|run| (run.code() == 0, run.started())) {
+    match counting().max_by_key(|run| weight(run)) {
         Some(run) if is_past || settles(run) => return Some(Verdict::Skip(run)),
         // The retry replaces the record, by which the other callers of that tick know it.
         Some(failed) => tick.called = failed.called().map_or(tick.called, |at| at.max(tick.called)),
         None => {}
     }
     Some(Verdict::Due(tick))
+}
+
+/// A tick of a cron line is done if a record counts for it or for a later one.
+fn decide_by_line<'a>(schedule: &Schedule, called: SystemTime, runs: &'a [Run]) -> Option<Verdict<'a>> {
+    let tick = schedule.period_at(schedule.tick_of(called)?)?;
+    // The record of a period has the time of its call, which may be just before the tick.
+    let place = |run: &Run| {
+        if run.period().is_some() { schedule.tick_of(run.counts_for()?) } else { run.counts_for() }
+    };
+    let counting = || runs.iter().filter(|run| place(run).is_none_or(|at| at >= tick.start));
+    let is_past = counting().any(|run| place(run) >= Some(tick.end));
+    let done = counting().max_by_key(|run| weight(run)).filter(|run| is_past || settles(schedule, run));
+    Some(done.map_or(Verdict::Due(Tick { called, counts_for: tick.start, dated: tick.start }), Verdict::Skip))
+}
+
+fn settles(schedule: &Schedule, run: &Run) -> bool {
+    run.code() == 0 || !schedule.retry_failed || run.was_stopped()
+}
+
+/// Which record of a tick counts. A failure may still have its record after its retry has succeeded or was stopped.
+fn weight(run: &Run) -> impl Ord + use<> {
+    (run.code() == 0, run.was_stopped(), run.started())
 }
 
 struct Call {

@@ -5,11 +5,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::{join, try_join};
 
-use super::job::Job;
+use super::card::Card;
+use super::job::{Job, LOG_TARGET};
 use super::log::{self, RunLog, Scheduled};
+use super::orders::Pause;
 use super::pending::{Draft, PendingRun};
-use super::record::Run;
+use super::period::length_text;
+use super::record::{Run, Target};
 use super::schedule::Schedule;
+use super::situation::{Situation, read_orders};
 use super::slot::{self, Slot};
 use super::tick::{Verdict, decide};
 use crate::api::guard::Guard;
@@ -17,7 +21,7 @@ use crate::clock::Instant;
 use crate::clock::task::join_all;
 use crate::store::lease::Status;
 use crate::store::note;
-use crate::types::{Error, ErrorKind, Query, Result};
+use crate::types::{Error, ErrorKind, Result};
 
 /// Whether the holder of a lock has to run its job. For code that cannot pass the job to
 /// [`Mutex::run_once`](crate::Mutex::run_once), or that records exit codes.
@@ -40,7 +44,7 @@ use crate::types::{Error, ErrorKind, Query, Result};
 #[must_use = "the job may have run already"]
 #[doc(hidden)]
 pub enum Turn {
-    /// It has run.
+    /// It has run, or its tick is [paused](PastRun::pause).
     Done(PastRun),
     /// It is due.
     Pending(PendingRun),
@@ -64,7 +68,7 @@ impl Turn {
     ///
     /// # Errors
     /// `Invalid` if the guard is not exclusive or the store cannot keep a record for one period, `Lost` if the
-    /// lock is lost, or any store error. An outage is retried for one lease.
+    /// lock is lost, `Paused` for a paused slot, or any store error. An outage is retried for one lease.
     ///
     /// # Cancel safety
     /// Safe, but the history may show an interrupted run.
@@ -72,20 +76,51 @@ impl Turn {
     /// # Round trips
     /// One if the job has succeeded, three if it is due, and otherwise at most two.
     pub async fn check_since(schedule: &Schedule, guard: &Guard, called: Instant) -> Result<Self> {
+        let mut warning = None;
+        let turn = Box::pin(Self::check_and_compare(schedule, guard, called, &mut warning)).await;
+        if let Some(warning) = warning {
+            tracing::warn!(target: LOG_TARGET, lock = %guard.name(), "{warning}");
+        }
+        turn
+    }
+
+    /// Like [`check_since`](Self::check_since), but sets `warning` instead of logging that the last run had another
+    /// cron line.
+    ///
+    /// # Errors
+    /// As [`check_since`](Self::check_since).
+    ///
+    /// # Cancel safety
+    /// As [`check_since`](Self::check_since).
+    pub async fn check_and_compare(
+        schedule: &Schedule,
+        guard: &Guard,
+        called: Instant,
+        warning: &mut Option<String>,
+    ) -> Result<Self> {
         let (job, clock) = (Job::of(guard), guard.clock());
         check_usable(schedule, guard).map_err(|error| job.located(error))?;
         check_held(&job)?;
         let latest = slot::latest(schedule);
-        let time = job.retry(guard.valid_until(), Error::is_transient, || StoreTime::read(&job));
-        let (time, mut runs) = try_join(time, read_runs(&job, std::slice::from_ref(&latest))).await?;
+        let reads = try_join(Situation::read(&job), read_runs(&job, std::slice::from_ref(&latest)));
+        let (Situation { time, label, card, card_id, mut orders }, mut runs) = Box::pin(reads).await?;
         let (called, now) = (time.at(called), time.at(clock.now()));
-        let kinds = slot::around(schedule, called, now);
+        *warning = card.as_ref().and_then(|card| card.disagreement(schedule, now));
+        runs.extend(orders.stopped(job.name()).filter(|run| concerns(schedule, run, now)));
+        let mut kinds = slot::around(schedule, called, now);
+        kinds.extend(
+            card.iter().flat_map(|card| &card.kinds).filter(|it| slot::is_counterpart(schedule, it)).cloned(),
+        );
         let (others, history) = match decide(schedule, called, now, &runs) {
             Some(Verdict::Skip(run)) if run.code() == 0 => (Ok(Vec::new()), None),
             Some(Verdict::Skip(_)) => (read_runs(&job, &kinds).await, None),
             _ => join(read_runs(&job, &kinds), log::read_ahead(&job)).await,
         };
         runs.extend(others?);
+        // Release 4 leaves no card.
+        let former = history.as_ref().and_then(|((history, _), _)| history.record_kind.clone());
+        let former = former.filter(|kind| slot::is_counterpart(schedule, kind) && !kinds.contains(kind));
+        runs.extend(read_runs(&job, former.as_slice()).await?);
         let tick = match decide(schedule, called, now, &runs) {
             Some(Verdict::Due(tick)) => tick,
             Some(Verdict::Skip(run)) => return Ok(Self::Done(PastRun::new(schedule, run.clone(), now))),
@@ -93,26 +128,69 @@ impl Turn {
         };
         if let Some(period) = schedule.period_at(tick.counts_for).filter(|_| schedule.key.is_none()) {
             let rest = period.start.duration_since(time.at(clock.now()) - time.lead).unwrap_or_default();
-            wait(guard, rest).await;
+            if !rest.is_zero() {
+                wait(guard, rest).await;
+                check_held(&job)?;
+                orders = read_orders(&job).await?;
+            }
         }
         check_held(&job)?;
+        let now = time.at(clock.now());
+        match (&schedule.key, orders.current(now), orders.against(tick.counts_for, now)) {
+            // Its caller would go on as if the work were done.
+            (Some(_), Some(pause), _) => return Err(job.located(pause.error())),
+            (None, _, Some(pause)) => {
+                return Ok(Self::Done(PastRun::new(schedule, pause.into_run(job.name().clone()), now)));
+            }
+            _ => {}
+        }
         let (per, began, slot) = (schedule.per, clock.now(), Slot::at(schedule, tick.dated));
         let replaces = runs.iter().any(|run| run.kind == slot.kind(per));
-        let scheduled = Scheduled { per, record_kind: Some(latest.clone()), runs };
+        let mut card = Card::of_run(card, job.token, tick.counts_for);
+        (card.schedule, card.overdue_after) = (schedule.stored(now), schedule.overdue_after);
+        former.iter().chain([&latest]).for_each(|kind| card.add_kind(kind));
+        let keep = if schedule.key.is_some() { per } else { schedule.two_periods(now) };
+        let scheduled = Scheduled {
+            label,
+            slot: schedule.key.clone(),
+            target: Some(Target { kind: slot.kind(per), tick, keep }),
+            card: (card.schedule.is_some() || card.overdue_after.is_some()).then_some((card, card_id)),
+            record_kind: Some(latest.clone()),
+            runs,
+        };
         let log = RunLog::open(guard, scheduled, history).await;
         check_held(&job)?;
         Ok(Self::Pending(PendingRun::new(
-            Draft { per, slot, replaces, latest, tick, started: time.at(began), began },
+            Draft {
+                schedule: schedule.clone(),
+                slot,
+                replaces,
+                latest,
+                tick,
+                started: time.at(began),
+                began,
+            },
             log,
         )))
     }
 }
 
+/// Whether the record of a stopped run counts for this schedule, as that of a finished one would.
+fn concerns(schedule: &Schedule, stopped: &Run, now: SystemTime) -> bool {
+    match stopped.slot() {
+        None => {
+            schedule.key.is_none()
+                && (schedule.cron_line().is_some()
+                    || stopped.period().is_none_or(|per| per.as_millis() == schedule.per.as_millis()))
+        }
+        slot => {
+            slot == schedule.slot_key() && stopped.record.kept_until() > now.duration_since(UNIX_EPOCH).ok()
+        }
+    }
+}
+
 /// Waits without using up a lease that is not renewed.
 async fn wait(guard: &Guard, span: Duration) {
-    if span.is_zero() {
-        return;
-    }
     let now = guard.clock().now();
     let is_renewed = guard.held_lock().state().lease.extension(now).is_some();
     let (lease, most) = (guard.remaining(), guard.keeper().store().guarantees().most_ttl);
@@ -123,32 +201,6 @@ async fn wait(guard: &Guard, span: Duration) {
     let _ = guard.clock().timeout_at(now.plus(span), guard.lost()).await;
     if !is_renewed && lease + span > most {
         let _ = guard.extend(lease).await;
-    }
-}
-
-/// A reading of the clock that divides time into periods.
-struct StoreTime {
-    wall: SystemTime,
-    local: Instant,
-    /// How far `wall` may be ahead of the store.
-    lead: Duration,
-}
-
-impl StoreTime {
-    async fn read(job: &Job) -> Result<Self> {
-        let sent = job.clock().now();
-        let view = job.store.inspect(&Query::One(job.name().clone())).await?.items.into_iter().next();
-        let received = job.clock().read();
-        // Use the local clock if the store has none, or had to issue a token ahead of it.
-        let view = view.filter(|view| view.holders().any(|holder| holder.since_unix_micros.is_some()));
-        let store = view.and_then(|view| view.now_unix_micros).map_or(received.wall, Duration::from_micros);
-        // The reply took an unknown part of the round trip. Within that range, the local clock is the best guess.
-        let lead = received.wall.saturating_sub(store).min(received.boot.since(sent));
-        Ok(Self { wall: UNIX_EPOCH + store + lead, local: received.boot, lead })
-    }
-
-    fn at(&self, moment: Instant) -> SystemTime {
-        self.wall + moment.since(self.local) - self.local.since(moment)
     }
 }
 
@@ -174,9 +226,10 @@ fn check_usable(schedule: &Schedule, guard: &Guard) -> Result<()> {
     if !guard.mode().is_exclusive() {
         return Err(Error::invalid("running once needs an exclusive lock, not a read lock or a permit"));
     }
-    let (most, per) = (guard.keeper().store().guarantees().most_note_ttl(), schedule.per);
-    if per > most {
-        let message = format!("this store keeps records for at most {most:?}, but the period is {per:?}");
+    let most = guard.keeper().store().guarantees().most_note_ttl();
+    if let Some(per) = schedule.period_beyond(most) {
+        let [most, per] = [most, per].map(length_text);
+        let message = format!("this store keeps records for at most {most}, but a period lasts {per}");
         return Err(Error::invalid(message).advise("use a shorter period or another store"));
     }
     Ok(())
@@ -206,6 +259,12 @@ impl PastRun {
         // A host that is a little ahead has not run in the future.
         let now = run.started().filter(|at| *at <= now + schedule.window).map_or(now, |at| at.max(now));
         Self { run, period: schedule.period_at(now).filter(|_| schedule.key.is_none()) }
+    }
+
+    /// The pause that kept the job from running, if that is why it was skipped. `run` then stands for no real run:
+    /// it has code 0, and no times.
+    pub fn pause(&self) -> Option<Pause> {
+        Pause::of_run(&self.run)
     }
 
     /// When it ran, for a message: `today (UTC)`, `for slot "v8"`, or its time if that is in another period.

@@ -89,6 +89,12 @@ impl Break {
         self.free_at.since(self.clock.now())
     }
 
+    /// For a holder that is known to have stopped.
+    #[allow(dead_code, reason = "only the feature `once` uses it")]
+    pub(crate) fn end_delay(&mut self) {
+        self.free_at = self.clock.now();
+    }
+
     /// Waits for the delay to pass, then releases the lock to the next waiter.
     ///
     /// # Errors

@@ -17,44 +17,89 @@ pub(crate) const ASK: &str = "ask";
 /// Bounds the retries when concurrent writers keep winning.
 const MAX_ATTEMPTS: usize = 5;
 const PAGE_SIZE: usize = 2_500;
+/// Redis scans all of its keys for each page of all notes.
+const SCAN_PAGE_SIZE: usize = 10_000_000;
+
+/// What a store has under the name of a note.
+#[derive(Debug, Default)]
+#[allow(dead_code, reason = "only the feature `once` uses all of it")]
+pub(crate) struct Reading {
+    /// It may be past its deadline.
+    pub(crate) note: Option<Note>,
+    /// Whether something is there that is no note, or has no readable record.
+    pub(crate) is_damaged: bool,
+    /// The store's Unix time, if it has a clock of its own.
+    pub(crate) now: Option<Duration>,
+}
+
+#[allow(dead_code, reason = "only the feature `once` uses all of it")]
+impl Reading {
+    fn of(view: LockView) -> Self {
+        let is_damaged =
+            view.holder.as_ref().is_some_and(|holder| holder.id.is_none() || holder.record.is_none());
+        let note = view.holder.and_then(|Holder { id, remaining, since_unix_micros, record, .. }| {
+            Some(Note { record: record.unwrap_or_default(), since_unix_micros, remaining, id: id? })
+        });
+        Self { note, is_damaged, now: view.now_unix_micros.map(Duration::from_micros) }
+    }
+
+    /// The claim that a [`swap`] has to replace.
+    pub(crate) fn id(&self) -> Option<ClaimId> {
+        self.note.as_ref().map(|note| note.id)
+    }
+
+    /// The contents, unless they are past their deadline.
+    pub(crate) fn record(&self) -> Option<&Record> {
+        self.note.as_ref().filter(|note| is_live(note)).map(|note| &note.record)
+    }
+}
+
+fn is_live(note: &Note) -> bool {
+    note.remaining != Some(Duration::ZERO) || note.record.kept_until().is_none()
+}
 
 /// One round trip.
 pub(crate) async fn read(store: &dyn Store, kind: &str, lock: &Name) -> Result<Option<Note>> {
-    Ok(read_with_time(store, kind, lock).await?.0)
+    Ok(look(store, kind, lock).await?.note.filter(is_live))
 }
 
-/// Also returns the store's Unix time, if it has a clock of its own.
-pub(crate) async fn read_with_time(
-    store: &dyn Store,
-    kind: &str,
-    lock: &Name,
-) -> Result<(Option<Note>, Option<Duration>)> {
+/// Like [`read`], with all that the store has told.
+pub(crate) async fn look(store: &dyn Store, kind: &str, lock: &Name) -> Result<Reading> {
     let page = store.inspect(&Query::One(Name::of_note(kind, lock)?)).await?;
-    let now = page.items.iter().find_map(|view| view.now_unix_micros).map(Duration::from_micros);
-    Ok((page.items.into_iter().find_map(from_view), now))
+    Ok(page.items.into_iter().next().map(Reading::of).unwrap_or_default())
 }
 
 /// All notes of a store, each with its lock and kind.
 pub(crate) async fn list(store: &dyn Store) -> Result<Vec<(Name, String, Note)>> {
-    let (mut notes, mut after) = (Vec::new(), None);
-    loop {
-        let page =
-            store.inspect(&Query::Prefix { prefix: NOTE_PREFIX.to_vec(), after, limit: PAGE_SIZE }).await?;
-        notes.extend(page.items.into_iter().filter_map(|view| {
-            let (kind, lock) = view.name.note_parts()?;
-            Some((lock, kind, from_view(view)?))
-        }));
-        after = page.next;
-        if after.is_none() {
-            return Ok(notes);
-        }
-    }
+    let mut notes = Vec::new();
+    let mut add = |lock, kind, reading: Reading| {
+        notes.extend(reading.note.filter(is_live).map(|note| (lock, kind, note)));
+    };
+    visit(store, NOTE_PREFIX.to_vec(), &mut add).await?;
+    Ok(notes)
 }
 
-fn from_view(view: LockView) -> Option<Note> {
-    let holder = view.holder?;
-    let Holder { id, remaining, since_unix_micros, record, .. } = holder;
-    Some(Note { record: record.unwrap_or_default(), since_unix_micros, remaining, id: id? })
+/// Passes on each note under `prefix` with its lock and kind, a page at a time.
+pub(crate) async fn visit(
+    store: &dyn Store,
+    prefix: Vec<u8>,
+    each: &mut (dyn FnMut(Name, String, Reading) + Send),
+) -> Result<()> {
+    let mut after = None;
+    loop {
+        let is_scan = prefix == NOTE_PREFIX && store.is_connected() && !store.guarantees().lists_immediately;
+        let limit = if is_scan { SCAN_PAGE_SIZE } else { PAGE_SIZE };
+        let page = store.inspect(&Query::Prefix { prefix: prefix.clone(), after, limit }).await?;
+        for view in page.items {
+            if let Some((kind, lock)) = view.name.note_parts() {
+                each(lock, kind, Reading::of(view));
+            }
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
 }
 
 /// Creates or replaces a note, with `keep` clamped to the store's TTL range. One round trip to create, three

@@ -44,6 +44,8 @@ pub enum ErrorKind {
     QueueFull,
     /// Owners wait for each other in a cycle, and this one is the victim. Release its locks and start over.
     Deadlock,
+    /// The job is paused, so its work was not done.
+    Paused,
 }
 
 impl fmt::Display for ErrorKind {
@@ -58,6 +60,7 @@ impl fmt::Display for ErrorKind {
             Self::Busy => "busy",
             Self::QueueFull => "queue full",
             Self::Deadlock => "deadlock",
+            Self::Paused => "paused",
         })
     }
 }

@@ -41,6 +41,10 @@ pub use held::Held;
 pub use mode::{MAX_PERMITS, Mode};
 pub use name::{Escaped, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX};
 pub(crate) use note::NOTE_PREFIX;
+#[allow(unused_imports, reason = "only Redis and the feature `once` use them")]
+pub(crate) use note::{
+    CARD_KIND, HISTORY_KIND, JOB_KINDS, KEPT_UNTIL, LATEST_PREFIX, ORDERS_KIND, note_prefix,
+};
 pub use note::{MAX_NOTE_KIND_BYTES, Note};
 pub use owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};
 pub use record::{MAX_RECORD_BYTES, Record};

@@ -2,12 +2,48 @@
 
 use std::time::Duration;
 
-use super::{ClaimId, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX, Record};
+use super::{Claim, ClaimId, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX, Record};
 
 /// The maximum length of a [`Note`]'s kind.
 pub const MAX_NOTE_KIND_BYTES: usize = 128;
 /// The prefix of all note names.
 pub(crate) const NOTE_PREFIX: &[u8] = b"leasehold:note:";
+/// A job's last runs. No release takes a note of this kind for the record of a finished run.
+pub(crate) const HISTORY_KIND: &str = "once-history";
+/// A job's schedule.
+pub(crate) const CARD_KIND: &str = "leasehold-job";
+/// A job's pauses, and its last stop.
+pub(crate) const ORDERS_KIND: &str = "leasehold-orders";
+/// The notes that make up a job's state. The history is read last, because its time is that of the state.
+#[allow(dead_code, reason = "only Redis and the feature `once` use it")]
+pub(crate) const JOB_KINDS: [&str; 3] = [CARD_KIND, ORDERS_KIND, HISTORY_KIND];
+/// Followed by the length of a period in milliseconds, or by `cron`: a copy of a job's latest record.
+pub(crate) const LATEST_PREFIX: &str = "once-latest:";
+/// In the metadata of a note: its deadline in Unix milliseconds.
+pub(crate) const KEPT_UNTIL: &str = "kept-until-ms";
+
+/// The start of the names of this kind's notes, for the locks that start with `lock`.
+pub(crate) fn note_prefix(kind: &str, lock: &[u8]) -> Vec<u8> {
+    // The length allows any character in the kind.
+    [NOTE_PREFIX, kind.len().to_string().as_bytes(), b":", kind.as_bytes(), b":", lock].concat()
+}
+
+impl Claim {
+    /// Whether this is a note that a job must not lose, and that carries its own deadline. Redis stores it without
+    /// a TTL, so that the `volatile-*` policies do not evict it.
+    #[allow(dead_code, reason = "only Redis uses it")]
+    pub(crate) fn is_lasting(&self) -> bool {
+        let lasts = |kind: &str| kind == CARD_KIND || kind == ORDERS_KIND || kind.starts_with(LATEST_PREFIX);
+        self.name.note_parts().is_some_and(|(kind, _)| lasts(&kind)) && self.record.contains(KEPT_UNTIL)
+    }
+}
+
+impl Record {
+    /// The Unix time at which a note ends, if it says so itself.
+    pub(crate) fn kept_until(&self) -> Option<Duration> {
+        self.metadata.get(KEPT_UNTIL)?.parse().ok().map(Duration::from_millis)
+    }
+}
 
 /// A small, expiring record attached to a lock, saying for example that the lock was broken, that its holder
 /// should release it, or that a run has finished.
@@ -49,10 +85,7 @@ impl Name {
                 kind.len()
             )));
         }
-        // The length prefix allows any character in the kind.
-        let bytes =
-            [NOTE_PREFIX, kind.len().to_string().as_bytes(), b":", kind.as_bytes(), b":", lock.as_bytes()]
-                .concat();
+        let bytes = note_prefix(kind, lock.as_bytes());
         debug_assert!(bytes.starts_with(RESERVED_PREFIX) && lock.as_bytes().len() <= MAX_NAME_BYTES);
         Ok(Self(bytes.into()))
     }

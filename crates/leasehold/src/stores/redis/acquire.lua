@@ -5,6 +5,7 @@
 -- are equal for all claims, they are sent once. A single claim omits empty options.
 -- Options are empty (one token, no waiting) or a JSON object:
 -- - tokens: how many tokens to reserve.
+-- - lasting: present for a note that is stored without a TTL.
 -- - mode: present for a reader or a permit.
 -- - ballot: the proposed token. It is accepted if it exceeds the last token and is at most an hour ahead of
 --   the clock; if the last token is unknown, also at most an hour behind.
@@ -181,6 +182,8 @@ local function take(lock, fence, last, prefix, record, ttl, options)
     call('DEL', lock)
     return set or redis.error_reply('BADFENCE token')
   end
+  -- SET, because a user may lack PERSIST.
+  if options.lasting then call('SET', lock, prefix .. text .. ':' .. record) end
   return token
 end
 

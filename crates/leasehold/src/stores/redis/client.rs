@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use redis::{Cmd, Value};
@@ -22,13 +23,20 @@ pub(super) struct Client {
     pub(super) context: Arc<ServerContext>,
     pub(super) connector: Arc<Connector>,
     pub(super) keyspace: Keyspace,
+    /// Whether the user has turned out to need read-only calls.
+    is_read_only: AtomicBool,
 }
 
 impl Client {
     pub(super) fn new(context: Arc<ServerContext>) -> Arc<Self> {
         let mut keyspace = Keyspace::new(&context.config.prefix, context.shared.is_cluster);
         keyspace.grace = context.config.grace;
-        Arc::new(Self { connector: Connector::new(context.clone()), keyspace, context })
+        Arc::new(Self {
+            connector: Connector::new(context.clone()),
+            keyspace,
+            context,
+            is_read_only: AtomicBool::new(false),
+        })
     }
 
     pub(super) fn deadline(&self, ttl: Option<Duration>) -> Instant {
@@ -75,6 +83,21 @@ impl Client {
         let deadline = self.deadline(None);
         let connection = self.connector.connection(deadline).await?;
         self.check_reply(connection.eval(asking, deadline, call).await?)
+    }
+
+    /// Runs a script that only reads. If the user may not, tries the other kind of call, and remembers what works.
+    pub(super) async fn reading<T, F: Future<Output = Result<T>>>(
+        &self,
+        read: impl Fn(bool) -> F,
+    ) -> Result<T> {
+        let is_read_only = self.is_read_only.load(Ordering::Relaxed);
+        let refusal = match read(is_read_only).await {
+            Err(error) if super::error::is_forbidden(&error) => error,
+            reply => return reply,
+        };
+        let reply = read(!is_read_only).await.map_err(|_| refusal)?;
+        self.is_read_only.store(!is_read_only, Ordering::Relaxed);
+        Ok(reply)
     }
 
     /// Adds the lock's name and this server's location to an error.

@@ -169,6 +169,12 @@ pub(super) fn is_moved(error: &Error) -> bool {
     rejection.is_some_and(|rejection| rejection.code == "MOVED")
 }
 
+/// Whether the user may not send the command, or not with these keys.
+pub(super) fn is_forbidden(error: &Error) -> bool {
+    let rejection = error.cause().and_then(|cause| cause.downcast_ref::<Rejection>());
+    rejection.is_some_and(|rejection| rejection.code == "NOPERM")
+}
+
 /// Whether the server does not support RESP3.
 pub(super) fn is_unknown_hello(error: &RedisError) -> bool {
     let detail = error.detail().unwrap_or_default();

@@ -76,6 +76,11 @@ impl Keyspace {
         &self.index
     }
 
+    /// The key of the sorted set of jobs. A cluster has only one, so that it moves with its slot.
+    pub(super) fn jobs(&self) -> Vec<u8> {
+        [b"leasehold:jobs:", &*self.prefix].concat()
+    }
+
     /// The hash of the names that an owner waits for.
     pub(super) fn owner(&self, owner: &str) -> Vec<u8> {
         [b"leasehold:owner:", &*self.prefix, b":", owner.as_bytes()].concat()

@@ -13,7 +13,7 @@ use super::format::{LockValue, parse_member, parse_token, parse_waiter};
 use super::keys::{Keys, batches_by_slot};
 use super::members::members;
 use super::script::{self, ScriptRef};
-use super::{error, reply};
+use super::{error, job_index, reply};
 use crate::clock::collections::HashMap;
 use crate::types::{
     ClaimId, Escaped, FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Ticket,
@@ -83,14 +83,37 @@ async fn inspect_once(client: &Client, query: &Query) -> Result<Page<LockView>> 
             Ok(Page { items, next: None })
         }
         Query::Prefix { prefix, after, limit } => {
-            let limit = (*limit).clamp(1, MAX_PAGE);
-            let index = client.keyspace.index();
-            let (names, next) = paginate(indexed(client, index, prefix, after.as_ref(), limit).await?, limit);
-            let mut items = views(client, &names, &WaiterFilter::none(), false).await?;
+            let (limit, after) = (page_size(prefix, *limit), after.as_ref());
+            let found = match job_index::kind_under(prefix) {
+                Some(kind) => job_index::notes(client, kind, prefix, after, false).await?,
+                None => indexed(client, client.keyspace.index(), prefix, after, limit).await?,
+            };
+            let ((names, next), mut items) = (paginate(found, limit), Vec::new());
+            for names in names.chunks(MAX_PAGE) {
+                items.extend(views(client, names, &WaiterFilter::none(), false).await?);
+            }
             items.retain(|view| view.holder.is_some());
             Ok(Page { items, next })
         }
     }
+}
+
+/// A page of all notes costs a scan of all keys, so it may have any size.
+pub(super) fn page_size(prefix: &[u8], limit: usize) -> usize {
+    if prefix == NOTE_PREFIX { limit.max(1) } else { limit.clamp(1, MAX_PAGE) }
+}
+
+/// The entries of an index that have not expired.
+pub(super) async fn read_index(client: &Client, index: &[u8], asking: bool) -> Result<Vec<Vec<u8>>> {
+    let read = |is_read_only| {
+        client.run(asking, move |by| {
+            let mut call = script::LIST.call_as(is_read_only, by, 1, 0, index.len());
+            call.write_arg(index);
+            call
+        })
+    };
+    let reply = client.reading(read).await?;
+    redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))
 }
 
 /// Up to `limit + 1` matching names.
@@ -104,20 +127,14 @@ pub(super) async fn indexed(
     let found = if prefix.starts_with(NOTE_PREFIX) {
         scan_notes(client).await?
     } else {
-        let call = |by| {
-            let mut call = script::LIST.call(by, 1, 0, index.len());
-            call.write_arg(index);
-            call
-        };
-        let reply = client.run(false, call).await?;
-        redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))?
+        read_index(client, index, false).await?
     };
     let mut names = BTreeSet::new();
     // Any program can write to the index, so its entries are checked.
     for name in found.into_iter().filter_map(Name::stored) {
         if name.is_listed_under(prefix) && after.is_none_or(|after| *after < name) {
             names.insert(name);
-            if names.len() > limit + 1 {
+            if names.len() > limit.saturating_add(1) {
                 names.pop_last();
             }
         }
@@ -217,11 +234,15 @@ pub(super) async fn views(
     let batches = batches_by_slot(&locks, INSPECT_BATCH, |lock| lock.slot);
     let deadline = client.deadline(None);
     let connection = client.connector.connection(deadline).await?;
-    let call = |batch: &&[Inspected<'_>], by| inspect_call(batch, filter, by);
-    let replies = connection.eval_all(&batches, asking, deadline, call).await?;
+    let (connection, batches) = (&connection, &batches);
+    let read = |is_read_only| async move {
+        let call = |batch: &&[Inspected<'_>], by| inspect_call(batch, filter, is_read_only, by);
+        let replies = connection.eval_all(batches, asking, deadline, call).await?;
+        replies.into_iter().map(|reply| client.check_reply(reply)).collect::<Result<Vec<_>>>()
+    };
+    let replies = client.reading(read).await?;
     let mut views = Vec::with_capacity(names.len());
     for (batch, reply) in batches.iter().zip(replies) {
-        let reply = client.check_reply(reply)?;
         for (view, holders) in parse_views(batch, &reply).ok_or_else(|| error::unexpected(&reply))? {
             let holders = match holders {
                 Some(holders) => holders,
@@ -246,9 +267,9 @@ pub(super) fn paginate(found: BTreeSet<Name>, limit: usize) -> (Vec<Name>, Optio
     (names, next)
 }
 
-fn inspect_call(batch: &[Inspected<'_>], filter: &WaiterFilter, by: ScriptRef) -> Cmd {
+fn inspect_call(batch: &[Inspected<'_>], filter: &WaiterFilter, is_read_only: bool, by: ScriptRef) -> Cmd {
     let bytes = batch.iter().map(|lock| 2 * lock.keys.max_len() + 34).sum();
-    let mut call = script::INSPECT.call(by, 2 * batch.len(), 1 + batch.len(), bytes);
+    let mut call = script::INSPECT.call_as(is_read_only, by, 2 * batch.len(), 1 + batch.len(), bytes);
     for lock in batch {
         lock.keys.add_lock_and_fence(&mut call);
     }
@@ -306,6 +327,11 @@ fn with_dated_holders(view: LockView, mut holders: Vec<Holder>) -> LockView {
         // A token is the server's time of the grant, unless that clock had stepped back.
         holder.since_unix_micros =
             holder.token.map(FencingToken::get).filter(|micros| Some(*micros) <= view.now_unix_micros);
+        if holder.remaining.is_none() && view.name.is_note() {
+            let now = Duration::from_micros(view.now_unix_micros.unwrap_or_default());
+            holder.remaining =
+                holder.record.as_ref().and_then(|it| Some(it.kept_until()?.saturating_sub(now)));
+        }
     }
     view.with_holders(holders)
 }

@@ -24,6 +24,7 @@ mod grace;
 mod guarantees;
 mod heartbeat;
 mod index;
+mod job_index;
 mod keys;
 mod limits;
 mod list;
@@ -95,13 +96,26 @@ impl RedisStore {
         }
         Ok(Arc::new(store))
     }
+
+    /// Runs `write`, and adds the job to the index if `claim` is one of its notes.
+    async fn indexing<T>(&self, claim: &Claim, write: impl Future<Output = T>) -> T {
+        match job_index::job_of(&claim.name) {
+            Some(job) => job_index::beside(job_index::add(&self.client, &job, claim, false), write).await,
+            None => write.await,
+        }
+    }
 }
 
 #[async_trait]
 impl Store for RedisStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let call = self.client.context.shared.ledger.acquire(claim).await?;
-        call.answered(match acquire::acquire(&self.client, claim, Routing::default()).await {
+        let reply = if claim.name.is_note() {
+            Box::pin(self.indexing(claim, acquire::acquire(&self.client, claim, Routing::default()))).await
+        } else {
+            acquire::acquire(&self.client, claim, Routing::default()).await
+        };
+        call.answered(match reply {
             Ok(reply) if self.awaits_replicas() => Box::pin(self.confirmed(claim, reply)).await,
             reply => self.client.annotate(&claim.name, reply),
         })
@@ -137,7 +151,8 @@ impl Store for RedisStore {
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        match self.client.annotate(&held.name, revoke::revoke(&self.client, held, by, false).await)? {
+        let reply = Box::pin(self.indexing(by, revoke::revoke(&self.client, held, by, false))).await;
+        match self.client.annotate(&held.name, reply)? {
             Revoked::Revoked(lease) if self.awaits_replicas() => {
                 self.acknowledged(Held::unanswered(by), lease).await.map(Revoked::Revoked)
             }

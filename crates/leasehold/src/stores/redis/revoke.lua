@@ -3,6 +3,7 @@
 -- KEYS: lock, fence.
 -- ARGV: the holder's value prefix (with the token, if known); then the revoker's value prefix, record, TTL in
 -- ms, number of tokens and, on a node of a quorum or a ring, a ballot, which may be 0.
+-- For a note that is stored without a TTL: the ballot or an empty string, and then `lasting`.
 -- Returns the remaining ms of the revoker's lease, NOT_HELD, HELD_BY_OTHER, or an error.
 local NOT_HELD, HELD_BY_OTHER = 0, -1
 
@@ -65,6 +66,7 @@ if group then
   return ttl
 end
 local mark = has_queue and QUEUE_MARK or ':'
-set = pcall('SET', lock, sub(by, 1, 36) .. mark .. text .. ':' .. record, 'PX', ARGV[4])
+value = sub(by, 1, 36) .. mark .. text .. ':' .. record
+if ARGV[7] then set = pcall('SET', lock, value) else set = pcall('SET', lock, value, 'PX', ARGV[4]) end
 if set.err then return set end
 return ttl

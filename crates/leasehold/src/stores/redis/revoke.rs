@@ -57,6 +57,11 @@ fn revoke_call(
         call.write_arg_fmt(ballot);
     } else if by.on_node {
         call.write_arg(b"0");
+    } else if by.is_lasting() {
+        call.write_arg(b"");
+    }
+    if by.is_lasting() {
+        call.write_arg(b"lasting");
     }
     variant.add_to(&mut call);
     call

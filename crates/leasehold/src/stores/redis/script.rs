@@ -93,6 +93,7 @@ script!(RENEW_WITH_GRACE: [WITH_GRACE] "grace/period" "format" "master" "group" 
 script!(RECLAIM: [WITH_GRACE] "grace/period" "lifetimes" "format" "group" "grace/reclaim");
 pub(super) static GRACE: Script = Script::new(&[WITH_GRACE, lua!("grace/period"), "return grace"]);
 script!(INDEX: "index");
+script!(JOB_INDEX: "job_index");
 script!(ANNOUNCE: "announce");
 script!(LIST: "list");
 script!(REPLICATE: "replicate");
@@ -134,12 +135,24 @@ impl Script {
 
     /// Starts a command, reserving room for its keys and arguments.
     pub(super) fn call(&self, by: ScriptRef, keys: usize, arguments: usize, bytes: usize) -> Cmd {
+        self.call_as(false, by, keys, arguments, bytes)
+    }
+
+    /// Like [`call`](Self::call). A read-only call needs no right to write its keys, but Redis 7.
+    pub(super) fn call_as(
+        &self,
+        is_read_only: bool,
+        by: ScriptRef,
+        keys: usize,
+        arguments: usize,
+        bytes: usize,
+    ) -> Cmd {
         let (verb, script): (&[u8], &str) = match by {
             ScriptRef::Digest => (
-                b"EVALSHA",
+                if is_read_only { b"EVALSHA_RO" } else { b"EVALSHA" },
                 self.digest.get_or_init(|| redis::Script::new(self.body()).get_hash().to_owned()),
             ),
-            ScriptRef::Text => (b"EVAL", self.body()),
+            ScriptRef::Text => (if is_read_only { b"EVAL_RO" } else { b"EVAL" }, self.body()),
         };
         let mut call = Cmd::with_capacity(3 + keys + arguments, script.len() + bytes + 16);
         call.write_arg(verb);

@@ -7,10 +7,10 @@ use super::map::{Redirect, not_routed};
 use super::{ClusterStore, MAX_HOPS};
 use crate::clock::collections::HashMap;
 use crate::stores::redis::address::Endpoint;
-use crate::stores::redis::keys;
 use crate::stores::redis::list::{self, MAX_PAGE, WaiterFilter, paginate, waits_for};
 use crate::stores::redis::store::RedisStore;
-use crate::types::{LockView, Name, Page, Query, Result};
+use crate::stores::redis::{job_index, keys};
+use crate::types::{Claim, LockView, Name, Page, Query, Result};
 
 impl ClusterStore {
     pub(super) async fn inspect_query(&self, query: &Query) -> Result<Page<LockView>> {
@@ -29,13 +29,31 @@ impl ClusterStore {
                 Ok(Page { items, next: None })
             }
             Query::Prefix { prefix, after, limit } => {
-                let limit = (*limit).clamp(1, MAX_PAGE);
-                let (names, next) = paginate(self.indexed(prefix, after.as_ref(), limit).await?, limit);
-                let mut items = self.views(&names, &WaiterFilter::none()).await?;
+                let (limit, after) = (list::page_size(prefix, *limit), after.as_ref());
+                let found = match job_index::kind_under(prefix) {
+                    Some(kind) => {
+                        let read = |store: Arc<RedisStore>, asking| async move {
+                            job_index::notes(&store.client, kind, prefix, after, asking).await
+                        };
+                        self.routed(keys::slot(&self.keyspace.jobs()), self.deadline(None), read).await?
+                    }
+                    None => self.indexed(prefix, after, limit).await?,
+                };
+                let ((names, next), mut items) = (paginate(found, limit), Vec::new());
+                for names in names.chunks(MAX_PAGE) {
+                    items.extend(self.views(names, &WaiterFilter::none()).await?);
+                }
                 items.retain(|view| view.holder.is_some());
                 Ok(Page { items, next })
             }
         }
+    }
+
+    pub(super) async fn index_job(&self, job: &Name, note: &Claim) -> Result<()> {
+        let add = |store: Arc<RedisStore>, asking| async move {
+            job_index::add(&store.client, job, note, asking).await
+        };
+        self.routed(keys::slot(&self.keyspace.jobs()), self.deadline(None), add).await
     }
 
     /// Up to `limit + 1` names from each master's index.

@@ -20,6 +20,7 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 
 use super::acquire::{self, Routing};
+use super::job_index;
 use super::keys::{self, Keyspace};
 use super::list::announce;
 use super::store::RedisStore;
@@ -267,7 +268,13 @@ async fn weakest_guarantees(nodes: &Arc<Nodes>) -> Result<Guarantees> {
 impl Store for ClusterStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let call = self.nodes.shared.ledger.acquire(claim).await?;
-        call.answered(self.acquire_routed(claim).await.map_err(|error| self.annotate(error, &claim.name)))
+        let reply = match job_index::job_of(&claim.name) {
+            Some(job) => {
+                Box::pin(job_index::beside(self.index_job(&job, claim), self.acquire_routed(claim))).await
+            }
+            None => self.acquire_routed(claim).await,
+        };
+        call.answered(reply.map_err(|error| self.annotate(error, &claim.name)))
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -334,7 +341,11 @@ impl Store for ClusterStore {
             self.nodes.shared.ledger.check_live(by.id)?;
             revoke::revoke(&store.client, held, by, asking).await
         };
-        self.at_lock(&held.name, self.deadline(None), revoke).await
+        let revoke = self.at_lock(&held.name, self.deadline(None), revoke);
+        match job_index::job_of(&by.name) {
+            Some(job) => Box::pin(job_index::beside(self.index_job(&job, by), revoke)).await,
+            None => revoke.await,
+        }
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {

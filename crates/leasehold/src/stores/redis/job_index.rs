@@ -1,0 +1,54 @@
+//! The index of the names of jobs, with which their notes are listed without a scan.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join;
+use redis::RedisWrite;
+
+use super::client::Client;
+use super::{list, script};
+use crate::types::{Claim, JOB_KINDS, Name, Result, note_prefix};
+
+/// The job, if this is one of its indexed notes.
+pub(super) fn job_of(name: &Name) -> Option<Name> {
+    name.note_parts().filter(|(kind, _)| JOB_KINDS.contains(&kind.as_str())).map(|(_, job)| job)
+}
+
+/// The kind, if a listing of this prefix has only indexed notes.
+pub(super) fn kind_under(prefix: &[u8]) -> Option<&'static str> {
+    JOB_KINDS.into_iter().find(|kind| prefix.starts_with(&note_prefix(kind, b"")))
+}
+
+/// Writes a note and its entry in one round trip. A run writes several notes, so a failed entry fails nothing.
+pub(super) async fn beside<T>(entry: impl Future<Output = Result<()>>, write: impl Future<Output = T>) -> T {
+    let (indexed, written) = join(entry, write).await;
+    if let Err(error) = indexed {
+        tracing::debug!(%error, "could not update the index of jobs");
+    }
+    written
+}
+
+pub(super) async fn add(client: &Client, job: &Name, note: &Claim, asking: bool) -> Result<()> {
+    let index = client.keyspace.jobs();
+    let call = |by| {
+        let mut call = script::JOB_INDEX.call(by, 1, 2, index.len() + job.as_bytes().len() + 20);
+        call.write_arg(&index);
+        call.write_arg(job.as_bytes());
+        call.write_arg_fmt(note.ttl.as_millis());
+        call
+    };
+    client.run(asking, call).await.map(drop)
+}
+
+/// The names that notes of this kind may have, under `prefix` and after `after`.
+pub(super) async fn notes(
+    client: &Client,
+    kind: &str,
+    prefix: &[u8],
+    after: Option<&Name>,
+    asking: bool,
+) -> Result<BTreeSet<Name>> {
+    let jobs = list::read_index(client, &client.keyspace.jobs(), asking).await?;
+    let notes = jobs.into_iter().filter_map(|job| Name::of_note(kind, &Name::new(job).ok()?).ok());
+    Ok(notes.filter(|name| name.is_listed_under(prefix) && after.is_none_or(|after| after < name)).collect())
+}
