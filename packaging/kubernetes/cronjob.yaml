@@ -4,7 +4,7 @@ kind: CronJob
 metadata: { name: nightly-report }
 spec:
   schedule: "15 1 * * *"
-  timeZone: Etc/UTC # for another zone, give the same to --time-zone
+  timeZone: Etc/UTC # give the same line and zone to --cron and --time-zone
   jobTemplate:
     spec:
       template:
@@ -14,7 +14,7 @@ spec:
           containers:
             - name: report
               image: YOUR_IMAGE # packaging/Dockerfile shows how to add the command
-              command: ["leasehold", "run", "-w", "6h", "--once-per", "1day", "--retry-failed", "nightly-report", "--", "/report"]
+              command: ["leasehold", "run", "-w", "6h", "--cron", "15 1 * * *", "--time-zone", "Etc/UTC", "--retry-failed", "nightly-report", "--", "/report"]
               env: [{ name: LEASEHOLD_STORE, value: "kubernetes:" }]
               securityContext:
                 runAsNonRoot: true

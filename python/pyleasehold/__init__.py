@@ -21,6 +21,7 @@ from ._errors import (
     LeaseholdError,
     LockLost,
     OutcomeUnknown,
+    Paused,
     Rejected,
     Unavailable,
     Unsupported,
@@ -28,7 +29,7 @@ from ._errors import (
 from ._held import Held, current
 from ._locks import Election, Lock, Locks, Once, Recorded, RwLock, connect
 from ._native import VERSION as _VERSION
-from ._reports import History, Holder, Run
+from ._reports import History, Holder, JobList, JobStatus, Run
 
 __version__: str = _VERSION
 __all__ = [
@@ -40,12 +41,15 @@ __all__ = [
     "History",
     "Holder",
     "InvalidArgument",
+    "JobList",
+    "JobStatus",
     "LeaseholdError",
     "Lock",
     "LockLost",
     "Locks",
     "Once",
     "OutcomeUnknown",
+    "Paused",
     "Recorded",
     "Rejected",
     "Run",

@@ -37,6 +37,10 @@ class Deadlock(LeaseholdError):
     """The wait would never end: the caller holds the lock itself, or locks with an `owner` wait in a cycle."""
 
 
+class Paused(LeaseholdError):
+    """The job is paused, so a slot or a `recorded` call did not run."""
+
+
 class AlreadyRan(LeaseholdError):
     """The job has run in this period, so the body of `with locks.once(...)` does not."""
 
@@ -46,6 +50,8 @@ class AlreadyRan(LeaseholdError):
     """Zero if it succeeded; 1 if it raised an exception, or the exit code of a command."""
     started: float | None = None
     """When it got the lock, as Unix time."""
+    paused: bool = False
+    """Whether the tick was skipped for a pause instead. Nothing ran then."""
 
 
 for _class in (LeaseholdError, *LeaseholdError.__subclasses__()):

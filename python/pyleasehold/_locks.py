@@ -13,7 +13,7 @@ from ._errors import AlreadyRan, Busy, InvalidArgument, LeaseholdError, LockLost
 from ._held import Acquired, Held
 from ._native import Options
 from ._recipe import Recipe
-from ._reports import History, Holder
+from ._reports import History, Holder, JobList
 from ._scope import Scope
 from ._waiting import block, bridge
 
@@ -261,7 +261,8 @@ class Recorded(_Job):
     __slots__ = ()
 
     def _acquiring(self) -> _native.Call[_native.Hold]:
-        return self._filled_store().begin_recorded(self._name, self._options)
+        limit = self._recipe.arguments["overdue_after"]
+        return self._filled_store().begin_recorded(self._name, self._options, limit)
 
     def __call__(self, function: Callable[_P, _T]) -> Callable[_P, _T]:
         """Holds the lock during each call of a function or coroutine function. The name is a template."""
@@ -489,7 +490,8 @@ class Locks:
         self,
         name: str | bytes,
         *,
-        per: str | _Seconds,
+        cron: str | None = None,
+        per: str | _Seconds | None = None,
         time_zone: str | tzinfo | None = None,
         period_start: str | None = None,
         slot: str | None = None,
@@ -497,6 +499,7 @@ class Locks:
         raise_failed: bool = False,
         tick_window: _Seconds | None = None,
         allow_eviction: bool = False,
+        overdue_after: _Seconds | None = None,
         ttl: _Seconds = 30,
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
@@ -504,6 +507,7 @@ class Locks:
     ) -> Once:
         """A job that runs once per period. Other callers wait for the first, and take over if it crashes.
 
+        cron: the line that calls the job, such as "0 3 * * *", in the host's zone by default. Give this or `per`.
         per: from 1 s to 366 days, such as "15min", "1day" or "1month". Periods count from the Unix epoch.
         time_zone: use the days, weeks and months of a zone such as "Europe/Berlin", or "local".
         period_start: such as "12:00", "sun 06:00" or "15 06:00". Choose a time well before the job's.
@@ -512,11 +516,19 @@ class Locks:
         raise_failed: after a failed run, a decorated function raises `AlreadyRan` instead of returning None.
         tick_window: calls this close together are one tick; 5 s by default, and at most a quarter of `per`.
         allow_eviction: do not warn of a Redis that may evict the record, so that the job runs again.
+        overdue_after: the job is overdue this long after a tick of `cron` without a start, or else its last start.
         wait: if given, it also covers a store that is down.
         max_hold: a run that reaches it loses the lock, and counts as failed with code 122.
         """
         recipe = Recipe.of("once", locals())
-        schedule = _native.Schedule(per, time_zone, period_start, retry_failed, tick_window, allow_eviction)
+        when = per if cron is None else cron
+        if when is None or (per is not None and cron is not None):
+            raise TypeError("once() takes either cron or per")
+        schedule = _native.Schedule(
+            when, cron is not None, time_zone, period_start, retry_failed, tick_window, allow_eviction
+        )
+        if overdue_after is not None:
+            schedule = schedule.overdue_after(overdue_after)
         if isinstance(per, str) and "M" in per:
             import warnings
 
@@ -532,9 +544,23 @@ class Locks:
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
+        overdue_after: _Seconds | None = None,
     ) -> Recorded:
-        """A job that runs at every call, one at a time, and has a `history`."""
+        """A job that runs at every call, one at a time, and has a `history`. In a pause it raises `Paused`.
+
+        overdue_after: the job is overdue this long after its last start.
+        """
+        if overdue_after is not None:
+            _native.seconds(overdue_after, "overdue_after")
         return Recorded(Recipe.of("recorded", locals()), (name,), Options(ttl, wait, max_hold, label, None))
+
+    def jobs(self, *, scan: bool = False) -> JobList:
+        """Lists all jobs with their states. On Redis, `scan` also finds those that only version 0.1.2 has run."""
+        return block(self._store.jobs(scan))
+
+    async def jobs_async(self, *, scan: bool = False) -> JobList:
+        """Like `jobs`."""
+        return await bridge().wait(self._store.jobs(scan))
 
     def history(self, name: str | bytes) -> History:
         """Reads the last runs of a job of `once` or `recorded` from the store."""

@@ -68,6 +68,10 @@ class Run(_Report):
     host: str
     pid: int
     fencing_token: int
+    cause: str | None
+    """What ended it, if the code does not say, such as "time limit" or "stopped"."""
+    label: str | None
+    slot: str | None
 
     def __repr__(self) -> str:
         return f'<Run {self.state} on "{repr(self.host)[1:-1]}", token {self.fencing_token}>'
@@ -91,3 +95,37 @@ class History(_Report):
 
     def __repr__(self) -> str:
         return f"<History of {len(self.runs)} runs>"
+
+
+class JobStatus(_Report):
+    """How a job is doing. All times are Unix times."""
+
+    name: str
+    state: Literal["ok", "running", "failed", "overdue", "paused"]
+    schedule: str | None
+    """Such as "0 3 * * * (UTC)" or "every 1day (UTC)"."""
+    history: History
+    failures: int
+    """The runs that have ended since the last success."""
+    next_tick: float | None
+    overdue_at: float | None
+    """When it is overdue unless another run starts."""
+    paused_until: float | None
+    pause_reason: str | None
+
+    def __repr__(self) -> str:
+        return f"<JobStatus {self.name!r}: {self.state}>"
+
+
+class JobList(_Report):
+    """The jobs of a store."""
+
+    jobs: list[JobStatus]
+    """Trouble first."""
+    damaged: dict[str, str]
+    """The jobs whose state is unknown, each with what cannot be read."""
+    incomplete: str | None
+    """Why jobs or runs may be missing, if the store gives reason to think so."""
+
+    def __repr__(self) -> str:
+        return f"<JobList of {len(self.jobs)} jobs>"

@@ -34,6 +34,7 @@ pub(crate) fn raised(py: Python<'_>, error: &Error) -> PyErr {
         ErrorKind::Lost => "LockLost",
         ErrorKind::Busy | ErrorKind::QueueFull => "Busy",
         ErrorKind::Deadlock => "Deadlock",
+        ErrorKind::Paused => "Paused",
         _ => "LeaseholdError",
     };
     match error.advice() {
@@ -107,9 +108,16 @@ pub(crate) fn period(value: &Bound<'_, PyAny>) -> PyResult<Duration> {
     let text = text.to_str()?;
     // humantime can panic if the sum of the terms overflows.
     let is_short = text.len() <= 64 && text.split(char::is_alphabetic).all(|number| number.len() <= 10);
-    is_short.then(|| humantime::parse_duration(text).ok()).flatten().ok_or_else(|| {
-        invalid(value.py(), format!("per must be a period such as '15min', '1day' or '1month', not {text:?}"))
-    })
+    is_short
+        .then(|| humantime::parse_duration(text).ok())
+        .flatten()
+        .or(leasehold::once::named_period(text))
+        .ok_or_else(|| {
+            invalid(
+                value.py(),
+                format!("per must be a period such as '15min', '1day' or '1month', not {text:?}"),
+            )
+        })
 }
 
 /// The name of a time zone: text, `datetime.UTC`, or a zone of `zoneinfo` or pytz.

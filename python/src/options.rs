@@ -138,9 +138,10 @@ pub(crate) struct Schedule(pub(crate) once::Schedule);
 #[pymethods]
 impl Schedule {
     #[new]
-    #[pyo3(signature = (per, time_zone, period_start, retry_failed, tick_window, allow_eviction))]
+    #[pyo3(signature = (per, is_cron, time_zone, period_start, retry_failed, tick_window, allow_eviction))]
     fn new(
         per: &Bound<'_, PyAny>,
+        is_cron: bool,
         time_zone: Optional<'_, '_>,
         period_start: Optional<'_, '_>,
         retry_failed: bool,
@@ -148,9 +149,14 @@ impl Schedule {
         allow_eviction: bool,
     ) -> PyResult<Self> {
         let checked = |result: leasehold::Result<_>| result.map_err(|error| raised(per.py(), &error));
-        let mut schedule: once::Schedule = checked(once::Schedule::every(convert::period(per)?))?;
-        if let Some(zone) = time_zone {
-            schedule = checked(schedule.time_zone(&convert::zone(zone)?))?;
+        let zone = time_zone.map(convert::zone).transpose()?;
+        let mut schedule: once::Schedule = checked(if is_cron {
+            once::Schedule::cron_in(convert::text(per, "cron")?, zone.as_deref().unwrap_or("local"))
+        } else {
+            once::Schedule::every(convert::period(per)?)
+        })?;
+        if let Some(zone) = zone {
+            schedule = checked(schedule.time_zone(&zone))?;
         }
         if let Some(start) = period_start {
             schedule = checked(schedule.period_start(convert::text(start, "period_start")?))?;
@@ -164,6 +170,11 @@ impl Schedule {
     /// The same, but a busy lock counts only if its holder runs this slot.
     fn waiting_for_other_slots(&self) -> Self {
         Self(self.0.clone().wait_for_other_slots(true))
+    }
+
+    /// The same with another limit for the state `overdue`.
+    fn overdue_after(&self, limit: &Bound<'_, PyAny>) -> PyResult<Self> {
+        Ok(Self(self.0.clone().overdue_after(convert::duration(limit, "overdue_after")?)))
     }
 
     /// The same for one key.

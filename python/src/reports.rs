@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use leasehold::{FencingToken, Mode, admin, once};
 use pyo3::prelude::*;
+use pyo3::types::IntoPyDict as _;
 
 use crate::convert::module;
 
@@ -36,6 +37,30 @@ pub(crate) fn history(py: Python<'_>, history: &once::History) -> PyResult<Py<Py
     Ok(fields.unbind())
 }
 
+pub(crate) fn jobs(py: Python<'_>, list: &once::JobList) -> PyResult<Py<PyAny>> {
+    let fields = empty(py, "JobList")?;
+    let damaged =
+        list.damaged.iter().map(|job| (String::from_utf8_lossy(job.name.as_bytes()), job.problem.as_str()));
+    fields.set_item("jobs", list.jobs.iter().map(|it| job(py, it)).collect::<PyResult<Vec<_>>>()?)?;
+    fields.set_item("damaged", damaged.into_py_dict(py)?)?;
+    fields.set_item("incomplete", list.incomplete.as_deref())?;
+    Ok(fields.unbind())
+}
+
+fn job(py: Python<'_>, job: &once::JobStatus) -> PyResult<Py<PyAny>> {
+    let fields = empty(py, "JobStatus")?;
+    fields.set_item("name", String::from_utf8_lossy(job.name.as_bytes()))?;
+    fields.set_item("state", job.state.as_str())?;
+    fields.set_item("schedule", job.schedule.as_deref())?;
+    fields.set_item("history", history(py, &job.history)?)?;
+    fields.set_item("failures", job.failures)?;
+    fields.set_item("next_tick", job.next_tick.map(unix))?;
+    fields.set_item("overdue_at", job.overdue_at.map(unix))?;
+    fields.set_item("paused_until", job.pause.as_ref().map(|pause| unix(pause.until)))?;
+    fields.set_item("pause_reason", job.pause.as_ref().map(|pause| pause.reason.as_str()))?;
+    Ok(fields.unbind())
+}
+
 fn run(py: Python<'_>, run: &once::Entry) -> PyResult<Py<PyAny>> {
     let fields = empty(py, "Run")?;
     fields.set_item("state", run.state.as_str())?;
@@ -45,6 +70,9 @@ fn run(py: Python<'_>, run: &once::Entry) -> PyResult<Py<PyAny>> {
     fields.set_item("host", run.host.as_str())?;
     fields.set_item("pid", run.pid)?;
     fields.set_item("fencing_token", run.token.get())?;
+    fields.set_item("cause", run.cause.as_deref())?;
+    fields.set_item("label", run.label.as_deref())?;
+    fields.set_item("slot", run.slot.as_deref())?;
     Ok(fields.unbind())
 }
 

@@ -141,12 +141,27 @@ impl Store {
     }
 
     /// Returns a `Hold` whose run is in the history.
-    fn begin_recorded(&self, name: &Bound<'_, PyAny>, options: &Options) -> PyResult<Call> {
-        let mutex = self.mutex(name, options)?;
+    fn begin_recorded(
+        &self,
+        name: &Bound<'_, PyAny>,
+        options: &Options,
+        overdue_after: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Call> {
+        let (mutex, called) = (self.mutex(name, options)?, self.locks(name.py())?.clock().now());
+        let limit = overdue_after.map(|limit| convert::duration(limit, "overdue_after")).transpose()?;
         Ok(Call::new(async move {
             let guard = mutex.lock().await?;
-            let log = RunLog::start(&guard).await?;
+            let log = RunLog::start_since(&guard, called, limit).await?;
             Ok(Hold::reply(guard, Some(Job::Recorded(log))))
+        }))
+    }
+
+    /// Returns a `JobList`.
+    fn jobs(&self, py: Python<'_>, scan: bool) -> PyResult<Call> {
+        let locks = self.locks(py)?;
+        Ok(Call::new(async move {
+            let list = locks.find_jobs(b"", scan).await?;
+            Ok::<Reply, _>(Box::new(move |py| reports::jobs(py, &list)))
         }))
     }
 
@@ -211,6 +226,14 @@ impl Store {
 }
 
 fn already_ran(past: PastRun, schedule: &leasehold::once::Schedule) -> Reply {
+    if let Some(pause) = past.pause() {
+        return Box::new(move |py| {
+            let error =
+                exception(py, "AlreadyRan", format!("{} did not run: it was {pause}", past.run.name()));
+            error.value(py).setattr("paused", true)?;
+            Err(error)
+        });
+    }
     let when = match (&past.period, past.run.started().filter(|_| past.is_in_future())) {
         (_, Some(started)) => {
             let dated = format!(

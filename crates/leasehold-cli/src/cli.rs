@@ -14,6 +14,7 @@ use crate::commands::config::ConfigArgs;
 use crate::commands::doctor::DoctorArgs;
 use crate::commands::handles::{ReleaseArgs, RenewArgs};
 use crate::commands::hold::HoldArgs;
+use crate::commands::jobs::JobsArgs;
 use crate::commands::ls::LsArgs;
 use crate::commands::once::OnceCommand;
 use crate::commands::run::args::RunArgs;
@@ -123,6 +124,8 @@ pub(crate) enum Command {
     /// Prints the SQL that creates or upgrades the schema of a PostgreSQL store
     #[command(after_help = schema::HELP)]
     Schema,
+    /// Lists, checks, pauses and stops scheduled jobs
+    Jobs(JobsArgs),
     /// Shows and checks the history of a job, and lists or clears the records of `run --once-per`
     #[command(
         subcommand,

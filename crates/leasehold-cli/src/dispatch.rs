@@ -85,6 +85,7 @@ fn dispatch(
         Command::Wait(args) => buffered(commands::wait::run(store, &args)),
         Command::Check(args) => buffered(commands::check::run(store, &args)),
         Command::Doctor(args) => buffered(commands::doctor::run(store, &args)),
+        Command::Jobs(args) => buffered(commands::jobs::run(store, &args)),
         Command::Once(args) => buffered(commands::once::run(store, &args)),
         Command::Watch(args) => streaming(commands::watch::run(store, &args)),
         Command::Top(args) => streaming(commands::top::run(store, &args)),

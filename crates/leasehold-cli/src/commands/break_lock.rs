@@ -113,6 +113,13 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     });
     let text = format!("{name} was taken from {}", text::holder_with_token(&broken.holder));
     let written = print_result(args, &name, Some(&broken.holder), &text, more);
+    if view.waiters > 0 {
+        log(&format!(
+            "{name} goes to the first of {} waiting, which may start the same work again; `leasehold jobs stop` \
+             ends a job's tick on all hosts",
+            view.waiters
+        ));
+    }
     if delay < safe_delay(remaining) {
         log(&short_delay_warning(delay, remaining));
     }

@@ -9,6 +9,7 @@ pub(crate) mod doctor;
 pub(crate) mod generate;
 pub(crate) mod handles;
 pub(crate) mod hold;
+pub(crate) mod jobs;
 pub(crate) mod ls;
 pub(crate) mod once;
 pub(crate) mod run;

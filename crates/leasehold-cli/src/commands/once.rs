@@ -94,13 +94,13 @@ pub(crate) async fn run(store: &str, command: &OnceCommand) -> Result<(String, u
     Ok((text, 0))
 }
 
-async fn open(store: &str, name: &OsString) -> Result<(Name, Locks)> {
+pub(super) async fn open(store: &str, name: &OsString) -> Result<(Name, Locks)> {
     let name = Name::new(name.as_encoded_bytes())?;
     stray::warn(std::slice::from_ref(&name));
     Ok((name, crate::inspect::connect(store).await?))
 }
 
-async fn show_history(locks: &Locks, name: &Name, json: bool) -> Result<String> {
+pub(super) async fn show_history(locks: &Locks, name: &Name, json: bool) -> Result<String> {
     let found = locks.history(name.as_bytes()).await?;
     Ok(if json {
         json::lines(
@@ -154,7 +154,7 @@ fn to_json(run: &Run) -> Value {
 }
 
 fn row(run: &Run) -> Vec<String> {
-    let slot = || format!("slot {}", escaped(run.slot().unwrap_or_default()));
+    let slot = || run.slot().map_or_else(|| "tick".into(), |key| format!("slot {}", escaped(key)));
     vec![
         run.name().to_string(),
         run.period().map_or_else(slot, text::duration),

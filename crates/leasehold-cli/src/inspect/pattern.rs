@@ -35,6 +35,15 @@ impl Pattern {
         }
     }
 
+    /// What all matching names start with.
+    pub(crate) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
+    pub(crate) fn has_wildcards(&self) -> bool {
+        self.glob.is_some()
+    }
+
     /// Invalid UTF-8 in a name matches only wildcards.
     pub(crate) fn is_match(&self, name: &Name) -> bool {
         name.as_bytes().starts_with(&self.text)

@@ -68,6 +68,7 @@ pub(crate) async fn acquire_locks(
 ) -> Result<(Signals, Locks, GuardSet), ExitStatus> {
     let mut signals = Signals::listen(front)
         .map_err(|error| reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE))?;
+    signals.set_standby(lock.is_candidate);
     if lock.ignores_signals {
         signals.ignore();
     }

@@ -80,6 +80,7 @@ impl Drop for Reporter {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Skip {
     Busy,
+    Paused,
     /// An earlier run ended at this time.
     Done(Option<SystemTime>),
 }
@@ -188,6 +189,12 @@ impl Reporter {
     pub(crate) fn already_ran(&self, run: &Run, message: String, needs_attention: bool) {
         self.skip.set(Some(Skip::Done(run.ended())));
         self.write("done", json!(run), Some(message), needs_attention || !self.quiet.progress);
+    }
+
+    /// Reports that the job is skipped for a pause.
+    pub(crate) fn paused(&self, message: String) {
+        self.skip.set(Some(Skip::Paused));
+        self.write("paused", json!({ "message": message }), Some(message), !self.quiet.progress);
     }
 
     /// A note that `--quiet` suppresses.

@@ -140,6 +140,7 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 /// The validated form of [`LockArgs`].
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct LockRequest {
     /// Without duplicates, in the order given.
     pub(crate) names: Vec<Name>,
@@ -159,6 +160,8 @@ pub(crate) struct LockRequest {
     pub(crate) is_numbered: bool,
     /// Whether signals are meant for the caller, as with `hold --stdin`.
     pub(crate) ignores_signals: bool,
+    /// Whether it waits as the standby of a service, as with `--campaign`.
+    pub(crate) is_candidate: bool,
     /// The runs that wait for this process.
     pub(crate) enclosing: Enclosing,
     /// What the record says about this process, as far as it has room.
@@ -216,6 +219,7 @@ impl LockRequest {
             note_retention: Duration::ZERO,
             is_numbered: false,
             ignores_signals: false,
+            is_candidate: false,
             enclosing,
             owner,
         })

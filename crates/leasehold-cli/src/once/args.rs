@@ -1,22 +1,32 @@
-//! `--once-per` and its related flags.
+//! `--cron`, `--once-per` and their related flags.
 
 use std::time::Duration;
 
-use clap::Args;
-use leasehold::once::{DAY, Schedule};
+use clap::{ArgGroup, Args};
+use leasehold::once::{DAY, Schedule, named_period};
 
 use crate::lock::request::{LockRequest, MAX_TTL};
 use crate::parse;
 
 #[derive(Args, Debug)]
+#[command(
+    group = ArgGroup::new("schedule").args(["cron", "once_per"]),
+    group = ArgGroup::new("job").args(["cron", "once_per", "record"]).multiple(true)
+)]
 pub(crate) struct OnceArgs {
+    /// Run the command once per tick of this cron line, on whichever host starts it first. Later runs return its
+    /// exit code. Give the line that starts it: Leasehold starts nothing by itself
+    #[arg(long, value_name = "EXPRESSION", value_parser = cron, conflicts_with_all = ["slot", "period_start"])]
+    cron: Option<String>,
+
     /// Run the command once per period, on whichever host starts it first. Later runs return its exit code.
     /// Days start at midnight UTC, and months and years follow the calendar
     #[arg(long, value_name = "DURATION", value_parser = period)]
     pub(crate) once_per: Option<Period>,
 
-    /// With --once-per: use the days, weeks and months of this zone, such as Europe/Berlin, UTC or local
-    #[arg(long, value_name = "ZONE", value_parser = zone, requires = "once_per", conflicts_with = "slot")]
+    /// The zone of the schedule, such as Europe/Berlin, UTC or local [default: local for --cron, UTC for
+    /// --once-per]
+    #[arg(long, value_name = "ZONE", value_parser = zone, requires = "schedule", conflicts_with = "slot")]
     pub(crate) time_zone: Option<String>,
 
     /// With --once-per: when a period starts, such as 12:00, 'sun 06:00' for weeks or '15 06:00' for months.
@@ -29,20 +39,26 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "KEY", value_parser = slot, requires = "once_per")]
     pub(crate) slot: Option<String>,
 
-    /// With --once-per: run again if the earlier run failed
-    #[arg(long, requires = "once_per")]
+    /// With --cron or --once-per: run again if the earlier run failed
+    #[arg(long, requires = "schedule")]
     pub(crate) retry_failed: bool,
 
-    /// With --once-per: calls this close together are one tick, even across the start of a period; 0 turns that
-    /// off [default: 5s, and at most a quarter of the period]
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "once_per", conflicts_with = "slot")]
+    /// With --cron: a call this close before a tick waits for it. With --once-per: calls this close together are
+    /// one tick, even across the start of a period. 0 turns that off
+    /// [default: 5s, and at most a quarter of the period]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "schedule", conflicts_with = "slot")]
     tick_window: Option<Duration>,
 
-    /// With --once-per: do not warn of a Redis that may evict the record, so that the job runs again
-    #[arg(long, requires = "once_per")]
+    /// With --cron or --once-per: do not warn of a Redis that may evict the record, so that the job runs again
+    #[arg(long, requires = "schedule")]
     allow_eviction: bool,
 
-    /// Add the run to `leasehold once history`, as --once-per does
+    /// When `leasehold jobs` calls the job overdue: with --cron, this long after a tick without a start; otherwise
+    /// this long after its last start
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "job")]
+    pub(crate) overdue_after: Option<Duration>,
+
+    /// Add the run to `leasehold jobs`, as --cron and --once-per do
     #[arg(long)]
     pub(crate) record: bool,
 }
@@ -62,17 +78,20 @@ impl OnceArgs {
         if self.record && (!lock.mode.is_exclusive() || lock.names.len() > 1) {
             return Err("--record takes exactly one lock, without --shared or --permits".into());
         }
-        let Some(per) = self.once_per.map(|per| per.length) else { return Ok(None) };
+        let flag = match (&self.cron, self.once_per) {
+            (Some(_), _) => "--cron",
+            (None, Some(_)) => "--once-per",
+            (None, None) => return Ok(None),
+        };
         if !lock.mode.is_exclusive() {
-            return Err(
-                "--once-per needs an exclusive lock: with --shared or --permits, several runs could start \
-                    at once"
-                    .into(),
-            );
+            return Err(format!(
+                "{flag} needs an exclusive lock: with --shared or --permits, several runs could start at once"
+            ));
         }
         if lock.names.len() > 1 {
-            return Err("--once-per takes exactly one lock".into());
+            return Err(format!("{flag} takes exactly one lock"));
         }
+        let per = self.once_per.map(|per| per.length).unwrap_or_default();
         if per > MAX_TTL {
             return Err("--once-per is more than 366 days".into());
         }
@@ -85,7 +104,14 @@ impl OnceArgs {
     }
 
     fn schedule(&self, per: Duration) -> Result<Schedule, String> {
-        let mut schedule = Schedule::every(per).map_err(|error| format!("--once-per: {error}"))?;
+        let mut schedule = match &self.cron {
+            Some(line) => Schedule::cron_in(line, self.time_zone.as_deref().unwrap_or("local"))
+                .map_err(|error| format!("--time-zone: {error}"))?,
+            None => Schedule::every(per).map_err(|error| format!("--once-per: {error}"))?,
+        };
+        if let Some(limit) = self.overdue_after {
+            schedule = schedule.overdue_after(limit);
+        }
         if let Some(zone) = &self.time_zone {
             schedule = schedule.time_zone(zone).map_err(|error| format!("--time-zone: {error}"))?;
         }
@@ -108,12 +134,23 @@ fn accepted(text: &str, set: fn(Schedule, &str) -> leasehold::Result<Schedule>) 
     Ok(text.into())
 }
 
+fn cron(text: &str) -> Result<String, String> {
+    accepted(text, |_, line| Schedule::cron_in(line, "UTC"))
+}
+
 fn zone(text: &str) -> Result<String, String> {
     accepted(text, Schedule::time_zone)
 }
 
 fn period(text: &str) -> Result<Period, String> {
-    let span = parse::span(text)?;
+    let span = match named_period(text) {
+        Some(span) => span,
+        None if text.contains(['*', '@']) => return Err("this looks like a cron line: use --cron".into()),
+        None if text.starts_with(char::is_alphabetic) => {
+            return Err("expected a length such as 15min, or hourly, daily, weekly, monthly or yearly".into());
+        }
+        None => parse::span(text)?,
+    };
     if span < Duration::from_secs(1) {
         Err("the minimum is 1s".into())
     } else {

@@ -10,23 +10,37 @@ use crate::output::text::{self, escaped};
 
 pub(crate) fn table(history: &History) -> String {
     let row = |run: &Entry| {
-        vec![
+        let mut row = vec![
             humantime::format_rfc3339_seconds(run.started).to_string(),
             run.duration.map_or_else(|| "-".into(), text::rough),
             escaped(&run.host),
             run.token.to_string(),
-            format!("{}{}", run.state, exit(run)),
-        ]
+            outcome(run),
+        ];
+        let slot = run.slot.as_ref().map(|key| format!("slot {key}"));
+        let about: Vec<_> = slot.iter().chain(&run.label).map(|text| escaped(text)).collect();
+        row.push(about.join(": "));
+        row
     };
     let rows: Vec<_> = history.runs().iter().map(row).collect();
-    style::table(&["STARTED", "TOOK", "HOST", "TOKEN", "STATE"], &rows)
+    let mut headings = vec!["STARTED", "TOOK", "HOST", "TOKEN", "STATE"];
+    headings.extend(
+        history.runs().iter().any(|run| run.slot.is_some() || run.label.is_some()).then_some("ABOUT"),
+    );
+    style::table(&headings, &rows)
+}
+
+/// Such as `failed (exit 3)` or `failed (time limit)`.
+pub(crate) fn outcome(run: &Entry) -> String {
+    format!("{}{}", run.state, exit(run))
 }
 
 fn exit(run: &Entry) -> String {
-    run.code.filter(|code| *code != 0).map(|code| format!(" (exit {code})")).unwrap_or_default()
+    let code = || run.code.filter(|code| *code != 0).map(|code| format!("exit {code}"));
+    run.cause.as_deref().map(escaped).or_else(code).map(|why| format!(" ({why})")).unwrap_or_default()
 }
 
-fn ago(history: &History, time: SystemTime) -> String {
+pub(crate) fn ago(history: &History, time: SystemTime) -> String {
     match history.read_at().duration_since(time) {
         Err(ahead) if ahead.duration().as_secs() > 0 => {
             format!("{} in the future", text::brief(ahead.duration()))
@@ -42,13 +56,14 @@ pub(crate) fn describe(history: &History, run: &Entry) -> String {
         State::Running => format!("started {when} on {host} and is still running"),
         State::Vanished => format!("started {when} on {host} and vanished"),
         State::Interrupted => format!("was interrupted{} {when} on {host}", exit(run)),
+        State::Lost if run.cause.is_some() => format!("lost its lock{} {when} on {host}", exit(run)),
         State::Lost => format!("lost its lock {when} on {host}"),
         state => format!("{state}{} {when} on {host}", exit(run)),
     }
 }
 
 pub(crate) fn missing(name: &Name, store: &str) -> String {
-    format!("{name} has no history in {store}; `run --once-per` and `run --record` keep one")
+    format!("{name} has no history in {store}; `run` with --cron, --once-per or --record keeps one")
 }
 
 /// The line that `once check` prints.

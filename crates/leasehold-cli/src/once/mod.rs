@@ -1,11 +1,11 @@
-//! `--once-per` of `run` and `hold`: its flags, its records, and what it says about a schedule and an earlier run.
+//! The jobs of `run` and `hold`: their flags, their records, and what they say about a schedule and an earlier run.
 
 pub(crate) mod args;
 pub(crate) mod history;
 pub(crate) mod recording;
 
 use std::ops::Range;
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use leasehold::clock;
 use leasehold::once::{PastRun, Schedule};
@@ -17,6 +17,10 @@ pub(crate) fn plan(schedule: &Schedule) -> String {
     let per = text::duration(schedule.length());
     let what = match (schedule.slot_key(), schedule.period_at(UNIX_EPOCH + clock::wall())) {
         (Some(key), _) => format!("one run for slot \"{key}\", remembered for {per}"),
+        _ if schedule.cron_line().is_some() => {
+            let tick = schedule.tick_of(UNIX_EPOCH + clock::wall()).unwrap_or(UNIX_EPOCH);
+            format!("one run per tick of {schedule}, now that of {}", schedule.local_time(tick))
+        }
         (None, Some(Range { start, end })) => format!(
             "one run per {per}, now from {} to {} ({})",
             schedule.local_time(start),
@@ -26,6 +30,13 @@ pub(crate) fn plan(schedule: &Schedule) -> String {
         (None, None) => format!("one run per {per}"),
     };
     format!("{what}; a failed run {}", if schedule.retries_failed() { "is retried" } else { "counts too" })
+}
+
+/// The next ticks of a cron line, for `--explain`.
+pub(crate) fn next_ticks(schedule: &Schedule) -> Vec<SystemTime> {
+    const SHOWN: usize = 5;
+    let now = schedule.cron_line().map(|_| UNIX_EPOCH + clock::wall());
+    std::iter::successors(now, |time| Some(schedule.period_at(*time)?.end)).skip(1).take(SHOWN).collect()
 }
 
 /// Whether even `--quiet` reports the earlier run.
@@ -45,6 +56,11 @@ pub(crate) fn message(past: &PastRun, schedule: &Schedule) -> String {
         );
     }
     let when = past.when(schedule);
+    if past.run.was_stopped() {
+        return format!(
+            "{name} already ran {when} on {host} and was stopped; `leasehold once clear` lets it run again"
+        );
+    }
     let advice = if code == 0 { "" } else { "; --retry-failed runs it again" };
     format!("{name} already ran {when} on {host}{failed}{advice}")
 }

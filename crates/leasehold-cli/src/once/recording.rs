@@ -24,13 +24,20 @@ const SLOW_RECORDING: Duration = Duration::from_secs(1);
 pub(crate) struct Recording {
     schedule: Option<Schedule>,
     is_recorded: bool,
+    overdue_after: Option<Duration>,
     pending: Option<PendingRun>,
     log: Option<RunLog>,
 }
 
 impl Recording {
     pub(crate) fn new(args: &OnceArgs, schedule: Option<Schedule>) -> Self {
-        Self { is_recorded: args.record || schedule.is_some(), schedule, pending: None, log: None }
+        Self {
+            is_recorded: args.record || schedule.is_some(),
+            overdue_after: args.overdue_after,
+            schedule,
+            pending: None,
+            log: None,
+        }
     }
 
     /// Whether the run leaves anything in the store.
@@ -43,7 +50,7 @@ impl Recording {
         self.schedule.is_some()
     }
 
-    /// If an earlier run makes this one unnecessary, reports that and returns its exit code.
+    /// If the job must not run, for example after an earlier run, reports why and returns the exit code.
     pub(crate) async fn begin(
         &mut self,
         locks: &Locks,
@@ -52,8 +59,23 @@ impl Recording {
         reporter: &Reporter,
     ) -> leasehold::Result<Option<u8>> {
         if let Some(schedule) = &self.schedule {
-            match Turn::check_since(schedule, guard, called).await? {
+            let mut warning = None;
+            let turn = Box::pin(Turn::check_and_compare(schedule, guard, called, &mut warning)).await;
+            if let Some(warning) = warning {
+                reporter.note(&format!("warning: {warning}"));
+            }
+            let turn = match turn {
+                Err(error) if matches!(error.kind(), ErrorKind::Paused | ErrorKind::Invalid) => {
+                    return Ok(Some(reporter.failed(&error.to_string(), exit::for_error(&error)).code()));
+                }
+                turn => turn?,
+            };
+            match turn {
                 Turn::Done(past) => {
+                    if let Some(pause) = past.pause() {
+                        reporter.paused(format!("{} did not run: it was {pause}", guard.name()));
+                        return Ok(Some(0));
+                    }
                     reporter.already_ran(&past.run, message(&past, schedule), needs_attention(&past));
                     return Ok(Some(past.run.code()));
                 }
@@ -63,7 +85,13 @@ impl Recording {
                 reporter.note(&format!("warning: {warning}, or accept that with --allow-eviction"));
             }
         } else if self.is_recorded {
-            self.log = Some(RunLog::start(guard).await?);
+            match RunLog::start_since(guard, called, self.overdue_after).await {
+                Err(error) if error.kind() == ErrorKind::Paused => {
+                    reporter.paused(error.to_string());
+                    return Ok(Some(0));
+                }
+                log => self.log = Some(log?),
+            }
         }
         reporter.last_success.set(self.log.as_ref().and_then(RunLog::last_success));
         Ok(None)
@@ -115,6 +143,13 @@ impl Recording {
             }
         }
         Some(status)
+    }
+
+    /// Says in the history what has ended the run.
+    pub(crate) fn set_cause(&self, cause: &str) {
+        if let Some(log) = &self.log {
+            log.set_cause(cause);
+        }
     }
 
     /// Writes the end into the history. A failure is only reported, and a termination signal shortens the attempts.

@@ -12,8 +12,8 @@ pub(crate) struct MetricsArgs {
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = listen)]
     pub(crate) metrics_listen: Option<SocketAddr>,
 
-    /// Replace this file with the current metrics on start and on exit, for the node exporter's textfile
-    /// collector, which reads *.prom
+    /// Write the lock's metrics to this file on start and on exit, for the node exporter's textfile
+    /// collector, which reads *.prom. Those of other locks stay in it
     #[arg(long, value_name = "FILE", value_parser = file)]
     pub(crate) metrics_file: Option<PathBuf>,
 }

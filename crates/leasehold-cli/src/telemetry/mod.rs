@@ -3,6 +3,7 @@
 pub(crate) mod args;
 pub(crate) mod prometheus;
 mod server;
+mod shared_file;
 mod traces;
 
 use leasehold::Name;

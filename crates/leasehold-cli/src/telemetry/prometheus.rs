@@ -10,6 +10,7 @@ use leasehold::{Name, clock, observe};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 use super::args::MetricsArgs;
+use super::shared_file;
 use crate::child;
 use crate::lock::reporter::{Reporter, Skip};
 use crate::output::text::escaped;
@@ -83,7 +84,7 @@ impl Metrics {
         let ended = match reporter.skip.get() {
             None => Some(seconds()),
             Some(Skip::Done(ended)) => ended.map(unix),
-            Some(Skip::Busy) => None,
+            Some(Skip::Busy | Skip::Paused) => None,
         };
         if let Some(ended) = ended {
             self.set_gauge(ENDED, ended);
@@ -96,10 +97,7 @@ impl Metrics {
     }
 
     /// The last success in the file that is about to be replaced, if that is about the same locks.
-    fn earlier_success(&self, current: &str) -> Option<f64> {
-        let path =
-            self.file.as_ref().filter(|path| fs::symlink_metadata(path).is_ok_and(|it| it.is_file()))?;
-        let earlier = fs::read_to_string(path).ok()?;
+    fn earlier_success(earlier: &str, current: &str) -> Option<f64> {
         let (labels, _) = current.lines().find_map(|line| line.strip_prefix(STARTED))?.rsplit_once(' ')?;
         let series = format!("{}{labels} ", observe::LAST_SUCCESS);
         earlier.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok())
@@ -107,11 +105,14 @@ impl Metrics {
 
     fn write(&self, reporter: &Reporter, success: Option<f64>) {
         let Some(handle) = &self.handle else { return };
-        if let Some(success) = success.or_else(|| self.earlier_success(&handle.render())) {
+        let _lock = self.file.as_deref().and_then(shared_file::lock_directory);
+        let file = self.file.as_ref().filter(|path| fs::symlink_metadata(path).is_ok_and(|it| it.is_file()));
+        let earlier = file.and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+        if let Some(success) = success.or_else(|| Self::earlier_success(&earlier, &handle.render())) {
             self.set_gauge(observe::LAST_SUCCESS, success);
         }
         if let Some(path) = &self.file
-            && let Err(error) = replace(path, &handle.render())
+            && let Err(error) = replace(path, &shared_file::merged(&handle.render(), &earlier, STARTED))
         {
             let path = escaped(&path.to_string_lossy());
             reporter.note(&format!("metrics could not be written to {path}: {error}"));

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::str::FromStr as _;
 use std::task::{Context, Poll};
 
-use nix::sys::signal::{SIGCONT, SIGTSTP, SigSet};
+use nix::sys::signal::{SIGCONT, SIGHUP, SIGTSTP, SigSet};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::socket::Channel;
@@ -64,6 +64,9 @@ pub(crate) struct Signals {
     streams: Vec<(i32, Signal)>,
     front: Option<Channel>,
     is_suspended: bool,
+    is_standby: bool,
+    /// As at the start, because a hang-up takes the terminal away.
+    has_terminal: Option<bool>,
 }
 
 impl Signals {
@@ -84,6 +87,14 @@ impl Signals {
         self.streams.clear();
     }
 
+    /// Without a terminal, HUP and TSTP ask a worker to reload or to take no more work. A standby has no worker, so
+    /// it ignores them, and forgets a TSTP that was meant for its last one.
+    pub(crate) fn set_standby(&mut self, is_standby: bool) {
+        self.is_standby =
+            is_standby && !*self.has_terminal.get_or_insert_with(|| std::fs::File::open("/dev/tty").is_ok());
+        self.is_suspended &= !self.is_standby;
+    }
+
     /// Listens for what a full-screen program must handle: termination and resumption.
     pub(crate) fn for_screen() -> io::Result<Self> {
         use nix::sys::signal::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -97,7 +108,7 @@ impl Signals {
         {
             streams.push((number, signal(SignalKind::from_raw(number))?));
         }
-        Ok(Self { streams, front: None, is_suspended: false })
+        Ok(Self { streams, front: None, is_suspended: false, is_standby: false, has_terminal: None })
     }
 
     /// Whether the last job control signal received was SIGTSTP.
@@ -120,8 +131,10 @@ impl Signals {
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<SignalEvent> {
         for (number, stream) in &mut self.streams {
-            if let Poll::Ready(Some(())) = stream.poll_recv(context) {
-                return Poll::Ready(SignalEvent::Signal(*number, false));
+            while let Poll::Ready(Some(())) = stream.poll_recv(context) {
+                if !self.is_standby || ![SIGHUP as i32, SIGTSTP as i32].contains(number) {
+                    return Poll::Ready(SignalEvent::Signal(*number, false));
+                }
             }
         }
         let Some(front) = &self.front else { return Poll::Pending };

@@ -57,6 +57,10 @@ impl Signals {
         self.is_ignoring = true;
     }
 
+    /// Windows has no signals that reload or quieten a worker.
+    #[expect(clippy::unused_self, reason = "the same interface as on Unix")]
+    pub(crate) fn set_standby(&mut self, _: bool) {}
+
     #[expect(clippy::unused_self, reason = "the signature that Unix needs")]
     pub(crate) fn is_suspended(&self) -> bool {
         false

@@ -70,11 +70,11 @@ Prints the name and the fencing token of each lock, separated by a tab. Releases
 or when the parent exits. Unlike `leasehold run`, it stops nothing if the lock is lost.
 
 With --stdin, start the work after the line with the token, and close the input once the work has ended. Any \
-further output, or its end, means that the lock is lost. --once-per and --record need --stdin: write the work's \
-exit code before closing, or the run counts as a crash. A job that already ran prints no token.
+further output, or its end, means that the lock is lost. --cron, --once-per and --record need --stdin: write the work's \
+exit code before closing, or the run counts as a crash. A job that already ran or is paused prints no token.
 
 Exit codes:
-  with --once-per or --record: the code that was written, or that of the earlier run; 125 after a crash
+  for a job: the code that was written, or that of the earlier run; 125 after a crash
   0     the lock was held and released; with --detach: it is held now
   64    invalid arguments
   123   the lock was lost

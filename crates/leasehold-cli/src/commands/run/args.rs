@@ -40,7 +40,7 @@ pub(crate) struct RunArgs {
 
     /// If enclosing runs already hold all the locks, exclusively or in the same mode, run the command under
     /// them. They must use this version of Leasehold, without --leave-running
-    #[arg(long, conflicts_with_all = ["once_per", "max_time", "record"])]
+    #[arg(long, conflicts_with_all = ["cron", "once_per", "max_time", "record"])]
     pub(crate) reentrant: bool,
 
     /// With --permits N: give the command a number from 0 to N-1 that no other holder has, in its
@@ -102,7 +102,7 @@ pub(crate) struct RunArgs {
 const RUN_HELP: &str = "\
 Exit codes:
   the command's own, or 128+N if signal N ended it
-  (with --once-per: that of the earlier run, if there was one)
+  (with --cron or --once-per: that of the earlier run, or 0 in a pause)
   0     it succeeded, and the lock was held throughout
   64    invalid arguments
   122   the command was stopped at its --max-time
@@ -135,7 +135,7 @@ Examples:
   leasehold run --campaign scheduler -- ./scheduler
   leasehold run --shared catalog -- ./export.sh
   leasehold run --explain --ttl 10s deploy -- make deploy
-  leasehold run -q --once-per 1day --time-zone local nightly-backup -- ./backup.sh
+  leasehold run -q --cron '0 3 * * *' --time-zone UTC nightly-backup -- ./backup.sh
   leasehold run -n --quiet-if-busy report -c 'make-report > report.tmp && mv report.tmp report'";
 
 /// How `run` responds to `leasehold ask`, in addition to printing the request.

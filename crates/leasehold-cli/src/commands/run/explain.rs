@@ -1,5 +1,7 @@
 //! `leasehold run --explain`: describes the plan without connecting or running anything.
 
+use std::time::UNIX_EPOCH;
+
 use leasehold::once::Schedule;
 use leasehold::{Connector, RENEWALS_PER_TTL, Result};
 use serde_json::json;
@@ -8,6 +10,7 @@ use super::args::OnAsk;
 use super::plan::RunPlan;
 use crate::child::{self, OnLost, StopPolicy};
 use crate::lock::request::WaitLimit;
+use crate::once::next_ticks;
 use crate::output::json::{self, millis};
 use crate::output::style::{HEADING, styled};
 use crate::output::text::{self, escaped};
@@ -50,7 +53,10 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     rows.extend(
         args.campaign.then(|| ("campaign", "instead of exit code 123, waits and starts again".into())),
     );
-    rows.extend(plan.once.as_ref().map(|once| ("once", crate::once::plan(once))));
+    if let Some(once) = &plan.once {
+        rows.push(("once", crate::once::plan(once)));
+        rows.extend(next_ticks(once).into_iter().map(|tick| ("next tick", once.local_time(tick))));
+    }
     rows.extend(args.on_ask.as_ref().map(|on_ask| {
         let then = match on_ask {
             OnAsk::Tell => "print the request".to_owned(),
@@ -90,6 +96,7 @@ fn on_loss(policy: &StopPolicy) -> String {
 
 fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
     let RunPlan { args, lock, policy, .. } = plan;
+    let ticks = plan.once.iter().flat_map(next_ticks).filter_map(|tick| tick.duration_since(UNIX_EPOCH).ok());
     let object = json!({
         "store": store,
         "names": lock.names.iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -105,7 +112,10 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
         "kill_after_ms": millis(policy.kill_after),
         "dead_before_the_end_ms": millis(policy.margin),
         "hold_at_least_ms": millis(args.hold_at_least.unwrap_or_default()),
-        "once_per_ms": plan.once.as_ref().map(|once| millis(once.length())),
+        "once_per_ms": args.once.once_per.map(|per| millis(per.length)),
+        "cron": plan.once.as_ref().and_then(Schedule::cron_line),
+        "next_ticks_unix_ms": ticks.map(millis).collect::<Vec<_>>(),
+        "overdue_after_ms": args.once.overdue_after.map(millis),
         "time_zone": plan.once.as_ref().map(Schedule::zone_name),
         "max_time_ms": args.max_time.map(millis),
         "leave_running": args.leave_running,

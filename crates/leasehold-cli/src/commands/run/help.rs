@@ -41,14 +41,14 @@ const GROUPS: &[Group] = &[
     (
         "Scheduled jobs",
         &[
-            ("once-per", "Run once per period, on whichever host comes first"),
+            ("cron", "Run once per tick, on whichever host comes first"),
+            ("once-per", "The same for each period of this length"),
             ("time-zone", "Use the days of this zone, such as Europe/Berlin"),
-            ("period-start", "When a period starts, such as 12:00"),
             ("slot", "Run once for this key instead"),
             ("retry-failed", "Run again if the earlier run failed"),
-            ("record", "Keep a history even without --once-per"),
+            ("record", "Keep a history even without a schedule"),
         ],
-        &["tick-window", "allow-eviction"],
+        &["period-start", "overdue-after", "tick-window", "allow-eviction"],
     ),
     (
         "Output",

@@ -5,6 +5,7 @@ mod explain;
 mod help;
 mod plan;
 mod runner;
+mod unstartable;
 
 use std::ffi::OsString;
 
@@ -28,7 +29,10 @@ pub(crate) fn run(
         plan.lock.warnings.iter().for_each(|warning| log(warning));
         return finish(print(&explain::run(store, &plan).map_err(Failure::usage)?), 0);
     }
-    child::find_program(&plan.command[0]).map_err(|(code, why)| Failure::Exit(code, why))?;
+    if let Err((code, why)) = child::find_program(&plan.command[0]) {
+        log(&why);
+        return Ok(block_on(unstartable::record(store, &plan, code))?);
+    }
     if plan.args.reentrant
         && context.is_none()
         && let Some(variables) = block_on(reenter(store, &plan.lock))??

@@ -42,6 +42,7 @@ impl RunPlan {
         }
         info.slot.clone_from(&args.once.slot);
         let mut lock = LockRequest::check(&args.lock, info)?;
+        lock.is_candidate = args.campaign;
         if args.numbered {
             numbers::check(&lock)?;
             lock.is_numbered = true;

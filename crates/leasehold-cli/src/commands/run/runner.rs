@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::args::OnAsk;
 use super::plan::RunPlan;
+use super::unstartable;
 use crate::child::{
     self, Descriptor, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext,
     SignalEvent, Signals,
@@ -84,6 +85,7 @@ async fn acquire_and_run(
             let message = format!("campaigning for {} again", text::names(&plan.lock.names));
             reporter.event("campaigning", json!({}), Some(message));
         }
+        signals.set_standby(plan.lock.is_candidate);
         guard = match acquire_again(&locks, &plan.lock, reporter, &mut signals, waits_since).await {
             Ok(guard) => guard,
             Err(status) => return status,
@@ -120,7 +122,20 @@ impl JobEnd {
             _ if self.timed_out => State::Failed,
             ExitStatus::Code(0) => State::Succeeded,
             ExitStatus::Code(_) if !was_told_to_stop => State::Failed,
+            ExitStatus::Signal(number) if !was_told_to_stop && !child::is_termination(number.into()) => {
+                State::Failed
+            }
             ExitStatus::Code(_) | ExitStatus::Signal(_) => State::Interrupted,
+        }
+    }
+
+    /// What its exit code does not say.
+    fn cause(&self) -> Option<String> {
+        match self.status {
+            _ if self.lost => None,
+            _ if self.timed_out => Some("time limit".into()),
+            ExitStatus::Signal(number) => Some(format!("signal {}", child::signal_name(number.into()))),
+            ExitStatus::Code(_) => (!self.executed).then(|| unstartable::CAUSE.into()),
         }
     }
 }
@@ -206,6 +221,7 @@ impl<'a> Run<'a> {
         }
         let environment = self.environment(&guard);
         let liveness_file = self.locks.liveness_file();
+        self.signals.set_standby(false);
         let is_suspended = self.signals.is_suspended();
         let guardian = match GuardianHandle::start(
             &config,
@@ -397,6 +413,9 @@ impl<'a> Run<'a> {
                 self.break_lookup = Some(Box::pin(lookup));
             }
         }
+        if let Some(cause) = outcome.cause() {
+            self.recording.set_cause(&cause);
+        }
         self.end_history(outcome.state(self.was_told_to_stop, self.front_is_gone), own_code).await;
         let until = granted_at.plus(self.plan.args.hold_at_least.unwrap_or_default());
         let keeps_holding = !outcome.lost && clock::now() < until;
@@ -501,6 +520,7 @@ impl<'a> Run<'a> {
     /// Releases the locks and reports why the command did not start.
     async fn give_up(&mut self, guard: GuardSet, why: &str) -> ExitStatus {
         self.ending = Ending::NotStarted;
+        self.recording.set_cause(unstartable::CAUSE);
         self.end_history(State::Failed, exit::FAILURE).await;
         self.release_all(guard, false).await;
         self.reporter.failed(why, exit::FAILURE)

@@ -1,0 +1,136 @@
+//! `jobs ls` and `jobs check`.
+
+use std::ffi::OsString;
+
+use clap::Args;
+use leasehold::once::{DamagedJob, Entry, JobList, JobState, JobStatus};
+use leasehold::{Locks, Result};
+use serde_json::json;
+
+use crate::exit;
+use crate::inspect::connect;
+use crate::inspect::pattern::Pattern;
+use crate::once::history::{ago, describe, outcome};
+use crate::output::style::{BAD, GOOD, WARN, styled, table};
+use crate::output::text::{self, escaped};
+use crate::output::{json, log};
+
+const HEADINGS: [&str; 8] =
+    ["NAME", "STATE", "SCHEDULE", "LAST RUN", "HOST", "LAST SUCCESS", "FAILURES", "NEXT"];
+
+#[derive(Args, Debug, Default)]
+pub(super) struct ListArgs {
+    /// A name prefix, or a pattern with * or ?
+    #[arg(default_value = "")]
+    pattern: OsString,
+
+    /// On Redis, scan all keys instead of reading the index. This also finds jobs that only version 0.1.2 has run
+    #[arg(long)]
+    scan: bool,
+}
+
+/// The matching jobs. Warns if there may be more.
+pub(super) async fn find(locks: &Locks, pattern: &Pattern, scan: bool) -> Result<JobList> {
+    let mut list = locks.find_jobs(pattern.prefix(), scan).await?;
+    list.jobs.retain(|job| pattern.is_match(&job.name));
+    list.damaged.retain(|job| pattern.is_match(&job.name));
+    if let Some(why) = &list.incomplete {
+        log(&format!("warning: the list may be incomplete: {why}"));
+    }
+    Ok(list)
+}
+
+pub(super) async fn ls(store: &str, args: &ListArgs, json: bool) -> Result<(String, u8)> {
+    let locks = connect(store).await?;
+    let JobList { jobs, damaged, .. } = find(&locks, &Pattern::new(&args.pattern), args.scan).await?;
+    let text = if json {
+        as_json(&damaged, jobs)
+    } else if jobs.is_empty() && damaged.is_empty() {
+        none_found(&locks, args)
+    } else {
+        let pauses = jobs.iter().filter_map(|job| Some(format!("{} is {}\n", job.name, job.pause.as_ref()?)));
+        let notes: String = damaged.iter().map(damage).chain(pauses).collect();
+        let rows: Vec<_> =
+            damaged.iter().map(damaged_row).chain(jobs.into_iter().map(|job| row(&job))).collect();
+        table(&HEADINGS, &rows) + &notes
+    };
+    Ok((text, 0))
+}
+
+pub(super) async fn check(store: &str, args: &ListArgs, json: bool) -> Result<(String, u8)> {
+    let locks = connect(store).await?;
+    let JobList { mut jobs, damaged, .. } = find(&locks, &Pattern::new(&args.pattern), args.scan).await?;
+    let count = jobs.len() + damaged.len();
+    jobs.retain(|job| job.state.is_trouble());
+    let is_ok = count > 0 && jobs.is_empty() && damaged.is_empty();
+    let text = if json {
+        if count == 0 {
+            log(none_found(&locks, args).trim_end());
+        }
+        as_json(&damaged, jobs)
+    } else if count == 0 {
+        none_found(&locks, args)
+    } else if is_ok {
+        format!("no trouble in {count} job{}\n", if count == 1 { "" } else { "s" })
+    } else {
+        damaged.iter().map(damage).chain(jobs.iter().map(trouble)).collect()
+    };
+    Ok((text, if is_ok { 0 } else { exit::MISMATCH }))
+}
+
+fn none_found(locks: &Locks, args: &ListArgs) -> String {
+    let has_index = !args.scan && !locks.guarantees().lists_immediately;
+    let scan = if has_index { ", and --scan finds those of version 0.1.2" } else { "" };
+    format!(
+        "no jobs found in {}; `run` with --cron, --once-per or --record adds one{scan}\n",
+        text::store(locks)
+    )
+}
+
+fn as_json(damaged: &[DamagedJob], jobs: Vec<JobStatus>) -> String {
+    let damaged = damaged.iter().map(|job| {
+        json::merged(json::named(&job.name, "name"), json!({ "state": "damaged", "problem": job.problem }))
+    });
+    json::lines(
+        damaged.chain(jobs.into_iter().map(|job| json::merged(json!(job), json::named(&job.name, "name")))),
+    )
+}
+
+fn damage(job: &DamagedJob) -> String {
+    format!("{} is damaged: {}\n", job.name, escaped(&job.problem))
+}
+
+fn trouble(job: &JobStatus) -> String {
+    let JobStatus { name, history, failures, .. } = job;
+    let state = if job.state == JobState::Overdue { "is overdue" } else { "has failed" };
+    let last = history.runs().first().map_or_else(|| "is not known".into(), |run| describe(history, run));
+    let streak = if *failures > 1 { format!("; {failures} failures in a row") } else { String::new() };
+    format!("{name} {state}: its last run {last}{streak}\n")
+}
+
+fn damaged_row(job: &DamagedJob) -> Vec<String> {
+    let mut row = vec![job.name.to_string(), styled(BAD, "damaged")];
+    row.resize(HEADINGS.len(), "-".into());
+    row
+}
+
+fn row(job: &JobStatus) -> Vec<String> {
+    let (history, last) = (&job.history, job.history.runs().first());
+    let style = match job.state {
+        JobState::Ok | JobState::Running => GOOD,
+        JobState::Paused => WARN,
+        _ => BAD,
+    };
+    let next = job.next_tick.map(|tick| tick.duration_since(history.read_at()).unwrap_or_default());
+    let cells = [
+        Some(job.name.to_string()),
+        Some(styled(style, job.state)),
+        job.schedule.as_deref().map(escaped),
+        last.map(|run| format!("{}, {}", ago(history, run.started), outcome(run))),
+        last.map(|run| escaped(&run.host)),
+        history.last_success().and_then(Entry::ended).map(|ended| ago(history, ended)),
+        Some(job.failures.to_string()),
+        next.map(|span| format!("in {}", text::brief(span))),
+    ];
+    cells.map(|cell| cell.unwrap_or_else(|| "-".into())).into()
+}
