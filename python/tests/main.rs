@@ -1,6 +1,7 @@
 //! Runs each file of the Python tests with the servers that it needs, against the extension that Cargo has built.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod cron;
 mod last_release;
 
 use std::fs;

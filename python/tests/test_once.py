@@ -222,3 +222,36 @@ def test_history_and_holders_can_be_pickled_and_turned_into_json(locks, name):
     assert holder.label == "nightly" and history.succeeded_within(3600)
     holder, history = json.loads(json.dumps([holder.to_dict(), history.to_dict()]))
     assert holder["fencing_token"] == history["runs"][0]["fencing_token"] == held.fencing_token
+
+
+def test_cron_job_is_listed_and_honours_a_pause(locks, url, name):
+    expression = f"0 {int(START[:2])} * * *"
+    once = locks.once(name, cron=expression, time_zone="UTC", retry_failed=True, overdue_after=600)
+
+    def status():
+        return next(job for job in locks.jobs().jobs if job.name == name)
+
+    with pytest.raises(KeyError), once:
+        raise KeyError
+    job = pickle.loads(pickle.dumps(status()))
+    assert (job.state, job.failures, job.schedule) == ("failed", 1, f"{expression} (UTC)")
+    assert job.overdue_at == job.next_tick + 600
+    printed(*command(url, "jobs", "pause", name, "--for", "1h", "--reason", "repairs"))
+    assert (status().state, status().pause_reason, once(lambda: "ran")()) == ("paused", "repairs", None)
+    with pytest.raises(AlreadyRan, match="repairs") as raised, once:
+        pytest.fail("the body ran")
+    assert raised.value.paused
+    for other in locks.once(name, per="daily", slot="v8"), locks.recorded(name, overdue_after=60):
+        with pytest.raises(pyleasehold.Paused):
+            other(lambda: "ran")()
+    printed(*command(url, "jobs", "resume", name))
+    assert (once(lambda: "ran")(), status().state) == ("ran", "ok")
+    assert name in json.dumps(asyncio.run(locks.jobs_async(scan=True)))
+
+
+def test_once_takes_one_valid_schedule(locks, name):
+    for schedule in {}, {"per": "1day", "cron": "@daily"}:
+        with pytest.raises(TypeError, match="either cron or per"):
+            locks.once(name, **schedule)
+    with pytest.raises(pyleasehold.InvalidArgument, match="the hour"):
+        locks.once(name, cron="0 24 * * *")

@@ -18,6 +18,6 @@ mod run;
 pub mod scheduler;
 pub mod stores;
 
-pub use jobs::simulate_job;
+pub use jobs::{simulate_cron, simulate_job};
 pub use ordinary::simulate_ordinary;
 pub use run::{plan_of, scripted, scripted_with_grace, simulate};

@@ -39,6 +39,10 @@ pub enum Violation {
     LostTick,
     /// A job's history differs from its runs.
     WrongHistory,
+    /// A job ran in spite of a pause.
+    IgnoredPause,
+    /// A job was listed in a state that it did not have.
+    WrongState,
     /// The library or the simulator panicked.
     Panic,
 }

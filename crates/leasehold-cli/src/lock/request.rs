@@ -140,7 +140,6 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 /// The validated form of [`LockArgs`].
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct LockRequest {
     /// Without duplicates, in the order given.
     pub(crate) names: Vec<Name>,

@@ -135,6 +135,7 @@ fn every_command(env: &TestEnv) {
     let third = broken(env, second);
     assert!(run(env) > third);
     once(env);
+    crate::jobs::operate(env);
     several(env);
     if has_modes(env) {
         modes(env);

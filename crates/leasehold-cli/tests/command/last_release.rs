@@ -75,6 +75,10 @@ fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!(second.exits(0, job), "");
     assert!(second.exits(0, "once history report").contains(&token.to_string()));
     second.exits(0, "once check report --within 1h");
+    let job = "run --once-per 300days periodic -- echo ran";
+    assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
+    second.exits(0, "once clear periodic");
+    assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
 }
 
 fn modes_are_shared(first: &Host<'_>, second: &Host<'_>) {

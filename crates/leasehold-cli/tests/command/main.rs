@@ -23,6 +23,7 @@ mod help;
 mod history;
 mod hold;
 mod inspect;
+mod jobs;
 mod large_listings;
 mod last_release;
 mod limits;

@@ -69,11 +69,14 @@ fn record_of_release_1_is_honoured_listed_and_cleared() {
 
 /// The nightly job of a recipe, with its options, for the lock `x` and another command.
 fn nightly(env: &TestEnv, file: &str, script: &str) -> Command {
-    let recipe = read(file).replace("\", \"", " ");
+    let recipe = read(file).replace("\"15 1 * * *\"", "\"'15 1 * * *'\"").replace("\", \"", " ");
     let line =
         recipe.lines().find(|line| line.contains("leasehold run") && line.contains("report -- ")).unwrap();
+    // Every other part is in quotes.
+    let parts = line.split('\'').enumerate();
     let words =
-        line.split(' ').skip_while(|word| *word != "run").take_while(|word| !word.ends_with("report"));
+        parts.flat_map(|(at, part)| if at % 2 == 1 { vec![part] } else { part.split_whitespace().collect() });
+    let words = words.skip_while(|word| *word != "run").take_while(|word| !word.ends_with("report"));
     let mut command = env.leasehold(words.chain(["x", "-c", script]));
     command.env("TZ", "UTC").env("LEASEHOLD_TTL", "3s").stdout(Stdio::piped()).stderr(Stdio::piped());
     command

@@ -118,6 +118,9 @@ fn evicting_server_gets_a_warning_until_that_is_accepted() {
     let env = TestEnv::with_store(server.url());
     server.command(&["CONFIG", "SET", "maxmemory", "64mb"]);
     server.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]);
+    assert_eq!(env.expect("$L run --once-per 1day z -- true", 0, ""), "");
+    assert!(env.expect("$L run --once-per 1day --slot k z -- true", 0, "").contains("may evict the record"));
+    server.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     assert!(env.expect(DAILY, 0, "ran\n").contains("may evict the record"));
     assert_eq!(env.expect("$L run --once-per 1day --allow-eviction y -- true", 0, ""), "");
 }

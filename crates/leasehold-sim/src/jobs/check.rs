@@ -8,11 +8,15 @@ use leasehold::{ErrorKind, FencingToken};
 use crate::plan::{Weather, plan};
 use crate::report::{self, Violation, fail};
 
+/// How long a replaced master may go on answering.
+pub(super) const STALE_MASTER: Duration = Duration::from_secs(12);
+
 /// What `run_once` returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Recorded,
     Skipped,
+    Paused,
     Failed(ErrorKind),
 }
 
@@ -38,9 +42,9 @@ impl Call {
     }
 }
 
-pub(super) fn ticks(calls: &[Call], schedule: &Schedule) {
+pub(super) fn ticks(calls: &[Call], schedule: &Schedule, kept: Duration) {
     for call in calls {
-        if let Some(earlier) = calls.iter().find(|earlier| repeats(call, earlier, schedule)) {
+        if let Some(earlier) = calls.iter().find(|earlier| repeats(call, earlier, schedule, kept)) {
             fail(Violation::RepeatedTick, format!("{call:?} ran after {earlier:?}"));
         }
         match call.answer {
@@ -73,15 +77,15 @@ pub(super) fn history(calls: &[Call], history: &History) {
 }
 
 /// Whether `call` started although the store had the record of `earlier`, for the same tick or a later one.
-fn repeats(call: &Call, earlier: &Call, schedule: &Schedule) -> bool {
+fn repeats(call: &Call, earlier: &Call, schedule: &Schedule, kept: Duration) -> bool {
     let (Some(started), Some(ended), Some((_, Answer::Recorded))) =
         (call.started, earlier.completed(schedule), earlier.answer)
     else {
         return false;
     };
-    let has_expired = started >= ended + schedule.length() * 2;
+    let has_expired = started >= ended + kept;
     // A replaced master goes on answering for a while, and what it is told is lost too.
-    let may_be_lost = report::lost_data(earlier.made.saturating_sub(schedule.length())..started);
+    let may_be_lost = report::lost_data(earlier.made.saturating_sub(STALE_MASTER)..started);
     earlier.tick >= call.tick && earlier.started < call.started && !has_expired && !may_be_lost
 }
 

@@ -1,6 +1,7 @@
 //! Scheduled jobs: several hosts call `run_once` at every tick of their own clocks.
 
 mod check;
+mod cron;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,6 +12,7 @@ use leasehold::clock::{sleep, wall};
 use leasehold::once::{Outcome, Schedule};
 
 use self::check::{Answer, Call};
+pub use self::cron::simulate_cron;
 use crate::backend::{Layout, backends};
 use crate::callers::Crowd;
 use crate::machine::{Machine, elapsed};
@@ -34,8 +36,10 @@ const RECOVERY: Duration = secs(900);
 /// A job, and what became of its calls.
 struct Job {
     schedule: Schedule,
-    /// The Unix time of the first tick.
-    first: Duration,
+    /// The number of each tick at which the schedulers fire, and their Unix time for it.
+    ticks: Vec<(u32, Duration)>,
+    /// How long a record lasts at least.
+    kept: Duration,
     jitter: Duration,
     longest_run: Duration,
     /// The probability that a run fails.
@@ -47,6 +51,11 @@ struct Job {
 
 /// Runs one seed of a scheduled job on a store.
 pub fn simulate_job(store: &StoreKind, seed: u64) -> Report {
+    let start = store.start;
+    run(job_plan(store, seed), async move { schedule_everywhere(start()).await })
+}
+
+fn job_plan(store: &StoreKind, seed: u64) -> Plan {
     let mut plan = Plan {
         names: &[NAME],
         storm: PERIOD * (TICKS + 1),
@@ -60,50 +69,61 @@ pub fn simulate_job(store: &StoreKind, seed: u64) -> Report {
         plan.features.push(Feature::Crashes);
     }
     plan.grace = plan.grace.and(Some(plan.ttl));
-    let start = store.start;
-    run(plan, async move { schedule_everywhere(start()).await })
+    plan
 }
 
 async fn schedule_everywhere(layout: Layout) {
     let processes = join_all((0..plan().processes).map(|_| Process::start(layout.clone()))).await;
     let boundary = secs((wall().as_secs() + 4).next_multiple_of(PERIOD.as_secs()));
     let early = pick(&[0, 0, 0, 30, 1000, 3000]);
+    let schedule = Schedule::every(PERIOD).expect("a schedule").retry_failed(fastrand::bool());
+    let first = if chance(0.15) { boundary + PERIOD / 2 } else { boundary.saturating_sub(ms(early)) };
     let job = Rc::new(Job {
-        schedule: Schedule::every(PERIOD).expect("a schedule").retry_failed(fastrand::bool()),
-        first: if chance(0.15) { boundary + PERIOD / 2 } else { boundary.saturating_sub(ms(early)) },
+        schedule,
+        ticks: (0..TICKS).map(|tick| (tick, first + PERIOD * tick)).collect(),
+        kept: PERIOD * 2,
         jitter: pick(&[ms(0), ms(60), ms(400)]),
         longest_run: pick(&[ms(10), ms(10), secs(1), secs(1), PERIOD * 2 / 3, PERIOD * 3 / 2]),
         failure: pick(&[0.0, 0.0, 0.4]),
         impatience: pick(&[0.0, 0.0, 0.5]),
         calls: RefCell::default(),
     });
-    trace!("ticks from {:?}, retries: {}, {:?}", job.first, job.schedule.retries_failed(), plan());
+    trace!("ticks from {first:?}, retries: {}, {:?}", job.schedule.retries_failed(), plan());
     let crowd = Rc::new(Crowd::default());
-    for process in &processes {
-        start_scheduler(&crowd, &job, process);
-    }
-    crowd.spawn(Machine::HARNESS, disturb_hosts(crowd.clone(), job.clone()));
-    crowd.spawn(Machine::HARNESS, disturb_servers());
-    while !crowd.unfinished().is_empty() {
-        if elapsed() > plan().storm + RECOVERY {
-            return fail(Violation::Stall, format!("{:?} still wait", crowd.unfinished()));
-        }
-        sleep(secs(1)).await;
+    if !run_schedulers(&crowd, &job, &processes).await {
+        return;
     }
     let calls = job.calls.take();
-    check::ticks(&calls, &job.schedule);
+    check::ticks(&calls, &job.schedule, job.kept);
     let reader = Process::start(layout).await;
     if let Ok(history) = reader.run(async |process| process.locks.history(NAME).await).await {
         check::history(&calls, &history);
     }
 }
 
+/// Returns whether all callers have ended.
+async fn run_schedulers(crowd: &Rc<Crowd>, job: &Rc<Job>, processes: &[Rc<Process>]) -> bool {
+    for process in processes {
+        start_scheduler(crowd, job, process);
+    }
+    crowd.spawn(Machine::HARNESS, disturb_hosts(crowd.clone(), job.clone()));
+    crowd.spawn(Machine::HARNESS, disturb_servers());
+    while !crowd.unfinished().is_empty() {
+        if elapsed() > plan().storm + RECOVERY {
+            fail(Violation::Stall, format!("{:?} still wait", crowd.unfinished()));
+            return false;
+        }
+        sleep(secs(1)).await;
+    }
+    true
+}
+
 fn start_scheduler(crowd: &Rc<Crowd>, job: &Rc<Job>, process: &Rc<Process>) {
     crowd.add(process.clone());
-    for tick in 0..TICKS {
+    for &(tick, time) in &job.ticks {
         let (job, process) = (job.clone(), process.clone());
         crowd.spawn(process.machine, async move {
-            let due = job.first + PERIOD * tick + job.jitter.mul_f64(fastrand::f64());
+            let due = time + job.jitter.mul_f64(fastrand::f64());
             sleep(due.saturating_sub(wall())).await;
             if wall() <= due + MAX_LATENESS {
                 Box::pin(call(&job, &process, tick)).await;
@@ -134,6 +154,7 @@ async fn call(job: &Job, process: &Process, tick: u32) {
     trace!("returns from tick {tick}: {outcome:?}");
     let answer = match outcome {
         Ok(Outcome::Ran(_)) => Answer::Recorded,
+        Ok(Outcome::Skipped(past)) if past.pause().is_some() => Answer::Paused,
         Ok(Outcome::Skipped(_)) => Answer::Skipped,
         Ok(Outcome::Unrecorded(_, error)) | Err(error) => Answer::Failed(error.kind()),
     };
@@ -144,9 +165,9 @@ async fn call(job: &Job, process: &Process, tick: u32) {
 async fn disturb_hosts(crowd: Rc<Crowd>, job: Rc<Job>) {
     let plan = plan();
     let servers: Vec<Machine> = backends().iter().flat_map(|backend| backend.servers()).collect();
-    for tick in 0..TICKS {
+    for (_, time) in &job.ticks {
         let process = pick(&crowd.processes());
-        let due = (job.first + PERIOD * tick).saturating_sub(process.machine.now().wall);
+        let due = time.saturating_sub(process.machine.now().wall);
         sleep(due + span(plan.latency, job.longest_run + job.jitter + plan.latency * 20)).await;
         let length = if chance(0.3) { plan.ttl * 3 / 2 } else { plan.long_delay() };
         match pick(&[Feature::Pauses, Feature::Partitions, Feature::Crashes]) {

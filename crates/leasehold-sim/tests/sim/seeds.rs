@@ -33,6 +33,14 @@ macro_rules! parts {
 parts!(fixed_part_1 0 fixed_part_2 1 fixed_part_3 2 fixed_part_4 3 fixed_part_5 4);
 
 #[test]
+fn cron_jobs_run_each_tick_that_is_not_paused() {
+    for (seed, store) in (0..).zip(STORES) {
+        let failure = leasehold_sim::simulate_cron(store, seed).failure;
+        assert_eq!(failure, None, "scripts/simulate --cron --store {} --from {seed} --trace", store.name);
+    }
+}
+
+#[test]
 fn scheduled_jobs_run_once_for_each_tick() {
     for (seed, store) in (0..).zip(STORES) {
         let report = leasehold_sim::simulate_job(store, seed);

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use super::card::Card;
 use super::history::{History, State};
 use super::log::{self, MAX_RETENTION};
 use super::orders::Orders;
@@ -33,9 +34,15 @@ impl Locks {
         self.read_history(Name::new(name)?, None).await
     }
 
-    /// `kind` is that of the latest record, in case the history is gone.
-    pub(super) async fn read_history(&self, name: Name, kind: Option<String>) -> Result<History> {
-        let read = || shielded(log::read(&**self.keeper().store(), self.clock(), &name));
+    /// The card supplies the last run if the history lacks it.
+    pub(super) async fn read_history(&self, name: Name, card: Option<&Card>) -> Result<History> {
+        let read = || async {
+            let mut stored = shielded(log::read(&**self.keeper().store(), self.clock(), &name)).await;
+            if let (Some(card), Ok((history, _))) = (card, &mut stored) {
+                card.complete(history);
+            }
+            stored
+        };
         let ((mut history, mut version), mut holder) = (read().await?, None);
         for _ in 0..MAX_REREADS {
             if history.runs().first().is_none_or(|run| run.state != State::Running) {
@@ -52,7 +59,7 @@ impl Locks {
                 break;
             }
         }
-        if let Some(kind) = history.record_kind.clone().or(kind)
+        if let Some(kind) = history.record_kind.clone()
             && let Some(note) = self.note(name.as_bytes(), &kind).await?
         {
             history.add_recorded(&Run { name: name.clone(), kind, record: note.record });

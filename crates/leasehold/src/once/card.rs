@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use super::history::{Attempt, Entry, History, State};
 use super::record::{LATEST_PREFIX, from_millis, millis};
 use super::schedule::{Schedule, StoredSchedule};
 use crate::types::{FencingToken, KEPT_UNTIL, Record};
@@ -23,6 +24,8 @@ pub(super) struct Card {
     pub(super) token: u64,
     counts_for_ms: u64,
     host: String,
+    pid: u32,
+    pub(super) attempt: Option<Box<Attempt>>,
 }
 
 impl Card {
@@ -33,6 +36,7 @@ impl Card {
             token: token.get(),
             counts_for_ms: millis(counts_for),
             host: Record::of_this_process().host,
+            pid: std::process::id(),
             ..Self::default()
         }
     }
@@ -42,6 +46,18 @@ impl Card {
         let per = Duration::from_millis(kind.strip_prefix(LATEST_PREFIX)?.parse().ok()?);
         let schedule = Schedule::every(per).ok()?.stored(SystemTime::UNIX_EPOCH);
         Some(Self { schedule, overdue_after: Some(per * 2), ..Self::default() })
+    }
+
+    /// Adds the card's run to a history that was evicted, or could not be written.
+    pub(super) fn complete(&self, history: &mut History) {
+        history.record_kind = history.record_kind.take().or(self.kinds.first().cloned());
+        let (token, newest) = (FencingToken::new(self.token), history.runs().first().map(|run| run.token));
+        if let Some(started) = self.counts_for().filter(|_| self.attempt.is_some() && newest < Some(token)) {
+            let (state, host, pid) = (State::Running, self.host.clone(), self.pid);
+            let (duration, code, cause, label, slot) = Default::default();
+            history.put(Entry { state, started, duration, code, host, pid, token, cause, label, slot });
+            history.attempt.clone_from(&self.attempt);
+        }
     }
 
     pub(super) fn add_kind(&mut self, kind: &str) {

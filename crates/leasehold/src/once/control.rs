@@ -75,7 +75,8 @@ impl Locks {
     pub async fn stop_job(&self, name: impl AsRef<[u8]>, reason: &str) -> Result<Option<Entry>> {
         check_reason(reason)?;
         let name = Name::new(name)?;
-        let history = self.history(name.as_bytes()).await?;
+        let card = self.reading(CARD_KIND, &name).await?.record().and_then(Card::decode);
+        let history = self.read_history(name.clone(), card.as_ref()).await?;
         let Some(run) = history.runs().first().filter(|run| run.state == State::Running) else {
             return Ok(None);
         };
@@ -123,6 +124,9 @@ impl Locks {
         })
         .await?;
         // This copy is for earlier releases, and for a slot once another has been stopped.
+        if !target.kind.starts_with(record::KEY_PREFIX) {
+            record::hide_result(&mut record);
+        }
         let as_run = |record| Run { name: name.clone(), kind: target.kind.clone(), record };
         if earlier.record().cloned().map(as_run).is_none_or(|run| run.code() != 0) {
             let store = &**self.keeper().store();

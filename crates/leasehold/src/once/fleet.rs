@@ -201,8 +201,7 @@ impl Locks {
         let is_behind = card.as_ref().is_some_and(|card| last.is_none_or(|run| run.token.get() < card.token));
         if is_behind || last.is_some_and(|run| matches!(run.state, State::Running | State::Lost)) {
             // Only the lock and the record tell what became of the last run.
-            let kind = card.as_ref().and_then(|card| card.kinds.first().cloned());
-            history = Box::pin(self.read_history(name.clone(), kind)).await?;
+            history = Box::pin(self.read_history(name.clone(), card.as_ref())).await?;
         } else {
             history.settle(None);
         }

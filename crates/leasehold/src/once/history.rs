@@ -21,6 +21,8 @@ const RECORD_KIND: &str = "record";
 const DETAILS_PREFIX: &str = "about:";
 const ATTEMPT: &str = "attempt";
 const OLDER_FAILURES: &str = "older-failures";
+/// Room for the deadline that the writer may add.
+const DEADLINE_BYTES: usize = 40;
 const MAX_DETAIL_CHARS: usize = 100;
 /// The cause of a run that an operator stopped.
 const STOPPED: &str = "stopped";
@@ -272,7 +274,7 @@ impl History {
             self.attempt.as_ref().and_then(|it| Some((ATTEMPT.into(), serde_json::to_string(it).ok()?)));
         let failures =
             (self.older_failures > 0).then(|| (OLDER_FAILURES.into(), self.older_failures.to_string()));
-        let mut size = record.encode().len();
+        let mut size = record.encode().len() + DEADLINE_BYTES;
         let extras =
             attempt.into_iter().chain(failures).chain(self.entries.iter().filter_map(Entry::encode_details));
         record.metadata.extend(extras.take_while(|field| {
@@ -376,7 +378,7 @@ mod tests {
             let state = if age < 40 { State::Interrupted } else { State::Succeeded };
             history.put(Entry { label: Some(host.clone()), ..entry(age, state, &host) });
         }
-        assert!(history.encode().encode().len() <= MAX_RECORD_BYTES);
+        assert!(history.encode().encode().len() + DEADLINE_BYTES <= MAX_RECORD_BYTES);
         let read = History::decode(&history.encode(), UNIX_EPOCH);
         assert_eq!((read.runs().len(), read.runs()[0].token.get()), (20, u64::MAX));
         assert_eq!(read.last_success().unwrap().token.get(), u64::MAX - 40);

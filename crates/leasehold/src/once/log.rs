@@ -12,14 +12,14 @@ use super::card::Card;
 use super::history::{Attempt, Entry, History, State};
 use super::job::{Job, LOG_TARGET};
 use super::period::DAY;
-use super::record::{Run, Target};
+use super::record::{Run, Target, millis};
 use super::situation::Situation;
 use crate::api::guard::Guard;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{Clock, Instant};
 use crate::store::lease::Status;
 use crate::store::{Store, note};
-use crate::types::{CARD_KIND, ClaimId, Error, ErrorKind, HISTORY_KIND, Name, Record, Result};
+use crate::types::{CARD_KIND, ClaimId, Error, ErrorKind, HISTORY_KIND, KEPT_UNTIL, Name, Record, Result};
 
 /// How long a silent job stays known after it has become overdue.
 pub(super) const RETENTION: Duration = DAY.saturating_mul(35);
@@ -36,10 +36,9 @@ type Stored = (History, Option<ClaimId>);
 
 /// One round trip.
 pub(super) async fn read(store: &dyn Store, clock: &Clock, name: &Name) -> Result<Stored> {
-    let note::Reading { note, now, .. } = note::look(store, HISTORY_KIND, name).await?;
-    let (record, id) = note.map(|note| (note.record, note.id)).unzip();
-    let now = UNIX_EPOCH + now.unwrap_or_else(|| clock.read().wall);
-    Ok((History::decode(&record.unwrap_or_default(), now), id))
+    let reading = note::look(store, HISTORY_KIND, name).await?;
+    let now = UNIX_EPOCH + reading.now.unwrap_or_else(|| clock.read().wall);
+    Ok((History::decode(reading.record().unwrap_or(&Record::default()), now), reading.id()))
 }
 
 /// Reads the history beside a job's records, which saves its start a round trip. Also returns when that was.
@@ -228,9 +227,23 @@ impl Writer {
         self.cause.get_or_init(|| cause.into());
     }
 
+    fn retention(&self) -> Duration {
+        self.scheduled.retention().min(self.job.store.guarantees().most_note_ttl())
+    }
+
+    fn attempt(&self) -> Box<Attempt> {
+        Box::new(Attempt {
+            token: self.job.token.get(),
+            ttl: self.ttl,
+            target: self.scheduled.target.clone(),
+        })
+    }
+
     async fn write_card(&self, timeout: Duration) -> Result<()> {
         let (job, Some((card, old))) = (&self.job, &self.scheduled.card) else { return Ok(()) };
-        let (store, keep) = (&*job.store, self.scheduled.retention());
+        let mut card = card.clone();
+        card.attempt = Some(self.attempt());
+        let (store, keep) = (&*job.store, self.retention());
         let record =
             card.encode(self.started.get().copied().or(card.counts_for()).unwrap_or(UNIX_EPOCH) + keep);
         let attempt = || async {
@@ -274,12 +287,11 @@ impl Writer {
                 let waited = job.clock().now().since(self.began);
                 let started = *self.started.get_or_init(|| history.read_at - waited);
                 let Record { host, pid, .. } = Record::of_this_process();
-                let (token, Scheduled { label, slot, target, .. }) = (job.token, &self.scheduled);
+                let (token, Scheduled { label, slot, .. }) = (job.token, &self.scheduled);
                 let (cause, label, slot) = (self.cause.get().cloned(), label.clone(), slot.clone());
                 history.put(Entry { state, started, duration, code, host, pid, token, cause, label, slot });
                 if history.runs().first().is_some_and(|newest| newest.token == token) {
-                    let attempt = Attempt { token: token.get(), ttl: self.ttl, target: target.clone() };
-                    history.attempt = (state == State::Running).then(|| attempt.into());
+                    history.attempt = (state == State::Running).then(|| self.attempt());
                 }
                 if self.replace(history, id, swaps.fetch_add(1, Ordering::Relaxed) < MAX_SWAPS).await? {
                     return Ok(());
@@ -302,8 +314,13 @@ impl Writer {
 
     /// Returns false if another writer came first.
     async fn replace(&self, history: History, old: Option<ClaimId>, may_swap: bool) -> Result<bool> {
-        let (store, name, record) = (&*self.job.store, self.job.name(), history.encode());
-        let keep = self.scheduled.retention();
+        let (store, name, mut record) = (&*self.job.store, self.job.name(), history.encode());
+        let keep = self.retention();
+        if store.guarantees().may_evict {
+            // With a deadline of its own it needs no TTL, so the job stays in the list when memory is short.
+            let until = history.read_at + self.job.clock().now().since(self.began) + keep;
+            record.metadata.insert(KEPT_UNTIL.into(), millis(until).to_string());
+        }
         if may_swap {
             match note::swap(store, HISTORY_KIND, name, old, &record, keep).await {
                 Ok(id) => {

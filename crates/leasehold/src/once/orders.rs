@@ -94,7 +94,9 @@ impl Orders {
     pub(super) fn of(reading: &Reading) -> Result<Self> {
         let orders = reading.record().map_or_else(|| Some(Self::default()), Self::decode);
         orders.filter(|_| !reading.is_damaged).ok_or_else(|| {
-            Error::rejected("the job's pause cannot be read").advise("pause or resume the job to replace it")
+            Error::rejected("the job's pause cannot be read").advise(
+                "pause or resume the job to replace it; if that fails, delete the key that the error names",
+            )
         })
     }
 

@@ -100,6 +100,12 @@ pub(super) fn of_stop(target: &Target, token: FencingToken, ran: Range<SystemTim
     record
 }
 
+/// Releases 1 to 4 retry a stopped run like any failure. Without a code they skip it and exit 0, which a slot's
+/// caller would take for success. Without an end they keep it out of their history and metrics.
+pub(super) fn hide_result(stop: &mut Record) {
+    stop.metadata.retain(|key, _| key != CODE && key != ENDED);
+}
+
 /// A recorded run of a job.
 ///
 /// ```
@@ -154,7 +160,7 @@ impl Run {
     /// Zero if it succeeded; otherwise a command's exit code, or 1. A code that cannot be read counts as
     /// success, so that the job is not run again.
     pub fn code(&self) -> u8 {
-        self.number(CODE).map_or(0, |code| u8::try_from(code).unwrap_or(u8::MAX))
+        self.stored_code().map_or(0, |code| u8::try_from(code).unwrap_or(u8::MAX))
     }
 
     /// When it started; `None` if that cannot be read.
@@ -188,6 +194,10 @@ impl Run {
         self.number(TOKEN).map(FencingToken::new)
     }
 
+    fn stored_code(&self) -> Option<u64> {
+        self.number(CODE).or(self.was_stopped().then_some(STOPPED_CODE.into()))
+    }
+
     fn started_millis(&self) -> Option<u64> {
         self.number(STARTED).or_else(|| self.number(DATED))
     }
@@ -209,7 +219,7 @@ impl Serialize for Run {
             "host": self.record.host,
             "pid": self.record.pid,
             "token": self.number(TOKEN),
-            "code": self.number(CODE),
+            "code": self.stored_code(),
             "started_unix_ms": self.started_millis(),
             "ended_unix_ms": self.number(ENDED),
         });

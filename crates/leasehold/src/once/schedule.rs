@@ -191,7 +191,9 @@ impl Schedule {
     /// A warning if a store with these guarantees may evict records, unless that is [allowed](Self::allow_eviction).
     #[doc(hidden)]
     pub fn eviction_warning(&self, store: &Guarantees) -> Option<&'static str> {
-        (store.may_evict && !self.allows_eviction).then_some(
+        // The latest record of a periodic job has no TTL.
+        let may_evict = if self.key.is_some() { store.may_evict } else { store.may_evict_any };
+        (may_evict && !self.allows_eviction).then_some(
             "the store may evict the record of this run, and the job then runs again; set maxmemory-policy noeviction",
         )
     }

@@ -167,9 +167,19 @@ fn overdue_at(
         };
         due.checked_add(card.overdue_after.unwrap_or(ALLOWANCE.min(length / 2)))
     };
+    let expected = |served: SystemTime| {
+        let period = schedule?.period_at(served)?;
+        Some(if cron.is_some() {
+            period.end
+        } else {
+            served + period.end.duration_since(period.start).ok()?
+        })
+    };
     // A pause excuses the starts that it has prevented. It excuses neither a hung run nor an earlier silence.
     for pause in orders.pauses().filter(|_| !is_running) {
-        if pause.since <= deadline(served)? {
+        let (deadline, expected) = (deadline(served)?, expected(served));
+        let meets = |time: SystemTime| pause.since <= deadline.min(time + ALLOWANCE) && time < pause.until;
+        if (pause.since..pause.until).contains(&deadline) || expected.is_some_and(meets) {
             served = served.max(last_moment(&pause));
         }
     }

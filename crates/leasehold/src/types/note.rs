@@ -33,7 +33,7 @@ impl Claim {
     /// a TTL, so that the `volatile-*` policies do not evict it.
     #[allow(dead_code, reason = "only Redis uses it")]
     pub(crate) fn is_lasting(&self) -> bool {
-        let lasts = |kind: &str| kind == CARD_KIND || kind == ORDERS_KIND || kind.starts_with(LATEST_PREFIX);
+        let lasts = |kind: &str| JOB_KINDS.contains(&kind) || kind.starts_with(LATEST_PREFIX);
         self.name.note_parts().is_some_and(|(kind, _)| lasts(&kind)) && self.record.contains(KEPT_UNTIL)
     }
 }

@@ -19,6 +19,7 @@ mod fork;
 mod futures;
 mod gated;
 mod granting;
+mod jobs;
 mod keyed;
 mod keyed_log;
 mod keyed_memory;

@@ -42,9 +42,10 @@ pub(super) async fn find(locks: &Locks, pattern: &Pattern, scan: bool) -> Result
 
 pub(super) async fn ls(store: &str, args: &ListArgs, json: bool) -> Result<(String, u8)> {
     let locks = connect(store).await?;
-    let JobList { jobs, damaged, .. } = find(&locks, &Pattern::new(&args.pattern), args.scan).await?;
+    let JobList { jobs, damaged, incomplete, .. } =
+        find(&locks, &Pattern::new(&args.pattern), args.scan).await?;
     let text = if json {
-        as_json(&damaged, jobs)
+        as_json(&damaged, jobs, incomplete.as_deref())
     } else if jobs.is_empty() && damaged.is_empty() {
         none_found(&locks, args)
     } else {
@@ -59,7 +60,8 @@ pub(super) async fn ls(store: &str, args: &ListArgs, json: bool) -> Result<(Stri
 
 pub(super) async fn check(store: &str, args: &ListArgs, json: bool) -> Result<(String, u8)> {
     let locks = connect(store).await?;
-    let JobList { mut jobs, damaged, .. } = find(&locks, &Pattern::new(&args.pattern), args.scan).await?;
+    let JobList { mut jobs, damaged, incomplete, .. } =
+        find(&locks, &Pattern::new(&args.pattern), args.scan).await?;
     let count = jobs.len() + damaged.len();
     jobs.retain(|job| job.state.is_trouble());
     let is_ok = count > 0 && jobs.is_empty() && damaged.is_empty();
@@ -67,7 +69,7 @@ pub(super) async fn check(store: &str, args: &ListArgs, json: bool) -> Result<(S
         if count == 0 {
             log(none_found(&locks, args).trim_end());
         }
-        as_json(&damaged, jobs)
+        as_json(&damaged, jobs, incomplete.as_deref())
     } else if count == 0 {
         none_found(&locks, args)
     } else if is_ok {
@@ -87,13 +89,12 @@ fn none_found(locks: &Locks, args: &ListArgs) -> String {
     )
 }
 
-fn as_json(damaged: &[DamagedJob], jobs: Vec<JobStatus>) -> String {
+fn as_json(damaged: &[DamagedJob], jobs: Vec<JobStatus>, incomplete: Option<&str>) -> String {
     let damaged = damaged.iter().map(|job| {
         json::merged(json::named(&job.name, "name"), json!({ "state": "damaged", "problem": job.problem }))
     });
-    json::lines(
-        damaged.chain(jobs.into_iter().map(|job| json::merged(json!(job), json::named(&job.name, "name")))),
-    )
+    let jobs = jobs.into_iter().map(|job| json::merged(json!(job), json::named(&job.name, "name")));
+    json::lines(damaged.chain(jobs).map(|job| json::merged(job, json!({ "incomplete": incomplete }))))
 }
 
 fn damage(job: &DamagedJob) -> String {

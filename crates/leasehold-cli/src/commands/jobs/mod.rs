@@ -54,7 +54,7 @@ enum JobsCommand {
         #[arg(long, value_name = "TEXT", value_parser = parse::reason)]
         reason: Option<String>,
     },
-    /// Ends a pause. The ticks that fell into it stay skipped
+    /// Ends a pause. The ticks of --cron that fell into it stay skipped
     #[command(after_help = "Example:\n  leasehold jobs resume 'billing-*'")]
     Resume {
         /// A job's whole name, or a pattern with * or ?

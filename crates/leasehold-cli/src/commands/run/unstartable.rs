@@ -16,8 +16,10 @@ use crate::telemetry::instrumented;
 
 /// In the history.
 pub(super) const CAUSE: &str = "could not start";
-/// How long the other hosts of a job without a schedule go first.
+/// How long the other hosts go first.
 const HEAD_START: Duration = Duration::from_secs(5);
+/// The exit code must not wait for a long run of another host, or for a store that is down.
+const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// Shows the failure in the metrics, and in the history if the job is due. Whatever happens, it returns `code`.
 pub(super) async fn record(store: &str, plan: &RunPlan, code: u8) -> ExitStatus {
@@ -43,11 +45,11 @@ async fn add_to_history(
     let called = clock::now();
     if plan.lock.wait_limit == WaitLimit::None {
         // The other hosts have `-n` too. One that has the program must not find the lock busy, and give up.
-        clock::sleep(plan.once.as_ref().map_or(HEAD_START, leasehold::once::Schedule::window)).await;
+        clock::sleep(HEAD_START).await;
     }
-    let Ok((mut signals, locks, guard)) = acquire_locks(store, &plan.lock, reporter, None).await else {
-        return;
-    };
+    let acquired =
+        clock::timeout_at(clock::now().plus(MAX_WAIT), acquire_locks(store, &plan.lock, reporter, None));
+    let Some(Ok((mut signals, locks, guard))) = Box::pin(acquired).await else { return };
     let begun = Box::pin(recording.begin(&locks, &guard.guards()[0], called, reporter));
     if let Ok(Err(error)) = unless_terminated(&mut signals, begun).await {
         reporter.note(&format!("warning: could not write the job's history: {error}"));

@@ -6,7 +6,12 @@ use super::race::Call;
 use super::state::{NODE_TIMEOUT, Quorum};
 use super::tally::{most_common, nth_largest};
 use crate::clock;
-use crate::types::{ClaimId, Error, FencingToken, Holder, LockView, Name, Page, Query, Result, Waiter};
+use crate::types::{
+    ClaimId, Error, FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Waiter,
+};
+
+/// A node has to answer with a page of notes within its short timeout.
+const MAX_NOTES: usize = 2_500;
 
 /// The largest token that a majority may have reached. A single node can be ahead, for example after granting
 /// a claim that failed elsewhere. Nodes that report no token may have reached any.
@@ -67,7 +72,12 @@ impl Quorum {
 
     pub(super) fn inspect_calls(&self, query: &Query) -> Vec<Call<Result<Page<LockView>>>> {
         let call = |index: usize| {
-            let query = query.clone();
+            let mut query = query.clone();
+            if let Query::Prefix { prefix, limit, .. } = &mut query
+                && prefix == NOTE_PREFIX
+            {
+                *limit = MAX_NOTES.min(*limit);
+            }
             Call::with(&self.nodes[index], |node| async move { node.inspect(&query).await })
         };
         self.targets().into_iter().map(call).collect()

@@ -1,13 +1,18 @@
 //! The index of the names of jobs, with which their notes are listed without a scan.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::join;
 use redis::RedisWrite;
 
 use super::client::Client;
 use super::{list, script};
-use crate::types::{Claim, JOB_KINDS, Name, Result, note_prefix};
+use crate::clock;
+use crate::types::{Claim, JOB_KINDS, NOTE_PREFIX, Name, Result, note_prefix};
+
+/// In a cluster the index has a master of its own, which must not hold up the jobs of the others.
+const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// The job, if this is one of its indexed notes.
 pub(super) fn job_of(name: &Name) -> Option<Name> {
@@ -21,8 +26,8 @@ pub(super) fn kind_under(prefix: &[u8]) -> Option<&'static str> {
 
 /// Writes a note and its entry in one round trip. A run writes several notes, so a failed entry fails nothing.
 pub(super) async fn beside<T>(entry: impl Future<Output = Result<()>>, write: impl Future<Output = T>) -> T {
-    let (indexed, written) = join(entry, write).await;
-    if let Err(error) = indexed {
+    let (indexed, written) = join(clock::timeout_at(clock::now().plus(MAX_WAIT), entry), write).await;
+    if let Some(Err(error)) = indexed {
         tracing::debug!(%error, "could not update the index of jobs");
     }
     written
@@ -30,11 +35,13 @@ pub(super) async fn beside<T>(entry: impl Future<Output = Result<()>>, write: im
 
 pub(super) async fn add(client: &Client, job: &Name, note: &Claim, asking: bool) -> Result<()> {
     let index = client.keyspace.jobs();
+    let notes = [client.keyspace.prefix(), NOTE_PREFIX].concat();
     let call = |by| {
-        let mut call = script::JOB_INDEX.call(by, 1, 2, index.len() + job.as_bytes().len() + 20);
+        let mut call = script::JOB_INDEX.call(by, 1, 3, index.len() + job.as_bytes().len() + 20);
         call.write_arg(&index);
         call.write_arg(job.as_bytes());
         call.write_arg_fmt(note.ttl.as_millis());
+        call.write_arg(if client.keyspace.has_slots() { &[] } else { &notes });
         call
     };
     client.run(asking, call).await.map(drop)

@@ -109,6 +109,10 @@ pub(super) async fn read_index(client: &Client, index: &[u8], asking: bool) -> R
         client.run(asking, move |by| {
             let mut call = script::LIST.call_as(is_read_only, by, 1, 0, index.len());
             call.write_arg(index);
+            if index == client.keyspace.jobs() {
+                // `job_index.lua` needs them to find their notes.
+                call.write_arg(b"keep");
+            }
             call
         })
     };
