@@ -189,7 +189,7 @@ impl Locks {
         if card.is_none() && last.is_none() && orders.current(history.read_at).is_none() {
             return Ok(Ok(None));
         }
-        let schedule = match card.as_ref().and_then(|card| card.schedule.as_ref()).map(|it| it.restore()) {
+        let schedule = match card.as_ref().and_then(|card| Some(card.schedule.as_ref()?.restore())) {
             Some(Err(error)) => {
                 return Ok(Err(DamagedJob {
                     name,

@@ -231,18 +231,14 @@ impl Writer {
         self.scheduled.retention().min(self.job.store.guarantees().most_note_ttl())
     }
 
-    fn attempt(&self) -> Box<Attempt> {
-        Box::new(Attempt {
-            token: self.job.token.get(),
-            ttl: self.ttl,
-            target: self.scheduled.target.clone(),
-        })
+    fn attempt(&self) -> Attempt {
+        Attempt { token: self.job.token.get(), ttl: self.ttl, target: self.scheduled.target.clone() }
     }
 
     async fn write_card(&self, timeout: Duration) -> Result<()> {
         let (job, Some((card, old))) = (&self.job, &self.scheduled.card) else { return Ok(()) };
         let mut card = card.clone();
-        card.attempt = Some(self.attempt());
+        card.attempt = Some(self.attempt().into());
         let (store, keep) = (&*job.store, self.retention());
         let record =
             card.encode(self.started.get().copied().or(card.counts_for()).unwrap_or(UNIX_EPOCH) + keep);
@@ -291,7 +287,7 @@ impl Writer {
                 let (cause, label, slot) = (self.cause.get().cloned(), label.clone(), slot.clone());
                 history.put(Entry { state, started, duration, code, host, pid, token, cause, label, slot });
                 if history.runs().first().is_some_and(|newest| newest.token == token) {
-                    history.attempt = (state == State::Running).then(|| self.attempt());
+                    history.attempt = (state == State::Running).then(|| self.attempt().into());
                 }
                 if self.replace(history, id, swaps.fetch_add(1, Ordering::Relaxed) < MAX_SWAPS).await? {
                     return Ok(());

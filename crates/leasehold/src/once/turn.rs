@@ -108,9 +108,8 @@ impl Turn {
         *warning = card.as_ref().and_then(|card| card.disagreement(schedule, now));
         runs.extend(orders.stopped(job.name()).filter(|run| concerns(schedule, run, now)));
         let mut kinds = slot::around(schedule, called, now);
-        kinds.extend(
-            card.iter().flat_map(|card| &card.kinds).filter(|it| slot::is_counterpart(schedule, it)).cloned(),
-        );
+        let known = card.iter().flat_map(|card| &card.kinds);
+        kinds.extend(known.filter(|kind| slot::is_counterpart(schedule, kind)).cloned());
         let (others, history) = match decide(schedule, called, now, &runs) {
             Some(Verdict::Skip(run)) if run.code() == 0 => (Ok(Vec::new()), None),
             Some(Verdict::Skip(_)) => (read_runs(&job, &kinds).await, None),
