@@ -224,7 +224,7 @@ def test_history_and_holders_can_be_pickled_and_turned_into_json(locks, name):
     assert holder["fencing_token"] == history["runs"][0]["fencing_token"] == held.fencing_token
 
 
-def test_cron_job_is_listed_and_honours_a_pause(locks, url, name):
+def test_cron_job_is_listed_and_honours_a_pause(locks, redis_url, name):
     expression = f"0 {int(START[:2])} * * *"
     once = locks.once(name, cron=expression, time_zone="UTC", retry_failed=True, overdue_after=600)
 
@@ -236,7 +236,7 @@ def test_cron_job_is_listed_and_honours_a_pause(locks, url, name):
     job = pickle.loads(pickle.dumps(status()))
     assert (job.state, job.failures, job.schedule) == ("failed", 1, f"{expression} (UTC)")
     assert job.overdue_at == job.next_tick + 600
-    printed(*command(url, "jobs", "pause", name, "--for", "1h", "--reason", "repairs"))
+    printed(*command(redis_url, "jobs", "pause", name, "--for", "1h", "--reason", "repairs"))
     assert (status().state, status().pause_reason, once(lambda: "ran")()) == ("paused", "repairs", None)
     with pytest.raises(AlreadyRan, match="repairs") as raised, once:
         pytest.fail("the body ran")
@@ -244,7 +244,7 @@ def test_cron_job_is_listed_and_honours_a_pause(locks, url, name):
     for other in locks.once(name, per="daily", slot="v8"), locks.recorded(name, overdue_after=60):
         with pytest.raises(pyleasehold.Paused):
             other(lambda: "ran")()
-    printed(*command(url, "jobs", "resume", name))
+    printed(*command(redis_url, "jobs", "resume", name))
     assert (once(lambda: "ran")(), status().state) == ("ran", "ok")
     assert name in json.dumps(asyncio.run(locks.jobs_async(scan=True)))
 

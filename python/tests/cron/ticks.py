@@ -38,12 +38,17 @@ def expression() -> str:
     return " ".join(time + date)
 
 
+def exists(tick: datetime) -> bool:
+    """When cronsim jumps to a day whose midnight is skipped, it can return that midnight."""
+    return datetime.fromtimestamp(tick.timestamp(), tick.tzinfo).hour == tick.hour
+
+
 def lines(text: str) -> list[str]:
     found = []
     for zone, changes in CHANGES.items():
         for change in changes:
             start = datetime.fromisoformat(change) - timedelta(minutes=RANDOM.choice([5, 70, 200, 1500]))
-            ticks = islice(CronSim(text, start.astimezone(ZoneInfo(zone))), 8)
+            ticks = islice(filter(exists, CronSim(text, start.astimezone(ZoneInfo(zone)))), 8)
             found.append(";".join([text, zone, *(str(int(tick.timestamp())) for tick in ticks)]))
     return found
 

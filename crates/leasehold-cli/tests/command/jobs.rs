@@ -10,7 +10,7 @@ use crate::common::{Running, TestEnv, eventually, json_lines, parse_json, send, 
 const HANG: &str = "echo $LEASEHOLD_TOKEN; exec sleep 1000";
 const EACH_SECOND: &str = "* * * * * *";
 
-/// A line whose ticks are about twelve hours away at least, daily or weekly.
+/// A line whose ticks are at least eleven hours away, daily or weekly.
 pub(crate) fn quiet_line(weekday: &str) -> String {
     format!("0 {} * * {weekday}", (leasehold::clock::wall().as_secs() / 3600 + 12) % 24)
 }

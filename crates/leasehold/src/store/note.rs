@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::clock;
 use crate::store::Store;
 use crate::types::{
-    Acquired, Binding, Claim, ClaimId, Error, ErrorKind, Handle, Held, Holder, LockView, MAX_RECORD_BYTES,
-    NOTE_PREFIX, Name, Note, Query, Record, Result, Revoked,
+    Acquired, Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Handle, Held, Holder, LockView,
+    MAX_RECORD_BYTES, NOTE_PREFIX, Name, Note, Query, Record, Result, Revoked,
 };
 
 /// The kind of note that records a broken lock.
@@ -50,17 +50,23 @@ impl Reading {
 
     /// The contents, unless they are past their deadline.
     pub(crate) fn record(&self) -> Option<&Record> {
-        self.note.as_ref().filter(|note| is_live(note)).map(|note| &note.record)
+        self.note.as_ref().filter(|note| !self.has_ended(note)).map(|note| &note.record)
     }
-}
 
-fn is_live(note: &Note) -> bool {
-    note.remaining != Some(Duration::ZERO) || note.record.kept_until().is_none()
+    fn into_live(mut self) -> Option<Note> {
+        self.note.take().filter(|note| !self.has_ended(note))
+    }
+
+    /// Both must agree: some stores round the remaining time down, and a deadline may be from a host's clock.
+    fn has_ended(&self, note: &Note) -> bool {
+        note.remaining == Some(Duration::ZERO)
+            && note.record.kept_until().is_some_and(|end| Some(end) <= self.now)
+    }
 }
 
 /// One round trip.
 pub(crate) async fn read(store: &dyn Store, kind: &str, lock: &Name) -> Result<Option<Note>> {
-    Ok(look(store, kind, lock).await?.note.filter(is_live))
+    Ok(look(store, kind, lock).await?.into_live())
 }
 
 /// Like [`read`], with all that the store has told.
@@ -73,7 +79,7 @@ pub(crate) async fn look(store: &dyn Store, kind: &str, lock: &Name) -> Result<R
 pub(crate) async fn list(store: &dyn Store) -> Result<Vec<(Name, String, Note)>> {
     let mut notes = Vec::new();
     let mut add = |lock, kind, reading: Reading| {
-        notes.extend(reading.note.filter(is_live).map(|note| (lock, kind, note)));
+        notes.extend(reading.into_live().map(|note| (lock, kind, note)));
     };
     visit(store, NOTE_PREFIX.to_vec(), &mut add).await?;
     Ok(notes)
@@ -194,10 +200,12 @@ pub(crate) async fn erase(store: &dyn Store, kind: &str, lock: &Name) -> Result<
 }
 
 async fn erase_claim(store: &dyn Store, name: &Name, holder: &Holder) -> Result<()> {
-    let (Some(id), Some(token)) = (holder.id, holder.token) else {
+    let Some(id) = holder.id else {
         let what = "the note's key holds a value that is not a note";
         return Err(Error::new(ErrorKind::Rejected, what).on_store(&store.location()).for_name(name));
     };
-    store.release(&Handle::new(name.clone(), id, token).held()).await?;
+    // On etcd, a note that was swapped in has no token.
+    let held = Held { token: holder.token, ..Handle::new(name.clone(), id, FencingToken::new(0)).held() };
+    store.release(&held).await?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Updates the index for `ls`: for waiters, and where slots keep a renewal itself from doing so.
+//! Reads an index, and updates that for `ls`: for waiters, and where slots keep a renewal itself from doing so.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -6,11 +6,12 @@ use std::time::Duration;
 use redis::RedisWrite;
 
 use super::client::Client;
+use super::error;
 use super::script::{self, ScriptRef};
 use super::waiting::unlisted::LISTED_FOR;
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
-use crate::types::{Held, Name};
+use crate::types::{Held, Name, Result};
 
 /// Locks in one command.
 const BATCH: usize = 100;
@@ -96,4 +97,21 @@ pub(super) async fn update_index(client: &Client, index: &[u8], renewed: &[Index
             return tracing::debug!(%error, "could not update the index for `ls`");
         }
     }
+}
+
+/// The entries of an index that have not expired.
+pub(super) async fn read_index(client: &Client, index: &[u8], asking: bool) -> Result<Vec<Vec<u8>>> {
+    let read = |is_read_only| {
+        client.run(asking, move |by| {
+            let mut call = script::LIST.call_as(is_read_only, by, 1, 0, index.len());
+            call.write_arg(index);
+            if index == client.keyspace.jobs() {
+                // `job_index.lua` needs them to find their notes.
+                call.write_arg(b"keep");
+            }
+            call
+        })
+    };
+    let reply = client.reading(read).await?;
+    redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))
 }

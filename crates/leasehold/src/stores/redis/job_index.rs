@@ -7,7 +7,8 @@ use futures_util::future::join;
 use redis::RedisWrite;
 
 use super::client::Client;
-use super::{list, script};
+use super::index::read_index;
+use super::script;
 use crate::clock;
 use crate::types::{Claim, JOB_KINDS, NOTE_PREFIX, Name, Result, note_prefix};
 
@@ -55,7 +56,7 @@ pub(super) async fn notes(
     after: Option<&Name>,
     asking: bool,
 ) -> Result<BTreeSet<Name>> {
-    let jobs = list::read_index(client, &client.keyspace.jobs(), asking).await?;
+    let jobs = read_index(client, &client.keyspace.jobs(), asking).await?;
     let notes = jobs.into_iter().filter_map(|job| Name::of_note(kind, &Name::new(job).ok()?).ok());
     Ok(notes.filter(|name| name.is_listed_under(prefix) && after.is_none_or(|after| after < name)).collect())
 }

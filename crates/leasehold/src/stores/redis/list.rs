@@ -10,6 +10,7 @@ use redis::{Cmd, RedisWrite, Value};
 
 use super::client::Client;
 use super::format::{LockValue, parse_member, parse_token, parse_waiter};
+use super::index::read_index;
 use super::keys::{Keys, batches_by_slot};
 use super::members::members;
 use super::script::{self, ScriptRef};
@@ -101,23 +102,6 @@ async fn inspect_once(client: &Client, query: &Query) -> Result<Page<LockView>> 
 /// A page of all notes costs a scan of all keys, so it may have any size.
 pub(super) fn page_size(prefix: &[u8], limit: usize) -> usize {
     if prefix == NOTE_PREFIX { limit.max(1) } else { limit.clamp(1, MAX_PAGE) }
-}
-
-/// The entries of an index that have not expired.
-pub(super) async fn read_index(client: &Client, index: &[u8], asking: bool) -> Result<Vec<Vec<u8>>> {
-    let read = |is_read_only| {
-        client.run(asking, move |by| {
-            let mut call = script::LIST.call_as(is_read_only, by, 1, 0, index.len());
-            call.write_arg(index);
-            if index == client.keyspace.jobs() {
-                // `job_index.lua` needs them to find their notes.
-                call.write_arg(b"keep");
-            }
-            call
-        })
-    };
-    let reply = client.reading(read).await?;
-    redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))
 }
 
 /// Up to `limit + 1` matching names.
