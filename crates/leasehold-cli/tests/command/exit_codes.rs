@@ -28,6 +28,7 @@ const SUCCESS: &[Row] = &[
     ),
     (0, &["ls"], ""),
     (0, &["once", "ls"], ""),
+    (0, &["jobs", "ls"], ""),
     (0, &["show", "held"], ""),
     (0, &["show", "--graph"], ""),
     (0, &["wait", "held", "--token-above", "0"], ""),
@@ -112,6 +113,7 @@ const NO_STORE: &[Row] =
 /// Invalid arguments.
 const USAGE: &[Row] = &[
     (64, &["once", "clear", ""], "empty"),
+    (64, &["jobs", "stop", ""], "empty"),
     (64, &[], "Usage"),
     (64, &["frobnicate"], "unrecognized"),
     (64, &["run"], "required"),
@@ -223,6 +225,7 @@ fn table_covers_every_subcommand() {
 /// Every subcommand that uses the store.
 const STORE_COMMANDS: &[&[&str]] = &[
     &["once", "ls"],
+    &["jobs", "check"],
     &["run", "x", "--", "touch", "ran"],
     &["hold", "x"],
     &["acquire", "x"],
