@@ -38,9 +38,10 @@ def expression() -> str:
     return " ".join(time + date)
 
 
-def exists(tick: datetime) -> bool:
-    """When cronsim jumps to a day whose midnight is skipped, it can return that midnight."""
-    return datetime.fromtimestamp(tick.timestamp(), tick.tzinfo).hour == tick.hour
+def is_real(text: str, tick: datetime) -> bool:
+    """When cronsim jumps to a day whose midnight is skipped, it can return that midnight. So ask it from nearby."""
+    real, before = (datetime.fromtimestamp(tick.timestamp() - back, tick.tzinfo) for back in (0, 1))
+    return real.hour == tick.hour or next(CronSim(text, before)).timestamp() == tick.timestamp()
 
 
 def lines(text: str) -> list[str]:
@@ -48,7 +49,8 @@ def lines(text: str) -> list[str]:
     for zone, changes in CHANGES.items():
         for change in changes:
             start = datetime.fromisoformat(change) - timedelta(minutes=RANDOM.choice([5, 70, 200, 1500]))
-            ticks = islice(filter(exists, CronSim(text, start.astimezone(ZoneInfo(zone)))), 8)
+            theirs = CronSim(text, start.astimezone(ZoneInfo(zone)))
+            ticks = islice((tick for tick in theirs if is_real(text, tick)), 8)
             found.append(";".join([text, zone, *(str(int(tick.timestamp())) for tick in ticks)]))
     return found
 

@@ -8,7 +8,7 @@ use futures_util::future::{join, try_join};
 use super::card::Card;
 use super::job::{Job, LOG_TARGET};
 use super::log::{self, RunLog, Scheduled};
-use super::orders::Pause;
+use super::orders::{Orders, Pause};
 use super::pending::{Draft, PendingRun};
 use super::period::length_text;
 use super::record::{Run, Target};
@@ -135,13 +135,8 @@ impl Turn {
         }
         check_held(&job)?;
         let now = time.at(clock.now());
-        match (&schedule.key, orders.current(now), orders.against(tick.counts_for, now)) {
-            // Its caller would go on as if the work were done.
-            (Some(_), Some(pause), _) => return Err(job.located(pause.error())),
-            (None, _, Some(pause)) => {
-                return Ok(Self::Done(PastRun::new(schedule, pause.into_run(job.name().clone()), now)));
-            }
-            _ => {}
+        if let Some(pause) = paused(schedule, &orders, tick.counts_for, now).map_err(|it| job.located(it))? {
+            return Ok(Self::Done(PastRun::new(schedule, pause.into_run(job.name().clone()), now)));
         }
         let (per, began, slot) = (schedule.per, clock.now(), Slot::at(schedule, tick.dated));
         let replaces = runs.iter().any(|run| run.kind == slot.kind(per));
@@ -172,6 +167,14 @@ impl Turn {
             log,
         )))
     }
+}
+
+/// The pause for which a tick is skipped. For a slot it is an error, or its caller would take the work for done.
+fn paused(schedule: &Schedule, orders: &Orders, tick: SystemTime, now: SystemTime) -> Result<Option<Pause>> {
+    if schedule.key.is_some() {
+        return orders.current(now).map_or(Ok(None), |pause| Err(pause.error()));
+    }
+    Ok(orders.against(tick, now))
 }
 
 /// Whether the record of a stopped run counts for this schedule, as that of a finished one would.
