@@ -246,7 +246,7 @@ def test_cron_job_is_listed_and_honours_a_pause(locks, redis_url, name):
             other(lambda: "ran")()
     printed(*command(redis_url, "jobs", "resume", name))
     assert (once(lambda: "ran")(), status().state) == ("ran", "ok")
-    assert name in json.dumps(asyncio.run(locks.jobs_async(scan=True)))
+    assert name in json.dumps(asyncio.run(locks.jobs_async(scan=True)).to_dict())
 
 
 def test_once_takes_one_valid_schedule(locks, name):
