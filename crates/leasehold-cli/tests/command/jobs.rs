@@ -40,6 +40,7 @@ pub(crate) fn operate(env: &TestEnv) {
     let running = env.launch(job(HANG));
     let waiting = env.spawn(job("exit 5"));
     assert_eq!(states(env, 0, &["ls", "bill"]), "bill:running");
+    assert!(text(&env.exits(125, ["jobs", "forget", "bill"]).stderr).contains("is running"));
     env.exits(0, ["jobs", "stop", "bill", "--reason", "wrong rows"]);
     assert!(running.exits(123).contains("wrong rows"));
     let waited = waiting.wait_with_output().unwrap();

@@ -137,7 +137,7 @@ macro_rules! option_methods {
 
         /// Limits the wait for the lock: `lock` then fails with `Busy`, and `lock_for` returns `None`. Zero
         /// means a single attempt. Any other limit shorter than the store's response time results in
-        /// `Unknown`, even if the lock is free.
+        /// `Unknown`, even if the lock is free. `lock_for` takes the shorter of this limit and its own.
         ///
         /// # Default
         /// No limit other than the [`retry`](Self::retry) policy.

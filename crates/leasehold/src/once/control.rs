@@ -135,7 +135,7 @@ impl Locks {
         Ok(())
     }
 
-    /// A loss without a code is no proof: `hold` reports that while its caller still works.
+    /// A loss without a code is no proof that the work has ended.
     async fn has_exited(&self, name: &Name, run: &Entry) -> bool {
         let Ok(reading) = self.reading(HISTORY_KIND, name).await else { return false };
         let has_exited = |it: &Entry| it.token == run.token && it.state == State::Lost && it.code.is_some();
@@ -145,15 +145,22 @@ impl Locks {
     }
 
     /// Retires the job `name`: deletes its history, schedule, pause and latest records. Its other records expire by
-    /// themselves. Returns whether there was anything to delete. A run that starts or ends brings the job back.
+    /// themselves. Returns whether there was anything to delete. The next run brings the job back.
     ///
     /// # Errors
-    /// `Invalid` for an invalid name, or any store error.
+    /// `Invalid` for an invalid name, `Rejected` while the job is running, or any store error.
     ///
     /// # Cancel safety
     /// Some of the notes may have been deleted.
     pub async fn forget_job(&self, name: impl AsRef<[u8]>) -> Result<bool> {
         let name = Name::new(name)?;
+        // Without its history, a run could be neither seen nor stopped.
+        if self.history(name.as_bytes()).await?.runs().first().is_some_and(|run| run.state == State::Running)
+        {
+            return Err(Error::rejected("the job is running")
+                .for_name(&name)
+                .advise("stop it, or let it end"));
+        }
         // Redis keeps a card and its records beyond their deadlines.
         let card = self.reading(CARD_KIND, &name).await?.note.and_then(|note| Card::decode(&note.record));
         let mut card = card.unwrap_or_default();

@@ -296,7 +296,9 @@ impl Holding<'_> {
                 (State::Interrupted, Some(reporter.failed(&why, exit::FAILURE)))
             }
         };
-        self.recording.end(state, written.ok(), reporter, &mut self.signals, &mut terminated).await;
+        // The input has closed, so the work has ended. `jobs stop` learns that from the code.
+        let code = written.ok().or(lost.then_some(exit::LOST));
+        self.recording.end(state, code, reporter, &mut self.signals, &mut terminated).await;
         if state == State::Succeeded {
             reporter.last_success.set(Some(std::time::UNIX_EPOCH + clock::wall()));
         }
