@@ -39,25 +39,13 @@ tests:
       - { eval_time: 30m, alertname: LeaseholdRenewalsFail, exp_alerts: [] }
       - { eval_time: 30m, alertname: LeaseholdLongWaits, exp_alerts: [] }
       - { eval_time: 30m, alertname: LeaseholdNobodyHolds, exp_alerts: [] }
-      - { eval_time: 30m, alertname: LeaseholdRunFailed, exp_alerts: [] }
       - { eval_time: 30m, alertname: LeaseholdRunLostItsLock, exp_alerts: [] }
-      - { eval_time: 30m, alertname: LeaseholdRunUnfinished, exp_alerts: [] }
 
-  - name: lost, killed, stopped and healthy runs
+  - name: a run loses its lock
     interval: 1m
     input_series:
       - series: leasehold_run_exit_code{lock="a",command="run"}
         values: 123x10
-      - series: leasehold_run_started_timestamp_seconds{lock="killed",command="run"}
-        values: 0+60x1700
-      - series: leasehold_run_started_timestamp_seconds{lock="stopped",command="run"}
-        values: 10x1700
-      - series: leasehold_run_ended_timestamp_seconds{lock="stopped",command="run"}
-        values: 20x1700
-      - series: leasehold_run_started_timestamp_seconds{lock="well",command="run"}
-        values: 0+60x1700
-      - series: leasehold_run_ended_timestamp_seconds{lock="well",command="run"}
-        values: 1+60x600 _x1100
     alert_rule_test:
       - eval_time: 1m
         alertname: LeaseholdRunLostItsLock
@@ -66,17 +54,6 @@ tests:
             exp_annotations:
               summary: "The last run under a lost its lock"
               description: "Its work may have overlapped with the next holder, unless the resource checks the fencing token."
-      - eval_time: 27h
-        alertname: LeaseholdRunUnfinished
-        exp_alerts:
-          - exp_labels: { severity: warning, lock: killed, command: run }
-            exp_annotations:
-              summary: "No run under killed has ended for 26 hours"
-              description: "Runs were killed, never started, or are still running. The threshold assumes a daily job."
-          - exp_labels: { severity: warning, lock: stopped, command: run }
-            exp_annotations:
-              summary: "No run under stopped has ended for 26 hours"
-              description: "Runs were killed, never started, or are still running. The threshold assumes a daily job."
 
   - name: a lock is lost, and its holder keeps working
     interval: 1m
@@ -130,7 +107,7 @@ tests:
               summary: "Renewals on etcd complete with only 125ms of the lease left"
               description: "The store is slow, or the process is starved. If this gets worse, locks will be lost."
 
-  - name: long waits and a failed run
+  - name: long waits
     interval: 1m
     input_series:
       - series: leasehold_wait_seconds_bucket{job="app",store="sqlite",lock="a",result="timeout",le="60"}
@@ -143,8 +120,6 @@ tests:
         values: 2x40
       - series: leasehold_held{job="app",store="sqlite",lock="a"}
         values: 0x40
-      - series: leasehold_run_exit_code{lock="a",command="run"}
-        values: 124x40
     alert_rule_test:
       - eval_time: 30m
         alertname: LeaseholdLongWaits
@@ -160,44 +135,3 @@ tests:
             exp_annotations:
               summary: "a on sqlite has waiters, but no scraped process holds it"
               description: "Its holder has crashed and left a long lease, is stuck and not being scraped, or is another program."
-      - eval_time: 30m
-        alertname: LeaseholdRunFailed
-        exp_alerts:
-          - exp_labels: { severity: warning, lock: a, command: run }
-            exp_annotations:
-              summary: "The last run under a ended with exit code 124"
-              description: "123: the lock was lost; 124: it was not acquired in time; 125: Leasehold failed; otherwise the command's own code."
-
-  - name: a job is overdue unless some host has succeeded
-    interval: 5m
-    input_series:
-      - series: leasehold_last_success_timestamp_seconds{lock="stuck",instance="a"}
-        values: 0x330
-      - series: leasehold_last_success_timestamp_seconds{lock="gone",instance="a"}
-        values: 0x10
-      - series: leasehold_run_started_timestamp_seconds{lock="never",command="run"}
-        values: 0x330
-      - series: leasehold_run_started_timestamp_seconds{lock="fine",command="run"}
-        values: 0x330
-      - series: leasehold_last_success_timestamp_seconds{lock="fine",instance="a"}
-        values: 0x330
-      - series: leasehold_last_success_timestamp_seconds{lock="fine",instance="b"}
-        values: 0x287 86400x5
-    alert_rule_test:
-      - eval_time: 25h
-        alertname: LeaseholdJobOverdue
-      - eval_time: 27h
-        alertname: LeaseholdJobOverdue
-        exp_alerts:
-          - exp_labels: { severity: critical, lock: stuck }
-            exp_annotations:
-              summary: "stuck has not succeeded for 26 hours"
-              description: "`leasehold once history` shows its last runs. The threshold assumes a daily job."
-          - exp_labels: { severity: critical, lock: gone }
-            exp_annotations:
-              summary: "gone has not succeeded for 26 hours"
-              description: "`leasehold once history` shows its last runs. The threshold assumes a daily job."
-          - exp_labels: { severity: critical, lock: never }
-            exp_annotations:
-              summary: "never has not succeeded for 26 hours"
-              description: "`leasehold once history` shows its last runs. The threshold assumes a daily job."

@@ -1,5 +1,6 @@
 # Alerts on the metrics of docs/observability.md. `promtool check rules` and `promtool test rules` run in the tests.
 # Thresholds assume the default TTL of 30 s. For another TTL, set the margin to a sixth of it.
+# The alerts for scheduled jobs are in leasehold-jobs.rules.yml.
 groups:
   - name: leasehold
     rules:
@@ -66,31 +67,3 @@ groups:
         annotations:
           summary: "The last run under {{ $labels.lock }} lost its lock"
           description: "Its work may have overlapped with the next holder, unless the resource checks the fencing token."
-      - alert: LeaseholdRunUnfinished
-        # The lock was known 26 hours ago, and no run has finished since. A killed run writes no end time.
-        expr: >-
-          max by (lock, command) (leasehold_run_started_timestamp_seconds{command="run"} offset 26h)
-          unless max by (lock, command) (max_over_time(leasehold_run_ended_timestamp_seconds{command="run"}[26h]) > time() - 93600)
-        labels:
-          severity: warning
-        annotations:
-          summary: "No run under {{ $labels.lock }} has ended for 26 hours"
-          description: "Runs were killed, never started, or are still running. The threshold assumes a daily job."
-      - alert: LeaseholdJobOverdue
-        # The newest success on any host counts, even if that host is gone. The second part finds a job without any.
-        expr: >-
-          time() - max by (lock) (max_over_time(leasehold_last_success_timestamp_seconds[3d])) > 93600
-          or (max by (lock) (leasehold_run_started_timestamp_seconds{command="run"} offset 26h)
-          unless max by (lock) (max_over_time(leasehold_last_success_timestamp_seconds[3d])))
-        labels:
-          severity: critical
-        annotations:
-          summary: "{{ $labels.lock }} has not succeeded for 26 hours"
-          description: "`leasehold once history` shows its last runs. The threshold assumes a daily job."
-      - alert: LeaseholdRunFailed
-        expr: max by (lock, command) (leasehold_run_exit_code) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: "The last run under {{ $labels.lock }} ended with exit code {{ $value }}"
-          description: "123: the lock was lost; 124: it was not acquired in time; 125: Leasehold failed; otherwise the command's own code."

@@ -11,6 +11,7 @@ use crate::commands::ask::AskArgs;
 use crate::commands::break_lock::BreakArgs;
 use crate::commands::check::CheckArgs;
 use crate::commands::config::ConfigArgs;
+use crate::commands::dashboard::DashboardArgs;
 use crate::commands::doctor::DoctorArgs;
 use crate::commands::handles::{ReleaseArgs, RenewArgs};
 use crate::commands::hold::HoldArgs;
@@ -117,6 +118,8 @@ pub(crate) enum Command {
     Watch(WatchArgs),
     /// Shows who holds what, live and full-screen
     Top(TopArgs),
+    /// Serves a web page and Prometheus metrics with all jobs and held locks
+    Dashboard(DashboardArgs),
     /// Checks whether a fencing token is still the newest for its lock
     Check(CheckArgs),
     /// Checks whether the store is suitable for locks, and explains each finding

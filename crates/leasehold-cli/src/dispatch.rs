@@ -89,6 +89,7 @@ fn dispatch(
         Command::Once(args) => buffered(commands::once::run(store, &args)),
         Command::Watch(args) => streaming(commands::watch::run(store, &args)),
         Command::Top(args) => streaming(commands::top::run(store, &args)),
+        Command::Dashboard(args) => streaming(commands::dashboard::run(store, &args)),
         Command::Break(args) => {
             let (written, code) = block_on(commands::break_lock::run(store, &args))??;
             finish(written, code)

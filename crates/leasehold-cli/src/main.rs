@@ -11,6 +11,7 @@ mod config;
 mod dispatch;
 mod exit;
 mod habits;
+mod http;
 mod inspect;
 mod lock;
 mod once;

@@ -1,6 +1,6 @@
 //! The metrics flags of `run` and `hold`.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -19,11 +19,7 @@ pub(crate) struct MetricsArgs {
 }
 
 fn listen(text: &str) -> Result<SocketAddr, String> {
-    let address = match text.parse::<u16>() {
-        Ok(port) => Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
-        Err(_) => text.parse().ok(),
-    };
-    address
+    crate::http::address(text)
         .filter(|address| address.port() != 0)
         .ok_or_else(|| "expected [ADDRESS:]PORT, such as 9464, 0.0.0.0:9464 or [::1]:9464".to_owned())
 }

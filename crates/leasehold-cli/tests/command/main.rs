@@ -9,6 +9,7 @@ mod campaign;
 mod common;
 mod config;
 mod contended;
+mod dashboard;
 mod database;
 mod every_store;
 mod exit_codes;

@@ -11,12 +11,13 @@ use leasehold::observe::{self, METRICS};
 use serde_json::Value;
 
 use crate::common::{LEASEHOLD, TestEnv, eventually, text};
+use crate::dashboard::Dashboard;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
-fn promtool(arguments: &[&str]) -> Command {
+pub(crate) fn promtool(arguments: &[&str]) -> Command {
     let fetched = root().join("target/test-tools/servers/promtool");
     let mut command = Command::new(if fetched.exists() { fetched } else { "promtool".into() });
     command.args(arguments);
@@ -24,7 +25,7 @@ fn promtool(arguments: &[&str]) -> Command {
 }
 
 /// Runs promtool with `input`, asserts success, and returns its output.
-fn run_promtool(mut command: Command, input: &str) -> String {
+pub(crate) fn run_promtool(mut command: Command, input: &str) -> String {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect(
         "promtool is missing: run scripts/install-test-tools, or install Debian's prometheus package",
@@ -243,12 +244,13 @@ fn names(text: &str) -> BTreeSet<String> {
     words.filter(|word| word.starts_with("leasehold_")).map(str::to_owned).collect()
 }
 
-/// The names of all metrics that a run writes or the library declares.
+/// The names of all metrics that a run writes, the dashboard serves or the library declares.
 fn exported() -> BTreeSet<String> {
     let env = TestEnv::new();
     let output = env.run(["run", "--metrics-file", "x.prom", "x", "--", "true"]);
     assert!(output.status.success(), "{output:?}");
     let mut exported = names(&fs::read_to_string(env.path("x.prom")).unwrap());
+    exported.extend(names(&Dashboard::start(&env).awaits("/metrics", &["leasehold_job_state"])));
     for metric in METRICS {
         exported.insert(metric.name.into());
         if metric.kind == observe::Kind::Histogram {
@@ -332,7 +334,7 @@ fn alert_rules_pass_promtool() {
     let dir = root().join("packaging/prometheus");
     let mut check = promtool(&["check", "rules", "leasehold.rules.yml"]);
     check.current_dir(&dir);
-    assert!(run_promtool(check, "").contains("10 rules found"));
+    assert!(run_promtool(check, "").contains("7 rules found"));
     let mut test = promtool(&["test", "rules", "leasehold.rules.test.yml"]);
     test.current_dir(&dir);
     assert!(run_promtool(test, "").contains("SUCCESS"));

@@ -165,7 +165,9 @@ impl Locks {
 
     fn doubt(&self, lacks_history: bool) -> Option<&'static str> {
         let store = self.guarantees();
-        if store.may_evict_any {
+        if store.is_replica {
+            Some("the server is a replica, which can be far behind; connect to the primary")
+        } else if store.may_evict_any {
             Some("the store may evict any key; set maxmemory-policy noeviction")
         } else if store.may_evict && lacks_history {
             Some("the store seems to have evicted histories; set maxmemory-policy noeviction")

@@ -107,6 +107,8 @@ pub struct Guarantees {
     pub may_evict: bool,
     /// Whether it is known to evict keys without an expiry too.
     pub(crate) may_evict_any: bool,
+    /// Whether the server was a replica when it was first reached.
+    pub(crate) is_replica: bool,
     /// Whether an acknowledged grant can be lost by a failover to a replica. With a [`grace`](Self::grace), its
     /// guard then reclaims it.
     pub lost_at_failover: bool,
@@ -142,6 +144,7 @@ impl Guarantees {
             lock_delay: None,
             may_evict: false,
             may_evict_any: false,
+            is_replica: false,
             lost_at_failover: false,
             takes_ballots: true,
             knows_waiters: true,
@@ -166,6 +169,7 @@ impl Guarantees {
             most_ttl_without_grace: (self.has_any_grace() || other.has_any_grace())
                 .then(|| self.most_note_ttl().min(other.most_note_ttl())),
             lock_delay: self.lock_delay.into_iter().chain(other.lock_delay).min(),
+            is_replica: self.is_replica || other.is_replica,
             may_evict_any: self.may_evict_any || other.may_evict_any,
             may_evict: self.may_evict || other.may_evict,
             lost_at_failover: self.lost_at_failover || other.lost_at_failover,

@@ -150,6 +150,7 @@ pub(super) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> 
     guarantees.may_evict = info.may_evict();
     guarantees.may_evict_any = info.may_evict()
         && info.field("maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys"));
+    guarantees.is_replica = info.is_replica();
     guarantees.lost_at_failover =
         connector.context.sentinels().is_some() || info.is_replica() || info.replicas() != Some(0);
     if info.is_kvrocks() {

@@ -1,0 +1,87 @@
+//! `leasehold dashboard`.
+
+mod access;
+mod alerts;
+mod stores;
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use crate::common::{Running, TestEnv, eventually, text};
+
+/// A running dashboard, which is killed when this is dropped.
+pub(crate) struct Dashboard(Running);
+
+impl Dashboard {
+    pub(crate) fn start(env: &TestEnv) -> Self {
+        Self::of(&mut env.leasehold(["dashboard", "--listen", "0", "--interval", "200ms"]))
+    }
+
+    fn of(command: &mut Command) -> Self {
+        Self(Running::of(command.stdout(Stdio::piped()).spawn().unwrap()))
+    }
+
+    fn connect(&self) -> TcpStream {
+        let address = self.0.first_line.strip_prefix("http://").unwrap().trim_end_matches('/');
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        stream
+    }
+
+    /// The whole response, or as much as arrived before a reset.
+    fn ask(&self, request: &str, headers: &str) -> String {
+        let (mut stream, mut response) = (self.connect(), Vec::new());
+        let _ = stream.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes());
+        let _ = stream.read_to_end(&mut response);
+        String::from_utf8(response).unwrap()
+    }
+
+    fn get(&self, path: &str) -> String {
+        let response = self.ask(&format!("GET {path}"), "Host: localhost");
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        response.split_once("\r\n\r\n").unwrap().1.to_owned()
+    }
+
+    /// Returns the first body that has all these parts.
+    #[track_caller]
+    pub(crate) fn awaits(&self, path: &str, parts: &[&str]) -> String {
+        let mut body = String::new();
+        eventually(&format!("{path} has {parts:?}"), || {
+            body = self.get(path);
+            parts.iter().all(|part| body.contains(part))
+        });
+        body
+    }
+}
+
+impl Drop for Dashboard {
+    fn drop(&mut self) {
+        let _ = self.0.child.kill();
+        let _ = self.0.child.wait();
+    }
+}
+
+#[test]
+fn empty_store_explains_how_to_start_and_that_works() {
+    let env = TestEnv::new();
+    let dashboard = Dashboard::start(&env);
+    let page = dashboard.awaits("/", &["<h1>No jobs"]);
+    env.expect(page.split("<pre>").nth(1).unwrap().split("</pre>").next().unwrap(), 0, "sent\n");
+    dashboard.awaits("/", &["<h1>No job is in trouble", "<bdi>nightly-report<"]);
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn pages_work_in_a_browser() {
+    let env = TestEnv::new();
+    let mut node = env.script("sh", r#"exec timeout 170 node "$CRATE/tests/command/dashboard/browser.js""#);
+    node.env("CRATE", env!("CARGO_MANIFEST_DIR"));
+    node.env(
+        "NODE_PATH",
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/test-tools/browser/node_modules"),
+    );
+    let output = node.output().unwrap();
+    assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+}

@@ -1,0 +1,78 @@
+# Alerts on the metrics of `leasehold dashboard`; see docs/dashboard.md. Each job is judged by its own schedule.
+# Give each store a scrape job of its own. Dashboards in one scrape job stand in for each other.
+groups:
+  - name: leasehold-jobs
+    rules:
+      - alert: LeaseholdJobFailed
+        # The next attempt does not end the alert by starting. A success does, and so does a pause.
+        expr: >-
+          max without (instance) (leasehold_job_failures) > 0
+          unless max without (instance, state) (leasehold_job_state{state=~"ok|paused"})
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The job {{ $labels.lock }} has failed"
+          description: "Failures since its last success: {{ $value }}. `leasehold jobs history` shows them."
+      - alert: LeaseholdJobOverdue
+        expr: max without (instance, state) (leasehold_job_state{state="overdue"})
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The job {{ $labels.lock }} is overdue"
+          description: "No host has started it, or its last run hangs. `leasehold jobs forget` retires a job."
+      - alert: LeaseholdJobDamaged
+        expr: max without (instance, state) (leasehold_job_state{state="damaged"})
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The state of the job {{ $labels.lock }} cannot be read"
+          description: "`leasehold jobs` says what is damaged."
+      - alert: LeaseholdJobsIncomplete
+        expr: max without (instance) (leasehold_store_complete) == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The list of jobs on {{ $labels.store }} may be incomplete"
+          description: "A job could be in trouble without an alert. The dashboard gives the reason."
+      - alert: LeaseholdJobsVanished
+        expr: >-
+          max without (instance) (leasehold_store_jobs)
+          < max without (instance) (max_over_time(leasehold_store_jobs[1h])) / 2
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Most jobs on {{ $labels.store }} are gone"
+          description: "Unless they were retired, the store has lost its data. A job is watched again after its next run."
+      - alert: LeaseholdStoreUnreadable
+        expr: max without (instance) (leasehold_store_up) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The dashboard cannot read {{ $labels.store }}"
+          description: "Jobs are not being watched, and probably cannot run. The dashboard shows the error."
+      - alert: LeaseholdDashboardFlaps
+        # Each failed read or scrape starts the waits of the other alerts again, so they might never fire.
+        expr: >-
+          changes((max by (job) (leasehold_store_up) or 0 * max by (job) (last_over_time(leasehold_store_up[10m])))[30m:15s]) > 5
+        labels:
+          severity: warning
+        annotations:
+          summary: "Reads of the store, or scrapes of the dashboard, keep failing"
+          description: "A job could be in trouble without an alert."
+      - alert: LeaseholdDashboardDown
+        # The first part finds one store among several. The second also finds a dashboard that was never set up.
+        expr: >-
+          (group by (job) (last_over_time(leasehold_store_up[1d])) unless group by (job) (leasehold_store_up))
+          or on () absent(leasehold_store_up)
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus gets no metrics from `leasehold dashboard`"
+          description: "Jobs are not being watched."
