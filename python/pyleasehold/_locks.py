@@ -355,6 +355,8 @@ class Locks:
 
     name: 1 to 512 bytes, not starting with "leasehold:".
     ttl: how long a crashed holder blocks others. The lock is renewed, so the work may take longer.
+        The default is 30 s, or while the lock is renewed the store's `grace` if that is shorter.
+    beyond_grace: allow a lease above the store's `grace`. After a restart or failover, it can get a second holder.
     wait: how long to wait before raising `Busy`. Zero tries once, and None has no limit.
     max_hold: the lock is lost after this time, even if its holder is stuck.
     label: shown to those who ask who holds the lock.
@@ -390,7 +392,8 @@ class Locks:
         self,
         name: str | bytes,
         *,
-        ttl: _Seconds = 30,
+        ttl: _Seconds | None = None,
+        beyond_grace: bool = False,
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
@@ -403,6 +406,7 @@ class Locks:
         arguments = {
             "name": name,
             "ttl": ttl,
+            "beyond_grace": beyond_grace,
             "wait": wait,
             "max_hold": max_hold,
             "label": label,
@@ -413,7 +417,7 @@ class Locks:
         return Lock(
             Recipe(self, "mutex", arguments),
             (name,),
-            Options(ttl, wait, max_hold, label, owner, renew),
+            Options(ttl, wait, max_hold, label, owner, renew, beyond_grace),
             reentrant,
         )
 
@@ -421,7 +425,8 @@ class Locks:
         self,
         names: Iterable[str | bytes],
         *,
-        ttl: _Seconds = 30,
+        ttl: _Seconds | None = None,
+        beyond_grace: bool = False,
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
@@ -434,7 +439,10 @@ class Locks:
             raise TypeError("names must be a list of names; use mutex() for one")
         names = tuple(names)
         return Lock(
-            Recipe.of("all", locals()), names, Options(ttl, wait, max_hold, label, owner, renew), reentrant
+            Recipe.of("all", locals()),
+            names,
+            Options(ttl, wait, max_hold, label, owner, renew, beyond_grace),
+            reentrant,
         )
 
     def semaphore(
@@ -443,7 +451,8 @@ class Locks:
         permits: int,
         *,
         count: int = 1,
-        ttl: _Seconds = 30,
+        ttl: _Seconds | None = None,
+        beyond_grace: bool = False,
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
@@ -452,14 +461,18 @@ class Locks:
         reentrant: bool = False,
     ) -> Lock:
         """A lock with this many `permits`, of which each acquisition takes `count`."""
-        recipe, options = Recipe.of("semaphore", locals()), Options(ttl, wait, max_hold, label, owner, renew)
+        recipe, options = (
+            Recipe.of("semaphore", locals()),
+            Options(ttl, wait, max_hold, label, owner, renew, beyond_grace),
+        )
         return Lock(recipe, (name,), options.permits(count, permits), reentrant)
 
     def rw_lock(
         self,
         name: str | bytes,
         *,
-        ttl: _Seconds = 30,
+        ttl: _Seconds | None = None,
+        beyond_grace: bool = False,
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
@@ -468,7 +481,10 @@ class Locks:
         reentrant: bool = False,
     ) -> RwLock:
         """A lock with the sides `read` and `write`."""
-        recipe, options = Recipe.of("rw_lock", locals()), Options(ttl, wait, max_hold, label, owner, renew)
+        recipe, options = (
+            Recipe.of("rw_lock", locals()),
+            Options(ttl, wait, max_hold, label, owner, renew, beyond_grace),
+        )
         read = Lock(recipe, (name,), options.shared(), reentrant, "read")
         return RwLock(read, Lock(recipe, (name,), options, reentrant, "write"))
 
@@ -476,14 +492,17 @@ class Locks:
         self,
         name: str | bytes,
         *,
-        ttl: _Seconds = 30,
+        ttl: _Seconds | None = None,
+        beyond_grace: bool = False,
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
     ) -> Election:
         """A candidate for leadership. Others see the leader's `label`, which can be its address."""
         return Election(
-            Recipe.of("election", locals()), name, Options(ttl, wait, max_hold, label, None).candidate()
+            Recipe.of("election", locals()),
+            name,
+            Options(ttl, wait, max_hold, label, None, beyond_grace=beyond_grace).candidate(),
         )
 
     def once(
@@ -500,7 +519,8 @@ class Locks:
         tick_window: _Seconds | None = None,
         allow_eviction: bool = False,
         overdue_after: _Seconds | None = None,
-        ttl: _Seconds = 30,
+        ttl: _Seconds | None = None,
+        beyond_grace: bool = False,
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
@@ -533,14 +553,15 @@ class Locks:
             import warnings
 
             warnings.warn(f"M in per={per!r} means months; write '5min' or '5months'", stacklevel=2)
-        options = Options(ttl, wait, max_hold, label, None)
+        options = Options(ttl, wait, max_hold, label, None, beyond_grace=beyond_grace)
         return Once(recipe, name, options.patient() if wait else options, schedule, slot)
 
     def recorded(
         self,
         name: str | bytes,
         *,
-        ttl: _Seconds = 30,
+        ttl: _Seconds | None = None,
+        beyond_grace: bool = False,
         wait: _Seconds | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
@@ -552,7 +573,11 @@ class Locks:
         """
         if overdue_after is not None:
             _native.seconds(overdue_after, "overdue_after")
-        return Recorded(Recipe.of("recorded", locals()), (name,), Options(ttl, wait, max_hold, label, None))
+        return Recorded(
+            Recipe.of("recorded", locals()),
+            (name,),
+            Options(ttl, wait, max_hold, label, None, beyond_grace=beyond_grace),
+        )
 
     def jobs(self, *, scan: bool = False) -> JobList:
         """Lists all jobs with their states. On Redis, `scan` also finds those that only version 0.1.2 has run."""

@@ -72,12 +72,13 @@ class Call(Generic[_T_co]):
 class Options:
     def __new__(
         cls,
-        ttl: _Seconds,
+        ttl: _Seconds | None,
         wait: _Seconds | None,
         max_hold: _Seconds | None,
         label: str | None,
         owner: str | None,
         renew: bool = True,
+        beyond_grace: bool = False,
     ) -> Self: ...
     def shared(self) -> Options: ...
     def permits(self, count: int, permits: int) -> Options: ...

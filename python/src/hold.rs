@@ -248,8 +248,9 @@ impl Hold {
         if self.tokens.len() > 1 {
             return Err(exception(py, "Unsupported", "only a single lock can be handed over".into()));
         }
-        let renewal =
-            self.read(None, None, |it| Some(it.guard.extending(ttl.unwrap_or_else(|| it.guard.lease_ttl()))));
+        let renewal = self.read(None, None, |it| {
+            Some(it.guard.extending(ttl.unwrap_or_default().max(it.guard.lease_ttl())))
+        });
         let renewal = renewal.ok_or_else(|| self.ended(py))?;
         Ok(Call::new(async move { renewal.await.map(|_| reply(None::<bool>)) }))
     }

@@ -64,16 +64,20 @@ impl Options {
 #[pymethods]
 impl Options {
     #[new]
-    #[pyo3(signature = (ttl, wait, max_hold, label, owner, renew = true))]
+    #[pyo3(signature = (ttl, wait, max_hold, label, owner, renew = true, beyond_grace = false))]
     fn new(
-        ttl: &Bound<'_, PyAny>,
+        ttl: Optional<'_, '_>,
         wait: Optional<'_, '_>,
         max_hold: Optional<'_, '_>,
         label: Optional<'_, '_>,
         owner: Optional<'_, '_>,
         renew: bool,
+        beyond_grace: bool,
     ) -> PyResult<Self> {
-        let mut options = LockOptions::new().ttl(positive(ttl, "ttl")?).renew(renew);
+        let mut options = LockOptions::new().renew(renew).beyond_grace(beyond_grace);
+        if let Some(ttl) = ttl {
+            options = options.ttl(positive(ttl, "ttl")?);
+        }
         let wait = wait.map(|wait| convert::duration(wait, "wait")).transpose()?;
         let wait = wait.filter(|wait| *wait != Duration::MAX);
         if let Some(wait) = wait {
@@ -86,8 +90,8 @@ impl Options {
             options = options.label(convert::text(label, "label")?);
         }
         if let Some(owner) = owner {
-            let owner = Owner::existing(convert::text(owner, "owner")?);
-            options = options.owner(&owner.map_err(|bad| invalid(ttl.py(), bad.to_string()))?);
+            let (py, owner) = (owner.py(), Owner::existing(convert::text(owner, "owner")?));
+            options = options.owner(&owner.map_err(|bad| invalid(py, bad.to_string()))?);
         }
         Ok(Self { lock: options, mode: Mode::Exclusive, has_limit: wait.is_some(), is_candidate: false })
     }

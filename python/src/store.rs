@@ -150,7 +150,7 @@ impl Store {
         let (mutex, called) = (self.mutex(name, options)?, self.locks(name.py())?.clock().now());
         let limit = overdue_after.map(|limit| convert::duration(limit, "overdue_after")).transpose()?;
         Ok(Call::new(async move {
-            let guard = mutex.lock().await?;
+            let guard = mutex.lock_for_job().await?;
             let log = RunLog::start_since(&guard, called, limit).await?;
             Ok(Hold::reply(guard, Some(Job::Recorded(log))))
         }))

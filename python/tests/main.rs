@@ -107,6 +107,17 @@ fn grace() {
 }
 
 #[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn recipes_with_a_grace() {
+    let (redis, postgres) = (RedisServer::start(), PostgresServer::start());
+    redis.end_grace(std::time::Duration::from_secs(30));
+    pytest(
+        "recipes",
+        &[("REDIS", redis.url()), ("POSTGRES", postgres.url()), ("OPTIONS", "&grace=30s".into())],
+    );
+}
+
+#[test]
 fn testing() {
     pytest("testing", &[]);
 }

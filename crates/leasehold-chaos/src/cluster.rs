@@ -221,6 +221,16 @@ impl Cluster {
             .expect("a matching name exists unless the prefix has a hash tag")
     }
 
+    /// Records on this master that the grace period of the prefix `{0}` is over, so that a test need not wait.
+    #[track_caller]
+    pub fn end_grace(&self, master: usize, length: Duration) {
+        let node = &self.nodes[master];
+        let info = node.cli(&["INFO", "replication"]) + "\n" + &node.cli(&["CLUSTER", "INFO"]);
+        let [id, epoch] = ["master_replid:", "cluster_my_epoch:"]
+            .map(|field| info.lines().find_map(|line| line.strip_prefix(field)).expect("INFO has it"));
+        ok(node, &["SET", "leasehold:{0}:grace", &format!("{} {id}-{epoch}", length.as_millis())]);
+    }
+
     /// Starts migrating a slot. Existing keys stay; requests for missing keys are redirected.
     pub fn begin_move(&self, slot: u16, from: usize, to: usize) {
         let slot = slot.to_string();

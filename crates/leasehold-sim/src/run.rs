@@ -204,9 +204,11 @@ pub(crate) async fn disturb_servers() {
         }
         // With a grace, any number of nodes may restart together.
         let is_general = plan.grace.is_some() && chance(0.3);
-        let victims = if is_general { backends().to_vec() } else { vec![pick(&backends())] };
-        let faults = async { drop(join_all(victims.iter().map(|backend| backend.disturb())).await) };
-        troubled_by(faults, plan.longest_delay).await;
+        let all = backends();
+        let victims: Vec<_> =
+            if is_general { (0..all.len()).collect() } else { vec![fastrand::usize(..all.len())] };
+        let faults = async { drop(join_all(victims.iter().map(|node| all[*node].disturb())).await) };
+        troubled_by(victims.clone(), faults, plan.longest_delay).await;
     }
 }
 

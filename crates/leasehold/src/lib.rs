@@ -196,7 +196,7 @@ pub use types::{Error, ErrorKind, Fairness, FencingToken, Mode, Owner, Released,
 /// # Ok(()) }
 /// ```
 pub mod admin {
-    pub use crate::api::connect::diagnose;
+    pub use crate::api::connect::{diagnose, diagnose_for};
     pub use crate::store::breaking::{Ask, Asked, Break, Broken};
     pub use crate::store::lease::{DEFAULT_TTL, RENEWALS_PER_TTL};
     pub use crate::types::{

@@ -37,8 +37,8 @@ Exit codes:
   125   Leasehold failed; any lock that could not be released expires after --ttl
 
 Examples:
-  handle=$(leasehold acquire deploy --ttl 10m | cut -f3)
-  leasehold renew --ttl 10m \"$handle\" && make deploy; leasehold release \"$handle\"";
+  handle=$(leasehold acquire deploy --ttl 10m --beyond-grace | cut -f3)
+  leasehold renew --ttl 10m --beyond-grace \"$handle\" && make deploy; leasehold release \"$handle\"";
 
 pub(crate) async fn run(store: &str, args: &AcquireArgs) -> Result<ExitStatus, Failure> {
     let info = ProcessInfo::this_process(ACQUIRE, false);

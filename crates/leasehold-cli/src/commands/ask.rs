@@ -8,7 +8,7 @@ use leasehold::clock;
 use leasehold::{Asked, Connector, Holder, LockView, Locks, Name, Result};
 
 use crate::inspect::pattern;
-use crate::inspect::poll::poll_until;
+use crate::inspect::poll::{poll_until, show_reclaimed};
 use crate::inspect::tracker::GrantKey;
 use crate::lock::connect::connect;
 use crate::lock::process_info::ProcessInfo;
@@ -93,7 +93,7 @@ pub(crate) async fn run(store: &str, args: &AskArgs) -> Result<(String, u8)> {
 /// Sends the request, and returns the holders that it is addressed to.
 async fn ask(locks: &Locks, name: &Name, why: &str) -> Result<Vec<Holder>> {
     // Read first: a later view could include holders that joined after the request.
-    let view = locks.show(name.as_bytes()).await?;
+    let view = show_reclaimed(locks, name).await?;
     let Asked::Asked(asked) = locks.ask(name.as_bytes(), why).await? else { return Ok(Vec::new()) };
     let is_known_group = !asked.mode.is_exclusive() && view.holder.is_some() && still_holds(&asked, &view);
     Ok(if is_known_group { view.holders().cloned().collect() } else { vec![asked] })

@@ -7,7 +7,8 @@ use clap::{ArgGroup, Args};
 use leasehold::{Broken, FencingToken, Holder, Name, RENEWALS_PER_TTL, Result};
 use serde_json::{Value, json};
 
-use crate::inspect::poll::require_known;
+use crate::inspect::poll::show_reclaimed;
+use crate::lock::grace::after_grace;
 use crate::output::json::{self, millis};
 use crate::output::{group, log, print, stray, text};
 use crate::{exit, parse};
@@ -72,7 +73,7 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     let name = Name::new(args.name.as_encoded_bytes())?;
     stray::warn(std::slice::from_ref(&name));
     let locks = crate::inspect::connect(store).await?;
-    let view = require_known(locks.show(name.as_bytes()).await?)?;
+    let view = show_reclaimed(&locks, &name).await?;
     let matches: Vec<_> = view.holders().filter(|holder| is_expected(args, holder)).collect();
     if matches.len() > 1 {
         return Ok((print_ambiguity(args, &name, &matches), exit::MISMATCH));
@@ -84,7 +85,9 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     let remaining = holder.as_ref().and_then(|holder| holder.remaining);
     let delay = args.delay.unwrap_or_else(|| safe_delay(remaining).max(MIN_DELAY));
     let reply = match (token, holder) {
-        (Some(token), _) => locks.break_lock(name.as_bytes(), token, &args.reason, delay).await?,
+        (Some(token), _) => {
+            after_grace(&locks, || locks.break_lock(name.as_bytes(), token, &args.reason, delay)).await?
+        }
         (None, Some(other)) => Broken::HolderChanged(other),
         (None, None) => Broken::NotHeld,
     };

@@ -1,6 +1,7 @@
 //! `leasehold doctor`: checks whether the store is suitable for locks.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use clap::Args;
 use leasehold::{Finding, Result, Severity};
@@ -16,6 +17,10 @@ pub(crate) struct DoctorArgs {
     /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
+
+    /// The TTL of your locks, which the advice goes by [default: that of run]
+    #[arg(long, value_name = "DURATION", value_parser = crate::parse::duration)]
+    ttl: Option<Duration>,
 }
 
 const DOCTOR_HELP: &str = "\
@@ -29,7 +34,7 @@ Example:
   leasehold --store redis://db:6379 doctor";
 
 pub(crate) async fn run(store: &str, args: &DoctorArgs) -> Result<(String, u8)> {
-    let findings = leasehold::diagnose(store).await;
+    let findings = leasehold::admin::diagnose_for(store, args.ttl).await;
     let broken = findings.iter().any(|finding| finding.severity == Severity::Failure);
     let text = if args.json {
         json::lines(findings.iter().map(|finding| serde_json::json!(finding)))

@@ -26,6 +26,10 @@ pub(crate) struct RenewArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
     pub(crate) ttl: Duration,
 
+    /// Allow a --ttl above the store's grace. After a restart or failover, the lock can then get a second holder
+    #[arg(long)]
+    beyond_grace: bool,
+
     /// Print a JSON object for each lock
     #[arg(long)]
     pub(crate) json: bool,
@@ -41,7 +45,7 @@ Exit codes:
   125   Leasehold failed: the state of a lock is unknown
 
 Examples:
-  leasehold renew --ttl 10m \"$handle\"
+  leasehold renew --ttl 10m --beyond-grace \"$handle\"
   cut -f3 handles | leasehold renew -";
 
 #[derive(Args, Debug)]
@@ -84,7 +88,11 @@ pub(crate) async fn renew(store: &str, args: &RenewArgs) -> Result<(String, u8)>
     }
     let mut outcomes = Vec::new();
     for handle in &handles {
-        let result = locks.renew(handle, args.ttl).await;
+        let result = if args.beyond_grace {
+            locks.renew_beyond_grace(handle, args.ttl).await
+        } else {
+            locks.renew(handle, args.ttl).await
+        };
         // This error would repeat for every handle.
         if let Err(error) = &result
             && error.kind() == ErrorKind::Invalid

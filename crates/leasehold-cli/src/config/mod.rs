@@ -46,7 +46,23 @@ pub(crate) fn parse(argv: &[OsString]) -> Result<(Cli, Settings), ParseError> {
     } else {
         with_defaults(&settings, Cli::parser()).try_get_matches_from(argv)?
     };
-    Ok((Cli::from_arg_matches(&matches)?, settings))
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    if !is_on_command_line(&matches, "ttl") && settings.found.iter().all(|found| found.setting.id() != "ttl")
+    {
+        fit_default_ttl(&mut cli);
+    }
+    Ok((cli, settings))
+}
+
+/// Cuts the TTL to the store's grace, if the subcommand renews it. A job's deadlines are set before it connects.
+fn fit_default_ttl(cli: &mut Cli) {
+    if !matches!(cli.command, crate::cli::Command::Acquire(_))
+        && let Some(lock) = cli.command.lock_args()
+        && let Some(grace) =
+            cli.store.as_ref().and_then(|url| leasehold::Connector::new(url).shortest_grace())
+    {
+        lock.ttl = lock.ttl.min(grace);
+    }
 }
 
 /// A warning for a command without a store, if the user named a file and probably expects it to have one.
@@ -140,13 +156,16 @@ fn read(matches: &ArgMatches, sources: &Sources) -> Result<Settings, String> {
     Ok(Settings { found, flags })
 }
 
-/// Installs the settings as defaults. Those under `[run]` apply to the subcommands that acquire locks.
+/// Installs the settings as defaults. Those under `[run]` apply to the subcommands that acquire locks, and
+/// to `doctor`.
 fn with_defaults(settings: &Settings, mut command: Command) -> Command {
     let has = |command: &Command, id: &str| command.get_arguments().any(|argument| argument.get_id() == id);
     // `renew` also has a --ttl, but acquires nothing.
     let acquiring: Vec<String> = command
         .get_subcommands()
-        .filter(|subcommand| has(subcommand, "ttl") && has(subcommand, "names"))
+        .filter(|subcommand| {
+            has(subcommand, "ttl") && has(subcommand, "names") || subcommand.get_name() == "doctor"
+        })
         .map(|subcommand| subcommand.get_name().to_owned())
         .collect();
     for Configured { setting, values, .. } in &settings.found {

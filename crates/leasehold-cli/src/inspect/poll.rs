@@ -11,25 +11,48 @@ use crate::output::{log, text};
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Allows for the requests around the end of a grace period.
-const GRACE_MARGIN: Duration = Duration::from_secs(2);
+/// Allows for the requests around the start and the end of a grace period.
+const GRACE_MARGIN: Duration = Duration::from_secs(5);
 
-/// Fails if the lock shows no holder, but may have one that has not reclaimed it yet.
-pub(crate) fn require_known(view: LockView) -> Result<LockView> {
-    let Some(left) = view.grace_left else { return Ok(view) };
-    let (name, left) = (&view.name, text::brief(left));
-    let what = format!("{name} may be held: the store is in its grace period for another {left}");
-    Err(Error::new(ErrorKind::Unavailable, what))
+/// The first grace period that has left a lock's holder unknown.
+struct Grace {
+    met: Instant,
+    /// Its rest at that time.
+    left: Duration,
+}
+
+impl Grace {
+    /// Starts it if it is only due, which shows in a rest that does not fall.
+    async fn start(&self, locks: &Locks, view: &LockView) -> Result<()> {
+        if view.grace_left < Some(self.left) {
+            return Ok(());
+        }
+        // A user that may only read can still wait for one that another has started.
+        let started = locks.start_grace(&view.name).await;
+        let is_stuck = clock::now().since(self.met) > GRACE_MARGIN && view.grace_left == Some(self.left);
+        if is_stuck {
+            clock::sleep(MIN_INTERVAL).await;
+            if locks.show(view.name.as_bytes()).await.is_ok_and(|now| now.grace_left == view.grace_left) {
+                let what = "the store is due a grace period, which this user cannot start: take any lock as one that may write";
+                return started.and(Err(Error::new(ErrorKind::Rejected, what)));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn may_be_held(name: &Name, left: Duration) -> String {
+    format!("{name} may be held: the store is in its grace period for another {}", text::brief(left))
 }
 
 /// Reads a lock that is expected to be held. During a grace period, waits for its holder to reclaim it.
 pub(crate) async fn show_reclaimed(locks: &Locks, name: &Name) -> Result<LockView> {
-    let deadline = clock::now().plus(locks.guarantees().most_ttl + GRACE_MARGIN);
-    require_known(poll_until(locks, name, deadline, |view| view.grace_left.is_none()).await?.0)
+    let (view, _) = poll_until(locks, name, clock::now(), |view| view.grace_left.is_none()).await?;
+    view.grace_left.map_or(Ok(view), |left| Err(Error::new(ErrorKind::Unavailable, may_be_held(name, left))))
 }
 
 /// Polls at least once, until the condition holds or the deadline passes. Returns the last view and whether
-/// the condition held.
+/// the condition held. The time does not count while a grace period leaves the holder unknown.
 pub(crate) async fn poll_until(
     locks: &Locks,
     name: &Name,
@@ -37,8 +60,19 @@ pub(crate) async fn poll_until(
     is_met: impl Fn(&LockView) -> bool,
 ) -> Result<(LockView, bool)> {
     let mut view = locks.show(name.as_bytes()).await?;
-    let (mut pause, mut is_down) = (MIN_INTERVAL, false);
+    let (mut pause, mut is_down, mut grace) = (MIN_INTERVAL, false, None);
+    let mut in_grace = Duration::ZERO;
     while !is_met(&view) {
+        let mut deadline = deadline.plus(in_grace);
+        if let Some(left) = view.grace_left {
+            let grace = grace.get_or_insert_with(|| {
+                log(&format!("waiting, because {}", may_be_held(name, left)));
+                Grace { met: clock::now(), left }
+            });
+            grace.start(locks, &view).await?;
+            in_grace = (clock::now().since(grace.met) + MAX_INTERVAL).min(grace.left);
+            deadline = deadline.max(grace.met.plus(grace.left + GRACE_MARGIN));
+        }
         if clock::now() >= deadline {
             return Ok((view, false));
         }

@@ -12,7 +12,7 @@ use super::connect::connect;
 use super::nested::{EnclosingRuns, check_parents};
 use super::reporter::Reporter;
 use super::request::{LockRequest, WaitLimit};
-use super::{cycles, numbers};
+use super::{cycles, grace, numbers};
 use crate::child::{self, Descriptor, SignalEvent, Signals};
 use crate::exit::{self, ExitStatus};
 use crate::output::{group, text};
@@ -156,10 +156,10 @@ async fn lock_and_number(
     reporter: &Reporter,
     started: Instant,
 ) -> Result<Option<GuardSet>, Error> {
-    let deadline = lock.deadline(started);
+    let mut deadline = lock.deadline(started);
     let guard = loop {
-        let Some(mut guard) = lock_all(locks, lock, reporter, started).await? else { return Ok(None) };
-        if !lock.is_numbered || numbers::take(locks, lock, &mut guard, reporter, deadline).await? {
+        let Some(mut guard) = lock_all(locks, lock, reporter, &mut deadline).await? else { return Ok(None) };
+        if !lock.is_numbered || numbers::take(locks, lock, &mut guard, reporter, &mut deadline).await? {
             break guard;
         }
         let _ = guard.unlock().await;
@@ -177,33 +177,46 @@ async fn lock_and_number(
     Ok(Some(guard))
 }
 
+/// The time in a grace period postpones `deadline`.
 async fn lock_all(
     locks: &Locks,
     lock: &LockRequest,
     reporter: &Reporter,
-    started: Instant,
+    deadline: &mut Instant,
 ) -> Result<Option<GuardSet>, Error> {
     let mutex =
         locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone()).mode(lock.mode);
-    let refusal = match mutex.try_lock().await {
-        Ok(Some(guard)) => return Ok(Some(guard)),
-        Ok(None) => None,
-        Err(error) if lock.outlasts(&error) => Some(error),
-        Err(error) => return Err(error),
-    };
-    if lock.wait_limit != WaitLimit::None {
-        EnclosingRuns::find().check_deadlock(locks, lock).await?;
-        let deadline = lock.deadline(started);
-        let was_busy = refusal.is_none();
-        match Box::pin(wait(locks, mutex, lock, deadline, reporter, refusal)).await {
-            Ok(Some(guard)) => return Ok(Some(guard)),
-            Ok(None) => {}
-            Err(error) if error.kind() == ErrorKind::Busy => {}
-            Err(error) if error.grace_left().is_some() => return Err(error),
-            // The deadline passed while a request was in flight.
-            Err(error) if was_busy && error.kind() == ErrorKind::Unknown && clock::now() >= deadline => {}
-            Err(error) => return Err(error),
+    let mut tried = mutex.try_lock().await;
+    loop {
+        let is_in_grace = tried.as_ref().is_err_and(|error| error.grace_left().is_some());
+        let may_wait =
+            tried.as_ref().map_or_else(|error| is_in_grace || lock.outlasts(error), Option::is_none);
+        if may_wait && lock.wait_limit != WaitLimit::None {
+            EnclosingRuns::find().check_deadlock(locks, lock).await?;
         }
+        if let (true, Err(refusal)) = (is_in_grace, &tried) {
+            reporter.waiting_for_store(refusal);
+            tried = grace::outlast(locks, refusal, deadline, || mutex.try_lock()).await;
+        }
+        let refusal = match tried {
+            Ok(Some(guard)) => return Ok(Some(guard)),
+            Ok(None) if lock.wait_limit == WaitLimit::None => break,
+            Ok(None) => None,
+            Err(error) if lock.outlasts(&error) => Some(error),
+            Err(error) => return Err(error),
+        };
+        let was_busy = refusal.is_none();
+        tried = match Box::pin(wait(locks, mutex.clone(), lock, *deadline, reporter, refusal)).await {
+            Ok(Some(guard)) => return Ok(Some(guard)),
+            Ok(None) => break,
+            Err(error) if error.kind() == ErrorKind::Busy => break,
+            Err(error) if error.grace_left().is_some() => Err(error),
+            // The deadline passed while a request was in flight.
+            Err(error) if was_busy && error.kind() == ErrorKind::Unknown && clock::now() >= *deadline => {
+                break;
+            }
+            Err(error) => return Err(error),
+        };
     }
     let (name, view, description) = find_holder(locks, lock, reporter).await;
     let holder = view.and_then(|view| view.holder);
@@ -216,6 +229,7 @@ async fn lock_all(
 }
 
 /// Waits for the locks and reports each change of holder. `refusal` is the error of the first try.
+/// A grace period ends a wait that has a limit, with its error.
 async fn wait(
     locks: &Locks,
     mutex: MutexSet,
@@ -259,6 +273,9 @@ async fn wait(
             granted = &mut granted => return granted,
             Some(ticket) = tickets.recv() => ticket,
             Some(error) = outages.recv() => {
+                if error.grace_left().is_some() && !lock.outlasts(&error) {
+                    return Err(error);
+                }
                 reporter.waiting_for_store(&error);
                 continue;
             }

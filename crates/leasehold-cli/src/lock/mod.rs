@@ -6,6 +6,7 @@ pub(crate) mod connect;
 mod cycles;
 pub(crate) mod enclosing;
 pub(crate) mod environment;
+pub(crate) mod grace;
 pub(crate) mod held;
 pub(crate) mod nested;
 pub(crate) mod numbers;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use leasehold::clock::{self, Instant};
 use leasehold::{Error, Guard, GuardSet, Locks, Mode, Name, Status};
 
+use super::grace;
 use super::reporter::Reporter;
 use super::request::LockRequest;
 
@@ -44,46 +45,39 @@ pub(super) async fn take(
     lock: &LockRequest,
     guard: &mut GuardSet,
     reporter: &Reporter,
-    deadline: Instant,
+    deadline: &mut Instant,
 ) -> Result<bool, Error> {
     let (Mode::Permit { count, of }, [name]) = (lock.mode, &lock.names[..]) else { return Ok(true) };
     let mut report_at = clock::now().plus(MIN_WAIT);
-    let deadline = deadline.max(report_at);
-    let (mut taken, mut pause, mut was_in_grace) = (0, MIN_PAUSE, false);
+    let (mut taken, mut pause, soonest) = (0, MIN_PAUSE, report_at);
     loop {
-        let mut grace = None;
         for number in 0..of {
-            match locks.mutex(name_of(name, number)).options(lock.options.clone()).try_lock().await {
+            let mutex = locks.mutex(name_of(name, number)).options(lock.options.clone());
+            let mut tried = mutex.try_lock().await;
+            if let Some(refusal) = tried.as_ref().err().filter(|error| error.grace_left().is_some()) {
+                reporter.waiting_for_store(refusal);
+                tried = grace::outlast(locks, refusal, deadline, || mutex.try_lock()).await;
+            }
+            match tried {
                 Ok(Some(number)) => {
                     guard.push(number);
                     taken += 1;
                 }
                 Ok(None) => {}
-                Err(error) if lock.outlasts(&error) && clock::now() < deadline => {
-                    grace = error.grace_left().and(Some(error));
-                    break;
-                }
+                Err(error) if lock.outlasts(&error) && clock::now() < soonest.max(*deadline) => break,
                 Err(error) => return Err(error),
             }
             if taken == count {
                 return Ok(guard.status() != Status::Lost);
             }
         }
-        if clock::now() >= deadline {
-            return grace.map_or(Ok(false), Err);
-        }
-        if guard.status() == Status::Lost {
+        if clock::now() >= soonest.max(*deadline) || guard.status() == Status::Lost {
             return Ok(false);
         }
-        match &grace {
-            Some(error) if !was_in_grace => reporter.waiting_for_store(error),
-            None if clock::now() >= report_at => {
-                report_at = Instant::FAR;
-                reporter.progress(&format!("waiting for a number of {name}: a former holder still has it"));
-            }
-            _ => {}
+        if clock::now() >= report_at {
+            report_at = Instant::FAR;
+            reporter.progress(&format!("waiting for a number of {name}: a former holder still has it"));
         }
-        was_in_grace = grace.is_some();
         clock::sleep(pause).await;
         pause = (pause * 2).min(MAX_PAUSE);
     }

@@ -51,9 +51,13 @@ pub(crate) struct LockArgs {
     verbose: bool,
 
     /// The length of the lease, and so the longest that others wait after a crash. The lease is renewed ten
-    /// times per TTL
+    /// times per TTL. For run and hold, the default is at most the store's grace
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
     pub(crate) ttl: Duration,
+
+    /// Allow a --ttl above the store's grace. After a restart or failover, the lock can then get a second holder
+    #[arg(long)]
+    beyond_grace: bool,
 
     /// The purpose of the lock, shown to others
     #[arg(long, value_name = "TEXT")]
@@ -247,8 +251,10 @@ impl LockRequest {
 
     /// Whether the wait continues after this error of the store.
     pub(crate) fn outlasts(&self, error: &Error) -> bool {
-        self.waits_for_store && error.is_transient()
-            || self.wait_limit != WaitLimit::None && error.grace_left().is_some()
+        match error.grace_left() {
+            Some(_) => self.wait_limit == WaitLimit::Forever,
+            None => self.waits_for_store && error.is_transient(),
+        }
     }
 
     /// The deadline for reaching the store; `None` means no retries.
@@ -264,7 +270,8 @@ fn options(
     metadata: Vec<(String, String)>,
     waits_for_store: bool,
 ) -> LockOptions {
-    let mut options = LockOptions::new().ttl(args.ttl).wait_for_store(waits_for_store);
+    let mut options =
+        LockOptions::new().ttl(args.ttl).beyond_grace(args.beyond_grace).wait_for_store(waits_for_store);
     if let Some(label) = &args.label {
         options = options.label(label);
     }
@@ -304,6 +311,7 @@ mod tests {
     /// Library options and the flags that set them.
     const FLAGS: &[(&str, &str)] = &[
         ("ttl", "ttl"),
+        ("beyond_grace", "beyond-grace"),
         ("label", "label"),
         ("metadata", "meta"),
         ("owner", "owner"),

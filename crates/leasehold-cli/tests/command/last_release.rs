@@ -136,3 +136,38 @@ fn shares_etcd() {
 fn shares_consul() {
     share(ConsulAgent::start, ConsulAgent::url, &[]);
 }
+
+/// Both versions hold a lock while the server forgets it, and each tries to get the other's.
+fn share_a_grace(url: &str, forget: impl FnOnce()) {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let env = TestEnv::with_store(format!("{url}?grace=15s"));
+    let [old, new] = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
+    let jobs = [old.job("--ttl=15s a"), new.job("b")].map(Running::start);
+    forget();
+    let rivals = [new.command("run -w 10s a -- true"), old.command("run -w 25s --ttl=15s b -- true")];
+    for rival in rivals.map(|mut rival| rival.spawn().unwrap()) {
+        let output = rival.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(124), "{output:?}");
+    }
+    old.exits(0, "doctor");
+    for job in jobs {
+        finish(job);
+    }
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_a_grace_on_redis() {
+    let mut server = RedisServer::start();
+    share_a_grace(&server.url(), || server.restart());
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_a_grace_on_postgres() {
+    let mut server = PostgresServer::start();
+    share_a_grace(&server.url(), || {
+        server.sql("DELETE FROM leasehold.grace; DELETE FROM leasehold.holder");
+        server.restart();
+    });
+}

@@ -13,7 +13,7 @@ use leasehold::{ErrorKind, Guard, Released, Status};
 use super::crowd::{Crowd, cancellable};
 use super::store::{trusted_until, until_answered};
 use crate::backend::Layout;
-use crate::checks::{self, Belief, Believed, check_error, valid_until};
+use crate::checks::{self, Belief, Believed, Tenancy, check_error, valid_until};
 use crate::machine::{Machine, elapsed};
 use crate::plan::{Feature, Weather, plan};
 use crate::process::Process;
@@ -92,7 +92,8 @@ impl Holding<'_> {
         }
     }
 
-    async fn keep_until(mut self, done: impl Future<Output = ()>) {
+    async fn keep_until(mut self, layout: &Layout, done: impl Future<Output = ()>) {
+        let tenancy = Tenancy { id: self.guard.claim_id(), layout, since: elapsed() };
         let mut done = pin!(done);
         self.extend_at_random().await;
         while self.guard.status() != Status::Lost {
@@ -103,7 +104,7 @@ impl Holding<'_> {
         }
         self.look().await;
         let ended = Machine::current().true_time(self.lease.0).min(elapsed());
-        checks::check_loss(self.guard.claim_id(), self.guard.lost().await, self.lease.1.min(ended), ended);
+        checks::check_loss(tenancy, self.guard.lost().await, self.lease.1.min(ended), ended);
     }
 }
 
@@ -116,10 +117,11 @@ pub(super) async fn hold_until(
 ) -> bool {
     let (plan, belief) = (plan(), Belief::of(&guard, &process.layout));
     let (believed, lease) = (belief.clone().grant(), (belief.until, elapsed()));
-    Holding { guard: &guard, believed, lease }.keep_until(done).await;
+    Holding { guard: &guard, believed, lease }.keep_until(&process.layout, done).await;
     trace!("lets go of {}", short(belief.id));
     // If the other process died, the lock would rightly remain.
     if plan.has(Feature::Handles) && !plan.has(Feature::Crashes) && chance(0.6) {
+        let term = (elapsed(), Machine::current().true_time(guard.valid_until()));
         if let Ok(handle) = guard.hand_over().await {
             let alike: Vec<_> =
                 crowd.processes().into_iter().filter(|it| it.layout == process.layout).collect();
@@ -127,11 +129,12 @@ pub(super) async fn hold_until(
                 // A message queue may deliver it twice.
                 let copies = fastrand::u8(1..3);
                 for other in (0..copies).map(|_| pick(&alike)) {
-                    crowd.spawn(other.machine, take_over(other, handle.clone(), belief.clone(), copies));
+                    crowd
+                        .spawn(other.machine, take_over(other, handle.clone(), belief.clone(), term, copies));
                 }
             } else {
                 let other = pick(&alike);
-                crowd.spawn(other.machine, use_handle(other, handle, belief));
+                crowd.spawn(other.machine, use_handle(other, handle, belief, term));
             }
         }
         return false;
@@ -140,16 +143,22 @@ pub(super) async fn hold_until(
         && matches!(cancellable(guard.unlock()).await, Some(Ok(Released::Released)))
 }
 
-/// Renews and releases a lock that another process took.
-async fn use_handle(process: Rc<Process>, handle: Handle, belief: Belief) {
+/// Renews and releases a lock that another process took. Its lease covers at least the true times of `term`.
+async fn use_handle(process: Rc<Process>, handle: Handle, belief: Belief, mut term: (Duration, Duration)) {
     let plan = plan();
     trace!("has the handle of {}", short(belief.id));
     let believed = Belief { until: now(), ..belief }.adopt();
     for _ in 0..fastrand::u8(..3) {
         let (sent, began) = (now(), elapsed());
         match process.locks.renew(&handle, plan.ttl).await {
-            Ok(Renewal::Renewed(left)) => believed.until(trusted_until(sent, left)),
-            Ok(Renewal::Lost) => break,
+            Ok(Renewal::Renewed(left)) => {
+                believed.until(trusted_until(sent, left));
+                term.1 = Machine::current().true_time(trusted_until(sent, left));
+            }
+            Ok(Renewal::Lost) => {
+                checks::check_lost_handle(belief.id, began, term);
+                break;
+            }
             Err(error) => check_error(&error, began),
         }
         sleep(span(plan.latency / 10, plan.storm / 30)).await;
@@ -159,7 +168,13 @@ async fn use_handle(process: Rc<Process>, handle: Handle, belief: Belief) {
 }
 
 /// Continues a hold under a claim of its own.
-async fn take_over(process: Rc<Process>, handle: Handle, former: Belief, copies: u8) {
+async fn take_over(
+    process: Rc<Process>,
+    handle: Handle,
+    former: Belief,
+    term: (Duration, Duration),
+    copies: u8,
+) {
     trace!("takes over {}", short(former.id));
     let (mutex, began) =
         (process.locks.mutex(former.name.as_bytes()).mode(former.mode).ttl(plan().ttl), elapsed());
@@ -171,12 +186,16 @@ async fn take_over(process: Rc<Process>, handle: Handle, former: Belief, copies:
                 checks::cannot_reclaim(belief.id);
             }
             let (lease, believed) = ((belief.until, elapsed()), belief.inherit(former.token));
-            Holding { guard: &guard, believed, lease }.keep_until(sleep(choose_length())).await;
+            Holding { guard: &guard, believed, lease }
+                .keep_until(&process.layout, sleep(choose_length()))
+                .await;
         }
         // A changing ring refuses.
         Some(Err(_)) if process.layout.step(true) != process.layout => {}
+        Some(Err(error)) if error.grace_left().is_some() => checks::check_waited(began),
         Some(Err(error)) if error.kind() == ErrorKind::Unknown && may_split => {}
         Some(Err(error)) if error.kind() != ErrorKind::Lost => check_error(&error, began),
+        Some(Err(_)) if copies == 1 => checks::check_lost_handle(former.id, began, term),
         _ => {}
     }
     release_handle(&process, &handle, former.id).await;

@@ -6,8 +6,9 @@ use std::time::Duration;
 use leasehold::store::ClaimId;
 use leasehold::{Error, ErrorKind, Loss};
 
-use super::claims::submission;
+use super::claims::{Stem, stem, submission};
 use super::{forgotten, ghosts, grace};
+use crate::backend::Layout;
 use crate::machine::{Machine, Role, elapsed};
 use crate::plan::plan;
 use crate::random::{ms, secs};
@@ -35,12 +36,45 @@ pub(crate) enum Trouble {
     Rejection,
 }
 
+/// The faults that can keep a request from being answered.
+const DELAYS: &[Trouble] = &[Trouble::Outage, Trouble::Standstill, Trouble::Silence];
+
 struct Episode {
     kind: Trouble,
     /// The only client that it concerns, or else a server or the harness.
     machine: Machine,
     from: Duration,
     to: Duration,
+    /// The only nodes that it concerns, if it is a fault of theirs.
+    nodes: Vec<usize>,
+    /// What each node held when it began.
+    spared: Vec<(usize, Stem)>,
+}
+
+/// A guard whose loss needs a cause.
+#[derive(Clone, Copy)]
+pub(crate) struct Tenancy<'a> {
+    pub(crate) id: ClaimId,
+    pub(crate) layout: &'a Layout,
+    /// When it was granted.
+    pub(crate) since: Duration,
+}
+
+impl Tenancy<'_> {
+    /// Whether it must outlast this fault, because that leaves a majority. `docs/maintenance.md` gives each node one
+    /// grace and one TTL to get a lock, after its own fault or after the grant.
+    fn must_outlast(&self, fault: &Episode, all: &[Episode]) -> bool {
+        if fault.nodes.is_empty() {
+            return false;
+        }
+        let settled = fault.from.saturating_sub(plan().grace.unwrap_or_default() + plan().ttl);
+        let recent = || all.iter().filter(|it| it.to >= settled && it.from <= fault.to);
+        let is_settled = self.since < settled && recent().all(|it| !it.nodes.is_empty());
+        self.layout.is_held(&|node| {
+            recent().all(|it| !it.nodes.contains(&node))
+                && (is_settled || fault.spared.contains(&(node, stem(self.id))))
+        })
+    }
 }
 
 thread_local! {
@@ -53,7 +87,8 @@ pub(super) fn reset() {
 
 /// Records a fault that begins now. Unless `machine` is a client, it concerns all of them.
 pub(crate) fn trouble(kind: Trouble, machine: Machine, span: Duration) {
-    let episode = Episode { kind, machine, from: elapsed(), to: elapsed().saturating_add(span) };
+    let (from, (nodes, spared)) = (elapsed(), Default::default());
+    let episode = Episode { kind, machine, from, to: from.saturating_add(span), nodes, spared };
     EPISODES.with_borrow_mut(|episodes| episodes.push(episode));
 }
 
@@ -62,20 +97,33 @@ pub(crate) fn rejecting(span: Duration) {
     trouble(Trouble::Rejection, Machine::HARNESS, span);
 }
 
-/// Records a fault of the servers that lasts as long as `fault` does, and may have effects for `span` more.
-pub(crate) async fn troubled_by(fault: impl Future<Output = ()>, span: Duration) {
+/// Records a fault of these nodes that lasts as long as `fault` does, and may have effects for `span` more.
+pub(crate) async fn troubled_by(nodes: Vec<usize>, fault: impl Future<Output = ()>, span: Duration) {
     let at = EPISODES.with_borrow(Vec::len);
     trouble(Trouble::Outage, Machine::HARNESS, Duration::MAX);
+    let spared =
+        ghosts::all_holds().into_iter().filter(|(node, _, hold)| !forgotten::has_lapsed(*node, hold.id));
+    let spared = spared.map(|(node, _, hold)| (node, stem(hold.id))).collect();
+    EPISODES.with_borrow_mut(|episodes| (episodes[at].nodes, episodes[at].spared) = (nodes, spared));
     fault.await;
     EPISODES.with_borrow_mut(|episodes| episodes[at].to = elapsed() + span);
 }
 
 /// The faults of these kinds that concerned the current process in a period, in the order of their starts.
-fn episodes(kinds: &[Trouble], from: Duration, to: Duration) -> Vec<(Duration, Duration)> {
+/// Those that a `guard` must outlast are left out.
+fn episodes(
+    kinds: &[Trouble],
+    from: Duration,
+    to: Duration,
+    guard: Option<Tenancy<'_>>,
+) -> Vec<(Duration, Duration)> {
     let concerns = |machine: Machine| machine == Machine::current() || machine.role() != Role::Client;
     let counts =
         |it: &&Episode| kinds.contains(&it.kind) && concerns(it.machine) && it.to >= from && it.from <= to;
-    EPISODES.with_borrow(|episodes| episodes.iter().filter(counts).map(|it| (it.from, it.to)).collect())
+    EPISODES.with_borrow(|all| {
+        let is_harmful = |it: &&Episode| !guard.is_some_and(|guard| guard.must_outlast(it, all));
+        all.iter().filter(counts).filter(is_harmful).map(|it| (it.from, it.to)).collect()
+    })
 }
 
 /// When the last fault ended, or will end.
@@ -83,8 +131,8 @@ pub(super) fn calm_since() -> Duration {
     EPISODES.with_borrow(|episodes| episodes.iter().map(|it| it.to).max().unwrap_or_default())
 }
 
-fn has_cause(kinds: &[Trouble], from: Duration, to: Duration) -> bool {
-    !episodes(kinds, from.saturating_sub(AFTERMATH), to).is_empty()
+fn has_cause(kinds: &[Trouble], from: Duration, to: Duration, guard: Option<Tenancy<'_>>) -> bool {
+    !episodes(kinds, from.saturating_sub(AFTERMATH), to, guard).is_empty()
 }
 
 /// Fails unless a fault explains the error of a call of the public API that `began` at this true time.
@@ -95,19 +143,18 @@ pub(crate) fn check_error(error: &Error, began: Duration) {
     }
     let causes: &[Trouble] = match error.kind() {
         _ if error.grace_left().is_some() => &[],
-        ErrorKind::Unavailable | ErrorKind::Unknown => {
-            &[Trouble::Outage, Trouble::Standstill, Trouble::Silence]
-        }
+        ErrorKind::Unavailable | ErrorKind::Unknown => DELAYS,
         ErrorKind::Rejected => &[Trouble::Rejection],
         _ => &[],
     };
-    if !has_cause(causes, began, elapsed()) || error.needs_new_claim() {
+    if !has_cause(causes, began, elapsed(), None) || error.needs_new_claim() {
         fail(Violation::NeedlessError, format!("{error:?}"));
     }
 }
 
 /// Fails unless a fault explains why a claim has lost its lock. Its last lease was from `renewed` to `ended`.
-pub(crate) fn check_loss(id: ClaimId, loss: Loss, renewed: Duration, ended: Duration) {
+pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ended: Duration) {
+    let id = guard.id;
     if ghosts::explains_loss(id) || forgotten::explains_loss(id) {
         return;
     }
@@ -117,23 +164,37 @@ pub(crate) fn check_loss(id: ClaimId, loss: Loss, renewed: Duration, ended: Dura
     if submission(id).is_some_and(|it| !it.is_renewed) {
         return;
     }
-    let could_try =
-        ended >= renewed + TIME_TO_TRY && episodes(&[Trouble::Standstill], renewed, ended).is_empty();
+    let could_try = ended >= renewed + TIME_TO_TRY
+        && episodes(&[Trouble::Standstill], renewed, ended, Some(guard)).is_empty();
     if could_try && submission(id).is_some_and(|it| it.renewals == 0) {
         fail(Violation::NeedlessLoss, format!("{} lost its lock without trying to renew it", short(id)));
     }
     let (mut clear_since, mut longest) = (renewed, Duration::ZERO);
-    for (from, to) in
-        episodes(&[Trouble::Outage, Trouble::Standstill], renewed, ended).into_iter().chain([(ended, ended)])
+    for (from, to) in episodes(&[Trouble::Outage, Trouble::Standstill], renewed, ended, Some(guard))
+        .into_iter()
+        .chain([(ended, ended)])
     {
         longest = longest.max(from.saturating_sub(clear_since));
         clear_since = clear_since.max(to);
     }
-    if longest >= TIME_TO_RENEW
-        || !has_cause(&[Trouble::Outage, Trouble::Standstill, Trouble::Silence], renewed, ended)
-    {
+    if longest >= TIME_TO_RENEW || !has_cause(DELAYS, renewed, ended, Some(guard)) {
         let detail =
             format!("{} lost its lock although the store was within reach for {longest:?}", short(id));
         fail(Violation::NeedlessLoss, detail);
+    }
+}
+
+/// Fails unless something explains why a call that `began` at this true time has found a handle lost, whose lease
+/// was to last from `made` until `ends`.
+pub(crate) fn check_lost_handle(id: ClaimId, began: Duration, (made, ends): (Duration, Duration)) {
+    let is_late =
+        began + plan().latency * 20 >= ends || elapsed() >= ends && has_cause(DELAYS, began, elapsed(), None);
+    // A take-over also fails if the claim that continues the hold loses it.
+    let is_explained = |id| ghosts::explains_loss(id) || forgotten::since(id, made);
+    if !is_late && ![id].into_iter().chain(ghosts::revokers_of(id)).any(is_explained) {
+        fail(
+            Violation::NeedlessLoss,
+            format!("the handle of {} was lost although it was used in time", short(id)),
+        );
     }
 }

@@ -18,6 +18,8 @@ struct State {
     leases: BTreeMap<(usize, Stem), Duration>,
     /// The holds that were reclaimed after that. A rival may have had the node in between.
     lapsed: BTreeSet<(usize, ClaimId)>,
+    /// When a node last forgot a hold of each claim.
+    times: BTreeMap<Stem, Duration>,
     without_reclaims: BTreeSet<Stem>,
 }
 
@@ -30,6 +32,7 @@ pub(super) fn reset() {
 }
 
 pub(super) fn add(node: usize, hold: &Hold) {
+    STATE.with_borrow_mut(|state| state.times.insert(stem(hold.id), elapsed()));
     if !has_lapsed(node, hold.id) && !lasts(node, hold.id, hold.until) {
         STATE.with_borrow_mut(|state| state.leases.insert((node, stem(hold.id)), hold.until));
     }
@@ -60,8 +63,11 @@ pub(crate) fn cannot_reclaim(id: ClaimId) {
     STATE.with_borrow_mut(|state| state.without_reclaims.insert(stem(id)));
 }
 
+/// Whether any node has forgotten a hold of the claim since this time.
+pub(super) fn since(id: ClaimId, time: Duration) -> bool {
+    STATE.with_borrow(|state| state.times.get(&stem(id)) >= Some(&time))
+}
+
 pub(super) fn explains_loss(id: ClaimId) -> bool {
-    STATE.with_borrow(|state| {
-        state.without_reclaims.contains(&stem(id)) && state.leases.keys().any(|it| it.1 == stem(id))
-    })
+    STATE.with_borrow(|state| state.without_reclaims.contains(&stem(id))) && since(id, Duration::ZERO)
 }

@@ -4,7 +4,7 @@
 //! Only a belief that rests on a ghost may overlap others.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leasehold::FencingToken;
@@ -34,8 +34,11 @@ struct State {
     aims: BTreeMap<(Name, FencingToken), ClaimId>,
     /// For such a claim: the one that has taken its hold over and kept the token, as on etcd.
     heirs: BTreeMap<ClaimId, ClaimId>,
+    /// Each claim that another has tried to replace, with that one.
+    revokers: Vec<(Stem, ClaimId)>,
     /// With a grace: the claims that may reclaim a hold that had ended, or that only a replaced master gave them.
-    usurpers: BTreeSet<Stem>,
+    /// Each has the time of the latest such event.
+    usurpers: BTreeMap<Stem, Duration>,
     /// The claims whose holders have asked for a longer lease than the TTL.
     extensions: BTreeMap<ClaimId, Duration>,
 }
@@ -56,7 +59,7 @@ fn remember(node: usize, id: ClaimId, until: Duration) {
 }
 
 /// Every hold, with its node and lock.
-fn all_holds() -> Vec<(usize, Name, Hold)> {
+pub(super) fn all_holds() -> Vec<(usize, Name, Hold)> {
     let mut all = Vec::new();
     for (node, backend) in backends().iter().enumerate() {
         for name in names() {
@@ -89,16 +92,21 @@ pub fn losing_holds(change: impl FnOnce()) {
         }
     }
     if has_grace {
-        STATE.with_borrow_mut(|state| state.usurpers.extend(state.broken.iter().copied()));
+        STATE.with_borrow_mut(|state| {
+            // A claim without a ghost has been renewed since the break, which therefore failed.
+            let broken = state.ghosts.keys().map(|(id, _)| stem(*id)).filter(|it| state.broken.contains(it));
+            state.usurpers.values_mut().for_each(|since| *since = elapsed());
+            state.usurpers.extend(broken.map(|it| (it, elapsed())));
+        });
     }
 }
 
 fn is_usurper(id: ClaimId) -> bool {
-    STATE.with_borrow(|state| state.usurpers.contains(&stem(id)))
+    STATE.with_borrow(|state| state.usurpers.contains_key(&stem(id)))
 }
 
 fn add_usurper(node: usize, hold: &Hold) {
-    STATE.with_borrow_mut(|state| state.usurpers.insert(stem(hold.id)));
+    STATE.with_borrow_mut(|state| state.usurpers.insert(stem(hold.id), elapsed()));
     remember(node, hold.id, hold.until);
 }
 
@@ -119,11 +127,20 @@ pub fn reclaiming<T>(id: ClaimId, request: impl FnOnce() -> T) -> T {
     output
 }
 
-/// Gives a ghost to each hold that a replaced master has confirmed, or that may undo a break.
+/// Gives a ghost to each hold that a replaced master has confirmed, or that may undo a break. That ends once no
+/// other claim has had its lock for a grace, so that every rival's lease is over.
 pub(super) fn expect_usurpers() {
-    if plan().grace.is_some() {
-        let holds = all_holds().into_iter().filter(|(_, _, hold)| hold.is_stale || is_usurper(hold.id));
-        holds.for_each(|(node, _, hold)| add_usurper(node, &hold));
+    let Some(grace) = plan().grace else { return };
+    let holds = all_holds();
+    for (node, name, hold) in holds.iter().filter(|(_, _, hold)| hold.is_stale || is_usurper(hold.id)) {
+        let own = stem(hold.id);
+        if hold.is_stale || holds.iter().any(|other| other.1 == *name && stem(other.2.id) != own) {
+            add_usurper(*node, hold);
+        } else if STATE.with_borrow(|state| elapsed() <= state.usurpers[&own] + grace.mul_f64(1.02)) {
+            remember(*node, hold.id, hold.until);
+        } else {
+            STATE.with_borrow_mut(|state| state.usurpers.remove(&own));
+        }
     }
 }
 
@@ -151,6 +168,15 @@ pub(super) fn break_found(held: &Held) {
             state.heirs.insert(seen, held.id);
         }
     });
+}
+
+pub(super) fn revoking(victim: ClaimId, by: ClaimId) {
+    STATE.with_borrow_mut(|state| state.revokers.push((stem(victim), by)));
+}
+
+pub(super) fn revokers_of(victim: ClaimId) -> Vec<ClaimId> {
+    STATE
+        .with_borrow(|state| state.revokers.iter().filter(|it| it.0 == stem(victim)).map(|it| it.1).collect())
 }
 
 /// Announces that the attempt to break a lock can no longer take effect.

@@ -90,3 +90,10 @@ pub(crate) fn check_busy(name: &str, began: Duration) {
         fail(Violation::FalseBusy, format!("{name} is reported as busy because of a grace"));
     }
 }
+
+/// Fails if a call that must wait out a grace has given up, unless another has begun since this true time.
+pub(crate) fn check_waited(began: Duration) {
+    if STATE.with_borrow(|state| state.cause < began) || elapsed() < began + Duration::from_secs(2) {
+        fail(Violation::NeedlessError, "a call did not wait for the end of the grace".to_owned());
+    }
+}

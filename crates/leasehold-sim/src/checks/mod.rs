@@ -18,13 +18,15 @@ use leasehold::store::{ClaimId, Name};
 
 use crate::plan::plan;
 pub use beliefs::{Belief, Believed, servers_changed, valid_until};
-pub(crate) use causes::{Trouble, check_error, check_loss, rejecting, trouble, troubled_by};
+pub(crate) use causes::{
+    Tenancy, Trouble, check_error, check_loss, check_lost_handle, rejecting, trouble, troubled_by,
+};
 pub(crate) use claims::{claims_on, was_told_of_loss};
 pub(crate) use forgotten::cannot_reclaim;
 pub(crate) use ghosts::{aiming_at, is_broken};
 pub use ghosts::{done_breaking, losing_holds, reclaiming};
 pub use grace::may_start_grace;
-pub(crate) use grace::{check_busy, count_grant};
+pub(crate) use grace::{check_busy, check_waited, count_grant};
 pub(crate) use leaks::{
     excuse_after_failover, has_leftovers, migrating_until, nothing_released_is_back, remaining_hold,
 };

@@ -93,6 +93,7 @@ impl Store for Watched {
         if !by.renewed && !matches!(self.level, Level::Node(_)) {
             ghosts::break_found(held);
         }
+        ghosts::revoking(held.id, by.id);
         self.sending(by);
         let sent = elapsed();
         self.store.revoke(held, by).await.inspect_err(|error| self.failed(&by.name, sent, error))

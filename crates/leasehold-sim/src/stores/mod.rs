@@ -57,7 +57,7 @@ pub static STORES: &[StoreKind] = &[
     kind("consul", || add(consul::Consul::start())).with_coarse_leases(),
     kind("etcd", || add(etcd::Etcd::start())).with_coarse_leases(),
     kind("sentinel", || add(redis::Sentinel::start())).sometimes_with_grace(),
-    kind("cluster", || add(redis::Cluster::start())),
+    kind("cluster", || add(redis::Cluster::start())).sometimes_with_grace(),
     kind("postgres", || add(postgres::Postgres::start())).sometimes_with_grace(),
     kind("kubernetes", || add(kubernetes::Kubernetes::start())).with_coarse_leases(),
 ];

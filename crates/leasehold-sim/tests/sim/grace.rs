@@ -6,16 +6,18 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep};
+use leasehold::keyed::KeyedLocks;
+use leasehold::once::{Begun, DAY, Schedule};
 use leasehold::store::{Acquired, Claim, Held, Name, Renewal};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::{Fairness, Guard, LockOptions, Loss, Mutex, Released, Status};
+use leasehold::{ErrorKind, Fairness, Guard, LockOptions, Loss, Mutex, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::Direction::{Down, Up};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scheduler::Executor;
 use leasehold_sim::stores::STORES;
-use leasehold_sim::stores::redis::{Redis, Sentinel, Snapshot};
+use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, Snapshot, slot_of};
 use leasehold_sim::{network, scripted_with_grace, simulate};
 
 const GRACE: Duration = secs(10);
@@ -35,6 +37,13 @@ async fn lock(process: &Process) -> Guard {
     guard
 }
 
+/// Returns when the grace that its first request starts is over.
+async fn start(layout: Layout) -> Rc<Process> {
+    let process = Process::start(layout).await;
+    sleep(GRACE + secs(1)).await;
+    process
+}
+
 /// Runs `script` in a client of one server, of a changing ring of two, or of a quorum.
 fn on_nodes<const N: usize>(script: impl AsyncFnOnce([Rc<Redis>; N], Rc<Process>) + 'static) {
     scripted_with_grace(GRACE, async {
@@ -44,7 +53,7 @@ fn on_nodes<const N: usize>(script: impl AsyncFnOnce([Rc<Redis>; N], Rc<Process>
             [old, new] => Layout::ring(old.clone(), new.clone()),
             all => Layout::Quorum(all.into()),
         };
-        Process::start(layout).await.run(async move |process| script(nodes, process).await).await;
+        start(layout).await.run(async move |process| script(nodes, process).await).await;
     });
 }
 
@@ -207,13 +216,16 @@ fn reclaim_that_arrives_after_its_release_is_stopped_by_the_tombstone() {
 }
 
 #[test]
-fn lock_is_lost_if_the_server_has_taken_another_length() {
+fn holder_prolongs_a_grace_that_a_shorter_length_has_started() {
     on_nodes(async |[redis], process| {
         let guard = lock(&process).await;
         redis.flush();
-        let config = RedisConfig::from_url(&format!("redis://{}?grace=1s", redis.0.address)).unwrap();
+        let config = RedisConfig::from_url(&format!("redis://{}?grace=2s", redis.0.address)).unwrap();
         RedisStore::connect(config, Executor::Keeper.runtime()).await.unwrap();
-        assert_eq!(guard.lost().await, Loss::Removed);
+        sleep(GRACE / 2).await;
+        assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+        sleep(GRACE * 2).await;
+        assert_eq!(guard.status(), Status::Held);
     });
 }
 
@@ -249,7 +261,7 @@ fn replaced_master_renews_nothing_if_all_replicas_must_acknowledge() {
     scripted_with_grace(GRACE, async {
         let sentinel = Sentinel::start();
         sentinel.awaits_replicas.set(true);
-        let process = Process::start(add(sentinel.clone())).await;
+        let process = start(add(sentinel.clone())).await;
         let script = process.run(async move |process| {
             let guard = lock(&process).await;
             sentinel.promote(1);
@@ -266,7 +278,7 @@ fn rivals_do_not_find_each_other_busy_while_a_replica_is_missing() {
     scripted_with_grace(GRACE, async {
         let sentinel = Sentinel::start();
         sentinel.awaits_replicas.set(true);
-        let process = Process::start(add(sentinel.clone())).await;
+        let process = start(add(sentinel.clone())).await;
         let script = process.run(async move |process| {
             sentinel.shard.stall_replication();
             let mutexes = [(); 3].map(|()| mutex(&process).wait_for_store(true));
@@ -302,7 +314,7 @@ fn failover_and_back_starts_a_grace() {
     scripted_with_grace(GRACE, async {
         let group = Sentinel::start();
         group.awaits_replicas.set(false);
-        let process = Process::start(add(group.clone())).await;
+        let process = start(add(group.clone())).await;
         let script = process.run(async move |process| {
             lock(&process).await.unlock().await.unwrap();
             group.shard.synchronise();
@@ -331,5 +343,179 @@ fn break_on_a_quorum_reports_the_grace() {
         let error = process.locks.break_lock("a", guard.fencing_token(), "a test", GRACE).await.unwrap_err();
         assert!(error.grace_left().is_some(), "{error}");
         guard.extend(GRACE).await.unwrap();
+    });
+}
+
+#[test]
+fn handle_outlasts_a_clean_restart_while_it_is_taken_over() {
+    fn check<const N: usize>(restarted: usize) {
+        on_nodes::<N>(async move |nodes, process| {
+            let handle = lock(&process).await.hand_over().await.unwrap();
+            for node in &nodes[..restarted] {
+                node.restart_from(node.snapshot(), secs(1));
+            }
+            sleep(GRACE / 2).await;
+            let (heir, rival) =
+                join(mutex(&process).take_over(&handle), mutex(&process).lock_for(GRACE * 2)).await;
+            assert!(heir.unwrap().status() == Status::Held && rival.unwrap().is_none());
+        });
+    }
+    check::<1>(1);
+    (1..=3).for_each(check::<3>);
+}
+
+#[test]
+fn forgotten_handle_is_lost_without_a_wait() {
+    on_nodes(async |[redis], process| {
+        let (handle, began) = (lock(&process).await.hand_over().await.unwrap(), now());
+        redis.flush();
+        assert_eq!(mutex(&process).take_over(&handle).await.unwrap_err().kind(), ErrorKind::Lost);
+        assert!(now().since(began) < secs(1));
+    });
+}
+
+#[test]
+fn holder_outlasts_the_reboots_of_a_quorum_only_with_a_grace_and_a_ttl_in_between() {
+    for (pause, status) in [(GRACE, Status::Lost), (GRACE * 2, Status::Held)] {
+        on_nodes::<3>(async move |nodes, process| {
+            let guard = lock(&process).await;
+            for node in &nodes {
+                node.restart_from(node.snapshot(), GRACE * 2);
+                sleep(GRACE * 2 + pause).await;
+            }
+            assert_eq!(guard.status(), status);
+        });
+    }
+}
+
+#[test]
+fn job_waits_out_a_grace_and_keeps_its_whole_wait() {
+    // The second host waits for the first one's run.
+    for (wait, busy) in [(secs(0), 1), (secs(4), 0), (GRACE + secs(1), 0)] {
+        on_nodes(async move |[redis], process| {
+            redis.flush();
+            let job = process.locks.mutex("a").max_wait(wait);
+            let work = async |_: &Guard| {
+                sleep(secs(3)).await;
+                Ok::<_, ()>(())
+            };
+            let runs = join_all([(); 2].map(|()| job.run_recorded(work))).await;
+            let errors: Vec<_> = runs.into_iter().filter_map(|run| Some(run.err()?.kind())).collect();
+            assert_eq!(errors, vec![ErrorKind::Busy; busy]);
+            redis.flush();
+            assert!(matches!(job.begin_once(&Schedule::every(DAY).unwrap()).await, Ok(Begun::Due(..))));
+        });
+    }
+}
+
+#[test]
+fn job_gives_up_on_a_server_that_keeps_forgetting() {
+    on_nodes(async |[redis], process| {
+        let flushes = async {
+            for _ in 0..6 {
+                redis.flush();
+                sleep(GRACE / 2).await;
+            }
+        };
+        let ((), job) = join(flushes, Box::pin(mutex(&process).max_wait(secs(0)).lock_for_job())).await;
+        assert!(job.unwrap_err().grace_left().is_some());
+    });
+}
+
+#[test]
+fn key_stays_locked_for_its_default_ttl_or_its_extension_and_no_longer() {
+    for (extension, rest) in [(None, 10), (Some(5), 10), (Some(100), 100)] {
+        on_nodes(async move |[redis], process| {
+            let keys = KeyedLocks::new(&process.locks);
+            keys.acquire("a").await.unwrap();
+            redis.flush();
+            sleep(secs(50)).await;
+            if let Some(extension) = extension {
+                keys.extend("a", secs(extension)).await.unwrap();
+            }
+            sleep(secs(rest - 2)).await;
+            assert_eq!((keys.len(), redis.holds(&name()).len()), (1, 1));
+            sleep(secs(3)).await;
+            assert_eq!((keys.len(), redis.holds(&name()).len()), (0, 0));
+        });
+    }
+}
+
+/// Runs `script` with the number of the shard that has the locks.
+fn on_cluster(script: impl AsyncFnOnce(Rc<Cluster>, usize, Rc<Process>) + 'static) {
+    scripted_with_grace(GRACE, async {
+        let cluster = Cluster::start();
+        let (home, process) = (cluster.shard_of(slot_of(b"a")), start(add(cluster.clone())).await);
+        let script = process.run(async move |process| {
+            lock(&process).await.unlock().await.unwrap();
+            script(cluster, home, process).await;
+        });
+        script.await;
+    });
+}
+
+async fn move_locks(cluster: &Cluster, to: usize) {
+    let migration = cluster.begin_move(slot_of(b"a"), to);
+    cluster.move_keys(migration, |_| true);
+    cluster.end_move(migration).await;
+}
+
+#[test]
+fn slot_that_loses_a_lock_elsewhere_and_returns_with_its_old_record_starts_a_grace() {
+    on_cluster(async |cluster, home, process| {
+        let away = (home + 1) % 3;
+        move_locks(&cluster, away).await;
+        cluster.shards[away].stall_replication();
+        let guard = lock(&process).await;
+        cluster.promote(away);
+        cluster.demote(away);
+        cluster.announce(away).await;
+        move_locks(&cluster, home).await;
+        assert_eq!(cluster.holds(&name()), []);
+        assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+        sleep(GRACE * 2).await;
+        assert_eq!(guard.status(), Status::Held);
+    });
+}
+
+#[test]
+fn migrating_slot_renews_but_gets_no_second_record() {
+    on_cluster(async |cluster, home, process| {
+        let (guard, away) = (lock(&process).await, (home + 1) % 3);
+        let migration = cluster.begin_move(slot_of(b"a"), away);
+        cluster.move_keys(migration, |key| !key.ends_with(":grace"));
+        sleep(GRACE * 2).await;
+        assert!(mutex(&process).try_lock().await.unwrap_err().is_transient());
+        cluster.move_keys(migration, |_| true);
+        cluster.end_move(migration).await;
+        assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
+        assert_eq!(guard.unlock().await.unwrap(), Released::Released);
+    });
+}
+
+#[test]
+fn grace_at_the_end_of_a_jobs_wait_adds_only_its_own_length() {
+    on_nodes(async |[redis], process| {
+        let (_guard, began, job) = (lock(&process).await, now(), mutex(&process).max_wait(secs(60)));
+        let flush = async {
+            sleep(secs(55)).await;
+            redis.flush();
+        };
+        assert_eq!(join(flush, Box::pin(job.lock_for_job())).await.1.unwrap_err().kind(), ErrorKind::Busy);
+        assert!((secs(65)..secs(72)).contains(&now().since(began)));
+    });
+}
+
+#[test]
+fn handle_is_not_called_lost_while_a_node_of_its_majority_is_down() {
+    on_nodes(async |[taken, down, _], process| {
+        let rival = Process::start(Layout::Node(0)).await;
+        let _part = rival.run(async |rival| lock(&rival).await).await;
+        let handle = lock(&process).await.hand_over().await.unwrap();
+        assert_ne!(taken.holds(&name())[0].id, handle.claim_id());
+        network::take_down(down.0.machine, secs(1));
+        assert_eq!(mutex(&process).take_over(&handle).await.unwrap_err().kind(), ErrorKind::Unavailable);
+        sleep(secs(4)).await;
+        assert_eq!(mutex(&process).take_over(&handle).await.unwrap().status(), Status::Held);
     });
 }

@@ -34,6 +34,7 @@ pub(crate) struct QueueKey {
     pub(crate) name: Name,
     pub(crate) record: Arc<str>,
     pub(crate) ttl: Duration,
+    pub(crate) beyond_grace: bool,
     pub(crate) max_hold: Option<Duration>,
     /// The replication to wait for, and whether it is required.
     pub(crate) replicas: Option<(Replication, bool)>,
@@ -423,6 +424,7 @@ mod tests {
 
     fn key(name: &str) -> QueueKey {
         QueueKey {
+            beyond_grace: false,
             name: Name::new(name).unwrap(),
             record: Arc::from("{}"),
             ttl: Duration::from_secs(1),

@@ -9,7 +9,8 @@ use crate::api::url::{StoreConfig, StoreUrl};
 use crate::clock::task::shielded;
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, PendingKeeper};
 use crate::store::login::{Callback, Credentials};
-use crate::store::probe;
+use crate::store::setup::Setup;
+use crate::store::{check_ttl, probe};
 use crate::stores::lazy::LazyStore;
 use crate::stores::quorum::NODE_TIMEOUT;
 use crate::types::{Error, ErrorKind, Escaped, Fencing, Finding, Result, Severity};
@@ -46,12 +47,24 @@ pub async fn connect(url: &str) -> Result<Locks> {
 
 /// Checks the health and configuration of the store at `url`. A failure to connect is reported as a finding.
 ///
-/// If no check fails, it takes a [probe lock](Locks::probe), unless that would create or upgrade a schema, or
-/// the permissions cover only certain names.
+/// If no check fails, it takes a [probe lock](Locks::probe), unless that would create or upgrade a schema or
+/// start a grace period, or the permissions cover only certain names.
 pub async fn diagnose(url: &str) -> Vec<Finding> {
-    match Connector::new(url).defer_setup().connect().await {
+    diagnose_for(url, None).await
+}
+
+/// Like [`diagnose`], for locks with this TTL instead of the default.
+#[doc(hidden)]
+pub async fn diagnose_for(url: &str, ttl: Option<Duration>) -> Vec<Finding> {
+    let mut connector = Connector::new(url).defer_setup();
+    connector.setup.ttl = ttl;
+    match connector.connect().await {
         Ok(locks) => {
             let mut findings = locks.diagnose().await;
+            if let Some(Err(error)) = ttl.map(|ttl| check_ttl(&locks.guarantees(), ttl)) {
+                let meaning = "every lock with the configured TTL is refused";
+                findings.push(Finding::new("ttl", Severity::Failure, error.to_string(), meaning));
+            }
             if findings.iter().all(|finding| finding.severity < Severity::Failure) {
                 match probe::skipped(&findings) {
                     Some(skipped) => findings.push(skipped),
@@ -90,8 +103,7 @@ pub struct Connector {
     require: Option<Fencing>,
     absolute: bool,
     quorum_grace: Duration,
-    defers_setup: bool,
-    warnings: Option<Sender<Finding>>,
+    setup: Setup,
 }
 
 #[derive(Clone)]
@@ -121,8 +133,7 @@ impl Connector {
             require: None,
             absolute: false,
             quorum_grace: NODE_TIMEOUT,
-            defers_setup: false,
-            warnings: None,
+            setup: Setup::default(),
         }
     }
 
@@ -197,22 +208,24 @@ impl Connector {
 
     /// Leaves a PostgreSQL database as it is until a lock is claimed, for programs that only look. Without a
     /// schema, all locks are free, and the first claim creates one. An existing schema is not upgraded.
+    /// There and on Redis, connecting and reading then start no [grace period](crate::Guarantees::grace).
     ///
     /// # Default
     /// Connecting creates or upgrades the schema.
     pub fn defer_setup(mut self) -> Self {
-        self.defers_setup = true;
+        self.setup.is_deferred = true;
         self
     }
 
     /// Sends to `warnings` the ways in which connecting can disturb an application that shares a PostgreSQL
-    /// database: by creating the schema under a publication of all tables, or by filling a pool.
+    /// database: by creating the schema under a publication of all tables, or by filling a pool. So it does with
+    /// warnings about the option `grace`.
     ///
     /// # Default
     /// Such warnings are only logged.
     #[doc(hidden)]
     pub fn setup_warnings(mut self, warnings: Sender<Finding>) -> Self {
-        self.warnings = Some(warnings);
+        self.setup.warnings = Some(warnings);
         self
     }
 
@@ -233,6 +246,12 @@ impl Connector {
     #[doc(hidden)]
     pub fn is_embedded(&self) -> Result<bool> {
         Ok(self.parsed()?.is_embedded())
+    }
+
+    /// The shortest option `grace` of the store or its nodes, if the URL is valid. Does not connect.
+    #[doc(hidden)]
+    pub fn shortest_grace(&self) -> Option<Duration> {
+        self.parsed().ok()?.shortest_grace()
     }
 
     /// Describes environment variables that the store does not follow although other clients of its server do,
@@ -262,7 +281,7 @@ impl Connector {
             StoreUrl::Quorum(nodes, _) => StoreUrl::Quorum(nodes, self.quorum_grace),
             parsed => parsed,
         };
-        parsed.set_up(&(self.defers_setup, self.warnings.clone()));
+        parsed.set_up(&self.setup);
         if let Some(callback) = &self.credentials {
             for (login, location) in parsed.logins() {
                 login.use_callback(callback, location);

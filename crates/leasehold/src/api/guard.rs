@@ -14,7 +14,7 @@ use crate::keeper::Keeper;
 use crate::keeper::held_lock::HeldLock;
 use crate::observe::TARGET;
 use crate::store::breaking::{self, Ask};
-use crate::store::check_ttl;
+use crate::store::check_ttl_of;
 use crate::store::lease::{Loss, Status};
 use crate::types::{
     Binding, ClaimId, Error, FencingToken, Handle, Held, LockView, Mode, Name, Query, Released, Result,
@@ -225,8 +225,9 @@ impl Guard {
         ttl: Duration,
     ) -> impl Future<Output = Result<Duration>> + Send + 'static + use<> {
         let store = self.keeper().store();
-        let checked = check_ttl(&store.guarantees(), ttl).map_err(|error| error.on_store(&store.location()));
         let held = Held { extend: Some(ttl), ..self.held_lock().held.clone() };
+        let checked = check_ttl_of(&store.guarantees(), &held.name, ttl, held.beyond_grace)
+            .map_err(|error| error.on_store(&store.location()));
         let renewal = self.keeper().renew_now(self.held_lock(), held);
         async move {
             checked?;
@@ -234,10 +235,11 @@ impl Guard {
         }
     }
 
-    /// The TTL of each renewal. For the Python package.
+    /// The TTL that a hand-over gives. For the Python package.
     #[doc(hidden)]
     pub fn lease_ttl(&self) -> Duration {
-        self.held_lock().state().lease.ttl()
+        let lease = &self.held_lock().state().lease;
+        lease.uncut_ttl.unwrap_or(lease.ttl())
     }
 
     /// Reads the lock's remaining TTL from the store. Zero if this claim no longer holds it.
@@ -355,6 +357,11 @@ impl Guard {
     }
 
     async fn leave(&mut self) -> Result<()> {
+        // Nothing will renew it, so it needs its full TTL.
+        let uncut_ttl = self.held_lock().state().lease.uncut_ttl;
+        if let Some(ttl) = uncut_ttl {
+            self.extend(ttl).await?;
+        }
         // Stop first: a later background renewal would bind the lock to this process again.
         self.keeper().stop(self.held_lock());
         let held = Held { binding: Binding::Expiry, ..self.held_lock().held.clone() };

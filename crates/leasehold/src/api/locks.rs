@@ -18,7 +18,7 @@ use crate::clock::Clock;
 use crate::clock::task::shielded;
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper, PendingKeeper};
 use crate::store::breaking::{self, Asked, Broken};
-use crate::store::{Store, check_ttl, note, probe};
+use crate::store::{Store, check_ttl_of, note, probe};
 use crate::stores::ring::RingStore;
 use crate::types::{
     Error, ErrorKind, Fencing, FencingToken, Finding, Guarantees, Handle, Held, LockView, Name, Note, Page,
@@ -42,7 +42,7 @@ use crate::types::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct Locks {
-    keeper: Arc<Keeper>,
+    pub(super) keeper: Arc<Keeper>,
     queues: Arc<LocalQueues>,
     holds: Arc<CallerHolds>,
     detects_self_waits: bool,
@@ -357,10 +357,23 @@ impl Locks {
     /// # Round trips
     /// One; three on a quorum if a node lacks the lock and the claim is sent there again.
     pub async fn renew(&self, handle: &Handle, ttl: Duration) -> Result<Renewal> {
+        self.renew_handle(handle, ttl, false).await
+    }
+
+    /// Like [`renew`](Self::renew), but `ttl` may be [beyond the grace](Mutex::beyond_grace), which then does
+    /// not protect the lock.
+    ///
+    /// # Errors
+    /// As [`renew`](Self::renew).
+    pub async fn renew_beyond_grace(&self, handle: &Handle, ttl: Duration) -> Result<Renewal> {
+        self.renew_handle(handle, ttl, true).await
+    }
+
+    async fn renew_handle(&self, handle: &Handle, ttl: Duration, beyond_grace: bool) -> Result<Renewal> {
         let store = self.keeper.store();
         let with_context = |error: Error| error.on_store(&store.location()).for_name(handle.name());
-        check_ttl(&store.guarantees(), ttl).map_err(with_context)?;
-        let held = Held { extend: Some(ttl), ..handle.held() };
+        check_ttl_of(&store.guarantees(), handle.name(), ttl, beyond_grace).map_err(with_context)?;
+        let held = Held { extend: Some(ttl), beyond_grace, ..handle.held() };
         let reply = shielded(store.renew(std::slice::from_ref(&held))).await.pop();
         reply.unwrap_or_else(|| Err(with_context(Error::new(ErrorKind::Unknown, "the store did not reply"))))
     }

@@ -3,6 +3,7 @@
 pub mod blocking;
 pub(crate) mod connect;
 pub(crate) mod election;
+mod grace;
 pub(crate) mod guard;
 pub mod keyed;
 pub(crate) mod locks;

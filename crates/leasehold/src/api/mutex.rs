@@ -11,16 +11,16 @@ use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::{self, OUTAGE_RETRY_DELAY, WaitEnd, WaitOptions};
 use crate::api::guard::Guard;
-use crate::api::options::{LockOptions, option_methods};
+use crate::api::options::{LockOptions, Terms, option_methods};
 use crate::api::run::RunOutcome;
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper};
 use crate::observe::BusyReport;
-use crate::store::{HAND_OFF_TTL, check_mode, check_ttl};
+use crate::store::{HAND_OFF_TTL, check_mode};
 use crate::types::{
-    Claim, Error, ErrorKind, Fairness, FirstUse, Held, InvalidName, LockView, MAX_RECORD_BYTES, Mode, Name,
-    Owner, Query, Record, Replication, Result,
+    Claim, Error, ErrorKind, Fairness, FirstUse, Guarantees, Held, InvalidName, LockView, MAX_RECORD_BYTES,
+    Mode, Name, Owner, Query, Record, Replication, Result,
 };
 
 /// Stable, because users filter their logs by it.
@@ -435,14 +435,18 @@ impl Mutex {
 
     /// Validates the options and claims the lock from the store, reserving `tokens` fencing tokens.
     async fn claim(&self, tokens: u32, wait: &WaitOptions<'_>) -> Result<WaitEnd<LockRef>> {
-        let LockOptions { ttl, renew, max_hold, max_queue, replicas, .. } = *self.options;
-        let mut claim = Claim::new(self.name.clone()?, clock::claim_id(), ttl)
+        let LockOptions { max_queue, replicas, beyond_grace, .. } = *self.options;
+        let (name, guarantees) = (self.name.clone()?, self.keeper.store().guarantees());
+        let Terms { ttl, renew, max_hold, uncut_ttl } =
+            self.options.terms(&name, &guarantees).map_err(|error| self.with_context(error))?;
+        let mut claim = Claim::new(name, clock::claim_id(), ttl)
             .with_record(self.record()?)
             .with_mode(self.mode)
             .with_tokens(tokens)
             .with_renewals(renew);
         claim.queue = wait.retry.is_some();
         claim.queue_limit = max_queue;
+        claim.beyond_grace = beyond_grace;
         self.keeper.add_tenure(&mut claim);
         if let Some((replication, _)) = replicas
             && (replication.replicas == 0 || replication.timeout < Duration::from_millis(1))
@@ -450,29 +454,27 @@ impl Mutex {
             let message = "waiting for replicas needs at least one replica and a timeout of at least 1 ms";
             return Err(self.error(ErrorKind::Invalid, message.to_owned()));
         }
-        let guarantees = self.keeper.store().guarantees();
-        check_ttl(&guarantees, ttl).map_err(|error| self.with_context(error))?;
         check_mode(self.mode).map_err(|error| self.with_context(error))?;
         if !self.mode.is_exclusive() && !self.may_have_modes() {
             return Err(self.with_context(Error::only_exclusive()));
         }
-        if let Some(limit) = max_hold {
-            // A stuck holder never releases, so the lock must expire in the store.
-            claim.ttl = ttl.min(limit.max(guarantees.least_ttl));
-        }
+        let range = |guarantees: &Guarantees| guarantees.least_ttl..=guarantees.most_ttl;
         let received = match waiting::acquire(&self.keeper, &mut claim, wait).await {
             Ok(WaitEnd::Granted(received)) => received,
             Ok(WaitEnd::Busy(holder)) => return Ok(WaitEnd::Busy(holder)),
-            // A lazy store has just connected, and its minimum TTL is higher than assumed.
+            // A lazy store has just connected, and its range of TTLs is narrower than assumed.
             Err(error)
                 if error.kind() == ErrorKind::Invalid
-                    && self.keeper.store().guarantees().least_ttl > guarantees.least_ttl =>
+                    && range(&self.keeper.store().guarantees()) != range(&guarantees) =>
             {
                 return Box::pin(self.claim(tokens, wait)).await;
             }
             Err(error) => return Err(error),
         };
         let held_lock = self.keeper.keep(&claim, &received, renew, max_hold);
+        if uncut_ttl.is_some() {
+            held_lock.state().lease.uncut_ttl = uncut_ttl;
+        }
         let (grant, was_hand_off) = (received.grant, received.state.has_queued());
         // Before any user code runs: from here on a panic releases the lock.
         let lock = LockRef::new(self.keeper.clone(), held_lock, grant.token);
@@ -555,6 +557,7 @@ impl Mutex {
             name: self.name.clone()?,
             record: self.record()?,
             ttl: self.options.ttl,
+            beyond_grace: self.options.beyond_grace,
             max_hold: self.options.max_hold,
             replicas: self.options.replicas,
             passes,

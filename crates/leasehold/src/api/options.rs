@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::Callback;
+use crate::store::check_ttl_of;
 use crate::store::lease::DEFAULT_TTL;
-use crate::types::{Error, Fairness, Owner, Replication, Ticket};
+use crate::types::{Error, Fairness, Guarantees, Name, Owner, Replication, Result, Ticket};
 
 /// How a lock is acquired and held.
 ///
@@ -28,6 +29,8 @@ use crate::types::{Error, Fairness, Owner, Replication, Ticket};
 #[derive(Clone, Debug)]
 pub struct LockOptions {
     pub(super) ttl: Duration,
+    pub(super) ttl_origin: TtlOrigin,
+    pub(super) beyond_grace: bool,
     pub(super) renew: bool,
     pub(crate) max_hold: Option<Duration>,
     pub(super) label: Option<String>,
@@ -46,10 +49,33 @@ pub struct LockOptions {
     pub(super) replicas: Option<(Replication, bool)>,
 }
 
+/// Who has set the TTL, which decides what happens if it is longer than the store's grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TtlOrigin {
+    /// It is cut to the grace, if it is renewed.
+    Default,
+    /// Like the default, and otherwise renewals make up the full time.
+    Keyed,
+    /// It is never cut.
+    Caller,
+}
+
+/// The lease that some options ask of one store.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terms {
+    pub(super) ttl: Duration,
+    pub(super) renew: bool,
+    pub(super) max_hold: Option<Duration>,
+    /// What `ttl` would be without a grace period, if that is longer.
+    pub(super) uncut_ttl: Option<Duration>,
+}
+
 impl Default for LockOptions {
     fn default() -> Self {
         Self {
             ttl: DEFAULT_TTL,
+            ttl_origin: TtlOrigin::Default,
+            beyond_grace: false,
             renew: true,
             max_hold: None,
             label: None,
@@ -79,10 +105,22 @@ macro_rules! option_methods {
         /// locking, before any I/O.
         ///
         /// # Default
-        /// 30 s, renewed every 3 s. Failed renewals are retried until the lease expires.
+        /// 30 s, renewed every 3 s. Failed renewals are retried until the lease expires. If the store's
+        /// [grace period](crate::Guarantees::grace) is shorter, a lock that is renewed takes that instead.
         #[must_use = "this returns the changed value"]
         pub fn ttl(self, ttl: Duration) -> Self {
-            self.configure(|options| options.ttl = ttl)
+            self.configure(|options| options.set_ttl(ttl))
+        }
+
+        /// Sets whether a TTL or an extension may be longer than the store's
+        /// [grace period](crate::Guarantees::grace). **Such a lease is not protected**: after a restart or
+        /// failover, a second holder can get the lock. Without a grace period, this has no effect.
+        ///
+        /// # Default
+        /// False: a longer lease is `Invalid`.
+        #[must_use = "this returns the changed value"]
+        pub fn beyond_grace(self, allow: bool) -> Self {
+            self.configure(|options| options.beyond_grace = allow)
         }
 
         /// Sets whether the lock is renewed in the background while its guard lives. Without renewal it
@@ -317,6 +355,24 @@ impl LockOptions {
     fn configure(mut self, change: impl FnOnce(&mut Self)) -> Self {
         change(&mut self);
         self
+    }
+
+    pub(super) fn set_ttl(&mut self, ttl: Duration) {
+        (self.ttl, self.ttl_origin) = (ttl, TtlOrigin::Caller);
+    }
+
+    /// Fits the lease to a store, or says why that refuses it.
+    pub(super) fn terms(&self, name: &Name, guarantees: &Guarantees) -> Result<Terms> {
+        // A stuck holder never releases, so the lock must expire in the store.
+        let ttl = self.max_hold.map_or(self.ttl, |limit| self.ttl.min(limit.max(guarantees.least_ttl)));
+        let terms = Terms { ttl, renew: self.renew, max_hold: self.max_hold, uncut_ttl: None };
+        let is_too_long = guarantees.has_any_grace() && ttl > guarantees.most_ttl;
+        let cut = Terms { ttl: guarantees.most_ttl, uncut_ttl: Some(ttl), ..terms };
+        match self.ttl_origin {
+            TtlOrigin::Default | TtlOrigin::Keyed if is_too_long && self.renew => Ok(cut),
+            TtlOrigin::Keyed if is_too_long => Ok(Terms { renew: true, max_hold: Some(ttl), ..cut }),
+            _ => check_ttl_of(guarantees, name, self.ttl, self.beyond_grace || !is_too_long).map(|()| terms),
+        }
     }
 
     /// Removes every limit on waiting and holding.

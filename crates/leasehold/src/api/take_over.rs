@@ -6,18 +6,20 @@
 use crate::acquire::local_queue::LockRef;
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
-use crate::api::options::LockOptions;
+use crate::api::options::{LockOptions, Terms};
 use crate::clock;
 use crate::clock::task::shielded;
 use crate::keeper::{Keeper, ReceivedGrant};
+use crate::store::grace::GraceWait;
+use crate::store::lease::RENEWALS_PER_TTL;
 use crate::store::ledger::ClaimState;
-use crate::store::{Store, breaking, check_ttl};
+use crate::store::{Store, breaking};
 use crate::types::{Binding, Claim, Error, ErrorKind, Grant, Handle, Held, Renewal, Result, Revoked};
 
 impl Mutex {
     /// Continues a hold that was [handed over](Guard::hand_over), with this mutex's options. No waiter gets the
     /// lock in between, and the handle is void afterwards, for every process. The fencing token grows, except
-    /// on etcd, where it stays.
+    /// on etcd, where it stays. During a [grace period](crate::Guarantees::grace), it renews the handle and waits.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -45,7 +47,7 @@ impl Mutex {
         async move {
             let LockOptions { ttl, tell_after, .. } = *mutex.options;
             let mut attempt = mutex.keeper.observer().attempt(mutex.name().ok(), ttl, false, tell_after);
-            let taken = attempt.within(Box::pin(shielded(mutex.succeed(old))).as_mut()).await;
+            let taken = attempt.within(Box::pin(shielded(mutex.succeed_after_grace(old))).as_mut()).await;
             let gone = "the handle has been used, or its lock has expired or been released";
             let lock = taken
                 .and_then(|lock| lock.ok_or_else(|| Error::new(ErrorKind::Lost, gone)))
@@ -56,9 +58,29 @@ impl Mutex {
         }
     }
 
-    async fn succeed(&self, old: Held) -> Result<Option<LockRef>> {
-        let (store, LockOptions { ttl, renew, max_hold, replicas, .. }) =
-            (self.keeper.store(), &*self.options);
+    async fn succeed_after_grace(&self, old: Held) -> Result<Option<LockRef>> {
+        let (store, mut grace) = (self.keeper.store(), GraceWait::new(self.clock()));
+        loop {
+            let refusal = match self.succeed(&old).await {
+                Err(error) if error.grace_left().is_some() => error,
+                ended => return ended,
+            };
+            let (ttl, beyond_grace) =
+                (self.options.terms(&old.name, &store.guarantees())?.ttl, self.options.beyond_grace);
+            match store.renew(&[Held { extend: Some(ttl), beyond_grace, ..old.clone() }]).await.pop() {
+                Some(Ok(Renewal::Lost)) => return Ok(None),
+                Some(Err(error)) if !error.is_transient() => return Err(error),
+                _ => {}
+            }
+            grace = grace.pausing_at_most(ttl / RENEWALS_PER_TTL);
+            if !grace.outlasts(&refusal).await {
+                return Err(refusal);
+            }
+        }
+    }
+
+    async fn succeed(&self, old: &Held) -> Result<Option<LockRef>> {
+        let (store, LockOptions { replicas, beyond_grace, .. }) = (self.keeper.store(), &*self.options);
         if (&old.name, old.mode) != (self.name()?, self.mode) {
             return Err(Error::invalid(format!(
                 "the handle is for the lock {} in the mode {:?}",
@@ -69,25 +91,26 @@ impl Mutex {
             return Err(Error::invalid("taking a lock over cannot wait for replicas"));
         }
         // This also connects a lazy store, whose range of TTLs is unknown until then.
-        if !breaking::holders_of(&**store, &old.name).await?.iter().any(|holder| holder.id == Some(old.id)) {
+        if breaking::hold_of(&**store, &old.name, old.id).await?.is_none() {
             return Ok(None);
         }
-        check_ttl(&store.guarantees(), *ttl)?;
-        let ttl = max_hold.map_or(*ttl, |limit| limit.max(store.guarantees().least_ttl).min(*ttl));
+        let Terms { ttl, renew, max_hold, uncut_ttl } = self.options.terms(&old.name, &store.guarantees())?;
         let mut claim = Claim::new(old.name.clone(), clock::claim_id(), ttl)
             .with_mode(old.mode)
             .with_renewals(true)
             .with_binding(Binding::Expiry)
             .with_record(self.record()?);
+        claim.beyond_grace = *beyond_grace;
         self.keeper.add_tenure(&mut claim);
         let armed = Unconfirmed(&self.keeper, &claim);
-        let Revoked::Revoked(_) = store.revoke(&old, &claim).await.map_err(Error::for_new_claim)? else {
+        let Revoked::Revoked(_) = store.revoke(old, &claim).await.map_err(Error::for_new_claim)? else {
             return Ok(None);
         };
         let sent = self.clock().read();
         let Some(grant) = confirm(&**store, &claim).await? else { return Ok(None) };
         let received = ReceivedGrant { grant, sent, state: ClaimState::default() };
-        let lock = self.keeper.keep(&claim, &received, *renew, *max_hold);
+        let lock = self.keeper.keep(&claim, &received, renew, max_hold);
+        lock.state().lease.uncut_ttl = uncut_ttl;
         std::mem::forget(armed);
         Ok(Some(LockRef::new(self.keeper.clone(), lock, grant.token)))
     }
@@ -95,8 +118,7 @@ impl Mutex {
 
 /// Reads the token of a revoker's claim, and proves by a renewal that the store holds the lock under it.
 async fn confirm(store: &dyn Store, claim: &Claim) -> Result<Option<Grant>> {
-    let holders = breaking::holders_of(store, &claim.name).await?;
-    let own = holders.iter().find(|holder| holder.id == Some(claim.id));
+    let own = breaking::hold_of(store, &claim.name, claim.id).await?;
     let Some(token) = own.and_then(|holder| holder.token) else { return Ok(None) };
     let grant = Grant { token, ttl: claim.ttl, session: 0 };
     let reply = store.renew(&[Held::new(claim, &grant)]).await.pop();

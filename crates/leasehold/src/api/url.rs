@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 #[cfg(feature = "sqlite")]
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 
 use crate::clock::task::join_all;
 use crate::store::login::Login;
+use crate::store::setup::Setup;
 use crate::store::{Store, schemes};
 #[cfg(feature = "consul")]
 use crate::stores::consul::{ConsulConfig, ConsulStore};
@@ -27,7 +27,7 @@ use crate::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore}
 use crate::stores::ring::{Node, RingStore};
 #[cfg(feature = "sqlite")]
 use crate::stores::sqlite::{self, SqliteStore};
-use crate::types::{Error, ErrorKind, Finding, Result, stray_advice, stray_character};
+use crate::types::{Error, ErrorKind, Result, stray_advice, stray_character};
 
 /// How deeply stores can nest: enough for a quorum of rings.
 const MAX_NESTING: usize = 2;
@@ -256,13 +256,31 @@ impl StoreUrl {
         }
     }
 
-    /// Tells the stores that create a schema when to do so, and where to send warnings about it.
-    pub(super) fn set_up(&mut self, setup: &(bool, Option<Sender<Finding>>)) {
+    pub(super) fn shortest_grace(&self) -> Option<Duration> {
+        match self {
+            Self::Ring(members) => members.iter().filter_map(|(node, _)| node.shortest_grace()).min(),
+            Self::Quorum(urls, _) => urls.iter().filter_map(Self::shortest_grace).min(),
+            #[cfg(feature = "redis-plain")]
+            Self::Redis(config) => config.grace,
+            #[cfg(feature = "redis-plain")]
+            Self::Cluster(config) => config.node.grace,
+            #[cfg(feature = "postgres-plain")]
+            Self::Postgres(config) => config.grace,
+            _ => None,
+        }
+    }
+
+    /// Tells the stores that create a schema or start a grace when to do so, and where to send warnings about it.
+    pub(super) fn set_up(&mut self, setup: &Setup) {
         match self {
             Self::Ring(members) => members.iter_mut().for_each(|(parsed, _)| parsed.set_up(setup)),
             Self::Quorum(urls, _) => urls.iter_mut().for_each(|parsed| parsed.set_up(setup)),
             #[cfg(feature = "postgres-plain")]
-            Self::Postgres(config) => (config.defers_setup, config.warnings) = setup.clone(),
+            Self::Postgres(config) => config.setup = setup.clone(),
+            #[cfg(feature = "redis-plain")]
+            Self::Redis(config) => config.setup = setup.clone(),
+            #[cfg(feature = "redis-plain")]
+            Self::Cluster(config) => config.node.setup = setup.clone(),
             _ => {}
         }
     }

@@ -83,7 +83,7 @@ impl Mutex {
 }
 
 async fn lock(mutex: &Mutex, schedule: &Schedule) -> Result<Guard> {
-    match (mutex.lock().await, &schedule.key) {
+    match (mutex.lock_for_job().await, &schedule.key) {
         (Err(busy), Some(key)) if busy.kind() == ErrorKind::Busy && schedule.awaits_other_slots => {
             let record = mutex.show().await?.holder.and_then(|holder| holder.record);
             if record.is_some_and(|record| record.metadata.get(SLOT_METADATA) == Some(key)) {

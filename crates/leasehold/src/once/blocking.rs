@@ -41,7 +41,7 @@ impl Mutex {
     /// As [`Mutex::run_recorded`](crate::Mutex::run_recorded).
     pub fn run_recorded<T, E>(&self, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<Result<T, E>> {
         let called = self.0.clock().now();
-        let guard = self.lock()?;
+        let guard = Guard(block_on(self.0.lock_for_job())?);
         let log = block_on(RunLog::start_since(&guard.0, called, None))?;
         let result = guard.0.lost().now_or_never().map_or_else(|| Ok(work(&guard)), Err);
         block_on(finish_recorded(&self.0, guard.0, log, result))

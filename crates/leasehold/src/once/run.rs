@@ -108,7 +108,7 @@ impl Mutex {
         let (mutex, work) = (self.owned(), Box::new(work));
         async move {
             let called = mutex.clock().now();
-            let guard = mutex.lock().await?;
+            let guard = mutex.lock_for_job().await?;
             let log = RunLog::start_since(&guard, called, None).await?;
             let result = guard.attend(unless(guard.lost(), Box::pin((*work)(&guard)))).await;
             Box::pin(finish_recorded(&mutex, guard, log, result)).await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
 use crate::store::Store;
-use crate::store::note;
+use crate::store::{grace, note};
 use crate::types::{
     Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Handle, Held, Holder, LockView, Name, Note,
     Query, Record, Released, Result, Revoked,
@@ -183,11 +183,13 @@ pub(crate) async fn break_lock(
         .insert("broken-holder".into(), holder.to_string().chars().take(MAX_HOLDER_CHARS).collect());
     // Not capped at the remaining lease: the holder may renew between our read and the revocation.
     let guarantees = store.guarantees();
-    let ttl = delay.saturating_add(HAND_OFF_MARGIN).clamp(guarantees.least_ttl, guarantees.most_ttl);
+    let ttl = delay.saturating_add(HAND_OFF_MARGIN).clamp(guarantees.least_ttl, guarantees.most_note_ttl());
     let by = Claim::new(name.clone(), clock::claim_id(), ttl)
         .with_mode(holder.mode)
         .with_binding(Binding::Expiry)
         .with_record(record.encode().into());
+    // The broken lease may be longer than a grace period.
+    let by = Claim { beyond_grace: true, ..by };
     let held = Handle::new(name.clone(), id, expected).with_mode(holder.mode).held();
     let remaining = match revoke(&*store, &held, &by).await? {
         Revoked::Revoked(remaining) => remaining,
@@ -259,9 +261,24 @@ pub(crate) fn is_breaker(holder: &Holder) -> bool {
 }
 
 pub(crate) async fn holders_of(store: &dyn Store, name: &Name) -> Result<Vec<Holder>> {
+    Ok(views_of(store, name).await?.iter().flat_map(LockView::holders).cloned().collect())
+}
+
+/// The hold of one claim, or `None` if it certainly has none.
+pub(crate) async fn hold_of(store: &dyn Store, name: &Name, id: ClaimId) -> Result<Option<Holder>> {
+    let views = views_of(store, name).await?;
+    let hold = views.iter().flat_map(LockView::holders).find(|holder| holder.id == Some(id));
+    if hold.is_none() && views.iter().any(|view| view.possible_holders.contains(&id)) {
+        return Err(Error::unavailable("too few nodes replied to tell whether the lock is still held"));
+    }
+    Ok(hold.cloned())
+}
+
+async fn views_of(store: &dyn Store, name: &Name) -> Result<Vec<LockView>> {
     let page = store.inspect(&Query::One(name.clone())).await?;
     if let Some(left) = page.items.iter().find_map(|view| view.grace_left) {
+        grace::start(store, name).await?;
         return Err(Error::in_grace(left).on_store(&store.location()).for_name(name));
     }
-    Ok(page.items.iter().flat_map(LockView::holders).cloned().collect())
+    Ok(page.items)
 }

@@ -131,6 +131,8 @@ impl Margin {
 pub(crate) struct Lease {
     /// The TTL that renewals request.
     ttl: Duration,
+    /// The default TTL, if `ttl` was cut to a grace period. That is right only while the lease is renewed.
+    pub(crate) uncut_ttl: Option<Duration>,
     /// The lesser of the requested and the granted TTL. Determines the renewal interval.
     effective_ttl: Duration,
     renewing: bool,
@@ -160,6 +162,7 @@ impl Lease {
         let max_until = max_until(sent.boot, max_hold);
         Self {
             ttl,
+            uncut_ttl: None,
             effective_ttl: ttl.min(granted),
             renewing,
             needs_top_up: false,
@@ -236,6 +239,13 @@ impl Lease {
     /// Restarts the maximum hold for a new holder.
     pub(crate) fn begin_hold(&mut self, now: Instant, max_hold: Option<Duration>) {
         (self.max_until, self.may_end_at) = (max_until(now, max_hold), Instant::FAR);
+    }
+
+    /// Lets the hold last for at least `span` from now, unless it has ended.
+    pub(crate) fn prolong_hold(&mut self, now: Instant, span: Duration) {
+        if self.loss(now).is_none() {
+            self.max_until = self.max_until.max(max_until(now, Some(span)));
+        }
     }
 
     /// Promises the holder nothing beyond `at`, although renewals go on.

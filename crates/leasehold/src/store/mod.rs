@@ -39,6 +39,7 @@ pub(crate) mod login;
 pub(crate) mod note;
 pub(crate) mod probe;
 pub(crate) mod schemes;
+pub(crate) mod setup;
 pub(crate) mod swept;
 #[cfg(any(
     feature = "consul",
@@ -354,9 +355,15 @@ pub fn check_ttl(guarantees: &Guarantees, ttl: Duration) -> Result<()> {
     Err(Error::invalid(format!("a TTL of {ttl:?} is outside this store's range of {min:?} to {max:?}")))
 }
 
-/// Like [`check_ttl`], for a name that may be a note's, which can outlast a grace period.
-pub(crate) fn check_ttl_of(guarantees: &Guarantees, name: &Name, ttl: Duration) -> Result<()> {
-    let is_exempt = ttl > guarantees.most_ttl && name.is_note() && ttl <= guarantees.most_note_ttl();
+/// Like [`check_ttl`], but a note can outlast a grace period, and so can a lock that gives up its protection.
+pub(crate) fn check_ttl_of(
+    guarantees: &Guarantees,
+    name: &Name,
+    ttl: Duration,
+    beyond_grace: bool,
+) -> Result<()> {
+    let is_exempt =
+        ttl > guarantees.most_ttl && (beyond_grace || name.is_note()) && ttl <= guarantees.most_note_ttl();
     if is_exempt { Ok(()) } else { check_ttl(guarantees, ttl) }
 }
 

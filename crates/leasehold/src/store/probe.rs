@@ -4,7 +4,7 @@ use std::slice;
 use std::time::Duration;
 
 use super::ledger::ClaimState;
-use super::{Store, Woken};
+use super::{Store, Woken, grace};
 use crate::clock;
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, FencingToken, Finding, Held, Mode, Name, Query, Released, Renewal,
@@ -24,7 +24,7 @@ const MODES: [(Mode, &str); 3] =
     [(Mode::Exclusive, "exclusive"), (Mode::Shared, "shared"), (Mode::Permit { count: 1, of: 2 }, "permit")];
 
 /// The finding that replaces the probe's, if the store's own `findings` show that a lock would set it up,
-/// or that its name would be refused.
+/// start a grace, or that its name would be refused.
 pub(crate) fn skipped(findings: &[Finding]) -> Option<Finding> {
     let is_outdated = |finding: &Finding| finding.is("schema") && finding.severity != Severity::Good;
     let meaning = if findings.iter().any(|finding| finding.is(Finding::SCHEMA_ABSENT) || is_outdated(finding))
@@ -32,6 +32,8 @@ pub(crate) fn skipped(findings: &[Finding]) -> Option<Finding> {
         "a lock would create or upgrade the schema: run doctor again after the first one"
     } else if findings.iter().any(|finding| finding.is(Finding::LIMITED_NAMES)) {
         "its name is not allowed: try one that is, with leasehold run -n NAME -- true"
+    } else if findings.iter().any(grace::is_unfinished) {
+        "leasehold run test -- true waits out the grace: run doctor again after that"
     } else {
         return None;
     };

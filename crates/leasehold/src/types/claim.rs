@@ -87,6 +87,7 @@ pub enum Binding {
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct Claim {
     /// The lock.
     pub name: Name,
@@ -116,6 +117,8 @@ pub struct Claim {
     /// The encoded [`Record`](crate::Record).
     pub record: Arc<str>,
     pub(crate) tenure: Option<Arc<Tenure>>,
+    /// Whether its lease may be longer than the grace period.
+    pub(crate) beyond_grace: bool,
 }
 
 impl Claim {
@@ -135,6 +138,7 @@ impl Claim {
             renewed: false,
             record: Arc::from("{}"),
             tenure: None,
+            beyond_grace: false,
         }
     }
 

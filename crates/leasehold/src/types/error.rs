@@ -139,7 +139,10 @@ impl Error {
 
     pub(crate) fn longer_than_grace(ttl: Duration, grace: Duration) -> Self {
         Self::invalid(format!("a TTL of {ttl:?} is longer than the store's grace={grace:?}"))
-            .advise("use a shorter TTL: a lock that is renewed can still be held for any time")
+            .advise(
+            "take the lock with a shorter TTL, since one that is renewed can be held for any time; or give up this lock's \
+             protection with beyond_grace (--beyond-grace)",
+        )
     }
 
     /// The error for a claim that arrives during a grace period.
@@ -147,7 +150,7 @@ impl Error {
         let what = format!(
             "the store has restarted, failed over or is new, and grants no locks for another {left:.1?} of its grace period"
         );
-        let mut error = Self::unavailable(what);
+        let mut error = Self::unavailable(what).advise("a call that may wait that long outlasts it");
         error.0.grace_left = Some(left);
         error
     }

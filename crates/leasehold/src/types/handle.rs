@@ -107,6 +107,7 @@ impl Handle {
             extend: None,
             binding: Binding::Expiry,
             tenure: None,
+            beyond_grace: false,
             session: 0,
             suspect: self.is_suspect,
             // Once the hold has ended, a late request may have queued the claim again.

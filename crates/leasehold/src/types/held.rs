@@ -41,6 +41,8 @@ pub struct Held {
     /// Whether the claim may be queued. If so, a release must also remove it from the queue.
     pub waiting: bool,
     pub(crate) tenure: Option<Arc<Tenure>>,
+    /// Whether its lease may be longer than the grace period.
+    pub(crate) beyond_grace: bool,
 }
 
 impl Held {
@@ -68,6 +70,7 @@ impl Held {
             suspect: true,
             waiting: claim.queue,
             tenure: claim.tenure.clone(),
+            beyond_grace: claim.beyond_grace,
         }
     }
 

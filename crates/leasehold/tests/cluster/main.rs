@@ -4,6 +4,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod grace;
 mod helpers;
 mod messages;
 mod migration;

@@ -1,7 +1,7 @@
 //! The options `grace` and `replicas`: clauses 28 and 29 of the contract.
 
-use leasehold::stores::grace::{Verdict, reclaim};
-use leasehold::{Broken, ErrorKind, Guard, Locks, Mode, Status};
+use leasehold::stores::grace::{Period, Verdict, reclaim};
+use leasehold::{Broken, Connector, ErrorKind, Guard, Locks, Mode, Status};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -171,20 +171,75 @@ fn script_judges_reclaims_as_the_engine_does() {
 }
 
 #[test]
-fn uptime_counts_unless_the_server_was_emptied_or_a_replica() {
-    let master = RedisServer::start();
-    let builder = || RedisServer::builder().own_clock();
-    let servers = [builder().start(), builder().replica_of(master.port()).start()];
-    servers[1].cli(&["REPLICAOF", "NO", "ONE"]);
-    let [intact, promoted] = servers.each_ref().map(|server| {
-        server.set_clock_offset(25 * 3600 * 1_000_000);
-        eventually("the server has aged", || server.cli(&["INFO", "server"]).contains("uptime_in_days:1"));
-        connect(&url(server))
-    });
-    unlock(block_on(intact.mutex("x").try_lock()).unwrap().unwrap());
-    assert_in_grace(&promoted, "x");
-    servers[0].cli(&["FLUSHDB"]);
-    assert_in_grace(&intact, "x");
+fn script_keeps_the_period_as_the_engine_does() {
+    const SCRIPT: &str = concat!(
+        "local GRACE_MS, CLOCK, real, ONLY_LOOKS = ARGV[1], 'leasehold:clock', redis
+         local redis = {call = function() return {0, ARGV[2] * 1000} end, pcall = function(verb, ...)
+           return verb == 'INFO' and 'role:master master_replid:' .. ARGV[3] or real.pcall(verb, ...)
+         end}\n",
+        include_str!("../../src/stores/redis/grace/period.lua"),
+        "return grace",
+    );
+    let (server, mut random) = (RedisServer::start(), fastrand::Rng::with_seed(1));
+    let (mut stored, mut incarnation) = (None, 0);
+    for _ in 0..300 {
+        if random.u8(..6) == 0 {
+            stored = None;
+            server.cli(&["FLUSHALL"]);
+        }
+        incarnation ^= u64::from(random.u8(..4) == 0);
+        let (length, now) = (random.u64(2..5), random.u64(1..9));
+        let period = Period::at(stored, incarnation, ms(length), ms(now));
+        let [length, time, id] = [length, now, incarnation].map(|number| number.to_string());
+        let left = stored.insert(period).left(ms(now)).as_millis();
+        assert_eq!(server.cli(&["EVAL", SCRIPT, "0", &length, &time, &id]), left.to_string());
+    }
+}
+
+#[test]
+fn replacement_that_was_started_early_keeps_a_whole_grace() {
+    let server = RedisServer::builder().own_clock().start();
+    server.set_clock_offset(25 * 3600 * 1_000_000);
+    eventually("the server has aged", || server.cli(&["INFO", "server"]).contains("uptime_in_days:1"));
+    assert_in_grace(&connect(&url(&server)), "x");
+}
+
+#[test]
+fn default_ttl_fits_the_grace_only_while_it_is_renewed() {
+    let (server, grace) = (RedisServer::start(), ms(20_000));
+    server.end_grace(grace);
+    let url = server.url() + "?grace=20s";
+    for locks in [connect(&url), Connector::new(&url).connect_lazy().unwrap()] {
+        let (mutex, is_refusal) =
+            (locks.mutex("x"), |it: leasehold::Error| it.to_string().contains("beyond_grace"));
+        let guard = lock_soon(&mutex);
+        assert!(guard.remaining() <= grace);
+        assert!(block_on(guard.hand_over()).is_err_and(is_refusal));
+        for refused in [mutex.clone().renew(false), mutex.clone().ttl(leasehold::DEFAULT_TTL)] {
+            assert!(block_on(refused.try_lock()).is_err_and(is_refusal));
+        }
+        let handle = block_on(lock_soon(&mutex.clone().beyond_grace(true)).hand_over()).unwrap();
+        assert!(ms(server.cli(&["PTTL", "x"]).parse().unwrap()) > grace);
+        unlock(block_on(mutex.take_over(&handle)).unwrap());
+    }
+}
+
+#[test]
+fn longer_lease_works_on_every_layout_once_its_caller_gives_up_the_protection() {
+    let servers = [(); 3].map(|()| serving());
+    let nodes = servers.each_ref().map(url).join("&node=");
+    for url in [url(&servers[0]), format!("quorum:?node={nodes}"), format!("ring:?node={nodes}")] {
+        let locks = connect(&url);
+        let mutex = locks.mutex(&url).ttl(HOUR * 2).beyond_grace(true);
+        let guard = lock_soon(&mutex);
+        assert!(block_on(guard.extend(HOUR * 3)).unwrap() > HOUR * 2);
+        let handle = block_on(guard.hand_over()).unwrap();
+        assert_eq!(block_on(locks.renew(&handle, HOUR * 4)).unwrap_err().kind(), ErrorKind::Invalid);
+        let _ = block_on(locks.renew_beyond_grace(&handle, HOUR * 4)).unwrap();
+        let heir = block_on(mutex.take_over(&handle)).unwrap();
+        let broken = block_on(locks.break_lock(&url, heir.fencing_token(), "hangs", HOUR * 2)).unwrap();
+        assert!(matches!(broken, Broken::Broken(broken) if broken.free_in() > HOUR));
+    }
 }
 
 #[test]
@@ -274,4 +329,23 @@ fn replaced_master_keeps_its_holder_unless_replicas_are_awaited() {
         holder.status() != Status::Lost
     });
     assert_eq!(overlaps, [false, true]);
+}
+
+#[test]
+fn client_leaves_a_replaced_master_that_can_confirm_nothing() {
+    for (options, required) in [("?grace=60m&replicas=1", "0"), ("", "1")] {
+        let ((old, mut replica), (new, _replica)) = (master_and_replica(), master_and_replica());
+        old.end_grace(HOUR);
+        new.end_grace(HOUR);
+        let (old, address, locks) = proxied_to(old, options);
+        unlock(lock_soon(&locks.mutex("x")));
+        replica.kill9();
+        eventually("the replica is missed", || {
+            old.cli(&["INFO", "replication"]).contains("connected_slaves:0")
+        });
+        old.cli(&["CONFIG", "SET", "min-replicas-to-write", required]);
+        address.set_upstream(new.port());
+        let _guard = lock_soon(&locks.mutex("y").wait_for_store(true));
+        assert!(has_key(&new, "y"));
+    }
 }

@@ -14,7 +14,7 @@ const GROUPS: &[Group] = &[
             ("permits", "Allow N holders at a time"),
             ("label", "Its purpose, shown to others"),
         ],
-        &["exclusive", "take", "numbered", "reentrant", "hold-at-least", "owner", "meta"],
+        &["exclusive", "take", "numbered", "reentrant", "hold-at-least", "beyond-grace", "owner", "meta"],
     ),
     (
         "Waiting",

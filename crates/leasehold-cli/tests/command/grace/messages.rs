@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 
+use crate::book;
 use crate::common::{TestEnv, eventually, read_until, text};
 use crate::servers::{assert_has, finding};
 
@@ -66,24 +68,51 @@ fn job_that_ends_before_its_reclaim_succeeds_and_waiters_are_told_why_they_wait(
 
 #[test]
 #[ignore = "needs redis"]
-fn grace_is_never_reported_as_busy() {
+fn commands_wait_out_a_grace_and_then_try() {
     let (mut server, env) = serving(HOUR);
+    env.exits(0, ["acquire", "--ttl=1h", "--owner=b", "held", "stuck"]);
+    server.cli(&["SAVE"]);
     server.restart();
     let lines = [
-        "run -n x -- echo ran",
-        "run -n -q -E0 x y -- echo ran",
-        "run -n --quiet-if-busy --once-per 1d x -- echo ran",
-        "run -n --permits 2 --numbered x -- echo ran",
-        "run -w 1ms -q x y -- echo ran",
-        "run -w 2s -q --quiet-if-busy x -- echo ran",
-        "run -w 2s -q --shared x y -- echo ran",
-        "hold -n x",
-        "acquire -n x",
+        (0, "run -n a -- echo ran"),
+        (0, "run -n -E0 b c -- echo ran"),
+        (0, "run -n --once-per 1d --slot one d -- echo ran"),
+        (0, "run -n --permits 2 --numbered e -- echo ran"),
+        (0, "run -w 1ms f g -- echo ran"),
+        (0, "acquire -n h"),
+        (0, "break stuck --expect-owner b --reason a --delay 0"),
+        (124, "run -n held -- echo ran"),
+        (124, "run -w 1s held -- echo ran"),
+        (124, "hold -n held"),
     ];
-    for (line, child) in lines.map(|line| (line, env.spawn(line.split(' ')))) {
+    let mut children = lines.map(|(_, line)| env.spawn(line.split(' ')));
+    for child in &mut children {
+        read_until(child, IN_GRACE);
+    }
+    server.end_grace(HOUR);
+    for ((code, line), child) in lines.into_iter().zip(children) {
         let output = child.wait_with_output().unwrap();
-        assert_eq!((output.status.code(), text(&output.stdout)), (Some(125), ""), "{line}: {output:?}");
-        assert!(text(&output.stderr).contains(IN_GRACE), "{line}: {output:?}");
+        assert_eq!(
+            (output.status.code(), output.stdout.is_empty()),
+            (Some(code), code != 0),
+            "{line}: {output:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn first_command_starts_a_grace_and_outlasts_it() {
+    let (server, env) = serving(Duration::from_secs(5));
+    for (script, printed) in
+        [("$L run -n x -- printenv LEASEHOLD_TTL_MS", "5000\n"), ("$L wait x --free -w 1s >/dev/null", "")]
+    {
+        server.cli(&["FLUSHALL"]);
+        assert_has(&env.expect(script, 0, printed), "grace period");
+    }
+    // Nothing renews the first, and the second was chosen.
+    for script in ["$L acquire x", "LEASEHOLD_TTL=30s $L run x -- true"] {
+        assert_has(&env.expect(script, 64, ""), "--beyond-grace");
     }
 }
 
@@ -92,21 +121,91 @@ fn grace_is_never_reported_as_busy() {
 fn lock_that_may_be_reclaimed_is_not_called_free() {
     let (server, env) = serving(HOUR);
     env.exits(0, ["acquire", "--ttl=1h", "x"]);
-    let mut asker = env.spawn(["ask", "x", "--why", "hotfix", "-w", "5s"]);
+    let mut asker = env.spawn(["ask", "x", "--why", "hotfix", "-w", "150s"]);
     read_until(&mut asker, "waiting for the release");
     server.cli(&["FLUSHALL"]);
     assert!(env.show()["grace_left_ms"].is_u64());
     assert_has(&text(&env.exits(0, ["show", "x"]).stdout), "a holder may reclaim it");
-    assert_has(&text(&env.exits(124, ["wait", "x", "--free", "-w", "1s"]).stdout), "may be held");
-    for line in
-        ["break x --expect-token 1 --reason a", "break x --expect-owner b --reason a", "ask x --why a"]
-    {
-        assert_has(&text(&env.exits(125, line.split(' ')).stderr), "grace period");
+    let lines =
+        [(0, "wait x --free -w 1s"), (1, "break x --expect-token 1 --reason a"), (0, "ask x --why a")];
+    let mut children = Vec::from(lines.map(|(code, line)| (code, env.spawn(line.split(' ')))));
+    children.push((0, asker));
+    for (_, child) in &mut children {
+        read_until(child, "may be held");
     }
-    assert_eq!(asker.wait().unwrap().code(), Some(124));
     server.end_grace(HOUR);
     assert_eq!(env.show().get("grace_left_ms"), None);
-    env.exits(0, ["wait", "x", "--free", "-w", "30s"]);
+    for (code, child) in children {
+        let output = child.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn looking_stores_no_length_and_another_length_costs_no_lock() {
+    let (server, env) = serving(DEFAULT_TTL);
+    let other = TestEnv::with_store(server.url() + "?grace=60m");
+    assert_has(&other.expect("$L run x -- echo ran", 0, "ran\n"), "others have declared grace=30s");
+    assert_eq!(finding(&other, 0, "length of the grace")["severity"], "warning");
+    server.cli(&["FLUSHALL"]);
+    other.expect("{ $L ls && $L show x && $L doctor; } >/dev/null", 0, "");
+    assert_eq!(server.cli(&["EXISTS", "leasehold:grace"]), "0");
+
+    server.end_grace(DEFAULT_TTL);
+    let holder = env.hold(&["x"]);
+    server.cli(&["FLUSHALL"]);
+    let mut rival = other.spawn(["run", "-n", "x", "--", "true"]);
+    read_until(&mut rival, IN_GRACE);
+    eventually("the lock is reclaimed", || server.cli(&["EXISTS", "x"]) == "1");
+    server.end_grace(HOUR);
+    assert_eq!(rival.wait().unwrap().code(), Some(124));
+    assert_eq!(holder.terminate().0, Some(0));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn long_leases_and_the_configuration_of_the_manual_work() {
+    let (_server, env) = serving(DEFAULT_TTL);
+    for page in ["docs/command.md", "docs/jobs.md"].map(book::read) {
+        let is_handle =
+            |line: &&str| ["acquire ", "renew ", "release "].iter().any(|it| line.starts_with(it));
+        let lines: Vec<_> =
+            page.lines().filter_map(|line| line.strip_prefix("$ leasehold ")).filter(is_handle).collect();
+        env.expect(&format!("set -eo pipefail; exec >/dev/null; $L {}", lines.join("; $L ")), 0, "");
+    }
+    let page = book::read("docs/command.md");
+    let sample = page.split("```toml").nth(1).unwrap().split("```").next().unwrap();
+    std::fs::write(env.path("sample.toml"), sample).unwrap();
+    env.expect("$L --config sample.toml run x -- echo ran", 0, "ran\n");
+    env.expect("$L run --ttl 1h --beyond-grace x -- echo ran", 0, "ran\n");
+    env.launch(["hold", "--ttl=1h", "--beyond-grace", "x"]).terminate();
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn doctor_tries_what_it_advises_and_goes_by_the_configured_ttl() {
+    let server = RedisServer::start();
+    server.cli(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all", "-@dangerous"]);
+    for (url, ttl, code, expected) in [
+        (server.url(), "1m", 0, "add grace=60s"),
+        (server.url(), "2h", 0, "no TTL above 60m"),
+        (server.url() + "?grace=30s", "1m", 1, "configured TTL is refused"),
+        (server.url().replace("//", "//app:secret@"), "30s", 0, "it would not work"),
+    ] {
+        let told = TestEnv::with_store(url).expect(&format!("LEASEHOLD_TTL={ttl} $L doctor >&2"), code, "");
+        assert_has(&told, expected);
+        assert_eq!(told.contains("add grace="), expected.contains("add grace="), "{told}");
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn doctor_warns_if_sentinels_notice_a_failure_after_half_the_ttl() {
+    let site = Deployment::start().without_failover();
+    let env = TestEnv::with_store(site.url());
+    assert_eq!(finding(&env, 0, "down-after-milliseconds")["severity"], "warning");
+    assert!(!text(&env.exits(0, ["doctor", "--ttl", "2m"]).stdout).contains("down-after-milliseconds"));
 }
 
 #[test]
@@ -163,13 +262,17 @@ fn unfit_leases_options_and_servers_are_named() {
     server.cli(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all", "-info"]);
     let node = RedisServer::enforcing_slots();
     for (url, code, cause) in [
-        (server.url() + "?grace=40s", 125, "have declared grace=30s"),
         (server.url() + "?grace=0s", 64, "grace"),
         (server.url() + "?grace=61m", 64, "from 1s to 60m"),
         (server.url() + "?replicas=1", 64, "replicas needs grace"),
         (env.url().replace("//", "//app:secret@"), 125, "must be able to call INFO"),
         (node.url() + "?grace=30s", 125, "a cluster cannot keep"),
-        (node.url().replace("redis", "redis+cluster") + "?grace=30s", 64, "a cluster cannot keep"),
+        (node.url().replace("redis", "redis+cluster") + "?grace=30s", 64, "hash tag in the prefix"),
+        (
+            node.url().replace("redis", "redis+cluster") + "?prefix={a}&grace=30s&replicas=1",
+            64,
+            "not available on a cluster",
+        ),
     ] {
         assert_has(&TestEnv::with_store(url).expect("$L run -w 30s x -- echo ran", code, ""), cause);
     }
@@ -183,8 +286,8 @@ fn doctor_recommends_and_verifies_the_option_and_names_holders_without_it() {
     server.restart();
     assert_has(&finding(&outsider, 0, "grace")["meaning"], "add grace=30s");
     assert_has(&finding(&env, 0, "grace")["found"], "in progress");
-    assert_eq!(finding(&outsider, 0, "grace")["severity"], "warning");
     server.end_grace(HOUR);
+    assert_eq!(finding(&outsider, 0, "grace")["severity"], "warning");
     assert_eq!(finding(&env, 0, "grace")["severity"], "good");
     assert_eq!(finding(&env, 0, "probe lock")["severity"], "good");
 
@@ -195,4 +298,13 @@ fn doctor_recommends_and_verifies_the_option_and_names_holders_without_it() {
     for holder in holders {
         holder.terminate();
     }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn reader_is_told_that_it_cannot_start_a_grace() {
+    let server = RedisServer::start();
+    server.cli(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all", "-@write"]);
+    let env = TestEnv::with_store(server.url().replace("//", "//app:secret@") + "?grace=60m");
+    assert_has(&env.expect("$L wait x --free", 125, ""), "this user cannot start");
 }

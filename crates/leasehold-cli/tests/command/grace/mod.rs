@@ -1,4 +1,5 @@
 //! The option `grace`: jobs outlive a store that forgets their locks.
 
 mod messages;
+mod procedures;
 mod rounds;

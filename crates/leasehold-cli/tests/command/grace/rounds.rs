@@ -2,10 +2,12 @@
 //!
 //! Every job also holds a file lock, so the kernel tells whether two of them overlap.
 
+use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 use std::{fs, thread};
 
 use leasehold::clock;
+use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::sentinel::{Deployment, MASTER};
 use leasehold_chaos::servers::RedisServer;
@@ -19,8 +21,8 @@ const WAIT: &str = "--wait=150s";
 /// The first job's runner is frozen until a rival has reached the new server. The second one retries freely.
 const NAMES: [&str; 2] = ["frozen", "retrying"];
 /// Runs until its input is closed.
-const JOB: &str = r#"exec 9>"$LEASEHOLD_NAME"; flock 9; echo "$LEASEHOLD_TOKEN"; exec cat"#;
-const RIVAL: &str = r#"flock -n "$LEASEHOLD_NAME" true || touch overlap; echo "$LEASEHOLD_TOKEN""#;
+pub(super) const JOB: &str = r#"exec 9>"$LEASEHOLD_NAME"; flock 9; echo "$LEASEHOLD_TOKEN"; exec cat"#;
+pub(super) const RIVAL: &str = r#"flock -n "$LEASEHOLD_NAME" true || touch overlap; echo "$LEASEHOLD_TOKEN""#;
 const SIDE_BY_SIDE: usize = 5;
 
 /// Servers that will not remember any further grant.
@@ -82,6 +84,32 @@ impl Site for Deployment {
     }
 }
 
+impl Site for Cluster {
+    fn prepare(options: &str) -> (Self, String) {
+        let site = Self::start().without_failover();
+        let home = site.home("0");
+        let (master, replica) = (&site.nodes[home], &site.nodes[home + 3]);
+        site.end_grace(home, TTL);
+        eventually("the record is replicated", || replica.cli(&["DBSIZE"]) == "1");
+        assert_eq!(replica.cli(&["CONFIG", "SET", "masterauth", "prevents-reconnecting"]), "OK");
+        assert_eq!(master.cli(&["CLIENT", "KILL", "TYPE", "replica"]), "1");
+        let url = site.url() + "?prefix={0}" + &options.replace('?', "&");
+        (site, url)
+    }
+
+    fn crash(&mut self, outage: Duration) {
+        const ELECTION: Duration = Duration::from_secs(3);
+        let home = self.home("0");
+        self.nodes[home].kill9();
+        let timeout = outage.saturating_sub(ELECTION).as_millis().max(3_000).to_string();
+        for node in self.nodes.iter().filter(|node| node.is_running()) {
+            assert_eq!(node.cli(&["CONFIG", "SET", "cluster-node-timeout", &timeout]), "OK");
+        }
+        eventually("the replica is promoted", || self.nodes[home + 3].cli(&["ROLE"]).starts_with("master"));
+        self.wait_until_ok();
+    }
+}
+
 struct StaleStandby {
     primary: PostgresServer,
     standby: PostgresServer,
@@ -89,13 +117,14 @@ struct StaleStandby {
 
 impl Site for StaleStandby {
     fn prepare(options: &str) -> (Self, String) {
-        // Without fsync, every start of a server would begin a grace, and not only its promotion.
         let durable = PostgresServer::builder().setting("fsync", "on");
         let primary = durable.setting("wal_retrieve_retry_interval", "200ms").start();
         let env = TestEnv::with_store(primary.url() + options);
         if options == GRACE {
-            env.exits(125, run("-n", "first", "true"));
+            let mut first = env.spawn(run("-n", "first", "true"));
+            read_until(&mut first, "grace period");
             primary.sql("UPDATE leasehold.grace SET ends = 0, incarnation = leasehold.incarnation(txid_current()::text)");
+            assert!(first.wait().unwrap().success());
         }
         env.exits(0, run(WAIT, "first", "true"));
         let mut standby = primary.standby();
@@ -154,15 +183,26 @@ fn round<S: Site>(options: &str, outage: Duration) -> Outcome {
 
     let (crashed, frozen) = (clock::now(), Frozen::new(&jobs[0]));
     site.crash(outage);
+    let mut refused = None;
     eventually("a rival runs, or is refused by the new server", || {
-        let rival = env.run(run("-n", NAMES[0], RIVAL));
-        rival.status.success() || text(&rival.stderr).contains("grace period")
+        let mut rival = env.spawn(run("-n", NAMES[0], RIVAL));
+        if BufReader::new(rival.stderr.as_mut().unwrap())
+            .lines()
+            .any(|it| it.unwrap().contains("grace period"))
+        {
+            refused = Some(rival);
+            return true;
+        }
+        rival.wait().unwrap().success()
     });
     drop(frozen);
     let down_for = clock::now().since(crashed);
 
     // Once this has run, the grace is over, and only their reclaims protect the jobs.
     env.exits(0, run(WAIT, "free", "true"));
+    if let Some(mut rival) = refused {
+        rival.wait().unwrap();
+    }
     let mut casualties = Vec::new();
     for ((name, mut job), waiter) in NAMES.into_iter().zip(jobs).zip(waiters) {
         let token: u64 = job.first_line.parse().unwrap();
@@ -250,4 +290,10 @@ fn twenty_sentinel_failovers() {
 #[ignore = "takes minutes: scripts/test grace"]
 fn twenty_promotions_of_a_stale_standby() {
     jobs_survive::<StaleStandby>(20);
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn twenty_cluster_failovers() {
+    jobs_survive::<Cluster>(20);
 }

@@ -53,11 +53,7 @@ fn is_note(request: &Json) -> bool {
 impl Transaction<'_> {
     pub(super) fn grace_left(&mut self, timeline: u32, started: i64, length: Duration) -> u128 {
         let (stored, now) = (self.tables.grace, Duration::from_micros(self.now.unsigned_abs()));
-        let has_same_history = stored.is_some_and(|stored| stored.incarnation.0 == timeline);
-        let uptime = now.saturating_sub(Duration::from_micros(started.unsigned_abs()));
-        let intact_for = if has_same_history { uptime } else { Duration::ZERO };
-        let period =
-            Period::at(stored, (timeline, started), length, intact_for, now).expect("a single length");
+        let period = Period::at(stored, (timeline, started), length, now);
         self.needs_flush |= stored != Some(period) && period.ends.is_some();
         self.tables.grace.insert(period).left(now).as_micros()
     }

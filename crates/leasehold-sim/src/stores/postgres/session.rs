@@ -27,6 +27,8 @@ const CANCEL: u32 = 80_877_102;
 
 const CALL: &str = "SELECT * FROM \"leasehold\".";
 const STATE: &str = "SELECT (SELECT max(version) FROM \"leasehold\".leasehold_version) AS version,";
+const GRACE_STATE: &str = "SELECT pg_has_role(proowner, 'USAGE') AND";
+const GRACE_LENGTH: &str = "SELECT length AS span FROM \"leasehold\".grace";
 const PROBE: &str = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_channels()) AS is_listening";
 const NOTIFY: &str = "SELECT count(pg_notify(channel, message)) FROM unnest($1, $2) n (channel, message)";
 const SETUP: &str = "SELECT pg_is_in_recovery() AS standby,";
@@ -234,6 +236,13 @@ impl Session {
                 ],
                 &[&int4(1), &[1], &[1], &int8(1), &int4(3), &[u8::from(cluster.has_shortcut.get())], &[1]],
             ),
+            _ if sql.starts_with(GRACE_STATE) => {
+                Table::of_row(&[("may_upgrade", Bool), ("is_outdated", Bool)], &[&[1], &[0]])
+            }
+            // It follows `grace_left`, and all clients have one length.
+            GRACE_LENGTH => {
+                Table::of_row(&[("span", Int8)], &[&int8(plan().grace.expect("a grace").as_micros())])
+            }
             PROBE => {
                 self.notify(parameter(0), parameter(1), exchange);
                 Table::of_row(&[("pg_notify", Text), ("is_listening", Bool)], &[b"", &[0]])

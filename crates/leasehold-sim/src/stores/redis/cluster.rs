@@ -16,7 +16,7 @@ use super::reply::lossy;
 use super::server::Server;
 use super::shard::{Shard, favour_failovers};
 use super::slots::{BOUNDS, Transfer, View, slot_of};
-use super::{locks, url};
+use super::{Redis, locks, url};
 use crate::backend::{Backend, Hold};
 use crate::checks;
 use crate::machine::{Machine, elapsed};
@@ -44,7 +44,7 @@ fn change_view<T>(node: &Server, change: impl FnOnce(&mut View) -> T) -> T {
 }
 
 fn migrating_until(slot: u16, time: Duration) {
-    for name in checks::names().into_iter().filter(|name| slot_of(name.as_bytes()) == slot) {
+    for name in checks::names().into_iter().filter(|name| slot_of(&locks::key(name)) == slot) {
         checks::migrating_until(name, time);
     }
 }
@@ -53,14 +53,20 @@ impl Cluster {
     /// Starts it.
     pub fn start() -> Rc<Self> {
         favour_failovers();
+        if plan().grace.is_some() {
+            let mut plan = (*plan()).clone();
+            plan.hash_tag = "{a}";
+            plan.install();
+        }
         let cluster = Self { shards: [(); 3].map(|()| Shard::start(1)) };
         let addresses = |shard: &Shard| shard.servers.iter().map(|server| server.address).collect();
-        for node in cluster.nodes() {
+        for (epoch, node) in (1..).zip(cluster.nodes()) {
             let (own, shards) = (node.address, cluster.shards.iter().map(addresses).collect());
             node.view.replace(Some(View {
                 own,
                 shards,
                 moved: BTreeMap::new(),
+                epoch,
                 transfer: None,
                 is_down: false,
             }));
@@ -71,6 +77,13 @@ impl Cluster {
 
     fn nodes(&self) -> impl Iterator<Item = &Rc<Server>> {
         self.shards.iter().flat_map(|shard| &shard.servers)
+    }
+
+    /// Gives a node the greatest epoch, unless it has that.
+    fn raise_epoch(&self, node: &Server) {
+        let greatest = self.nodes().map(|it| change_view(it, |view| view.epoch)).max().expect("a node");
+        change_view(node, |view| view.epoch = greatest + u64::from(view.epoch != greatest));
+        checks::may_start_grace();
     }
 
     /// The number of the shard that has a slot, between migrations.
@@ -117,6 +130,7 @@ impl Cluster {
     /// Tells the nodes of the slot's new shard: that one first, then the old one, then the third.
     pub async fn end_move(&self, Migration { slot, from, to }: Migration) {
         let (source, target) = (&self.shards[from], &self.shards[to]);
+        self.raise_epoch(target.master());
         for shard in [target, source, &self.shards[3 - from - to]] {
             shard.synchronise();
             for node in &shard.servers {
@@ -137,7 +151,7 @@ impl Cluster {
         let slot = match fastrand::u8(..6) {
             0 => BOUNDS[fastrand::usize(..3)],
             1 => BOUNDS[fastrand::usize(1..4)] - 1,
-            _ => slot_of(pick(plan().names).as_bytes()),
+            _ => slot_of(&locks::key(pick(plan().names))),
         };
         let migration = self.begin_move(slot, (self.shard_of(slot) + fastrand::usize(1..3)) % 3);
         let pause = || sleep(if chance(0.3) { plan().long_delay() } else { plan().latency * 3 });
@@ -166,6 +180,7 @@ impl Cluster {
     pub fn promote(&self, number: usize) {
         let shard = &self.shards[number];
         shard.promote(shard.successor());
+        self.raise_epoch(shard.master());
         self.inform(shard.master(), number);
     }
 
@@ -241,10 +256,14 @@ impl Backend for Cluster {
     }
 
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
-        let busy = self.shard_of(slot_of(pick(plan().names).as_bytes()));
+        let busy = self.shard_of(slot_of(&locks::key(pick(plan().names))));
         let number = if chance(0.85) { busy } else { fastrand::usize(..3) };
         Box::pin(async move {
             match plan().server_fault(10) {
+                0 | 1 if plan().grace.is_some() && chance(0.7) => {
+                    Redis(self.shards[number].master().clone()).forget(plan().long_delay()).await;
+                    self.shards[number].synchronise();
+                }
                 0 => self.shards[number].trouble_master().await,
                 1 | 2 => self.switch_over(number).await,
                 3..6 => self.fail_over(number).await,

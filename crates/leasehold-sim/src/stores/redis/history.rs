@@ -1,6 +1,5 @@
 //! What `INFO` tells about a server's past.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::machine::{Machine, elapsed};
@@ -9,32 +8,24 @@ use crate::machine::{Machine, elapsed};
 #[derive(Debug)]
 pub(super) struct History {
     run_id: u128,
-    /// `master_replid` and `master_replid2`.
-    replication_ids: [u128; 2],
+    replication_id: u128,
     /// The start of the process, on its wall clock.
     started: Duration,
-    /// Only the commands that matter to a script are counted.
-    calls: BTreeMap<&'static str, u32>,
 }
 
 impl History {
     pub(super) fn new(machine: Machine, started: Duration) -> Self {
         let id = new_id(machine, started.as_nanos());
-        Self { run_id: !id, replication_ids: [id, 0], started, calls: BTreeMap::new() }
-    }
-
-    pub(super) fn count(&mut self, command: &'static str) {
-        *self.calls.entry(command).or_default() += 1;
+        Self { run_id: !id, replication_id: id, started }
     }
 
     /// A full resynchronisation.
     pub(super) fn follow(&mut self, master: &Self) {
-        self.replication_ids = [master.replication_ids[0], 0];
+        self.replication_id = master.replication_id;
     }
 
     pub(super) fn promote(&mut self, machine: Machine) {
-        self.count("slaveof");
-        self.replication_ids = [new_id(machine, self.replication_ids[0]), self.replication_ids[0]];
+        self.replication_id = new_id(machine, self.replication_id);
     }
 
     pub(super) fn server_section(&self, now: Duration) -> String {
@@ -43,16 +34,10 @@ impl History {
     }
 
     pub(super) fn replication_section(&self, role: &str, replicas: usize) -> String {
-        let [id, former] = self.replication_ids;
         format!(
-            "role:{role}\r\nconnected_slaves:{replicas}\r\nmaster_replid:{id:040x}\r\n\
-             master_replid2:{former:040x}\r\n"
+            "role:{role}\r\nconnected_slaves:{replicas}\r\nmaster_replid:{:040x}\r\n",
+            self.replication_id
         )
-    }
-
-    pub(super) fn commands_section(&self) -> String {
-        let lines = self.calls.iter().map(|(command, calls)| format!("cmdstat_{command}:calls={calls}\r\n"));
-        lines.collect::<Vec<_>>().concat()
     }
 }
 

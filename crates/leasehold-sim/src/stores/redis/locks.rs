@@ -1,5 +1,6 @@
 //! Reads holders and waiters from a server's keys, as the Redis store's `protocol.md` describes them.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use leasehold::store::{ClaimId, Name};
@@ -8,9 +9,17 @@ use super::keyspace::Data;
 use super::reply::{Bytes, lossy};
 use super::server::Server;
 use crate::backend::Hold;
+use crate::plan::plan;
+
+pub(super) fn key(name: impl Display) -> Bytes {
+    format!("{}{name}", plan().hash_tag).into()
+}
 
 pub(super) fn side_key(name: &Name, kind: &str) -> Bytes {
-    format!("leasehold:{{{name}}}:{kind}:{name}").into()
+    match plan().hash_tag {
+        "" => format!("leasehold:{{{name}}}:{kind}:{name}").into(),
+        tag => format!("leasehold:{tag}:{kind}:{tag}{name}").into(),
+    }
 }
 
 /// The first claim id in a value, a member of a group or an entry of a queue.
@@ -22,7 +31,7 @@ pub(super) fn claim_in(text: &[u8]) -> Option<ClaimId> {
 /// leases of a group may be on another of the `masters`.
 pub(super) fn leases(server: &Server, masters: &[&Server], name: &Name) -> Vec<(Hold, i64)> {
     let keyspace = server.keyspace.borrow();
-    let Some((Data::Text(value), end)) = keyspace.get(name.as_bytes(), server.micros()) else {
+    let Some((Data::Text(value), end)) = keyspace.get(&key(name), server.micros()) else {
         return Vec::new();
     };
     let until = |server: &Server, end: i64| {

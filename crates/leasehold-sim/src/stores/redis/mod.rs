@@ -69,7 +69,6 @@ impl Redis {
 
     /// `FLUSHALL`.
     pub fn flush(&self) {
-        self.0.history.borrow_mut().count("flushall");
         self.go_back_to(Snapshot::default());
     }
 

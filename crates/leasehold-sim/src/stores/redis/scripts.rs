@@ -104,7 +104,7 @@ pub(super) fn load(text: &[u8]) -> Bytes {
                 ("reserve", include_str!("../../../../leasehold/src/stores/redis/reserve.lua")),
                 ("index", include_str!("../../../../leasehold/src/stores/redis/index.lua")),
                 ("reclaim", include_str!("../../../../leasehold/src/stores/redis/grace/reclaim.lua")),
-                ("grace", "return grace"),
+                ("grace", include_str!("../../../../leasehold/src/stores/redis/grace/read.lua")),
             ];
             let name = ends.iter().find(|it| text.ends_with(it.1.as_bytes())).map_or("script", |it| it.0);
             (

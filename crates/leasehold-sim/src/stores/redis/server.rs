@@ -114,7 +114,10 @@ impl Server {
     pub(super) fn restart(&self, outage: Duration) {
         network::take_down(self.machine, outage);
         checks::may_start_grace();
-        self.history.replace(History::new(self.machine, self.machine.now().wall + outage));
+        // Only a replacement that was started early serves at once.
+        let age = if outage.is_zero() { UPTIME } else { Duration::ZERO };
+        self.history
+            .replace(History::new(self.machine, (self.machine.now().wall + outage).saturating_sub(age)));
         for replica in self.peers().iter().filter(|peer| peer.follows(self)) {
             replica.history.borrow_mut().follow(&self.history.borrow());
         }
@@ -240,7 +243,6 @@ impl Server {
             b"CONFIG" => Reply::Map(Vec::new()),
             b"ROLE" => self.role(),
             b"SENTINEL" => self.report(&command[1], &command[2]),
-            b"CLUSTER" => self.view.borrow().as_ref().expect("a cluster").describe(&command[1]),
             b"EVAL" | b"EVALSHA" => self.eval(client, command, request),
             _ => self.call(command, request),
         }]
@@ -254,7 +256,6 @@ impl Server {
             b"replication" => {
                 history.replication_section(role, self.peers().iter().filter(|it| it.follows(self)).count())
             }
-            b"commandstats" => history.commands_section(),
             b"memory" => "maxmemory:0\r\n".into(),
             b"default" => [self.info(b"server"), self.info(b"memory"), self.info(b"replication")].concat(),
             _ => String::new(),
@@ -376,11 +377,8 @@ impl Server {
         }
         request.has_written |= is_write(verb);
         match verb {
-            b"INFO" => {
-                let text = self.info(command.get(1).map_or(b"default".as_slice(), Vec::as_slice));
-                self.history.borrow_mut().count("info");
-                Reply::text(text)
-            }
+            b"INFO" => Reply::text(self.info(command.get(1).map_or(b"default".as_slice(), Vec::as_slice))),
+            b"CLUSTER" => self.view.borrow().as_ref().expect("a cluster").describe(&command[1]),
             b"PUBSUB" => {
                 let kind = if command[1] == b"SHARDNUMSUB" { Kind::Sharded } else { Kind::Plain };
                 let count = self.subscribers.borrow().of(kind, &command[2]).count();

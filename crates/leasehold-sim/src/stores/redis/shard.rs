@@ -134,7 +134,7 @@ impl Shard {
     fn names(&self) -> impl Iterator<Item = Name> {
         let master = self.master();
         let is_own = |view: &View, name: &Name| {
-            view.shards[view.shard_of(slot_of(name.as_bytes()))].contains(&master.address)
+            view.shards[view.shard_of(slot_of(&locks::key(name)))].contains(&master.address)
         };
         checks::names()
             .into_iter()
@@ -152,7 +152,6 @@ impl Shard {
         checks::losing_holds(|| deposed = self.deposed.take());
         let Deposed { server, queued, writes, .. } = deposed.expect("a failover");
         trace!("{:?} becomes a replica", server.machine);
-        server.history.borrow_mut().count("slaveof");
         let still: Vec<_> = checks::names().iter().flat_map(|name| locks::waiters(&server, name)).collect();
         self.stale_waiters.borrow_mut().extend(queued.into_iter().filter(|id| !still.contains(id)));
         self.names().for_each(|name| self.lose_tokens(&name));

@@ -60,6 +60,8 @@ pub(super) struct View {
     pub(super) shards: Vec<Vec<SocketAddr>>,
     /// The shard of each slot that has moved.
     pub(super) moved: BTreeMap<u16, usize>,
+    /// `cluster_my_epoch`.
+    pub(super) epoch: u64,
     pub(super) transfer: Option<Transfer>,
     /// Whether it misses a master, or is cut off from the majority.
     pub(super) is_down: bool,
@@ -108,7 +110,8 @@ impl View {
     /// The reply to `CLUSTER SLOTS` or `CLUSTER INFO`.
     pub(super) fn describe(&self, subject: &[u8]) -> Reply {
         if subject == b"INFO" {
-            return Reply::text(format!("cluster_state:{}\r\n", if self.is_down { "fail" } else { "ok" }));
+            let state = if self.is_down { "fail" } else { "ok" };
+            return Reply::text(format!("cluster_state:{state}\r\ncluster_my_epoch:{}\r\n", self.epoch));
         }
         assert_eq!(subject, b"SLOTS");
         let cuts: BTreeSet<u16> =

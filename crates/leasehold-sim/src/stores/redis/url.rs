@@ -11,5 +11,7 @@ pub(super) fn of(scheme: &str, servers: &[Rc<Server>], path: &str) -> String {
     // Some processes poll, and so never queue.
     let line = if plan().weather != Weather::Calm && chance(0.08) { "no" } else { "yes" };
     let grace = plan().grace.map(|length| format!("&grace={}ms", length.as_millis())).unwrap_or_default();
-    format!("{scheme}://{}{path}?direct=yes&line={line}{grace}", hosts.join(","))
+    let prefix =
+        if plan().hash_tag.is_empty() { String::new() } else { format!("&prefix={}", plan().hash_tag) };
+    format!("{scheme}://{}{path}?direct=yes&line={line}{grace}{prefix}", hosts.join(","))
 }

@@ -178,6 +178,15 @@ impl Locks {
         block_on(self.0.renew(handle, ttl))
     }
 
+    /// Like [`renew`](Self::renew), but `ttl` may be longer than the grace, which then does not protect the lock.
+    ///
+    /// # Errors
+    /// As [`Locks::renew`](crate::Locks::renew).
+    #[inline]
+    pub fn renew_beyond_grace(&self, handle: &Handle, ttl: Duration) -> Result<Renewal> {
+        block_on(self.0.renew_beyond_grace(handle, ttl))
+    }
+
     /// Releases a lock that another process handed over.
     ///
     /// # Errors

@@ -27,9 +27,10 @@ use std::time::Duration;
 
 use self::table::{LOG_TARGET, Table};
 use crate::acquire::retry::Retry;
+use crate::api::guard::Guard;
 use crate::api::locks::Locks;
 use crate::api::mutex::Mutex;
-use crate::api::options::LockOptions;
+use crate::api::options::TtlOrigin;
 use crate::clock::task::catch_panic;
 use crate::stores::memory::MemoryStore;
 use crate::types::{Error, ErrorKind, Escaped, FencingToken, MAX_NAME_BYTES, Name, Owner, Released, Result};
@@ -158,8 +159,10 @@ pub struct KeyedLocks {
 impl KeyedLocks {
     /// Creates keyed locks on the store of `locks`.
     pub fn new(locks: &Locks) -> Self {
-        let template =
-            locks.mutex("").configure(LockOptions::clear_limits).ttl(DEFAULT_KEYED_TTL).renew(false);
+        let template = locks.mutex("").configure(|options| {
+            options.clear_limits();
+            (options.ttl, options.ttl_origin, options.renew) = (DEFAULT_KEYED_TTL, TtlOrigin::Keyed, false);
+        });
         let table = Arc::new(Table::new(locks.clock().clone()));
         Self { template, tries: 0, delay: Duration::ZERO, table }
             .tries(DEFAULT_KEYED_TRIES, DEFAULT_KEYED_DELAY)
@@ -181,10 +184,21 @@ impl KeyedLocks {
     /// Sets how long a key stays locked.
     ///
     /// # Default
-    /// 60 s.
+    /// 60 s. If the store's [grace period](crate::Guarantees::grace) is shorter, renewals make up that time,
+    /// and that of an extension.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|mutex| mutex.ttl(ttl))
+    }
+
+    /// Sets whether a TTL may be longer than the store's grace period, which then does not protect it; see
+    /// [`Mutex::beyond_grace`](crate::Mutex::beyond_grace).
+    ///
+    /// # Default
+    /// False.
+    #[must_use]
+    pub fn beyond_grace(self, allow: bool) -> Self {
+        self.with(|mutex| mutex.beyond_grace(allow))
     }
 
     /// Sets the number of attempts (at least one) and the delay between them.
@@ -263,12 +277,24 @@ impl KeyedLocks {
         let guard =
             self.template.named(Ok(name.clone())).lock().await.map_err(|error| self.with_attempts(error))?;
         let token = guard.fencing_token();
+        // The lease of a hand-off counts from the waiter's last request.
+        self.keep_for(&guard, DEFAULT_KEYED_TTL);
         if self.table.insert(name.clone(), guard) {
             return Ok(token);
         }
         let error =
             Error::new(ErrorKind::Lost, "the lock has already expired, and another task holds this key");
         Err(error.on_store(&self.template.location()).for_name(&name))
+    }
+
+    /// Returns the lease that keeps a key for `span`. If renewals stand in for its TTL, they now go on that long.
+    fn keep_for(&self, guard: &Guard, span: Duration) -> Duration {
+        let (now, lease) = (self.template.clock().now(), &mut guard.held_lock().state().lease);
+        if lease.uncut_ttl.is_none() || self.template.options.renew {
+            return span;
+        }
+        lease.prolong_hold(now, span);
+        span.min(lease.ttl())
     }
 
     /// Adds the number of attempts to a `Busy` error.
@@ -291,7 +317,12 @@ impl KeyedLocks {
     async fn extend_named(&self, name: Result<Name>, ttl: Duration) -> Result<Duration> {
         let name = name?;
         // The future borrows nothing, so a concurrent release need not wait for it.
-        let extending = self.table.keys().held.get(&name).map(|entry| entry.guard.extending(ttl));
+        let extending = self
+            .table
+            .keys()
+            .held
+            .get(&name)
+            .map(|entry| entry.guard.extending(self.keep_for(&entry.guard, ttl)));
         let Some(extending) = extending else {
             let error = Error::new(ErrorKind::Lost, "this key is not held here");
             return Err(error.on_store(&self.template.location()).for_name(&name));

@@ -3,39 +3,75 @@
 use std::time::Duration;
 
 use crate::store::Store;
-use crate::types::{Check, Finding, Query};
+use crate::store::lease::DEFAULT_TTL;
+use crate::types::{Check, Finding, Query, Result};
 
 /// How many locks are searched for holders without the option.
 const SAMPLE: usize = 1_000;
+/// The tombstones that keep an ended hold from being reclaimed last this long.
+pub(super) const MAX_LENGTH: Duration = Duration::from_secs(3600);
+const UNFINISHED: &str =
+    "the store is new, or has restarted or failed over: it grants nothing for one grace from the first claim";
 
-/// `own` is this client's length and the rest of a current grace, and `stored` the length that the server has.
-/// Without either, the option is recommended for a server that `may_forget` a held lock.
-pub(crate) fn finding(
-    own: Option<(Duration, Duration)>,
-    stored: Option<Duration>,
-    may_forget: bool,
-) -> Finding {
+/// What a server says about its grace.
+#[derive(Debug)]
+pub(crate) struct Reading {
+    /// The rest, which is all of it if it has yet to start. An error if the server cannot keep one now.
+    pub(crate) left: Result<Duration>,
+    /// The length of the latest one.
+    pub(crate) stored: Option<Duration>,
+}
+
+/// A warning if the latest grace did not have this client's `length`.
+pub(crate) fn other_length(length: Duration, stored: Option<Duration>) -> Option<Finding> {
+    let stored = stored.filter(|stored| *stored != length)?;
+    Some(Check("length of the grace").warning(
+        format!("this client has grace={length:?}, but others have declared grace={stored:?}"),
+        "only the shortest in use is guaranteed: see docs/maintenance.md on changing it",
+    ))
+}
+
+pub(crate) fn with_option(length: Duration, reading: &Reading) -> Vec<Finding> {
     let check = Check("grace");
-    match (own, stored) {
-        (Some((length, Duration::ZERO)), _) => check.good(
+    let period = match &reading.left {
+        Ok(Duration::ZERO) => check.good(
             format!("{length:?}"),
             "after a restart or failover, holders have this long to reclaim their locks",
         ),
-        (Some((length, left)), _) => check.note(
-            format!("{length:?}, and in progress for another {left:.1?}"),
-            "the store is new, or has restarted or failed over: until then it grants no new locks",
-        ),
-        (None, Some(length)) => check.warning(
+        Ok(left) => {
+            check.note(format!("{length:?}, and due or in progress for another {left:.1?}"), UNFINISHED)
+        }
+        Err(error) => check.failure(error, "no locks can be acquired"),
+    };
+    [period].into_iter().chain(other_length(length, reading.stored)).collect()
+}
+
+/// Recommends the option for a server that `may_forget` a held lock, if it would work there with this `ttl`.
+pub(crate) fn without_option(reading: &Reading, may_forget: bool, ttl: Option<Duration>) -> Finding {
+    let (check, length) = (Check("grace"), ttl.unwrap_or_default().max(DEFAULT_TTL));
+    let risk = "a restart or failover can give a held lock to a second holder: let the resource check tokens";
+    match (reading.stored, &reading.left) {
+        (Some(length), _) => check.warning(
             format!("off, but other clients have declared grace={length:?}"),
             "after a restart or failover this client can take a lock that they hold: add the option to its URL",
         ),
-        (None, None) if may_forget => check.note(
+        _ if !may_forget => check.good("off", "not needed, because this server keeps its locks"),
+        (_, Err(error)) => check.note(format!("off, and it would not work: {error}"), risk),
+        _ if length > MAX_LENGTH => check.note("off, and it protects no TTL above 60m", risk),
+        _ => check.note(
             "off",
-            "add grace=30s to every client's URL, so that held locks survive a restart or failover: see \
-             docs/maintenance.md",
+            format!(
+                "add grace={}s to every client's URL, so that held locks survive a restart or failover: see \
+                 docs/maintenance.md",
+                length.as_millis().div_ceil(1000)
+            ),
         ),
-        (None, None) => check.good("off", "not needed, because this server keeps its locks"),
     }
+}
+
+/// Whether it says that a claim would start or meet a grace.
+pub(crate) fn is_unfinished(finding: &Finding) -> bool {
+    finding.meaning.contains(UNFINISHED)
 }
 
 /// A warning if a client without the option holds a lock now.

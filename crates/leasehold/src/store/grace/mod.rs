@@ -4,18 +4,20 @@
 
 mod doctor;
 mod reclaim;
+mod wait;
 
 use std::borrow::Cow;
 use std::time::Duration;
 
+use super::Store;
 use super::address::UrlSyntax;
-use crate::types::{Error, Result};
-pub(crate) use doctor::{finding, outsiders};
+use crate::clock;
+use crate::types::{FencingToken, Handle, Held, Name, Result};
+pub(crate) use doctor::{Reading, is_unfinished, other_length, outsiders, with_option, without_option};
 pub(crate) use reclaim::{Reclaim, Reclaimer, after_inspect, after_release, after_renewals};
+pub(crate) use wait::GraceWait;
 
 const MIN_LENGTH: Duration = Duration::from_secs(1);
-/// The tombstones that keep an ended hold from being reclaimed last this long.
-const MAX_LENGTH: Duration = Duration::from_secs(3600);
 /// Ends the record of a client with the option. Every release ignores unknown fields.
 const MARK: &str = r#""lh-grace":1}"#;
 
@@ -26,16 +28,18 @@ pub(crate) fn parse(form: UrlSyntax, text: &str) -> Result<Duration> {
 
 /// The length in whole milliseconds, if it is allowed.
 pub(crate) fn checked(form: UrlSyntax, length: Duration) -> Result<Duration> {
-    if !(MIN_LENGTH..=MAX_LENGTH).contains(&length) {
+    if !(MIN_LENGTH..=doctor::MAX_LENGTH).contains(&length) {
         return Err(form.bad("grace is the longest TTL in use, from 1s to 60m"));
     }
     Ok(Duration::new(length.as_secs(), length.subsec_millis() * 1_000_000))
 }
 
-/// The error for a client that declares another length than the server has stored.
-pub(crate) fn other_length(stored: Duration) -> Error {
-    Error::rejected(format!("other clients of this store have declared grace={stored:?}"))
-        .advise("use the same value everywhere; docs/maintenance.md says how to change it")
+/// Starts the grace of each server of this lock that needs one, which a read may not do. Any renewal does.
+pub(crate) async fn start(store: &dyn Store, name: &Name) -> Result<()> {
+    let nobody = Handle::new(name.clone(), clock::claim_id(), FencingToken::new(1)).held();
+    let reply = store.renew(&[Held { extend: None, ..nobody }]).await.pop();
+    // The caller reads the lock again, and then comes back.
+    reply.and_then(Result::err).filter(|error| !error.is_transient()).map_or(Ok(()), Err)
 }
 
 /// A record as a client with the option stores it, so that `doctor` can name the holders without it.

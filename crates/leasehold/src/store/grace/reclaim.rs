@@ -35,7 +35,8 @@ impl Reclaim {
 pub(crate) trait Reclaimer: Sync {
     fn ledger(&self) -> &Ledger;
 
-    /// The rest of the grace. Zero if none is running, and without I/O if the option is off.
+    /// The rest of the grace. Zero if none is running, and without I/O if the option is off. It starts one
+    /// that is due, unless the client only looks.
     async fn grace_left(&self) -> Result<Duration>;
 
     /// Returns the rest of the grace, or `None` if there is none or the server refuses this hold.

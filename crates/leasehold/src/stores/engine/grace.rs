@@ -12,31 +12,23 @@ use crate::types::Mode;
 pub struct Period<I> {
     /// Changes whenever the server may have forgotten a hold.
     pub incarnation: I,
-    /// No lease is longer.
+    /// The longest that a client has declared during any grace that the server knows of.
     pub length: Duration,
     /// The end since the Unix epoch, until a call finds it past. A clock that goes back then starts no grace.
     pub ends: Option<Duration>,
 }
 
 impl<I: PartialEq> Period<I> {
-    /// The record after a call at `now` by a client that declares `length`. The server is known to have had
-    /// every grant of the last `intact_for`.
-    ///
-    /// # Errors
-    /// The stored length, if it is another.
-    pub fn at(
-        stored: Option<Self>,
-        incarnation: I,
-        length: Duration,
-        intact_for: Duration,
-        now: Duration,
-    ) -> Result<Self, Duration> {
-        let left = match stored {
-            Some(stored) if stored.length != length => return Err(stored.length),
-            Some(stored) if stored.incarnation == incarnation => stored.left(now).min(length),
-            _ => length.saturating_sub(intact_for),
+    /// The record after a call at `now` by a client that has `declared` a length. The first call of an incarnation
+    /// starts a grace, and one with a greater length prolongs it, until a call has found it past.
+    pub fn at(stored: Option<Self>, incarnation: I, declared: Duration, now: Duration) -> Self {
+        let length = stored.as_ref().map_or(declared, |stored| stored.length.max(declared));
+        let Some(stored) = stored.filter(|stored| stored.incarnation == incarnation) else {
+            return Self { incarnation, length, ends: Some(now + length) };
         };
-        Ok(Self { incarnation, length, ends: (!left.is_zero()).then_some(now + left) })
+        let Some(ends) = stored.ends else { return stored };
+        let ends = (ends + length.saturating_sub(stored.length)).min(now + length);
+        Self { incarnation, length, ends: (ends > now).then_some(ends) }
     }
 
     /// For this long nothing is granted, handed off or revoked, and holds can be reclaimed.
@@ -74,25 +66,23 @@ pub fn reclaim(mode: Mode, own_token: u64, last_token: u64, held: Option<Mode>) 
 mod tests {
     use super::*;
 
-    const LENGTH: Duration = Duration::from_secs(30);
-
     #[test]
     fn grace_starts_once_for_each_incarnation() {
         let (mut stored, seconds) = (None, Duration::from_secs);
-        for (incarnation, intact_for, now, left) in [
-            ('a', 10, 100, 20),
-            ('a', 99, 105, 15),
-            ('a', 0, 50, 30),
-            ('a', 0, 80, 0),
-            ('a', 0, 60, 0),
-            ('b', 0, 200, 30),
-            ('a', 0, 210, 30),
-            ('c', 31, 300, 0),
+        for (incarnation, declared, now, left) in [
+            ('a', 30, 100, 30),
+            ('a', 30, 105, 25),
+            ('a', 30, 50, 30),
+            ('a', 30, 80, 0),
+            ('a', 99, 60, 0),
+            ('b', 10, 200, 30),
+            ('b', 40, 205, 35),
+            ('b', 10, 215, 25),
+            ('a', 30, 220, 40),
         ] {
-            stored = Period::at(stored, incarnation, LENGTH, seconds(intact_for), seconds(now)).ok();
+            stored = Some(Period::at(stored, incarnation, seconds(declared), seconds(now)));
             assert_eq!(stored.unwrap().left(seconds(now)), seconds(left), "at {now}");
         }
-        assert_eq!(Period::at(stored, 'd', LENGTH / 2, LENGTH, LENGTH), Err(LENGTH));
     }
 
     #[test]

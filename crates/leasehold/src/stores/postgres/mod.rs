@@ -75,8 +75,7 @@ impl PostgresStore {
     ///
     /// # Errors
     /// `Unavailable` if no primary can be reached. `Rejected` if the login fails, a privilege is missing, or the
-    /// schema is from a newer release. With a grace period, `Unsupported` if the server cannot keep one, and
-    /// `Rejected` if it has another length.
+    /// schema is from a newer release. With a grace period, `Unsupported` if the server cannot keep one.
     pub async fn connect(config: PostgresConfig, runtime: Handle) -> Result<Arc<Self>> {
         let connector = Connector::new(config, runtime)?;
         let location = connector.location.clone();
@@ -86,7 +85,7 @@ impl PostgresStore {
     async fn open(connector: Arc<Connector>) -> Result<Self> {
         let shared = Arc::new(StoreContext::open(connector).await?);
         let config = &shared.connector.config;
-        if let Some(length) = config.grace.filter(|_| !config.defers_setup) {
+        if let Some(length) = config.grace.filter(|_| !config.setup.is_deferred) {
             grace::declare(&shared, length).await?;
         }
         let listener = Listener::start(shared.clone()).await;
@@ -103,7 +102,7 @@ impl PostgresStore {
     }
 
     fn check(&self, claim: &Claim) -> Result<()> {
-        check_ttl_of(&self.guarantees, &claim.name, claim.ttl)
+        check_ttl_of(&self.guarantees, &claim.name, claim.ttl, claim.beyond_grace)
             .and_then(|()| check_mode(claim.mode))
             .and_then(|()| check_record(claim))
             .map_err(|error| self.with_context(error, &claim.name))

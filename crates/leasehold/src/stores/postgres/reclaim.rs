@@ -31,6 +31,11 @@ impl Reclaimer for PostgresStore {
 
     async fn grace_left(&self) -> Result<Duration> {
         let Some(length) = self.guarantees.grace else { return Ok(Duration::ZERO) };
+        let connector = &self.shared.connector;
+        if connector.config.setup.is_deferred {
+            let connection = connector.connection(self.shared.deadline()).await?;
+            return super::grace::left(&connection, &connector.config, length).await;
+        }
         let rows = self.shared.call(Access::Update, &format!("grace_left({})", micros(length)), &[]).await?;
         let left = rows.first().map_or(Ok(0), |row| column::<i64>(row, "grace_left"))?;
         Ok(Duration::from_micros(left.max(0).unsigned_abs()))

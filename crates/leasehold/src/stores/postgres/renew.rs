@@ -31,7 +31,9 @@ async fn renew_distinct(
     guarantees: &Guarantees,
     held: &[Held],
 ) -> Vec<Result<Renewal>> {
-    let check = |held: &Held| held.extend.map_or(Ok(()), |ttl| check_ttl_of(guarantees, &held.name, ttl));
+    let check = |held: &Held| {
+        held.extend.map_or(Ok(()), |ttl| check_ttl_of(guarantees, &held.name, ttl, held.beyond_grace))
+    };
     let valid: Vec<_> = held.iter().filter(|held| check(held).is_ok()).collect();
     let mut leases = extend(shared, &valid).await.map(Vec::into_iter);
     let mut next_result = |held| -> Result<Renewal> {

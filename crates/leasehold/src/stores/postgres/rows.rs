@@ -13,7 +13,10 @@ use crate::types::{ClaimId, Error, Escaped, FencingToken, Grant, Holder, Mode, R
 #[derive(Debug)]
 pub(super) enum Reply {
     Granted(Grant),
-    Queued { ahead: u64, holder: Holder },
+    Queued {
+        ahead: u64,
+        holder: Holder,
+    },
     Busy(Holder),
     QueueFull(u64),
     Withdrawn,
@@ -24,6 +27,7 @@ pub(super) enum Reply {
     HeldByOther,
     Reclaimed(Duration),
     InGrace(Duration),
+    /// Only from functions that have not been upgraded.
     OtherGrace(Duration),
 }
 
@@ -68,7 +72,10 @@ impl Reply {
                 .advise("give all processes the same `shedlock` parameter, including the schema"),
             Self::RowLocked => row_locked(),
             Self::InGrace(left) => Error::in_grace(left),
-            Self::OtherGrace(stored) => grace::other_length(stored),
+            Self::OtherGrace(stored) => Error::rejected(format!(
+                "other clients of this store have declared grace={stored:?}"
+            ))
+            .advise("use the same value, or let the schema's owner run the output of `leasehold schema`"),
             _ => malformed(),
         }
     }

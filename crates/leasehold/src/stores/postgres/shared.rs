@@ -54,7 +54,7 @@ pub(super) struct StoreContext {
 impl StoreContext {
     pub(super) async fn open(connector: Arc<Connector>) -> Result<Self> {
         let connection = connector.connection(Instant::FAR).await?;
-        let installed = if connector.config.defers_setup {
+        let installed = if connector.config.setup.is_deferred {
             schema::check(&connection, &connector.config).await?
         } else {
             Some(schema::ensure(&connection, &connector.config).await?)

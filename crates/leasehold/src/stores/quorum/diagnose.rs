@@ -76,7 +76,7 @@ impl Quorum {
         }
         findings.push(Check("restart").note(
             "a node that lost its data must stay offline for the longest TTL in use",
-            "otherwise a held lock can be granted again; give every node grace=30s, delay the node's start, or persist every write",
+            "otherwise a held lock can be granted again; follow each node's advice on grace, delay the node's start, or persist every write",
         ));
         findings
     }

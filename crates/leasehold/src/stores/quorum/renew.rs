@@ -61,6 +61,7 @@ impl RenewalTally {
         let claim = Claim::new(held.name.clone(), attempt_id(held.id, held.session), ttl)
             .with_ballot(token)
             .with_binding(Binding::Expiry);
+        let claim = Claim { beyond_grace: held.beyond_grace, ..claim };
         let valid_until = started.plus(left.saturating_sub(drift(left)));
         Some(TopUp { claim, known_at: *self.renewed_at.first()?, nodes: self.lost_at.clone(), valid_until })
     }

@@ -127,7 +127,7 @@ impl RevokeTally {
 impl Quorum {
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
         require_exclusive(by)?;
-        check_ttl_of(&self.guarantees(), &by.name, by.ttl)?;
+        check_ttl_of(&self.guarantees(), &by.name, by.ttl, by.beyond_grace)?;
         let id = attempt_id(held.id, held.session);
         let replies = self.gather(self.inspect_calls(&Query::One(held.name.clone())), clock::now()).await;
         let pages = self.require_majority(replies)?;

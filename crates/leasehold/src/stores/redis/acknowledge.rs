@@ -17,6 +17,12 @@ impl RedisStore {
         self.client.context.config.replicas > 0
     }
 
+    fn suspect_replacement(&self) {
+        if let Some(connection) = self.client.connector.current() {
+            connection.suspect_replacement();
+        }
+    }
+
     /// The reply to a claim, once the replicas have confirmed it. Without them a lock is not busy either: its
     /// holder may be a claim that waits for them in vain.
     pub(super) async fn confirmed(&self, claim: &Claim, reply: Acquired) -> Result<Acquired> {
@@ -52,6 +58,8 @@ impl RedisStore {
             let lease = match lease {
                 // The next attempt finds out, and may reclaim it.
                 Ok(Renewal::Lost) => {
+                    // The connection that waits may be newer, and lead to another server.
+                    self.suspect_replacement();
                     Err(Error::unknown("the lock vanished before its replicas confirmed it"))
                 }
                 Ok(renewed) => Ok(renewed),
@@ -79,6 +87,7 @@ impl RedisStore {
         let (waited, written) = (replies.pop().unwrap_or_default(), replies.pop().unwrap_or_default());
         let count = parse_count(&client.check_reply(written).and_then(|_| client.check_reply(waited))?)?;
         if count < wanted {
+            self.suspect_replacement();
             return Err(Error::unavailable(format!("only {count} of {wanted} replied within {timeout:?}"))
                 .advise("are they running and connected to their master?"));
         }

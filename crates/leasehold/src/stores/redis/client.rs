@@ -46,9 +46,9 @@ impl Client {
     }
 
     /// A TTL in milliseconds, if the name may have it.
-    pub(super) fn checked_ttl(&self, name: &Name, ttl: Duration) -> Result<u64> {
+    pub(super) fn checked_ttl(&self, name: &Name, ttl: Duration, beyond_grace: bool) -> Result<u64> {
         match self.keyspace.grace_of(name.as_bytes()) {
-            Some(grace) if ttl > grace => Err(Error::longer_than_grace(ttl, grace)),
+            Some(grace) if ttl > grace && !beyond_grace => Err(Error::longer_than_grace(ttl, grace)),
             _ => checked_ttl(ttl),
         }
     }

@@ -9,6 +9,7 @@ use super::address::{Address, FORM, Family, SENTINEL_FORM, Sentinels};
 use super::parameters::{self, Parameters};
 use crate::store::address::{authority, non_empty, percent_decoded};
 use crate::store::login::{Login, Names};
+use crate::store::setup::Setup;
 use crate::store::{grace, tls};
 use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 
@@ -46,7 +47,8 @@ pub struct RedisConfig {
     pub(super) queue: bool,
     /// Whether callers use direct sockets. By default, this depends on their runtime.
     pub(super) direct: Option<bool>,
-    pub(super) grace: Option<Duration>,
+    pub(crate) setup: Setup,
+    pub(crate) grace: Option<Duration>,
     /// How many replicas must acknowledge each grant and renewal.
     pub(super) replicas: u32,
 }
@@ -129,6 +131,7 @@ impl RedisConfig {
             connect_timeout: None,
             queue: true,
             direct: None,
+            setup: Setup::default(),
             grace: None,
             replicas: 0,
         };
@@ -221,7 +224,7 @@ impl RedisConfig {
     }
 
     /// Makes held locks survive a restart or failover. The server then grants nothing new for `length`, while
-    /// guards reclaim their locks. No TTL may be longer, and all clients of a database must set the same length.
+    /// guards reclaim their locks. It protects no longer TTL. Give all clients of a database the same length.
     /// `docs/maintenance.md` has the details.
     ///
     /// # Errors

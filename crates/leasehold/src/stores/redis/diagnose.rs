@@ -34,7 +34,7 @@ async fn check_server(client: &Client) -> Result<(Vec<Finding>, Arc<Connection>,
     let info = ServerInfo::fetch(&client.connector).await?;
     findings.extend([version(&info), role(&info)]);
     findings.extend(storage(&info, client.context.config.grace.is_some()));
-    findings.extend(super::grace::findings(client, &info).await?);
+    findings.extend(super::grace::findings(client, &info).await);
     findings.extend(slots(client, &connection, &info).await?);
     findings.push(clock_skew(client, &connection).await?);
     let ping = redis::cmd("PING");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::{RedisError, Value};
 
-use crate::store::{grace, tls};
+use crate::store::tls;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// An error reply from the server.
@@ -82,9 +82,8 @@ impl Rejection {
         let millis = || Duration::from_millis(self.detail.parse().unwrap_or_default());
         let error = match self.code.as_str() {
             "GRACE" => return Error::in_grace(millis()),
-            "OTHERGRACE" => return grace::other_length(millis()),
             "NOGRACE" => Error::new(ErrorKind::Unsupported, "the server cannot keep a grace period")
-                .advise("scripts must be able to call INFO and use the key leasehold:grace; or remove grace from the URL"),
+                .advise("scripts must be able to call INFO, in a cluster also CLUSTER INFO, and use the key leasehold:grace; or do without grace"),
             "WITHDRAWN" => return Error::withdrawn_claim(),
             "QUEUEFULL" => return Error::queue_full(Escaped(self.detail.as_bytes())),
             "BADQUEUE" => {
@@ -158,8 +157,8 @@ fn shown_user(user: Option<&str>) -> String {
 }
 
 pub(super) fn grace_on_cluster() -> Error {
-    Error::new(ErrorKind::Unsupported, "a cluster cannot keep a grace period").advise(
-        "a slot can migrate to a node that knows nothing of a failover: remove grace, or use Sentinel",
+    Error::new(ErrorKind::Unsupported, "a cluster cannot keep a grace period unless all locks share a slot").advise(
+        "use redis+cluster:// with a hash tag in the prefix, as in prefix={locks}; see docs/stores/cluster.md",
     )
 }
 

@@ -11,7 +11,7 @@ use super::limits::{MAX_TTL, MIN_TTL};
 use super::reply;
 use crate::clock;
 use crate::clock::collections::HashMap;
-use crate::types::{Fencing, Guarantees, Persistence, Result};
+use crate::types::{Error, ErrorKind, Fencing, Guarantees, Persistence, Result};
 
 /// The settings that affect durability.
 const SETTINGS: [&str; 5] = ["maxmemory-policy", "maxmemory", "appendonly", "appendfsync", "save"];
@@ -122,6 +122,15 @@ impl ServerInfo {
         self.field("cluster_enabled") == Some("1")
     }
 
+    /// Fails for a server whose scripts would run with a grace period, but miss a loss.
+    pub(super) fn check_grace(&self, is_routed: bool) -> Result<()> {
+        if self.field("dragonfly_version").is_some() {
+            let what = "Dragonfly cannot keep a grace period, because its replication id survives a demotion";
+            return Err(Error::new(ErrorKind::Unsupported, what).advise("use it without that option"));
+        }
+        if self.is_cluster_node() && !is_routed { Err(grace_on_cluster()) } else { Ok(()) }
+    }
+
     pub(super) fn is_replica(&self) -> bool {
         self.field("role").is_some_and(|role| role != "master")
     }
@@ -135,8 +144,9 @@ impl ServerInfo {
 pub(super) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> {
     let info = ServerInfo::fetch(connector).await?;
     let grace = connector.context.config.grace;
-    if grace.is_some() && info.is_cluster_node() {
-        return Err(grace_on_cluster().on_store(&connector.context.location));
+    if grace.is_some() {
+        let context = &connector.context;
+        info.check_grace(context.shared.is_cluster).map_err(|error| error.on_store(&context.location))?;
     }
     let mut guarantees = Guarantees::strict(info.server());
     guarantees.fencing = Fencing::TimeFloor;
@@ -172,6 +182,14 @@ mod tests {
     fn info(fields: &[(&str, &str)], settings: &[(&str, &str)]) -> ServerInfo {
         let owned = |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
         ServerInfo { fields: owned(fields), settings: owned(settings), ..ServerInfo::default() }
+    }
+
+    #[test]
+    fn dragonfly_refuses_a_grace() {
+        let check = |text: &str| ServerInfo::parse(&[Value::BulkString(text.into())]).check_grace(false);
+        assert!(check("redis_version:7.4.0").is_ok());
+        let error = check("redis_version:7.4.0\r\ndragonfly_version:df-v1.30.0").unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
     }
 
     #[test]

@@ -51,10 +51,19 @@ impl Keyspace {
     /// use the same clock key.
     pub(super) fn variant_of(&self, keys: &Keys<'_>) -> Variant {
         match self.grace_of(keys.name) {
-            _ if self.is_cluster => Variant::Slot(slot(&keys.lock())),
-            Some(length) => Variant::Grace(u32::try_from(length.as_millis()).unwrap_or(u32::MAX)),
+            Some(length) => self.with_grace(length),
+            None if self.is_cluster => Variant::Slot(slot(&keys.lock())),
             None => Variant::Server,
         }
+    }
+
+    pub(super) fn with_grace(&self, length: Duration) -> Variant {
+        Variant::Grace(u32::try_from(length.as_millis()).unwrap_or(u32::MAX), self.only_slot())
+    }
+
+    /// The slot of all locks, in a cluster whose prefix has a hash tag.
+    pub(super) fn only_slot(&self) -> Option<u16> {
+        (self.is_cluster && effective_tag(&self.prefix).is_some()).then(|| slot(&self.prefix))
     }
 
     /// The grace period for a name. Notes are exempt.
@@ -109,17 +118,23 @@ impl Keyspace {
 pub(super) enum Variant {
     Server,
     Slot(u16),
-    /// On a server, with a grace of this many milliseconds.
-    Grace(u32),
+    /// With a grace of this many milliseconds, on a server or in a slot.
+    Grace(u32, Option<u16>),
 }
 
 impl Variant {
-    /// Appends the last argument of a script, if it needs one.
+    /// Appends the last arguments of a script, if it needs any.
     pub(super) fn add_to(self, call: &mut Cmd) {
         match self {
             Self::Server => {}
             Self::Slot(slot) => call.write_arg_fmt(format_args!("leasehold:{{{}}}:clock", slot_tag(slot))),
-            Self::Grace(ms) => call.write_arg_fmt(ms),
+            Self::Grace(ms, slot) => {
+                match slot {
+                    Some(slot) => Self::Slot(slot).add_to(call),
+                    None => call.write_arg(b"leasehold:clock"),
+                }
+                call.write_arg_fmt(ms);
+            }
         }
     }
 }

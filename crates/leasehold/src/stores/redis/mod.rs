@@ -77,8 +77,7 @@ impl RedisStore {
     ///
     /// # Errors
     /// `Unavailable` if the server is unreachable, `Rejected` if the login fails, `Invalid` if a file named
-    /// in the URL cannot be read. With a grace period, `Unsupported` if the server cannot keep one, and `Rejected`
-    /// if it has another length.
+    /// in the URL cannot be read. With a grace period, `Unsupported` if the server cannot keep one.
     ///
     /// # Round trips
     /// Four, after connecting; one more with a grace period.
@@ -87,8 +86,9 @@ impl RedisStore {
         let client = &store.client;
         client.connector.connection(Instant::FAR).await?;
         store.guarantees = guarantees::of_server(&client.connector).await?;
-        if let Some(length) = client.context.config.grace {
-            grace::verify(client, length).await?;
+        let config = &client.context.config;
+        if config.grace.is_some() {
+            grace::verify(config, grace::read(client, !config.setup.is_deferred, false).await)?;
         }
         if client.context.sentinels().is_some() {
             sentinel::watch::spawn_watchers(&client.connector);

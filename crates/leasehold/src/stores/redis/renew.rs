@@ -58,7 +58,7 @@ pub(super) async fn renew_locks(
     let mut items = Vec::with_capacity(held.len());
     for (index, held) in held.iter().enumerate() {
         match (
-            held.extend.map_or(Ok(0), |ttl| client.checked_ttl(&held.name, ttl)),
+            held.extend.map_or(Ok(0), |ttl| client.checked_ttl(&held.name, ttl, held.beyond_grace)),
             client.keyspace.keys(&held.name),
         ) {
             (Ok(ttl), Ok(keys)) => {
@@ -157,7 +157,7 @@ fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], by: ScriptRef) -> Cm
         }
     }
     if let Some(length) = keyspace.grace {
-        call.write_arg_fmt(length.as_millis());
+        keyspace.with_grace(length).add_to(&mut call);
     }
     call
 }

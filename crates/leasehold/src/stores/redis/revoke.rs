@@ -16,7 +16,7 @@ const NOT_HELD: i64 = 0;
 const HELD_BY_OTHER: i64 = -1;
 
 pub(super) async fn revoke(client: &Client, held: &Held, by: &Claim, asking: bool) -> Result<Revoked> {
-    let ttl = client.checked_ttl(&held.name, by.ttl)?;
+    let ttl = client.checked_ttl(&held.name, by.ttl, by.beyond_grace)?;
     check_record(by)?;
     let keys = client.keyspace.keys(&held.name)?;
     if client.context.can_fail_over() {

@@ -21,7 +21,7 @@ pub(super) struct Variants {
     /// Takes the clock key as its last argument. A declared key that is missing would hold up calls in a migrating
     /// slot.
     in_cluster: Script,
-    /// Takes the length of the grace as its last argument.
+    /// Takes the clock key and the length of the grace as its last arguments.
     with_grace: Script,
 }
 
@@ -31,7 +31,7 @@ impl Variants {
         match variant {
             Variant::Server => &self.on_server,
             Variant::Slot(_) => &self.in_cluster,
-            Variant::Grace(_) => &self.with_grace,
+            Variant::Grace(..) => &self.with_grace,
         }
     }
 }
@@ -51,7 +51,9 @@ macro_rules! lua {
 
 const ON_SERVER: &str = "local CLOCK, GRACE_MS = 'leasehold:clock'\n";
 const IN_CLUSTER: &str = "local CLOCK, GRACE_MS = table.remove(ARGV)\n";
-const WITH_GRACE: &str = "local CLOCK, GRACE_MS = 'leasehold:clock', table.remove(ARGV)\n";
+const WITH_GRACE: &str =
+    "local GRACE_MS = table.remove(ARGV)\nlocal CLOCK, ONLY_LOOKS = table.remove(ARGV)\n";
+const LOOKING: &str = "ONLY_LOOKS = true\n";
 
 macro_rules! script {
     ($name:ident: $([$head:ident])? $first:literal $($part:tt)*) => {
@@ -91,7 +93,9 @@ script!(RENEW: "format" "master" "group" "renew");
 // It starts the grace as soon as a holder reaches a promoted replica, and not only with the first claim.
 script!(RENEW_WITH_GRACE: [WITH_GRACE] "grace/period" "format" "master" "group" "renew");
 script!(RECLAIM: [WITH_GRACE] "grace/period" "lifetimes" "format" "group" "grace/reclaim");
-pub(super) static GRACE: Script = Script::new(&[WITH_GRACE, lua!("grace/period"), "return grace"]);
+script!(START_GRACE: [WITH_GRACE] "grace/period" "grace/read");
+pub(super) static READ_GRACE: Script =
+    Script::new(&[WITH_GRACE, LOOKING, lua!("grace/period"), lua!("grace/read")]);
 script!(INDEX: "index");
 script!(JOB_INDEX: "job_index");
 script!(ANNOUNCE: "announce");

@@ -33,6 +33,7 @@ pub(crate) fn overdue_claim(name: &Name, id: ClaimId, mode: Mode, token: Option<
     let (name, binding) = (name.clone(), Binding::Process);
     Held {
         tenure: None,
+        beyond_grace: false,
         mode,
         name,
         id,

@@ -156,18 +156,18 @@ fn period_follows_the_pure_rules() {
     );
     let (mut random, mut stored) = (fastrand::Rng::with_seed(1), None::<Period<(u8, u64)>>);
     let (mut history, mut start) = (0, 0);
-    for step in 0..300 {
+    for _ in 0..300 {
+        if random.u8(..6) == 0 {
+            stored = None;
+            session.sql("DELETE FROM grace");
+        }
         if random.u8(..3) == 0 {
             (history, start) = (random.u8(..2), random.u64(1..9));
         }
         session.sql(&format!("SET test.incarnation = '{history}/{start}'"));
-        let (now, length) = (random.u64(1..9), if step % 7 == 6 { 4 } else { 3 });
-        let has_same_history = stored.is_some_and(|stored| stored.incarnation.0 == history);
-        let intact_for = micros(if has_same_history { now.saturating_sub(start) } else { 0 });
-        let expected = match Period::at(stored, (history, start), micros(length), intact_for, micros(now)) {
-            Ok(period) => stored.insert(period).left(micros(now)).as_micros().to_string(),
-            Err(length) => format!("-{}", length.as_micros()),
-        };
+        let (now, length) = (random.u64(1..9), random.u64(2..5));
+        let period = Period::at(stored, (history, start), micros(length), micros(now));
+        let expected = stored.insert(period).left(micros(now)).as_micros().to_string();
         assert_eq!(session.sql(&format!("SET test.now = {now}; SELECT grace_left({length})")), expected);
     }
 }
@@ -224,10 +224,8 @@ fn unusable_grace_fails_before_any_lock_and_doctor_says_why() {
     assert!(error.to_string().contains("longer than the store's grace"), "{error}");
 
     let other = url.replace("10m", "5m");
-    for error in [connect_error(&other), block_on(deferred(&other).mutex("a").try_lock()).unwrap_err()] {
-        assert!(error.to_string().contains("have declared grace=600s"), "{error}");
-    }
-    expect(&deferred(&other), "grace", Severity::Failure);
+    unlock(lock_soon(&connect(&other).mutex("a").ttl(2 * TTL).beyond_grace(true)));
+    assert!(expect(&deferred(&other), "length of the grace", Severity::Warning).found.contains("grace=600s"));
 
     server.sql("REVOKE EXECUTE ON FUNCTION pg_walfile_name FROM PUBLIC");
     assert_eq!(connect_error(&url).kind(), ErrorKind::Unsupported);
@@ -244,7 +242,8 @@ fn only_the_option_extends_a_schema_and_its_users_need_no_new_grant() {
     server.sql(&schema_sql(&PostgresConfig::from_url(&plain_url).unwrap()));
     let (plain, url) = (client(&plain_url), with_grace(&plain_url));
     let guard = hold(&plain, "a");
-    assert!(expect(&plain, "grace", Severity::Note).meaning.contains("add grace="));
+    assert!(expect(&plain, "grace", Severity::Note).meaning.contains("only then add grace="));
+    expect(&deferred(&url), "grace", Severity::Failure);
     expect(&deferred(&with_grace(&server.url())), Finding::SCHEMA_ABSENT, Severity::Note);
     let error = connect_error(&url);
     assert!(error.to_string().contains("not set up for grace"), "{error}");
@@ -286,4 +285,50 @@ fn notes_are_exempt_from_a_grace_and_its_limit() {
     }
     assert_eq!(server.sql("SELECT expires - since > length FROM leasehold.holder, leasehold.grace"), "t");
     assert_in_grace(&locks, "a");
+}
+
+#[test]
+fn looking_starts_no_grace_but_waiting_for_its_end_does() {
+    let server = PostgresServer::start();
+    let url = with_grace(&server.url());
+    server.sql(&schema_sql(&PostgresConfig::from_url(&url).unwrap()));
+    let (locks, records) = (deferred(&url), || server.sql("SELECT count(*) FROM leasehold.grace"));
+    let view = block_on(locks.show("a")).unwrap();
+    block_on(leasehold::diagnose(&url));
+    assert_eq!((view.grace_left, &*records()), (Some(TTL), "0"));
+    block_on(locks.start_grace(&view.name)).unwrap();
+    assert!(block_on(locks.show("a")).unwrap().grace_left.is_some_and(|left| left < TTL));
+    server.sql(END_GRACE);
+    assert_eq!(block_on(locks.show("a")).unwrap().grace_left, None);
+}
+
+#[test]
+fn doctor_does_not_advise_an_option_that_the_server_refuses() {
+    let server = PostgresServer::start();
+    let locks = client(&add_app_role(&server));
+    server.sql("REVOKE EXECUTE ON FUNCTION pg_walfile_name FROM PUBLIC");
+    let finding = expect(&locks, "grace", Severity::Note);
+    assert!(finding.found.contains("timeline") && !finding.meaning.contains("add grace"), "{finding:?}");
+}
+
+#[test]
+fn owner_replaces_the_functions_that_count_from_the_uptime_and_others_are_warned() {
+    let server = PostgresServer::start();
+    let url = with_grace(&add_app_role(&server));
+    server.sql(&schema_sql(&PostgresConfig::from_url(&url).unwrap()));
+    let released = include_str!("grace-release-4.sql").replace("{schema}", "leasehold");
+    server.sql(&format!(
+        "SET search_path = leasehold; {released} COMMENT ON FUNCTION submit_with_grace IS NULL"
+    ));
+    let locks = connect(&url);
+    server.sql(END_GRACE);
+    cycle(&locks, "a");
+    expect(&locks, "functions of the grace", Severity::Warning);
+
+    let has_grace = "SELECT leasehold.grace_end(ROW(true, 'a/1', 10, NULL), 'a/2', 100) IS NOT NULL";
+    assert_eq!(server.sql(has_grace), "f");
+    connect(&with_grace(&server.url()));
+    assert_eq!(server.sql(has_grace), "t");
+    assert!(!block_on(locks.diagnose()).iter().any(|it| it.is("functions of the grace")));
+    cycle(&locks, "a");
 }

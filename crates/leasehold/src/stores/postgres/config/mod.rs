@@ -11,7 +11,6 @@ mod vocabulary;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use self::environment::Environment;
@@ -24,6 +23,7 @@ use self::ssl::Ssl;
 use crate::store::address::{login_variable, non_empty};
 use crate::store::grace;
 use crate::store::login::{Login, Names};
+use crate::store::setup::Setup;
 use crate::types::{Finding, Result};
 
 /// The default timeout of a request.
@@ -65,13 +65,10 @@ pub struct PostgresConfig {
     pub(super) shedlock: Option<String>,
     /// The schemas in which to look for `shedlock`, if that names none. If empty, the session's apply.
     pub(super) search_path: Vec<String>,
-    /// See [`Connector::defer_setup`](crate::Connector::defer_setup).
-    pub(crate) defers_setup: bool,
-    /// See [`Connector::setup_warnings`](crate::Connector::setup_warnings).
-    pub(crate) warnings: Option<Sender<Finding>>,
+    pub(crate) setup: Setup,
     pub(super) timeout: Duration,
     pub(super) connect_timeout: Option<Duration>,
-    pub(super) grace: Option<Duration>,
+    pub(crate) grace: Option<Duration>,
     /// About environment variables that are not followed.
     pub(crate) environment_warnings: Vec<String>,
 }
@@ -142,8 +139,7 @@ impl PostgresConfig {
                 Some(table) if !table.contains('.') => search_path::parse(&parameters)?,
                 _ => Vec::new(),
             },
-            defers_setup: false,
-            warnings: None,
+            setup: Setup::default(),
             grace: parameters.get("grace").map(|text| grace::parse(FORM, text)).transpose()?,
             timeout,
             connect_timeout: connect_timeout.transpose()?.flatten(),
@@ -152,7 +148,7 @@ impl PostgresConfig {
 
     /// Makes held locks survive the promotion of a standby that lacks them. The server then grants nothing new
     /// for `length`, while guards reclaim their locks. It does so on first use and after a restart too.
-    /// No TTL may be longer, and all clients of a schema must set the same length.
+    /// It protects no longer TTL. Give all clients of a schema the same length.
     /// `docs/maintenance.md` has the details.
     ///
     /// # Errors
@@ -181,7 +177,7 @@ impl PostgresConfig {
     /// Logs a problem that was found while connecting, and passes it to whoever asked for it.
     pub(super) fn warn(&self, warning: Finding) {
         tracing::warn!(store = %self.location(), "{}; {}", warning.found, warning.meaning);
-        drop(self.warnings.as_ref().map(|warnings| warnings.send(warning)));
+        self.setup.report(warning);
     }
 }
 

@@ -3,47 +3,68 @@
 use std::time::Duration;
 
 use crate::clock;
-use crate::store::grace::{finding, other_length};
+use crate::store::grace::{Reading, with_option, without_option};
 use crate::stores::postgres::config::PostgresConfig;
 use crate::stores::postgres::connection::Connection;
-use crate::stores::postgres::grace::explained;
-use crate::stores::postgres::rows::number;
-use crate::stores::postgres::schema;
+use crate::stores::postgres::grace::{explained, left, outdated, stored_length};
+use crate::stores::postgres::schema::{self, Functions};
 use crate::types::{Check, Finding, Result};
 
-pub(super) async fn check(connection: &Connection, config: &PostgresConfig, may_forget: bool) -> Finding {
+const ASK_THE_OWNER: &str = "let the schema's owner run what `leasehold schema` prints for a URL with grace";
+
+pub(super) async fn check(
+    connection: &Connection,
+    config: &PostgresConfig,
+    may_forget: bool,
+) -> Vec<Finding> {
     let Some(length) = config.grace else {
         // A role without the option needs no right to the table.
-        let has_table = schema::has_grace(connection, config).await.unwrap_or(false);
-        let stored = if has_table { read(connection, config, "length").await.ok().flatten() } else { None };
-        return finding(None, stored, may_forget);
+        let has_table = matches!(schema::grace_functions(connection, config).await, Ok(Some(_)));
+        let stored = if has_table { stored_length(connection, config).await.ok().flatten() } else { None };
+        let left = read_timeline(connection, config).await.map(|()| Duration::ZERO);
+        let is_wanted = may_forget && left.is_ok();
+        let mut finding = without_option(&Reading { left, stored }, may_forget, config.setup.ttl);
+        if is_wanted && !has_table && needs_owner(connection, config).await.unwrap_or(true) {
+            finding.meaning = format!("{ASK_THE_OWNER}; only then {}", finding.meaning);
+        }
+        return vec![finding];
     };
     let verified = verify(connection, config, length).await;
-    verified.unwrap_or_else(|error| Check("grace").failure(explained(error), "no locks can be acquired"))
+    verified.unwrap_or_else(|error| with_option(length, &Reading { left: Err(error), stored: None }))
 }
 
-async fn verify(connection: &Connection, config: &PostgresConfig, length: Duration) -> Result<Finding> {
-    let (name, deadline) = (&config.schema, clock::now().plus(config.timeout));
-    connection.query("SELECT pg_walfile_name(pg_current_wal_lsn())", &[], deadline).await?;
-    if !schema::has_grace(connection, config).await? {
-        return Ok(Check(Finding::SCHEMA_ABSENT).note(
-            format!("the schema {name} is not set up for grace"),
-            "take a lock as its owner, or run the output of `leasehold schema`; the first lock waits for one grace",
-        ));
-    }
-    if let Some(stored) = read(connection, config, "length").await?.filter(|stored| *stored != length) {
-        return Err(other_length(stored));
-    }
-    let left = format!(
-        "(SELECT coalesce(\"{name}\".grace_end(grace, \"{name}\".incarnation(xmin::text), now) - now, 0) \
-         FROM \"{name}\".clock() now)"
+/// Whether the schema exists, and this role may add nothing to it.
+async fn needs_owner(connection: &Connection, config: &PostgresConfig) -> Result<bool> {
+    let name = &config.schema;
+    let sql = format!(
+        "SELECT 1 FROM pg_namespace WHERE nspname = '{name}' AND NOT has_schema_privilege(oid, 'CREATE')"
     );
-    Ok(finding(Some((length, read(connection, config, &left).await?.unwrap_or(length))), None, true))
+    Ok(!connection.query(&sql, &[], clock::now().plus(config.timeout)).await?.is_empty())
 }
 
-/// Evaluates an SQL expression for the record, if there is one.
-async fn read(connection: &Connection, config: &PostgresConfig, span: &str) -> Result<Option<Duration>> {
-    let sql = format!("SELECT {span} AS span FROM \"{}\".grace", config.schema);
-    let rows = connection.query(&sql, &[], clock::now().plus(config.timeout)).await?;
-    Ok(rows.first().map_or(Ok(None), |row| number(row, "span"))?.map(Duration::from_micros))
+async fn read_timeline(connection: &Connection, config: &PostgresConfig) -> Result<()> {
+    let deadline = clock::now().plus(config.timeout);
+    connection
+        .query("SELECT pg_walfile_name(pg_current_wal_lsn())", &[], deadline)
+        .await
+        .map(drop)
+        .map_err(explained)
+}
+
+async fn verify(connection: &Connection, config: &PostgresConfig, length: Duration) -> Result<Vec<Finding>> {
+    read_timeline(connection, config).await?;
+    let Some(functions) = schema::grace_functions(connection, config).await? else {
+        let found = format!("the schema {} is not set up for grace", config.schema);
+        if needs_owner(connection, config).await? {
+            return Ok(vec![Check("grace").failure(found, ASK_THE_OWNER)]);
+        }
+        return Ok(vec![Check(Finding::SCHEMA_ABSENT).note(
+            found,
+            "take a lock as its owner, or run the output of `leasehold schema`; the first lock waits for one grace",
+        )]);
+    };
+    let stored = stored_length(connection, config).await?;
+    let mut findings = with_option(length, &Reading { left: left(connection, config, length).await, stored });
+    findings.extend((functions != Functions::Current).then(|| outdated(config)));
+    Ok(findings)
 }

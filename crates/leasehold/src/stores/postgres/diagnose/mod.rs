@@ -40,7 +40,7 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
             vec![Check("settings").warning(error, meaning)]
         }));
     }
-    findings.push(grace::check(&connection, &connector.config, may_forget).await);
+    findings.extend(grace::check(&connection, &connector.config, may_forget).await);
     findings.extend(shedlock::check(&connection, &connector.config).await);
     Ok(findings)
 }

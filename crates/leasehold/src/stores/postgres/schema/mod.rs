@@ -45,6 +45,16 @@ pub(super) enum Functions {
     Outdated,
 }
 
+impl Functions {
+    fn of(is_outdated: bool, may_upgrade: bool) -> Self {
+        match (is_outdated, may_upgrade) {
+            (false, _) => Self::Current,
+            (true, true) => Self::Replaceable,
+            (true, false) => Self::Outdated,
+        }
+    }
+}
+
 /// Reads the schema's state and changes nothing. `None` if a table or function is absent.
 pub(super) async fn check(connection: &Connection, config: &PostgresConfig) -> Result<Option<Installed>> {
     let rows = match connection.query(&sql::state(config), &[], clock::now().plus(config.timeout)).await {
@@ -75,11 +85,10 @@ pub(super) async fn check(connection: &Connection, config: &PostgresConfig) -> R
         has_version: version.is_some(),
         has_cleanup: column(row, "has_cleanup")?,
         has_shortcut: column(row, "has_shortcut")?,
-        functions: match (column::<i32>(row, "revision")? < sql::REVISION, column(row, "may_upgrade")?) {
-            (false, _) => Functions::Current,
-            (true, true) => Functions::Replaceable,
-            (true, false) => Functions::Outdated,
-        },
+        functions: Functions::of(
+            column::<i32>(row, "revision")? < sql::REVISION,
+            column(row, "may_upgrade")?,
+        ),
     }))
 }
 
@@ -104,16 +113,32 @@ pub(super) async fn ensure(connection: &Connection, config: &PostgresConfig) -> 
     }
 }
 
-pub(super) async fn has_grace(connection: &Connection, config: &PostgresConfig) -> Result<bool> {
-    let rows = connection.query(&sql::has_grace(config), &[], clock::now().plus(config.timeout)).await?;
-    column(rows.first().ok_or_else(malformed)?, "has_grace")
+/// The state of what the option `grace` needs. `None` if it is absent.
+pub(super) async fn grace_functions(
+    connection: &Connection,
+    config: &PostgresConfig,
+) -> Result<Option<Functions>> {
+    let rows = connection.query(&sql::grace_state(config), &[], clock::now().plus(config.timeout)).await?;
+    let Some(row) = rows.first() else { return Ok(None) };
+    Ok(Some(Functions::of(column(row, "is_outdated")?, column(row, "may_upgrade")?)))
 }
 
-/// Adds what the option `grace` needs, if the store has it.
-pub(super) async fn ensure_grace(connection: &Connection, config: &PostgresConfig) -> Result<()> {
-    if config.grace.is_none() || has_grace(connection, config).await? {
-        return Ok(());
+/// Adds or upgrades what the option `grace` needs, if the store has it.
+pub(super) async fn ensure_grace(connection: &Connection, config: &PostgresConfig) -> Result<Functions> {
+    if config.grace.is_none() {
+        return Ok(Functions::Current);
     }
+    match grace_functions(connection, config).await? {
+        None => add_grace(connection, config).await.map(|()| Functions::Current),
+        Some(Functions::Replaceable) => {
+            let upgraded = run(connection, config, &sql::install(config, "")).await;
+            Ok(upgraded.map_or(Functions::Outdated, |()| Functions::Current))
+        }
+        Some(functions) => Ok(functions),
+    }
+}
+
+async fn add_grace(connection: &Connection, config: &PostgresConfig) -> Result<()> {
     // A running restore must find its names free.
     check(connection, config).await?.ok_or_else(|| incomplete(config))?;
     warn_of_publication(connection, config).await;

@@ -25,7 +25,9 @@ const FUNCTIONS: [&str; 7] = [
     include_str!("../sql/settings.sql"),
 ];
 /// Added only for the option `grace`, because a new table stops the subscribers of a publication of all tables.
-const GRACE: &str = include_str!("../sql/grace.sql");
+const GRACE: [&str; 2] = [include_str!("../sql/grace_table.sql"), include_str!("../sql/grace.sql")];
+/// Grows with each change to `grace.sql`.
+const GRACE_REVISION: i32 = 2;
 const ROWS: &str = include_str!("../sql/rows.sql");
 
 /// The SQL that creates or upgrades the store's schema, for use in your own migrations.
@@ -59,8 +61,9 @@ pub(super) fn install(config: &PostgresConfig, grants: &str) -> String {
         .replace("{tables}", &TABLES.join("\n"))
         .replace("{functions}", &FUNCTIONS.join("\n"))
         .replace("{grace}", config.grace.map_or("", |_| include_str!("../sql/install_grace.sql")))
-        .replace("{has_grace}", has_grace(config).trim_end())
-        .replace("{objects}", GRACE)
+        .replace("{grace_state}", grace_state(config).trim_end())
+        .replace("{grace_table}", GRACE[0])
+        .replace("{grace_functions}", GRACE[1])
         .replace("{rows}", ROWS)
         .replace("{shedlock}", &config.shedlock.as_ref().map(grant).unwrap_or_default());
     filled(&sql, config).replace("{grants}", grants)
@@ -76,9 +79,9 @@ pub(super) fn state(config: &PostgresConfig) -> String {
     filled(include_str!("../sql/state.sql"), config)
 }
 
-/// One row, which says whether the schema has what the option `grace` needs. Reads only the catalog.
-pub(super) fn has_grace(config: &PostgresConfig) -> String {
-    filled(include_str!("../sql/has_grace.sql"), config)
+/// One row if the schema has what the option `grace` needs. Reads only the catalog.
+pub(super) fn grace_state(config: &PostgresConfig) -> String {
+    filled(include_str!("../sql/grace_state.sql"), config)
 }
 
 /// A query for the statements that `role`, an SQL expression, needs an administrator to run.
@@ -94,6 +97,7 @@ pub(super) fn missing_rights(config: &PostgresConfig, role: &str) -> String {
 fn filled(sql: &str, config: &PostgresConfig) -> String {
     sql.replace("{version}", &VERSION.to_string())
         .replace("{revision}", &REVISION.to_string())
+        .replace("{grace_revision}", &GRACE_REVISION.to_string())
         .replace("{schema}", &config.schema)
 }
 
@@ -103,7 +107,7 @@ fn names(config: &PostgresConfig, kind: &str) -> String {
         let rest = line.strip_prefix("CREATE ")?.trim_start_matches("OR REPLACE ").strip_prefix(kind)?;
         rest.trim_start().split([' ', '(']).next()
     };
-    let files = TABLES.into_iter().chain(FUNCTIONS).chain(config.grace.map(|_| GRACE));
+    let files = TABLES.into_iter().chain(FUNCTIONS).chain(config.grace.iter().flat_map(|_| GRACE));
     files.flat_map(str::lines).filter_map(name).collect::<Vec<_>>().join(",")
 }
 

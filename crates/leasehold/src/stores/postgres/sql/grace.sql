@@ -1,11 +1,3 @@
--- One row, which is written only when a grace period starts or ends. It is locked before any row of `lock`.
-CREATE TABLE grace (
-  is_only_row boolean PRIMARY KEY CHECK (is_only_row),
-  incarnation text NOT NULL,
-  length bigint NOT NULL,
-  ends bigint -- null once a call has found it past
-);
-
 -- `<history>/<start of the server>`, which changes whenever a hold may have been forgotten. A promotion has another
 -- timeline, a restored dump another table, and any logical copy of the row another `writer`, which is its
 -- transaction. Only the start reveals an old copy of the files.
@@ -16,18 +8,13 @@ CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql AS
     (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint) END
 $$;
 
--- When the grace ends for a server with the incarnation `actual`, or null if it is over. If the history is the
--- same, the server has had every grant since its start.
+-- When the grace ends for a server with the incarnation `actual`, or null if it is over.
 CREATE OR REPLACE FUNCTION grace_end(g grace, actual text, now bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
-  SELECT nullif(greatest(now, least(now + g.length, CASE
-    WHEN g.incarnation = actual THEN coalesce(g.ends, now)
-    WHEN split_part(g.incarnation, '/', 1) = split_part(actual, '/', 1)
-      THEN split_part(actual, '/', 2)::bigint + g.length
-    ELSE now + g.length END)), now)
+  SELECT CASE WHEN g.incarnation <> actual THEN now + g.length WHEN g.ends > now THEN least(g.ends, now + g.length) END
 $$;
 
--- The rest of the grace, or minus the stored length if that is another. These are the rules of
--- `engine::grace::Period`. It precedes every request, so it saves the time for a search path.
+-- The rest of the grace. These are the rules of `engine::grace::Period`. It precedes every request, so it saves the
+-- time for a search path.
 CREATE OR REPLACE FUNCTION grace_left(declared bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   stored bigint;
@@ -37,18 +24,18 @@ DECLARE
 BEGIN
   SELECT length, incarnation = "{schema}".incarnation(xmin::text), ends INTO stored, is_current, until
     FROM "{schema}".grace WHERE is_only_row;
-  IF stored = declared AND is_current AND until IS NULL THEN RETURN 0; END IF;
-  IF stored <> declared THEN RETURN -stored; END IF;
+  IF is_current AND until IS NULL THEN RETURN 0; END IF;
   now := "{schema}".clock();
-  IF is_current AND until - now BETWEEN 1 AND declared THEN RETURN until - now; END IF;
+  IF is_current AND declared <= stored AND until - now BETWEEN 1 AND stored THEN RETURN until - now; END IF;
   -- It decides again, because another call may have come first.
   INSERT INTO "{schema}".grace AS g
     VALUES (true, "{schema}".incarnation((txid_current() % 4294967296)::text), declared, now + declared)
-    ON CONFLICT (is_only_row) DO UPDATE SET incarnation = excluded.incarnation,
-        ends = "{schema}".grace_end(g, "{schema}".incarnation(g.xmin::text), now)
-      WHERE g.length = declared
+    ON CONFLICT (is_only_row) DO UPDATE SET incarnation = excluded.incarnation, (length, ends) = (
+      SELECT span, "{schema}".grace_end(ROW(true, g.incarnation, span, g.ends + span - g.length), actual, now)
+        FROM "{schema}".incarnation(g.xmin::text) actual, LATERAL (SELECT CASE
+          WHEN g.incarnation = actual AND g.ends IS NULL THEN g.length
+          ELSE greatest(g.length, declared) END AS span) chosen)
     RETURNING ends INTO until;
-  IF NOT FOUND THEN RETURN "{schema}".grace_left(declared); END IF;
   -- Only a grant relies on the end, and its flush includes this commit.
   IF until IS NULL THEN RETURN 0; END IF;
   PERFORM "{schema}".require_flush();
@@ -88,7 +75,6 @@ RETURNS SETOF reply LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
 DECLARE
   rest bigint := grace_left(declared);
-  is_in_grace boolean := CASE WHEN rest < 0 THEN grace_left(-rest) ELSE rest END <> 0;
   r request;
   l lock;
   now bigint;
@@ -108,26 +94,26 @@ BEGIN
       result.outcome := 'not held';
     ELSIF rest = 0 THEN
       IF r.verb = 'revoke' AND NOT is_note THEN revocations := revocations || r; END IF;
-    ELSIF is_note OR r.verb = 'release' OR r.verb = 'reclaim' AND rest > 0 THEN
+    ELSIF is_note OR r.verb IN ('release', 'reclaim') THEN
       -- Even for a note, so that all rows are locked in order.
       l := open_lock(r.name, mirror);
       now := clock();
       DELETE FROM holder WHERE name = r.name AND expires <= now;
       IF r.verb = 'reclaim' THEN
         result.outcome := CASE WHEN l.shedlock <> mirror::text THEN 'other table' ELSE reclaim(r, now) END;
-      ELSIF is_in_grace AND NOT is_note THEN
+      ELSIF NOT is_note THEN
         -- The release must hand nothing off. The waiters join again after the grace.
         DELETE FROM waiter WHERE name = r.name;
       END IF;
       IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
     ELSE
-      result.outcome := CASE WHEN rest > 0 THEN 'in grace' ELSE 'other grace' END;
+      result.outcome := 'in grace';
     END IF;
     IF result.outcome IS NULL THEN
       passed := passed || r;
     ELSE
       result.item := r.item;
-      result.remaining := abs(rest);
+      result.remaining := rest;
       RETURN NEXT result;
     END IF;
   END LOOP;

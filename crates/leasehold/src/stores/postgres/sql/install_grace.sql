@@ -1,11 +1,22 @@
 -- What the option `grace` adds. Clients without it use none of this.
-IF NOT ({has_grace}) THEN
+DECLARE
+  -- Null if it is absent.
+  is_old boolean := (SELECT is_outdated FROM ({grace_state}) state);
+BEGIN
+IF is_old IS NULL THEN
 IF entry_point IS NOT NULL AND EXISTS (SELECT FROM pg_publication WHERE puballtables) THEN
   RAISE WARNING 'a publication is FOR ALL TABLES, so it includes the new table {schema}.grace'
     USING HINT = 'Its subscribers stop until they have this table too.';
 END IF;
 
-{objects}
+{grace_table}
+END IF;
+IF is_old IS NOT FALSE THEN
+
+{grace_functions}
+COMMENT ON FUNCTION submit_with_grace(json, regclass, bigint) IS 'Revision {grace_revision}';
+END IF;
+IF is_old IS NULL THEN
 -- They get the users of the other tables and functions and, if possible, their owner.
 FOR existing IN
   SELECT 'TABLE grace' AS object, relowner::regrole AS owner, coalesce(relacl, acldefault('r', relowner)) AS acl
@@ -31,4 +42,5 @@ IF (SELECT relrowsecurity FROM pg_class WHERE oid = 'holder'::regclass) THEN
   ALTER TABLE grace ENABLE ROW LEVEL SECURITY;
 END IF;
 END IF;
+END;
 

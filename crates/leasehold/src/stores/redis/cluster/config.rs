@@ -6,6 +6,8 @@ use std::time::Duration;
 use crate::store::address::UrlSyntax;
 use crate::stores::redis::address::{Address, Endpoint};
 use crate::stores::redis::config::RedisConfig;
+use crate::stores::redis::error::grace_on_cluster;
+use crate::stores::redis::keys::Keyspace;
 use crate::types::Result;
 
 const FORM: UrlSyntax = UrlSyntax {
@@ -61,24 +63,42 @@ impl ClusterConfig {
             if node.database != 0 {
                 return Err(bad("a cluster has database 0 only"));
             }
-            if node.grace.is_some() {
-                return Err(crate::stores::redis::error::grace_on_cluster());
+            if node.replicas > 0 {
+                return Err(bad("the option replicas is not available on a cluster"));
             }
             nodes.push(node);
         }
         let seeds = nodes.iter().filter_map(|node| Endpoint::of(&node.address)).collect();
         let node = nodes.into_iter().next().ok_or_else(|| bad("the host is missing"))?;
-        Ok(Self { node, seeds })
+        Self { node, seeds }.check()
+    }
+
+    fn check(self) -> Result<Self> {
+        if self.node.grace.is_some() && Keyspace::new(&self.node.prefix, true).only_slot().is_none() {
+            return Err(grace_on_cluster());
+        }
+        Ok(self)
+    }
+
+    /// Like [`RedisConfig::with_grace`]. It must follow a prefix with a hash tag, such as `{locks}`, which puts
+    /// all locks in one slot.
+    ///
+    /// # Errors
+    /// `Unsupported` without such a prefix, `Invalid` if it is under a second or over an hour.
+    pub fn with_grace(mut self, length: Duration) -> Result<Self> {
+        self.node = self.node.with_grace(length)?;
+        self.check()
     }
 
     /// Sets the key prefix of all locks. It is used byte for byte; whitespace or a control character at
     /// either end, such as a trailing newline, is logged as a warning.
     ///
     /// # Errors
-    /// `Invalid` if it begins with `leasehold:` or has more than 512 bytes.
+    /// `Invalid` if it begins with `leasehold:` or has more than 512 bytes. With a grace period, `Unsupported`
+    /// if it has no hash tag.
     pub fn with_prefix(mut self, prefix: impl AsRef<[u8]>) -> Result<Self> {
         self.node = self.node.with_prefix(prefix)?;
-        Ok(self)
+        self.check()
     }
 
     /// Sets the command timeout. The default is 2 s.

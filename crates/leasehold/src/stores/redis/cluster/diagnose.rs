@@ -9,7 +9,7 @@ use crate::stores::redis::connection::subscription::PushSupport;
 use crate::stores::redis::error::Rejection;
 use crate::stores::redis::guarantees::ServerInfo;
 use crate::stores::redis::keys::{SLOTS, slot_tag};
-use crate::stores::redis::{diagnose, reply};
+use crate::stores::redis::{diagnose, grace, reply};
 use crate::stores::round_trip;
 use crate::types::{Check, Finding, Name, Result};
 
@@ -20,6 +20,7 @@ impl ClusterStore {
         }
         let masters = self.nodes.masters();
         let mut findings = vec![self.state(&masters).await, self.slots(masters.len())];
+        findings.extend(grace::judge(&self.nodes.config.node, self.read_grace(false).await, true));
         for (node, first) in &masters {
             match self.node(node, *first).await {
                 Ok(found) => findings.extend(found),
@@ -72,7 +73,7 @@ impl ClusterStore {
         let info = ServerInfo::fetch(&node.store.client.connector).await?;
         let mut findings = vec![role(&info)];
         findings.extend(info.ignores_min_replicas().then(|| diagnose::version(&info)));
-        findings.extend(diagnose::storage(&info, false));
+        findings.extend(diagnose::storage(&info, self.guarantees.grace.is_some()));
         // Use one of the node's slots, or the probes would be redirected.
         let (tag, id) = (slot_tag(first), clock::claim_id());
         let name = Name::new(format!("leasehold-probe-{{{tag}}}-{id}"))?;

@@ -7,6 +7,7 @@ mod config;
 mod diagnose;
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzz;
+mod grace;
 mod list;
 mod map;
 mod nodes;
@@ -29,6 +30,7 @@ use crate::clock::collections::HashSet;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{self, locked};
 use crate::clock::{self, Instant};
+use crate::store::grace::{after_inspect, after_release, after_renewals, outsiders};
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
@@ -91,7 +93,12 @@ impl ClusterStore {
         let guarantees = weakest_guarantees(&nodes).await?;
         nodes::spawn_map_refresh(&nodes);
         let (queued, visits) = Default::default();
-        Ok(Arc::new(Self { nodes, keyspace, queued, visits, location, timeout, guarantees }))
+        let store = Self { nodes, keyspace, queued, visits, location, timeout, guarantees };
+        let config = &store.nodes.config.node;
+        if config.grace.is_some() {
+            super::grace::verify(config, store.read_grace(!config.setup.is_deferred).await)?;
+        }
+        Ok(Arc::new(store))
     }
 
     /// The number of entries kept for current and past waiters, for leak tests.
@@ -296,7 +303,9 @@ impl Store for ClusterStore {
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let replies = self.renew_routed(held).await.into_iter().zip(held);
+        let mut replies = self.renew_routed(held).await;
+        after_renewals(self, held, &mut replies).await;
+        let replies = replies.into_iter().zip(held);
         replies.map(|(reply, held)| reply.map_err(|error| self.annotate(error, &held.name))).collect()
     }
 
@@ -311,7 +320,7 @@ impl Store for ClusterStore {
 
     async fn release(&self, held: &Held) -> Result<Released> {
         let call = self.nodes.shared.ledger.release(held);
-        let held = &call.held;
+        let (asked, held) = (held, &call.held);
         let release = |store: Arc<RedisStore>, asking| async move {
             let released = release::release(&store.client, held, asking).await?;
             self.visits.answered(held.id, &store, released);
@@ -331,7 +340,7 @@ impl Store for ClusterStore {
         if let (Ok(_), Ok(slot)) = (&result, self.slot(&held.name)) {
             self.visits.released(&self.nodes, slot, held);
         }
-        call.answered(result)
+        after_release(self, asked, call.answered(result)?).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
@@ -349,7 +358,8 @@ impl Store for ClusterStore {
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.inspect_query(query).await.map_err(|error| self.with_location(error))
+        let page = async { after_inspect(self, query, self.inspect_query(query).await?).await };
+        page.await.map_err(|error| self.with_location(error))
     }
 
     async fn revalidation_needed(&self) {
@@ -365,7 +375,9 @@ impl Store for ClusterStore {
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        self.findings().await
+        let mut findings = self.findings().await;
+        findings.extend(outsiders(self).await);
+        findings
     }
 
     crate::store::former_names!(wait_for_grant, revalidation_needed);

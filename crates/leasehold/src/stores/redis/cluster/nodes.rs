@@ -33,7 +33,7 @@ pub(super) struct Node {
 
 #[derive(Debug)]
 pub(super) struct Nodes {
-    config: ClusterConfig,
+    pub(super) config: ClusterConfig,
     pub(super) runtime: Handle,
     pub(super) shared: Arc<StoreContext>,
     topology: Mutex<Topology>,

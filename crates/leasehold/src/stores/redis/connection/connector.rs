@@ -82,7 +82,7 @@ impl Connector {
         self.context.timeout() + allowance
     }
 
-    pub(super) fn current(&self) -> Option<Arc<Connection>> {
+    pub(crate) fn current(&self) -> Option<Arc<Connection>> {
         self.latest.value().filter(|connection| connection.is_open())
     }
 

@@ -338,18 +338,27 @@ impl Connection {
     /// without Sentinel: after a managed failover the host name points to the new master, but old connections
     /// stay open. A cluster relies on its slot map instead.
     fn check_demotion(&self, value: Value) -> Value {
-        let is_demoted = |value: &Value| Rejection::matches(value, Rejection::is_not_master);
-        if !self.context.shared.is_cluster {
-            let is_nested = matches!(&value, Value::Array(replies) if replies.iter().any(is_demoted));
-            if is_nested || is_demoted(&value) {
-                if self.context.sentinels().is_some() {
-                    self.abandon();
-                } else if clock::now().since(self.opened_at) >= MIN_AGE_TO_REPLACE {
-                    self.closed.store(true, Ordering::Release);
-                }
+        let has = |test: fn(&Rejection) -> bool| match &value {
+            Value::Array(replies) => replies.iter().any(|reply| Rejection::matches(reply, test)),
+            reply => Rejection::matches(reply, test),
+        };
+        if self.context.sentinels().is_some() {
+            if has(Rejection::is_not_master) {
+                self.abandon();
             }
+        } else if has(|rejection| rejection.is_not_master() || rejection.code == "NOREPLICAS") {
+            self.suspect_replacement();
         }
         value
+    }
+
+    /// Makes the next request dial again, because this server can confirm nothing and its address may have moved.
+    /// Sentinels and clusters say so themselves.
+    pub(super) fn suspect_replacement(&self) {
+        let is_told = self.context.shared.is_cluster || self.context.sentinels().is_some();
+        if !is_told && clock::now().since(self.opened_at) >= MIN_AGE_TO_REPLACE {
+            self.closed.store(true, Ordering::Release);
+        }
     }
 
     /// Abandons a connection that is silent, or leads to a former master. The next request reconnects. With

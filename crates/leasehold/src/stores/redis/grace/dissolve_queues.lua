@@ -1,3 +1,6 @@
+-- While a slot migrates, a queue may be on the other node.
+if type(grace) == 'table' and string.find(grace.err, '^TRYAGAIN') then return grace end
+
 -- Precedes release.lua, which must hand nothing off during the grace. The waiters join again afterwards, with
 -- their times of arrival.
 for i = 1, grace ~= 0 and #ARGV or 0 do

@@ -6,25 +6,31 @@ use async_trait::async_trait;
 use redis::{RedisWrite, Value};
 
 use super::client::Client;
+use super::config::RedisConfig;
 use super::guarantees::ServerInfo;
-use super::keys::value_prefix;
+use super::keys::{slot_tag, value_prefix};
 use super::{error, reply, script};
-use crate::store::grace::{self, Reclaim, Reclaimer};
+use crate::store::grace::{self, Reading, Reclaim, Reclaimer};
+use crate::store::lease::DEFAULT_TTL;
 use crate::store::ledger::Ledger;
-use crate::types::{Check, Error, Finding, Persistence, Result};
+use crate::types::{Check, Finding, Persistence, Result};
 
-const RECORD: &str = "leasehold:grace";
-
-/// The rest of the grace. Starts one if this is the first call since the server may have forgotten.
-async fn left(client: &Client, length: Duration) -> Result<Duration> {
+/// Reads the grace. With `may_start`, it starts one if this is the first call since the server may have forgotten.
+pub(super) async fn read(client: &Client, may_start: bool, asking: bool) -> Result<Reading> {
+    let script = if may_start { &script::START_GRACE } else { &script::READ_GRACE };
+    let tag = client.keyspace.only_slot().map(|slot| format!("{{{}}}:", slot_tag(slot))).unwrap_or_default();
     let call = |by| {
         // As with a lock, the declared key is not the record, which an endpoint with slots may refuse.
-        let mut call = script::GRACE.call(by, 1, 1, 32);
-        call.write_arg(b"leasehold:probe");
-        call.write_arg_fmt(length.as_millis());
+        let mut call = script.call(by, 1, 2, 64);
+        call.write_arg_fmt(format_args!("leasehold:{tag}probe"));
+        client.keyspace.with_grace(client.keyspace.grace.unwrap_or(DEFAULT_TTL)).add_to(&mut call);
         call
     };
-    millis(&client.run(false, call).await?)
+    let reply = client.run(asking, call).await?;
+    let Some([left, record]) = reply.as_sequence() else { return Err(error::unexpected(&reply)) };
+    let stored = reply::text(record).and_then(|record| record.split(' ').next()?.parse().ok());
+    let left = client.check_reply(left.clone()).and_then(|left| millis(&left));
+    Ok(Reading { left, stored: stored.map(Duration::from_millis) })
 }
 
 fn millis(reply: &Value) -> Result<Duration> {
@@ -32,32 +38,42 @@ fn millis(reply: &Value) -> Result<Duration> {
     Ok(reply::remaining(*ms).unwrap_or_default())
 }
 
-/// Fails if the server cannot keep a grace of this length. A replica or a full server can still be inspected.
-pub(super) async fn verify(client: &Client, length: Duration) -> Result<()> {
-    let may_pass = |error: &Error| error.is_transient() || error.has_passing_cause();
-    left(client, length).await.err().filter(|error| !may_pass(error)).map_or(Ok(()), Err)
+/// Judges what a client with the option has read while connecting. A replica or a full server can still be
+/// inspected.
+pub(super) fn verify(config: &RedisConfig, reading: Result<Reading>) -> Result<()> {
+    if let Some(warning) =
+        reading.as_ref().ok().and_then(|reading| grace::other_length(config.grace?, reading.stored))
+    {
+        tracing::warn!(store = %config.location(), "{}; {}", warning.found, warning.meaning);
+        config.setup.report(warning);
+    }
+    match reading.and_then(|reading| reading.left) {
+        Err(error) if !error.is_transient() && !error.has_passing_cause() => Err(error),
+        _ => Ok(()),
+    }
 }
 
-/// The checks of `doctor` for the options `grace` and `replicas`.
-pub(super) async fn findings(client: &Client, info: &ServerInfo) -> Result<Vec<Finding>> {
+/// The checks of `doctor` for the options `grace` and `replicas`, on a single server.
+pub(super) async fn findings(client: &Client, info: &ServerInfo) -> Vec<Finding> {
     let config = &client.context.config;
-    let Some(length) = config.grace else {
-        if info.is_kvrocks() || info.is_cluster_node() {
-            return Ok(Vec::new());
-        }
-        let deadline = client.deadline(None);
-        let connection = client.connector.connection(deadline).await?;
-        let record = reply::text(&connection.send(redis::cmd("GET").arg(RECORD), deadline).await?);
-        let stored =
-            record.and_then(|record| record.split(' ').next()?.parse().ok()).map(Duration::from_millis);
-        let may_forget = info.persistence() != Persistence::Durable || info.replicas() != Some(0);
-        return Ok(vec![grace::finding(None, stored, may_forget)]);
-    };
-    let period = match left(client, length).await {
-        Ok(left) => grace::finding(Some((length, left)), None, true),
-        Err(error) => Check("grace").failure(error, "no locks can be acquired"),
-    };
-    Ok([period].into_iter().chain(replicas(config.replicas.into(), info)).collect())
+    let reading = async {
+        info.check_grace(false)?;
+        read(client, false, false).await
+    }
+    .await;
+    let may_forget = info.persistence() != Persistence::Durable || info.replicas() != Some(0);
+    let mut findings = judge(config, reading, may_forget);
+    findings.extend(config.grace.and_then(|_| replicas(config.replicas.into(), info)));
+    findings
+}
+
+/// Verifies the option, or recommends it for a server that `may_forget` a lock.
+pub(super) fn judge(config: &RedisConfig, reading: Result<Reading>, may_forget: bool) -> Vec<Finding> {
+    let reading = reading.unwrap_or_else(|error| Reading { left: Err(error), stored: None });
+    match config.grace {
+        Some(length) => grace::with_option(length, &reading),
+        None => vec![grace::without_option(&reading, may_forget, config.setup.ttl)],
+    }
 }
 
 fn replicas(awaited: u64, info: &ServerInfo) -> Option<Finding> {
@@ -81,15 +97,28 @@ impl Reclaimer for Client {
     }
 
     async fn grace_left(&self) -> Result<Duration> {
-        let Some(length) = self.context.config.grace else { return Ok(Duration::ZERO) };
-        left(self, length).await
+        if self.keyspace.grace.is_none() {
+            return Ok(Duration::ZERO);
+        }
+        read(self, !self.context.config.setup.is_deferred, false).await?.left
     }
 
-    async fn send(&self, Reclaim { claim, token }: &Reclaim) -> Result<Option<Duration>> {
+    async fn send(&self, reclaim: &Reclaim) -> Result<Option<Duration>> {
+        self.reclaim(reclaim, false).await
+    }
+}
+
+impl Client {
+    /// See [`Reclaimer::send`].
+    pub(super) async fn reclaim(
+        &self,
+        Reclaim { claim, token }: &Reclaim,
+        asking: bool,
+    ) -> Result<Option<Duration>> {
         let Some(length) = self.context.config.grace else { return Ok(None) };
         let (keys, record) = (self.keyspace.keys(&claim.name)?, grace::marked(&claim.record));
         let call = |by| {
-            let mut call = script::RECLAIM.call(by, 2, 7, 2 * keys.max_len() + record.len() + 96);
+            let mut call = script::RECLAIM.call(by, 2, 8, 2 * keys.max_len() + record.len() + 96);
             keys.add_lock_and_fence(&mut call);
             call.write_arg(&value_prefix(claim.id));
             call.write_arg_fmt(token);
@@ -97,11 +126,11 @@ impl Reclaimer for Client {
             call.write_arg(claim.mode.encode().as_bytes());
             call.write_arg(record.as_bytes());
             call.write_arg_fmt(claim.ttl.as_millis());
-            call.write_arg_fmt(length.as_millis());
+            self.keyspace.with_grace(length).add_to(&mut call);
             call
         };
         let deadline = self.deadline(Some(claim.ttl).filter(|ttl| !ttl.is_zero()));
-        let reply = self.connector.connection(deadline).await?.eval(false, deadline, call).await?;
+        let reply = self.connector.connection(deadline).await?.eval(asking, deadline, call).await?;
         let left = millis(&self.annotate(&claim.name, self.check_reply(reply))?)?;
         Ok(Some(left).filter(|left| !left.is_zero()))
     }

@@ -9,6 +9,7 @@ use super::client::{connect_error, open, query, timed_out};
 use crate::clock;
 use crate::clock::collections::HashMap;
 use crate::clock::task::{join_all, spawn_on};
+use crate::store::lease::DEFAULT_TTL;
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::connection::Connection;
 use crate::stores::redis::connection::context::ServerContext;
@@ -19,6 +20,7 @@ use crate::types::{Check, Error, Finding, Result};
 
 /// The tolerated clock skew between servers, which NTP easily achieves.
 const MAX_SKEW: Duration = Duration::from_millis(100);
+const DOWN_AFTER: &str = "down-after-milliseconds";
 
 /// Checks each sentinel and replica, on the store's runtime. `master` is `None` if it is unreachable.
 pub(crate) async fn check_sentinels(
@@ -45,6 +47,8 @@ async fn sentinels(context: &Arc<ServerContext>) -> (Vec<Finding>, Vec<HashMap<S
     let hosts = context.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
     let replies = join_all((0..hosts.len()).map(|number| query_sentinel(context, number)).collect()).await;
     let (mut findings, mut replicas) = (Vec::new(), Vec::new());
+    let down_after = |report: &Report| report.master.get(DOWN_AFTER)?.parse().ok();
+    let slowest = replies.iter().flatten().filter_map(down_after).max().map(Duration::from_millis);
     for (host, reply) in hosts.iter().zip(replies) {
         let check = Check(&format!("sentinel {host}"));
         match reply {
@@ -60,7 +64,24 @@ async fn sentinels(context: &Arc<ServerContext>) -> (Vec<Finding>, Vec<HashMap<S
             }
         }
     }
+    findings.extend(slowest.and_then(|slowest| slow_detection(context, slowest)));
     (findings, replicas)
+}
+
+/// A warning if leases can end before a dead master is replaced.
+fn slow_detection(context: &ServerContext, down_after: Duration) -> Option<Finding> {
+    let config = &context.config;
+    let ttl = config.setup.ttl.unwrap_or(DEFAULT_TTL.min(config.grace.unwrap_or(DEFAULT_TTL)));
+    (down_after > ttl / 2).then(|| {
+        Check(DOWN_AFTER).warning(
+            format!("{}, which is more than half the TTL of {ttl:?}", down_after.as_millis()),
+            format!(
+                "if the master dies, holders lose their locks before it is replaced: set it to {} on every \
+                 sentinel, or raise the TTL",
+                (ttl / 6).as_millis()
+            ),
+        )
+    })
 }
 
 struct Report {
@@ -94,7 +115,7 @@ fn assess(check: Check<'_>, report: &Report) -> Finding {
         of("num-slaves"),
         of("num-other-sentinels"),
         of("quorum"),
-        of("down-after-milliseconds"),
+        of(DOWN_AFTER),
     );
     match &report.obstacle {
         Some(obstacle) => check.warning(format!("{found}; {obstacle}"), "no failover can happen now: if the master fails, locks are unavailable until this is fixed"),

@@ -1,0 +1,237 @@
+//! The procedures of `docs/maintenance.md`, under a job and its rivals. The TTL and the servers' timeouts have their
+//! defaults. Each test quotes its steps, so that they cannot change without it.
+
+use std::thread;
+use std::time::Duration;
+
+use leasehold::DEFAULT_TTL;
+use leasehold_chaos::cluster::Cluster;
+use leasehold_chaos::consul::ConsulCluster;
+use leasehold_chaos::etcd::EtcdCluster;
+use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::sentinel::{Deployment, MASTER};
+use leasehold_chaos::servers::RedisServer;
+
+use super::rounds::{JOB, RIVAL};
+use crate::book;
+use crate::common::{TestEnv, eventually, read_until};
+
+const GRACE: &str = "?grace=30s";
+/// Where a restart is an outage, the manual allows it half the TTL.
+const RESTART: Duration = Duration::from_secs(10);
+/// Elsewhere it may outlast the leases on that server.
+const REBOOT: Duration = Duration::from_secs(35);
+
+#[expect(clippy::disallowed_methods, reason = "these times are steps of the procedures")]
+fn wait(span: Duration) {
+    thread::sleep(span);
+}
+
+fn restart(server: &mut RedisServer, down_for: Duration) {
+    server.stop();
+    wait(down_for);
+    server.restart();
+}
+
+fn catch_up(replica: &RedisServer) {
+    eventually("it has caught up", || {
+        replica.ask(&["INFO", "replication"]).contains("master_link_status:up")
+    });
+}
+
+fn take_a_lock(url: &str) {
+    TestEnv::with_store(url.into()).exits(0, ["run", "--wait=1m", "test", "--", "true"]);
+}
+
+/// One rival waits throughout, and others try every second.
+fn under_a_job(url: &str, quoted: &str, steps: impl FnOnce() + Send) {
+    assert!(book::read("docs/maintenance.md").contains(quoted), "the manual no longer says: {quoted}");
+    let env = TestEnv::with_store(url.into());
+    let mut job = env.launch_with_stdin(["run", "x", "-c", JOB]);
+    let mut waiter = env.spawn(["run", "--wait=20m", "x", "-c", RIVAL]);
+    read_until(&mut waiter, "held by");
+    env.exits(0, ["doctor"]);
+    thread::scope(|scope| {
+        let operator = scope.spawn(|| {
+            steps();
+            // By now, a lease that nobody renews has ended.
+            wait(DEFAULT_TTL);
+            take_a_lock(url);
+        });
+        while !operator.is_finished() {
+            let rival = env.run(["run", "-n", "x", "-c", RIVAL]);
+            assert!(matches!(rival.status.code(), Some(124 | 125)), "{rival:?}");
+            wait(Duration::from_secs(1));
+        }
+    });
+    env.exits(0, ["doctor"]);
+    env.exits(124, ["run", "-n", "x", "-c", RIVAL]);
+    drop(job.child.stdin.take());
+    job.exits(0);
+    let waiter = waiter.wait_with_output().unwrap();
+    assert!(waiter.status.success() && !env.path("overlap").exists(), "{waiter:?}");
+}
+
+fn nodes(scheme: &str) -> ([RedisServer; 3], String) {
+    let servers = [(); 3].map(|()| RedisServer::start());
+    let nodes = servers.each_ref().map(|server| server.url() + "%3Fgrace=30s");
+    (servers, format!("{scheme}:?node={}", nodes.join("&node=")))
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn redis() {
+    let mut server = RedisServer::start();
+    under_a_job(&(server.url() + GRACE), "Set `grace`, and restart.", || restart(&mut server, RESTART));
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn ring() {
+    let (mut servers, url) = nodes("ring");
+    under_a_job(&url, "Set `grace`, and restart.", || {
+        for server in &mut servers {
+            restart(server, RESTART);
+        }
+    });
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn quorum() {
+    let (mut servers, url) = nodes("quorum");
+    let quoted = "Restart one node at a time. Before each, run `leasehold run test -- true` with the URL of each \
+                  node alone, which waits out its grace, and then wait one TTL.";
+    under_a_job(&url, quoted, || {
+        for next in 0..servers.len() {
+            for server in &servers {
+                take_a_lock(&(server.url() + GRACE));
+            }
+            wait(DEFAULT_TTL);
+            restart(&mut servers[next], REBOOT);
+        }
+    });
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn sentinel() {
+    let mut site = Deployment::start();
+    let defaults = ["down-after-milliseconds", "30000", "failover-timeout", "180000", "parallel-syncs", "1"];
+    for sentinel in &site.sentinels {
+        assert_eq!(sentinel.cli(&[&["SENTINEL", "SET", MASTER], &defaults[..]].concat()), "OK");
+    }
+    let quoted = "Restart the replicas one at a time, and let each catch up, until `SENTINEL REPLICAS` shows it \
+                  with the flag `slave` alone. Then stop the master, and run `SENTINEL FAILOVER` at once. Start \
+                  the old master when every sentinel names the new one.";
+    under_a_job(&(site.url() + GRACE), quoted, || {
+        let old = site.master();
+        for replica in (0..3).filter(|it| *it != old) {
+            restart(&mut site.servers[replica], REBOOT);
+            catch_up(&site.servers[replica]);
+            eventually("the sentinel has found it", || {
+                site.sentinels[0].cli(&["SENTINEL", "REPLICAS", MASTER]).matches("flags\nslave\n").count()
+                    == 2
+            });
+        }
+        site.servers[old].stop();
+        assert_eq!(site.sentinels[0].cli(&["SENTINEL", "FAILOVER", MASTER]), "OK");
+        eventually("all name the new master", || (0..3).all(|it| site.master_according_to(it) != old));
+        site.servers[old].restart();
+    });
+}
+
+fn cluster_with(options: &str) {
+    let mut site = Cluster::start();
+    let set_defaults =
+        |node: &RedisServer| assert_eq!(node.cli(&["CONFIG", "SET", "cluster-node-timeout", "15000"]), "OK");
+    site.nodes.iter().for_each(set_defaults);
+    let quoted = "Restart a master's replicas, and let them catch up. Then run `CLUSTER FAILOVER` on one, without \
+                  `FORCE` or `TAKEOVER`. Restart the former master when it has become a replica.";
+    under_a_job(&format!("{}?prefix={{0}}{options}", site.url()), quoted, || {
+        let home = site.home("0");
+        let [master, replica] = site.nodes.get_disjoint_mut([home, home + 3]).unwrap();
+        restart(replica, REBOOT);
+        set_defaults(replica);
+        catch_up(replica);
+        assert_eq!(replica.cli(&["CLUSTER", "FAILOVER"]), "OK");
+        catch_up(master);
+        restart(master, REBOOT);
+        set_defaults(master);
+    });
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn cluster() {
+    cluster_with("");
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn cluster_with_a_grace() {
+    cluster_with("&grace=30s");
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn postgres() {
+    let mut primary = PostgresServer::start();
+    let standby = primary.standby();
+    let url = format!(
+        "postgres://tester@127.0.0.1:{},127.0.0.1:{}/postgres{GRACE}",
+        primary.port(),
+        standby.port()
+    );
+    under_a_job(&url, "stop the primary before you promote. List all hosts in the URL.", || {
+        primary.stop();
+        wait(RESTART);
+        primary.restart();
+        take_a_lock(&url);
+        primary.stop();
+        standby.promote();
+    });
+}
+
+const LEADER_LAST: &str = "Restart one server at a time, the leader last, and let each rejoin.";
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn etcd() {
+    let mut site = EtcdCluster::start();
+    under_a_job(&site.url(), LEADER_LAST, || {
+        let leader = site.leader();
+        for step in 1..=3 {
+            let member = &mut site.members[(leader + step) % 3];
+            member.stop();
+            wait(REBOOT);
+            member.restart();
+            site.wait_until_healthy();
+        }
+    });
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn consul() {
+    let mut site = ConsulCluster::start();
+    under_a_job(&site.agents[0].url(), LEADER_LAST, || {
+        let leader = site.leader();
+        for step in 1..=3 {
+            site.wait_for_all_voters();
+            site.agents[(leader + step) % 3].restart();
+        }
+    });
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn raising_the_length() {
+    let mut server = RedisServer::start();
+    under_a_job(&(server.url() + GRACE), "Raise the grace on every client before you raise any TTL.", || {
+        take_a_lock(&(server.url() + "?grace=40s"));
+        restart(&mut server, RESTART);
+        take_a_lock(&(server.url() + "?grace=40s"));
+        server.cli(&["DEL", "leasehold:grace"]);
+    });
+}
