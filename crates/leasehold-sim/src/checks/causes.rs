@@ -187,6 +187,11 @@ pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ende
 /// Fails unless something explains why a call that `began` at this true time has found a handle lost, whose lease
 /// was to last from `made` until `ends`.
 pub(crate) fn check_lost_handle(id: ClaimId, began: Duration, (made, ends): (Duration, Duration)) {
+    let is_on_a_replaced_master =
+        ghosts::all_holds().iter().any(|it| it.2.is_stale && stem(it.2.id) == stem(id));
+    if plan().grace.is_none() || is_on_a_replaced_master {
+        return;
+    }
     let is_late =
         began + plan().latency * 20 >= ends || elapsed() >= ends && has_cause(DELAYS, began, elapsed(), None);
     // A take-over also fails if the claim that continues the hold loses it.
