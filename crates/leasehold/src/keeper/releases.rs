@@ -140,9 +140,12 @@ impl EarlierReleases<'_> {
         Ok(())
     }
 
-    /// Fails as an outage unless all have finished.
+    /// Fails as an outage unless all have finished. One that is merely unanswered is `Unknown`, like any request
+    /// that outlasts the deadline.
     pub(crate) fn check_finished(&self) -> Result<()> {
-        self.latest().map_or(Ok(()), |_| Err(self.outage()))
+        let Some(progress) = self.latest() else { return Ok(()) };
+        let has_failed = matches!(*locked(&progress.state), State::Failed(_));
+        Err(if has_failed { self.outage() } else { self.outage().into_unknown() })
     }
 
     fn latest(&self) -> Option<Arc<Progress>> {
