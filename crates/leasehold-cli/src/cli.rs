@@ -11,7 +11,7 @@ use crate::commands::ask::AskArgs;
 use crate::commands::break_lock::BreakArgs;
 use crate::commands::check::CheckArgs;
 use crate::commands::config::ConfigArgs;
-use crate::commands::dashboard::DashboardArgs;
+use crate::commands::dashboard::args::DashboardArgs;
 use crate::commands::doctor::DoctorArgs;
 use crate::commands::handles::{ReleaseArgs, RenewArgs};
 use crate::commands::hold::HoldArgs;
@@ -176,7 +176,9 @@ mod tests {
     /// The source of the integration tests, split after each function and table.
     fn test_chunks() -> Vec<String> {
         let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/command");
-        let files = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let entries = |path: PathBuf| std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+        let files = entries(directory)
+            .flat_map(|path| if path.is_dir() { entries(path).collect() } else { vec![path] });
         let files = files.filter(|path| path.extension().is_some_and(|extension| extension == "rs"));
         let texts: Vec<String> = files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
         texts

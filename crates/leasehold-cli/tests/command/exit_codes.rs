@@ -114,6 +114,7 @@ const NO_STORE: &[Row] =
 const USAGE: &[Row] = &[
     (64, &["once", "clear", ""], "empty"),
     (64, &["jobs", "stop", ""], "empty"),
+    (64, &["dashboard", "--listen", "nowhere"], "[ADDRESS:]PORT"),
     (64, &[], "Usage"),
     (64, &["frobnicate"], "unrecognized"),
     (64, &["run"], "required"),
@@ -213,11 +214,11 @@ fn table_covers_every_subcommand() {
         let in_table = |rows: &[Row]| rows.iter().any(|(_, arguments, _)| arguments.contains(&command));
         assert!(in_table(USAGE), "{command} has no row for invalid arguments");
         let has_normal_row = [SUCCESS, NEGATIVE, LOST].into_iter().any(in_table);
-        // These two run until interrupted and are tested separately.
-        let is_endless = matches!(command, "watch" | "top");
+        // These run until interrupted and are tested separately.
+        let is_endless = matches!(command, "watch" | "top" | "dashboard");
         assert!(has_normal_row || is_endless, "{command} has no row for normal use");
-        let has_store_row =
-            STORE_COMMANDS.iter().any(|arguments| arguments[0] == command) || command == "top";
+        let has_store_row = STORE_COMMANDS.iter().any(|arguments| arguments[0] == command)
+            || matches!(command, "top" | "dashboard");
         assert!(has_store_row == needs_store(command), "{command} has no row for a store that fails");
     }
 }

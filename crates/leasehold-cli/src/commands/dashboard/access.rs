@@ -10,7 +10,7 @@ use hyper::header::{AUTHORIZATION, HOST, HeaderValue, WWW_AUTHENTICATE};
 use hyper::http::uri::Authority;
 use subtle::ConstantTimeEq as _;
 
-use super::DashboardArgs;
+use super::args::DashboardArgs;
 use crate::http::{Request, Response, refusal};
 use crate::output::text::escaped;
 

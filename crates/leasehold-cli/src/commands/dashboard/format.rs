@@ -77,7 +77,7 @@ pub(super) fn bars(history: &History) -> Vec<Bar<'_>> {
     history.runs().iter().zip((0..20).rev()).map(bar).collect()
 }
 
-#[cfg(all(test, unix))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

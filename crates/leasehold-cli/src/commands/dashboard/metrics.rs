@@ -8,7 +8,7 @@ use hyper::body::Bytes;
 use leasehold::Name;
 use leasehold::once::{JobList, JobStatus};
 
-use super::poll::Snapshot;
+use super::snapshot::Snapshot;
 use crate::output::{json, text};
 
 type JobValue = fn(&JobStatus) -> Option<f64>;

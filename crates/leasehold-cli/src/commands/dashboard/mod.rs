@@ -1,67 +1,28 @@
 //! `leasehold dashboard`: polls the store, and serves what it saw. No request reaches the store.
 
 mod access;
+pub(crate) mod args;
 mod format;
 mod metrics;
 mod pages;
 mod poll;
 mod routes;
+mod snapshot;
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
-
-use clap::Args;
 
 use self::access::Access;
+use self::args::DashboardArgs;
 use self::poll::News;
 use crate::exit::{self, Failure};
+use crate::http;
 use crate::output::print;
 use crate::runtime::block_on;
-use crate::{http, parse};
 
 /// A browser opens up to six.
 const MAX_CONNECTIONS: usize = 128;
-
-#[derive(Args, Debug)]
-#[command(after_help = HELP)]
-pub(crate) struct DashboardArgs {
-    /// Where to serve. An address that other hosts can reach needs a password. Port 0 picks a free port
-    #[arg(long, value_name = "[ADDRESS:]PORT", default_value = "127.0.0.1:9465", value_parser = address)]
-    listen: SocketAddr,
-
-    /// Ask visitors for the password in this file [default: the value of LEASEHOLD_DASHBOARD_PASSWORD]
-    #[arg(long, value_name = "FILE")]
-    password_file: Option<PathBuf>,
-
-    /// Admit everybody who can reach the address
-    #[arg(long, conflicts_with = "password_file")]
-    no_password: bool,
-
-    /// The pause between two reads of the store, from 100ms to 5m
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = interval)]
-    interval: Duration,
-}
-
-const HELP: &str = "\
-Serves a page at /, and Prometheus metrics at /metrics. It only reads; no lock or job depends on it.
-
-Examples:
-  leasehold dashboard
-  leasehold dashboard --listen 0.0.0.0:9465 --password-file /etc/leasehold/dashboard-password";
-
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
-    let text = text.trim();
-    http::address(text.strip_prefix("localhost:").unwrap_or(text))
-        .ok_or("expected [ADDRESS:]PORT, such as 9465, 0.0.0.0:9465 or [::1]:9465")
-}
-
-fn interval(text: &str) -> Result<Duration, String> {
-    let allowed = Duration::from_millis(100)..=Duration::from_secs(300);
-    Some(parse::duration(text)?).filter(|it| allowed.contains(it)).ok_or("expected 100ms to 5m".into())
-}
 
 /// Returns only if it fails.
 pub(crate) async fn run(store: &str, args: &DashboardArgs) -> Result<u8, Failure> {

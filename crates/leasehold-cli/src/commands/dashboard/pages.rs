@@ -6,7 +6,8 @@ use leasehold::{LockView, MAX_NAME_BYTES, Name};
 use wildmatch::WildMatch;
 
 use super::format;
-use super::poll::{News, Snapshot};
+use super::poll::News;
+use super::snapshot::Snapshot;
 use crate::once::history;
 use crate::output::{group, text};
 

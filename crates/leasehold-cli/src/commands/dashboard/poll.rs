@@ -1,35 +1,18 @@
 //! Reads the whole store again and again, and knows how far the last result can be trusted.
 
-use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use hyper::body::Bytes;
-use leasehold::clock::{self, Instant};
-use leasehold::once::JobList;
-use leasehold::{LockView, Result};
+use leasehold::clock;
 use tokio::sync::watch;
 
 use super::metrics;
-use crate::inspect::pattern::Pattern;
-use crate::inspect::{connect, omitted};
+use super::snapshot::{Snapshot, read};
 use crate::output::log;
 use crate::output::text::escaped;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// A listing has no queues, so each costs a request. Only the longest are read.
-const MAX_QUEUES: usize = 50;
-
-/// One read of the store.
-pub(super) struct Snapshot {
-    pub(super) began: Instant,
-    pub(super) jobs: JobList,
-    /// The held locks, longest queue first.
-    pub(super) locks: Vec<LockView>,
-    pub(super) knows_waiters: bool,
-    /// The kinds of locks that this store never lists.
-    pub(super) omitted: Option<&'static str>,
-}
 
 pub(super) struct News {
     /// The store's URL, without secrets.
@@ -53,7 +36,7 @@ impl News {
     }
 
     /// The last read, or why it says nothing about the present.
-    pub(super) fn current(&self) -> std::result::Result<&Snapshot, &str> {
+    pub(super) fn current(&self) -> Result<&Snapshot, &str> {
         match (&self.error, &self.last) {
             (Some(error), _) => Err(error),
             (None, None) => Err("the first read has not finished"),
@@ -90,26 +73,4 @@ pub(super) async fn forever(store: &str, interval: Duration, news: &watch::Sende
         }
         clock::sleep(interval).await;
     }
-}
-
-/// Each read connects, as a job would. An old connection could outlive its password, stay on a replaced server or
-/// file, or miss that the server has begun to evict keys.
-async fn read(url: &str) -> Result<Snapshot> {
-    let began = clock::now();
-    let store = &connect(url).await?;
-    let jobs = store.jobs().await?;
-    let listed = Pattern::new("".as_ref()).snapshot(store).await?.found;
-    let mut locks: Vec<_> = listed.into_iter().map(|(_, lock)| lock).collect();
-    locks.sort_by_key(|lock| Reverse(lock.waiters));
-    for lock in locks.iter_mut().take(MAX_QUEUES).take_while(|lock| lock.waiters > 0) {
-        *lock = store.show(lock.name.as_bytes()).await?;
-    }
-    locks.retain(|lock| lock.holder.is_some() || lock.waiters > 0);
-    Ok(Snapshot {
-        began,
-        jobs,
-        locks,
-        knows_waiters: store.guarantees().knows_waiters,
-        omitted: omitted(store),
-    })
 }

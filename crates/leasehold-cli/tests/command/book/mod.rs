@@ -41,6 +41,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/fencing.md", "sh", 5),
     // Installation and configuration.
     ("docs/command.md", "toml", 1),
+    ("docs/dashboard.md", "yaml", 1),
     ("docs/start.md", "sh,shown", 1),
     ("docs/start.md", "toml", 1),
     // Needs a Kubernetes cluster.

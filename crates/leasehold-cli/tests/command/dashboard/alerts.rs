@@ -137,6 +137,17 @@ fn whatever_could_hide_trouble_is_an_alert() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
+fn configuration_of_the_manual_is_valid() {
+    let (env, page) = (TestEnv::new(), read("docs/dashboard.md"));
+    fs::write(env.path("leasehold-jobs.rules.yml"), read(RULES)).unwrap();
+    fs::write(env.path("config"), page.split("```yaml").nth(1).unwrap().split("```").next().unwrap())
+        .unwrap();
+    let report = run_promtool(promtool(&["check", "config", env.path("config").to_str().unwrap()]), "");
+    assert!(report.contains("8 rules found"), "{report}");
+}
+
+#[test]
 fn manual_has_every_metric_and_alert() {
     let (env, rules, page) = (TestEnv::new(), read(RULES), read("docs/dashboard.md"));
     let metrics = Dashboard::start(&env).awaits("/metrics", &["leasehold_job_state"]);

@@ -180,6 +180,10 @@ fn long_leases_and_the_configuration_of_the_manual_work() {
     env.expect("$L --config sample.toml run x -- echo ran", 0, "ran\n");
     env.expect("$L run --ttl 1h --beyond-grace x -- echo ran", 0, "ran\n");
     env.launch(["hold", "--ttl=1h", "--beyond-grace", "x"]).terminate();
+    let acquired = env.exits(0, ["acquire", "--ttl=1h", "--beyond-grace", "x"]);
+    let handle = text(&acquired.stdout).trim().rsplit('\t').next().unwrap();
+    env.exits(64, ["renew", "--ttl=2h", handle]);
+    env.exits(0, ["renew", "--ttl=2h", "--beyond-grace", handle]);
 }
 
 #[test]
