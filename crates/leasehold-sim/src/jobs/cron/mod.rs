@@ -33,10 +33,11 @@ const REACTION: Duration = secs(3);
 /// Runs one seed of a job with a cron line on a store.
 pub fn simulate_cron(store: &StoreKind, seed: u64) -> Report {
     let (plan, start) = (Plan { storm: secs(100), ..job_plan(store, seed) }, store.start);
-    run(plan, async move { day(start()).await })
+    let resolution = if store.name == "kubernetes" { secs(1) } else { Duration::ZERO };
+    run(plan, async move { day(start(), resolution).await })
 }
 
-async fn day(layout: Layout) {
+async fn day(layout: Layout, resolution: Duration) {
     let mut processes = join_all((0..=plan().processes).map(|_| Process::start(layout.clone()))).await;
     let operator = processes.pop().expect("a process");
     let (field, seconds) = pick(&LINES);
@@ -81,7 +82,7 @@ async fn day(layout: Layout) {
         let calls = job.calls.take();
         check::ticks(&calls, &job.schedule, job.kept);
         day.check_pauses(&calls);
-        day.check_states(&calls);
+        day.check_states(&calls, resolution);
     }
 }
 

@@ -92,15 +92,19 @@ impl Day {
         }
     }
 
-    /// Each state was true at about the time of its list.
-    pub(super) fn check_states(&self, calls: &[Call]) {
+    /// Each state was true at about the time of its list, by a store whose clock has this resolution.
+    pub(super) fn check_states(&self, calls: &[Call], resolution: Duration) {
         let pauses: Vec<_> = self.pauses().into_iter().map(|pause| pause.possibly).collect();
         // A start is written some round trips before the work, and an end some after it.
-        let margin = blur() + plan().latency * 40;
+        let margin = blur() + resolution + plan().latency * 40;
         for Sighting { during, state } in self.sightings.take() {
             let near = during.start.saturating_sub(margin)..during.end + margin;
             let events = calls.iter().flat_map(|call| [call.started, call.ended.map(|end| end.0)]).flatten();
-            let moments = events.filter(|at| near.contains(at)).chain([near.start, near.end]);
+            // A run keeps its lock until its result is recorded, which on Consul can wait for a lock delay.
+            let holding =
+                calls.iter().filter(|call| call.answer.as_ref().is_some_and(|it| it.0 > near.start));
+            let holding = holding.filter_map(|call| call.started).filter(|started| *started < near.start);
+            let moments = events.filter(|at| near.contains(at)).chain(holding).chain([near.start, near.end]);
             let truths: Vec<_> = moments
                 .flat_map(|at| [near.start, near.end].map(|now| self.state(calls, &pauses, at, now)))
                 .collect();

@@ -1,4 +1,4 @@
-//! A model of `list_one` and `list_waits` in `sql/list.sql`.
+//! A model of `list_one`, `list_held` and `list_waits` in `sql/list.sql`.
 
 use super::tables::{Lock, Tables, Waiter};
 use super::wire::Type::{Bytea, Int8, Text};
@@ -22,6 +22,15 @@ pub(super) fn one(tables: &Tables, name: &[u8], now: i64) -> Table {
     let lock = tables.locks.get(name).cloned().unwrap_or_default();
     let waiters: Vec<_> = lock.live_waiters(now).collect();
     Table { columns: ENTRY, rows: entries(name, &lock, &waiters, now) }
+}
+
+pub(super) fn held(tables: &Tables, prefix: &[u8], after: &[u8], count: i64, now: i64) -> Table {
+    let is_note = |name: &[u8]| name.starts_with(b"leasehold:note:");
+    let is_asked = |name: &[u8]| name.starts_with(prefix) && name > after && is_note(name) == is_note(prefix);
+    let held =
+        tables.locks.iter().filter(|(name, lock)| is_asked(name) && lock.live_holders(now).next().is_some());
+    let rows = held.zip(0..count).flat_map(|((name, _), _)| one(tables, name, now).rows);
+    Table { columns: ENTRY, rows: rows.filter(|row| row[0] != Some(blob("waiter"))).collect() }
 }
 
 pub(super) fn waits(tables: &Tables, pattern: &[u8], now: i64) -> Table {

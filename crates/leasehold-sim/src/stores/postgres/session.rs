@@ -274,6 +274,15 @@ impl Session {
         let (now, parameter) = (exchange.now, |at: usize| parameters[at].expect("a value"));
         match call.split_once(" WHERE ").map_or("", |(read, _on_primary)| read) {
             "list_one($1, $2::regclass)" => return list::one(&self.cluster.tables(), parameter(0), now),
+            "list_held($1, $2, $3)" => {
+                return list::held(
+                    &self.cluster.tables(),
+                    parameter(0),
+                    parameter(1),
+                    bigint(parameter(2)),
+                    now,
+                );
+            }
             "list_waits($1)" => return list::waits(&self.cluster.tables(), parameter(0), now),
             _ => {}
         }
