@@ -94,7 +94,8 @@ impl Day {
 
     /// Each state was true at about the time of its list, by a store whose clock has this resolution.
     pub(super) fn check_states(&self, calls: &[Call], resolution: Duration) {
-        let pauses: Vec<_> = self.pauses().into_iter().map(|pause| pause.possibly).collect();
+        let (pauses, certain): (Vec<_>, Vec<_>) =
+            self.pauses().into_iter().map(|pause| (pause.possibly, pause.surely)).unzip();
         // A start is written some round trips before the work, and an end some after it.
         let margin = blur() + resolution + plan().latency * 40;
         for Sighting { during, state } in self.sightings.take() {
@@ -105,8 +106,12 @@ impl Day {
                 calls.iter().filter(|call| call.answer.as_ref().is_some_and(|it| it.0 > near.start));
             let holding = holding.filter_map(|call| call.started).filter(|started| *started < near.start);
             let moments = events.filter(|at| near.contains(at)).chain(holding).chain([near.start, near.end]);
+            // One pause can expire a moment before the next is given.
+            let orders = self.orders.borrow();
+            let expiries = orders.iter().map(|order| order.asked + order.span).filter(|at| near.contains(at));
             let truths: Vec<_> = moments
                 .flat_map(|at| [near.start, near.end].map(|now| self.state(calls, &pauses, at, now)))
+                .chain(expiries.map(|at| self.state(calls, &certain, at, at)))
                 .collect();
             if !truths.contains(&state) {
                 fail(
