@@ -282,7 +282,7 @@ def test_wrong_arguments_are_named(locks):
         (TypeError, "wait must be", lambda: locks.mutex("x", wait=True)),
         (ValueError, "wait must be zero or more", lambda: locks.mutex("x", wait=-1)),
         (ValueError, "count must be from 1 to 2", lambda: locks.semaphore("x", 2, count=3)),
-        (ValueError, "per must be a period", lambda: locks.once("x", per="daily")),
+        (ValueError, "per must be a period", lambda: locks.once("x", per="often")),
         (ValueError, "unknown time zone", lambda: locks.once("x", per="1day", time_zone="Berlin")),
     ]:
         with pytest.raises(error, match=text):
