@@ -52,6 +52,7 @@ pub(super) struct Target {
     pub(super) keep: Duration,
 }
 
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "the signature that serde asks for")]
 fn write_time<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
     millis(*time).serialize(serializer)
 }

@@ -1,5 +1,9 @@
 //! Values as the pages show them.
-#![expect(clippy::ref_option, reason = "templates pass fields by reference")]
+#![allow(
+    clippy::ref_option,
+    clippy::trivially_copy_pass_by_ref,
+    reason = "templates pass fields by reference"
+)]
 
 use std::time::{Duration, SystemTime};
 
