@@ -75,7 +75,9 @@ fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!(second.exits(0, job), "");
     assert!(second.exits(0, "once history report").contains(&token.to_string()));
     second.exits(0, "once check report --within 1h");
-    let job = "run --once-per 300days periodic -- echo ran";
+    // Consul keeps no longer period. Its start is far from now.
+    let hour = (leasehold::clock::wall().as_secs() / 3600 + 12) % 24;
+    let job = &format!("run --once-per 1day --period-start {hour:02}:00 periodic -- echo ran");
     assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
     second.exits(0, "once clear periodic");
     assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
