@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use futures_util::future::join;
+use leasehold::Record;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Acquired, Held, Renewal};
 use leasehold_sim::backend::Backend as _;
@@ -103,5 +104,17 @@ fn claim_on_a_shared_session_expires_although_its_call_is_not_polled() {
         sleep(secs(15)).await;
         assert_eq!(holders(&*consul, &mine.name), []);
         assert!(call.await.unwrap_err().needs_new_claim());
+    });
+}
+
+#[test]
+fn expired_note_can_be_written_again_at_once() {
+    on_one(start, async |_, process| {
+        let (locks, record) = (&process.locks, Record::default());
+        locks.write_note("a", "test", &record, secs(20)).await.unwrap();
+        while locks.note("a", "test").await.unwrap().is_some() {
+            sleep(secs(1)).await;
+        }
+        locks.write_note("a", "test", &record, secs(20)).await.unwrap();
     });
 }

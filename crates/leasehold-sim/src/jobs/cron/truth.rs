@@ -101,11 +101,7 @@ impl Day {
         for Sighting { during, state } in self.sightings.take() {
             let near = during.start.saturating_sub(margin)..during.end + margin;
             let events = calls.iter().flat_map(|call| [call.started, call.ended.map(|end| end.0)]).flatten();
-            // A run keeps its lock until its result is recorded, which on Consul can wait for a lock delay.
-            let holding =
-                calls.iter().filter(|call| call.answer.as_ref().is_some_and(|it| it.0 > near.start));
-            let holding = holding.filter_map(|call| call.started).filter(|started| *started < near.start);
-            let moments = events.filter(|at| near.contains(at)).chain(holding).chain([near.start, near.end]);
+            let moments = events.filter(|at| near.contains(at)).chain([near.start, near.end]);
             // One pause can expire a moment before the next is given.
             let orders = self.orders.borrow();
             let expiries = orders.iter().map(|order| order.asked + order.span).filter(|at| near.contains(at));

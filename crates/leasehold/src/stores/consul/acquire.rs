@@ -116,7 +116,7 @@ impl ConsulStore {
             self.sessions.forget(&session);
             self.sessions.shared(session.ttl(), timeout).await?
         } else {
-            Seat::new(self.sessions.create(&self.client, session.ttl(), false, timeout).await?)
+            Seat::new(self.sessions.create(&self.client, session.ttl(), session.purpose(), timeout).await?)
         });
         Ok(())
     }

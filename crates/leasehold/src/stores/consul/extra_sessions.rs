@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 
 use super::connection::Client;
 use super::keys::Value;
-use super::leases::{Session, Sessions};
+use super::leases::{Purpose, Session, Sessions};
 use super::messages::Entry;
 use crate::types::{Mode, Result};
 
@@ -30,9 +30,8 @@ impl<'a> ExtraSessions<'a> {
     /// Creates the missing sessions concurrently.
     pub(super) async fn fill(&mut self, client: &Client, mode: Mode, ttl: Duration) -> Result<()> {
         let (pool, missing) = (self.pool, self.sessions.len() + 1..mode.permits() as usize);
-        for session in
-            join_all(missing.map(|_| pool.create(client, ttl, false, client.timeout_for(ttl)))).await
-        {
+        let create = |_| pool.create(client, ttl, Purpose::OneLock, client.timeout_for(ttl));
+        for session in join_all(missing.map(create)).await {
             self.sessions.push(session?);
         }
         Ok(())

@@ -11,7 +11,7 @@ use super::claims::{ClaimView, Granted};
 use super::connection::MAX_TXN_OPS;
 use super::extra_sessions::renew_extra;
 use super::keys::{Occupant, Value, encode_value, has_queue, holder_value, is_member, transfer, version_of};
-use super::leases::{Consul, Session, whole_millis};
+use super::leases::{Consul, Purpose, Session, whole_millis};
 use super::members::Documents;
 use super::messages::{Entry, Txn, mentions};
 use crate::clock::host::{self, Branch};
@@ -199,7 +199,7 @@ impl ConsulStore {
         let (client, started) = (&self.renew_client, clock::now());
         for is_replacement in [false, true] {
             if is_replacement {
-                new = self.sessions.create(client, ttl, false, timeout).await?;
+                new = self.sessions.create(client, ttl, Purpose::OneLock, timeout).await?;
             }
             // From here on, no renewal reports more than is left of the new session.
             self.claims.begin_move(held, &new);
@@ -261,10 +261,10 @@ impl ConsulStore {
         timeout: Duration,
     ) -> Result<Renewal> {
         check_ttl(&self.guarantees, ttl)?;
-        let mut target = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
+        let mut target = self.sessions.dedicated(&self.renew_client, ttl, Purpose::OneLock, timeout).await?;
         for is_replacement in [false, true] {
             if is_replacement {
-                target = self.sessions.create(&self.renew_client, ttl, false, timeout).await?;
+                target = self.sessions.create(&self.renew_client, ttl, Purpose::OneLock, timeout).await?;
             }
             if let Some(renewal) = self.move_to(held, confirmed, target.clone(), ttl, timeout).await? {
                 return Ok(renewal);

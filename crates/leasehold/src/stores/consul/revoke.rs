@@ -9,6 +9,7 @@ use super::editor::read_snapshot;
 use super::error::missing_entry;
 use super::extra_sessions::renew_extra;
 use super::keys::{Occupant, SEMAPHORE_FLAGS, Value, encode_value, holder_value, is_member, transfer};
+use super::leases::Purpose;
 use super::messages::{Entry, Op, Txn};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock;
@@ -131,10 +132,10 @@ impl ConsulStore {
         Err(Error::unavailable("the session that revoked the lock is expiring"))
     }
 
-    /// Begins an attempt with a new dedicated session, tracked so that the revoker's release finds it. The
+    /// Begins an attempt with a new dedicated session, tracked so that the revoker's release finds it. A lock's
     /// session has the usual lock-delay, in case it is invalidated early.
     async fn begin_revocation(&self, by: &Claim, ttl: Duration, timeout: Duration) -> Result<Attempt<'_>> {
-        let session = self.sessions.create(&self.client, ttl, false, timeout).await?;
+        let session = self.sessions.create(&self.client, ttl, Purpose::of(&by.name), timeout).await?;
         match self.claims.begin(by, Seat::new(session.clone())) {
             Ok(mut attempt) => {
                 if !Arc::ptr_eq(&attempt.session, &session) {
