@@ -2,16 +2,18 @@
 
 use futures_util::future::join;
 use leasehold::clock::{now, sleep};
-use leasehold::once::{Begun, DAY, Outcome, Schedule};
+use leasehold::once::{Begun, DAY, JobState, Outcome, Schedule};
 use leasehold::store::{Claim, Held};
+use leasehold::{Error, ErrorKind, Locks};
 use leasehold_sim::backend::Layout;
-use leasehold_sim::network::Fate::{Delivered, Slow};
-use leasehold_sim::network::{crash, script};
+use leasehold_sim::machine::Machine;
+use leasehold_sim::network::Fate::{Delivered, Refused, Slow};
+use leasehold_sim::network::{crash, script, take_down};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scripted;
 
-use crate::claims::{nodes, on};
+use crate::claims::{nodes, on, quorum};
 
 #[test]
 fn maximum_hold_limits_the_promise_and_leaves_a_successors_record_alone() {
@@ -76,4 +78,77 @@ fn crash_while_a_record_is_replaced_leaves_one_of_its_copies() {
                 .await;
         });
     }
+}
+
+/// Runs `test` on a quorum whose nodes all have other orders: the first has those of a failed `order`.
+fn after_half_an_order(
+    order: impl AsyncFnOnce(&Locks) -> Error + 'static,
+    test: impl AsyncFnOnce(&Locks, Machine) + 'static,
+) {
+    scripted(async {
+        let [first, refusing, behind] = nodes();
+        on(quorum(0), async move |process| {
+            process.locks.pause_job("a", DAY, "on all nodes").await.unwrap();
+            sleep(secs(1)).await;
+            take_down(behind.machine, secs(10));
+            process.locks.pause_job("a", DAY, "on two nodes").await.unwrap();
+            // It answers the operator's reading and the revoker's.
+            script(refusing.machine, [Delivered, Delivered, Refused]);
+            assert_eq!(order(&process.locks).await.kind(), ErrorKind::Unknown);
+            sleep(secs(60)).await;
+            test(&process.locks, first.machine).await;
+        })
+        .await;
+    });
+}
+
+async fn failing_pause(locks: &Locks) -> Error {
+    locks.pause_job("a", DAY, "on one node").await.unwrap_err()
+}
+
+async fn state(locks: &Locks) -> Option<JobState> {
+    locks.job("a").await.unwrap().map(|job| job.state)
+}
+
+#[test]
+fn pause_on_a_quorum_survives_a_replacement_that_fails_halfway() {
+    after_half_an_order(failing_pause, async |locks, _| {
+        assert_eq!(state(locks).await, Some(JobState::Paused))
+    });
+}
+
+#[test]
+fn forgetting_a_job_on_a_quorum_uncovers_no_older_pause() {
+    after_half_an_order(failing_pause, async |locks, _| {
+        assert!(locks.forget_job("a").await.unwrap());
+        assert_eq!(state(locks).await, None);
+    });
+}
+
+#[test]
+fn repeated_resumption_reaches_a_majority() {
+    let failing_resumption = async |locks: &Locks| locks.resume_job("a").await.unwrap_err();
+    after_half_an_order(failing_resumption, async |locks, first| {
+        locks.resume_job("a").await.unwrap();
+        take_down(first, secs(60));
+        assert_eq!(state(locks).await, None);
+    });
+}
+
+#[test]
+fn pause_on_a_quorum_can_be_changed_while_each_node_in_turn_is_away() {
+    scripted(async {
+        let nodes = nodes::<3>();
+        on(quorum(0), async move |process| {
+            let locks = &process.locks;
+            locks.pause_job("a", DAY, "on all nodes").await.unwrap();
+            for (node, reason) in nodes.iter().zip(["first", "second", "third"]) {
+                take_down(node.machine, secs(10));
+                locks.pause_job("a", DAY, reason).await.unwrap();
+                sleep(secs(60)).await;
+                assert_eq!(locks.job("a").await.unwrap().unwrap().pause.unwrap().reason, reason);
+            }
+        })
+        .await;
+    });
 }

@@ -340,7 +340,7 @@ impl Locks {
     /// The note may or may not have been deleted.
     ///
     /// # Round trips
-    /// Two; one if there is no note.
+    /// Three; one if there is no note.
     pub async fn erase_note(&self, name: impl AsRef<[u8]>, kind: &str) -> Result<()> {
         shielded(note::erase(&**self.keeper.store(), kind, &Name::new(name)?)).await
     }

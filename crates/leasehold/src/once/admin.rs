@@ -15,7 +15,7 @@ use crate::types::{ErrorKind, FencingToken, Name, ORDERS_KIND, Result};
 
 /// Bounds the reads of a history that keeps changing.
 const MAX_REREADS: usize = 3;
-/// After this many swaps the orders are overwritten. A quorum whose nodes have different notes can swap none.
+/// After this many swaps the orders are overwritten. A quorum whose nodes disagree may refuse every swap.
 const MAX_SWAPS: usize = 10;
 
 impl Locks {
@@ -105,7 +105,8 @@ impl Locks {
             let mut orders = before.clone().unwrap_or_default();
             let answer = change(&mut orders, now)?;
             let record = orders.encode(now + keep);
-            if before == Some(orders) {
+            // On a quorum, the orders that were read may be on too few nodes, if their swap has failed.
+            if before == Some(orders) && !(repairs && reading.record().is_some()) {
                 return Ok(answer);
             }
             match shielded(note::swap(store, ORDERS_KIND, name, reading.id(), &record, keep)).await {

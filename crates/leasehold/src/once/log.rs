@@ -28,7 +28,7 @@ pub(super) const MAX_RETENTION: Duration = DAY.saturating_mul(800);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The same after a loss, when the store is probably away.
 const TIMEOUT_AFTER_LOSS: Duration = Duration::from_secs(2);
-/// After this many swaps the note is overwritten. A quorum whose nodes have different notes can swap none.
+/// After this many swaps the note is overwritten. A quorum whose nodes disagree may refuse every swap.
 const MAX_SWAPS: u32 = 3;
 
 /// A history, and the claim of its note if it has one.

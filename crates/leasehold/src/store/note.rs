@@ -189,13 +189,19 @@ pub(crate) fn encoded(record: &Record, lock: &Name) -> Result<Arc<str>> {
     Err(Error::invalid(what).for_name(lock))
 }
 
-/// Deletes a note. Two round trips, or one if there is none.
+/// Deletes a note. Three round trips, or one if there is none.
 pub(crate) async fn erase(store: &dyn Store, kind: &str, lock: &Name) -> Result<()> {
-    let name = Name::of_note(kind, lock)?;
-    let page = store.inspect(&Query::One(name.clone())).await?;
-    match page.items.into_iter().find_map(|view| view.holder) {
-        Some(holder) => erase_claim(store, &name, &holder).await,
-        None => Ok(()),
+    let (name, mut erased) = (Name::of_note(kind, lock)?, None);
+    loop {
+        let page = store.inspect(&Query::One(name.clone())).await?;
+        // On a quorum, deleting one version can uncover an older one.
+        let is_older =
+            |holder: &Holder| erased.is_none_or(|token| holder.token.is_some() && holder.token < token);
+        let Some(holder) = page.items.into_iter().find_map(|view| view.holder).filter(is_older) else {
+            return Ok(());
+        };
+        erase_claim(store, &name, &holder).await?;
+        erased = Some(holder.token);
     }
 }
 

@@ -49,6 +49,18 @@ fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockV
     merged
 }
 
+/// Notes are never topped up, so this takes the newest version that a majority may have: it is in `enough` views.
+/// A replacement that is under way, or has failed, can leave no such version. Then all versions count together.
+fn merge_note(name: Name, views: &mut [LockView], nodes: usize, enough: usize) -> LockView {
+    views.sort_by_key(|view| std::cmp::Reverse(view.holder.as_ref().and_then(|holder| holder.token)));
+    let mut merged = merge(name, views, nodes, enough);
+    let versions = || views.iter().filter_map(|view| view.holder.as_ref());
+    if merged.holder.is_none() && versions().count() >= enough {
+        merged.holder = versions().next().cloned();
+    }
+    merged
+}
+
 /// Merges a majority's views of one holder: the most common token, and the time for which a majority lasts.
 fn by_majority(same: &[&&Holder], majority: usize) -> Holder {
     let mut holder = (**same[0]).clone();
@@ -114,12 +126,11 @@ impl Quorum {
         let (nodes, majority) = (self.nodes.len(), self.majority);
         let views = views.chunk_by_mut(|one, other| one.name == other.name).map(|views| {
             let name = views[0].name.clone();
-            if !name.is_note() {
-                return merge(name, views, nodes, majority);
+            if name.is_note() {
+                merge_note(name, views, nodes, majority - silent)
+            } else {
+                merge(name, views, nodes, majority)
             }
-            // Notes are never topped up, so use the newest one that a majority may have.
-            views.sort_by_key(|view| std::cmp::Reverse(view.holder.as_ref().and_then(|holder| holder.token)));
-            merge(name, views, nodes, majority - silent)
         });
         let limit = match query {
             Query::Prefix { limit, .. } => (*limit).max(1),

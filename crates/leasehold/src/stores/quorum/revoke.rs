@@ -29,6 +29,8 @@ enum Seen {
     Mine,
     /// Another claim; `None` for a foreign holder.
     Other(Option<ClaimId>),
+    /// A version of a note that is older than the one to be replaced. Its node has missed a replacement.
+    Outdated(ClaimId),
     Free,
 }
 
@@ -39,6 +41,23 @@ impl Seen {
             Some(holder) if holder.id == Some(by) => Self::Mine,
             Some(holder) if holder.id == Some(id) => Self::Theirs(holder.token),
             Some(holder) => Self::Other(holder.id),
+        }
+    }
+}
+
+/// Marks the nodes that have an older version of a note than the one to be replaced. Left alone, they would stay
+/// behind for good, and the note could not be replaced while another node is away.
+fn mark_outdated<'a>(seen: &mut [Seen], holders: impl Iterator<Item = Option<&'a Holder>>, majority: usize) {
+    // Of two concurrent replacements, that with the smaller token may have won.
+    if is_held_by_other(seen, majority) {
+        return;
+    }
+    let current = reported_token(seen);
+    for (seen, holder) in seen.iter_mut().zip(holders) {
+        if let (Seen::Other(Some(id)), Some(holder)) = (*seen, holder)
+            && holder.token < current
+        {
+            *seen = Seen::Outdated(id);
         }
     }
 }
@@ -55,14 +74,13 @@ enum Decision {
 /// `seen` has one entry per node that replied, out of `nodes`.
 fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<FencingToken>) -> Decision {
     let count = |is: &dyn Fn(&Seen) -> bool| seen.iter().filter(|seen| is(seen)).count();
-    let theirs = count(&|seen| matches!(seen, Seen::Theirs(_)));
+    let theirs = count(&|seen| matches!(seen, Seen::Theirs(_) | Seen::Outdated(_)));
     let mine = count(&|seen| *seen == Seen::Mine);
     let free = count(&|seen| *seen == Seen::Free);
     let silent = nodes - seen.len();
     if theirs + mine == 0 || theirs + mine + silent < majority {
         // The claim cannot hold a majority.
-        let others = seen.iter().filter(|seen| matches!(seen, Seen::Other(_)));
-        let is_held = others.clone().any(|other| count(&|seen| seen == other) >= majority);
+        let is_held = is_held_by_other(seen, majority);
         return Decision::Return(if is_held { Revoked::HeldByOther } else { Revoked::NotHeld });
     }
     if mine == 0 && expected.is_some() && expected != reported_token(seen) {
@@ -70,6 +88,11 @@ fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<Fencing
     }
     let takeable = theirs + mine + free;
     if takeable < majority { Decision::TooFew(takeable) } else { Decision::Proceed }
+}
+
+fn is_held_by_other(seen: &[Seen], majority: usize) -> bool {
+    let mut others = seen.iter().filter(|seen| matches!(seen, Seen::Other(_)));
+    others.any(|other| seen.iter().filter(|seen| *seen == other).count() >= majority)
 }
 
 /// The claim's token as `inspect` reports it.
@@ -132,8 +155,11 @@ impl Quorum {
         let replies = self.gather(self.inspect_calls(&Query::One(held.name.clone())), clock::now()).await;
         let pages = self.require_majority(replies)?;
         let views = || pages.iter().map(|(_, page)| page.items.first());
-        let seen: Vec<Seen> =
-            views().map(|view| Seen::of(view.and_then(|view| view.holder.as_ref()), id, by.id)).collect();
+        let holders = || views().map(|view| view?.holder.as_ref());
+        let mut seen: Vec<Seen> = holders().map(|holder| Seen::of(holder, id, by.id)).collect();
+        if held.name.is_note() {
+            mark_outdated(&mut seen, holders(), self.majority);
+        }
         match decide(&seen, self.nodes.len(), self.majority, held.token) {
             Decision::Proceed => {}
             Decision::Return(reply) => return Ok(reply),
@@ -198,7 +224,10 @@ impl Quorum {
 
 /// Transfers the lock to `by` on one node, and then writes a tombstone for the revoked claim.
 fn revoke_at(node: &Arc<Node>, seen: Seen, held: &Held, by: &Claim) -> Call<Result<Revoked>> {
-    let (held, by) = (held.clone(), by.clone());
+    let (mut held, by) = (held.clone(), by.clone());
+    if let Seen::Outdated(id) = seen {
+        (held.id, held.token) = (id, None);
+    }
     Call::with(node, |node| async move {
         let reply = match seen {
             Seen::Free => match node.acquire(&by).await {
@@ -207,7 +236,7 @@ fn revoke_at(node: &Arc<Node>, seen: Seen, held: &Held, by: &Claim) -> Call<Resu
                 Err(error) => Err(error),
             },
             Seen::Theirs(token) => node.revoke(&Held { token, ..held.clone() }, &by).await,
-            Seen::Mine | Seen::Other(_) => node.revoke(&held, &by).await,
+            Seen::Mine | Seen::Other(_) | Seen::Outdated(_) => node.revoke(&held, &by).await,
         };
         if matches!(reply, Ok(Revoked::Revoked(_))) {
             // A late request may just have queued the claim behind its revoker.
@@ -259,6 +288,18 @@ mod tests {
             assert_eq!(decide(&seen, 5, 3, Some(FencingToken::new(7))), decision, "{seen:?}");
         }
         assert_eq!(decide(&[theirs(6); 5], 5, 3, None), Proceed, "any token matches");
+    }
+
+    #[test]
+    fn older_version_of_a_note_is_outdated_unless_it_has_a_majority() {
+        let marked = |mut seen: [Seen; 3], tokens: [u64; 3]| {
+            let holders =
+                tokens.map(|token| Holder { token: Some(FencingToken::new(token)), ..Holder::default() });
+            mark_outdated(&mut seen, holders.iter().map(Some), 2);
+            seen.map(|seen| matches!(seen, Seen::Outdated(_)))
+        };
+        assert_eq!(marked([theirs(7), other(1), other(2)], [7, 6, 8]), [false, true, false]);
+        assert_eq!(marked([theirs(7), other(1), other(1)], [7, 6, 6]), [false; 3]);
     }
 
     #[test]
