@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use leasehold::Locks;
-use leasehold::clock::sleep;
-use leasehold::once::{Begun, JobState, Outcome, Schedule};
+use leasehold::clock::{now, sleep};
+use leasehold::once::{Begun, JobState, Outcome, Schedule, Turn};
 use leasehold_sim::machine::{Machine, elapsed};
 use leasehold_sim::network::Fate::SlowReply;
 use leasehold_sim::network::{script, take_down};
@@ -115,4 +115,23 @@ fn resumed_job_runs_before_the_planned_end_of_its_pause() {
         process.locks.resume_job("a").await.unwrap();
         assert!(runs_at(secs(61), &process.locks, &cron()).await);
     });
+}
+
+#[test]
+fn overtaken_waiter_finds_a_long_run_that_was_not_recorded_as_the_latest() {
+    for (schedule, latest) in [(cron(), "once-latest:cron"), (period(), "once-latest:60000")] {
+        on_memory(async move |_, process| {
+            assert!(runs_at(secs(10), &process.locks, &schedule).await);
+            let (job, called) = (process.locks.mutex("a"), now());
+            until(secs(250)).await;
+            let long = job.run_once(&schedule, async |_| {
+                until(secs(610)).await;
+                Ok::<_, ()>(())
+            });
+            assert!(matches!(Box::pin(long).await, Ok(Outcome::Ran(_))));
+            process.locks.erase_note("a", latest).await.unwrap();
+            let turn = Turn::check_since(&schedule, &job.lock().await.unwrap(), called).await;
+            assert!(matches!(turn, Ok(Turn::Done(_))), "{turn:?}");
+        });
+    }
 }

@@ -72,6 +72,14 @@ impl Card {
         from_millis(self.counts_for_ms)
     }
 
+    /// The kind of the record of the card's run, if that had the schedule with this `latest` record and counts for a
+    /// time after `called`. A waiter that is many ticks behind would not think of looking there.
+    pub(super) fn overtaking_record(&self, latest: &str, called: SystemTime) -> Option<&String> {
+        let is_same_schedule = self.schedule.is_some() && self.kinds.first()? == latest;
+        let target = self.attempt.as_ref()?.target.as_ref()?;
+        (is_same_schedule && target.tick.counts_for > called).then_some(&target.kind)
+    }
+
     pub(super) fn decode(record: &Record) -> Option<Self> {
         serde_json::from_str(record.metadata.get(FIELD)?).ok()
     }

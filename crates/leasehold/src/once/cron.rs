@@ -50,10 +50,13 @@ impl Cron {
 
     /// From the last tick up to `moment` until the next one; `None` at the limits of the calendar.
     pub(super) fn around(&self, moment: Timestamp, zone: &TimeZone) -> Option<Range<Timestamp>> {
-        let moment = ZonedDateTime::new(Timestamp::from_second(moment.as_second()).ok()?, zone.clone());
-        let last = self.engine.find_previous_occurrence(&moment, true).ok()?;
-        let next = self.engine.find_next_occurrence(&moment, false).ok()?;
-        Some(last.timestamp()..next.timestamp())
+        let last = self.engine.find_previous_occurrence(&whole_second(moment, zone)?, true).ok()?;
+        Some(last.timestamp()..self.after(moment, zone)?)
+    }
+
+    /// The first tick after `moment`.
+    pub(super) fn after(&self, moment: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+        Some(self.engine.find_next_occurrence(&whole_second(moment, zone)?, false).ok()?.timestamp())
     }
 
     /// A gap between two ticks that exceeds `most`, apart from daylight saving, if two years have one.
@@ -70,6 +73,10 @@ impl Cron {
         }
         None
     }
+}
+
+fn whole_second(moment: Timestamp, zone: &TimeZone) -> Option<ZonedDateTime> {
+    Some(ZonedDateTime::new(Timestamp::from_second(moment.as_second()).ok()?, zone.clone()))
 }
 
 fn fields(text: &str) -> Result<[&str; 6]> {

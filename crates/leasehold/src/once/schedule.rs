@@ -239,6 +239,12 @@ impl Schedule {
         Some(period.start.try_into().ok()?..period.end.try_into().ok()?)
     }
 
+    /// The end of that period. For a cron line, this saves the search for its start.
+    pub(super) fn next_start(&self, moment: SystemTime) -> Option<SystemTime> {
+        let Some(cron) = &self.cron else { return Some(self.period_at(moment)?.end) };
+        cron.after(moment.try_into().ok()?, self.zone.as_ref()?)?.try_into().ok()
+    }
+
     /// A moment in the zone's local time, such as `Sun 2026-03-29 06:00:00`.
     #[doc(hidden)]
     pub fn local_time(&self, moment: SystemTime) -> String {
@@ -264,14 +270,13 @@ impl Schedule {
     #[doc(hidden)]
     pub fn tick_of(&self, called: SystemTime) -> Option<SystemTime> {
         let Range { start: last, end: next } = self.period_at(called)?;
-        let gap = next.duration_since(last).ok()?.min(self.period_at(next)?.end.duration_since(next).ok()?);
+        let gap = next.duration_since(last).ok()?.min(self.next_start(next)?.duration_since(next).ok()?);
         Some(if called + self.window.min(gap / 4) >= next { next } else { last })
     }
 
     /// Two periods, or the time from `now` to the second following tick.
     pub(super) fn two_periods(&self, now: SystemTime) -> Duration {
-        let by_ticks =
-            || self.period_at(self.period_at(self.tick_of(now)?)?.end)?.end.duration_since(now).ok();
+        let by_ticks = || self.next_start(self.next_start(self.tick_of(now)?)?)?.duration_since(now).ok();
         self.cron.as_ref().and_then(|_| by_ticks()).unwrap_or(self.per * 2)
     }
 

@@ -127,7 +127,7 @@ pub(super) fn assess(
         Some(_) => JobState::Failed,
     };
     let from = pause.as_ref().map_or(now, last_moment);
-    let next_tick = schedule.and_then(|schedule| schedule.period_at(from)).map(|period| period.end);
+    let next_tick = schedule.and_then(|schedule| schedule.next_start(from));
     let (schedule, failures) = (schedule.map(Schedule::to_string), history.failures());
     JobStatus { name, state, schedule, history, failures, next_tick, overdue_at, pause }
 }
@@ -157,7 +157,8 @@ fn overdue_at(
             return served.checked_add(limit);
         }
         let schedule = schedule?;
-        let next = schedule.period_at(schedule.period_at(served)?.end)?;
+        let start = schedule.next_start(served)?;
+        let next = start..schedule.next_start(start)?;
         let length = next.end.duration_since(next.start).ok()?;
         let due = match cron {
             Some(_) => next.start,

@@ -110,6 +110,7 @@ impl Turn {
         let mut kinds = slot::around(schedule, called, now);
         let known = card.iter().flat_map(|card| &card.kinds);
         kinds.extend(known.filter(|kind| slot::is_counterpart(schedule, kind)).cloned());
+        kinds.extend(card.as_ref().and_then(|card| card.overtaking_record(&latest, called)).cloned());
         let (others, history) = match decide(schedule, called, now, &runs) {
             Some(Verdict::Skip(run)) if run.code() == 0 => (Ok(Vec::new()), None),
             Some(Verdict::Skip(_)) => (read_runs(&job, &kinds).await, None),
