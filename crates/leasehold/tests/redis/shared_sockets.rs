@@ -14,7 +14,7 @@ use crate::support::faults::ms;
 use crate::support::redis::current_thread;
 use crate::support::requests::redis::acquires;
 
-const CALLS: usize = 4;
+const CALLS: usize = 8;
 
 /// Tries the locks `n0`, `n1` and so on. The server answers none before all have begun.
 async fn try_all(server: &RedisServer, locks: &Locks) -> Vec<Result<Option<Guard>>> {

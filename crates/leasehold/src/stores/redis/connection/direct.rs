@@ -25,7 +25,7 @@ use crate::stores::redis::reply;
 
 pub(super) const MAX_SOCKETS: usize = 2;
 /// More concurrent calls than this go to the command connection, which batches them.
-pub(super) const MAX_CALLS: usize = 4;
+pub(super) const MAX_CALLS: usize = 8;
 /// A socket is opened after this many calls lacked one, so that a short-lived process opens none.
 const MISSES_TO_OPEN: u32 = 16;
 /// A socket is closed once it has not been used between two checks.
