@@ -98,7 +98,7 @@ pub(crate) fn rejecting(span: Duration) {
 }
 
 /// Records a fault of these nodes that lasts as long as `fault` does, and may have effects for `span` more.
-pub(crate) async fn troubled_by(nodes: Vec<usize>, fault: impl Future<Output = ()>, span: Duration) {
+pub async fn troubled_by(nodes: Vec<usize>, fault: impl Future<Output = ()>, span: Duration) {
     let at = EPISODES.with_borrow(Vec::len);
     trouble(Trouble::Outage, Machine::HARNESS, Duration::MAX);
     let spared =
@@ -152,8 +152,8 @@ pub(crate) fn check_error(error: &Error, began: Duration) {
     }
 }
 
-/// Like [`check_error`] for a new claim, which a fault of a minority of the nodes must not fail.
-pub(crate) fn check_claim_error(error: &Error, began: Duration, layout: &Layout) {
+/// Like `check_error` for a new claim, which a fault of a minority of the nodes must not fail.
+pub fn check_claim_error(error: &Error, began: Duration, layout: &Layout) {
     check_error(error, began);
     let is_spared = |node| {
         let strikes = |it: &Episode| it.nodes.is_empty() || it.nodes.contains(&node);
@@ -202,7 +202,7 @@ pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ende
 pub(crate) fn check_lost_handle(id: ClaimId, began: Duration, (made, ends): (Duration, Duration)) {
     let is_on_a_replaced_master =
         ghosts::all_holds().iter().any(|it| it.2.is_stale && stem(it.2.id) == stem(id));
-    if plan().grace.is_none() || is_on_a_replaced_master {
+    if is_on_a_replaced_master {
         return;
     }
     let is_late =

@@ -18,10 +18,8 @@ use leasehold::store::{ClaimId, Name};
 
 use crate::plan::plan;
 pub use beliefs::{Belief, Believed, servers_changed, valid_until};
-pub(crate) use causes::{
-    Tenancy, Trouble, check_claim_error, check_error, check_loss, check_lost_handle, rejecting, trouble,
-    troubled_by,
-};
+pub(crate) use causes::{Tenancy, Trouble, check_error, check_loss, check_lost_handle, rejecting, trouble};
+pub use causes::{check_claim_error, troubled_by};
 pub(crate) use claims::{claims_on, was_told_of_loss};
 pub(crate) use forgotten::cannot_reclaim;
 pub(crate) use ghosts::{aiming_at, is_broken};

@@ -6,6 +6,7 @@ use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
 use leasehold::store::{Held, Store};
 use leasehold_sim::backend::Backend as _;
+use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Fate::{Delivered, Refused, Slow, SlowReply};
 use leasehold_sim::network::{script, take_down};
 use leasehold_sim::random::{ms, secs};
@@ -120,4 +121,24 @@ fn waiters_do_not_pass_the_old_node_around_while_the_new_one_is_down() {
     });
     let rounds = report.branches[&Branch::BackOut];
     assert!(rounds < 250, "the old node was taken {rounds} times");
+}
+
+#[test]
+fn fault_of_a_minority_fails_no_claim() {
+    scripted(async {
+        let [down, _, _] = nodes();
+        on(quorum(0), async move |process| {
+            take_down(down.machine, secs(60));
+            checks::troubled_by(vec![0], async {}, secs(60)).await;
+            for name in ["a", "b"] {
+                let began = elapsed();
+                // The checker of the seeded runs is the judge, so that the planted bug tests it too.
+                if let Err(error) = process.locks.mutex(name).try_lock().await {
+                    checks::check_claim_error(&error, began, &process.layout);
+                }
+                sleep(secs(5)).await;
+            }
+        })
+        .await;
+    });
 }
