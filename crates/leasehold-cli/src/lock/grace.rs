@@ -5,6 +5,11 @@ use leasehold::{Error, Locks, Result};
 
 use crate::output::log;
 
+/// The refusal's own advice is for a caller that does not wait.
+pub(super) fn waiting_message(refusal: &Error) -> String {
+    format!("waiting, because {}", refusal.clone().advise("this command goes on afterwards"))
+}
+
 /// Repeats `attempt` after a `refusal`, until the grace period is over. That time postpones `deadline`.
 pub(super) async fn outlast<T, F: Future<Output = Result<T>>>(
     locks: &Locks,
@@ -29,7 +34,7 @@ pub(crate) async fn after_grace<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     match attempt().await {
         Err(refusal) if refusal.grace_left().is_some() => {
-            log(&format!("waiting, because {refusal}"));
+            log(&waiting_message(&refusal));
             outlast(locks, &refusal, &mut clock::now(), attempt).await
         }
         result => result,

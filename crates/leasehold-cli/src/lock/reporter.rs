@@ -174,9 +174,10 @@ impl Reporter {
 
     /// Reports a wait for the end of an outage or a grace period.
     pub(crate) fn waiting_for_store(&self, error: &Error) {
-        let waiting =
-            if error.grace_left().is_some() { "waiting, because" } else { "waiting for the store:" };
-        self.progress(&format!("{waiting} {error}"));
+        self.progress(&match error.grace_left() {
+            Some(_) => super::grace::waiting_message(error),
+            None => format!("waiting for the store: {error}"),
+        });
     }
 
     /// Reports giving up because of this holder.

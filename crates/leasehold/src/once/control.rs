@@ -64,7 +64,8 @@ impl Locks {
     ///
     /// First its tick or slot is recorded as failed with code 123, which not even
     /// [`retry_failed`](Schedule::retry_failed) repeats. Then its lock is [broken](Self::break_lock). This call
-    /// frees the lock and returns once the run has reported its exit code, or its lease has ended.
+    /// frees the lock and returns once the run has reported its exit code, or its lease has ended. It waits out
+    /// a grace period.
     ///
     /// # Errors
     /// `Invalid` for an invalid name or a reason of over 300 bytes, `Busy` if the lock changed hands meanwhile, or
@@ -86,13 +87,7 @@ impl Locks {
         {
             Box::pin(self.settle_tick(&name, run, &target)).await?;
         }
-        let holder = self.show(name.as_bytes()).await?.holder.unwrap_or_default();
-        // After a hand-off within a process, the store has a smaller token than the run.
-        let token = holder.token.map_or(run.token, |token| token.min(run.token));
-        // The holder may renew once more before the break.
-        let renewed = holder.remaining.map(|left| left.saturating_add(left / 4));
-        let lease = renewed.max(attempt.map(|attempt| attempt.ttl)).unwrap_or(UNKNOWN_LEASE);
-        let mut broken = match self.break_lock(name.as_bytes(), token, reason, lease).await? {
+        let mut broken = match self.break_run(&name, run, attempt.map(|it| it.ttl), reason).await? {
             Broken::Broken(broken) => broken,
             Broken::NotHeld => return Ok(Some(run.clone())),
             Broken::HolderChanged(holder) => {
@@ -110,6 +105,29 @@ impl Locks {
         // If this fails, the lock expires.
         let _ = broken.pass_on().await;
         Ok(Some(run.clone()))
+    }
+
+    /// Breaks the lock of a run for the length of its lease, after a grace period if need be.
+    async fn break_run(
+        &self,
+        name: &Name,
+        run: &Entry,
+        ttl: Option<Duration>,
+        reason: &str,
+    ) -> Result<Broken> {
+        let mut grace = self.grace_wait();
+        loop {
+            let holder = self.show(name.as_bytes()).await?.holder.unwrap_or_default();
+            // After a hand-off within a process, the store has a smaller token than the run.
+            let token = holder.token.map_or(run.token, |token| token.min(run.token));
+            // The holder may renew once more before the break.
+            let renewed = holder.remaining.map(|left| left.saturating_add(left / 4));
+            let lease = renewed.max(ttl).unwrap_or(UNKNOWN_LEASE);
+            match self.break_lock(name.as_bytes(), token, reason, lease).await {
+                Err(error) if grace.outlasts(&error).await => {}
+                broken => return broken,
+            }
+        }
     }
 
     async fn settle_tick(&self, name: &Name, run: &Entry, target: &Target) -> Result<()> {

@@ -357,6 +357,10 @@ async fn unobserved_loss_is_counted_and_lowers_the_held_gauge() {
     assert_eq!(held("taken"), 0.0);
     drop(guard);
     assert_eq!((held("taken"), registry.of(observe::HOLD, "taken", None)), (0.0, 1.0));
+    let guard = locks.mutex("brief").lock().await.unwrap();
+    store.forget_everything();
+    guard.unlock().await.unwrap();
+    assert_eq!((lost("brief", "removed"), held("brief")), (1.0, 0.0));
     registry.assert_valid();
 }
 

@@ -10,6 +10,7 @@ use super::list::find;
 use crate::commands::once::open;
 use crate::exit;
 use crate::inspect::pattern::Pattern;
+use crate::inspect::poll::show_reclaimed;
 use crate::output::text::{self, escaped};
 use crate::output::{json, log};
 
@@ -98,9 +99,19 @@ pub(super) async fn stop(store: &str, name: &OsString, reason: &str, json: bool)
     let run = Box::pin(locks.stop_job(name.as_bytes(), reason)).await?;
     let (text, code) = match &run {
         Some(run) => (format!("was stopped on {}", escaped(&run.host)), 0),
-        None => ("is not running".into(), exit::MISMATCH),
+        None => (without_a_run(&locks, &name).await?, exit::MISMATCH),
     };
     Ok((line(&name, &text, json!({ "stopped": run.is_some(), "run": run }), json), code))
+}
+
+/// A holder may record nothing, or the store may have lost its history.
+async fn without_a_run(locks: &Locks, name: &Name) -> Result<String> {
+    Ok(match show_reclaimed(locks, name).await?.holder {
+        Some(holder) => {
+            format!("has no recorded run, but is held by {holder}; `leasehold break` can end that")
+        }
+        None => "is not running".into(),
+    })
 }
 
 fn line(name: &Name, text: &str, fields: Value, json: bool) -> String {

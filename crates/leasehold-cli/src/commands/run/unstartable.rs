@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use leasehold::clock;
 use leasehold::once::State;
+use leasehold::{Connector, clock};
 
 use super::plan::RunPlan;
 use crate::exit::ExitStatus;
@@ -18,7 +18,7 @@ use crate::telemetry::instrumented;
 pub(super) const CAUSE: &str = "could not start";
 /// How long the other hosts go first.
 const HEAD_START: Duration = Duration::from_secs(5);
-/// The exit code must not wait for a long run of another host, or for a store that is down.
+/// The exit code must not wait for a long run of another host, or for a store that is down. A grace is added.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// Shows the failure in the metrics, and in the history if the job is due. Whatever happens, it returns `code`.
@@ -47,8 +47,9 @@ async fn add_to_history(
         // The other hosts have `-n` too. One that has the program must not find the lock busy, and give up.
         clock::sleep(HEAD_START).await;
     }
+    let limit = MAX_WAIT + Connector::new(store).shortest_grace().unwrap_or_default();
     let acquired =
-        clock::timeout_at(clock::now().plus(MAX_WAIT), acquire_locks(store, &plan.lock, reporter, None));
+        clock::timeout_at(clock::now().plus(limit), acquire_locks(store, &plan.lock, reporter, None));
     let Some(Ok((mut signals, locks, guard))) = Box::pin(acquired).await else { return };
     let begun = Box::pin(recording.begin(&locks, &guard.guards()[0], called, reporter));
     if let Ok(Err(error)) = unless_terminated(&mut signals, begun).await {

@@ -97,11 +97,19 @@ pub(crate) fn read(page: &str) -> String {
 
 /// Runs a page and returns its mismatches. With `LEASEHOLD_BLESS`, also updates the page.
 fn check_page(page: &str) -> Vec<String> {
-    let text = read(page);
-    let blocks = blocks(&text);
+    let (mismatches, actual) = run_page(page, &read(page));
+    if std::env::var_os("LEASEHOLD_BLESS").is_some() && !mismatches.is_empty() {
+        fs::write(root().join(page), actual).unwrap();
+    }
+    mismatches
+}
+
+/// Returns the mismatches, and the text with the actual output.
+fn run_page(page: &str, text: &str) -> (Vec<String>, String) {
+    let blocks = blocks(text);
     let consoles: Vec<&Block> = blocks.iter().filter(|block| block.info == "console").collect();
     if consoles.is_empty() {
-        return Vec::new();
+        return (Vec::new(), text.into());
     }
     let printed = sandbox::run(page, &consoles);
     let steps: Vec<_> =
@@ -122,11 +130,8 @@ fn check_page(page: &str) -> Vec<String> {
         ));
         lines.splice(line..line + step.output.len(), printed.iter().cloned());
     }
-    if std::env::var_os("LEASEHOLD_BLESS").is_some() && !mismatches.is_empty() {
-        fs::write(root().join(page), lines.join("\n") + "\n").unwrap();
-    }
     mismatches.reverse();
-    mismatches
+    (mismatches, lines.join("\n") + "\n")
 }
 
 #[test]
@@ -157,6 +162,22 @@ fn console_blocks_match_actual_output() {
     let consoles =
         pages.iter().flat_map(|page| blocks(&read(page))).filter(|block| block.info == "console").count();
     assert!(consoles > 20, "{consoles} blocks");
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn guides_print_the_same_with_a_grace() {
+    const STORE: &str = "export LEASEHOLD_STORE=redis://127.0.0.1:6379";
+    for page in ["cron", "repair", "scripts"].map(|name| format!("docs/guides/{name}.md")) {
+        let mut text = read(&page);
+        if !text.contains(STORE) {
+            text = text.replacen("<!-- before", &format!("<!-- before\nredis_at 127.0.0.1 6379\n{STORE}"), 1);
+        }
+        // The first lock waits out the grace. The rest of the line may export more.
+        let text = text.replace(STORE, &format!("{STORE}?grace=30s; leasehold run test -- true; export"));
+        assert!(text.contains("6379?grace=30s; "), "{page}");
+        assert_eq!(run_page(&page, &text).0, [""; 0]);
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 
@@ -77,6 +78,8 @@ fn commands_wait_out_a_grace_and_then_try() {
         (0, "run -n a -- echo ran"),
         (0, "run -n -E0 b c -- echo ran"),
         (0, "run -n --once-per 1d --slot one d -- echo ran"),
+        (0, "run -n --cron @yearly i -- echo ran"),
+        (0, "run -n --record j -- echo ran"),
         (0, "run -n --permits 2 --numbered e -- echo ran"),
         (0, "run -w 1ms f g -- echo ran"),
         (0, "acquire -n h"),
@@ -114,6 +117,44 @@ fn first_command_starts_a_grace_and_outlasts_it() {
     for script in ["$L acquire x", "LEASEHOLD_TTL=30s $L run x -- true"] {
         assert_has(&env.expect(script, 64, ""), "--beyond-grace");
     }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn missing_program_is_recorded_after_a_grace() {
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url() + "?grace=12s");
+    env.exits(127, ["run", "--cron", "@yearly", "x", "--", "./missing"]);
+    assert_has(&text(&env.exits(0, ["jobs", "history", "x"]).stdout), "could not start");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn job_is_paused_during_a_grace_and_stopped_after_it() {
+    let (mut server, env) = serving(HOUR);
+    let job = env.launch(["run", "--record", "x", "-c", "echo; exec sleep 600"]);
+    server.cli(&["SAVE"]);
+    server.restart();
+    env.exits(0, ["jobs", "pause", "x", "--for", "1h"]);
+    let proxy = Proxy::start(server.port());
+    let operator = TestEnv::with_store(proxy.url() + "?grace=60m");
+    let stop = operator.spawn(["jobs", "stop", "x"]);
+    // The first attempt takes two commands, because it loads the script.
+    eventually("the break is repeated", || proxy.count(|command| command.contains("broken-token")) > 2);
+    server.end_grace(HOUR);
+    job.exits(123);
+    let output = stop.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn stop_names_the_holder_of_a_job_whose_history_was_lost() {
+    let (server, env) = serving(HOUR);
+    let job = env.launch(["run", "--record", "x", "-c", "echo; exec sleep 600"]);
+    server.cli(&["FLUSHALL"]);
+    assert_has(&text(&env.exits(1, ["jobs", "stop", "x"]).stdout), "has no recorded run, but is held by");
+    job.terminate();
 }
 
 #[test]

@@ -107,10 +107,11 @@ fn quorum() {
     under_a_job(&url, quoted, || {
         for next in 0..servers.len() {
             for server in &servers {
-                take_a_lock(&(server.url() + GRACE));
+                TestEnv::with_store(server.url() + GRACE).exits(0, ["run", "test", "--", "true"]);
             }
             wait(DEFAULT_TTL);
             restart(&mut servers[next], REBOOT);
+            TestEnv::with_store(url.clone()).exits(0, ["doctor"]);
         }
     });
 }

@@ -297,8 +297,8 @@ fn persistence(info: &ServerInfo, has_grace: bool) -> Finding {
         }
     };
     if has_grace && finding.severity == Severity::Warning {
-        let meaning = "holders reclaim their locks, but a restart can forget that a job has run: for --once-per, \
-                       set appendonly yes";
+        let meaning = "holders reclaim their locks, but a restart can forget that a job has run: for --cron \
+                       and --once-per, set appendonly yes";
         finding = Check("persistence").note(finding.found, meaning);
     }
     if let Some(error) = &info.config_error {

@@ -31,6 +31,21 @@ async fn each_operation_is_one_round_trip_on_one_connection() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn grace_costs_a_free_lock_no_round_trip() {
+    let server = PostgresServer::start();
+    let proxy = Proxy::start_postgres(server.port());
+    let store = connect(&format!("{}?grace=60m", proxy.url())).await;
+    assert!(store.acquire(&claim("a")).await.unwrap_err().grace_left().is_some());
+    server.sql(
+        "UPDATE leasehold.grace SET ends = 0, incarnation = leasehold.incarnation(txid_current()::text)",
+    );
+    eventually("the probe's connection is closed", || proxy.open_connections() == 1);
+    proxy.forget();
+    release(&store, &hold(&store, &claim("a")).await).await;
+    assert_eq!(proxy.round_trips(), 2, "{:?}", proxy.commands());
+}
+
 #[tokio::test]
 async fn concurrent_requests_share_statements_and_renewals_overtake_them() {
     let server = PostgresServer::start();
