@@ -36,7 +36,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
-      - run: scripts/test lint && scripts/test compatibility && scripts/test platforms posix
+      - run: |
+          scripts/test lint
+          scripts/test compatibility
+          scripts/test deep
+          scripts/test kubernetes
+          scripts/test platforms posix
         env:
           # As in .ci/run, so that no dependency is built again.
           CARGO_PROFILE_DEV_DEBUG: "false"

@@ -16,7 +16,7 @@ fn tests() -> PathBuf {
 }
 
 fn windows() -> Machine {
-    let leasehold = tests().ancestors().nth(2).unwrap().join("leasehold.exe");
+    let leasehold = PathBuf::from(variable("LEASEHOLD_TEST_WINDOWS_COMMAND"));
     Machine::new(vec!["wine".into(), leasehold.into()], tests())
 }
 
