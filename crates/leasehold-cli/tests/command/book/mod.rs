@@ -169,7 +169,8 @@ fn console_blocks_match_actual_output() {
 fn guides_print_the_same_with_a_grace() {
     const STORE: &str = "export LEASEHOLD_STORE=redis://127.0.0.1:6379";
     for page in ["cron", "repair", "scripts"].map(|name| format!("docs/guides/{name}.md")) {
-        let mut text = read(&page);
+        let mut text =
+            read(&page).replace("sqlite:/home/me/.local/state/leasehold/locks.db", "redis://127.0.0.1:6379");
         if !text.contains(STORE) {
             text = text.replacen("<!-- before", &format!("<!-- before\nredis_at 127.0.0.1 6379\n{STORE}"), 1);
         }

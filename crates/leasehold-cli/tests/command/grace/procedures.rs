@@ -149,14 +149,21 @@ fn cluster_with(options: &str) {
     let set_defaults =
         |node: &RedisServer| assert_eq!(node.cli(&["CONFIG", "SET", "cluster-node-timeout", "15000"]), "OK");
     site.nodes.iter().for_each(set_defaults);
-    let quoted = "Restart a master's replicas, and let them catch up. Then run `CLUSTER FAILOVER` on one, without \
+    let quoted = "Restart a master's replicas, and let them catch up, until `CLUSTER NODES` on every master shows \
+                  none as `fail` or `disconnected`. Then run `CLUSTER FAILOVER` on one, without \
                   `FORCE` or `TAKEOVER`. Restart the former master when it has become a replica.";
     under_a_job(&format!("{}?prefix={{0}}{options}", site.url()), quoted, || {
         let home = site.home("0");
-        let [master, replica] = site.nodes.get_disjoint_mut([home, home + 3]).unwrap();
+        let replica = &mut site.nodes[home + 3];
         restart(replica, REBOOT);
         set_defaults(replica);
         catch_up(replica);
+        // Until then, their votes would not reach it.
+        eventually("the masters have reconnected", || {
+            let mut lists = site.nodes[..3].iter().map(|master| master.cli(&["CLUSTER", "NODES"]));
+            lists.all(|list| !list.contains("fail") && !list.contains("disconnected"))
+        });
+        let [master, replica] = site.nodes.get_disjoint_mut([home, home + 3]).unwrap();
         assert_eq!(replica.cli(&["CLUSTER", "FAILOVER"]), "OK");
         catch_up(master);
         restart(master, REBOOT);
