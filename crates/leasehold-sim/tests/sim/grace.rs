@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
@@ -226,6 +227,22 @@ fn holder_prolongs_a_grace_that_a_shorter_length_has_started() {
         assert!(mutex(&process).try_lock().await.unwrap_err().grace_left().is_some());
         sleep(GRACE * 2).await;
         assert_eq!(guard.status(), Status::Held);
+    });
+}
+
+#[test]
+fn refusal_that_is_read_late_does_not_prolong_a_grace() {
+    on_nodes(async |[redis], process| {
+        let local = mutex(&process).fairness(Fairness::LocalFirst { max: 3 });
+        redis.flush();
+        let mut neglected = Box::pin(process.locks.mutex("b").lock());
+        assert!(timeout_at(now().plus(secs(1)), &mut neglected).await.is_none());
+        // Its next attempt is due, and leaves with this poll.
+        sleep(secs(2)).await;
+        assert!((&mut neglected).now_or_never().is_none());
+        let _guard = local.lock().await.unwrap();
+        assert!((&mut neglected).now_or_never().is_none());
+        assert!(local.lock_for(ms(10)).await.unwrap().is_none());
     });
 }
 

@@ -151,6 +151,7 @@ pub(crate) async fn acquire(
     let mut waits: Option<Waits> = None;
     let mut outage: Option<Outage> = None;
     loop {
+        let asked = clock.now();
         let reply = reply_by(clock, &mut deadline, pin!(pending.submit_after_releases(options))).await;
         if matches!(reply, Some(Ok(_))) {
             keeper.record_served();
@@ -181,7 +182,7 @@ pub(crate) async fn acquire(
                     waits.is_none() || clock.now().since(latest.since) > tolerated_outage(pending.claim.ttl);
                 let may_pass = retry.is_some() && is_outage(keeper, &error, retry, deadline);
                 if let Some(left) = error.grace_left().filter(|_| retry.is_some()) {
-                    keeper.record_grace(left);
+                    keeper.record_grace(asked, left);
                 } else if !may_pass || gives_up && !options.wait_for_store {
                     return Err(error);
                 }
