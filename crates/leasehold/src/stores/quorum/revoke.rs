@@ -83,7 +83,10 @@ fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<Fencing
         let is_held = is_held_by_other(seen, majority);
         return Decision::Return(if is_held { Revoked::HeldByOther } else { Revoked::NotHeld });
     }
-    if mine == 0 && expected.is_some() && expected != reported_token(seen) {
+    // The silent nodes may have the expected token too.
+    let with = |token| count(&|seen| *seen == Seen::Theirs(token));
+    let may_be_reported = with(expected) > 0 && with(expected) + silent >= with(reported_token(seen));
+    if mine == 0 && expected.is_some() && !may_be_reported {
         return Decision::Return(Revoked::HeldByOther);
     }
     let takeable = theirs + mine + free;
@@ -134,9 +137,10 @@ impl RevokeTally {
             let is_other = self.by_other > self.not_held;
             return Ok(if is_other { Revoked::HeldByOther } else { Revoked::NotHeld });
         }
-        if let Some(error) = self.in_grace.first().cloned() {
-            let is_unchanged = self.not_held + self.by_other + self.in_grace.len() == asked;
-            return Err(if is_unchanged { error } else { error.into_unknown() });
+        // Once a node may have changed, waiting for the end of a grace would not help.
+        let is_unchanged = self.not_held + self.by_other + self.in_grace.len() == asked;
+        if let Some(error) = self.in_grace.first().filter(|_| is_unchanged) {
+            return Err(error.clone());
         }
         let message = format!(
             "the lock was revoked on {} of {asked} nodes, {majority} are needed; {}",
@@ -273,6 +277,7 @@ mod tests {
             (vec![theirs(7), theirs(7), theirs(7), theirs(9), theirs(9)], Proceed),
             (vec![theirs(6); 5], Return(Revoked::HeldByOther)),
             (vec![theirs(7), theirs(6), theirs(6), theirs(6)], Return(Revoked::HeldByOther)),
+            (vec![theirs(7), theirs(9), theirs(9)], Proceed),
             // The two silent nodes may have the claim.
             (vec![theirs(7), free, free], Proceed),
             (vec![theirs(7), theirs(7), other(1)], TooFew(2)),
@@ -300,6 +305,23 @@ mod tests {
         };
         assert_eq!(marked([theirs(7), other(1), other(2)], [7, 6, 8]), [false, true, false]);
         assert_eq!(marked([theirs(7), other(1), other(1)], [7, 6, 6]), [false; 3]);
+    }
+
+    #[test]
+    fn partial_revocation_is_not_blamed_on_a_grace() {
+        let second = Duration::from_secs(1);
+        let error = |left: Vec<Duration>, not_held| {
+            let tally = RevokeTally {
+                left,
+                not_held,
+                in_grace: vec![Error::in_grace(second)],
+                ..RevokeTally::default()
+            };
+            let error = tally.verdict(3, 2, second, Duration::ZERO).unwrap_err();
+            (error.kind(), error.grace_left())
+        };
+        assert_eq!(error(vec![second], 1), (ErrorKind::Unknown, None));
+        assert_eq!(error(vec![], 2), (ErrorKind::Unavailable, Some(second)));
     }
 
     #[test]
