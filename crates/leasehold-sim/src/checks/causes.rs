@@ -168,7 +168,9 @@ pub fn check_claim_error(error: &Error, began: Duration, layout: &Layout) {
 /// Fails unless a fault explains why a claim has lost its lock. Its last lease was from `renewed` to `ended`.
 pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ended: Duration) {
     let id = guard.id;
-    if ghosts::explains_loss(id) || forgotten::explains_loss(id) {
+    // A hold that only a replaced master still has gets no ghost when it is broken there.
+    let is_broken_unseen = ghosts::is_broken(id) && forgotten::since(id, renewed);
+    if ghosts::explains_loss(id) || forgotten::explains_loss(id) || is_broken_unseen {
         return;
     }
     if plan().grace.is_some() && loss == Loss::Removed {
@@ -199,7 +201,12 @@ pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ende
 
 /// Fails unless something explains why a call that `began` at this true time has found a handle lost, whose lease
 /// was to last from `made` until `ends`.
-pub(crate) fn check_lost_handle(id: ClaimId, began: Duration, (made, ends): (Duration, Duration)) {
+pub(crate) fn check_lost_handle(
+    id: ClaimId,
+    layout: &Layout,
+    began: Duration,
+    (made, ends): (Duration, Duration),
+) {
     let is_on_a_replaced_master =
         ghosts::all_holds().iter().any(|it| it.2.is_stale && stem(it.2.id) == stem(id));
     if is_on_a_replaced_master {
@@ -207,6 +214,8 @@ pub(crate) fn check_lost_handle(id: ClaimId, began: Duration, (made, ends): (Dur
     }
     let is_late =
         began + plan().latency * 20 >= ends || elapsed() >= ends && has_cause(DELAYS, began, elapsed(), None);
+    // A handle counts only the nodes with its own token, so it can miss one that its guard did without.
+    let made = if matches!(layout, Layout::Quorum(_)) { Duration::ZERO } else { made };
     // A take-over also fails if the claim that continues the hold loses it.
     let is_explained = |id| ghosts::explains_loss(id) || forgotten::since(id, made);
     if !is_late && ![id].into_iter().chain(ghosts::revokers_of(id)).any(is_explained) {
