@@ -113,7 +113,7 @@ async fn state(locks: &Locks) -> Option<JobState> {
 #[test]
 fn pause_on_a_quorum_survives_a_replacement_that_fails_halfway() {
     after_half_an_order(failing_pause, async |locks, _| {
-        assert_eq!(state(locks).await, Some(JobState::Paused))
+        assert_eq!(state(locks).await, Some(JobState::Paused));
     });
 }
 
