@@ -199,7 +199,7 @@ impl Cluster {
     /// The slot of a key, according to the server.
     pub fn slot(&self, key: &[u8]) -> u16 {
         let running = self.nodes.iter().find(|node| node.is_running()).expect("a node runs");
-        match running.command(&[b"CLUSTER", b"KEYSLOT".as_slice(), key]) {
+        match running.command(&[b"CLUSTER".as_slice(), b"KEYSLOT", key]) {
             Reply::Int(slot) => u16::try_from(slot).expect("a slot"),
             other => panic!("CLUSTER KEYSLOT: {other:?}"),
         }
