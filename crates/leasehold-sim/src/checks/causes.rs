@@ -217,7 +217,7 @@ pub(crate) fn check_lost_handle(
     // A handle counts only the nodes with its own token, so it can miss one that its guard did without.
     let made = if matches!(layout, Layout::Quorum(_)) { Duration::ZERO } else { made };
     // A take-over also fails if the claim that continues the hold loses it.
-    let is_explained = |id| ghosts::explains_loss(id) || forgotten::since(id, made);
+    let is_explained = |id| ghosts::explains_loss(id) || ghosts::is_ousted(id) || forgotten::since(id, made);
     if !is_late && ![id].into_iter().chain(ghosts::revokers_of(id)).any(is_explained) {
         fail(
             Violation::NeedlessLoss,

@@ -30,6 +30,7 @@ struct State {
     ghosts: BTreeMap<(ClaimId, usize), Ghost>,
     breaking: Vec<(Name, ClaimId)>,
     broken: Vec<Stem>,
+    ousted: Vec<ClaimId>,
     /// By lock and token: the claim that the operator saw with it.
     aims: BTreeMap<(Name, FencingToken), ClaimId>,
     /// For such a claim: the one that has taken its hold over and kept the token, as on etcd.
@@ -154,6 +155,15 @@ pub(super) fn breaking(name: &Name, id: ClaimId) {
 /// Whether an operator has begun to break this claim's lock.
 pub(crate) fn is_broken(id: ClaimId) -> bool {
     STATE.with_borrow(|state| state.broken.contains(&stem(id)))
+}
+
+/// Records that another program has ended a hold, which still keeps our claims out and so gets no ghost.
+pub(crate) fn ousting(id: ClaimId) {
+    STATE.with_borrow_mut(|state| state.ousted.push(id));
+}
+
+pub(super) fn is_ousted(id: ClaimId) -> bool {
+    STATE.with_borrow(|state| state.ousted.contains(&id))
 }
 
 /// Records the token by which the operator names the claim that it breaks.

@@ -22,7 +22,7 @@ pub(crate) use causes::{Tenancy, Trouble, check_error, check_loss, check_lost_ha
 pub use causes::{check_claim_error, troubled_by};
 pub(crate) use claims::{claims_on, was_told_of_loss};
 pub(crate) use forgotten::cannot_reclaim;
-pub(crate) use ghosts::{aiming_at, is_broken};
+pub(crate) use ghosts::{aiming_at, is_broken, ousting};
 pub use ghosts::{done_breaking, losing_holds, reclaiming};
 pub use grace::may_start_grace;
 pub(crate) use grace::{check_busy, check_waited, count_grant};

@@ -233,7 +233,10 @@ impl Consul {
         checks::losing_holds(|| {
             let deleted = self.end_session(&id);
             // They count as holders until the lock-delay is over.
-            deleted.iter().filter_map(locks::claim_of).for_each(|(id, _)| checks::excuse_leftover(id));
+            for (id, _) in deleted.iter().filter_map(locks::claim_of) {
+                checks::excuse_leftover(id);
+                checks::ousting(id);
+            }
             self.interrupted.borrow_mut().extend(deleted);
         });
     }

@@ -293,6 +293,9 @@ impl Kubernetes {
             let until = if steps_down { Duration::ZERO } else { self.machine.after(secs(seconds)) };
             self.leaders.borrow_mut().insert(name.into(), until);
             trace!("   {name} has {}", lease["spec"]["holderIdentity"]);
+            for (id, _) in Claims::of(&lease).holds {
+                checks::ousting(id);
+            }
             self.overwrite(name, lease);
         }
     }
