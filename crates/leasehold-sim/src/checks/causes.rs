@@ -7,7 +7,7 @@ use leasehold::store::ClaimId;
 use leasehold::{Error, ErrorKind, Loss};
 
 use super::claims::{Stem, stem, submission};
-use super::{forgotten, ghosts, grace};
+use super::{forgotten, ghosts, grace, names, tokens};
 use crate::backend::Layout;
 use crate::machine::{Machine, Role, elapsed};
 use crate::plan::plan;
@@ -209,7 +209,9 @@ pub(crate) fn check_lost_handle(
 ) {
     let is_on_a_replaced_master =
         ghosts::all_holds().iter().any(|it| it.2.is_stale && stem(it.2.id) == stem(id));
-    if is_on_a_replaced_master {
+    // A replaced master that still answers knows nothing of the new one's grants.
+    let may_ask_the_wrong_master = plan().grace.is_none() && names().iter().any(tokens::is_split);
+    if is_on_a_replaced_master || may_ask_the_wrong_master {
         return;
     }
     let is_late =
