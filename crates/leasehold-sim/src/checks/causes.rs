@@ -201,12 +201,7 @@ pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ende
 
 /// Fails unless something explains why a call that `began` at this true time has found a handle lost, whose lease
 /// was to last from `made` until `ends`.
-pub(crate) fn check_lost_handle(
-    id: ClaimId,
-    layout: &Layout,
-    began: Duration,
-    (made, ends): (Duration, Duration),
-) {
+pub(crate) fn check_lost_handle(id: ClaimId, began: Duration, (made, ends): (Duration, Duration)) {
     let is_on_a_replaced_master =
         ghosts::all_holds().iter().any(|it| it.2.is_stale && stem(it.2.id) == stem(id));
     // A replaced master that still answers knows nothing of the new one's grants.
@@ -216,8 +211,6 @@ pub(crate) fn check_lost_handle(
     }
     let is_late =
         began + plan().latency * 20 >= ends || elapsed() >= ends && has_cause(DELAYS, began, elapsed(), None);
-    // A handle counts only the nodes with its own token, so it can miss one that its guard did without.
-    let made = if matches!(layout, Layout::Quorum(_)) { Duration::ZERO } else { made };
     // A take-over also fails if the claim that continues the hold loses it.
     let is_explained = |id| ghosts::explains_loss(id) || ghosts::is_ousted(id) || forgotten::since(id, made);
     if !is_late && ![id].into_iter().chain(ghosts::revokers_of(id)).any(is_explained) {
