@@ -37,7 +37,8 @@ fn choose_length() -> Duration {
         _ if plan.has(Feature::LongHolds) && chance(0.3) => span((plan.ttl / 10).min(secs(1)), plan.ttl * 3),
         _ => Duration::ZERO,
     };
-    short.max(long.min(plan.holds_end().saturating_sub(elapsed())))
+    // Afterwards the queues must drain, or their last waiters would seem to be stalled.
+    short.max(long).min(plan.holds_end().saturating_sub(elapsed()).max(plan.storm / 30))
 }
 
 /// A guard, and what the checks know of it.
