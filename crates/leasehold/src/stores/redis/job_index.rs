@@ -48,15 +48,24 @@ pub(super) async fn add(client: &Client, job: &Name, note: &Claim, asking: bool)
     client.run(asking, call).await.map(drop)
 }
 
-/// The names that notes of this kind may have, under `prefix` and after `after`.
+/// The first `limit + 1` names that notes of this kind may have, under `prefix` and after `after`.
 pub(super) async fn notes(
     client: &Client,
     kind: &str,
     prefix: &[u8],
     after: Option<&Name>,
+    limit: usize,
     asking: bool,
 ) -> Result<BTreeSet<Name>> {
-    let jobs = read_index(client, &client.keyspace.jobs(), asking).await?;
+    let mut jobs = read_index(client, &client.keyspace.jobs(), asking).await?;
+    let mut note = note_prefix(kind, b"");
+    let start = note.len();
+    jobs.retain(|job| {
+        note.truncate(start);
+        note.extend_from_slice(job);
+        note.starts_with(prefix) && after.is_none_or(|after| after.as_bytes() < &*note)
+    });
+    jobs.sort_unstable();
     let notes = jobs.into_iter().filter_map(|job| Name::of_note(kind, &Name::new(job).ok()?).ok());
-    Ok(notes.filter(|name| name.is_listed_under(prefix) && after.is_none_or(|after| after < name)).collect())
+    Ok(notes.take(limit.saturating_add(1)).collect())
 }

@@ -86,7 +86,7 @@ async fn inspect_once(client: &Client, query: &Query) -> Result<Page<LockView>> 
         Query::Prefix { prefix, after, limit } => {
             let (limit, after) = (page_size(prefix, *limit), after.as_ref());
             let found = match job_index::kind_under(prefix) {
-                Some(kind) => job_index::notes(client, kind, prefix, after, false).await?,
+                Some(kind) => job_index::notes(client, kind, prefix, after, limit, false).await?,
                 None => indexed(client, client.keyspace.index(), prefix, after, limit).await?,
             };
             let ((names, next), mut items) = (paginate(found, limit), Vec::new());
@@ -261,7 +261,11 @@ fn inspect_call(batch: &[Inspected<'_>], filter: &WaiterFilter, is_read_only: bo
     for lock in batch {
         lock.keys.add_lock_and_fence(&mut call);
     }
-    call.write_arg_fmt(filter.first);
+    if batch.iter().all(|lock| lock.name.is_note()) {
+        call.write_arg(b"");
+    } else {
+        call.write_arg_fmt(filter.first);
+    }
     if !filter.claims.is_empty() {
         for lock in batch {
             match filter.claims.get(lock.name) {

@@ -33,7 +33,7 @@ impl ClusterStore {
                 let found = match job_index::kind_under(prefix) {
                     Some(kind) => {
                         let read = |store: Arc<RedisStore>, asking| async move {
-                            job_index::notes(&store.client, kind, prefix, after, asking).await
+                            job_index::notes(&store.client, kind, prefix, after, limit, asking).await
                         };
                         self.routed(keys::slot(&self.keyspace.jobs()), self.deadline(None), read).await?
                     }

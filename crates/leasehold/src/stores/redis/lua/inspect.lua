@@ -1,7 +1,8 @@
 -- Reads the state of a batch of locks.
 --
 -- KEYS: lock and fence of each lock.
--- ARGV: the maximum number of waiters to list; optionally, for each lock, a claim to list at any position.
+-- ARGV: the maximum number of waiters to list, or an empty string for notes, which have none; optionally, for each
+-- lock, a claim to list at any position.
 --
 -- Returns the time in us, then for each lock: holders, remaining ms, fence, length of the queue, listed entries.
 local Group = require 'group.group'
@@ -34,6 +35,13 @@ local function read_holders(lock)
   return members or TOO_MANY
 end
 
+local function read_waiters(lock, limit, id)
+  if not limit then return 0, {} end
+  local length, entries, read = View.waiters(Queue.open(lock), limit, id, checks_left)
+  checks_left = checks_left - read
+  return length, entries
+end
+
 local limit, now_text = tonumber(ARGV[1]), Time.read_text()
 local reply = {tonumber(now_text)}
 for i = 1, #KEYS / 2 do
@@ -41,8 +49,7 @@ for i = 1, #KEYS / 2 do
   local holders = read_holders(lock)
   local fence = redis.pcall('GET', lock.fence_key)
   local left = redis.call('PTTL', lock.key)
-  local length, entries, read = View.waiters(Queue.open(lock), limit, ARGV[1 + i] or '', checks_left)
-  checks_left = checks_left - read
+  local length, entries = read_waiters(lock, limit, ARGV[1 + i] or '')
 
   local at = #reply
   reply[at + 1], reply[at + 2], reply[at + 3] = holders, left, type(fence) == 'string' and fence
