@@ -241,7 +241,7 @@ impl Hold {
         ))
     }
 
-    /// Tries what `hand_over` needs, while a refusal still leaves the lock held.
+    /// Tries the renewal that `hand_over` needs, while a refusal still leaves the lock held.
     #[pyo3(signature = (ttl))]
     fn prepare_hand_over(&self, py: Python<'_>, ttl: Option<&Bound<'_, PyAny>>) -> PyResult<Call> {
         let ttl = ttl.map(|ttl| convert::duration(ttl, "ttl")).transpose()?;

@@ -8,7 +8,7 @@ use leasehold::admin::{Finding, LockView, Page, Query};
 use leasehold::store::{
     Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Replication, Revoked, Store, Ticket, Woken,
 };
-use leasehold::{Error, Released, Result};
+use leasehold::{Error, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
 use super::{claims, forgotten, ghosts, grace, leaks};
@@ -154,6 +154,10 @@ impl Store for Watched {
 
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
         self.store.replicate(held, replication).await
+    }
+
+    async fn token_for_handle(&self, held: &Held) -> Result<Option<FencingToken>> {
+        self.store.token_for_handle(held).await
     }
 
     fn shown_id(&self, held: &Held) -> ClaimId {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
+use leasehold::admin::Query;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::keyed::KeyedLocks;
@@ -14,6 +15,7 @@ use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::{ErrorKind, Fairness, Guard, LockOptions, Loss, Mutex, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::Direction::{Down, Up};
+use leasehold_sim::plan::plan;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scheduler::Executor;
@@ -577,5 +579,101 @@ fn take_over_waits_for_a_grace_that_ends_after_the_handles_lease() {
         redis.restart_from(redis.snapshot(), Duration::ZERO);
         sleep(secs(1)).await;
         assert_eq!(mutex(&process).take_over(&handle).await.unwrap().status(), Status::Held);
+    });
+}
+
+/// Returns a lock that the first node got late, with a larger token.
+async fn lock_with_two_tokens(process: &Process) -> Guard {
+    let rival = Process::start(Layout::Node(0)).await;
+    let part = rival.run(async |rival| lock(&rival).await).await;
+    let guard = lock(process).await;
+    let hold_again = async |rival: Rc<Process>| {
+        part.unlock().await.unwrap();
+        mutex(&rival).lock().await.unwrap().unlock().await.unwrap();
+    };
+    rival.run(hold_again).await;
+    sleep(GRACE / 2).await;
+    guard
+}
+
+#[test]
+fn handle_counts_a_node_that_got_the_lock_late_if_it_needs_it() {
+    for is_needed in [false, true] {
+        on_nodes(async move |[_, down, _], process| {
+            let heir = Process::start(process.layout.clone()).await;
+            let guard = lock_with_two_tokens(&process).await;
+            let token = guard.fencing_token();
+            if is_needed {
+                network::take_down(down.0.machine, GRACE);
+            }
+            let handle = guard.hand_over().await.unwrap();
+            let page = process.locks.inspect(&Query::One(name())).await.unwrap();
+            let shown = page.items[0].holder.as_ref().unwrap().token;
+            assert_eq!((Some(handle.fencing_token()), shown > Some(token)), (shown, is_needed));
+            assert!(matches!(process.locks.renew(&handle, GRACE).await, Ok(Renewal::Renewed(_))));
+            let inherit = async move |heir: Rc<Process>| {
+                assert!(matches!(heir.locks.renew(&handle, GRACE).await, Ok(Renewal::Renewed(_))));
+                assert!(Some(mutex(&heir).take_over(&handle).await.unwrap().fencing_token()) > shown);
+            };
+            heir.run(inherit).await;
+        });
+    }
+}
+
+#[test]
+fn take_over_that_cannot_be_confirmed_does_not_call_the_handle_lost() {
+    on_nodes(async |[in_grace, down, _], process| {
+        let handle = lock(&process).await.hand_over().await.unwrap();
+        in_grace.flush();
+        let fail_after_the_revocation = async {
+            while down.holds(&name())[0].id == handle.claim_id() {
+                sleep(Duration::from_micros(10)).await;
+            }
+            sleep(plan().latency).await;
+            network::take_down(down.0.machine, secs(1));
+        };
+        let both = join(mutex(&process).take_over(&handle), fail_after_the_revocation);
+        let error = timeout_at(now().plus(GRACE * 2), both).await.unwrap().0.unwrap_err();
+        assert!(error.kind() == ErrorKind::Unknown && error.to_string().contains("taken over"), "{error}");
+    });
+}
+
+#[test]
+fn hand_over_reclaims_before_it_compares_tokens() {
+    on_nodes(async |[_, second, third], process| {
+        let guard = lock_with_two_tokens(&process).await;
+        let token = guard.fencing_token();
+        second.flush();
+        third.flush();
+        assert_eq!(guard.hand_over().await.unwrap().fencing_token(), token);
+    });
+}
+
+#[test]
+fn lost_guard_with_two_tokens_is_not_handed_over() {
+    on_nodes::<3>(async |nodes, process| {
+        let guard = lock_with_two_tokens(&process).await;
+        for node in nodes {
+            network::take_down(node.0.machine, GRACE * 2);
+        }
+        sleep(GRACE).await;
+        assert_eq!(guard.hand_over().await.unwrap_err().kind(), ErrorKind::Lost);
+    });
+}
+
+#[test]
+fn top_up_that_arrives_after_a_rivals_hold_does_not_revive_a_handle() {
+    on_nodes::<3>(async |_, process| {
+        let [first, last] = [Process::start(Layout::Node(0)).await, Process::start(Layout::Node(2)).await];
+        let handle = lock(&process).await.hand_over().await.unwrap();
+        let (copy, top_up) = (handle.clone(), Claim::new(name(), handle.claim_id(), GRACE));
+        sleep(GRACE / 2).await;
+        let partial = first.run(async move |it| it.locks.renew(&copy, GRACE).await).await;
+        assert!(matches!(partial, Ok(Renewal::Renewed(_))));
+        sleep(GRACE * 3 / 5).await;
+        lock(&process).await.unlock().await.unwrap();
+        let late = last.run(async move |it| it.store.acquire(&top_up).await).await;
+        assert!(matches!(late, Ok(Acquired::Granted(_))));
+        assert_eq!(mutex(&process).take_over(&handle).await.unwrap_err().kind(), ErrorKind::Lost);
     });
 }

@@ -344,12 +344,13 @@ impl Guard {
     /// Dropping the future releases the lock.
     ///
     /// # Round trips
-    /// One.
+    /// One; up to three on a quorum whose nodes have different tokens.
     pub async fn hand_over(mut self) -> Result<Handle> {
+        let claimed =
+            self.keeper().token_for_handle(self.held_lock()).await?.unwrap_or_else(|| self.fencing_token());
         self.leave().await?;
-        let held = &self.held_lock().held;
-        // The store knows the lock by the claim's token. After local hand-offs the guard's token is larger.
-        let (token, claimed) = (self.fencing_token(), held.token.unwrap_or_else(|| self.fencing_token()));
+        // The guard's token is the larger one after local hand-offs, and the store's after a quorum has raised it.
+        let (held, token) = (&self.held_lock().held, self.fencing_token().max(claimed));
         Ok(Handle::new(held.name.clone(), self.keeper().store().shown_id(held), token)
             .with_mode(held.mode)
             .with_claim_token(claimed)

@@ -107,7 +107,7 @@ impl Mutex {
             return Ok(None);
         };
         let sent = self.clock().read();
-        let Some(grant) = confirm(&**store, &claim).await? else { return Ok(None) };
+        let Some(grant) = confirm(&**store, &claim).await.map_err(after_revocation)? else { return Ok(None) };
         let received = ReceivedGrant { grant, sent, state: ClaimState::default() };
         let lock = self.keeper.keep(&claim, &received, renew, max_hold);
         lock.state().lease.uncut_ttl = uncut_ttl;
@@ -126,6 +126,14 @@ async fn confirm(store: &dyn Store, claim: &Claim) -> Result<Option<Grant>> {
         Renewal::Renewed(ttl) => Some(Grant { ttl, ..grant }),
         Renewal::Lost => None,
     })
+}
+
+/// Once the handle is void, waiting for the end of a grace would only find it lost.
+fn after_revocation(error: Error) -> Error {
+    if error.grace_left().is_none() {
+        return error;
+    }
+    Error::unknown("the lock was taken over, but the store could not confirm that, so it is released")
 }
 
 /// A claim that may hold the lock, and has no guard yet. Dropping it releases the claim.

@@ -63,9 +63,9 @@ use async_trait::async_trait;
 
 use crate::clock::Now;
 pub use crate::types::{
-    Acquired, BALLOT_AHEAD, Binding, Claim, ClaimId, Escaped, Fencing, Grant, Guarantees, Held, InvalidName,
-    InvalidOwner, MAX_NAME_BYTES, MAX_OWNER_BYTES, MAX_PERMITS, Mode, Name, Persistence, RESERVED_PREFIX,
-    Renewal, Replication, Revoked, Ticket, ballot_over,
+    Acquired, BALLOT_AHEAD, Binding, Claim, ClaimId, Escaped, Fencing, FencingToken, Grant, Guarantees, Held,
+    InvalidName, InvalidOwner, MAX_NAME_BYTES, MAX_OWNER_BYTES, MAX_PERMITS, Mode, Name, Persistence,
+    RESERVED_PREFIX, Renewal, Replication, Revoked, Ticket, ballot_over,
 };
 use crate::types::{Error, ErrorKind, Finding, LockView, Page, Query, Released, Result};
 
@@ -223,6 +223,16 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         let _ = by;
         let unsupported = Error::new(ErrorKind::Unsupported, "this store cannot take a lock from its holder");
         Err(unsupported.on_store(&self.location()).for_name(&held.name))
+    }
+
+    /// The token with which another process can renew `held`. Only a quorum whose nodes have different tokens sends
+    /// any request, and may renew the lock. The holder goes on using its own token, and must renew once more
+    /// before it hands the lock over.
+    ///
+    /// # Errors
+    /// Any store error.
+    async fn token_for_handle(&self, held: &Held) -> Result<Option<FencingToken>> {
+        Ok(held.token)
     }
 
     /// The claim id that [`inspect`](Self::inspect) reports for `held`. No I/O.

@@ -13,8 +13,8 @@ use tokio::sync::Notify;
 use crate::store::flight::{Flight, SingleFlight};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Check, Claim, ClaimId, Fencing, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
-    Query, Released, Renewal, Replication, Result, Revoked, Ticket,
+    Acquired, Check, Claim, ClaimId, Fencing, FencingToken, Finding, Guarantees, Held, LockView, Name, Page,
+    Persistence, Query, Released, Renewal, Replication, Result, Revoked, Ticket,
 };
 
 type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
@@ -118,6 +118,10 @@ impl Store for LazyStore {
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         self.store().await?.revoke(held, by).await
+    }
+
+    async fn token_for_handle(&self, held: &Held) -> Result<Option<FencingToken>> {
+        self.store().await?.token_for_handle(held).await
     }
 
     fn shown_id(&self, held: &Held) -> ClaimId {

@@ -72,7 +72,7 @@ impl Handle {
         self.id
     }
 
-    /// The fencing token of the original guard.
+    /// The fencing token of the original guard, or a larger one if the nodes of a quorum had to agree on it anew.
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }

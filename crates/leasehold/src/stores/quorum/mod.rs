@@ -7,6 +7,7 @@ mod attempt;
 mod claims;
 mod diagnose;
 mod guarantees;
+mod hand_over;
 mod leftovers;
 mod list;
 mod node;
@@ -29,8 +30,8 @@ use tokio::runtime::Handle;
 
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, ClaimId, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released,
-    Renewal, Result, Revoked, Ticket,
+    Acquired, Claim, ClaimId, Error, FencingToken, Finding, Guarantees, Held, LockView, Name, Page, Query,
+    Released, Renewal, Result, Revoked, Ticket,
 };
 use state::Quorum;
 
@@ -132,6 +133,12 @@ impl Store for QuorumStore {
         let mine = call.held.clone();
         let reply = self.0.spawn_on(held.id, |quorum| async move { quorum.release(&mine).await });
         call.answered(reply.await).map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
+    }
+
+    async fn token_for_handle(&self, held: &Held) -> Result<Option<FencingToken>> {
+        let mine = held.clone();
+        let reply = self.0.spawn_on(held.id, |quorum| async move { quorum.token_for_handle(&mine).await });
+        reply.await.map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 
     fn shown_id(&self, held: &Held) -> ClaimId {

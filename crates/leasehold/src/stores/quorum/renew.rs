@@ -11,7 +11,7 @@ use super::tally::nth_largest;
 use super::top_up::TopUp;
 use crate::clock::{self, Instant};
 use crate::store::drift;
-use crate::types::{Binding, Claim, Error, Held, Renewal, Result, Stage};
+use crate::types::{Binding, Claim, Error, FencingToken, Held, Renewal, Result, Stage};
 
 /// The replies for one lock in a batch of renewals.
 #[derive(Default)]
@@ -120,13 +120,16 @@ async fn renew_at(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Result<Renew
     let sent = clock::now();
     let mut replies = node.renew(&requests).await;
     for (Lock { attempt, held, .. }, reply) in locks.iter().zip(&mut replies) {
-        let (Some(attempt), Ok(renewal)) = (attempt, reply) else { continue };
+        let (Some(attempt), Ok(renewal)) = (attempt, &mut *reply) else { continue };
         // A reclaim counts only within that node's own lease. It may have forgotten a later grant too.
         if held.tenure_in(Stage::Held).is_some() && attempt.has_lapsed(node.index) {
             *renewal = Renewal::Lost;
         }
         match *renewal {
             Renewal::Renewed(left) => attempt.record_lease(node.index, sent, left),
+            Renewal::Lost if attempt.may_have_raised(node.index, held.token) => {
+                *reply = Err(Error::unknown("the token was raised meanwhile"));
+            }
             Renewal::Lost => attempt.record_loss(node.index, held.token),
         }
     }
@@ -140,6 +143,19 @@ async fn renew_once_granted(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Re
     }
     let granted: Vec<_> = locks.into_iter().filter_map(|lock| lock.for_node(node.index)).collect();
     if granted.is_empty() { Vec::new() } else { renew_at(node, granted).await }
+}
+
+/// Renews a lock on one node, and returns its token there.
+pub(super) async fn confirm_at(node: Arc<Node>, attempt: Arc<Attempt>, held: Held) -> Result<FencingToken> {
+    let missing = || Error::unknown("the node does not have the lock");
+    attempt.wait_until_settled(node.index).await;
+    let lock = Lock { at: 0, attempt: Some(attempt), held };
+    let lock = lock.for_node(node.index).ok_or_else(missing)?;
+    let token = lock.held.token.ok_or_else(missing)?;
+    match renew_at(node, vec![lock]).await.pop().ok_or_else(missing)?.1? {
+        Renewal::Renewed(_) => Ok(token),
+        Renewal::Lost => Err(missing()),
+    }
 }
 
 impl Quorum {
@@ -201,11 +217,11 @@ impl Quorum {
     fn renewal(&self, held: &Held) -> RenewalTally {
         let mut item = RenewalTally::default();
         if let Some((attempt, token)) = self.claims.held(held.id) {
-            if held.token.is_some_and(|other| other != token) {
+            if held.token.is_some_and(|other| other != token && Some(other) != attempt.handed_over()) {
                 // The grant with that token is gone, even if the claim has a newer one.
                 item.reply = Some(Ok(Renewal::Lost));
             }
-            item.missing = attempt.lacking().len();
+            item.missing = attempt.lacking().len() + attempt.hidden_from_handle();
             item.attempt = Some(attempt);
             item.decide(self.majority, self.nodes.len());
         }
@@ -222,6 +238,7 @@ impl Quorum {
         if let (Some(Ok(Renewal::Renewed(left))), Some(attempt)) = (&item.reply, &item.attempt) {
             let valid_until = started.plus(left.saturating_sub(drift(*left)));
             self.claims.renewed(held.id, attempt, valid_until, |token| {
+                let token = attempt.handed_over().unwrap_or(token);
                 let lacking = attempt.to_top_up().into_iter().map(|index| &self.nodes[index]);
                 let calls = lacking
                     .filter(|node| held.extend.is_some() && node.is_in_service())

@@ -10,10 +10,10 @@ use std::time::Duration;
 use super::attempt::attempt_id;
 use super::guarantees::require_exclusive;
 use super::node::Node;
-use super::race::{Call, Race};
-use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
+use super::race::Call;
+use super::state::Quorum;
 use super::tally::{most_common, nth_largest};
-use crate::clock::{self, Instant};
+use crate::clock;
 use crate::store::{check_ttl_of, drift};
 use crate::types::{Acquired, Claim, ClaimId, Error, FencingToken, Held, Holder, Query, Result, Revoked};
 
@@ -93,6 +93,16 @@ fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<Fencing
     if takeable < majority { Decision::TooFew(takeable) } else { Decision::Proceed }
 }
 
+/// Why a take-over must not proceed. Only a majority with the handle's token proves that no rival has had the lock.
+fn doubt(seen: &[Seen], nodes: usize, majority: usize, token: FencingToken) -> Option<Decision> {
+    let proofs = seen.iter().filter(|seen| [Seen::Theirs(Some(token)), Seen::Mine].contains(seen)).count();
+    if proofs + nodes - seen.len() < majority {
+        let is_held = is_held_by_other(seen, majority);
+        return Some(Decision::Return(if is_held { Revoked::HeldByOther } else { Revoked::NotHeld }));
+    }
+    (proofs < majority).then_some(Decision::TooFew(proofs))
+}
+
 fn is_held_by_other(seen: &[Seen], majority: usize) -> bool {
     let mut others = seen.iter().filter(|seen| matches!(seen, Seen::Other(_)));
     others.any(|other| seen.iter().filter(|seen| *seen == other).count() >= majority)
@@ -164,7 +174,12 @@ impl Quorum {
         if held.name.is_note() {
             mark_outdated(&mut seen, holders(), self.majority);
         }
-        match decide(&seen, self.nodes.len(), self.majority, held.token) {
+        // Of all revokers, only a take-over renews its claim.
+        let doubt = held
+            .token
+            .filter(|_| by.renewed)
+            .and_then(|token| doubt(&seen, self.nodes.len(), self.majority, token));
+        match doubt.unwrap_or_else(|| decide(&seen, self.nodes.len(), self.majority, held.token)) {
             Decision::Proceed => {}
             Decision::Return(reply) => return Ok(reply),
             Decision::TooFew(count) => {
@@ -205,24 +220,6 @@ impl Quorum {
         let errors = replies.iter().filter_map(|(_, reply)| reply.as_ref().err());
         let refusal = errors.filter(|it| it.grace_left().is_some()).min_by_key(|it| it.grace_left()).cloned();
         self.require_majority(replies).map(drop).map_err(|error| refusal.unwrap_or(error))
-    }
-
-    /// Collects all replies, with a shorter timeout once a majority has succeeded.
-    async fn gather<T: Send + 'static>(
-        self: &Arc<Self>,
-        calls: Vec<Call<Result<T>>>,
-        started: Instant,
-    ) -> Vec<(usize, Result<T>)> {
-        let (soft_deadline, hard_deadline) = (started.plus(NODE_TIMEOUT), started.plus(NEEDED_NODE_TIMEOUT));
-        let mut race = Race::new(calls, &self.runtime, soft_deadline);
-        let mut replies: Vec<(usize, Result<T>)> = Vec::new();
-        loop {
-            let is_enough = replies.iter().filter(|(_, reply)| reply.is_ok()).count() >= self.majority;
-            match race.next_before(if is_enough { soft_deadline } else { hard_deadline }).await {
-                Some(reply) => replies.push(reply),
-                None => return replies,
-            }
-        }
     }
 }
 

@@ -13,7 +13,7 @@ use super::leftovers::Leftovers;
 use super::node::{Node, NodeSource, OPEN_TIMEOUT};
 use super::race::{Call, Race};
 use super::turns::Turns;
-use crate::clock::{self, task::locked};
+use crate::clock::{self, Instant, task::locked};
 use crate::store::ledger::Ledger;
 use crate::types::{BALLOT_AHEAD, ClaimId, Error, FencingToken, Guarantees, Result};
 
@@ -165,6 +165,35 @@ impl Quorum {
     /// Runs `calls` concurrently, with the default timeout for setting nodes aside.
     pub(super) fn race<T: Send>(&self, calls: Vec<Call<T>>) -> Race<T> {
         Race::new(calls, &self.runtime, clock::now().plus(NODE_TIMEOUT))
+    }
+
+    /// Collects all replies, with a shorter timeout once a majority has succeeded.
+    pub(super) async fn gather<T: Send + 'static>(
+        self: &Arc<Self>,
+        calls: Vec<Call<Result<T>>>,
+        started: Instant,
+    ) -> Vec<(usize, Result<T>)> {
+        self.gather_until(calls, started, |_| false).await
+    }
+
+    /// Like [`gather`](Self::gather), but ends as soon as the replies suffice.
+    pub(super) async fn gather_until<T: Send + 'static>(
+        self: &Arc<Self>,
+        calls: Vec<Call<Result<T>>>,
+        started: Instant,
+        suffice: impl Fn(&[(usize, Result<T>)]) -> bool,
+    ) -> Vec<(usize, Result<T>)> {
+        let (soft_deadline, hard_deadline) = (started.plus(NODE_TIMEOUT), started.plus(NEEDED_NODE_TIMEOUT));
+        let mut race = Race::new(calls, &self.runtime, soft_deadline);
+        let mut replies: Vec<(usize, Result<T>)> = Vec::new();
+        while !suffice(&replies) {
+            let is_enough = replies.iter().filter(|(_, reply)| reply.is_ok()).count() >= self.majority;
+            match race.next_before(if is_enough { soft_deadline } else { hard_deadline }).await {
+                Some(reply) => replies.push(reply),
+                None => break,
+            }
+        }
+        replies
     }
 
     pub(super) fn guarantees(&self) -> Guarantees {

@@ -21,8 +21,8 @@ use futures_util::future::{join, select_all};
 use crate::clock::task::join_all;
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Query,
-    Released, Renewal, Replication, Result, Revoked, Ticket, stable_hash,
+    Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Finding, Guarantees, Held, LockView, Name,
+    Page, Query, Released, Renewal, Replication, Result, Revoked, Ticket, stable_hash,
 };
 use migration::{Legs, Migrations, Pair};
 
@@ -338,6 +338,13 @@ impl Store for RingStore {
         match self.placement(&held.name) {
             Placement::At(node) => self.nodes[node].store.release(held).await,
             Placement::Migrating(from, to) => self.migrations.release(self.pair(from, to), held).await,
+        }
+    }
+
+    async fn token_for_handle(&self, held: &Held) -> Result<Option<FencingToken>> {
+        match self.placement(&held.name) {
+            Placement::At(node) => self.nodes[node].store.token_for_handle(held).await,
+            Placement::Migrating(..) => Ok(held.token),
         }
     }
 
