@@ -639,6 +639,19 @@ fn take_over_that_cannot_be_confirmed_does_not_call_the_handle_lost() {
 }
 
 #[test]
+fn node_that_missed_the_raise_for_a_handle_catches_up() {
+    on_nodes(async |[_, late, other], process| {
+        let guard = lock_with_two_tokens(&process).await;
+        network::take_down(late.0.machine, secs(1));
+        let handle = guard.hand_over().await.unwrap();
+        sleep(GRACE / 2).await;
+        assert!(matches!(process.locks.renew(&handle, GRACE).await, Ok(Renewal::Renewed(_))));
+        network::take_down(other.0.machine, GRACE);
+        assert!(matches!(process.locks.renew(&handle, GRACE).await, Ok(Renewal::Renewed(_))));
+    });
+}
+
+#[test]
 fn hand_over_reclaims_before_it_compares_tokens() {
     on_nodes(async |[_, second, third], process| {
         let guard = lock_with_two_tokens(&process).await;

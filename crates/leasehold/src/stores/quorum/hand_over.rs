@@ -9,7 +9,7 @@ use super::attempt::{Attempt, Request};
 use super::race::Call;
 use super::renew::confirm_at;
 use super::state::Quorum;
-use super::tally::most_common;
+use super::tally::{most_common, nth_largest};
 use crate::clock;
 use crate::types::{Acquired, Error, FencingToken, Held, Result};
 
@@ -58,12 +58,16 @@ impl Quorum {
         most_common(tokens()).filter(|token| tokens().filter(|other| other == token).count() >= self.majority)
     }
 
-    /// Proposes a ballot above all of their tokens to the nodes that have the lock.
+    /// Proposes a ballot above their tokens to the majority that has the lock.
     async fn raise(self: &Arc<Self>, attempt: &Arc<Attempt>, holders: &[Reply]) -> Vec<Reply> {
-        let beyond =
-            confirmed(holders).map(|(_, token)| token.get() + u64::from(attempt.claim.tokens.max(1)));
-        let ballot =
-            FencingToken::new(beyond.fold(self.ballots.next().get(), u64::max).min(FencingToken::MAX));
+        let tokens: Vec<_> = confirmed(holders).map(|(_, token)| token).collect();
+        for token in &tokens {
+            self.ballots.observe(*token);
+        }
+        // That ignores tokens from the far future, of which only those of a majority have to be exceeded.
+        let needed = nth_largest(&tokens, tokens.len() - self.majority).map_or(0, FencingToken::get);
+        let beyond = needed.max(self.ballots.next().get()) + u64::from(attempt.claim.tokens.max(1));
+        let ballot = FencingToken::new(beyond.min(FencingToken::MAX));
         self.ballots.observe(ballot);
         let propose = |(index, _): (usize, _)| {
             let reply = attempt.submit(&self.nodes[index], Request::Propose(ballot));
