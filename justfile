@@ -1,4 +1,4 @@
-# `just` lists the recipes. `just verify` is what CI runs.
+# `just` lists the recipes. `just verify` is the first step of CI.
 
 _list:
     @just --list --unsorted
@@ -32,6 +32,6 @@ book:
 bench *ARGUMENTS:
     bench/compare {{ARGUMENTS}}
 
-# Everything, after installing what it needs.
+# The main suites, after installing what they need.
 verify:
     bash .ci/run

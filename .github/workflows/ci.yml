@@ -33,15 +33,19 @@ jobs:
         with:
           go-version: stable
           cache: false
+      # Debian's is too old for the browser test.
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 22
       - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
       - run: |
-          scripts/test lint
-          scripts/test compatibility
-          scripts/test deep
-          scripts/test kubernetes
-          scripts/test platforms posix
+          status=0
+          for part in lint compatibility deep kubernetes "platforms features posix"; do
+            scripts/test $part || status=1
+          done
+          exit $status
         env:
           # As in .ci/run, so that no dependency is built again.
           CARGO_PROFILE_DEV_DEBUG: "false"
