@@ -364,7 +364,8 @@ fn database_is_closed_with_the_gate_held() {
     // The last connection to close locks the file, so no other may be reading it.
     until(|| has_waiter(&gate));
     assert!(beside(&path, "-wal").exists(), "it is open");
-    assert!(fs::File::open(liveness_file).unwrap().try_lock().is_ok(), "its locks are already free");
+    // Its locks are free without the gate. A child of another test shares the descriptor until it calls exec.
+    until(|| fs::File::open(&liveness_file).unwrap().try_lock().is_ok());
     gate.unlock().unwrap();
     until(|| !beside(&path, "-wal").exists());
 }
