@@ -11,7 +11,7 @@ use leasehold::{
 };
 use tokio::sync::Semaphore;
 
-use crate::common::{assert_renewed_for, holder_of, in_time, locks_over, memory, ms, view_of};
+use crate::common::{assert_renewed_for, holder_of, in_time, inject_panic, locks_over, memory, ms, view_of};
 use crate::support::hooked::{Hooked, Hooks};
 
 /// A store that panics, hangs or requests revalidation endlessly, on demand.
@@ -44,20 +44,28 @@ impl Hooks for Faulty {
         if let Some(gate) = &self.gate {
             gate.acquire().await.unwrap().forget();
         }
-        assert!(!self.panic_in_renew.swap(false, Ordering::SeqCst), "injected panic");
+        if self.panic_in_renew.swap(false, Ordering::SeqCst) {
+            inject_panic();
+        }
         self.inner.renew(held).await
     }
     async fn release(&self, held: &Held) -> Result<Released> {
-        assert!(!self.panic_in_release.swap(false, Ordering::SeqCst), "injected panic");
+        if self.panic_in_release.swap(false, Ordering::SeqCst) {
+            inject_panic();
+        }
         self.inner.release(held).await
     }
     fn renewal_group(&self, _: &Name) -> u64 {
-        assert!(!self.panic_in_renewal_group.swap(false, Ordering::SeqCst), "injected panic");
+        if self.panic_in_renewal_group.swap(false, Ordering::SeqCst) {
+            inject_panic();
+        }
         0
     }
     async fn revalidation_needed(&self) {
         clock::sleep(ms(50)).await;
-        assert!(!self.panic_in_revalidation.swap(false, Ordering::SeqCst), "injected panic");
+        if self.panic_in_revalidation.swap(false, Ordering::SeqCst) {
+            inject_panic();
+        }
         let pause = if self.revalidate_endlessly.load(Ordering::SeqCst) { ms(1) } else { ms(3_600_000) };
         clock::sleep(pause).await;
     }

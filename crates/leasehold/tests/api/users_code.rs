@@ -14,7 +14,7 @@ use pollster::block_on;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-use crate::common::{assert_renewed_for, isolate, memory, ms, secs};
+use crate::common::{assert_renewed_for, inject_panic, isolate, memory, ms, secs};
 
 const TTL: Duration = secs(2);
 
@@ -30,7 +30,7 @@ struct PanickingWaker;
 
 impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
-        panic!("too many tasks queued");
+        inject_panic();
     }
 }
 
@@ -100,20 +100,20 @@ impl Subscriber for PanickingSubscriber {
         Id::from_u64(1)
     }
     fn record(&self, _: &Id, _: &Record<'_>) {
-        panic!("injected panic in record");
+        inject_panic();
     }
     fn record_follows_from(&self, _: &Id, _: &Id) {
-        panic!("injected panic in record_follows_from");
+        inject_panic();
     }
     fn event(&self, _: &Event<'_>) {
-        panic!("injected panic in event");
+        inject_panic();
     }
     fn enter(&self, _: &Id) {}
     fn exit(&self, _: &Id) {
-        panic!("injected panic in exit");
+        inject_panic();
     }
     fn try_close(&self, _: Id) -> bool {
-        panic!("injected panic in try_close");
+        inject_panic();
     }
 }
 
