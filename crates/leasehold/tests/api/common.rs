@@ -139,6 +139,6 @@ pub(crate) fn capture_log(filter: fn(&Metadata<'_>) -> bool) -> Arc<Mutex<Vec<(L
 }
 
 /// Panics without the hook. On a slow machine, printing a backtrace would stall the keeper for longer than a lease.
-pub(crate) fn inject_panic() {
+pub(crate) fn inject_panic() -> ! {
     std::panic::resume_unwind(Box::new("injected panic"));
 }
