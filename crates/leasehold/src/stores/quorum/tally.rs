@@ -81,15 +81,18 @@ impl Tally {
     }
 
     /// Whether a holder was reported, and all of them are known to be `released`.
-    pub(super) fn has_only_holders_in(&self, released: &VecDeque<ClaimId>) -> bool {
+    fn has_only_holders_in(&self, released: &VecDeque<ClaimId>) -> bool {
         let mut holders = self.votes.iter().filter_map(Self::holder).peekable();
         holders.peek().is_some() && holders.all(|holder| holder.id.is_some_and(|id| released.contains(&id)))
     }
 
-    /// Counts the busy nodes as failed, for this reason.
-    pub(super) fn fail_busy_nodes(&mut self, reason: &'static str) {
+    /// Counts the busy nodes as failed if their holders are all `released`, unless a grace explains the defeat anyway.
+    pub(super) fn blame_leftovers(&mut self, released: &VecDeque<ClaimId>) {
+        if !self.has_only_holders_in(released) || self.decisive_grace().is_some() {
+            return;
+        }
         for index in self.nodes_where(|vote| Self::holder(vote).is_some()) {
-            self.votes[index] = Vote::Failed(Error::unavailable(reason));
+            self.votes[index] = Vote::Failed(Error::unavailable("still has a lock that was released"));
         }
     }
 
@@ -218,7 +221,7 @@ impl Tally {
         let rejections: Vec<Error> = self.votes.iter().filter_map(failure).collect();
         let is_busy = self.votes.iter().any(|vote| Self::holder(vote).is_some());
         // Two claims that split the other nodes must not both take the lock for busy.
-        let grace = self.decisive_grace().filter(|_| !self.is_held_by_other());
+        let grace = self.decisive_grace();
         if is_busy && self.is_responsive() && grace.is_none() {
             let holder = self.most_reported().map(|(holder, _)| holder.clone()).unwrap_or_default();
             return Ok(Acquired::Busy(holder));
@@ -255,7 +258,7 @@ impl Tally {
             .advise("any partial grants are being released; check that enough nodes are reachable"))
     }
 
-    /// The grace period that ends first, if the nodes that are in one would complete a majority.
+    /// The grace period that ends first, if the nodes that are in one would complete a majority, and no rival has one.
     fn decisive_grace(&self) -> Option<&Error> {
         let refusals = self.votes.iter().filter_map(|vote| match vote {
             Vote::Failed(error) if error.grace_left().is_some() => Some(error),
@@ -263,7 +266,7 @@ impl Tally {
         });
         let is_decisive =
             !self.has_majority() && self.responsive() + refusals.clone().count() >= self.majority;
-        refusals.min_by_key(|error| error.grace_left()).filter(|_| is_decisive)
+        refusals.min_by_key(|error| error.grace_left()).filter(|_| is_decisive && !self.is_held_by_other())
     }
 
     /// Lists each node with its vote.
@@ -340,6 +343,14 @@ mod tests {
         assert!(!Tally::new(vec![granted(1), granted(1), busy(1), Vote::Pending]).is_decided());
         assert!(Tally::new(vec![granted(1), granted(1), busy(1), busy(1)]).is_decided());
         assert!(!Tally::new(vec![granted(1), granted(1), busy(1), busy(1)]).has_majority());
+    }
+
+    #[test]
+    fn leftover_does_not_hide_a_grace() {
+        let left = Duration::from_secs(3);
+        let mut tally = Tally::new(vec![busy(1), Vote::TimedOut, Vote::Failed(Error::in_grace(left))]);
+        tally.blame_leftovers(&[ClaimId::from_bytes([1; 16])].into());
+        assert_eq!(tally.verdict(&nodes(3), false).unwrap_err().grace_left(), Some(left));
     }
 
     #[test]
