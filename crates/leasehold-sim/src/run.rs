@@ -224,7 +224,11 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
     // A server may stay down for a TTL before its grace. A changing ring meets those of its nodes in turn.
     let graces = if matches!(operator.layout, Layout::Ring(..)) { 2 } else { 1 };
     let refusals = plan.grace.map_or(Duration::ZERO, |grace| plan.ttl + grace * graces);
-    let healed = elapsed().max(plan.holds_end()) + refusals;
+    // A lease that nothing renews can end during a long hold, and Consul then blocks its lock for the lock-delay.
+    let may_expire = plan.has(Feature::Unrenewed) && plan.has(Feature::LongHolds);
+    let lock_delay =
+        operator.store.guarantees().free_after(plan.ttl).saturating_sub(plan.ttl) * u32::from(may_expire);
+    let healed = elapsed().max(plan.holds_end()) + refusals + lock_delay;
     while !crowd.unfinished().is_empty() {
         if elapsed() > healed + RECOVERY + if leases_remain() { lease * 8 } else { Duration::ZERO } {
             let (callers, waited) = (crowd.unfinished(), elapsed().saturating_sub(healed));

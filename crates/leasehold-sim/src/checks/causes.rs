@@ -3,11 +3,11 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use leasehold::store::ClaimId;
+use leasehold::store::{ClaimId, Name};
 use leasehold::{Error, ErrorKind, Loss};
 
 use super::claims::{Stem, stem, submission};
-use super::{forgotten, ghosts, grace, names, tokens};
+use super::{forgotten, ghosts, grace, tokens};
 use crate::backend::Layout;
 use crate::machine::{Machine, Role, elapsed};
 use crate::plan::plan;
@@ -201,11 +201,16 @@ pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ende
 
 /// Fails unless something explains why a call that `began` at this true time has found a handle lost, whose lease
 /// was to last from `made` until `ends`.
-pub(crate) fn check_lost_handle(id: ClaimId, began: Duration, (made, ends): (Duration, Duration)) {
+pub(crate) fn check_lost_handle(
+    name: &Name,
+    id: ClaimId,
+    began: Duration,
+    (made, ends): (Duration, Duration),
+) {
     let is_on_a_replaced_master =
         ghosts::all_holds().iter().any(|it| it.2.is_stale && stem(it.2.id) == stem(id));
     // A replaced master that still answers knows nothing of the new one's grants.
-    let may_ask_the_wrong_master = plan().grace.is_none() && names().iter().any(tokens::is_split);
+    let may_ask_the_wrong_master = plan().grace.is_none() && tokens::has_lost_data_since(name, began);
     if is_on_a_replaced_master || may_ask_the_wrong_master {
         return;
     }

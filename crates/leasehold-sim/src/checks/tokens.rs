@@ -61,11 +61,6 @@ pub fn losing_tokens(name: &Name, kept: u64) {
     });
 }
 
-/// Whether a lock has two masters now.
-pub(super) fn is_split(name: &Name) -> bool {
-    with_lock(name, |lock| lock.last_loss == Some(Duration::MAX))
-}
-
 /// Admits that a lock has two masters from now on, which do not know each other's tokens.
 pub fn splitting(name: &Name) {
     with_lock(name, |lock| lock.last_loss = Some(Duration::MAX));
