@@ -174,8 +174,10 @@ fn on_ask_hooks_run_one_at_a_time_and_die_with_the_runner() {
 fn run_without_on_ask_does_not_poll_the_store() {
     let server = RedisServer::start();
     let env = TestEnv::with_store(server.url());
-    // Only inspecting a lock reads the length of its queue.
-    let polls = || server.cli(&["INFO", "commandstats"]).contains("cmdstat_zcard");
+    // The server logs every command, and only a poll names the note of a request.
+    server.cli(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
+    server.cli(&["CONFIG", "SET", "slowlog-max-len", "10000"]);
+    let polls = || server.cli(&["SLOWLOG", "GET", "10000"]).contains(":ask:");
     let renewals = || {
         let stats = server.cli(&["INFO", "commandstats"]);
         let calls = stats
