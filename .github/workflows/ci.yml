@@ -42,10 +42,10 @@ jobs:
       - run: bash .ci/run
       - run: |
           status=0
-          for part in lint compatibility deep kubernetes "platforms features posix"; do
-            scripts/test $part || status=1
+          for part in lint compatibility deep kubernetes; do
+            scripts/test "$part" || status=1
           done
-          exit $status
+          scripts/test platforms features posix && exit "$status"
         env:
           # As in .ci/run, so that no dependency is built again.
           CARGO_PROFILE_DEV_DEBUG: "false"
