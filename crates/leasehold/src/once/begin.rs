@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use super::job::{LOG_TARGET, RETRY_INTERVAL};
 use super::log::RunLog;
+use super::past::PastRun;
 use super::pending::PendingRun;
 use super::schedule::Schedule;
-use super::turn::{PastRun, Turn};
+use super::turn::Turn;
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
 use crate::clock::Instant;

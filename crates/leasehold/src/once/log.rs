@@ -33,6 +33,8 @@ const MAX_SWAPS: u32 = 3;
 
 /// A history, and the claim of its note if it has one.
 type Stored = (History, Option<ClaimId>);
+/// The same, and when it was read.
+pub(super) type ReadAhead = (Stored, Instant);
 
 /// One round trip.
 pub(super) async fn read(store: &dyn Store, clock: &Clock, name: &Name) -> Result<Stored> {
@@ -41,8 +43,8 @@ pub(super) async fn read(store: &dyn Store, clock: &Clock, name: &Name) -> Resul
     Ok((History::decode(reading.record().unwrap_or(&Record::default()), now), reading.id()))
 }
 
-/// Reads the history beside a job's records, which saves its start a round trip. Also returns when that was.
-pub(super) async fn read_ahead(job: &Job) -> Option<(Stored, Instant)> {
+/// Reads the history beside a job's records, which saves its start a round trip.
+pub(super) async fn read_ahead(job: &Job) -> Option<ReadAhead> {
     let clock = job.clock();
     let deadline = clock.now().plus(start_timeout(job) / 5);
     let stored = job.retry(deadline, |_| false, || read(&*job.store, clock, job.name())).await;
@@ -143,7 +145,7 @@ impl RunLog {
         Ok(Self::open(guard, Scheduled { label, card, runs, ..Scheduled::default() }, history).await)
     }
 
-    pub(super) async fn open(guard: &Guard, scheduled: Scheduled, known: Option<(Stored, Instant)>) -> Self {
+    pub(super) async fn open(guard: &Guard, scheduled: Scheduled, known: Option<ReadAhead>) -> Self {
         let began = guard.clock().now();
         let started = known.as_ref().map(|((history, _), at)| history.read_at + began.since(*at));
         let log = Self(AssertUnwindSafe(Arc::new(Writer {

@@ -1,7 +1,7 @@
 //! What operators have ordered for a job: its pauses, and its last stop. Runs only read this note.
 
 use std::fmt;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize, Serializer};
@@ -37,6 +37,10 @@ pub struct Pause {
 }
 
 impl Pause {
+    pub(super) fn last_moment(&self) -> SystemTime {
+        self.until - Duration::from_millis(1)
+    }
+
     pub(super) fn error(&self) -> Error {
         Error::new(ErrorKind::Paused, format!("the job did not run: it was {self}"))
     }

@@ -239,6 +239,11 @@ impl Schedule {
         Some(period.start.try_into().ok()?..period.end.try_into().ok()?)
     }
 
+    /// The start of that period; `None` for a slot.
+    pub(super) fn period_start_at(&self, moment: SystemTime) -> Option<SystemTime> {
+        Some(self.period_at(moment).filter(|_| self.key.is_none())?.start)
+    }
+
     /// The end of that period. For a cron line, this saves the search for its start.
     pub(super) fn next_start(&self, moment: SystemTime) -> Option<SystemTime> {
         let Some(cron) = &self.cron else { return Some(self.period_at(moment)?.end) };

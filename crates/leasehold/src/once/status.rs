@@ -1,20 +1,18 @@
 //! The state of a job: a pure function of its history, its schedule, its pauses and the time.
 
 use std::fmt;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
 use super::card::Card;
+use super::deadline::overdue_at;
 use super::history::{History, State};
 use super::orders::{Orders, Pause};
 use super::record::{from_millis, millis};
 use super::schedule::Schedule;
 use crate::types::Name;
-
-/// How long a run may take to start after its tick, unless half the time to the next tick is shorter.
-const ALLOWANCE: Duration = Duration::from_secs(60);
 
 /// How a job is doing. The order puts trouble first.
 ///
@@ -126,63 +124,8 @@ pub(super) fn assess(
         Some(State::Succeeded) | None => JobState::Ok,
         Some(_) => JobState::Failed,
     };
-    let from = pause.as_ref().map_or(now, last_moment);
+    let from = pause.as_ref().map_or(now, Pause::last_moment);
     let next_tick = schedule.and_then(|schedule| schedule.next_start(from));
     let (schedule, failures) = (schedule.map(Schedule::to_string), history.failures());
     JobStatus { name, state, schedule, history, failures, next_tick, overdue_at, pause }
-}
-
-fn last_moment(pause: &Pause) -> SystemTime {
-    pause.until - Duration::from_millis(1)
-}
-
-fn overdue_at(
-    history: &History,
-    card: &Card,
-    schedule: Option<&Schedule>,
-    orders: &Orders,
-) -> Option<SystemTime> {
-    let last = history.runs().first().filter(|run| run.token.get() >= card.token);
-    let is_running = last.is_some_and(|run| run.state == State::Running);
-    let cron = schedule.filter(|schedule| schedule.cron_line().is_some());
-    // The job owes no run up to this moment.
-    let mut served = match (last, cron) {
-        // A run that left no card, such as one by hand.
-        (Some(run), Some(cron)) if run.token.get() > card.token => cron.tick_of(run.started)?,
-        (Some(run), None) => run.started.max(card.counts_for()?),
-        _ => card.counts_for()?,
-    };
-    let deadline = |served: SystemTime| {
-        if let (Some(limit), None) = (card.overdue_after, cron) {
-            return served.checked_add(limit);
-        }
-        let schedule = schedule?;
-        let start = schedule.next_start(served)?;
-        let next = start..schedule.next_start(start)?;
-        let length = next.end.duration_since(next.start).ok()?;
-        let due = match cron {
-            Some(_) => next.start,
-            None if is_running => served + length,
-            // The scheduler may fire at any time of a period.
-            None => next.end,
-        };
-        due.checked_add(card.overdue_after.unwrap_or(ALLOWANCE.min(length / 2)))
-    };
-    let expected = |served: SystemTime| {
-        let period = schedule?.period_at(served)?;
-        Some(if cron.is_some() {
-            period.end
-        } else {
-            served + period.end.duration_since(period.start).ok()?
-        })
-    };
-    // A pause excuses the starts that it has prevented. It excuses neither a hung run nor an earlier silence.
-    for pause in orders.pauses().filter(|_| !is_running) {
-        let (deadline, expected) = (deadline(served)?, expected(served));
-        let meets = |time: SystemTime| pause.since <= deadline.min(time + ALLOWANCE) && time < pause.until;
-        if (pause.since..pause.until).contains(&deadline) || expected.is_some_and(meets) {
-            served = served.max(last_moment(&pause));
-        }
-    }
-    deadline(served)
 }

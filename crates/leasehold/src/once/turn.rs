@@ -1,26 +1,22 @@
-//! Looking for an earlier run.
+//! A holder's turn at a job: read what earlier runs have left, decide, and record the start.
 
-use std::ops::Range;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-use futures_util::future::{join, try_join};
+use std::time::Duration;
 
 use super::card::Card;
+use super::findings::Findings;
 use super::job::{Job, LOG_TARGET};
-use super::log::{self, RunLog, Scheduled};
-use super::orders::{Orders, Pause};
+use super::log::{RunLog, Scheduled};
+use super::past::PastRun;
 use super::pending::{Draft, PendingRun};
 use super::period::length_text;
-use super::record::{Run, Target};
+use super::record::{Target, Tick};
 use super::schedule::Schedule;
-use super::situation::{Situation, read_orders};
+use super::situation::read_orders;
 use super::slot::{self, Slot};
-use super::tick::{Verdict, decide};
+use super::verdict::Verdict;
 use crate::api::guard::Guard;
 use crate::clock::Instant;
-use crate::clock::task::join_all;
 use crate::store::lease::Status;
-use crate::store::note;
 use crate::types::{Error, ErrorKind, Result};
 
 /// Whether the holder of a lock has to run its job. For code that cannot pass the job to
@@ -98,98 +94,82 @@ impl Turn {
         called: Instant,
         warning: &mut Option<String>,
     ) -> Result<Self> {
-        let (job, clock) = (Job::of(guard), guard.clock());
+        let job = Job::of(guard);
         check_usable(schedule, guard).map_err(|error| job.located(error))?;
         check_held(&job)?;
-        let latest = slot::latest(schedule);
-        let reads = try_join(Situation::read(&job), read_runs(&job, std::slice::from_ref(&latest)));
-        let (Situation { time, label, card, card_id, mut orders }, mut runs) = Box::pin(reads).await?;
-        let (called, now) = (time.at(called), time.at(clock.now()));
-        *warning = card.as_ref().and_then(|card| card.disagreement(schedule, now));
-        runs.extend(orders.stopped(job.name()).filter(|run| concerns(schedule, run, now)));
-        let mut kinds = slot::around(schedule, called, now);
-        let known = card.iter().flat_map(|card| &card.kinds);
-        kinds.extend(known.filter(|kind| slot::is_counterpart(schedule, kind)).cloned());
-        kinds.extend(card.as_ref().and_then(|card| card.overtaking_record(&latest, called)).cloned());
-        let (others, history) = match decide(schedule, called, now, &runs) {
-            Some(Verdict::Skip(run)) if run.code() == 0 => (Ok(Vec::new()), None),
-            Some(Verdict::Skip(_)) => (read_runs(&job, &kinds).await, None),
-            _ => join(read_runs(&job, &kinds), log::read_ahead(&job)).await,
-        };
-        runs.extend(others?);
-        // Release 4 leaves no card.
-        let former = history.as_ref().and_then(|((history, _), _)| history.record_kind.clone());
-        let former = former.filter(|kind| slot::is_counterpart(schedule, kind) && !kinds.contains(kind));
-        runs.extend(read_runs(&job, former.as_slice()).await?);
-        let tick = match decide(schedule, called, now, &runs) {
-            Some(Verdict::Due(tick)) => tick,
-            Some(Verdict::Skip(run)) => return Ok(Self::Done(PastRun::new(schedule, run.clone(), now))),
-            None => return Err(Error::invalid("the clock is beyond the year 9999")),
-        };
-        if let Some(period) = schedule.period_at(tick.counts_for).filter(|_| schedule.key.is_none()) {
-            let rest = period.start.duration_since(time.at(clock.now()) - time.lead).unwrap_or_default();
-            if !rest.is_zero() {
-                wait(guard, rest).await;
-                check_held(&job)?;
-                orders = read_orders(&job).await?;
-            }
+
+        let mut found = Findings::read_latest(&job, schedule, called).await?;
+        *warning =
+            found.situation.card.as_ref().and_then(|card| card.disagreement(schedule, found.call.granted));
+        found.read_rest(&job, schedule).await?;
+        if let Ok(Verdict::Done(run)) = found.verdict(schedule, found.call.granted) {
+            return Ok(Self::Done(PastRun::new(schedule, run.clone(), found.call.granted)));
         }
+
+        await_tick(guard, &job, schedule, &mut found).await?;
         check_held(&job)?;
-        let now = time.at(clock.now());
-        if let Some(pause) = paused(schedule, &orders, tick.counts_for, now).map_err(|it| job.located(it))? {
-            return Ok(Self::Done(PastRun::new(schedule, pause.into_run(job.name().clone()), now)));
-        }
-        let (per, began, slot) = (schedule.per, clock.now(), Slot::at(schedule, tick.dated));
-        let replaces = runs.iter().any(|run| run.kind == slot.kind(per));
-        let mut card = Card::of_run(card, job.token, tick.counts_for);
-        (card.schedule, card.overdue_after) = (schedule.stored(now), schedule.overdue_after);
-        former.iter().chain([&latest]).for_each(|kind| card.add_kind(kind));
-        let keep = if schedule.key.is_some() { per } else { schedule.two_periods(now) };
-        let scheduled = Scheduled {
-            label,
-            slot: schedule.key.clone(),
-            target: Some(Target { kind: slot.kind(per), tick, keep }),
-            card: (card.schedule.is_some() || card.overdue_after.is_some()).then_some((card, card_id)),
-            record_kind: Some(latest.clone()),
-            runs,
+        let now = found.situation.time.at(guard.clock().now());
+        let run = match found.verdict(schedule, now).map_err(|error| job.located(error))? {
+            Verdict::Due(tick) => return start(guard, &job, schedule, found, tick).await.map(Self::Pending),
+            Verdict::Done(run) => run.clone(),
+            Verdict::Paused(pause) => pause.into_run(job.name().clone()),
         };
-        let log = RunLog::open(guard, scheduled, history).await;
-        check_held(&job)?;
-        Ok(Self::Pending(PendingRun::new(
-            Draft {
-                schedule: schedule.clone(),
-                slot,
-                replaces,
-                latest,
-                tick,
-                started: time.at(began),
-                began,
-            },
-            log,
-        )))
+        Ok(Self::Done(PastRun::new(schedule, run, now)))
     }
 }
 
-/// The pause for which a tick is skipped. For a slot it is an error, or its caller would take the work for done.
-fn paused(schedule: &Schedule, orders: &Orders, tick: SystemTime, now: SystemTime) -> Result<Option<Pause>> {
-    if schedule.key.is_some() {
-        return orders.current(now).map_or(Ok(None), |pause| Err(pause.error()));
+/// Lets an early call wait until its tick has come by the store's clock.
+async fn await_tick(guard: &Guard, job: &Job, schedule: &Schedule, found: &mut Findings) -> Result<()> {
+    let Some(start) = found.call.period_start(schedule, &found.runs) else { return Ok(()) };
+    let time = &found.situation.time;
+    let store_time_at_least = time.at(guard.clock().now()) - time.lead;
+    let rest = start.duration_since(store_time_at_least).unwrap_or_default();
+    if !rest.is_zero() {
+        wait(guard, rest).await;
+        check_held(job)?;
+        // An operator may have paused the job meanwhile.
+        found.situation.orders = read_orders(job).await?;
     }
-    Ok(orders.against(tick, now))
+    Ok(())
 }
 
-/// Whether the record of a stopped run counts for this schedule, as that of a finished one would.
-fn concerns(schedule: &Schedule, stopped: &Run, now: SystemTime) -> bool {
-    match stopped.slot() {
-        None => {
-            schedule.key.is_none()
-                && (schedule.cron_line().is_some()
-                    || stopped.period().is_none_or(|per| per.as_millis() == schedule.per.as_millis()))
-        }
-        slot => {
-            slot == schedule.slot_key() && stopped.record.kept_until() > now.duration_since(UNIX_EPOCH).ok()
-        }
+/// Writes the start of a run into the job's history and card.
+async fn start(
+    guard: &Guard,
+    job: &Job,
+    schedule: &Schedule,
+    found: Findings,
+    tick: Tick,
+) -> Result<PendingRun> {
+    let Findings { situation, runs, history, former_kind, .. } = found;
+    let began = guard.clock().now();
+    let started = situation.time.at(began);
+    let latest = slot::latest(schedule);
+    let slot = Slot::at(schedule, tick.dated);
+    let kind = slot.kind(schedule.per);
+    let replaces = runs.iter().any(|run| run.kind == kind);
+    let keep = if schedule.key.is_some() { schedule.per } else { schedule.two_periods(started) };
+
+    let mut card = Card::of_run(situation.card, job.token, tick.counts_for);
+    card.schedule = schedule.stored(started);
+    card.overdue_after = schedule.overdue_after;
+    for kind in former_kind.iter().chain([&latest]) {
+        card.add_kind(kind);
     }
+    let can_be_overdue = card.schedule.is_some() || card.overdue_after.is_some();
+
+    let scheduled = Scheduled {
+        label: situation.label,
+        slot: schedule.key.clone(),
+        target: Some(Target { kind, tick, keep }),
+        card: can_be_overdue.then_some((card, situation.card_id)),
+        record_kind: Some(latest.clone()),
+        runs,
+    };
+    let log = RunLog::open(guard, scheduled, history).await;
+    check_held(job)?;
+    let draft = Draft { schedule: schedule.clone(), slot, replaces, latest, tick, started, began };
+    Ok(PendingRun::new(draft, log))
 }
 
 /// Waits without using up a lease that is not renewed.
@@ -205,17 +185,6 @@ async fn wait(guard: &Guard, span: Duration) {
     if !is_renewed && lease + span > most {
         let _ = guard.extend(lease).await;
     }
-}
-
-/// Reads all of them at once.
-async fn read_runs(job: &Job, kinds: &[String]) -> Result<Vec<Run>> {
-    let read = |kind: String| async move {
-        let read = || note::read(&*job.store, &kind, job.name());
-        let note = job.retry(job.lock.valid_until(), Error::is_transient, read).await?;
-        Ok(note.map(|note| Run { name: job.name().clone(), kind, record: note.record }))
-    };
-    let reads: Vec<_> = kinds.iter().cloned().map(read).collect();
-    join_all(reads).await.into_iter().filter_map(Result::transpose).collect()
 }
 
 fn check_held(job: &Job) -> Result<()> {
@@ -236,53 +205,4 @@ fn check_usable(schedule: &Schedule, guard: &Guard) -> Result<()> {
         return Err(Error::invalid(message).advise("use a shorter period or another store"));
     }
     Ok(())
-}
-
-/// The earlier run that makes a new one unnecessary.
-///
-/// ```
-/// # use leasehold::once::{DAY, Outcome, Schedule};
-/// # let locks = leasehold::blocking::connect("memory:")?;
-/// let (migrate, v8) = (locks.mutex("migrate"), Schedule::every(DAY)?.slot("v8")?);
-/// let _ = migrate.run_once(&v8, |_held| Err::<(), _>("no disk"))?;
-/// let Outcome::Skipped(past) = migrate.run_once(&v8, |_held| Ok::<_, ()>(()))? else { panic!() };
-/// assert_eq!(past.run.code(), 1);
-/// # Ok::<(), leasehold::Error>(())
-/// ```
-#[derive(Clone, Debug)]
-pub struct PastRun {
-    /// Its record.
-    pub run: Run,
-    /// The current period; `None` for a slot.
-    pub period: Option<Range<SystemTime>>,
-}
-
-impl PastRun {
-    fn new(schedule: &Schedule, run: Run, now: SystemTime) -> Self {
-        // A host that is a little ahead has not run in the future.
-        let now = run.started().filter(|at| *at <= now + schedule.window).map_or(now, |at| at.max(now));
-        Self { run, period: schedule.period_at(now).filter(|_| schedule.key.is_none()) }
-    }
-
-    /// The pause that kept the job from running, if that is why it was skipped. `run` then stands for no real run:
-    /// it has code 0, and no times.
-    pub fn pause(&self) -> Option<Pause> {
-        Pause::of_run(&self.run)
-    }
-
-    /// When it ran, for a message: `today (UTC)`, `for slot "v8"`, or its time if that is in another period.
-    pub fn when(&self, schedule: &Schedule) -> String {
-        match (&self.period, self.run.started()) {
-            (Some(period), Some(started)) if !period.contains(&started) => {
-                format!("at {} ({})", schedule.local_time(started), schedule.zone_name())
-            }
-            (Some(period), _) => schedule.describe(period.start),
-            (None, _) => format!("for slot \"{}\"", schedule.slot_key().unwrap_or_default()),
-        }
-    }
-
-    /// Whether it started after the current period: a clock was set back, or is ahead.
-    pub fn is_in_future(&self) -> bool {
-        self.run.started().zip(self.period.as_ref()).is_some_and(|(started, period)| started >= period.end)
-    }
 }

@@ -1,0 +1,57 @@
+//! The earlier run for which a call is skipped.
+
+use std::ops::Range;
+use std::time::SystemTime;
+
+use super::orders::Pause;
+use super::record::Run;
+use super::schedule::Schedule;
+
+/// The earlier run that makes a new one unnecessary.
+///
+/// ```
+/// # use leasehold::once::{DAY, Outcome, Schedule};
+/// # let locks = leasehold::blocking::connect("memory:")?;
+/// let (migrate, v8) = (locks.mutex("migrate"), Schedule::every(DAY)?.slot("v8")?);
+/// let _ = migrate.run_once(&v8, |_held| Err::<(), _>("no disk"))?;
+/// let Outcome::Skipped(past) = migrate.run_once(&v8, |_held| Ok::<_, ()>(()))? else { panic!() };
+/// assert_eq!(past.run.code(), 1);
+/// # Ok::<(), leasehold::Error>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct PastRun {
+    /// Its record.
+    pub run: Run,
+    /// The current period; `None` for a slot.
+    pub period: Option<Range<SystemTime>>,
+}
+
+impl PastRun {
+    pub(super) fn new(schedule: &Schedule, run: Run, now: SystemTime) -> Self {
+        // A host that is a little ahead has not run in the future.
+        let now = run.started().filter(|at| *at <= now + schedule.window).map_or(now, |at| at.max(now));
+        Self { run, period: schedule.period_at(now).filter(|_| schedule.key.is_none()) }
+    }
+
+    /// The pause that kept the job from running, if that is why it was skipped. `run` then stands for no real run:
+    /// it has code 0, and no times.
+    pub fn pause(&self) -> Option<Pause> {
+        Pause::of_run(&self.run)
+    }
+
+    /// When it ran, for a message: `today (UTC)`, `for slot "v8"`, or its time if that is in another period.
+    pub fn when(&self, schedule: &Schedule) -> String {
+        match (&self.period, self.run.started()) {
+            (Some(period), Some(started)) if !period.contains(&started) => {
+                format!("at {} ({})", schedule.local_time(started), schedule.zone_name())
+            }
+            (Some(period), _) => schedule.describe(period.start),
+            (None, _) => format!("for slot \"{}\"", schedule.slot_key().unwrap_or_default()),
+        }
+    }
+
+    /// Whether it started after the current period: a clock was set back, or is ahead.
+    pub fn is_in_future(&self) -> bool {
+        self.run.started().zip(self.period.as_ref()).is_some_and(|(started, period)| started >= period.end)
+    }
+}
