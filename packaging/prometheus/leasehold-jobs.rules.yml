@@ -22,6 +22,14 @@ groups:
         annotations:
           summary: "The job {{ $labels.lock }} is overdue"
           description: "No host has started it, or its last run hangs. `leasehold jobs forget` retires a job."
+      - alert: LeaseholdJobOffSchedule
+        expr: max without (instance) (leasehold_job_off_schedule) > 0
+        for: 2m
+        labels:
+          severity: info
+        annotations:
+          summary: "The job {{ $labels.lock }} is called off schedule"
+          description: "Calls that fit no tick are skipped. Compare the scheduler's line and zone with the job's, then `leasehold jobs declare` it."
       - alert: LeaseholdJobDamaged
         expr: max without (instance, state) (leasehold_job_state{state="damaged"})
         for: 2m

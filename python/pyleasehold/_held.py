@@ -12,7 +12,7 @@ from ._waiting import block, bridge
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from datetime import timedelta
+    from datetime import datetime, timedelta
     from typing import Any, Literal, NoReturn, Self
 
 CURRENT: ContextVar[Held | None] = ContextVar("pyleasehold.current")
@@ -62,6 +62,17 @@ class Held(Block):
     def fencing_tokens(self) -> dict[str | bytes, int]:
         """The token of each lock of `Locks.all`, by name."""
         return dict(zip(self._names, map(self._hold.fencing_token, self._keys), strict=True))
+
+    @property
+    def tick(self) -> datetime | None:
+        """For `once`: the tick that it runs for, or the start of its period, with the offset of its zone.
+
+        After a wait for the lock, that can be long ago. It is None for a slot, and for any other lock.
+        """
+        from datetime import datetime
+
+        text = self._hold.tick
+        return None if text is None else datetime.fromisoformat(text)
 
     @property
     def status(self) -> Literal["held", "unsure", "lost", "released"]:

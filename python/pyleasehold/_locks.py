@@ -341,6 +341,17 @@ class Once(_Job):
         """Runs a function or coroutine function once per period. The name, slot and label are templates."""
         return self._decorate(function, {})
 
+    def declare(self) -> bool:
+        """Stores the schedule without a run, so that the job is watched from its next tick on. Returns whether it is new.
+
+        Declaring the same schedule again moves no deadline, so a service can do that at each start.
+        """
+        return block(self._filled_store().declare_job(self._name, self._schedule))
+
+    async def declare_async(self) -> bool:
+        """Like `declare`."""
+        return await bridge().wait(self._filled_store().declare_job(self._name, self._schedule))
+
     def clear(self) -> int:
         """Deletes the job's records, or that of its slot, so that it runs again. Returns the number of runs."""
         return block(self._filled_store().clear_runs(self._name, self._schedule))
@@ -519,6 +530,7 @@ class Locks:
         tick_window: _Seconds | None = None,
         allow_eviction: bool = False,
         overdue_after: _Seconds | None = None,
+        may_be_late: bool = False,
         ttl: _Seconds | None = None,
         beyond_grace: bool = False,
         wait: _Seconds | None = None,
@@ -531,12 +543,14 @@ class Locks:
         per: from 1 s to 366 days, such as "15min", "1day" or "1month". Periods count from the Unix epoch.
         time_zone: use the days, weeks and months of a zone such as "Europe/Berlin", or "local".
         period_start: such as "12:00", "sun 06:00" or "15 06:00". Choose a time well before the job's.
-        slot: run once for this key instead, and remember that for `per`.
+        slot: run once for this key instead, and remember that for `per`. If the caller goes on to rely on the work, as
+            after a migration, add `retry_failed` or `raise_failed`.
         retry_failed: run again if the earlier run raised an exception.
         raise_failed: after a failed run, a decorated function raises `AlreadyRan` instead of returning None.
         tick_window: calls this close together are one tick; 5 s by default, and at most a quarter of `per`.
         allow_eviction: do not warn of a Redis that may evict the record, so that the job runs again.
         overdue_after: the job is overdue this long after a tick of `cron` without a start, or else its last start.
+        may_be_late: a call may come long after its tick of `cron` on purpose, so it is never off schedule.
         wait: if given, it also covers a store that is down.
         max_hold: a run that reaches it loses the lock, and counts as failed with code 122.
         """
@@ -549,6 +563,8 @@ class Locks:
         )
         if overdue_after is not None:
             schedule = schedule.overdue_after(overdue_after)
+        if may_be_late:
+            schedule = schedule.may_be_late()
         if isinstance(per, str) and "M" in per:
             import warnings
 
@@ -586,6 +602,22 @@ class Locks:
     async def jobs_async(self, *, scan: bool = False) -> JobList:
         """Like `jobs`."""
         return await bridge().wait(self._store.jobs(scan))
+
+    def pause_job(self, name: str | bytes, span: _Seconds, *, reason: str = "") -> float:
+        """Lets a job start no run on any host for this long, and returns the Unix time at which that ends."""
+        return block(self._store.pause_job(name, span, reason))
+
+    async def pause_job_async(self, name: str | bytes, span: _Seconds, *, reason: str = "") -> float:
+        """Like `pause_job`."""
+        return await bridge().wait(self._store.pause_job(name, span, reason))
+
+    def resume_job(self, name: str | bytes) -> bool:
+        """Ends the pause of a job, and returns whether it had one."""
+        return block(self._store.resume_job(name))
+
+    async def resume_job_async(self, name: str | bytes) -> bool:
+        """Like `resume_job`."""
+        return await bridge().wait(self._store.resume_job(name))
 
     def history(self, name: str | bytes) -> History:
         """Reads the last runs of a job of `once` or `recorded` from the store."""

@@ -112,6 +112,10 @@ class JobStatus(_Report):
     """When it is overdue unless another run starts."""
     paused_until: float | None
     pause_reason: str | None
+    is_trouble: bool
+    """Whether it is overdue, or has failed and not succeeded since, even if it is running again."""
+    off_schedule: float | None
+    """When a call was skipped that fitted no tick of its cron line, if that was in the last eight days."""
 
     def __repr__(self) -> str:
         return f"<JobStatus {self.name!r}: {self.state}>"

@@ -127,6 +127,15 @@ class World:
                 self.lose(key)
 
     @contextmanager
+    def paused(self, name: str | bytes) -> Iterator[None]:
+        """Inside the `with`, an operator has paused this job, for at most a year of the World's clock."""
+        self._world.set_pause(name, True)
+        try:
+            yield
+        finally:
+            self._world.set_pause(name, False)
+
+    @contextmanager
     def unavailable(self) -> Iterator[None]:
         """Inside the `with`, every request fails. Held locks are lost once their TTL has passed."""
         self._world.unavailable(True)

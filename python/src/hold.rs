@@ -80,6 +80,9 @@ pub(crate) struct Hold {
     tokens: Vec<(Name, u64)>,
     #[pyo3(get)]
     is_job: bool,
+    /// That of a job, in RFC 3339.
+    #[pyo3(get)]
+    tick: Option<String>,
     /// The `with` statements that use it.
     pub(crate) depth: AtomicU32,
     /// `None` once released.
@@ -102,8 +105,9 @@ impl Hold {
                 active.guards().map(|it| (it.name().clone(), it.fencing_token().get())).collect();
             tokens.sort_unstable();
             let (name, is_job) = (active.guard.name().clone(), active.run.is_some());
+            let tick = if let Some(Job::Once(run)) = &active.run { run.tick_text() } else { None };
             let active = Mutex::new(Some(Owned::new(active)));
-            Self { name, tokens, is_job, depth: AtomicU32::new(0), active }.into_py_any(py)
+            Self { name, tokens, is_job, tick, depth: AtomicU32::new(0), active }.into_py_any(py)
         })
     }
 

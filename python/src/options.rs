@@ -181,6 +181,11 @@ impl Schedule {
         Ok(Self(self.0.clone().overdue_after(convert::duration(limit, "overdue_after")?)))
     }
 
+    /// The same for a caller that may be late on purpose.
+    fn may_be_late(&self) -> Self {
+        Self(self.0.clone().may_be_late(true))
+    }
+
     /// The same for one key.
     fn slot(&self, key: &Bound<'_, PyAny>) -> PyResult<Self> {
         self.0.clone().slot(convert::text(key, "slot")?).map(Self).map_err(|error| raised(key.py(), &error))

@@ -25,7 +25,7 @@ fn empty<'py>(py: Python<'py>, class: &str) -> PyResult<Fields<'py>> {
     module(py, "pyleasehold._reports")?.call_method0(class).map(Fields)
 }
 
-fn unix(time: SystemTime) -> f64 {
+pub(crate) fn unix(time: SystemTime) -> f64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
@@ -58,6 +58,8 @@ fn job(py: Python<'_>, job: &once::JobStatus) -> PyResult<Py<PyAny>> {
     fields.set_item("overdue_at", job.overdue_at.map(unix))?;
     fields.set_item("paused_until", job.pause.as_ref().map(|pause| unix(pause.until)))?;
     fields.set_item("pause_reason", job.pause.as_ref().map(|pause| pause.reason.as_str()))?;
+    fields.set_item("is_trouble", job.is_trouble())?;
+    fields.set_item("off_schedule", job.off_schedule.map(unix))?;
     Ok(fields.unbind())
 }
 

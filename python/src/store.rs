@@ -156,6 +156,34 @@ impl Store {
         }))
     }
 
+    /// Returns whether the schedule is new to the job.
+    fn declare_job(&self, name: &Bound<'_, PyAny>, schedule: &Schedule) -> PyResult<Call> {
+        let (locks, name, schedule) = (self.locks(name.py())?, convert::name(name)?, schedule.0.clone());
+        Ok(Call::new(async move { locks.declare_job(name.as_bytes(), &schedule).await.map(reply) }))
+    }
+
+    /// Returns the Unix time at which the pause ends.
+    fn pause_job(
+        &self,
+        name: &Bound<'_, PyAny>,
+        span: &Bound<'_, PyAny>,
+        reason: &Bound<'_, PyAny>,
+    ) -> PyResult<Call> {
+        let (locks, name) = (self.locks(name.py())?, convert::name(name)?);
+        let span = convert::duration(span, "span")?;
+        let reason = convert::text(reason, "reason")?.to_owned();
+        Ok(Call::new(async move {
+            let pause = locks.pause_job(name.as_bytes(), span, &reason).await?;
+            Ok(reply(reports::unix(pause.until)))
+        }))
+    }
+
+    /// Returns whether the job was paused.
+    fn resume_job(&self, name: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (locks, name) = (self.locks(name.py())?, convert::name(name)?);
+        Ok(Call::new(async move { locks.resume_job(name.as_bytes()).await.map(reply) }))
+    }
+
     /// Returns a `JobList`.
     fn jobs(&self, py: Python<'_>, scan: bool) -> PyResult<Call> {
         let locks = self.locks(py)?;
@@ -234,18 +262,10 @@ fn already_ran(past: PastRun, schedule: &leasehold::once::Schedule) -> Reply {
             Err(error)
         });
     }
-    let when = match (&past.period, past.run.started().filter(|_| past.is_in_future())) {
-        (_, Some(started)) => {
-            let dated = format!(
-                "at {} ({}), which is in the future",
-                schedule.local_time(started),
-                schedule.zone_name()
-            );
-            tracing::warn!(target: "leasehold", lock = %past.run.name(), "the job is skipped: it ran {dated}");
-            dated
-        }
-        (Some(_), None) => past.when(schedule),
-        (None, None) => format!("for slot {:?}", schedule.slot_key().unwrap_or_default()),
+    let when = match (&past.period, past.is_in_future()) {
+        (_, true) => format!("{}, which is in the future", past.when(schedule)),
+        (Some(_), false) => past.when(schedule),
+        (None, false) => format!("for slot {:?}", schedule.slot_key().unwrap_or_default()),
     };
     let run = past.run;
     Box::new(move |py| {

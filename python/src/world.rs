@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use leasehold::blocking::block_on;
 use leasehold::clock::{self, Instant};
 use leasehold::store::{Acquired, Claim, Store as _};
-use leasehold::{Locks, Name, testing};
+use leasehold::{Locks, Name, once, testing};
 use pyo3::prelude::*;
 
 use crate::call::{Call, reply};
@@ -28,6 +28,8 @@ struct Open {
     by_prefix: BTreeMap<String, (testing::World, Locks)>,
     /// What a rival holds, also under a prefix that is first used later.
     occupied: BTreeSet<Name>,
+    /// Likewise, the jobs that an operator has paused.
+    paused: BTreeSet<Name>,
 }
 
 impl Open {
@@ -40,6 +42,9 @@ impl Open {
             occupy(&world, name)?;
         }
         let locks = world.locks();
+        for name in &self.paused {
+            set_pause(&locks, name, true)?;
+        }
         self.by_prefix.insert(prefix, (world, locks.clone()));
         Ok(locks)
     }
@@ -58,6 +63,16 @@ impl Open {
         Ok(true)
     }
 
+    fn set_pause(&mut self, name: Name, is_paused: bool) -> leasehold::Result<()> {
+        self.by_prefix.values().try_for_each(|(_, locks)| set_pause(locks, &name, is_paused))?;
+        if is_paused {
+            self.paused.insert(name);
+        } else {
+            self.paused.remove(&name);
+        }
+        Ok(())
+    }
+
     fn lose(&mut self, name: &Name) -> bool {
         self.occupied.remove(name);
         self.by_prefix.values().fold(false, |was_held, (world, _)| world.lose(name.as_bytes()) | was_held)
@@ -67,6 +82,16 @@ impl Open {
 fn occupy(world: &testing::World, name: &Name) -> leasehold::Result<bool> {
     let claim = Claim::new(name.clone(), clock::claim_id(), world.store().guarantees().most_ttl);
     Ok(matches!(block_on(world.store().acquire(&claim))?, Acquired::Granted(_)))
+}
+
+fn set_pause(locks: &Locks, name: &Name, is_paused: bool) -> leasehold::Result<()> {
+    // A test pauses a job before its first run, and under every prefix, so the warning of an unknown job is noise.
+    let _silence = tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::default());
+    if is_paused {
+        block_on(locks.pause_job(name.as_bytes(), once::YEAR, "a test")).map(drop)
+    } else {
+        block_on(locks.resume_job(name.as_bytes())).map(drop)
+    }
 }
 
 static OPEN: Mutex<Option<Owned<Open>>> = Mutex::new(None);
@@ -118,7 +143,8 @@ impl World {
     fn new() -> Self {
         let world = testing::World::new();
         let (start, by_prefix) = (world.now(), [(String::new(), (world.clone(), world.locks()))].into());
-        *locked(&OPEN) = Some(Owned::new(Open { world, by_prefix, occupied: BTreeSet::new() }));
+        *locked(&OPEN) =
+            Some(Owned::new(Open { world, by_prefix, occupied: BTreeSet::new(), paused: BTreeSet::new() }));
         Self { start }
     }
 
@@ -157,6 +183,11 @@ impl World {
         let was_held = with_open(py, |open| open.lose(&name))?;
         settle(py, &world);
         Ok(was_held)
+    }
+
+    fn set_pause(&self, py: Python<'_>, name: &Bound<'_, PyAny>, is_paused: bool) -> PyResult<()> {
+        let name = convert::name(name)?;
+        with_open(py, |open| open.set_pause(name, is_paused))?.map_err(|error| raised(py, &error))
     }
 
     /// At the end of an outage, pending releases and renewals are sent at once, as after a reconnect.

@@ -123,6 +123,11 @@ fn testing() {
 }
 
 #[test]
+fn jobs() {
+    pytest("jobs", &[]);
+}
+
+#[test]
 fn stores() {
     let (redis, postgres) = (RedisServer::start(), PostgresServer::start());
     let (etcd, consul) = (EtcdServer::start(), ConsulAgent::start());

@@ -127,11 +127,12 @@ pub(crate) enum Command {
     /// Prints the SQL that creates or upgrades the schema of a PostgreSQL store
     #[command(after_help = schema::HELP)]
     Schema,
-    /// Lists, checks, pauses and stops scheduled jobs
+    /// Lists, checks, declares, pauses and stops scheduled jobs
     Jobs(JobsArgs),
     /// Shows and checks the history of a job, and lists or clears the records of `run --once-per`
     #[command(
         subcommand,
+        hide = true,
         after_help = "Examples:\n  leasehold once history nightly-backup\n  leasehold once clear nightly-backup"
     )]
     Once(OnceCommand),

@@ -32,7 +32,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! [`Locks::default_options`] sets this limit, or the TTL, for all locks at once.
+//! [`Locks::default_options`] sets options such as the TTL for all locks at once.
 //!
 //! # In a web handler
 //!

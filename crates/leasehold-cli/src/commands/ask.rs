@@ -22,7 +22,7 @@ pub(crate) struct AskArgs {
     pub(crate) name: OsString,
 
     /// The reason, shown to the holder
-    #[arg(long, value_name = "TEXT", value_parser = parse::reason)]
+    #[arg(long, alias = "reason", value_name = "TEXT", value_parser = parse::reason)]
     pub(crate) why: String,
 
     /// Wait this long for the release, and for a store that is down

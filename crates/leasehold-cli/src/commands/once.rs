@@ -1,4 +1,4 @@
-//! `leasehold once`: the history of a job, and the records of `--once-per`.
+//! The history and the records of a job. The help offers them under `jobs`; `leasehold once` is their earlier name.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -83,13 +83,8 @@ pub(crate) async fn run(store: &str, command: &OnceCommand) -> Result<(String, u
             let (name, locks) = open(store, name).await?;
             return check(&locks, &name, *within, *json).await;
         }
-        OnceCommand::Ls { pattern, json } => {
-            list(&crate::inspect::connect(store).await?, &Pattern::new(pattern), *json).await?
-        }
-        OnceCommand::Clear { name, slot } => {
-            let (name, locks) = open(store, name).await?;
-            clear(&locks, name, slot.as_deref()).await?
-        }
+        OnceCommand::Ls { pattern, json } => list_records(store, pattern, *json).await?,
+        OnceCommand::Clear { name, slot } => clear(store, name, slot.as_deref(), false).await?,
     };
     Ok((text, 0))
 }
@@ -126,7 +121,8 @@ async fn check(locks: &Locks, name: &Name, within: Duration, json: bool) -> Resu
     Ok((text, if is_ok { 0 } else { exit::MISMATCH }))
 }
 
-async fn list(locks: &Locks, pattern: &Pattern, json: bool) -> Result<String> {
+pub(super) async fn list_records(store: &str, pattern: &OsString, json: bool) -> Result<String> {
+    let (locks, pattern) = (&crate::inspect::connect(store).await?, Pattern::new(pattern));
     let mut runs = locks.recorded_runs().await?;
     runs.retain(|run| pattern.is_match(run.name()));
     Ok(if json {
@@ -138,9 +134,13 @@ async fn list(locks: &Locks, pattern: &Pattern, json: bool) -> Result<String> {
     })
 }
 
-async fn clear(locks: &Locks, name: Name, slot: Option<&str>) -> Result<String> {
-    let store = text::store(locks);
+pub(super) async fn clear(store: &str, name: &OsString, slot: Option<&str>, json: bool) -> Result<String> {
+    let (name, locks) = open(store, name).await?;
+    let store = text::store(&locks);
     Ok(match locks.clear_runs(name.as_bytes(), slot).await? {
+        count if json => {
+            json::line(&json::merged(json::named(&name, "name"), serde_json::json!({ "cleared": count })))
+        }
         0 => format!("no record of {name} to clear in {store}\n"),
         1 => format!("cleared 1 record of {name} in {store}\n"),
         count => format!("cleared {count} records of {name} in {store}\n"),

@@ -1,5 +1,6 @@
 //! `--cron`, `--once-per` and their related flags.
 
+use std::io::{IsTerminal as _, stderr, stdin};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
@@ -9,6 +10,7 @@ use crate::lock::request::{LockRequest, MAX_TTL};
 use crate::parse;
 
 #[derive(Args, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 #[command(
     group = ArgGroup::new("schedule").args(["cron", "once_per"]),
     group = ArgGroup::new("job").args(["cron", "once_per", "record"]).multiple(true)
@@ -58,6 +60,10 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "job")]
     pub(crate) overdue_after: Option<Duration>,
 
+    /// With --cron: this call may come long after its tick on purpose, as after a boot, so it is never off schedule
+    #[arg(long, requires = "cron")]
+    may_be_late: bool,
+
     /// Add the run to `leasehold jobs`, as --cron and --once-per do
     #[arg(long)]
     pub(crate) record: bool,
@@ -91,19 +97,28 @@ impl OnceArgs {
         if lock.names.len() > 1 {
             return Err(format!("{flag} takes exactly one lock"));
         }
-        let per = self.once_per.map(|per| per.length).unwrap_or_default();
-        if per > MAX_TTL {
-            return Err("--once-per is more than 366 days".into());
+        lock.warnings.extend(self.warning().map(String::from));
+        let mut schedule = self.schedule()?;
+        if self.may_be_late {
+            schedule = schedule.may_be_late(true);
+        } else if stdin().is_terminal() || stderr().is_terminal() {
+            schedule = schedule.by_hand();
         }
-        if self.once_per.is_some_and(|per| per.is_ambiguous) {
-            lock.warnings.push("warning: M in --once-per means months; write 5min or 5months".into());
-        }
-        let schedule = self.schedule(per)?;
         lock.note_retention = schedule.length();
         Ok(Some(schedule))
     }
 
-    fn schedule(&self, per: Duration) -> Result<Schedule, String> {
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        let is_ambiguous = self.once_per.is_some_and(|per| per.is_ambiguous);
+        is_ambiguous.then_some("warning: M in --once-per means months; write 5min or 5months")
+    }
+
+    /// That of `--cron` or `--once-per`. The error is a usage message.
+    pub(crate) fn schedule(&self) -> Result<Schedule, String> {
+        let per = self.once_per.map(|per| per.length).unwrap_or_default();
+        if per > MAX_TTL {
+            return Err("--once-per is more than 366 days".into());
+        }
         let mut schedule = match &self.cron {
             Some(line) => Schedule::cron_in(line, self.time_zone.as_deref().unwrap_or("local"))
                 .map_err(|error| format!("--time-zone: {error}"))?,

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use leasehold::Name;
-use leasehold::once::{Entry, History, State};
+use leasehold::once::{Entry, History, JobStatus, State};
 
 use crate::output::style;
 use crate::output::text::{self, escaped};
@@ -60,6 +60,15 @@ pub(crate) fn describe(history: &History, run: &Entry) -> String {
         State::Lost => format!("lost its lock {when} on {host}"),
         state => format!("{state}{} {when} on {host}", exit(run)),
     }
+}
+
+/// Why a job is shown as off schedule, if it is.
+pub(crate) fn off_schedule(job: &JobStatus) -> Option<String> {
+    Some(format!(
+        "a call {} fitted no tick, and was skipped; compare the scheduler's line and zone with the job's, then \
+         `leasehold jobs declare` it",
+        ago(&job.history, job.off_schedule?)
+    ))
 }
 
 pub(crate) fn missing(name: &Name, store: &str) -> String {

@@ -50,7 +50,7 @@ pub(crate) fn message(past: &PastRun, schedule: &Schedule) -> String {
     if let Some(started) = past.run.started().filter(|_| past.is_in_future()) {
         return format!(
             "{name} already ran on {host}{failed}, dated {} ({}), which is in the future; check the clocks, \
-             then use `leasehold once clear`",
+             then use `leasehold jobs clear`",
             schedule.local_time(started),
             schedule.zone_name()
         );
@@ -58,7 +58,7 @@ pub(crate) fn message(past: &PastRun, schedule: &Schedule) -> String {
     let when = past.when(schedule);
     if past.run.was_stopped() {
         return format!(
-            "{name} already ran {when} on {host} and was stopped; `leasehold once clear` lets it run again"
+            "{name} already ran {when} on {host} and was stopped; `leasehold jobs clear` lets it run again"
         );
     }
     let advice = if code == 0 { "" } else { "; --retry-failed runs it again" };

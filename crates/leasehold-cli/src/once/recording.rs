@@ -45,6 +45,11 @@ impl Recording {
         self.is_recorded
     }
 
+    /// The tick that the run counts for, in RFC 3339.
+    pub(crate) fn tick(&self) -> Option<String> {
+        self.pending.as_ref()?.tick_text()
+    }
+
     /// Whether the run has a record, whose writing shows that the lock was still held.
     pub(crate) fn confirms_lock(&self) -> bool {
         self.schedule.is_some()

@@ -47,7 +47,8 @@ pub(crate) fn operate(env: &TestEnv) {
     assert!(waited.status.code() == Some(123) && text(&waited.stderr).contains("was stopped"), "{waited:?}");
     env.exits(1, ["jobs", "stop", "bill"]);
     assert!(text(&env.exits(0, ["jobs", "history", "bill"]).stdout).contains("lost (stopped)"));
-    env.exits(0, ["once", "clear", "bill"]);
+    env.exits(0, ["jobs", "clear", "bill"]);
+    env.exits(0, ["jobs", "declare", "bill", "--cron", &line, "--time-zone", "UTC"]);
     env.exits(0, job("true"));
     env.exits(0, ["jobs", "check", "bill", "--scan"]);
     env.exits(0, ["jobs", "forget", "bill"]);

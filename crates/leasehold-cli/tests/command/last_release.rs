@@ -8,6 +8,7 @@ use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 
 use crate::common::{LEASEHOLD, Running, TestEnv, new_session, read_until, text};
+use crate::jobs::quiet_line;
 
 /// A host with one version of the command.
 struct Host<'a> {
@@ -83,6 +84,34 @@ fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
 }
 
+/// The release lists what today's command declares, and neither repeats the other's tick.
+fn declaration_is_shared(first: &Host<'_>, second: &Host<'_>) {
+    let today = Host { program: LEASEHOLD, env: first.env };
+    let line = quiet_line("*");
+    let on_line = |mut command: Command| {
+        let output = command.args(["--cron", &line, "--time-zone", "UTC"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        text(&output.stdout).to_owned()
+    };
+    let run = |host: &Host<'_>| on_line(host.command("run declared -c pwd"));
+    let is_listed =
+        || [first, second].map(|host| host.exits(0, "jobs ls --json declared").contains(r#""state":"ok""#));
+    on_line(today.command("jobs declare declared"));
+    assert_eq!(is_listed(), [true; 2]);
+    assert_ne!(run(first), "");
+    let mut respelt = today.command("jobs declare declared --time-zone UTC");
+    assert!(
+        respelt
+            .args(["--cron", &line.replacen('0', "0/60", 1).replace("* * *", "? * *")])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    assert_eq!(is_listed(), [true; 2]);
+    assert_eq!([second, first].map(run), ["", ""]);
+}
+
 fn modes_are_shared(first: &Host<'_>, second: &Host<'_>) {
     for (admitted, refused) in [("--shared r", "r"), ("--permits 2 p", "--permits 2 p")] {
         let jobs = [first, second].map(|host| Running::start(host.job(&format!("-n {admitted}"))));
@@ -103,7 +132,9 @@ fn share<Server>(start: fn() -> Server, url: fn(&Server) -> String, further: &[S
         let server = start();
         let env = TestEnv::with_store(url(&server));
         let [first, second] = programs.map(|program| Host { program, env: &env });
-        for scenario in [lock_passes_on, handle_passes_on, job_runs_once].iter().chain(further) {
+        for scenario in
+            [lock_passes_on, handle_passes_on, job_runs_once, declaration_is_shared].iter().chain(further)
+        {
             scenario(&first, &second);
         }
     }

@@ -24,6 +24,7 @@ mod help;
 mod history;
 mod hold;
 mod inspect;
+mod job_answers;
 mod jobs;
 mod large_listings;
 mod last_release;

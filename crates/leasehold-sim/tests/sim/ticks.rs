@@ -7,7 +7,7 @@ use leasehold::Locks;
 use leasehold::clock::{now, sleep};
 use leasehold::once::{Begun, JobState, Outcome, Schedule, Turn};
 use leasehold_sim::machine::{Machine, elapsed};
-use leasehold_sim::network::Fate::SlowReply;
+use leasehold_sim::network::Fate::{Delivered, Refused, Slow, SlowReply};
 use leasehold_sim::network::{script, take_down};
 use leasehold_sim::random::{ms, secs};
 
@@ -134,4 +134,59 @@ fn overtaken_waiter_finds_a_long_run_that_was_not_recorded_as_the_latest() {
             assert!(matches!(turn, Ok(Turn::Done(_))), "{turn:?}");
         });
     }
+}
+
+#[test]
+fn call_off_schedule_is_skipped_even_if_its_remark_cannot_be_written() {
+    on_memory(async |node, process| {
+        assert!(runs_at(secs(1), &process.locks, &cron()).await);
+        until(secs(40)).await;
+        // The lock and four reads come before the remark.
+        script(node.machine, [Delivered, Delivered, Delivered, Delivered, Delivered, Refused]);
+        assert!(!runs_at(secs(40), &process.locks, &cron()).await);
+        assert_eq!(process.locks.job("a").await.unwrap().unwrap().off_schedule, None);
+        assert!(!runs_at(secs(45), &process.locks, &cron()).await);
+        assert!(process.locks.job("a").await.unwrap().unwrap().off_schedule.is_some());
+    });
+}
+
+#[test]
+fn declaration_keeps_what_a_run_stores_meanwhile() {
+    on_memory(async |node, process| {
+        until(secs(1)).await;
+        // The run ends between the declaration's read and its write.
+        script(node.machine, [Delivered, Slow(secs(2))]);
+        let line = cron();
+        let declaring = Box::pin(process.locks.declare_job("a", &line));
+        assert!(join(declaring, runs_at(secs(2), &process.locks, &period())).await.1);
+        process.locks.erase_note("a", "once-history").await.unwrap();
+        assert!(!runs_at(secs(10), &process.locks, &cron()).await);
+    });
+}
+
+#[test]
+fn repeated_declaration_postpones_no_alarm() {
+    on_memory(async |_, process| {
+        for time in [1, 80] {
+            until(secs(time)).await;
+            process.locks.declare_job("a", &cron()).await.unwrap();
+        }
+        assert_eq!(state_at(secs(100), &process.locks).await, JobState::Overdue);
+    });
+}
+
+#[test]
+fn stop_claims_no_end_for_work_that_goes_on() {
+    on_memory(async |_, process| {
+        until(secs(1)).await;
+        let Begun::Due(guard, mut run) = process.locks.mutex("a").begin_once(&cron()).await.unwrap() else {
+            panic!("it is due")
+        };
+        let cancel = async {
+            guard.lost().await;
+            run.take_log().unwrap().close(None).await;
+        };
+        let stopped = join(Box::pin(process.locks.stop_job("a", "a test")), cancel).await.0;
+        assert!(!stopped.unwrap().unwrap().has_reported_end());
+    });
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::future::Future;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::acquire::local_queue::LockRef;
 use crate::acquire::self_wait::CallerHold;
@@ -58,11 +58,12 @@ pub struct Guard {
     /// For a read-write lock: records the caller while the guard lives.
     _caller_hold: Option<Arc<CallerHold>>,
     term: Option<Box<Term>>,
+    pub(crate) tick: Option<SystemTime>,
 }
 
 impl Guard {
     pub(crate) fn new(lock: LockRef) -> Self {
-        Self { lock, _caller_hold: None, term: None }
+        Self { lock, _caller_hold: None, term: None, tick: None }
     }
 
     pub(super) fn with_caller_hold(self, hold: Arc<CallerHold>) -> Self {
@@ -108,6 +109,12 @@ impl Guard {
     /// [`fence`](crate::fence).
     pub fn fencing_token(&self) -> FencingToken {
         self.lock.token()
+    }
+
+    /// In the work of `run_once`: the tick that it runs for, or the start of its period. After a wait for the lock, that
+    /// can be long ago. `None` for a slot, and for any other guard.
+    pub fn tick(&self) -> Option<SystemTime> {
+        self.tick
     }
 
     /// How many replicas acknowledged the grant in time, or `None` without

@@ -86,7 +86,8 @@ impl Locks {
     /// Sets the options with which every handle starts. It applies to the result and its clones.
     ///
     /// An [`Election`] and [`KeyedLocks`](crate::keyed::KeyedLocks) take no limits on waiting or holding from them.
-    /// Keyed locks also keep their own TTL, because nothing renews it.
+    /// Keyed locks also keep their own TTL, because nothing renews it. A scheduled job does take those limits, and warns
+    /// once when one of them ends its wait or its run. So set a limit that is meant for requests on their locks alone.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -99,7 +100,7 @@ impl Locks {
     /// ```
     #[must_use = "this returns the changed value"]
     pub fn default_options(self, options: LockOptions) -> Self {
-        Self { defaults: Arc::new(options), ..self }
+        Self { defaults: Arc::new(options.into_defaults()), ..self }
     }
 
     /// Returns a handle to the lock `name`: 1 to 512 arbitrary bytes that do not start with `leasehold:`. No

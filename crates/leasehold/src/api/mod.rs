@@ -2,6 +2,7 @@
 
 pub mod blocking;
 pub(crate) mod connect;
+pub(crate) mod default_limits;
 pub(crate) mod election;
 mod grace;
 pub(crate) mod guard;

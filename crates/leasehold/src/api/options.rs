@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::default_limits::{DefaultLimits, Limit};
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting::Callback;
 use crate::store::check_ttl_of;
@@ -47,6 +48,7 @@ pub struct LockOptions {
     pub(super) fairness: Fairness,
     /// The replication to wait for, and whether it is required.
     pub(super) replicas: Option<(Replication, bool)>,
+    pub(crate) default_limits: DefaultLimits,
 }
 
 /// Who has set the TTL, which decides what happens if it is longer than the store's grace period.
@@ -91,6 +93,7 @@ impl Default for LockOptions {
             tell_after: Duration::from_secs(10),
             fairness: Fairness::Fifo,
             replicas: None,
+            default_limits: DefaultLimits::default(),
         }
     }
 }
@@ -130,7 +133,10 @@ macro_rules! option_methods {
         /// True, because work often takes longer than expected.
         #[must_use = "this returns the changed value"]
         pub fn renew(self, renew: bool) -> Self {
-            self.configure(|options| options.renew = renew)
+            self.configure(|options| {
+                options.renew = renew;
+                options.default_limits.remove($crate::api::default_limits::Limit::Renew);
+            })
         }
 
         /// Limits how long the lock can be held, regardless of renewals. The guard is then lost
@@ -141,7 +147,10 @@ macro_rules! option_methods {
         /// No limit: a stuck holder keeps the lock while its process runs.
         #[must_use = "this returns the changed value"]
         pub fn max_hold(self, limit: Duration) -> Self {
-            self.configure(|options| options.max_hold = Some(limit))
+            self.configure(|options| {
+                options.max_hold = Some(limit);
+                options.default_limits.remove($crate::api::default_limits::Limit::MaxHold);
+            })
         }
 
         /// Describes why the lock is held. Counts towards the 4 KiB of [`metadata`](Self::metadata).
@@ -170,7 +179,10 @@ macro_rules! option_methods {
         /// Exponential back-off from 4 ms to 256 ms with full jitter, forever.
         #[must_use = "this returns the changed value"]
         pub fn retry(self, retry: $crate::Retry) -> Self {
-            self.configure(|options| options.retry = retry)
+            self.configure(|options| {
+                options.retry = retry;
+                options.default_limits.remove($crate::api::default_limits::Limit::Retry);
+            })
         }
 
         /// Limits the wait for the lock: `lock` then fails with `Busy`, and `lock_for` returns `None`. Zero
@@ -181,7 +193,10 @@ macro_rules! option_methods {
         /// No limit other than the [`retry`](Self::retry) policy.
         #[must_use = "this returns the changed value"]
         pub fn max_wait(self, limit: Duration) -> Self {
-            self.configure(|options| options.max_wait = Some(limit))
+            self.configure(|options| {
+                options.max_wait = Some(limit);
+                options.default_limits.remove($crate::api::default_limits::Limit::MaxWait);
+            })
         }
 
         /// Sets whether to wait for an unreachable store as for a busy lock: forever, unless `lock_for`,
@@ -208,7 +223,10 @@ macro_rules! option_methods {
         /// No limit.
         #[must_use = "this returns the changed value"]
         pub fn max_queue(self, limit: u32) -> Self {
-            self.configure(|options| options.max_queue = Some(limit))
+            self.configure(|options| {
+                options.max_queue = Some(limit);
+                options.default_limits.remove($crate::api::default_limits::Limit::MaxQueue);
+            })
         }
 
         /// Sets a callback that receives the waiter's position: on joining the queue, and whenever the store
@@ -355,6 +373,18 @@ impl LockOptions {
     fn configure(mut self, change: impl FnOnce(&mut Self)) -> Self {
         change(&mut self);
         self
+    }
+
+    /// The same as the defaults of all handles.
+    pub(super) fn into_defaults(self) -> Self {
+        let limits = [
+            self.max_wait.map(|_| Limit::MaxWait),
+            (!self.retry.is_endless()).then_some(Limit::Retry),
+            self.max_queue.map(|_| Limit::MaxQueue),
+            self.max_hold.map(|_| Limit::MaxHold),
+            (!self.renew).then_some(Limit::Renew),
+        ];
+        Self { default_limits: DefaultLimits::new(limits.into_iter().flatten()), ..self }
     }
 
     pub(super) fn set_ttl(&mut self, ttl: Duration) {

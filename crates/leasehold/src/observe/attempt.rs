@@ -258,7 +258,7 @@ impl Attempt<'_> {
         self.outcome = match error.kind() {
             ErrorKind::Unavailable => ResultLabel::Unavailable,
             ErrorKind::Unknown => ResultLabel::Unknown,
-            ErrorKind::Rejected | ErrorKind::Paused => ResultLabel::Rejected,
+            ErrorKind::Rejected | ErrorKind::Paused | ErrorKind::RunFailed => ResultLabel::Rejected,
             ErrorKind::Invalid => ResultLabel::Invalid,
             ErrorKind::Unsupported => ResultLabel::Unsupported,
             ErrorKind::Lost => ResultLabel::Lost,

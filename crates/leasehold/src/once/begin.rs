@@ -53,11 +53,18 @@ impl Mutex {
     /// Dropping the future releases the lock.
     #[doc(hidden)]
     pub async fn begin_once(&self, schedule: &Schedule) -> Result<Begun> {
+        self.lock_and_look_up(schedule).await.inspect_err(|error| self.warn_if_default_ended_wait(error))
+    }
+
+    async fn lock_and_look_up(&self, schedule: &Schedule) -> Result<Begun> {
         let (clock, called) = (self.clock(), self.clock().now());
         let deadline = self.options.max_wait.map_or(Instant::FAR, |wait| called.plus(wait));
         // The run's own timer enforces the limit, unless that is too short for any work to begin.
         let limit = self.options.max_hold.filter(|span| *span > drift(*span));
-        let mut mutex = self.clone().configure(|options| options.max_hold = options.max_hold.xor(limit));
+        let mut mutex = self.clone();
+        if limit.is_some() {
+            mutex = mutex.configure(|options| options.max_hold = None);
+        }
         if let Some(key) = &schedule.key {
             let labelled = mutex.clone().metadata(SLOT_METADATA, key);
             // The user's metadata may leave no room.
@@ -67,7 +74,7 @@ impl Mutex {
             let guard = Box::pin(lock(&mutex, schedule)).await?;
             let error = match Box::pin(Turn::check_since(schedule, &guard, called)).await {
                 Ok(Turn::Pending(run)) => return Ok(due(schedule, guard, run, limit)),
-                Ok(Turn::Done(past)) => return Ok(done(guard, past).await),
+                Ok(Turn::Done(past)) => return Ok(done(schedule, guard, past).await),
                 Err(error) => error,
             };
             drop(guard);
@@ -96,7 +103,8 @@ async fn lock(mutex: &Mutex, schedule: &Schedule) -> Result<Guard> {
     }
 }
 
-fn due(schedule: &Schedule, guard: Guard, mut run: PendingRun, max_hold: Option<Duration>) -> Begun {
+fn due(schedule: &Schedule, mut guard: Guard, mut run: PendingRun, max_hold: Option<Duration>) -> Begun {
+    guard.tick = run.tick();
     if let Some(warning) = schedule.eviction_warning(&guard.keeper().store().guarantees()) {
         tracing::warn!(target: LOG_TARGET, lock = %guard.name(), "{warning}, or accept that with allow_eviction");
     }
@@ -107,7 +115,11 @@ fn due(schedule: &Schedule, guard: Guard, mut run: PendingRun, max_hold: Option<
     Begun::Due(guard, run)
 }
 
-async fn done(guard: Guard, past: PastRun) -> Begun {
+async fn done(schedule: &Schedule, guard: Guard, past: PastRun) -> Begun {
+    if past.is_in_future() {
+        let when = past.when(schedule);
+        tracing::warn!(target: LOG_TARGET, lock = %guard.name(), "the job is skipped: it ran {when}, which is in the future");
+    }
     guard.keeper().observer().last_success(guard.name(), past.run.ended().filter(|_| past.run.code() == 0));
     // A loss is harmless, because nothing ran.
     let _ = guard.unlock().await;

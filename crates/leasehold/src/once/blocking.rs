@@ -32,6 +32,7 @@ impl Mutex {
             Begun::Done(past) => return Ok(Outcome::Skipped(past)),
         };
         let result = guard.0.lost().now_or_never().map_or_else(|| Ok(work(&guard)), Err);
+        self.0.warn_if_default_ended_run(&guard.0);
         block_on(finish(guard.0, run, result))
     }
 
@@ -41,7 +42,9 @@ impl Mutex {
     /// As [`Mutex::run_recorded`](crate::Mutex::run_recorded).
     pub fn run_recorded<T, E>(&self, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<Result<T, E>> {
         let called = self.0.clock().now();
-        let guard = Guard(block_on(self.0.lock_for_job())?);
+        let guard = Guard(
+            block_on(self.0.lock_for_job()).inspect_err(|error| self.0.warn_if_default_ended_wait(error))?,
+        );
         let log = block_on(RunLog::start_since(&guard.0, called, None))?;
         let result = guard.0.lost().now_or_never().map_or_else(|| Ok(work(&guard)), Err);
         block_on(finish_recorded(&self.0, guard.0, log, result))
@@ -75,6 +78,14 @@ impl Locks {
         block_on(self.0.job(name))
     }
 
+    /// Stores the schedule of the job `name` without running it. Returns whether that schedule is new to it.
+    ///
+    /// # Errors
+    /// As [`Locks::declare_job`](crate::Locks::declare_job).
+    pub fn declare_job(&self, name: impl AsRef<[u8]>, schedule: &Schedule) -> Result<bool> {
+        block_on(self.0.declare_job(name, schedule))
+    }
+
     /// Lets the job `name` start no run for `span`.
     ///
     /// # Errors
@@ -91,7 +102,8 @@ impl Locks {
         block_on(self.0.resume_job(name))
     }
 
-    /// Stops the run of the job `name`, so that no host repeats it.
+    /// Takes the lock from the run of the job `name`, so that no host repeats it. The work has stopped only if the
+    /// returned run [has reported its end](Entry::has_reported_end).
     ///
     /// # Errors
     /// As [`Locks::stop_job`](crate::Locks::stop_job).

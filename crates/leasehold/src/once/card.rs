@@ -1,11 +1,11 @@
-//! A job's card: the note in which each run leaves its schedule. Releases 1 to 4 neither read nor erase it.
+//! A job's card: the note in which each run or declaration leaves its schedule. Releases 1 to 4 neither read nor erase it.
 
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use super::history::{Attempt, Entry, History, State};
-use super::record::{LATEST_PREFIX, from_millis, millis};
+use super::record::{LATEST_PREFIX, PERIOD_PREFIX, from_millis, millis};
 use super::schedule::{Schedule, StoredSchedule};
 use crate::types::{FencingToken, KEPT_UNTIL, Record};
 
@@ -20,12 +20,25 @@ pub(super) struct Card {
     pub(super) overdue_after: Option<Duration>,
     /// The kinds of the job's latest records, one for each schedule that it has had, newest first.
     pub(super) kinds: Vec<String>,
-    /// The run that wrote it.
+    /// The last run that wrote it; zero if there was none.
     pub(super) token: u64,
+    /// The job owes no run up to this moment: the tick of that run, or the declaration of a new schedule.
     counts_for_ms: u64,
     host: String,
     pid: u32,
     pub(super) attempt: Option<Box<Attempt>>,
+    // A run of release 5 erases the next two, so no decision to run may depend on them.
+    /// The host that has declared the schedule, if no run has had it yet.
+    declared_on: Option<String>,
+    pub(super) off_schedule: Option<OffSchedule>,
+}
+
+/// A call that was skipped although it fitted no tick.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(super) struct OffSchedule {
+    pub(super) called_ms: u64,
+    /// The tick that it was taken for.
+    pub(super) tick_ms: u64,
 }
 
 impl Card {
@@ -41,6 +54,36 @@ impl Card {
         }
     }
 
+    /// This card with a declared schedule. All that runs have left in it stays.
+    pub(super) fn declared(mut self, schedule: &Schedule, now: SystemTime) -> Self {
+        // Otherwise a service that declares its jobs at each start would postpone their alarms.
+        if !self.has_schedule(schedule, now) {
+            self.counts_for_ms = self.counts_for_ms.max(millis(now));
+            self.declared_on = Some(Record::of_this_process().host);
+        }
+        self.schedule = schedule.stored(now);
+        self.overdue_after = schedule.overdue_after;
+        self.off_schedule = None;
+        self
+    }
+
+    pub(super) fn has_schedule(&self, schedule: &Schedule, now: SystemTime) -> bool {
+        self.restored().is_some_and(|own| own.agrees_with(schedule, now))
+    }
+
+    /// The schedule of the last run, unless another has been declared since.
+    pub(super) fn schedule_of_run(&self) -> Option<Schedule> {
+        self.restored().filter(|_| self.declared_on.is_none())
+    }
+
+    fn restored(&self) -> Option<Schedule> {
+        self.schedule.as_ref()?.restore().ok()
+    }
+
+    pub(super) fn has_run(&self) -> bool {
+        self.token > 0
+    }
+
     /// For a job that only release 4 has run: its records tell the length of a period, but not the start.
     pub(super) fn of_record_kind(kind: &str) -> Option<Self> {
         let per = Duration::from_millis(kind.strip_prefix(LATEST_PREFIX)?.parse().ok()?);
@@ -52,7 +95,8 @@ impl Card {
     pub(super) fn complete(&self, history: &mut History) {
         history.record_kind = history.record_kind.take().or(self.kinds.first().cloned());
         let (token, newest) = (FencingToken::new(self.token), history.runs().first().map(|run| run.token));
-        if let Some(started) = self.counts_for().filter(|_| self.attempt.is_some() && newest < Some(token)) {
+        let Some(attempt) = self.attempt.as_ref().filter(|_| newest < Some(token)) else { return };
+        if let Some(started) = attempt.target.as_ref().map(|it| it.tick.counts_for).or(self.counts_for()) {
             let (state, host, pid) = (State::Running, self.host.clone(), self.pid);
             let (duration, code, cause, label, slot) = Default::default();
             history.put(Entry { state, started, duration, code, host, pid, token, cause, label, slot });
@@ -75,8 +119,8 @@ impl Card {
     /// The kind of the record of the card's run, if that had the schedule with this `latest` record and counts for a
     /// time after `called`. A waiter that is many ticks behind would not think of looking there.
     pub(super) fn overtaking_record(&self, latest: &str, called: SystemTime) -> Option<&String> {
-        let is_same_schedule = self.schedule.is_some() && self.kinds.first()? == latest;
         let target = self.attempt.as_ref()?.target.as_ref()?;
+        let is_same_schedule = target.kind.starts_with(PERIOD_PREFIX) && self.kinds.first()? == latest;
         (is_same_schedule && target.tick.counts_for > called).then_some(&target.kind)
     }
 
@@ -90,15 +134,16 @@ impl Card {
         Record { metadata: metadata.into(), ..Record::default() }
     }
 
-    /// A warning if the last run had another cron line, or a zone with other ticks.
+    /// A warning if the job has another cron line, or a zone with other ticks.
     pub(super) fn disagreement(&self, ours: &Schedule, now: SystemTime) -> Option<String> {
-        let line = ours.cron_line()?;
-        let theirs = self.schedule.as_ref()?.restore().ok()?;
-        (theirs.cron_line()? != line || theirs.period_at(now) != ours.period_at(now)).then(|| {
-            format!(
-                "the schedule here is {ours}, but the last run, on {}, had {theirs}; give all hosts the same",
-                self.host.escape_debug()
-            )
-        })
+        let theirs = self.restored()?;
+        if ours.cron_line().is_none() || theirs.cron_line().is_none() || theirs.agrees_with(ours, now) {
+            return None;
+        }
+        let source = match &self.declared_on {
+            Some(host) => format!("{} has declared", host.escape_debug()),
+            None => format!("the last run, on {}, had", self.host.escape_debug()),
+        };
+        Some(format!("the schedule here is {ours}, but {source} {theirs}; give all hosts the same"))
     }
 }

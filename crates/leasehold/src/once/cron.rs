@@ -22,11 +22,15 @@ const FIELDS: [(&str, &str, &[&str]); 6] = [
     ("month", "1 to 12 or jan to dec", MONTHS),
     ("day of the week", "0 to 7 or sun to sat", WEEKDAYS),
 ];
+/// Where a step without an end stops, in each field.
+const LAST_VALUES: [u8; 6] = [59, 59, 23, 31, 12, 6];
+/// The places of the day of the month and the day of the week.
+const DAY_FIELDS: [usize; 2] = [3, 5];
 
 /// A line that fires.
 #[derive(Debug)]
 pub(super) struct Cron {
-    /// In lower case, with single spaces.
+    /// In lower case, with single spaces, and in the forms of Debian's cron, which every release can read.
     pub(super) text: String,
     engine: croner::Cron,
 }
@@ -37,6 +41,12 @@ impl Cron {
             return Err(Error::invalid(format!("a cron expression has at most {MAX_BYTES} bytes")));
         }
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ").to_ascii_lowercase();
+        if text.starts_with("cron_tz=") || text.starts_with("tz=") {
+            return Err(Error::invalid(
+                "the zone is no part of the line: give it as time_zone (--time-zone)",
+            ));
+        }
+        let text = plain_line(&text);
         let fields = fields(&text)?;
         let engine = engine(fields).ok_or_else(|| wrong_field(fields))?;
         if engine
@@ -79,6 +89,29 @@ fn whole_second(moment: Timestamp, zone: &TimeZone) -> Option<ZonedDateTime> {
     Some(ZonedDateTime::new(Timestamp::from_second(moment.as_second()).ok()?, zone.clone()))
 }
 
+/// Rewrites the spellings of Kubernetes: `1/6` goes on to the last value of its field, and `?` is any day.
+fn plain_line(text: &str) -> String {
+    let given: Vec<_> = text.split(' ').collect();
+    let Some(skipped) = FIELDS.len().checked_sub(given.len()).filter(|skipped| *skipped <= 1) else {
+        return text.into();
+    };
+    // Six fields with a `?` may be from Quartz, which counts the weekdays from 1.
+    let may_be_quartz = skipped == 0 && given[5].contains(|c: char| c.is_ascii_digit());
+    let plain_field = |(at, field): (usize, &&str)| {
+        if *field == "?" && DAY_FIELDS.contains(&at) && !may_be_quartz {
+            return "*".to_owned();
+        }
+        let terms = field.split(',').map(|term| match term.split_once('/') {
+            Some((first, step)) if is_value(first, FIELDS[at].2) => {
+                format!("{first}-{}/{step}", LAST_VALUES[at])
+            }
+            _ => term.to_owned(),
+        });
+        terms.collect::<Vec<_>>().join(",")
+    };
+    (skipped..).zip(&given).map(plain_field).collect::<Vec<_>>().join(" ")
+}
+
 fn fields(text: &str) -> Result<[&str; 6]> {
     let line = match text {
         "@yearly" | "@annually" => "0 0 1 1 *",
@@ -118,8 +151,7 @@ fn engine(fields: [&str; 6]) -> Option<croner::Cron> {
 
 /// Whether Debian's cron has this form too. It lacks `L`, `W`, `#` and `?`, and reads `fri-sun` as 5-0.
 fn is_plain(term: &str, words: &[&str]) -> bool {
-    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let is_value = |text: &str| is_number(text) || words.contains(&text);
+    let is_value = |text: &str| is_value(text, words);
     let is_range = |text: &str| {
         text == "*"
             || text.split_once('-').is_some_and(|(from, to)| is_value(from) && is_value(to) && to != "sun")
@@ -128,6 +160,14 @@ fn is_plain(term: &str, words: &[&str]) -> bool {
         Some((range, step)) => is_range(range) && is_number(step),
         None => is_range(term) || is_value(term),
     }
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+fn is_value(text: &str, words: &[&str]) -> bool {
+    is_number(text) || words.contains(&text)
 }
 
 fn wrong_field(fields: [&str; 6]) -> Error {

@@ -36,7 +36,7 @@ pub(super) fn overdue_at(
 }
 
 /// How late a run may start, if its tick is `gap` before the next.
-fn allowance(overdue_after: Option<Duration>, gap: Duration) -> Duration {
+pub(super) fn allowance(overdue_after: Option<Duration>, gap: Duration) -> Duration {
     overdue_after.unwrap_or(ALLOWANCE.min(gap / 2))
 }
 
@@ -53,10 +53,13 @@ impl Duty<'_> {
     }
 
     fn served_until(&self, card: &Card, last: Option<&Entry>) -> Option<SystemTime> {
-        let Some(run) = last else { return card.counts_for() };
-        let Some(cron) = self.cron() else { return Some(run.started.max(card.counts_for()?)) };
-        // A run that left no card, such as one by hand, serves the tick in which it started.
-        if run.token.get() > card.token { cron.tick_of(run.started) } else { card.counts_for() }
+        let by_run = match (last, self.cron()) {
+            // A run that left no card, such as one by hand, serves the tick in which it started.
+            (Some(run), Some(cron)) if run.token.get() > card.token => cron.tick_of(run.started),
+            (Some(run), None) => Some(run.started),
+            _ => None,
+        };
+        by_run.max(card.counts_for())
     }
 
     fn deadline(&self, served: SystemTime) -> Option<SystemTime> {

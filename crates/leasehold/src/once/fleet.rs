@@ -22,7 +22,7 @@ const CONCURRENCY: usize = 64;
 ///
 /// ```
 /// let locks = leasehold::blocking::connect("memory:")?;
-/// for job in locks.jobs()?.jobs.iter().filter(|job| job.state.is_trouble()) {
+/// for job in locks.jobs()?.jobs.iter().filter(|job| job.is_trouble()) {
 ///     println!("{} is {}", job.name, job.state);
 /// }
 /// # Ok::<(), leasehold::Error>(())
@@ -30,7 +30,7 @@ const CONCURRENCY: usize = 64;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct JobList {
-    /// By state, trouble first, and then by name.
+    /// [Trouble](JobStatus::is_trouble) first, and then by state and name.
     pub jobs: Vec<JobStatus>,
     /// The jobs whose state is unknown, by name. They are not in `jobs`.
     pub damaged: Vec<DamagedJob>,
@@ -128,7 +128,8 @@ impl Locks {
             };
             shielded(note::visit(&**self.keeper().store(), listing, &mut add)).await?;
         }
-        let lacks_history = found.values().any(|it| it.card.is_some() && it.history.is_none());
+        let lacks_history =
+            found.values().any(|it| it.card.as_ref().is_some_and(Card::has_run) && it.history.is_none());
         let incomplete = self.doubt(lacks_history).map(String::from);
         let mut list = JobList { jobs: Vec::with_capacity(found.len()), damaged: Vec::new(), incomplete };
         let mut found = found.into_iter();
@@ -142,7 +143,7 @@ impl Locks {
                 }
             }
         }
-        list.jobs.sort_by_key(|job| job.state);
+        list.jobs.sort_by_key(|job| (!job.is_trouble(), job.state));
         Ok(list)
     }
 
@@ -200,7 +201,7 @@ impl Locks {
             }
             schedule => schedule.transpose()?,
         };
-        let is_behind = card.as_ref().is_some_and(|card| last.is_none_or(|run| run.token.get() < card.token));
+        let is_behind = card.as_ref().is_some_and(|card| last.map_or(0, |run| run.token.get()) < card.token);
         if is_behind || last.is_some_and(|run| matches!(run.state, State::Running | State::Lost)) {
             // Only the lock and the record tell what became of the last run.
             history = Box::pin(self.read_history(name.clone(), card.as_ref())).await?;

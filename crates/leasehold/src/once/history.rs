@@ -125,6 +125,27 @@ impl Entry {
         self.started.checked_add(self.duration.filter(|_| self.state != State::Running)?)
     }
 
+    /// Whether it has told the store that its work is over. A run that was cancelled has not, because the threads that
+    /// it awaited may go on.
+    pub fn has_reported_end(&self) -> bool {
+        self.code.is_some()
+    }
+
+    /// Why and where its work may go on, such as `has reported no end, so process 7 on db1 may still be working`.
+    #[doc(hidden)]
+    pub fn doubt(&self) -> Option<String> {
+        let process = format!("process {} on {}", self.pid, self.host.escape_debug());
+        match self.state {
+            _ if self.has_reported_end() => None,
+            State::Running | State::Vanished => {
+                Some(format!("has reported no end, so {process} may still be working"))
+            }
+            _ => {
+                Some(format!("was cancelled, but threads that it started in {process} may still be working"))
+            }
+        }
+    }
+
     fn encode(&self) -> (String, String) {
         let Self { state, started, duration, code, host, pid, token, .. } = self;
         let mut host = host.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?");

@@ -52,7 +52,7 @@ pub(super) async fn read_ahead(job: &Job) -> Option<ReadAhead> {
 }
 
 /// The time that reading ahead and the first write share. The job needs most of a lease that is not renewed.
-fn start_timeout(job: &Job) -> Duration {
+pub(super) fn start_timeout(job: &Job) -> Duration {
     TIMEOUT.min(job.lock.valid_until().since(job.clock().now()) / 4)
 }
 
@@ -71,10 +71,14 @@ pub(super) struct Scheduled {
 
 impl Scheduled {
     fn retention(&self) -> Duration {
-        let limit = self.card.as_ref().and_then(|(card, _)| card.overdue_after).unwrap_or_default();
-        let record = self.target.as_ref().map(|target| target.keep).unwrap_or_default();
-        (RETENTION + record).saturating_add(limit).min(MAX_RETENTION)
+        let overdue_after = self.card.as_ref().and_then(|(card, _)| card.overdue_after);
+        retention(self.target.as_ref().map(|target| target.keep).unwrap_or_default(), overdue_after)
     }
+}
+
+/// How long the history and the card of a job last, if its records last for `records`.
+pub(super) fn retention(records: Duration, overdue_after: Option<Duration>) -> Duration {
+    (RETENTION + records).saturating_add(overdue_after.unwrap_or_default()).min(MAX_RETENTION)
 }
 
 /// A run that its job's [`History`] shows as running. If it is dropped without an end, the history is told in
@@ -130,7 +134,7 @@ impl RunLog {
         }
         let job = Job::of(guard);
         let (situation, history) = Box::pin(join(Situation::read(&job), read_ahead(&job))).await;
-        let Situation { time, label, card, card_id, orders } = situation?;
+        let Situation { time, label, card, card_id, orders, .. } = situation?;
         let now = time.at(job.clock().now());
         if let Some(pause) = orders.against(time.at(called), now) {
             return Err(job.located(pause.error()));

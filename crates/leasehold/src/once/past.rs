@@ -3,9 +3,11 @@
 use std::ops::Range;
 use std::time::SystemTime;
 
+use super::job::LOG_TARGET;
 use super::orders::Pause;
 use super::record::Run;
 use super::schedule::Schedule;
+use crate::types::{Error, ErrorKind, Result};
 
 /// The earlier run that makes a new one unnecessary.
 ///
@@ -31,6 +33,30 @@ impl PastRun {
         // A host that is a little ahead has not run in the future.
         let now = run.started().filter(|at| *at <= now + schedule.window).map_or(now, |at| at.max(now));
         Self { run, period: schedule.period_at(now).filter(|_| schedule.key.is_none()) }
+    }
+
+    /// For a caller that goes on as if the work were done: fails for a slot whose run did not succeed, and logs what
+    /// else it should know.
+    pub(super) fn accept(&self) -> Result<()> {
+        let run = &self.run;
+        if let Some(pause) = self.pause() {
+            tracing::info!(target: LOG_TARGET, lock = %run.name(), "the job did not run: it was {pause}");
+        }
+        if run.code() == 0 {
+            return Ok(());
+        }
+        let (end, advice) = if run.was_stopped() {
+            ("was stopped".into(), "`leasehold jobs clear` or clear_runs lets it run again")
+        } else {
+            (format!("failed with code {}", run.code()), "retry_failed runs it again")
+        };
+        let host = run.host().escape_debug();
+        let Some(key) = run.slot() else {
+            tracing::warn!(target: LOG_TARGET, lock = %run.name(), "the job is skipped: its run on {host} {end}; {advice}");
+            return Ok(());
+        };
+        let what = format!("the slot {key:?} is not done: its run on {host} {end}");
+        Err(Error::new(ErrorKind::RunFailed, what).for_name(run.name()).advise(advice))
     }
 
     /// The pause that kept the job from running, if that is why it was skipped. `run` then stands for no real run:

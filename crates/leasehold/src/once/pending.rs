@@ -78,6 +78,16 @@ impl PendingRun {
         self.draft.slot.text()
     }
 
+    /// Its tick, or the start of its period; `None` for a slot.
+    pub fn tick(&self) -> Option<SystemTime> {
+        self.draft.schedule.period_start_at(self.draft.tick.counts_for)
+    }
+
+    /// The same in RFC 3339, with the offset of the schedule's zone.
+    pub fn tick_text(&self) -> Option<String> {
+        self.draft.schedule.rfc_3339(self.tick()?)
+    }
+
     /// Takes over the run's entry in the history, which [`record`](Self::record) then leaves alone. For callers
     /// that know more about the end than its code.
     pub fn take_log(&mut self) -> Option<RunLog> {

@@ -38,15 +38,17 @@ pub enum Outcome<T> {
 }
 
 impl<T, E: From<Error>> Outcome<Result<T, E>> {
-    /// The job's value if it ran here, or `None` if it had run already.
+    /// The job's value if it ran here, or `None` if it had run already or is paused. If the earlier run of a tick has
+    /// failed, that logs a warning: an error would end the loop of every host that stood by.
     ///
     /// # Errors
-    /// The job's own error, or else the reason why its run was [not recorded](Self::Unrecorded).
+    /// The job's own error, or else the reason why its run was [not recorded](Self::Unrecorded). `RunFailed` if the
+    /// earlier run of a [slot](Schedule::slot) has failed or was stopped.
     pub fn into_result(self) -> Result<Option<T>, E> {
         match self {
             Self::Ran(result) => result.map(Some),
             Self::Unrecorded(result, why) => result.and_then(|_| Err(why.into())),
-            Self::Skipped(_) => Ok(None),
+            Self::Skipped(past) => past.accept().map(|()| None).map_err(E::from),
         }
     }
 }
@@ -85,6 +87,7 @@ impl Mutex {
                 Begun::Done(past) => return Ok(Outcome::Skipped(past)),
             };
             let result = guard.attend(unless(guard.lost(), Box::pin((*work)(&guard)))).await;
+            mutex.warn_if_default_ended_run(&guard);
             Box::pin(finish(guard, run, result)).await
         }
     }
@@ -108,7 +111,8 @@ impl Mutex {
         let (mutex, work) = (self.owned(), Box::new(work));
         async move {
             let called = mutex.clock().now();
-            let guard = mutex.lock_for_job().await?;
+            let guard =
+                mutex.lock_for_job().await.inspect_err(|error| mutex.warn_if_default_ended_wait(error))?;
             let log = RunLog::start_since(&guard, called, None).await?;
             let result = guard.attend(unless(guard.lost(), Box::pin((*work)(&guard)))).await;
             Box::pin(finish_recorded(&mutex, guard, log, result)).await
@@ -151,6 +155,7 @@ pub(super) async fn finish_recorded<T, E>(
     log: RunLog,
     work: Result<Result<T, E>, Loss>,
 ) -> Result<Result<T, E>> {
+    mutex.warn_if_default_ended_run(&guard);
     let code = work.as_ref().ok().map(|result| u8::from(result.is_err()));
     let was_held = log.finish(guard, code).await;
     mutex.protected(RunOutcome::new(work, was_held))

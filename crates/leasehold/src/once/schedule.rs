@@ -43,6 +43,18 @@ pub struct Schedule {
     pub(super) window: Duration,
     allows_eviction: bool,
     pub(super) awaits_other_slots: bool,
+    pub(super) caller: Caller,
+}
+
+/// Who calls a job, which decides what a call that fits no tick means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Caller {
+    /// It is warned, and the job is shown as off schedule.
+    Scheduler,
+    /// It is only warned.
+    Person,
+    /// It expects such calls.
+    Latecomer,
 }
 
 impl Schedule {
@@ -68,6 +80,7 @@ impl Schedule {
             window: DEFAULT_WINDOW.min(length / 4),
             allows_eviction: false,
             awaits_other_slots: false,
+            caller: Caller::Scheduler,
         })
     }
 
@@ -75,6 +88,7 @@ impl Schedule {
     /// tick, or to the next if it comes within the [window](Self::tick_window) before that.
     ///
     /// It takes five fields as Debian's cron reads them, six with the second first, or `@daily` and its kind.
+    /// Kubernetes' `1/6` and `?` work too.
     ///
     /// # Errors
     /// `Invalid`, naming the field, if the expression is wrong or never fires; also if the host's zone is unknown.
@@ -99,6 +113,23 @@ impl Schedule {
     #[must_use = "this returns the changed value"]
     pub fn overdue_after(self, limit: Duration) -> Self {
         Self { overdue_after: Some(limit), ..self }
+    }
+
+    /// Says that a call may come long after its tick on purpose, as at the start of a service. With a cron line, such
+    /// a call is then not [off schedule](super::JobStatus::off_schedule).
+    ///
+    /// # Default
+    /// False.
+    #[must_use = "this returns the changed value"]
+    pub fn may_be_late(self, may: bool) -> Self {
+        Self { caller: if may { Caller::Latecomer } else { Caller::Scheduler }, ..self }
+    }
+
+    /// For a call from a terminal: if it is off schedule, it only warns.
+    #[doc(hidden)]
+    #[must_use = "this returns the changed value"]
+    pub fn by_hand(self) -> Self {
+        Self { caller: Caller::Person, ..self }
     }
 
     /// Uses the days, weeks and months of a zone, such as `Europe/Berlin`, `UTC`, or `local` for the host's.
@@ -256,6 +287,13 @@ impl Schedule {
         self.periods.local(moment.try_into().unwrap_or(Timestamp::MAX))
     }
 
+    /// A moment with the zone's offset, so that its date is the schedule's: `2026-03-29T00:00:00+01:00`.
+    pub(super) fn rfc_3339(&self, moment: SystemTime) -> Option<String> {
+        let moment = Timestamp::try_from(moment).ok()?;
+        let offset = self.zone.as_ref().map(|zone| zone.to_offset(moment)).filter(|it| *it != Offset::UTC);
+        Some(offset.map_or_else(|| moment.to_string(), |it| moment.display_with_offset(it).to_string()))
+    }
+
     /// The current period, which began at `start`, for a message: `today (UTC)`, or `in the period since ..`.
     #[doc(hidden)]
     pub fn describe(&self, start: SystemTime) -> String {
@@ -285,9 +323,24 @@ impl Schedule {
         self.cron.as_ref().and_then(|_| by_ticks()).unwrap_or(self.per * 2)
     }
 
-    /// The length of a period that exceeds `most`, if there is one.
-    pub(super) fn period_beyond(&self, most: Duration) -> Option<Duration> {
-        self.cron.as_ref().map_or(Some(self.per).filter(|per| *per > most), |cron| cron.gap_beyond(most))
+    /// Fails if the store cannot keep a record for a whole period.
+    pub(super) fn check_fits(&self, store: &Guarantees) -> Result<()> {
+        let most = store.most_note_ttl();
+        let too_long = match &self.cron {
+            Some(cron) => cron.gap_beyond(most),
+            None => Some(self.per).filter(|per| *per > most),
+        };
+        let Some(per) = too_long else { return Ok(()) };
+        let [most, per] = [most, per].map(length_text);
+        let message = format!("this store keeps records for at most {most}, but a period lasts {per}");
+        Err(Error::invalid(message).advise("use a shorter period or another store"))
+    }
+
+    /// Whether both have the same line or length, and the same period at this moment. A zone has several names.
+    pub(super) fn agrees_with(&self, other: &Self, now: SystemTime) -> bool {
+        self.cron_line() == other.cron_line()
+            && (self.per, &self.key) == (other.per, &other.key)
+            && self.period_at(now) == other.period_at(now)
     }
 
     /// `None` for a slot.

@@ -17,6 +17,7 @@ pub(super) struct Situation {
     pub(super) label: Option<String>,
     pub(super) card: Option<Card>,
     pub(super) card_id: Option<ClaimId>,
+    pub(super) card_kept_until: Option<SystemTime>,
     pub(super) orders: Orders,
 }
 
@@ -25,7 +26,14 @@ impl Situation {
     pub(super) async fn read(job: &Job) -> Result<Self> {
         let time = job.retry(job.lock.valid_until(), Error::is_transient, || StoreTime::read(job));
         let ((time, label), card, orders) = try_join3(time, read(job, CARD_KIND), read_orders(job)).await?;
-        Ok(Self { time, label, card_id: card.id(), card: card.record().and_then(Card::decode), orders })
+        Ok(Self {
+            time,
+            label,
+            card: card.record().and_then(Card::decode),
+            card_id: card.id(),
+            card_kept_until: card.record().and_then(|record| UNIX_EPOCH.checked_add(record.kept_until()?)),
+            orders,
+        })
     }
 }
 

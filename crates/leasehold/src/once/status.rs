@@ -1,7 +1,7 @@
 //! The state of a job: a pure function of its history, its schedule, its pauses and the time.
 
 use std::fmt;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
@@ -10,9 +10,13 @@ use super::card::Card;
 use super::deadline::overdue_at;
 use super::history::{History, State};
 use super::orders::{Orders, Pause};
+use super::period::DAY;
 use super::record::{from_millis, millis};
 use super::schedule::Schedule;
 use crate::types::Name;
+
+/// Long enough that a weekly mistake stays in sight.
+const OFF_SCHEDULE_SHOWN: Duration = DAY.saturating_mul(8);
 
 /// How a job is doing. The order puts trouble first.
 ///
@@ -35,7 +39,8 @@ pub enum JobState {
 }
 
 impl JobState {
-    /// Whether it is failed or overdue.
+    /// Whether it is failed or overdue. Monitor [`JobStatus::is_trouble`] instead, which also knows of a failed job
+    /// whose next attempt is running.
     pub fn is_trouble(self) -> bool {
         matches!(self, Self::Failed | Self::Overdue)
     }
@@ -86,6 +91,18 @@ pub struct JobStatus {
     pub overdue_at: Option<SystemTime>,
     /// The pause in force.
     pub pause: Option<Pause>,
+    /// When a call was skipped that fitted no tick of its cron line, if that was in the last eight days. The scheduler
+    /// then probably has another line or zone, and runs are being dropped. A [declaration](crate::Locks::declare_job)
+    /// or another schedule clears it.
+    pub off_schedule: Option<SystemTime>,
+}
+
+impl JobStatus {
+    /// Whether it is overdue, or has failed and not succeeded since. The next attempt does not end that by starting,
+    /// but a pause does.
+    pub fn is_trouble(&self) -> bool {
+        self.state.is_trouble() || self.state == JobState::Running && self.failures > 0
+    }
 }
 
 /// The fields of the command's JSON output.
@@ -101,6 +118,8 @@ impl Serialize for JobStatus {
             "next_tick_unix_ms": self.next_tick.map(millis),
             "overdue_at_unix_ms": self.overdue_at.map(millis),
             "pause": self.pause,
+            "trouble": self.is_trouble(),
+            "off_schedule_unix_ms": self.off_schedule.map(millis),
         });
         fields.serialize(serializer)
     }
@@ -127,5 +146,7 @@ pub(super) fn assess(
     let from = pause.as_ref().map_or(now, Pause::last_moment);
     let next_tick = schedule.and_then(|schedule| schedule.next_start(from));
     let (schedule, failures) = (schedule.map(Schedule::to_string), history.failures());
-    JobStatus { name, state, schedule, history, failures, next_tick, overdue_at, pause }
+    let off_schedule = card.and_then(|card| from_millis(card.off_schedule?.called_ms));
+    let off_schedule = off_schedule.filter(|called| now < *called + OFF_SCHEDULE_SHOWN);
+    JobStatus { name, state, schedule, history, failures, next_tick, overdue_at, pause, off_schedule }
 }

@@ -6,9 +6,9 @@ use super::card::Card;
 use super::findings::Findings;
 use super::job::{Job, LOG_TARGET};
 use super::log::{RunLog, Scheduled};
+use super::misfit::Misfit;
 use super::past::PastRun;
 use super::pending::{Draft, PendingRun};
-use super::period::length_text;
 use super::record::{Target, Tick};
 use super::schedule::Schedule;
 use super::situation::read_orders;
@@ -70,7 +70,8 @@ impl Turn {
     /// Safe, but the history may show an interrupted run.
     ///
     /// # Round trips
-    /// One if the job has succeeded, three if it is due, and otherwise at most two.
+    /// One if the job has succeeded, three if it is due, and otherwise at most two. The first call that is off schedule
+    /// for a tick takes one more.
     pub async fn check_since(schedule: &Schedule, guard: &Guard, called: Instant) -> Result<Self> {
         let mut warning = None;
         let turn = Box::pin(Self::check_and_compare(schedule, guard, called, &mut warning)).await;
@@ -80,8 +81,8 @@ impl Turn {
         turn
     }
 
-    /// Like [`check_since`](Self::check_since), but sets `warning` instead of logging that the last run had another
-    /// cron line.
+    /// Like [`check_since`](Self::check_since), but sets `warning` instead of logging that the call is off schedule,
+    /// or that the job has another schedule.
     ///
     /// # Errors
     /// As [`check_since`](Self::check_since).
@@ -103,6 +104,10 @@ impl Turn {
             found.situation.card.as_ref().and_then(|card| card.disagreement(schedule, found.call.granted));
         found.read_rest(&job, schedule).await?;
         if let Ok(Verdict::Done(run)) = found.verdict(schedule, found.call.granted) {
+            if let Some(misfit) = Misfit::of(schedule, found.call, run, found.situation.card.as_ref()) {
+                *warning = Some(misfit.warning(schedule, found.call, run));
+                misfit.remark(&job, schedule, found.call, &found.situation).await;
+            }
             return Ok(Self::Done(PastRun::new(schedule, run.clone(), found.call.granted)));
         }
 
@@ -150,7 +155,11 @@ async fn start(
     let replaces = runs.iter().any(|run| run.kind == kind);
     let keep = if schedule.key.is_some() { schedule.per } else { schedule.two_periods(started) };
 
+    let is_unchanged =
+        |card: &&Card| card.has_schedule(schedule, started) && card.overdue_after == schedule.overdue_after;
+    let off_schedule = situation.card.as_ref().filter(is_unchanged).and_then(|card| card.off_schedule);
     let mut card = Card::of_run(situation.card, job.token, tick.counts_for);
+    card.off_schedule = off_schedule;
     card.schedule = schedule.stored(started);
     card.overdue_after = schedule.overdue_after;
     for kind in former_kind.iter().chain([&latest]) {
@@ -198,11 +207,5 @@ fn check_usable(schedule: &Schedule, guard: &Guard) -> Result<()> {
     if !guard.mode().is_exclusive() {
         return Err(Error::invalid("running once needs an exclusive lock, not a read lock or a permit"));
     }
-    let most = guard.keeper().store().guarantees().most_note_ttl();
-    if let Some(per) = schedule.period_beyond(most) {
-        let [most, per] = [most, per].map(length_text);
-        let message = format!("this store keeps records for at most {most}, but a period lasts {per}");
-        return Err(Error::invalid(message).advise("use a shorter period or another store"));
-    }
-    Ok(())
+    schedule.check_fits(&guard.keeper().store().guarantees())
 }

@@ -46,6 +46,8 @@ pub enum ErrorKind {
     Deadlock,
     /// The job is paused, so its work was not done.
     Paused,
+    /// The earlier run of a slot has failed or was stopped, so its work is not done.
+    RunFailed,
 }
 
 impl fmt::Display for ErrorKind {
@@ -61,6 +63,7 @@ impl fmt::Display for ErrorKind {
             Self::QueueFull => "queue full",
             Self::Deadlock => "deadlock",
             Self::Paused => "paused",
+            Self::RunFailed => "run failed",
         })
     }
 }

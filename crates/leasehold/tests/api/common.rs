@@ -138,6 +138,18 @@ pub(crate) fn capture_log(filter: fn(&Metadata<'_>) -> bool) -> Arc<Mutex<Vec<(L
     log
 }
 
+/// Returns a function that takes the warnings since its last call.
+pub(crate) fn warnings() -> impl Fn() -> Vec<String> {
+    let log = capture_log(|event| *event.level() == Level::WARN);
+    move || log.lock().unwrap().drain(..).map(|(_, text)| text).collect()
+}
+
+/// Asserts that there is one line, and that it has all these parts.
+#[track_caller]
+pub(crate) fn assert_one_line(lines: &[String], parts: &[&str]) {
+    assert!(matches!(lines, [line] if parts.iter().all(|part| line.contains(part))), "{lines:#?}");
+}
+
 /// Panics without the hook. On a slow machine, printing a backtrace would stall the keeper for longer than a lease.
 pub(crate) fn inject_panic() -> ! {
     std::panic::resume_unwind(Box::new("injected panic"));

@@ -1,66 +1,21 @@
 //! Cron lines, and the states, pauses and stops of jobs, in virtual time.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::join;
-use leasehold::once::{Begun, DAY, JobState, JobStatus, Outcome, PendingRun, Schedule, Turn};
-use leasehold::testing::World;
-use leasehold::{ErrorKind, Guard, Locks, Record};
+use leasehold::once::{DAY, JobState, Outcome, Schedule, Turn};
+use leasehold::{ErrorKind, Record};
 
-const SECOND: Duration = Duration::from_secs(1);
-const HOUR: Duration = Duration::from_secs(3600);
-
-fn cron(line: &str) -> Schedule {
-    Schedule::cron_in(line, "UTC").unwrap()
-}
-
-/// The job `x`, from midnight before a Monday.
-struct Week {
-    world: World,
-    locks: Locks,
-    monday: SystemTime,
-}
-
-impl Week {
-    async fn new() -> Self {
-        let world = World::new();
-        let locks = world.locks();
-        let monday = cron("0 0 * * mon").period_at(locks.history("x").await.unwrap().read_at()).unwrap().end;
-        let week = Self { world, locks, monday };
-        week.go_to(Duration::ZERO).await;
-        week
-    }
-
-    async fn go_to(&self, time: Duration) {
-        let now = self.locks.history("x").await.unwrap().read_at();
-        self.world.advance((self.monday + time).duration_since(now).unwrap_or_default()).await;
-    }
-
-    /// Whether a call at this time runs the job.
-    async fn runs(&self, time: Duration, schedule: &Schedule, result: Result<(), ()>) -> bool {
-        self.go_to(time).await;
-        let call = Box::pin(self.locks.mutex("x").run_once(schedule, async |_| result));
-        matches!(self.world.until(call).await.unwrap(), Outcome::Ran(_))
-    }
-
-    async fn start(&self, schedule: &Schedule) -> (Guard, PendingRun) {
-        match self.locks.mutex("x").begin_once(schedule).await.unwrap() {
-            Begun::Due(guard, run) => (guard, run),
-            Begun::Done(past) => panic!("{past:?}"),
-        }
-    }
-
-    async fn job(&self, time: Duration) -> JobStatus {
-        self.go_to(time).await;
-        self.locks.jobs().await.unwrap().jobs.remove(0)
-    }
-}
+use crate::week::{HOUR, SECOND, Week, cron};
 
 #[test]
 fn wrong_expression_names_its_field() {
     for (line, part) in [
         ("60 * * * * *", "the second"),
-        ("5/10 * * * *", "the minute"),
+        ("60/10 * * * *", "the minute"),
+        ("? * * * *", "the minute"),
+        ("0 0 12 ? * 2", "the day of the month"),
+        ("CRON_TZ=UTC 0 3 * * *", "the zone is no part of the line: give it as time_zone"),
         ("*/0 * * * *", "the minute"),
         ("0 24 * * *", "the hour"),
         ("0 22-2 * * *", "the hour"),
@@ -76,6 +31,19 @@ fn wrong_expression_names_its_field() {
         assert!(error.kind() == ErrorKind::Invalid && error.to_string().starts_with(part), "{line}: {error}");
     }
     assert!(cron("@daily").slot("v8").is_err() && cron("@daily").period_start("12:00").is_err());
+}
+
+#[test]
+fn spellings_of_kubernetes_become_those_that_every_release_reads() {
+    for (given, plain) in [
+        ("0 1/6 * * *", "0 1-23/6 * * *"),
+        ("5/20,7 0 2/9 feb/3 *", "5-59/20,7 0 2-31/9 feb-12/3 *"),
+        ("0 4 ? * MON/2", "0 4 * * mon-6/2"),
+        ("0 4 * * ?", "0 4 * * *"),
+        ("0/30 0 4 * * ?", "0-59/30 0 4 * * *"),
+    ] {
+        assert_eq!(cron(given).to_string(), format!("{plain} (UTC)"));
+    }
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use leasehold::once::{Entry, History, State};
+use leasehold::once::{Entry, History, JobState, JobStatus, State};
 use leasehold::{LockView, Name};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -18,20 +18,6 @@ const UNKNOWN: &str = "–";
 /// Relative, so that a proxy can serve the dashboard below any path.
 pub(super) fn link(name: &Name) -> String {
     format!("show?name={}", percent_encode(name.as_bytes(), NON_ALPHANUMERIC))
-}
-
-/// The name as the last argument of a command.
-pub(super) fn argument(name: &Name) -> String {
-    let (bytes, shown) = (name.as_bytes(), name.to_string());
-    let word = if bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(byte)) {
-        shown
-    } else if shown.as_bytes() == bytes {
-        format!("'{}'", shown.replace('\'', r"'\''"))
-    } else {
-        // A shell that lacks this form would end the word at `\'`.
-        format!("$'{}'", percent_encode(bytes, NON_ALPHANUMERIC).to_string().replace('%', r"\x"))
-    };
-    if bytes.starts_with(b"-") { format!("-- {word}") } else { word }
 }
 
 pub(super) fn utc(time: &SystemTime) -> String {
@@ -58,6 +44,20 @@ pub(super) fn age(since: &Option<u64>, lock: &LockView) -> String {
     text::age(*since, lock).map_or_else(|| UNKNOWN.into(), text::brief)
 }
 
+/// The state of a job, and what that alone would hide.
+pub(super) fn state(job: &JobStatus) -> &'static str {
+    if job.state == JobState::Running && job.is_trouble() {
+        "running after a failure"
+    } else {
+        job.state.as_str()
+    }
+}
+
+/// The class that colours a job.
+pub(super) fn tone(job: &JobStatus) -> JobState {
+    if job.state == JobState::Running && job.is_trouble() { JobState::Failed } else { job.state }
+}
+
 pub(super) fn class(run: &Entry) -> &'static str {
     if matches!(run.state, State::Succeeded | State::Running) { run.state.as_str() } else { "failed" }
 }
@@ -79,27 +79,4 @@ pub(super) fn bars(history: &History) -> Vec<Bar<'_>> {
         Bar { run, x: 8 * place + 1, y: if class(run) == "failed" { 19 } else { 17 - height }, height }
     };
     history.runs().iter().zip((0..20).rev()).map(bar).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[ignore = "needs bash"]
-    fn shell_reads_any_name_back_from_its_argument() {
-        let pieces: Vec<_> =
-            b"a,-, ,',\",\\,$x,*,~,!,\n,\x1b,\xff,\xc3\xa9,%41,#,{a,F".split(|&it| it == b',').collect();
-        let (mut random, mut script, mut expected) = (fastrand::Rng::with_seed(1), String::new(), Vec::new());
-        for _ in 0..500 {
-            let name: Vec<u8> =
-                (0..random.usize(1..6)).flat_map(|_| pieces[random.usize(..pieces.len())]).copied().collect();
-            script.extend([r"printf '%s\0' ", &argument(&Name::new(&name).unwrap()), "\n"]);
-            expected.extend([if name[0] == b'-' { &b"--\0"[..] } else { b"" }, &name, b"\0"].concat());
-        }
-        assert_eq!(
-            std::process::Command::new("bash").args(["-c", &script]).output().unwrap().stdout,
-            expected
-        );
-    }
 }

@@ -13,7 +13,7 @@ use crate::output::{json, text};
 
 type JobValue = fn(&JobStatus) -> Option<f64>;
 
-const OF_EACH_JOB: [(&str, &str, JobValue); 4] = [
+const OF_EACH_JOB: [(&str, &str, JobValue); 5] = [
     ("leasehold_job_failures", "Runs that have ended since the last success.", |job| {
         Some(job.failures.into())
     }),
@@ -25,6 +25,9 @@ const OF_EACH_JOB: [(&str, &str, JobValue); 4] = [
     }),
     ("leasehold_job_next_tick_timestamp_seconds", "The next tick that is not paused.", |job| {
         unix(job.next_tick?)
+    }),
+    ("leasehold_job_off_schedule", "Whether a call in the last eight days fitted no tick.", |job| {
+        Some(job.off_schedule.is_some().into())
     }),
 ];
 

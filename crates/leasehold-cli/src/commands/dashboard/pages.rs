@@ -9,7 +9,7 @@ use super::format;
 use super::poll::News;
 use super::snapshot::Snapshot;
 use crate::once::history;
-use crate::output::{group, text};
+use crate::output::{group, shell, text};
 
 const PAGE_SIZE: usize = 100;
 
@@ -46,7 +46,7 @@ struct Verdict {
 impl Verdict {
     fn of(snapshot: &Snapshot) -> Self {
         let list = &snapshot.jobs;
-        let trouble = list.jobs.iter().filter(|job| job.state.is_trouble()).count() + list.damaged.len();
+        let trouble = list.jobs.iter().filter(|job| job.is_trouble()).count() + list.damaged.len();
         let (class, headline) = match trouble {
             0 if list.incomplete.is_some() => ("doubt", "Jobs may be missing".into()),
             0 if list.jobs.is_empty() => ("idle", "No jobs".into()),
@@ -54,8 +54,11 @@ impl Verdict {
             1 => ("failed", "1 job needs attention".into()),
             _ => ("failed", format!("{trouble} jobs need attention")),
         };
-        let states = list.jobs.chunk_by(|a, b| a.state == b.state);
-        let counts: Vec<_> = states.map(|alike| format!("{} {}", alike.len(), alike[0].state)).collect();
+        let states = list.jobs.chunk_by(|a, b| format::state(a) == format::state(b));
+        let mut counts: Vec<_> =
+            states.map(|alike| format!("{} {}", alike.len(), format::state(&alike[0]))).collect();
+        let off_schedule = list.jobs.iter().filter(|job| job.off_schedule.is_some()).count();
+        counts.extend((off_schedule > 0).then(|| format!("{off_schedule} off schedule")));
         Self { class, headline, counts: counts.join(" · ") }
     }
 }
@@ -113,7 +116,7 @@ impl<'a> Detail<'a> {
             (is_paused, "End the pause", "jobs resume"),
             (is_job, "Stop a run, so that no host repeats it", "jobs stop"),
             (self.damaged.is_some(), "Delete what the store has of it", "jobs forget"),
-            (!is_job && self.lock.is_some(), "Ask the holder to release it", "ask --reason maintenance"),
+            (!is_job && self.lock.is_some(), "Ask the holder to release it", "ask --why maintenance"),
             (true, "See its lock and the whole queue", "show"),
         ];
         all.into_iter().filter_map(|(applies, what, command)| applies.then_some((what, command))).collect()

@@ -1,4 +1,4 @@
-//! `jobs pause`, `resume`, `forget` and `stop`.
+//! `jobs pause`, `resume` and `forget`.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -10,9 +10,7 @@ use super::list::find;
 use crate::commands::once::open;
 use crate::exit;
 use crate::inspect::pattern::Pattern;
-use crate::inspect::poll::show_reclaimed;
-use crate::output::text::{self, escaped};
-use crate::output::{json, log};
+use crate::output::{json, log, text};
 
 #[derive(Clone, Copy)]
 pub(super) enum Change<'a> {
@@ -94,27 +92,7 @@ async fn apply(locks: &Locks, name: &Name, change: Change<'_>) -> Result<Option<
     })
 }
 
-pub(super) async fn stop(store: &str, name: &OsString, reason: &str, json: bool) -> Result<(String, u8)> {
-    let (name, locks) = open(store, name).await?;
-    let run = Box::pin(locks.stop_job(name.as_bytes(), reason)).await?;
-    let (text, code) = match &run {
-        Some(run) => (format!("was stopped on {}", escaped(&run.host)), 0),
-        None => (without_a_run(&locks, &name).await?, exit::MISMATCH),
-    };
-    Ok((line(&name, &text, json!({ "stopped": run.is_some(), "run": run }), json), code))
-}
-
-/// A holder may record nothing, or the store may have lost its history.
-async fn without_a_run(locks: &Locks, name: &Name) -> Result<String> {
-    Ok(match show_reclaimed(locks, name).await?.holder {
-        Some(holder) => {
-            format!("has no recorded run, but is held by {holder}; `leasehold break` can end that")
-        }
-        None => "is not running".into(),
-    })
-}
-
-fn line(name: &Name, text: &str, fields: Value, json: bool) -> String {
+pub(super) fn line(name: &Name, text: &str, fields: Value, json: bool) -> String {
     if json {
         json::line(&json::merged(json::named(name, "name"), fields))
     } else {

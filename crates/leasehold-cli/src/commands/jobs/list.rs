@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::exit;
 use crate::inspect::connect;
 use crate::inspect::pattern::Pattern;
-use crate::once::history::{ago, describe, outcome};
+use crate::once::history::{self, ago, describe, outcome};
 use crate::output::style::{BAD, GOOD, WARN, styled, table};
 use crate::output::text::{self, escaped};
 use crate::output::{json, log};
@@ -50,7 +50,8 @@ pub(super) async fn ls(store: &str, args: &ListArgs, json: bool) -> Result<(Stri
         none_found(&locks, args)
     } else {
         let pauses = jobs.iter().filter_map(|job| Some(format!("{} is {}\n", job.name, job.pause.as_ref()?)));
-        let notes: String = damaged.iter().map(damage).chain(pauses).collect();
+        let notes: String =
+            damaged.iter().map(damage).chain(pauses).chain(jobs.iter().filter_map(off_schedule)).collect();
         let rows: Vec<_> =
             damaged.iter().map(damaged_row).chain(jobs.into_iter().map(|job| row(&job))).collect();
         table(&HEADINGS, &rows) + &notes
@@ -63,19 +64,22 @@ pub(super) async fn check(store: &str, args: &ListArgs, json: bool) -> Result<(S
     let JobList { mut jobs, damaged, incomplete, .. } =
         find(&locks, &Pattern::new(&args.pattern), args.scan).await?;
     let count = jobs.len() + damaged.len();
-    jobs.retain(|job| job.state.is_trouble());
+    let remarks: String = jobs.iter().filter_map(off_schedule).collect();
+    jobs.retain(JobStatus::is_trouble);
     let is_ok = count > 0 && jobs.is_empty() && damaged.is_empty();
     let text = if json {
         if count == 0 {
             log(none_found(&locks, args).trim_end());
         }
+        // Standard output lists only the jobs in trouble.
+        remarks.lines().for_each(log);
         as_json(&damaged, jobs, incomplete.as_deref())
     } else if count == 0 {
         none_found(&locks, args)
     } else if is_ok {
-        format!("no trouble in {count} job{}\n", if count == 1 { "" } else { "s" })
+        format!("no trouble in {count} job{}\n{remarks}", if count == 1 { "" } else { "s" })
     } else {
-        damaged.iter().map(damage).chain(jobs.iter().map(trouble)).collect()
+        damaged.iter().map(damage).chain(jobs.iter().map(trouble)).chain([remarks]).collect()
     };
     Ok((text, if is_ok { 0 } else { exit::MISMATCH }))
 }
@@ -84,7 +88,7 @@ fn none_found(locks: &Locks, args: &ListArgs) -> String {
     let has_index = !args.scan && !locks.guarantees().lists_immediately;
     let scan = if has_index { ", and --scan finds those of version 0.1.2" } else { "" };
     format!(
-        "no jobs found in {}; `run` with --cron, --once-per or --record adds one{scan}\n",
+        "no jobs found in {}; `jobs declare`, or `run` with --cron, --once-per or --record, adds one{scan}\n",
         text::store(locks)
     )
 }
@@ -103,10 +107,21 @@ fn damage(job: &DamagedJob) -> String {
 
 fn trouble(job: &JobStatus) -> String {
     let JobStatus { name, history, failures, .. } = job;
-    let state = if job.state == JobState::Overdue { "is overdue" } else { "has failed" };
-    let last = history.runs().first().map_or_else(|| "is not known".into(), |run| describe(history, run));
+    let (state, run, skipped) = match job.state {
+        JobState::Overdue => ("is overdue", "its last run", 0),
+        JobState::Running => ("has failed, and is running again", "the run before", 1),
+        _ => ("has failed", "its last run", 0),
+    };
+    let last = match history.runs().get(skipped) {
+        Some(entry) => format!("{run} {}", describe(history, entry)),
+        None => "it never ran".into(),
+    };
     let streak = if *failures > 1 { format!("; {failures} failures in a row") } else { String::new() };
-    format!("{name} {state}: its last run {last}{streak}\n")
+    format!("{name} {state}: {last}{streak}\n")
+}
+
+fn off_schedule(job: &JobStatus) -> Option<String> {
+    Some(format!("{} is off schedule: {}\n", job.name, history::off_schedule(job)?))
 }
 
 fn damaged_row(job: &DamagedJob) -> Vec<String> {
@@ -118,16 +133,18 @@ fn damaged_row(job: &DamagedJob) -> Vec<String> {
 fn row(job: &JobStatus) -> Vec<String> {
     let (history, last) = (&job.history, job.history.runs().first());
     let style = match job.state {
-        JobState::Ok | JobState::Running => GOOD,
-        JobState::Paused => WARN,
-        _ => BAD,
+        _ if job.is_trouble() => BAD,
+        JobState::Ok | JobState::Running if job.off_schedule.is_none() => GOOD,
+        _ => WARN,
     };
     let next = job.next_tick.map(|tick| tick.duration_since(history.read_at()).unwrap_or_default());
     let cells = [
         Some(job.name.to_string()),
         Some(styled(style, job.state)),
         job.schedule.as_deref().map(escaped),
-        last.map(|run| format!("{}, {}", ago(history, run.started), outcome(run))),
+        Some(
+            last.map_or("never ran".into(), |run| format!("{}, {}", ago(history, run.started), outcome(run))),
+        ),
         last.map(|run| escaped(&run.host)),
         history.last_success().and_then(Entry::ended).map(|ended| ago(history, ended)),
         Some(job.failures.to_string()),

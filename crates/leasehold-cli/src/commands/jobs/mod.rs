@@ -1,7 +1,9 @@
 //! `leasehold jobs`: the state of every job, and what an operator does about it.
 
 mod control;
+mod declare;
 mod list;
+mod stop;
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -9,9 +11,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use leasehold::Result;
 
+use self::declare::DeclareArgs;
 use self::list::ListArgs;
-use super::once::{open, show_history};
-use crate::parse;
+use super::once::{clear, list_records, open, show_history};
+use crate::{once, parse};
 
 #[derive(Args, Debug)]
 #[command(
@@ -31,7 +34,7 @@ enum JobsCommand {
     /// Lists the jobs with their states, trouble first. This is the default
     #[command(after_help = "Example:\n  leasehold jobs ls 'nightly-*'")]
     Ls(ListArgs),
-    /// Names the jobs that are failed or overdue, and exits 0 only if there are none
+    /// Names the jobs that are overdue, or have failed and not succeeded since, and exits 0 only if there are none
     #[command(after_help = CHECK_HELP)]
     Check(ListArgs),
     /// Shows the last 20 runs of a job, newest first
@@ -40,6 +43,9 @@ enum JobsCommand {
         /// The job
         name: OsString,
     },
+    /// Stores a job's schedule without running it, so that it is watched from its next tick on
+    #[command(after_help = declare::HELP)]
+    Declare(Box<DeclareArgs>),
     /// Skips the ticks of jobs for a while. A run that has started goes on
     #[command(after_help = "Example:\n  leasehold jobs pause 'billing-*' --for 2h --reason 'wrong prices'")]
     Pause {
@@ -61,7 +67,7 @@ enum JobsCommand {
         pattern: OsString,
     },
     /// Stops a running job, so that no host repeats its tick
-    #[command(after_help = STOP_HELP)]
+    #[command(after_help = stop::HELP)]
     Stop {
         /// The job
         name: OsString,
@@ -69,6 +75,23 @@ enum JobsCommand {
         /// Why, shown to the run
         #[arg(long, value_name = "TEXT", value_parser = parse::reason, default_value = "leasehold jobs stop")]
         reason: String,
+    },
+    /// Lists the records that keep ticks and slots from running again. On Redis this scans all keys
+    #[command(after_help = "Example:\n  leasehold jobs records 'nightly-*'")]
+    Records {
+        /// A name prefix, or a pattern with * or ?
+        #[arg(default_value = "")]
+        pattern: OsString,
+    },
+    /// Deletes the records of a job, so that its tick or slot runs again
+    #[command(after_help = "Example:\n  leasehold jobs clear migrate --slot v8")]
+    Clear {
+        /// The job
+        name: OsString,
+
+        /// Only the record of the run with this --slot
+        #[arg(long, value_name = "KEY", value_parser = once::args::slot)]
+        slot: Option<String>,
     },
     /// Retires jobs: deletes their history, schedule and pause
     #[command(after_help = "Example:\n  leasehold jobs forget old-report")]
@@ -80,24 +103,12 @@ enum JobsCommand {
 
 const CHECK_HELP: &str = "\
 Exit codes:
-  0     every matching job is ok, running or paused
-  1     one is failed, overdue or damaged, or none matches
+  0     no matching job is in trouble; a job that is off schedule is only named
+  1     one is failed, overdue, damaged, or running after a failure; or none matches
   125   the store could not be read
 
 Example:
   leasehold jobs check 'nightly-*'";
-
-const STOP_HELP: &str = "\
-The run loses its lock, and stops as its --on-lost says. This waits until it has ended, or its lease has. Later \
-ticks run as usual: pause the job first to prevent that.
-
-Exit codes:
-  0     the run was stopped
-  1     the job is not running
-  125   Leasehold failed
-
-Example:
-  leasehold jobs stop purge --reason 'deletes the wrong rows'";
 
 pub(crate) async fn run(store: &str, args: &JobsArgs) -> Result<(String, u8)> {
     let json = args.json;
@@ -119,6 +130,9 @@ pub(crate) async fn run(store: &str, args: &JobsArgs) -> Result<(String, u8)> {
         Some(JobsCommand::Forget { pattern }) => {
             control::change_all(store, pattern, control::Change::Forget, json).await
         }
-        Some(JobsCommand::Stop { name, reason }) => control::stop(store, name, reason, json).await,
+        Some(JobsCommand::Stop { name, reason }) => stop::run(store, name, reason, json).await,
+        Some(JobsCommand::Declare(args)) => declare::run(store, args, json).await,
+        Some(JobsCommand::Records { pattern }) => Ok((list_records(store, pattern, json).await?, 0)),
+        Some(JobsCommand::Clear { name, slot }) => Ok((clear(store, name, slot.as_deref(), json).await?, 0)),
     }
 }

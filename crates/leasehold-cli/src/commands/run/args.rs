@@ -119,6 +119,7 @@ Environment:
   LEASEHOLD_NAMES, LEASEHOLD_TOKENS, LEASEHOLD_OWNERS
                       one line per lock; with several locks only these are set
   LEASEHOLD_TTL_MS    the TTL
+  LEASEHOLD_TICK      with --cron or --once-per: the tick or the start of the period, in RFC 3339
   LEASEHOLD_PERMIT_NUMBER
                       with --numbered: the number; with --take, several with commas
   LEASEHOLD_ENCLOSING for inner runs: the owner and the locks around them

@@ -48,7 +48,7 @@ const GROUPS: &[Group] = &[
             ("retry-failed", "Run again if the earlier run failed"),
             ("record", "Keep a history even without a schedule"),
         ],
-        &["period-start", "overdue-after", "tick-window", "allow-eviction"],
+        &["period-start", "overdue-after", "may-be-late", "tick-window", "allow-eviction"],
     ),
     (
         "Output",

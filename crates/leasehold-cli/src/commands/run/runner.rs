@@ -537,6 +537,10 @@ impl<'a> Run<'a> {
         let grants = named.iter().map(|guard| (guard.fencing_token(), guard.claim_id()));
         let mut variables = environment::for_locks(&self.plan.lock.names, grants);
         variables.push(("LEASEHOLD_TTL_MS", Some(self.plan.lock.ttl.as_millis().to_string().into())));
+        // A run that is no job passes on the tick of the job around it.
+        if self.recording.is_recorded() {
+            variables.push(("LEASEHOLD_TICK", self.recording.tick().map(Into::into)));
+        }
         if lock.is_numbered {
             let numbers: Vec<_> = numbers.iter().map(u32::to_string).collect();
             variables.push(("LEASEHOLD_PERMIT_NUMBER", Some(numbers.join(",").into())));

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::Dashboard;
 use crate::book::read;
 use crate::common::TestEnv;
+use crate::job_answers::Calendar;
 use crate::metrics::{promtool, run_promtool};
 
 const RULES: &str = "packaging/prometheus/leasehold-jobs.rules.yml";
@@ -80,6 +81,18 @@ fn each_job_is_judged_by_its_own_schedule() {
 }
 
 #[test]
+#[ignore = "needs redis, promtool"]
+fn call_off_schedule_alerts() {
+    let calendar = Calendar::new();
+    for minute in [1, 30] {
+        calendar.go_to(minute);
+        calendar.env.expect("$L run --cron @hourly --time-zone UTC x -- true", 0, "");
+    }
+    let metrics = Dashboard::start(&calendar.env).awaits("/metrics", &[r#""x",state="ok""#]);
+    assert_firing(&[(&metrics, 3)], &["JobOffSchedule x"]);
+}
+
+#[test]
 #[ignore = "needs promtool"]
 fn failure_alerts_through_the_next_attempt_until_a_success() {
     let env = TestEnv::new();
@@ -144,7 +157,7 @@ fn configuration_of_the_manual_is_valid() {
     fs::write(env.path("config"), page.split("```yaml").nth(1).unwrap().split("```").next().unwrap())
         .unwrap();
     let report = run_promtool(promtool(&["check", "config", env.path("config").to_str().unwrap()]), "");
-    assert!(report.contains("8 rules found"), "{report}");
+    assert!(report.contains("9 rules found"), "{report}");
 }
 
 #[test]

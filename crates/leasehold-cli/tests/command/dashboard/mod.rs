@@ -73,6 +73,26 @@ fn empty_store_explains_how_to_start_and_that_works() {
 }
 
 #[test]
+fn every_command_that_a_page_offers_is_accepted() {
+    let env = TestEnv::new();
+    env.expect(
+        "$L run --record job -- true && $L run --record idle -- true && $L jobs pause idle --for 1h >&2",
+        0,
+        "",
+    );
+    let holder = env.hold_listed(&["held"]);
+    let dashboard = Dashboard::start(&env);
+    let pages = [("job", "jobs pause"), ("idle", "jobs resume"), ("held", "leasehold ask")];
+    for page in pages.map(|(name, offer)| dashboard.awaits(&format!("/show?name={name}"), &[offer])) {
+        for command in page.split("<pre>").skip(1).map(|rest| rest.split("</pre>").next().unwrap()) {
+            let output = env.shell(command).output().unwrap();
+            assert!(matches!(output.status.code(), Some(0 | 1)), "{command}: {output:?}");
+        }
+    }
+    holder.terminate();
+}
+
+#[test]
 #[ignore = "needs chromium"]
 fn pages_work_in_a_browser() {
     let env = TestEnv::new();

@@ -1,6 +1,6 @@
 //! The blocking version of `Guard`.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt as _;
 
@@ -43,6 +43,11 @@ impl Guard {
     /// The token to send to the protected resource with every write.
     pub fn fencing_token(&self) -> FencingToken {
         self.0.fencing_token()
+    }
+
+    /// The tick that a job runs for; see [`Guard::tick`](crate::Guard::tick).
+    pub fn tick(&self) -> Option<SystemTime> {
+        self.0.tick()
     }
 
     /// How many replicas acknowledged the grant; see [`Guard::replicas`](crate::Guard::replicas).

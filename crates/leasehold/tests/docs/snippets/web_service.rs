@@ -15,7 +15,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::post;
-use leasehold::{ErrorKind, FencingToken, LockOptions, Locks};
+use leasehold::{ErrorKind, FencingToken, Locks};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -46,7 +46,8 @@ async fn pay(State(app): State<App>, Path(order): Path<u64>) -> StatusCode {
 }
 
 async fn charge(app: App, order: u64) -> anyhow::Result<()> {
-    let charging = app.locks.mutex(format!("order:{order}")).run(async move |held| {
+    let lock = app.locks.mutex(format!("order:{order}")).max_wait(Duration::from_secs(20));
+    let charging = lock.run(async move |held| {
         let token = held.fencing_token();
         spawn_blocking(move || app.shop.charge_unless_paid(order, token)).await?
     });
@@ -63,8 +64,7 @@ async fn serve(
     listener: TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> anyhow::Result<()> {
-    let options = LockOptions::new().max_wait(Duration::from_secs(20));
-    let locks = leasehold::connect(&url).await?.default_options(options);
+    let locks = leasehold::connect(&url).await?;
     let app = App { locks, shop, tasks: watch::Sender::new(()) };
     let routes = Router::new().route("/orders/{order}/pay", post(pay)).with_state(app.clone());
 

@@ -1,0 +1,79 @@
+//! `jobs stop`.
+
+use std::ffi::OsString;
+
+use leasehold::once::{Entry, State};
+use leasehold::{Locks, Name, Result};
+use serde_json::json;
+
+use super::control::line;
+use crate::commands::once::open;
+use crate::exit;
+use crate::inspect::poll::show_reclaimed;
+use crate::once::history::{describe, outcome};
+use crate::output::shell::argument;
+use crate::output::text::escaped;
+
+pub(super) const HELP: &str = "\
+The run loses its lock, and stops as its --on-lost says. This waits until it has reported its end, or its lease has \
+ended. Later ticks run as usual: pause the job first to prevent that.
+
+Exit codes:
+  0     the run has reported its end
+  1     no run holds the lock
+  124   the run has lost its lock, but its work may go on
+  125   Leasehold failed
+
+Example:
+  leasehold jobs stop purge --reason 'deletes the wrong rows'";
+
+pub(super) async fn run(store: &str, name: &OsString, reason: &str, json: bool) -> Result<(String, u8)> {
+    let (name, locks) = open(store, name).await?;
+    let run = Box::pin(locks.stop_job(name.as_bytes(), reason)).await?;
+    let (text, code) = match &run {
+        Some(run) => with_a_run(&name, run),
+        None => without_a_run(&locks, &name).await?,
+    };
+    Ok((line(&name, &text, json!({ "stopped": code == 0, "run": run, "message": text }), json), code))
+}
+
+fn with_a_run(name: &Name, run: &Entry) -> (String, u8) {
+    if let Some(doubt) = run.doubt() {
+        return (format!("has lost its lock, and its run {doubt}; {}", advice(name)), exit::BUSY);
+    }
+    let host = escaped(&run.host);
+    let text = match (run.state, run.code) {
+        (State::Lost, Some(0)) => {
+            format!("has ended on {host} with exit code 0, so it may have finished its work")
+        }
+        (State::Lost, _) => format!("was stopped on {host}"),
+        _ => format!("ended on {host} before it could be stopped: {}", outcome(run)),
+    };
+    (text, 0)
+}
+
+/// A holder may record nothing, or the store may have lost its history. And work can go on without its lock.
+async fn without_a_run(locks: &Locks, name: &Name) -> Result<(String, u8)> {
+    if let Some(holder) = show_reclaimed(locks, name).await?.holder {
+        let text = format!("has no recorded run, but is held by {holder}; `leasehold break` can end that");
+        return Ok((text, exit::MISMATCH));
+    }
+    let history = locks.history(name.as_bytes()).await?;
+    let Some(last) = history.runs().first() else {
+        return Ok(("has no known run".into(), exit::MISMATCH));
+    };
+    // Later ticks may have run since an earlier stop.
+    let was_stopped = |run: &Entry| run.cause.as_deref() == Some("stopped");
+    let unended =
+        history.runs().iter().find(|run| !run.has_reported_end() && (*run == last || was_stopped(run)));
+    let Some((run, doubt)) = unended.and_then(|run| Some((run, run.doubt()?))) else {
+        return Ok((format!("is not running: its last run {}", describe(&history, last)), exit::MISMATCH));
+    };
+    let started = humantime::format_rfc3339_seconds(run.started);
+    let text = format!("holds no lock, and its run of {started} {doubt}; {}", advice(name));
+    Ok((text, if run == last && was_stopped(run) { exit::BUSY } else { exit::MISMATCH }))
+}
+
+fn advice(name: &Name) -> String {
+    format!("to keep later ticks from running beside it: leasehold jobs pause --for 1h {}", argument(name))
+}

@@ -1,0 +1,162 @@
+//! Stopping a run, and finding out whether it has ended.
+
+use std::time::Duration;
+
+use super::card::Card;
+use super::control::check_reason;
+use super::history::{Entry, History, State};
+use super::job::{LOG_TARGET, RETRY_INTERVAL};
+use super::period::DAY;
+use super::record::{self, LATEST_PREFIX, Run, Target, Tick};
+use super::schedule::Schedule;
+use super::slot::Slot;
+use crate::api::locks::Locks;
+use crate::clock::task::shielded;
+use crate::store::breaking::{Break, Broken};
+use crate::store::note;
+use crate::types::{CARD_KIND, Error, ErrorKind, HISTORY_KIND, Name, Result};
+
+/// Assumed if neither the store nor the run tells the length of its lease.
+const UNKNOWN_LEASE: Duration = Duration::from_secs(60);
+
+impl Locks {
+    /// Takes the lock from the run of the job `name`, and returns what has become of that run. `None` if no run holds
+    /// the lock.
+    ///
+    /// **The work has stopped only if the run [has reported its end](Entry::has_reported_end).** A thread cannot be
+    /// interrupted, and goes on beside the next tick unless you [pause](Self::pause_job) the job. That logs a warning.
+    ///
+    /// First its tick or slot is recorded as failed with code 123, which not even
+    /// [`retry_failed`](Schedule::retry_failed) repeats. Then its lock is [broken](Self::break_lock). This call
+    /// frees the lock and returns once the run has reported its end, or its lease has ended. It waits out
+    /// a grace period.
+    ///
+    /// # Errors
+    /// `Invalid` for an invalid name or a reason of over 300 bytes, `Busy` if the lock changed hands meanwhile, or
+    /// any store error.
+    ///
+    /// # Cancel safety
+    /// The tick may be settled while its run goes on. A broken lock becomes free after the lease.
+    pub async fn stop_job(&self, name: impl AsRef<[u8]>, reason: &str) -> Result<Option<Entry>> {
+        check_reason(reason)?;
+        let name = Name::new(name)?;
+        let card = self.reading(CARD_KIND, &name).await?.record().and_then(Card::decode);
+        let history = self.read_history(name.clone(), card.as_ref()).await?;
+        let Some(run) = history.runs().first() else { return Ok(None) };
+        if run.state != State::Running {
+            warn_unless_ended(&name, run);
+            return Ok(None);
+        }
+        let attempt = history.attempt.as_ref().filter(|attempt| attempt.token == run.token.get());
+        if let Some(target) =
+            attempt.map_or_else(|| target_of_release_4(&history, run), |it| it.target.clone())
+        {
+            Box::pin(self.settle_tick(&name, run, &target)).await?;
+        }
+        let reported = match self.break_run(&name, run, attempt.map(|it| it.ttl), reason).await? {
+            Broken::Broken(broken) => self.await_end(&name, run, broken).await,
+            Broken::NotHeld => None,
+            Broken::HolderChanged(holder) => {
+                let error =
+                    Error::new(ErrorKind::Busy, format!("the run has ended, and {holder} has the lock"));
+                return Err(error.for_name(&name).advise("if that is running too, stop the job again"));
+            }
+        };
+        // The whole history also knows a run that left only its record, or that was cancelled.
+        let history = Box::pin(self.read_history(name.clone(), card.as_ref())).await.ok();
+        let listed = history.and_then(|history| entry_of(&history, run));
+        let run = match listed {
+            Some(listed) if listed.has_reported_end() => listed,
+            listed => {
+                reported.or(listed).unwrap_or(Entry { state: State::Vanished, duration: None, ..run.clone() })
+            }
+        };
+        warn_unless_ended(&name, &run);
+        Ok(Some(run))
+    }
+
+    /// Frees the lock once the run has reported its end, which is then returned, or its lease has ended.
+    async fn await_end(&self, name: &Name, run: &Entry, mut broken: Break) -> Option<Entry> {
+        let mut reported = None;
+        while !broken.free_in().is_zero() {
+            self.clock().sleep(RETRY_INTERVAL.min(broken.free_in())).await;
+            reported = self.reported_end(name, run).await;
+            if reported.is_some() {
+                broken.end_delay();
+            }
+        }
+        // If this fails, the lock expires.
+        let _ = broken.pass_on().await;
+        reported
+    }
+
+    /// Breaks the lock of a run for the length of its lease, after a grace period if need be.
+    async fn break_run(
+        &self,
+        name: &Name,
+        run: &Entry,
+        ttl: Option<Duration>,
+        reason: &str,
+    ) -> Result<Broken> {
+        let mut grace = self.grace_wait();
+        loop {
+            let holder = self.show(name.as_bytes()).await?.holder.unwrap_or_default();
+            // After a hand-off within a process, the store has a smaller token than the run.
+            let token = holder.token.map_or(run.token, |token| token.min(run.token));
+            // The holder may renew once more before the break.
+            let renewed = holder.remaining.map(|left| left.saturating_add(left / 4));
+            let lease = renewed.max(ttl).unwrap_or(UNKNOWN_LEASE);
+            match self.break_lock(name.as_bytes(), token, reason, lease).await {
+                Err(error) if grace.outlasts(&error).await => {}
+                broken => return broken,
+            }
+        }
+    }
+
+    async fn settle_tick(&self, name: &Name, run: &Entry, target: &Target) -> Result<()> {
+        let earlier = self.reading(&target.kind, name).await?;
+        let mut record = record::of_stop(target, run.token, run.started..self.time_of(&earlier));
+        (record.host, record.pid) = (run.host.clone(), run.pid);
+        // The orders decide, because a run that fails just now overwrites its own record.
+        let stop = Some((target.kind.clone(), record.clone()));
+        self.change_orders(name, false, |orders, _| {
+            orders.stop.clone_from(&stop);
+            Ok(())
+        })
+        .await?;
+        // This copy is for earlier releases, and for a slot once another has been stopped.
+        if !target.kind.starts_with(record::KEY_PREFIX) {
+            record::hide_result(&mut record);
+        }
+        let as_run = |record| Run { name: name.clone(), kind: target.kind.clone(), record };
+        if earlier.record().cloned().map(as_run).is_none_or(|run| run.code() != 0) {
+            let store = &**self.keeper().store();
+            shielded(note::swap(store, &target.kind, name, earlier.id(), &record, target.keep)).await?;
+        }
+        Ok(())
+    }
+
+    async fn reported_end(&self, name: &Name, run: &Entry) -> Option<Entry> {
+        let reading = self.reading(HISTORY_KIND, name).await.ok()?;
+        entry_of(&History::decode(reading.record()?, run.started), run).filter(Entry::has_reported_end)
+    }
+}
+
+fn entry_of(history: &History, run: &Entry) -> Option<Entry> {
+    history.runs().iter().find(|entry| entry.token == run.token).cloned()
+}
+
+/// Release 4 does not say which tick it runs, so its start has to do.
+fn target_of_release_4(history: &History, run: &Entry) -> Option<Target> {
+    let kind = history.record_kind.clone()?;
+    let tick = Tick { called: run.started, counts_for: run.started, dated: run.started };
+    let Some(per) = kind.strip_prefix(LATEST_PREFIX) else { return Some(Target { kind, tick, keep: DAY }) };
+    let per = Duration::from_millis(per.parse().ok()?);
+    Some(Target { kind: Slot::at(&Schedule::every(per).ok()?, run.started).kind(per), tick, keep: per * 2 })
+}
+
+fn warn_unless_ended(name: &Name, run: &Entry) {
+    if let Some(doubt) = run.doubt() {
+        tracing::warn!(target: LOG_TARGET, lock = %name, "the job's run {doubt}; pause the job until you know");
+    }
+}
