@@ -43,6 +43,10 @@ pub enum Violation {
     IgnoredPause,
     /// A job was listed in a state that it did not have.
     WrongState,
+    /// A stop misreported the end of a run.
+    WrongStop,
+    /// A call on time was taken for off schedule, or one of a stale schedule was not.
+    WrongRemark,
     /// The library or the simulator panicked.
     Panic,
 }

@@ -157,7 +157,7 @@ async fn use_handle(process: Rc<Process>, handle: Handle, belief: Belief, mut te
                 term.1 = Machine::current().true_time(trusted_until(sent, left));
             }
             Ok(Renewal::Lost) => {
-                checks::check_lost_handle(handle.name(), belief.id, began, term);
+                checks::check_lost_handle(&handle, belief.id, &process.layout, began, term);
                 break;
             }
             Err(error) => check_error(&error, began),
@@ -196,7 +196,9 @@ async fn take_over(
         Some(Err(error)) if error.grace_left().is_some() => checks::check_waited(began),
         Some(Err(error)) if error.kind() == ErrorKind::Unknown && may_split => {}
         Some(Err(error)) if error.kind() != ErrorKind::Lost => check_error(&error, began),
-        Some(Err(_)) if copies == 1 => checks::check_lost_handle(handle.name(), former.id, began, term),
+        Some(Err(_)) if copies == 1 => {
+            checks::check_lost_handle(&handle, former.id, &process.layout, began, term);
+        }
         _ => {}
     }
     release_handle(&process, &handle, former.id).await;

@@ -3,12 +3,13 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use leasehold::store::{ClaimId, Name};
+use leasehold::admin::Handle;
+use leasehold::store::ClaimId;
 use leasehold::{Error, ErrorKind, Loss};
 
 use super::claims::{Stem, stem, submission};
-use super::{forgotten, ghosts, grace, tokens};
-use crate::backend::Layout;
+use super::{forgotten, ghosts, grace, handles, tokens};
+use crate::backend::{Layout, backends};
 use crate::machine::{Machine, Role, elapsed};
 use crate::plan::plan;
 use crate::random::{ms, secs};
@@ -135,6 +136,11 @@ fn has_cause(kinds: &[Trouble], from: Duration, to: Duration, guard: Option<Tena
     !episodes(kinds, from.saturating_sub(AFTERMATH), to, guard).is_empty()
 }
 
+/// Whether no fault has concerned the current process since this true time.
+pub(crate) fn was_undisturbed(since: Duration) -> bool {
+    !has_cause(DELAYS, since, elapsed(), None) && !has_cause(&[Trouble::Rejection], since, elapsed(), None)
+}
+
 /// Fails unless a fault explains the error of a call of the public API that `began` at this true time.
 pub(crate) fn check_error(error: &Error, began: Duration) {
     trace!("gets {error:?}");
@@ -202,23 +208,30 @@ pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ende
 /// Fails unless something explains why a call that `began` at this true time has found a handle lost, whose lease
 /// was to last from `made` until `ends`.
 pub(crate) fn check_lost_handle(
-    name: &Name,
+    handle: &Handle,
     id: ClaimId,
+    layout: &Layout,
     began: Duration,
     (made, ends): (Duration, Duration),
 ) {
     let is_on_a_replaced_master =
         ghosts::all_holds().iter().any(|it| it.2.is_stale && stem(it.2.id) == stem(id));
     // A replaced master that still answers knows nothing of the new one's grants.
-    let may_ask_the_wrong_master = plan().grace.is_none() && tokens::has_lost_data_since(name, began);
+    let may_ask_the_wrong_master =
+        plan().grace.is_none() && tokens::has_lost_data_since(handle.name(), began);
     if is_on_a_replaced_master || may_ask_the_wrong_master {
         return;
     }
     let is_late =
         began + plan().latency * 20 >= ends || elapsed() >= ends && has_cause(DELAYS, began, elapsed(), None);
     // A take-over also fails if the claim that continues the hold loses it.
-    let is_explained = |id| ghosts::explains_loss(id) || ghosts::is_ousted(id) || forgotten::since(id, made);
-    if !is_late && ![id].into_iter().chain(ghosts::revokers_of(id)).any(is_explained) {
+    let claims: Vec<_> = [id].into_iter().chain(ghosts::revokers_of(id)).collect();
+    let has_lost =
+        |node| claims.iter().any(|id| ghosts::is_at(node, *id) || forgotten::at_node_since(node, *id, made));
+    // A node that got the lock late may have another token, and then never counted for the handle.
+    let still_counts = |node| !has_lost(node) && handles::has_token(node, id, handle.fencing_token());
+    let lacks_majority = (0..backends().len()).any(has_lost) && !layout.is_held(&still_counts);
+    if !is_late && !lacks_majority && !claims.iter().any(|id| ghosts::is_ousted(*id)) {
         fail(
             Violation::NeedlessLoss,
             format!("the handle of {} was lost although it was used in time", short(id)),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use leasehold::store::ClaimId;
 
 use super::claims::{Stem, stem};
-use crate::backend::Hold;
+use crate::backend::{Hold, backends};
 use crate::machine::elapsed;
 
 #[derive(Default)]
@@ -18,8 +18,8 @@ struct State {
     leases: BTreeMap<(usize, Stem), Duration>,
     /// The holds that were reclaimed after that. A rival may have had the node in between.
     lapsed: BTreeSet<(usize, ClaimId)>,
-    /// When a node last forgot a hold of each claim.
-    times: BTreeMap<Stem, Duration>,
+    /// By node and claim: when it last forgot a hold.
+    times: BTreeMap<(usize, Stem), Duration>,
     without_reclaims: BTreeSet<Stem>,
 }
 
@@ -32,7 +32,7 @@ pub(super) fn reset() {
 }
 
 pub(super) fn add(node: usize, hold: &Hold) {
-    STATE.with_borrow_mut(|state| state.times.insert(stem(hold.id), elapsed()));
+    STATE.with_borrow_mut(|state| state.times.insert((node, stem(hold.id)), elapsed()));
     if !has_lapsed(node, hold.id) && !lasts(node, hold.id, hold.until) {
         STATE.with_borrow_mut(|state| state.leases.insert((node, stem(hold.id)), hold.until));
     }
@@ -63,9 +63,14 @@ pub(crate) fn cannot_reclaim(id: ClaimId) {
     STATE.with_borrow_mut(|state| state.without_reclaims.insert(stem(id)));
 }
 
-/// Whether any node has forgotten a hold of the claim since this time.
+/// Whether a node has forgotten a hold of the claim since this time.
+pub(super) fn at_node_since(node: usize, id: ClaimId, time: Duration) -> bool {
+    STATE.with_borrow(|state| state.times.get(&(node, stem(id))) >= Some(&time))
+}
+
+/// Whether any has.
 pub(super) fn since(id: ClaimId, time: Duration) -> bool {
-    STATE.with_borrow(|state| state.times.get(&stem(id)) >= Some(&time))
+    (0..backends().len()).any(|node| at_node_since(node, id, time))
 }
 
 pub(super) fn explains_loss(id: ClaimId) -> bool {

@@ -11,7 +11,7 @@ use leasehold::FencingToken;
 use leasehold::store::{ClaimId, Held, Name};
 
 use super::claims::{Stem, stem};
-use super::{forgotten, names};
+use super::{forgotten, handles, names};
 use crate::backend::{Hold, backends};
 use crate::machine::elapsed;
 use crate::plan::plan;
@@ -86,6 +86,7 @@ pub fn losing_holds(change: impl FnOnce()) {
     let (before, has_grace) = (all_holds(), plan().grace.is_some());
     change();
     for (node, _, hold) in lost_of(before) {
+        handles::lost(node, hold.id);
         if has_grace && !hold.is_stale {
             forgotten::add(node, &hold);
         } else {
@@ -244,4 +245,9 @@ pub(super) fn is_latest(node: usize, id: ClaimId) -> bool {
 /// Whether the claim has had a ghost since its last confirmed renewal.
 pub(super) fn explains_loss(id: ClaimId) -> bool {
     STATE.with_borrow(|state| state.ghosts.keys().any(|(other, _)| stem(*other) == stem(id)))
+}
+
+/// The same for one node.
+pub(super) fn is_at(node: usize, id: ClaimId) -> bool {
+    STATE.with_borrow(|state| state.ghosts.keys().any(|(other, at)| (stem(*other), *at) == (stem(id), node)))
 }

@@ -8,6 +8,7 @@ mod claims;
 mod forgotten;
 mod ghosts;
 mod grace;
+mod handles;
 mod leaks;
 mod tokens;
 mod watched;
@@ -18,7 +19,9 @@ use leasehold::store::{ClaimId, Name};
 
 use crate::plan::plan;
 pub use beliefs::{Belief, Believed, servers_changed, valid_until};
-pub(crate) use causes::{Tenancy, Trouble, check_error, check_loss, check_lost_handle, rejecting, trouble};
+pub(crate) use causes::{
+    Tenancy, Trouble, check_error, check_loss, check_lost_handle, rejecting, trouble, was_undisturbed,
+};
 pub use causes::{check_claim_error, troubled_by};
 pub(crate) use claims::{claims_on, was_told_of_loss};
 pub(crate) use forgotten::cannot_reclaim;
@@ -40,6 +43,7 @@ pub(crate) fn reset() {
     forgotten::reset();
     ghosts::reset();
     grace::reset();
+    handles::reset();
     leaks::reset();
     tokens::reset();
 }

@@ -11,7 +11,7 @@ use leasehold::store::{
 use leasehold::{Error, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
-use super::{claims, forgotten, ghosts, grace, leaks};
+use super::{claims, forgotten, ghosts, grace, handles, leaks};
 use crate::backend::Layout;
 use crate::machine::elapsed;
 use crate::plan::plan;
@@ -49,6 +49,9 @@ impl Watched {
     }
 
     fn served(&self, claim: &Claim, sent: Duration, reply: &Acquired) {
+        if let (Level::Node(node), Acquired::Granted(grant)) = (&self.level, reply) {
+            handles::granted(*node, claim.id, grant.token);
+        }
         // Notes are exempt from the grace.
         if plan().grace.is_none() || !super::names().contains(&claim.name) {
             return;

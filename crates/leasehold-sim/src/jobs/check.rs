@@ -33,6 +33,12 @@ pub(super) struct Call {
     pub(super) ended: Option<(Duration, bool)>,
     /// `None` after a crash.
     pub(super) answer: Option<(Duration, Answer)>,
+    /// Whether it has returned without meeting a fault, so that all its writes have arrived.
+    pub(super) was_undisturbed: bool,
+    /// From when a stop may have settled its tick.
+    pub(super) settled: Option<Duration>,
+    /// When the stop began that took its lock.
+    pub(super) stopped: Option<Duration>,
 }
 
 impl Call {
@@ -93,7 +99,7 @@ fn repeats(call: &Call, earlier: &Call, schedule: &Schedule, kept: Duration) -> 
 fn covers(other: &Call, call: &Call, at: Duration, schedule: &Schedule) -> bool {
     let ended =
         if other.tick > call.tick { other.ended.map(|(at, _)| at) } else { other.completed(schedule) };
-    other.tick >= call.tick && ended.is_some_and(|ended| ended <= at)
+    other.tick >= call.tick && ended.into_iter().chain(other.settled).any(|time| time <= at)
 }
 
 /// After a loss of data, a failed run can count for the period of an earlier success, which `call` still sees.

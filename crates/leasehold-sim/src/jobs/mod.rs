@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::clock::{sleep, wall};
-use leasehold::once::{Outcome, Schedule};
+use leasehold::once::{Begun, Outcome, Schedule};
+use leasehold::{Guard, Mutex};
 
 use self::check::{Answer, Call};
 pub use self::cron::simulate_cron;
 use crate::backend::{Layout, backends};
 use crate::callers::Crowd;
+use crate::checks::{Trouble, trouble};
 use crate::machine::{Machine, elapsed};
 use crate::plan::{Feature, Plan, Weather, plan};
 use crate::process::Process;
@@ -46,6 +48,8 @@ struct Job {
     failure: f64,
     /// The probability that a caller does not wait.
     impatience: f64,
+    /// Whether the work goes on after a loss of its lock, as a thread does.
+    is_stubborn: bool,
     calls: RefCell<Vec<Call>>,
 }
 
@@ -86,6 +90,7 @@ async fn schedule_everywhere(layout: Layout) {
         longest_run: pick(&[ms(10), ms(10), secs(1), secs(1), PERIOD * 2 / 3, PERIOD * 3 / 2]),
         failure: pick(&[0.0, 0.0, 0.4]),
         impatience: pick(&[0.0, 0.0, 0.5]),
+        is_stubborn: false,
         calls: RefCell::default(),
     });
     trace!("ticks from {first:?}, retries: {}, {:?}", job.schedule.retries_failed(), plan());
@@ -126,20 +131,20 @@ fn start_scheduler(crowd: &Rc<Crowd>, job: &Rc<Job>, process: &Rc<Process>) {
             let due = time + job.jitter.mul_f64(fastrand::f64());
             sleep(due.saturating_sub(wall())).await;
             if wall() <= due + MAX_LATENESS {
-                Box::pin(call(&job, &process, tick)).await;
+                Box::pin(call(&job, &job.schedule, &process, tick)).await;
             }
         });
     }
 }
 
-async fn call(job: &Job, process: &Process, tick: u32) {
+async fn call(job: &Job, schedule: &Schedule, process: &Process, tick: u32) {
     let (index, waits) = (job.calls.borrow().len(), !chance(job.impatience));
     job.calls.borrow_mut().push(Call { tick, waits, made: elapsed(), ..Call::default() });
     report::update(|report| report.calls += 1);
     trace!("calls tick {tick} at {:?}", wall());
     let mutex = process.locks.mutex(NAME).ttl(plan().ttl);
     let mutex = if waits { mutex.wait_for_store(true) } else { mutex.max_wait(Duration::ZERO) };
-    let outcome = mutex.run_once(&job.schedule, async |guard| {
+    let work = async |guard: &Guard| {
         trace!("starts tick {tick}");
         checks::count_grant();
         job.calls.borrow_mut()[index].started = Some(elapsed());
@@ -149,8 +154,12 @@ async fn call(job: &Job, process: &Process, tick: u32) {
         trace!("ends tick {tick}");
         job.calls.borrow_mut()[index].ended = Some((elapsed(), succeeded));
         succeeded.then_some(()).ok_or(())
-    });
-    let outcome = outcome.await;
+    };
+    let outcome = if job.is_stubborn {
+        Box::pin(run_to_the_end(&mutex, schedule, work)).await
+    } else {
+        mutex.run_once(schedule, work).await
+    };
     trace!("returns from tick {tick}: {outcome:?}");
     let answer = match outcome {
         Ok(Outcome::Ran(_)) => Answer::Recorded,
@@ -158,7 +167,26 @@ async fn call(job: &Job, process: &Process, tick: u32) {
         Ok(Outcome::Skipped(_)) => Answer::Skipped,
         Ok(Outcome::Unrecorded(_, error)) | Err(error) => Answer::Failed(error.kind()),
     };
-    job.calls.borrow_mut()[index].answer = Some((elapsed(), answer));
+    let call = &mut job.calls.borrow_mut()[index];
+    call.answer = Some((elapsed(), answer));
+    call.was_undisturbed = checks::was_undisturbed(call.made);
+}
+
+/// Like the blocking `run_once`.
+async fn run_to_the_end(
+    mutex: &Mutex,
+    schedule: &Schedule,
+    work: impl AsyncFnOnce(&Guard) -> Result<(), ()>,
+) -> leasehold::Result<Outcome<Result<(), ()>>> {
+    let (guard, run) = match mutex.begin_once(schedule).await? {
+        Begun::Due(guard, run) => (guard, run),
+        Begun::Done(past) => return Ok(Outcome::Skipped(past)),
+    };
+    let result = work(&guard).await;
+    Ok(match run.finish(guard, u8::from(result.is_err())).await {
+        Ok(()) => Outcome::Ran(result),
+        Err(error) => Outcome::Unrecorded(result, error),
+    })
 }
 
 /// Strikes around each tick, when the hosts are at work.
@@ -172,9 +200,13 @@ async fn disturb_hosts(crowd: Rc<Crowd>, job: Rc<Job>) {
         let length = if chance(0.3) { plan.ttl * 3 / 2 } else { plan.long_delay() };
         match pick(&[Feature::Pauses, Feature::Partitions, Feature::Crashes]) {
             feature if !plan.has(feature) => {}
-            Feature::Partitions => network::cut(process.machine, pick(&servers), length),
+            Feature::Partitions => {
+                trouble(Trouble::Outage, process.machine, length);
+                network::cut(process.machine, pick(&servers), length);
+            }
             Feature::Pauses => {
                 trace!("{:?} is paused for {length:?}", process.machine);
+                trouble(Trouble::Standstill, process.machine, length);
                 process.machine.pause(length);
             }
             _ => {

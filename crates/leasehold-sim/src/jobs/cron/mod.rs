@@ -1,5 +1,8 @@
-//! A job with an uneven cron line. An operator pauses it and runs it by hand, and a monitor lists its state.
+//! A job with an uneven cron line. An operator declares, pauses and stops it and runs it by hand, and a monitor lists it.
 
+mod aftermath;
+mod operator;
+mod stops;
 mod truth;
 
 use std::cell::RefCell;
@@ -7,11 +10,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::clock::{sleep, wall};
+use leasehold::clock::wall;
 use leasehold::once::Schedule;
 
-use self::truth::{Day, Order, Sighting};
-use super::{Job, NAME, PERIOD, call, check, job_plan, run_schedulers};
+use self::operator::{monitor, operate};
+use self::truth::Day;
+use super::{Job, PERIOD, check, job_plan, run_schedulers};
 use crate::backend::Layout;
 use crate::callers::Crowd;
 use crate::machine::elapsed;
@@ -27,8 +31,9 @@ use crate::trace;
 const LINES: [(&str, &[u64]); 4] =
     [("0,12,40", &[0, 12, 40]), ("5-29/12", &[5, 17, 29]), ("*/45", &[0, 45]), ("*/16", &[0, 16, 32, 48])];
 const TICKS: usize = 5;
-/// The operator acts this long after a tick: clear of the tick, and of the moment at which it is overdue.
-const REACTION: Duration = secs(3);
+const LONG_JITTER: Duration = secs(7);
+/// Covers that jitter with the skew of the clocks.
+const OVERDUE_AFTER: Duration = secs(8);
 
 /// Runs one seed of a job with a cron line on a store.
 pub fn simulate_cron(store: &StoreKind, seed: u64) -> Report {
@@ -46,6 +51,9 @@ async fn day(layout: Layout, resolution: Duration) {
     let ticks: Vec<_> = ticks.take(100).collect();
     let early = ms(pick(&[0, 0, 30, 1000]));
     let schedule = Schedule::cron_in(&format!("{field} * * * * *"), "UTC").expect("a schedule");
+    let jitter = pick(&[ms(0), ms(400), LONG_JITTER]);
+    let overdue_after = (jitter == LONG_JITTER || chance(0.2)).then_some(OVERDUE_AFTER);
+    let schedule = overdue_after.into_iter().fold(schedule, Schedule::overdue_after);
     let job = Rc::new(Job {
         schedule: schedule.retry_failed(fastrand::bool()),
         // Now and then no scheduler fires.
@@ -55,10 +63,11 @@ async fn day(layout: Layout, resolution: Duration) {
             .map(|(number, tick)| (number, tick.saturating_sub(early)))
             .collect(),
         kept: PERIOD,
-        jitter: pick(&[ms(0), ms(400), secs(7)]),
+        jitter,
         longest_run: pick(&[ms(10), secs(1), secs(8), secs(40)]),
         failure: pick(&[0.0, 0.4]),
         impatience: pick(&[0.0, 0.0, 0.5]),
+        is_stubborn: chance(0.4),
         calls: RefCell::default(),
     });
     trace!(
@@ -71,61 +80,23 @@ async fn day(layout: Layout, resolution: Duration) {
     let origin = wall().saturating_sub(elapsed());
     let day = Rc::new(Day {
         ticks: ticks.iter().map(|tick| tick.saturating_sub(origin)).collect(),
+        overdue_after,
         ..Day::default()
     });
     let crowd = Rc::new(Crowd::default());
     crowd.spawn(operator.machine, operate(crowd.clone(), operator.clone(), job.clone(), day.clone()));
-    if plan().weather == Weather::Calm {
-        crowd.spawn(operator.machine, monitor(operator.clone(), day.clone()));
+    crowd.spawn(operator.machine, monitor(operator.clone(), day.clone()));
+    if !run_schedulers(&crowd, &job, &processes).await {
+        return;
     }
-    if run_schedulers(&crowd, &job, &processes).await {
-        let calls = job.calls.take();
-        check::ticks(&calls, &job.schedule, job.kept);
-        day.check_pauses(&calls);
+    let mut calls = job.calls.take();
+    stops::check(&day.stops.borrow(), &mut calls, job.kept);
+    check::ticks(&calls, &job.schedule, job.kept);
+    day.check_pauses(&calls);
+    if plan().weather == Weather::Calm {
         day.check_states(&calls, resolution);
     }
-}
-
-async fn operate(crowd: Rc<Crowd>, process: Rc<Process>, job: Rc<Job>, day: Rc<Day>) {
-    for (number, pair) in (0..).zip(day.ticks.windows(2).take(TICKS)) {
-        let Some(rest) = (pair[0] + REACTION).checked_sub(elapsed()) else { continue };
-        sleep(rest).await;
-        if chance(0.3) {
-            let (job, process) = (job.clone(), process.clone());
-            crowd.spawn(process.machine, async move {
-                sleep(REACTION).await;
-                Box::pin(call(&job, &process, number)).await;
-            });
-        }
-        let (asked, gap) = (elapsed(), pair[1].saturating_sub(pair[0]));
-        let Some(span) =
-            pick(&[None, Some(Duration::ZERO), Some(Duration::ZERO), Some(gap), Some(secs(600))])
-        else {
-            continue;
-        };
-        let is_done = if span.is_zero() {
-            process.locks.resume_job(NAME).await.is_ok()
-        } else {
-            process.locks.pause_job(NAME, span, "a test").await.is_ok()
-        };
-        let order = Order { asked, span, confirmed: is_done.then(elapsed) };
-        trace!("gives {order:?}");
-        day.orders.borrow_mut().push(order);
-        if !is_done {
-            // It may arrive at any time, so nothing would be known of a later one.
-            return;
-        }
-    }
-}
-
-async fn monitor(process: Rc<Process>, day: Rc<Day>) {
-    while elapsed() < day.ticks[TICKS + 1] {
-        sleep(secs(8).mul_f64(fastrand::f64())).await;
-        let asked = elapsed();
-        let list = process.locks.jobs().await.expect("a list on a calm day");
-        assert_eq!(list.damaged, []);
-        let sighting = Sighting { during: asked..elapsed(), state: list.jobs.first().map(|job| job.state) };
-        trace!("has {sighting:?}");
-        day.sightings.borrow_mut().push(sighting);
-    }
+    let sightings = day.sightings.take();
+    let inspector = Process::start(layout).await;
+    inspector.run(async move |process| aftermath::inspect(&process.locks, sightings, &calls).await).await;
 }

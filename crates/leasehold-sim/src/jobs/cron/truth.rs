@@ -1,11 +1,12 @@
 //! What pauses and states have to be, worked out from the true times of all events.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::ops::Range;
 use std::time::Duration;
 
 use leasehold::once::JobState;
 
+use super::stops::Stop;
 use crate::jobs::check::{Answer, Call, STALE_MASTER};
 use crate::plan::plan;
 use crate::random::{ms, secs};
@@ -31,6 +32,10 @@ pub(super) struct Sighting {
 #[derive(Default)]
 pub(super) struct Day {
     pub(super) ticks: Vec<Duration>,
+    pub(super) overdue_after: Option<Duration>,
+    /// When it was first declared.
+    pub(super) declared: OnceCell<Duration>,
+    pub(super) stops: RefCell<Vec<Stop>>,
     pub(super) orders: RefCell<Vec<Order>>,
     pub(super) sightings: RefCell<Vec<Sighting>>,
 }
@@ -98,10 +103,22 @@ impl Day {
             self.pauses().into_iter().map(|pause| (pause.possibly, pause.surely)).unzip();
         // A start is written some round trips before the work, and an end some after it.
         let margin = blur() + resolution + plan().latency * 40;
-        for Sighting { during, state } in self.sightings.take() {
+        for Sighting { during, state } in self.sightings.borrow().iter() {
             let near = during.start.saturating_sub(margin)..during.end + margin;
+            // A run is listed as failed from some moment of its stop on.
+            if self
+                .stops
+                .borrow()
+                .iter()
+                .any(|stop| stop.during.start < near.end && near.start < stop.during.end)
+            {
+                continue;
+            }
             let events = calls.iter().flat_map(|call| [call.started, call.ended.map(|end| end.0)]).flatten();
-            let moments = events.filter(|at| near.contains(at)).chain([near.start, near.end]);
+            let moments = events
+                .chain(self.declared.get().copied())
+                .filter(|at| near.contains(at))
+                .chain([near.start, near.end]);
             // One pause can expire a moment before the next is given.
             let orders = self.orders.borrow();
             let expiries = orders.iter().map(|order| order.asked + order.span).filter(|at| near.contains(at));
@@ -109,7 +126,7 @@ impl Day {
                 .flat_map(|at| [near.start, near.end].map(|now| self.state(calls, &pauses, at, now)))
                 .chain(expiries.map(|at| self.state(calls, &certain, at, at)))
                 .collect();
-            if !truths.contains(&state) {
+            if !truths.contains(state) {
                 fail(
                     Violation::WrongState,
                     format!("it was listed as {state:?} during {during:?}, not as {truths:?}"),
@@ -132,16 +149,23 @@ impl Day {
         let last = calls
             .iter()
             .filter(|call| call.started.is_some_and(|it| it <= at))
-            .max_by_key(|call| call.started)?;
-        let result = last.ended.filter(|(ended, _)| *ended <= at).map(|(_, succeeded)| succeeded);
+            .max_by_key(|call| call.started);
+        let (result, first_owed) = if let Some(last) = last {
+            let ended = last.stopped.map(|stopped| (stopped, false)).or(last.ended);
+            (ended.filter(|(ended, _)| *ended <= at).map(|(_, succeeded)| succeeded), last.tick as usize + 1)
+        } else {
+            let declared = self.declared.get().filter(|declared| **declared <= at)?;
+            (Some(true), self.ticks.partition_point(|tick| tick <= declared))
+        };
         let is_missed = |pair: &[Duration]| {
-            let (tick, deadline) = (pair[0], (pair[0] + pair[1]) / 2);
+            let tick = pair[0];
+            let deadline = self.overdue_after.map_or((tick + pair[1]) / 2, |limit| tick + limit);
             let is_excused =
                 result.is_some() && pauses.iter().any(|pause| pause.start <= deadline && tick < pause.end);
             deadline < now && !is_excused
         };
         Some(match result {
-            _ if self.ticks[last.tick as usize + 1..].windows(2).any(is_missed) => JobState::Overdue,
+            _ if self.ticks[first_owed..].windows(2).any(is_missed) => JobState::Overdue,
             None => JobState::Running,
             Some(true) => JobState::Ok,
             Some(false) => JobState::Failed,
