@@ -8,7 +8,7 @@ import time
 from opcode import opmap
 
 from . import _native
-from ._entries import Entry, running_task, site_of
+from ._entries import Entry, offer_to_wrapper, running_task, site_of
 from ._errands import WARNING, log
 from ._errors import LeaseholdError, LockLost
 from ._waiting import block, bridge
@@ -35,18 +35,27 @@ class _OwningExit:
     """Gives a statement an exit that owns its entry, and anyone else the plain method. See src/exit.rs."""
 
     def __init__(self, plain: Any, is_async: bool) -> None:
-        self._plain, self._is_async = plain, is_async
+        # From Python 3.13 on, `unittest.mock` follows `__wrapped__` to learn whether a method is async.
+        self.__wrapped__, self._is_async = plain, is_async
 
     def __get__(self, lock: Block | None, kind: type | None = None) -> object:
         frame = sys._getframe(1)
         if lock is None or frame.f_code.co_code[frame.f_lasti] not in _WITH:
-            return self._plain.__get__(lock, kind)
+            return self.__wrapped__.__get__(lock, kind)
         entry = Entry()
         entry.share = share = _native.Share()
+        method: Any
         if self._is_async:
-            return partial(_native.Owner.outlive, share.offer(entry, lock, frame), Block._aexit, lock, entry)
-        method: Any = partial(Block._exit, lock, entry)
-        method.owner = share.offer(entry, lock, frame)
+            method = partial(
+                _native.Owner.outlive, share.offer(entry, lock, frame), Block._aexit, lock, entry
+            )
+            is_wrapped = type(lock).__aenter__ is not _PLAIN_AENTER
+        else:
+            method = partial(Block._exit, lock, entry)
+            method.owner = share.offer(entry, lock, frame)
+            is_wrapped = type(lock).__enter__ is not _PLAIN_ENTER
+        if is_wrapped:
+            offer_to_wrapper(method, lock, frame)
         return method
 
 
@@ -74,7 +83,7 @@ class Block:
     def __enter__(self) -> Held:
         """Waits for the lock. The body does not run if `wait` runs out (`Busy`) or the hold has ended (`LockLost`)."""
         frame = sys._getframe(1)
-        entry = _native.offered(self, frame) or Entry.by_hand()
+        entry = _native.offered(self, frame) or Entry.for_call(self)
         try:
             if hold := self._is_reentrant and self._enclosing():
                 entry.share.join(hold)
@@ -92,7 +101,7 @@ class Block:
     async def __aenter__(self) -> Held:
         """Like `with`, but a loss of the lock cancels the body, and is raised as `LockLost`."""
         frame, loop = sys._getframe(1), bridge()
-        entry = _native.offered(self, frame) or Entry.by_hand()
+        entry = _native.offered(self, frame) or Entry.for_call(self)
         try:
             if hold := self._is_reentrant and self._enclosing():
                 entry.share.join(hold)
@@ -220,3 +229,6 @@ class Block:
                 await self._end_async(hold, error)
             except LeaseholdError as failure:
                 self._release_failed(hold, failure, error)
+
+
+_PLAIN_ENTER, _PLAIN_AENTER = Block.__enter__, Block.__aenter__

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from opcode import opname
 from weakref import ref
 
-from . import _native
+from . import _native, _process
 from ._errors import LockLost
 
 TYPE_CHECKING = False
@@ -28,6 +28,8 @@ _WRAPPERS = _EXIT_STACK | {"__enter__", "__aenter__"}
 
 # The entries that wrappers have made for this context.
 _INDIRECT: ContextVar[tuple[ref[Entry], ...]] = ContextVar("pyleasehold.entries", default=())
+# The exit of this context's latest statement whose `__enter__` is wrapped. It dies when the statement ends.
+_WRAPPED: ContextVar[ref[Any] | None] = ContextVar("pyleasehold.wrapped", default=None)
 
 
 def running_task() -> Any:
@@ -68,6 +70,17 @@ def _stack() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+def offer_to_wrapper(exit_method: Any, lock: Block, frame: FrameType) -> None:
+    """Passes the entry of the statement in `frame` on, because a wrapper calls `__enter__` from another frame or task."""
+    exit_method.statement = _native.offered(lock, frame), lock, frame, frame.f_lineno
+    try:
+        _WRAPPED.set(ref(exit_method))
+    except BaseException:
+        # An interrupt's traceback keeps the exit alive, and a later call would take the entry of this dead statement.
+        _WRAPPED.set(None)
+        raise
+
+
 class Entry:
     """One pass through a `with` statement, which owns it. After a call of `__enter__` by hand, the lock does."""
 
@@ -77,7 +90,14 @@ class Entry:
     watch: Watch | None = None
 
     @classmethod
-    def by_hand(cls) -> Entry:
+    def for_call(cls, lock: Block) -> Entry:
+        """For a call of `__enter__`: the entry of the statement that is entering through a wrapper, or a new one."""
+        if (reference := _WRAPPED.get()) and (statement := getattr(reference(), "statement", None)):
+            entry: Entry = statement[0]
+            entering, frame, line = statement[1:]
+            # On another line its body has begun, whose calls and tasks enter for themselves.
+            if entering is lock and frame.f_lineno == line and not entry.share:
+                return entry
         entry = cls()
         entry.share, entry.is_by_hand = _native.Share(), True
         return entry
@@ -99,6 +119,9 @@ class Entry:
             raise LockLost(f"the lock {hold.shown_name} was lost before the work could begin: {loss}")
         if self.is_by_hand:
             lock._entries[self] = None
+            # A lock that was entered by hand may be meant for good. An `ExitStack` that is dropped has missed its exit.
+            if code.co_name not in _EXIT_STACK:
+                _process.keep(hold)
 
     def encloses_caller(self) -> bool:
         """Whether the running code is inside this statement.

@@ -27,9 +27,22 @@ if TYPE_CHECKING:
 # The holds from `acquire`. Each reference removes itself, and without Python code; src/errands.rs says why.
 holds: set[ref[_native.Hold]] = set()
 stores: set[ref[_native.Store]] = set()
+# The holds from a call of `__enter__`, which are renewed even if the program has no reference to them.
+_kept: set[_native.Hold] = set()
+# The size at which the ended ones are next removed.
+_kept_limit = 0
 # The open `testing.World`.
 world: _World | None = None
 _prepared_in = 0
+
+
+def keep(hold: _native.Hold) -> None:
+    """Saves a hold from the garbage collector until it is released or lost."""
+    global _kept_limit
+    _kept.add(hold)
+    if len(_kept) > _kept_limit:
+        _kept.difference_update([it for it in list(_kept) if not it.is_held])
+        _kept_limit = 2 * len(_kept)
 
 
 def flush_logs() -> None:
@@ -67,7 +80,7 @@ def _at_exit() -> None:
     flush_logs()
     if sum(frame.f_code is not deliver_logs.__code__ for frame in sys._current_frames().values()) == 1:
         entered = [entry.hold for entry in _native.take_entries()]
-        for hold in [*entered, *(reference() for reference in list(holds))]:
+        for hold in [*entered, *_kept, *(reference() for reference in list(holds))]:
             if hold:
                 # A cancelled release goes on in the background.
                 hold.release(None).cancel()

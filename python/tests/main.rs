@@ -97,6 +97,11 @@ fn interrupts() {
 }
 
 #[test]
+fn wrappers() {
+    on_redis("wrappers");
+}
+
+#[test]
 fn green() {
     on_redis("green");
 }

@@ -99,6 +99,15 @@ def test_5000_interrupts_leave_no_lock_held(
     assert not lock._entries and not pyleasehold._native.entries(name.encode(), None)
 
 
+def test_interrupts_leave_no_lock_held_behind_a_wrapped_enter(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plain = Lock.__enter__
+    monkeypatch.setattr(Lock, "__enter__", lambda lock: plain(lock))
+    lock = pyleasehold.connect("memory:").mutex(name, ttl=3600, wait=TIMEOUT)
+    interrupt_often(lock, lambda: statement(lock), 1000)
+
+
 def test_interrupted_jobs_leave_no_lock_held(name: str) -> None:
     locks = pyleasehold.connect("memory:")
     interrupt_often(locks.mutex(name, wait=TIMEOUT), locks.recorded(name, ttl=3600)(lambda: None), 300)
