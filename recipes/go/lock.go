@@ -11,6 +11,7 @@ import (
 )
 
 var (
+	errBusy    = errors.New("the lock is busy") // with the flag -n or -w
 	errSkipped = errors.New("the job has already run")
 	errLost    = errors.New("the lock was lost")
 )
@@ -34,7 +35,9 @@ func withLock(ctx context.Context, name string, work func(context.Context, strin
 	}
 	defer func() { // also after a panic
 		input.Close()
-		if failure := hold.Wait(); failure != nil && err == errSkipped {
+		if failure := hold.Wait(); err == errSkipped && hold.ProcessState.ExitCode() == 124 {
+			err = errBusy
+		} else if failure != nil && err == errSkipped {
 			err = fmt.Errorf("no lock: %w", failure)
 		} else if failure != nil && err == nil {
 			err = fmt.Errorf("the lock was lost or not released: %w", failure)

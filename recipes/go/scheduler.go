@@ -15,14 +15,16 @@ import (
 	"github.com/go-co-op/gocron/v2"
 )
 
+// gocron and Leasehold need the same schedule. Otherwise calls are skipped, or the job seems overdue.
+const line, zone = "0 3 * * *", "UTC"
+
 func sendReport(ctx context.Context, token string) error {
 	fmt.Println("sending the report with token", token)
 	return nil
 }
 
 func tick(ctx context.Context) {
-	// The period starts half a day before the job, so no clock is wrong enough to put it in another.
-	if err := withLock(ctx, "report", sendReport, "--once-per=1day", "--period-start=15:00"); err != nil {
+	if err := withLock(ctx, "report", sendReport, "--cron="+line, "--time-zone="+zone); err != nil {
 		fmt.Println(err)
 	}
 }
@@ -30,11 +32,15 @@ func tick(ctx context.Context) {
 func main() {
 	stopped, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	scheduler, err := gocron.NewScheduler(gocron.WithLocation(time.UTC))
+	location, err := time.LoadLocation(zone)
 	if err != nil {
 		log.Fatal(err)
 	}
-	if _, err := scheduler.NewJob(gocron.CronJob("0 0 3 * * *", true), gocron.NewTask(tick)); err != nil {
+	scheduler, err := gocron.NewScheduler(gocron.WithLocation(location))
+	if err != nil {
+		log.Fatal(err)
+	}
+	if _, err := scheduler.NewJob(gocron.CronJob(line, false), gocron.NewTask(tick)); err != nil {
 		log.Fatal(err)
 	}
 	scheduler.Start()

@@ -5,6 +5,11 @@ import { createInterface } from "node:readline";
 // The result for a job that has already run.
 export const skipped = Symbol("skipped");
 
+// Thrown with the flag -n or -w, if somebody else keeps the lock.
+export class Busy extends Error {
+  name = "Busy";
+}
+
 // Calls work(signal, token) under the lock. Aborting `signal` ends a wait. The signal of work is also aborted if the
 // lock is lost. The flags go to `leasehold hold`.
 export async function withLock(name, work, { signal, flags = [] } = {}) {
@@ -37,6 +42,7 @@ export async function withLock(name, work, { signal, flags = [] } = {}) {
     await exited;
   }
   const status = await exited;
+  if (!token && status === 124) throw new Busy("the lock is busy");
   if (status !== 0) throw new Error(`${token ? "the lock was lost or not released" : "no lock"}: exit status ${status}`);
   return result;
 }

@@ -4,6 +4,10 @@
 import cron from "node-cron";
 import { skipped, withLock } from "./lock.mjs";
 
+// node-cron and Leasehold need the same schedule. Otherwise calls are skipped, or the job seems overdue.
+const line = "0 3 * * *";
+const zone = "UTC";
+
 async function sendReport(signal, token) {
   console.log("sending the report with token", token);
 }
@@ -11,13 +15,12 @@ async function sendReport(signal, token) {
 const stopping = new AbortController();
 
 async function tick() {
-  // The period starts half a day before the job, so no clock is wrong enough to put it in another.
-  const flags = ["--once-per=1day", "--period-start=15:00"];
+  const flags = [`--cron=${line}`, `--time-zone=${zone}`];
   const result = await withLock("report", sendReport, { flags, signal: stopping.signal }).catch(console.error);
   if (result === skipped) console.log("the job has already run");
 }
 
-const task = cron.schedule("0 0 3 * * *", tick, { timezone: "UTC" });
+const task = cron.schedule(line, tick, { timezone: zone });
 for (const name of ["SIGINT", "SIGTERM"]) {
   // The process exits once a running tick has ended.
   process.on(name, () => {

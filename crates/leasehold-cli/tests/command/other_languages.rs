@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
 use rustix::process::Signal;
 
@@ -36,6 +37,7 @@ func main() {
 		}
 		return nil
 	}, os.Args[1:]...)
+	if errors.Is(err, errBusy) { fmt.Print("Busy: ") }
 	if err == nil { fmt.Println("finished") } else { fmt.Println(err) }
 }
 "#;
@@ -44,7 +46,7 @@ func main() {
 const NODE_MAIN: &str = r#"import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
-import { withLock } from "./lock.mjs";
+import { Busy, withLock } from "./lock.mjs";
 
 const stop = new AbortController(), orders = createInterface(process.stdin)[Symbol.asyncIterator]();
 process.on("SIGINT", () => {}).on("SIGTERM", () => {}).on("SIGHUP", () => stop.abort(new Error("context canceled")));
@@ -57,7 +59,7 @@ console.log(await withLock("x", async (signal, token) => {
   if (order === "panic" || order === "fail") throw new Error(order);
   if (order === "block") console.log("blocked"), readFileSync("fifo");
   return "finished";
-}, { signal: stop.signal, flags: process.argv.slice(2) }).catch((error) => error.message));
+}, { signal: stop.signal, flags: process.argv.slice(2) }).catch((error) => error instanceof Busy ? `${error}` : error.message));
 "#;
 
 /// Ends a worker thread that holds the lock, and lives on.
@@ -72,13 +74,20 @@ process.stdin.resume();
 /// Stands in for a `hold` that reports a loss, and then waits for a store that does not answer.
 const SLOW_TO_EXIT: &str = "#!/bin/sh\nprintf 'x\\t7\\nlost\\n'\ncat >/dev/null\nexit 123\n";
 
-/// Copies files of a recipe. Its job ticks every second, in a slot that no change of day can end.
+/// A daily line whose ticks are half a day away.
+static LINE: LazyLock<String> =
+    LazyLock::new(|| format!("0 {} * * *", (leasehold::clock::wall().as_secs() / 3600 + 12) % 24));
+
+/// Copies files of a recipe. Its scheduler calls every second, all within one tick of `LINE`.
 fn stage(language: &str, files: &[&str]) -> TestEnv {
     let env = TestEnv::new();
     symlink(LEASEHOLD, env.path("leasehold")).unwrap();
     for file in files {
         let source = read(&format!("recipes/{language}/{file}"));
-        let source = source.replace("0 0 3 * * *", "* * * * * *").replace("--period-start=", "--slot=");
+        let source = source
+            .replace("0 3 * * *", &LINE)
+            .replace("CronJob(line, false)", r#"CronJob("* * * * * *", true)"#)
+            .replace("schedule(line,", r#"schedule("* * * * * *","#);
         fs::write(env.path(file), source).unwrap();
     }
     env
@@ -134,8 +143,11 @@ fn lock_lasts_as_long_as_the_work(env: &TestEnv, program: &str) {
     assert_eq!(order(&mut working, "block"), "blocked");
     env.await_renewals(2);
     let busy = start("-n");
-    assert_eq!(busy.first_line, "no lock: exit status 124");
+    assert_eq!(busy.first_line, "Busy: the lock is busy");
     end(busy);
+    let refused = start("--ttl=0s");
+    assert_eq!(refused.first_line, "no lock: exit status 64");
+    end(refused);
 
     // A cancelled wait leaves the queue.
     let waiting = command(env, program).spawn().unwrap();
@@ -194,6 +206,8 @@ fn one_of_three_replicas_runs_the_job(env: &TestEnv, program: &str) {
     assert!(outputs.iter().all(|(_, (code, ..))| *code == Some(0)), "{all}");
     assert_eq!(all.matches("sending the report").count(), 1, "{all}");
     assert!(all.matches("the job has already run").count() >= 2, "{all}");
+    let jobs = env.run(["jobs"]).stdout;
+    assert!(text(&jobs).contains(&format!("{} (UTC)", *LINE)), "{}", text(&jobs));
 }
 
 #[test]
