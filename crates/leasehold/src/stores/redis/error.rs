@@ -146,6 +146,10 @@ impl Rejection {
 
 impl std::fmt::Display for Rejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.code == "NOAUTH" {
+            // Its detail is a paragraph on the options of HELLO, which only a client's author can use.
+            return f.write_str(&self.code);
+        }
         write!(f, "{} {}", Escaped(self.code.as_bytes()), Escaped(self.detail.as_bytes()))
     }
 }
