@@ -31,6 +31,9 @@ use crate::lock::request::LockArgs;
 /// Locks live in a store: Redis or Valkey, PostgreSQL, etcd, Consul, Kubernetes, or a local file that needs no
 /// server. A lock is a lease that is renewed while it is held. Each holder gets a fencing token, a number
 /// larger than that of any earlier holder.
+///
+/// A lock is a mutex by default. `run` can also use it as a semaphore, as a read-write lock, to elect a leader,
+/// or to run a scheduled job on one of several hosts.
 #[derive(Debug, Parser)]
 #[command(name = "leasehold", version, after_help = HELP, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -60,7 +63,8 @@ pub(crate) struct Cli {
 impl Cli {
     /// A copy of the parser. A start needs one more for each setting, and copying is cheaper than building.
     pub(crate) fn parser() -> clap::Command {
-        static PARSER: LazyLock<clap::Command> = LazyLock::new(<Cli as clap::CommandFactory>::command);
+        static PARSER: LazyLock<clap::Command> =
+            LazyLock::new(|| crate::overview::arrange(<Cli as clap::CommandFactory>::command()));
         PARSER.clone()
     }
 }
@@ -85,10 +89,12 @@ Environment:
   `leasehold config --help` lists the others
 
 Examples:
-  leasehold run nightly-backup -- ./backup.sh       one at a time on this machine
-  leasehold run -n nightly-backup -- ./backup.sh    exit 124 if it is already running
-  leasehold run --permits 4 resize -- ./resize.sh   at most four at a time
-  leasehold --store redis://db:6379 run deploy -- make deploy
+  leasehold run backup -- ./backup.sh               one at a time, for this user on this host
+  leasehold --store redis://db run deploy -- make   one at a time, for all users and hosts
+  leasehold run -n backup -- ./backup.sh            exit 124 if it is already running
+  leasehold run --permits 4 resize -- ./resize.sh   a semaphore: at most four at a time
+  leasehold run --campaign worker -- ./worker       one leader, while the others stand by
+  leasehold run --cron @daily report -- ./report    in a crontab: once per tick, on any host
   leasehold ls                                      who holds what
   leasehold doctor                                  check the store";
 
@@ -112,7 +118,7 @@ pub(crate) enum Command {
     Ls(LsArgs),
     /// Shows a lock's holders, tokens and queue, or the wait-for graph
     Show(ShowArgs),
-    /// Waits until a lock is free, has a given holder, or has a newer token, without acquiring it
+    /// Waits, without locking, until a lock is free, has a given holder or a newer token
     Wait(WaitArgs),
     /// Prints a line whenever a lock's holder or number of waiters changes
     Watch(WatchArgs),
@@ -129,7 +135,7 @@ pub(crate) enum Command {
     Schema,
     /// Lists, checks, declares, pauses and stops scheduled jobs
     Jobs(JobsArgs),
-    /// Shows and checks the history of a job, and lists or clears the records of `run --once-per`
+    /// Shows and checks a job's history, and lists or clears its records
     #[command(
         subcommand,
         hide = true,

@@ -13,7 +13,7 @@ use crate::exit::{self, ExitStatus, Failure};
 use crate::output::text::escaped;
 use crate::output::{finish, log, print};
 use crate::runtime::block_on;
-use crate::{commands, habits};
+use crate::{commands, habits, hints, separator};
 
 /// The user's embedded store.
 const DEFAULT_STORE: &str = "sqlite:";
@@ -70,7 +70,15 @@ fn dispatch(
         }
     }
     if let Some(lock) = cli.command.lock_args() {
-        lock.warning = habits::count_after_nonblock(argv, &lock.names);
+        lock.warnings.extend(habits::count_after_nonblock(argv, &lock.names));
+        if cli.store.is_none() {
+            lock.warnings.extend(habits::lock_file(lock));
+        }
+    }
+    if let Command::Run(args) = &mut cli.command {
+        separator::check(argv, args);
+    } else if let Some(lock) = cli.command.lock_args() {
+        lock.warnings.extend(habits::command_without_run(argv, &lock.names));
     }
     match cli.command {
         Command::Run(args) => commands::run::run(store, *args, argv, context),
@@ -117,22 +125,34 @@ fn streaming(work: impl Future<Output = Result<u8, Failure>>) -> Result<ExitStat
 
 /// Prints help or a usage error, and returns the exit code.
 fn report_parse_error(argv: &[OsString], failure: ParseError) -> u8 {
-    match failure {
-        ParseError::Arguments(error) if lacks_command(&error) => {
-            log("no command; put -- before it: leasehold run nightly-backup -- ./backup.sh");
+    let error = match failure {
+        ParseError::Arguments(error) => error,
+        ParseError::Configuration(problem) => {
+            log(&problem);
+            return exit::USAGE;
         }
-        ParseError::Arguments(error) => {
-            if let Some(advice) = habits::instead_of_flock(argv, &error) {
-                log(advice);
-                return exit::USAGE;
-            }
-            let is_help = !error.use_stderr();
-            let _ = config::printable(argv, error).print();
-            if is_help {
-                return 0;
-            }
+    };
+    let corrected = separator::corrected(argv);
+    if !error.use_stderr() {
+        let _ = error.print();
+        // As for `run job df -h`.
+        if let Some(line) = corrected {
+            log(&format!("nothing was run; for that, put -- before the command: {line}"));
         }
-        ParseError::Configuration(problem) => log(&problem),
+        return 0;
+    }
+    let may_be_a_command = lacks_command(&error) || error.kind() == ClapError::UnknownArgument;
+    let corrected = corrected.or_else(|| separator::guessed(argv).filter(|_| may_be_a_command));
+    if lacks_command(&error) {
+        let line = corrected.as_deref().unwrap_or("leasehold run nightly-backup -- ./backup.sh");
+        log(&format!("no command; put -- before it: {line}"));
+    } else if let Some(line) = corrected {
+        let tip = format!("put -- before the command: {line}");
+        let _ = hints::with_tip(config::printable(argv, error), tip).print();
+    } else if let Some(advice) = habits::instead_of_flock(argv, &error) {
+        log(advice);
+    } else {
+        let _ = hints::improve(config::printable(argv, error)).print();
     }
     exit::USAGE
 }

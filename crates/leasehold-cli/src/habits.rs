@@ -3,6 +3,10 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ErrorKind};
+use leasehold::Escaped;
+
+use crate::child;
+use crate::lock::request::LockArgs;
 
 /// A warning for `-n 3 job`, which also locks the name `3`.
 pub(crate) fn count_after_nonblock(argv: &[OsString], names: &[OsString]) -> Option<String> {
@@ -15,6 +19,30 @@ pub(crate) fn count_after_nonblock(argv: &[OsString], names: &[OsString]) -> Opt
              holders, -w {count} to wait that many seconds, or --nonblock if it is a name"
         )
     })
+}
+
+/// A warning for a name like the file of `flock`, which excludes all users, whereas the default store has one.
+pub(crate) fn lock_file(lock: &LockArgs) -> Option<String> {
+    let is_file = |name: &&[u8]| name.starts_with(b"/") || name.ends_with(b".lock");
+    let name = lock.names.iter().chain(&lock.and).map(|name| name.as_encoded_bytes()).find(is_file)?;
+    Some(format!(
+        "warning: {} is only a name in this user's own store, so it excludes no other user, and not flock\n  \
+         to share locks among users: install -d -g GROUP -m 2770 /var/lib/leasehold, and give all of them \
+         --store sqlite:/var/lib/leasehold/locks.db\n  \
+         to keep them private without this warning: --store sqlite:",
+        Escaped(name)
+    ))
+}
+
+/// A warning for `hold job -- COMMAND` and `acquire job -- COMMAND`, which lock every word.
+pub(crate) fn command_without_run(argv: &[OsString], names: &[OsString]) -> Option<String> {
+    let after = argv.splitn(2, |word| word == "--").nth(1)?;
+    let program =
+        after.first().filter(|word| after.len() < names.len() && child::find_program(word).is_ok())?;
+    Some(format!(
+        "warning: {} is locked as a name and does not run; only `leasehold run` takes a command",
+        Escaped(program.as_encoded_bytes())
+    ))
 }
 
 /// What to do instead of an option of `flock` that has no counterpart.

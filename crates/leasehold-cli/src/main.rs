@@ -11,6 +11,7 @@ mod config;
 mod dispatch;
 mod exit;
 mod habits;
+mod hints;
 mod http;
 mod inspect;
 mod lock;
@@ -18,8 +19,10 @@ mod once;
 #[cfg(test)]
 mod options_page;
 mod output;
+mod overview;
 mod parse;
 mod runtime;
+mod separator;
 mod telemetry;
 
 use std::process::ExitCode;

@@ -23,7 +23,13 @@ pub(crate) fn span(text: &str) -> Result<Duration, String> {
     if terms.try_fold(Duration::ZERO, Duration::checked_add).is_none() {
         return Err(format!("the duration is too long; {EXPECTED}"));
     }
-    humantime::parse_duration(text).map_err(|error| format!("{error}; {EXPECTED}"))
+    humantime::parse_duration(text).map_err(|error| match error {
+        // These would read "expected number at 0; expected a duration".
+        humantime::DurationError::NumberExpected(_) | humantime::DurationError::InvalidCharacter(_) => {
+            EXPECTED.to_owned()
+        }
+        _ => format!("{error}; {EXPECTED}"),
+    })
 }
 
 /// Splits a duration after each unit.

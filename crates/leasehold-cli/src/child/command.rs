@@ -29,11 +29,23 @@ pub(crate) fn set_variables(variables: &[(&str, Option<OsString>)], command: &mu
 /// be found.
 pub(super) fn not_found(program: &OsStr, can_run: impl FnOnce(&Path) -> bool) -> (u8, String) {
     let (code, why) = exec_error(program, &io::ErrorKind::NotFound.into());
+    if is_for_a_shell(&program.to_string_lossy()) {
+        return (code, format!("{why}; if it is meant for a shell, write -c 'TEXT' instead of --"));
+    }
     if Path::new(program).components().count() != 1 || !can_run(&Path::new(".").join(program)) {
         return (code, why);
     }
     let program = leasehold::Escaped(program.as_encoded_bytes());
     (code, format!("{why}; for the one in the current directory, write .{MAIN_SEPARATOR}{program}"))
+}
+
+/// Whether the word looks like a whole line, an assignment, or a command that only a shell has.
+fn is_for_a_shell(word: &str) -> bool {
+    const BUILT_IN: [&str; 13] = [
+        "cd", "command", "eval", "exec", "exit", "export", "for", "if", "set", "source", "ulimit", "umask",
+        "while",
+    ];
+    BUILT_IN.contains(&word) || word.contains([' ', '=', '|', '&', ';', '<', '>', '$'])
 }
 
 /// The exit code and the message for a program that cannot be executed.

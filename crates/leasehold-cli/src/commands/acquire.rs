@@ -12,7 +12,7 @@ use crate::lock::release::{RETRY_LIMIT, release_handle};
 use crate::lock::reporter::Reporter;
 use crate::lock::request::{LockArgs, LockRequest};
 use crate::output::json::{self, millis};
-use crate::output::{log, print};
+use crate::output::{log, print, text};
 
 #[derive(Args, Debug)]
 #[command(after_help = ACQUIRE_HELP)]
@@ -93,7 +93,11 @@ async fn release_all(locks: &Locks, handles: &[Handle], deadline: Instant) -> bo
     for handle in handles {
         if let Err(error) = release_handle(locks, handle, deadline, log).await {
             all_replied = false;
-            log(&format!("could not release the lock {}; it expires after its TTL: {error}", handle.name()));
+            log(&format!(
+                "could not release the lock {}; it expires after its TTL: {}",
+                handle.name(),
+                text::cause(&error)
+            ));
         }
     }
     all_replied

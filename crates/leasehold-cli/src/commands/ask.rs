@@ -12,6 +12,7 @@ use crate::inspect::poll::{poll_until, show_reclaimed};
 use crate::inspect::tracker::GrantKey;
 use crate::lock::connect::connect;
 use crate::lock::process_info::ProcessInfo;
+use crate::output::reminder::reminding;
 use crate::output::{json, log, stray, text};
 use crate::{exit, parse};
 
@@ -55,6 +56,10 @@ Example:
 pub(crate) async fn run(store: &str, args: &AskArgs) -> Result<(String, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;
     stray::warn(std::slice::from_ref(&name));
+    reminding(&format!("the release of {name}"), log, ask_and_wait(store, args, name)).await
+}
+
+async fn ask_and_wait(store: &str, args: &AskArgs, name: Name) -> Result<(String, u8)> {
     let deadline = args.wait.map(|span| clock::now().plus(span));
     let locks = connect(Connector::new(store).defer_setup(), deadline, log).await?;
     let (mut output, mut asked, mut code) = (String::new(), Vec::new(), 0);

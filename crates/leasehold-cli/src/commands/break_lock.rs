@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::inspect::poll::show_reclaimed;
 use crate::lock::grace::after_grace;
 use crate::output::json::{self, millis};
+use crate::output::reminder::reminding;
 use crate::output::{group, log, print, stray, text};
 use crate::{exit, parse};
 
@@ -132,7 +133,7 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
         log(&format!("nobody gets {share}{name} for {left}, so that the holder can stop; ^C is safe"));
     }
     // Finish the break even if the result could not be printed.
-    if let Err(error) = broken.pass_on().await {
+    if let Err(error) = reminding("the end of the delay", log, broken.pass_on()).await {
         log(&format!("could not pass {name} on; it becomes free shortly: {error}"));
     }
     Ok((written, 0))

@@ -166,7 +166,9 @@ fn handles(given: &[OsString]) -> Result<Vec<Handle>> {
     let mut handles: Vec<Handle> = Vec::new();
     let mut seen = std::collections::HashSet::new();
     let mut add = |text: &str| -> Result<()> {
-        let handle: Handle = text.rsplit('\t').next().unwrap_or_default().parse()?;
+        let handle: Handle = text.rsplit('\t').next().unwrap_or_default().parse().map_err(|error| {
+            Error::from(error).advise("a name is not enough; `leasehold break` takes a lock from its holder")
+        })?;
         if seen.insert(handle.to_string()) {
             handles.push(handle);
         }

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::inspect::poll::poll_until;
 use crate::lock::connect::connect;
+use crate::output::reminder::reminding;
 use crate::output::{group, json, log, stray, text};
 use crate::{exit, parse};
 
@@ -42,6 +43,10 @@ pub(crate) struct WaitArgs {
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::BUSY)]
     pub(crate) conflict_exit_code: u8,
 
+    /// Do not print a line for every minute of waiting
+    #[arg(short, long)]
+    quiet: bool,
+
     /// Print the state of the lock as a JSON object
     #[arg(long)]
     pub(crate) json: bool,
@@ -65,11 +70,14 @@ pub(crate) async fn run(store: &str, args: &WaitArgs) -> Result<(String, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;
     stray::warn(std::slice::from_ref(&name));
     let deadline = args.wait.map_or(Instant::FAR, |span| clock::now().plus(span));
-    let locks = connect(Connector::new(store).defer_setup(), args.wait.map(|_| deadline), log).await?;
-    let knows_waiters = locks.guarantees().knows_waiters;
-    let (view, is_met) = poll_until(&locks, &name, deadline, |view| is_met(args, view)).await?;
-    let code = if is_met { 0 } else { args.conflict_exit_code };
-    Ok((render(args, &view, knows_waiters, is_met), code))
+    let wait = async {
+        let locks = connect(Connector::new(store).defer_setup(), args.wait.map(|_| deadline), log).await?;
+        let knows_waiters = locks.guarantees().knows_waiters;
+        let (view, is_met) = poll_until(&locks, &name, deadline, |view| is_met(args, view)).await?;
+        let code = if is_met { 0 } else { args.conflict_exit_code };
+        Ok((render(args, &view, knows_waiters, is_met), code))
+    };
+    if args.quiet { Box::pin(wait).await } else { reminding(&name.to_string(), log, wait).await }
 }
 
 fn is_met(args: &WaitArgs, view: &LockView) -> bool {

@@ -86,7 +86,7 @@ pub(crate) async fn poll_until(
             // Tolerate outages until the deadline.
             Err(error) if error.is_transient() => {
                 if !std::mem::replace(&mut is_down, true) {
-                    log(&format!("still waiting: {error}"));
+                    log(&format!("still waiting: {}", text::cause(&error)));
                 }
             }
             Err(error) => return Err(error),

@@ -15,6 +15,7 @@ use super::request::{LockRequest, WaitLimit};
 use super::{cycles, grace, numbers};
 use crate::child::{self, Descriptor, SignalEvent, Signals};
 use crate::exit::{self, ExitStatus};
+use crate::output::reminder::reminding;
 use crate::output::{group, text};
 use crate::telemetry::prometheus::{MAX_LABELS, lock_label};
 
@@ -72,7 +73,13 @@ pub(crate) async fn acquire_locks(
     if lock.ignores_signals {
         signals.ignore();
     }
-    match unless_terminated(&mut signals, connect_and_lock(store, lock, reporter)).await? {
+    if !lock.pause.is_zero() {
+        unless_terminated(&mut signals, clock::sleep(lock.pause)).await?;
+    }
+    let names = text::names(&lock.names);
+    let locked =
+        reminding(&names, |line| reporter.still_waiting(line), connect_and_lock(store, lock, reporter));
+    match unless_terminated(&mut signals, locked).await? {
         Ok((locks, Some(guard))) => Ok((signals, locks, guard)),
         Ok((_, None)) => Err(lock.busy_code.into()),
         Err(error) => Err(reporter.failed(&error.to_string(), exit::for_error(&error))),
@@ -106,7 +113,9 @@ pub(crate) async fn acquire_again(
             }
         }
     };
-    match unless_terminated(signals, attempts).await? {
+    let names = text::names(&lock.names);
+    match unless_terminated(signals, reminding(&names, |line| reporter.still_waiting(line), attempts)).await?
+    {
         Ok(guard) => guard.ok_or(lock.busy_code.into()),
         Err(error) => Err(reporter.failed(&error.to_string(), exit::for_error(&error))),
     }
@@ -333,7 +342,14 @@ async fn find_holder(
 ) -> (String, Option<LockView>, String) {
     let (until, store) = (clock::now().plus(FIND_HOLDER_TIMEOUT), text::store(locks));
     for name in &lock.names {
-        let Some(Ok(view)) = clock::timeout_at(until, locks.show(name.as_bytes())).await else { break };
+        let view = match clock::timeout_at(until, locks.show(name.as_bytes())).await {
+            Some(Ok(view)) => view,
+            Some(Err(error)) if error.is_transient() => {
+                let description = format!("another process, as far as is known ({store} is unavailable)");
+                return (text::names(&lock.names), None, description);
+            }
+            _ => break,
+        };
         if let Some(warning) =
             view.holder.as_ref().and_then(|holder| holder.data_key_warning(&locks.location()))
         {

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
-use leasehold::{Connector, ErrorKind, Locks, Result};
+use leasehold::{Connector, Error, ErrorKind, Locks, Result};
+
+use crate::output::text;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -18,7 +20,7 @@ pub(crate) async fn connect(
         (Err(error), Some(deadline)) if error.is_transient() && clock::now() < deadline => (error, deadline),
         (result, _) => return result,
     };
-    report(&format!("waiting for the store: {failure}"));
+    report(&format!("waiting for the store: {}", text::cause(&failure)));
     let mut has_reported_file = false;
     while clock::now() < deadline {
         clock::sleep_until(clock::now().plus(RETRY_INTERVAL).min(deadline)).await;
@@ -34,5 +36,5 @@ pub(crate) async fn connect(
             Some(result) => return result,
         }
     }
-    Err(failure)
+    Err(Error::new(failure.kind(), "gave up waiting for the store").caused_by(failure))
 }

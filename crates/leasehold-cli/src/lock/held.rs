@@ -44,7 +44,12 @@ pub(crate) fn break_lookup(locks: &Locks, guard: &GuardSet, name: &Name, why: Lo
 
 /// Updates `is_unsure`, and returns a message if renewals have just started to fail or have recovered.
 pub(crate) fn renewal_change(guard: &GuardSet, names: &[Name], is_unsure: &mut bool) -> Option<String> {
-    let was_unsure = std::mem::replace(is_unsure, guard.status() == Status::Unsure);
+    let status = guard.status();
+    if status == Status::Lost {
+        // It is no longer unsure, but has not recovered either.
+        return None;
+    }
+    let was_unsure = std::mem::replace(is_unsure, status == Status::Unsure);
     (was_unsure != *is_unsure).then(|| {
         let (name, left) = (text::names(names), text::duration(guard.remaining()));
         if was_unsure {
@@ -68,5 +73,5 @@ pub(crate) fn rejection(guard: &GuardSet) -> String {
 
 fn renewal_cause(guard: &GuardSet, is_shown: fn(&Error) -> bool) -> String {
     let mut errors = guard.guards().iter().filter_map(Guard::renewal_error);
-    errors.find(is_shown).map(|error| format!(": {error}")).unwrap_or_default()
+    errors.find(is_shown).map(|error| format!(": {}", text::cause(&error))).unwrap_or_default()
 }

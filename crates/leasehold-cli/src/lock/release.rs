@@ -58,7 +58,10 @@ pub(crate) async fn release_locks(
         let answer = match reply {
             Ok(reply) => Ok(Some(reply)),
             Err(_) if matches!(retried, Ok(Some(()))) => Ok(None),
-            Err(error) => Err(format!("could not release the lock {name}; it expires in {left}: {error}")),
+            Err(error) => Err(format!(
+                "could not release the lock {name}; it expires in {left}: {}",
+                text::cause(&error)
+            )),
         };
         (name, answer)
     });
@@ -91,7 +94,7 @@ pub(crate) async fn release_handle(
 
 fn retrying(name: &Name, deadline: Instant, error: &Error) -> String {
     let limit = text::brief(deadline.since(clock::now()));
-    format!("the lock {name} cannot be released yet; retrying for up to {limit}: {error}")
+    format!("the lock {name} cannot be released yet; retrying for up to {limit}: {}", text::cause(error))
 }
 
 /// The JSON value for an answer, and what went wrong, if anything.

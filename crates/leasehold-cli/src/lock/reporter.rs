@@ -14,6 +14,7 @@ use super::environment;
 use super::request::{LockRequest, Quiet};
 use crate::exit::ExitStatus;
 use crate::output::json::{self, millis};
+use crate::output::text;
 
 /// Writes lines on a separate thread, so that a stalled reader cannot block the command, renewals or the
 /// release.
@@ -172,11 +173,18 @@ impl Reporter {
         self.write("waiting", details, Some(message), !self.quiet.busy && !self.quiet.progress);
     }
 
+    /// Shows that a wait goes on, unless its beginning was not shown either.
+    pub(crate) fn still_waiting(&self, message: &str) {
+        if !self.quiet.busy && !self.quiet.progress {
+            self.note(message);
+        }
+    }
+
     /// Reports a wait for the end of an outage or a grace period.
     pub(crate) fn waiting_for_store(&self, error: &Error) {
         self.progress(&match error.grace_left() {
             Some(_) => super::grace::waiting_message(error),
-            None => format!("waiting for the store: {error}"),
+            None => format!("waiting for the store: {}", text::cause(error)),
         });
     }
 

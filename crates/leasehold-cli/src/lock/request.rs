@@ -18,9 +18,13 @@ use crate::{exit, parse};
 #[derive(Args, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct LockArgs {
-    /// The lock name: 1 to 512 bytes, compared exactly. Several locks are acquired together or not at all
+    /// The lock name: 1 to 512 bytes, compared exactly. Further names are like --and
     #[arg(required = true, value_name = "NAME")]
     pub(crate) names: Vec<OsString>,
+
+    /// Take this lock too (may be repeated). Several locks are acquired together or not at all
+    #[arg(long, value_name = "NAME")]
+    pub(crate) and: Vec<OsString>,
 
     #[command(flatten)]
     mode: ModeArgs,
@@ -72,9 +76,13 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     pub(crate) meta: Vec<(String, String)>,
 
-    /// A probable mistake that only the order of the arguments shows.
+    /// Probable mistakes that only the whole command line shows.
     #[arg(skip)]
-    pub(crate) warning: Option<String>,
+    pub(crate) warnings: Vec<String>,
+
+    /// The time for a person to read them and interrupt.
+    #[arg(skip)]
+    pub(crate) pause: Duration,
 }
 
 #[derive(Args, Debug)]
@@ -87,7 +95,8 @@ struct ModeArgs {
     #[arg(short = 'x', short_alias = 'e', long, conflicts_with = "permits", overrides_with = "shared")]
     exclusive: bool,
 
-    /// Take one of N permits, so that at most N hold the lock at a time. Use the same N everywhere
+    /// Use the lock as a semaphore: take one of N permits, so that at most N hold it at a time. Use the same N
+    /// everywhere
     #[arg(long, value_name = "N", value_parser = permits, allow_negative_numbers = true)]
     permits: Option<u32>,
 
@@ -173,6 +182,8 @@ pub(crate) struct LockRequest {
     pub(crate) owner: Option<Owner>,
     /// Probable mistakes in the arguments.
     pub(crate) warnings: Vec<String>,
+    /// The time for a person to read them and interrupt, before anything is locked.
+    pub(crate) pause: Duration,
 }
 
 impl LockRequest {
@@ -180,7 +191,7 @@ impl LockRequest {
     pub(crate) fn check(args: &LockArgs, mut info: ProcessInfo) -> Result<Self, String> {
         let mut names: Vec<Name> = Vec::with_capacity(args.names.len());
         let mut seen = HashSet::new();
-        for name in &args.names {
+        for name in args.names.iter().chain(&args.and) {
             let name = Name::new(name.as_encoded_bytes()).map_err(|bad| bad.to_string())?;
             if seen.insert(name.clone()) {
                 names.push(name);
@@ -208,7 +219,8 @@ impl LockRequest {
         let is_renewed = !info.is_handle();
         let metadata = metadata(args, owner.as_ref(), info);
         Ok(Self {
-            warnings: stray::warning(&names).into_iter().chain(args.warning.clone()).collect(),
+            warnings: stray::warning(&names).into_iter().chain(args.warnings.clone()).collect(),
+            pause: args.pause,
             names,
             mode: args.mode.mode()?,
             wait_limit,

@@ -3,6 +3,7 @@
 pub(crate) mod event;
 pub(crate) mod group;
 pub(crate) mod json;
+pub(crate) mod reminder;
 pub(crate) mod shell;
 pub(crate) mod stray;
 pub(crate) mod style;

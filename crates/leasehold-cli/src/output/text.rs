@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leasehold::{Escaped, Holder, LockView, Locks, Mode, Name, Record, Waiter};
+use leasehold::{Error, Escaped, Holder, LockView, Locks, Mode, Name, Record, Waiter};
 
 use crate::lock::process_info::ProcessInfo;
 
@@ -34,6 +34,21 @@ pub(crate) fn holding_process(record: &Record) -> String {
 /// The store's location, without secrets.
 pub(crate) fn store(locks: &Locks) -> String {
     escaped(&locks.location())
+}
+
+/// An error as the end of a message that has already named the lock. A network error comes without its advice, which
+/// is about setting a store up.
+pub(crate) fn cause(error: &Error) -> String {
+    let mut text = error.to_string();
+    if let Some(name) = error.name() {
+        text = text.replacen(&format!(", lock {name}"), "", 1);
+    }
+    let is_outage =
+        error.is_transient() && error.cause().is_some_and(|cause| cause.to_string().contains("(os error "));
+    match error.advice() {
+        Some(advice) if is_outage => text.trim_end_matches(&format!(" ({advice})")).to_owned(),
+        _ => text,
+    }
 }
 
 /// A short name for a waiter.

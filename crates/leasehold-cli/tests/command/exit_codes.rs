@@ -201,7 +201,7 @@ fn exit_codes_match_the_table() {
 #[test]
 fn table_covers_every_subcommand() {
     let help = Command::new(LEASEHOLD).arg("--help").output().unwrap();
-    let listed = text(&help.stdout).split("Commands:").nth(1).unwrap().split("Options:").next().unwrap();
+    let listed = text(&help.stdout).split("Locking:").nth(1).unwrap().split("Options:").next().unwrap();
     let mut commands: Vec<&str> = listed
         .lines()
         .filter(|line| line.starts_with("  ") && !line.starts_with("   "))

@@ -1,6 +1,6 @@
 //! Arguments and settings as users of other tools write them.
 
-use crate::common::{TestEnv, text};
+use crate::common::{TestEnv, json_lines, text};
 
 #[test]
 fn options_of_flock_work() {
@@ -73,4 +73,97 @@ fn connection_strings_of_other_clients_are_named_without_their_password() {
         assert!(errors.contains(remedy) && !errors.contains("s3cret"), "{store}: {errors}");
     }
     env.exits(0, ["--store", "rediss://localhost/#insecure", "run", "--explain", "x", "--", "true"]);
+}
+
+/// Puts an `ssh` that prints its arguments on the path.
+const WITH_SSH: &str = r#"printf '#!/bin/sh\necho "remote: $*"\n' >ssh; chmod +x ssh; PATH=$PWD:$PATH;"#;
+
+#[test]
+fn program_among_the_names_gets_a_warning_with_a_line_that_runs_it() {
+    let env = TestEnv::new();
+    for (line, here, corrected, there) in [
+        (
+            "-q job ssh web1 -- echo \"it's\"",
+            "it's\n",
+            r"-q job -- ssh web1 -- echo 'it'\''s'",
+            "remote: web1 -- echo it's\n",
+        ),
+        ("job sh -c 'echo $0'", "/bin/sh\n", "job -- sh -c 'echo $0'", "sh\n"),
+        (
+            "--label ssh ssh ./ssh -n a -- true",
+            "",
+            "--label ssh ssh -- ./ssh -n a -- true",
+            "remote: -n a -- true\n",
+        ),
+        ("a --and b ssh -- true", "", "a --and b -- ssh -- true", "remote: -- true\n"),
+    ] {
+        let errors = env.expect(&format!("{WITH_SSH} $L run {line}"), 0, here);
+        let corrected = format!("leasehold run {corrected}");
+        assert!(errors.contains(&format!("to run it: {corrected}\n")), "{errors}");
+        assert_eq!(errors.matches("warning: ").count(), 1, "{errors}");
+        assert!(errors.contains("write --and ") && !errors.contains("Ctrl-C"), "{errors}");
+        assert_eq!(env.expect(&format!("{WITH_SSH} {corrected}"), 0, there), "");
+    }
+    for intended in
+        ["account:3 account:17 -- true", "orders stock -c true", "ssh -- true", "a --and ssh -- true"]
+    {
+        assert_eq!(env.expect(&format!("{WITH_SSH} $L run {intended}"), 0, ""), "", "{intended}");
+    }
+}
+
+#[test]
+fn warning_of_a_program_comes_on_every_path() {
+    let env = TestEnv::new();
+    for (line, code) in [
+        ("run job sh -- no-such-program", 127),
+        ("run --explain job sh -- true >/dev/null", 0),
+        ("run job --and sh -- $L run --reentrant job sh -- true", 0),
+        ("run -c true job sh", 0),
+    ] {
+        let errors = env.expect(&format!("$L {line}"), code, "");
+        assert_eq!(errors.matches("warning: sh is a program").count(), 1, "{line}: {errors}");
+    }
+    let events = json_lines(&env.exits(0, ["run", "--json", "job", "sh", "--", "true"]).stderr);
+    assert!(events[0]["message"].as_str().unwrap().contains("job -- sh -- true"), "{events:?}");
+    assert!(
+        env.expect("$L acquire a -- true >/dev/null", 0, "").contains("only `leasehold run` takes a command")
+    );
+    assert_eq!(env.expect("$L acquire -- sh >/dev/null", 0, ""), "");
+}
+
+#[test]
+fn corrected_line_has_no_password_and_no_control_character() {
+    let env = TestEnv::new();
+    for store in ["--store ", "--store="] {
+        let secrets = "redis://:s3cret@db PGPASSWORD=s3cret --password s3cret";
+        let errors =
+            env.expect(&format!("$L {store}sqlite:s3cret.db run job sh -- true {secrets} $'\\e[2J'"), 0, "");
+        assert!(errors.contains(&format!("leasehold {store}... run job -- sh -- true ...")), "{errors}");
+        assert!(!errors.contains("s3cret") && !errors.contains('\x1b'), "{errors}");
+    }
+}
+
+#[test]
+fn and_adds_a_lock() {
+    let env = TestEnv::new();
+    env.expect("$L run a --and sh --and b --and a -- printenv LEASEHOLD_NAMES", 0, "a\nsh\nb\n");
+    let handles = env.exits(0, ["acquire", "a", "--and", "b"]);
+    assert_eq!(text(&handles.stdout).lines().count(), 2);
+    env.exits(124, ["hold", "-n", "c", "--and", "b"]);
+}
+
+#[test]
+fn lock_file_gets_a_warning_on_the_default_store() {
+    let env = TestEnv::new();
+    let with = |rest| format!("unset LEASEHOLD_STORE; export HOME=$PWD; $L {rest} >/dev/null");
+    for line in ["run -q /var/lock/job -- true", "run a --and job.lock -- true", "acquire /var/lock/a.lock"] {
+        let errors = env.expect(&with(line), 0, "");
+        assert!(
+            errors.contains("excludes no other user") && errors.contains("--store sqlite:/var/lib/"),
+            "{errors}"
+        );
+    }
+    for intended in ["run service/job -- true", "--store sqlite: run /var/lock/job.lock -- true"] {
+        assert_eq!(env.expect(&with(intended), 0, ""), "", "{intended}");
+    }
 }

@@ -81,3 +81,34 @@ fn short_help_of_run_is_grouped_and_fits_sixty_lines() {
     let help = text(&output.stdout);
     assert!(help.lines().count() <= 60 && help.contains("Scheduled jobs:"), "{help}");
 }
+
+#[test]
+fn help_lists_every_visible_command_in_a_group() {
+    let env = TestEnv::new();
+    let output = env.exits(0, ["-h"]);
+    let help = text(&output.stdout);
+    let headings: Vec<_> =
+        help.lines().filter(|line| line.ends_with(':') && !line.starts_with(' ')).collect();
+    assert_eq!(headings[..5], ["Locking:", "Inspecting:", "Jobs:", "Set-up:", "Options:"]);
+    let groups = help.split("Options:").next().unwrap().lines();
+    let mut listed: Vec<_> = groups.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
+    // The manual page has clap's own list.
+    let page = text(&env.exits(0, ["man"]).stdout).replace('\\', "");
+    let mut visible: Vec<_> =
+        page.lines().filter_map(|line| line.strip_prefix("leasehold-")?.strip_suffix("(1)")).collect();
+    listed.sort_unstable();
+    visible.sort_unstable();
+    assert_eq!(listed, visible, "add the command to a group in src/overview.rs");
+    assert!(help.lines().all(|line| line.len() <= 100), "{help}");
+}
+
+#[test]
+fn help_names_the_uses_and_promises_only_one_user_by_default() {
+    let env = TestEnv::new();
+    for arguments in [&["-h"][..], &["run", "-h"], &["run", "--help"]] {
+        let output = env.exits(0, arguments);
+        let help = text(&output.stdout);
+        assert!(help.contains("semaphore") && help.contains("leader"), "{help}");
+    }
+    assert!(text(&env.exits(0, ["-h"]).stdout).contains("one at a time, for this user on this host"));
+}

@@ -34,6 +34,7 @@ mod metrics;
 mod modes;
 mod names;
 mod nested;
+mod newcomer;
 mod once;
 mod other_languages;
 mod otlp;

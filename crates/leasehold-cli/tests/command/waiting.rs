@@ -1,8 +1,8 @@
-//! Waiting for a store that is down.
+//! Waiting for a long time, and for a store that is down.
 
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{TestEnv, expect_line, text};
+use crate::common::{TestEnv, closed_port, expect_line, read_until, text};
 
 #[test]
 #[ignore = "needs redis"]
@@ -55,4 +55,34 @@ fn endless_wait_reports_and_outlasts_a_full_store() {
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
     let output = child.wait_with_output().unwrap();
     assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "ran\n"), "{output:?}");
+}
+
+#[test]
+#[ignore = "takes two minutes: scripts/test long"]
+fn waiters_print_a_line_every_minute_unless_they_are_quiet() {
+    let env = TestEnv::new();
+    let holding = env.hold(&["x"]);
+    let quiet = [
+        env.spawn(["run", "-q", "-w", "150s", "x", "--", "true"]),
+        env.spawn(["run", "--quiet-if-busy", "-w", "150s", "x", "--", "true"]),
+        env.spawn(["wait", "-q", "x", "--free", "-w", "150s"]),
+    ];
+    let down = format!("redis://127.0.0.1:{}", closed_port());
+    let mut loud = [
+        env.spawn(["run", "-w", "150s", "x", "--", "true"]),
+        env.spawn(["run", "--json", "-w", "150s", "x", "--", "true"]),
+        env.spawn(["--store", &down, "acquire", "-w", "150s", "x"]),
+        env.spawn(["wait", "x", "--free", "-w", "150s"]),
+        env.spawn(["ask", "x", "--why", "a test", "-w", "150s"]),
+    ];
+    for waiter in &mut loud {
+        assert!(read_until(waiter, "x after 2m").contains("x after 1m"));
+        waiter.kill().unwrap();
+        waiter.wait().unwrap();
+    }
+    holding.terminate();
+    for waiter in quiet {
+        let output = waiter.wait_with_output().unwrap();
+        assert_eq!((output.status.code(), text(&output.stderr)), (Some(0), ""));
+    }
 }

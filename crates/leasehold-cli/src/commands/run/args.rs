@@ -16,8 +16,8 @@ use crate::telemetry::args::MetricsArgs;
     after_help = "Example:\n  leasehold run nightly-backup -- ./backup.sh",
     after_long_help = RUN_HELP,
     mut_args = super::help::arrange,
-    override_usage = "leasehold run [OPTIONS] NAME... -- COMMAND...\n       \
-                      leasehold run [OPTIONS] NAME... -c TEXT",
+    override_usage = "leasehold run [OPTIONS] NAME [--and NAME]... -- COMMAND...\n       \
+                      leasehold run [OPTIONS] NAME [--and NAME]... -c TEXT",
     group = ArgGroup::new("what").required(true).args(["shell_command", "command"])
 )]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
@@ -48,8 +48,8 @@ pub(crate) struct RunArgs {
     #[arg(long, conflicts_with = "reentrant")]
     pub(crate) numbered: bool,
 
-    /// After a lost lock, wait for it again and restart the command, instead of exiting 123. Implies --wait
-    /// forever, unless -n or -w limits each wait
+    /// Elect a leader: after a lost lock, wait for it again and restart the command, instead of exiting 123.
+    /// Implies --wait forever, unless -n or -w limits each wait
     #[arg(long, conflicts_with = "reentrant")]
     pub(crate) campaign: bool,
 
@@ -130,7 +130,7 @@ Environment:
 Examples:
   leasehold run nightly-backup -- ./backup.sh
   leasehold run -w 10s --ttl 20s deploy -- make deploy
-  leasehold run account:3 account:17 -- ./transfer.sh
+  leasehold run account:3 --and account:17 -- ./transfer.sh
   leasehold run --permits 4 resize -- ./resize.sh
   leasehold run --permits 4 --numbered gpu -c './train --gpu $LEASEHOLD_PERMIT_NUMBER'
   leasehold run --campaign scheduler -- ./scheduler

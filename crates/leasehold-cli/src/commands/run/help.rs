@@ -9,9 +9,10 @@ const GROUPS: &[Group] = &[
     (
         "Lock",
         &[
+            ("and", "Take this lock too"),
             ("ttl", "How long the lock outlives a crash"),
             ("shared", "Hold it as a reader"),
-            ("permits", "Allow N holders at a time"),
+            ("permits", "A semaphore: allow N holders at a time"),
             ("label", "Its purpose, shown to others"),
         ],
         &["exclusive", "take", "numbered", "reentrant", "hold-at-least", "beyond-grace", "owner", "meta"],
@@ -33,7 +34,7 @@ const GROUPS: &[Group] = &[
             ("max-time", "Stop the command after this long"),
             ("kill-after", "The time from TERM to KILL"),
             ("on-lost", "How to stop it if the lock is lost"),
-            ("campaign", "After a loss, wait again and restart it"),
+            ("campaign", "Elect a leader: after a loss, wait again and restart it"),
             ("leave-running", "Let the services that it starts survive"),
         ],
         &["signal-to", "on-ask"],

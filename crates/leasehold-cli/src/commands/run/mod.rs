@@ -9,11 +9,14 @@ mod unstartable;
 
 use std::ffi::OsString;
 
+use leasehold::clock;
+
 use self::args::RunArgs;
 use self::plan::RunPlan;
 use crate::child::{self, RunnerContext};
 use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::nested::reenter;
+use crate::lock::reporter::Reporter;
 use crate::output::{finish, log, print, text};
 use crate::runtime::block_on;
 
@@ -37,6 +40,10 @@ pub(crate) fn run(
         && context.is_none()
         && let Some(variables) = block_on(reenter(store, &plan.lock))??
     {
+        Reporter::new(&plan.lock, plan.args.json).warn_about(&plan.lock);
+        if !plan.lock.pause.is_zero() {
+            pollster::block_on(clock::sleep(plan.lock.pause));
+        }
         let mut command = child::command_for(&plan.command);
         child::set_variables(&variables, &mut command);
         return Ok(child::exec(&mut command).into());

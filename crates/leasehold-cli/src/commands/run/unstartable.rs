@@ -24,6 +24,7 @@ const MAX_WAIT: Duration = Duration::from_secs(10);
 /// Shows the failure in the metrics, and in the history if the job is due. Whatever happens, it returns `code`.
 pub(super) async fn record(store: &str, plan: &RunPlan, code: u8) -> ExitStatus {
     let reporter = Reporter::new(&plan.lock, plan.args.json);
+    reporter.warn_about(&plan.lock);
     let recording = Recording::new(&plan.args.once, plan.once.clone());
     let work = async {
         if recording.is_recorded() {

@@ -1,0 +1,99 @@
+//! Leads from a newcomer's guess to the right word.
+
+use clap::Error;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+/// Words that are guessed, and the tip for them.
+type Guess = (&'static [&'static str], &'static str);
+
+const RUN: &str = "to run a command under a lock: leasehold run NAME -- COMMAND";
+const SEMAPHORE: &str = "for a semaphore: leasehold run --permits N NAME -- COMMAND";
+const LEADER: &str = "to elect a leader: leasehold run --campaign NAME -- COMMAND";
+const BREAK: &str = "`leasehold show NAME` prints the holder's token; then: leasehold break NAME --expect-token N --reason TEXT";
+
+const SUBCOMMANDS: &[Guess] = &[
+    (
+        &["lock", "trylock", "try-lock", "mutex", "take"],
+        "`leasehold run NAME -- COMMAND` locks for a command, and `leasehold acquire NAME` until `release`",
+    ),
+    (&["exec", "with"], RUN),
+    (
+        &["unlock", "free", "rm", "remove", "delete", "del", "kill", "force-unlock", "steal"],
+        "a lock ends with its `run`; `leasehold release HANDLE` ends one from `acquire`, and `leasehold break` \
+         takes one from a stuck holder",
+    ),
+    (
+        &["status", "list", "info", "inspect", "get", "describe", "ps", "who", "locks"],
+        "`leasehold ls` lists the held locks, `leasehold show NAME` explains one, and `leasehold jobs` lists the jobs",
+    ),
+    (
+        &["extend", "refresh"],
+        "`leasehold renew HANDLE` extends a lock from `acquire`; `run` renews by itself",
+    ),
+    (&["semaphore", "sem"], SEMAPHORE),
+    (&["leader", "elect", "election", "campaign"], LEADER),
+    (
+        &["history", "pause", "resume", "stop"],
+        "for a scheduled job, that is a subcommand of `leasehold jobs`",
+    ),
+    (&["init", "setup", "ping", "health"], "`leasehold --store URL doctor` checks a store"),
+    (&["version"], "write leasehold --version"),
+];
+
+const OPTIONS: &[Guess] = &[
+    (&["--semaphore", "--concurrency", "--max-holders"], SEMAPHORE),
+    (&["--leader", "--elect", "--election"], LEADER),
+    (&["-v"], "write --version, or --verbose for a command that locks"),
+    (&["--read", "--reader"], "for a read lock: leasehold run --shared NAME -- COMMAND"),
+    (
+        &["--redis", "--url", "--host", "--server", "--backend"],
+        "name the server with --store, as in --store redis://HOST:6379",
+    ),
+];
+
+/// Adds a tip to a usage error, if there is one for it.
+pub(crate) fn improve(error: Error) -> Error {
+    match tip(&error) {
+        Some(tip) => with_tip(error, tip.to_owned()),
+        None => error,
+    }
+}
+
+/// Replaces clap's own tips, which go by spelling.
+pub(crate) fn with_tip(mut error: Error, tip: String) -> Error {
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.remove(ContextKind::SuggestedArg);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
+}
+
+fn tip(error: &Error) -> Option<&'static str> {
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let find = |guesses: &[Guess], kind| {
+        let word = context(kind);
+        guesses.iter().find(|(words, _)| words.contains(&word.as_str())).map(|(_, tip)| *tip)
+    };
+    let usage = context(ContextKind::Usage);
+    // The word after the program's name: a subcommand, or a placeholder if there is none yet.
+    let subcommand = usage.split_whitespace().nth(2).filter(|word| word.starts_with(char::is_alphabetic));
+    let is_misspelt = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg]
+        .into_iter()
+        .any(|kind| error.get(kind).is_some());
+    // A line for flock has no subcommand.
+    let as_for_flock = (subcommand.is_none() && !is_misspelt).then_some(RUN);
+    match (error.kind(), subcommand) {
+        (ErrorKind::InvalidSubcommand, None) => {
+            find(SUBCOMMANDS, ContextKind::InvalidSubcommand).or(as_for_flock)
+        }
+        (ErrorKind::UnknownArgument, Some("break")) if context(ContextKind::InvalidArg) == "--force" => {
+            Some(BREAK)
+        }
+        (ErrorKind::UnknownArgument, _) => find(OPTIONS, ContextKind::InvalidArg).or(as_for_flock),
+        (ErrorKind::MissingRequiredArgument, Some("break")) => Some(BREAK),
+        (ErrorKind::MissingRequiredArgument, Some("run")) => Some(RUN),
+        (ErrorKind::MissingRequiredArgument, Some("check")) => {
+            Some("to see whether a lock is held: leasehold show NAME")
+        }
+        _ => None,
+    }
+}
