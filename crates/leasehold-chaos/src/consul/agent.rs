@@ -40,6 +40,7 @@ pub struct Builder {
     tls: Tls,
     session_ttl_min: Option<Duration>,
     settings: Vec<String>,
+    is_client: bool,
 }
 
 impl Builder {
@@ -127,7 +128,7 @@ impl Ports {
     }
 }
 
-/// A running agent in server mode, killed on drop.
+/// A running agent, killed on drop. It is a server, unless it comes from [`start_client`](Self::start_client).
 #[derive(Debug)]
 pub struct ConsulAgent {
     pub(super) builder: Builder,
@@ -148,6 +149,25 @@ impl ConsulAgent {
     #[track_caller]
     pub fn start() -> Self {
         Self::builder().start()
+    }
+
+    /// Starts a client agent of this server, as on another host.
+    #[track_caller]
+    #[must_use]
+    pub fn start_client(&self) -> Self {
+        let join = format!("\"retry_join\": [\"127.0.0.1:{}\"]", self.ports.serf_lan);
+        Builder { is_client: true, ..Builder::default() }.setting(&join).start()
+    }
+
+    /// Makes the agent leave its cluster, which then ends its sessions.
+    #[track_caller]
+    pub fn leave(&self) {
+        self.ask("PUT", "/v1/agent/leave", "");
+    }
+
+    /// The name of its node.
+    pub fn node(&self) -> String {
+        format!("node-{}", self.ports.http)
     }
 
     /// `join` lists the gossip ports of all servers. It is empty for a single agent.
@@ -173,7 +193,9 @@ impl ConsulAgent {
              \"serf_lan\": {serf_lan}, \"serf_wan\": -1, \"server\": {server}}}, \
              \"disable_update_check\": true, \"disable_host_node_id\": true"
         ));
-        if self.builder.persistent {
+        if self.builder.is_client {
+            settings.push(format!("\"data_dir\": \"{}\"", path("data")));
+        } else if self.builder.persistent {
             // The low multiplier replaces a silent leader after one second instead of five.
             settings.push(format!(
                 "\"server\": true, \"data_dir\": \"{}\", \"performance\": {{\"raft_multiplier\": 1}}, \
@@ -221,7 +243,7 @@ impl ConsulAgent {
         let log = fs::File::create(self.file("log")).expect("the temporary directory is writable");
         let errors = log.try_clone().expect("the log handle can be cloned");
         let conf = self.file("agent.json");
-        let dev = (!self.builder.persistent).then_some("-dev");
+        let dev = (!self.builder.persistent && !self.builder.is_client).then_some("-dev");
         let process = Process::start(&program().to_string_lossy(), |command: &mut Command| {
             command.arg("agent").args(dev).arg("-config-file").arg(conf);
             command.stdin(Stdio::null()).stdout(log).stderr(errors);

@@ -1,6 +1,5 @@
 //! `--cron` and `leasehold jobs`: a fleet on the morning after.
 
-use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
@@ -160,12 +159,9 @@ fn latest_record_and_pause_survive_eviction_but_not_their_deadline() {
 }
 
 #[test]
-#[ignore = "needs consul"]
-fn consul_refuses_a_line_with_a_weekend() {
-    let agent = ConsulAgent::start();
-    let errors =
-        TestEnv::with_store(agent.url()).expect("$L run --cron '0 23 * * 1-5' x -- echo ran", 64, "");
-    assert!(errors.contains("at most 1day, but a period lasts 3days"), "{errors}");
+fn line_with_a_longer_gap_than_records_last_is_refused() {
+    let errors = TestEnv::new().expect("$L run --cron '0 0 29 2 *' x -- echo ran", 64, "");
+    assert!(errors.contains("at most 366days, but a period lasts 4years"), "{errors}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{LEASEHOLD, Running, TestEnv, new_session, read_until, text};
+use crate::common::{LEASEHOLD, Running, TestEnv, eventually, new_session, read_until, text};
 use crate::jobs::quiet_line;
 
 /// A host with one version of the command.
@@ -76,7 +76,7 @@ fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!(second.exits(0, job), "");
     assert!(second.exits(0, "once history report").contains(&token.to_string()));
     second.exits(0, "once check report --within 1h");
-    // Consul keeps no longer period. Its start is far from now.
+    // The last release keeps no longer period on Consul. Its start is far from now.
     let hour = (leasehold::clock::wall().as_secs() / 3600 + 12) % 24;
     let job = &format!("run --once-per 1day --period-start {hour:02}:00 periodic -- echo ran");
     assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
@@ -168,6 +168,77 @@ fn shares_etcd() {
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_consul() {
     share(ConsulAgent::start, ConsulAgent::url, &[]);
+}
+
+/// Both versions on Consul. The first one writes through an agent of its own.
+fn share_jobs_on_consul(programs: [&str; 2], then: impl FnOnce(&Host<'_>, &Host<'_>, &dyn Fn())) {
+    let server = ConsulAgent::start();
+    let client = server.start_client();
+    let envs = [client.url(), server.url()].map(TestEnv::with_store);
+    let [first, second] = [0, 1].map(|at| Host { program: programs[at], env: &envs[at] });
+    let leave = || {
+        client.leave();
+        let path = format!("/v1/session/node/{}", client.node());
+        eventually("its sessions have ended", || !server.ask("GET", &path, "").contains("ID"));
+    };
+    then(&first, &second, &leave);
+}
+
+/// A daily job, a slot, and a job that runs at every call. Each prints `ran`.
+fn three_jobs() -> [String; 3] {
+    let hour = (leasehold::clock::wall().as_secs() / 3600 + 12) % 24;
+    let daily = format!("--once-per 1day --period-start {hour:02}:00 daily");
+    [&daily, "--once-per 10m --slot v8 slot", "--record sync"].map(|job| format!("run {job} -- echo ran"))
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn each_version_honours_and_changes_the_others_jobs_on_consul() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    for programs in [[released.as_str(), LEASEHOLD], [LEASEHOLD, released.as_str()]] {
+        share_jobs_on_consul(programs, |first, second, _| {
+            let [daily, slot, sync] = three_jobs();
+            let both = |job: &str| [first, second].map(|host| host.exits(0, job));
+            for (job, name) in [(&daily, "daily"), (&slot, "slot")] {
+                assert_eq!(both(job), ["ran", ""]);
+                second.exits(0, &format!("once clear {name}"));
+                assert_eq!(both(job), ["ran", ""]);
+            }
+            assert_eq!(both(&sync), ["ran", "ran"]);
+            for (pausing, resuming) in [(first, second), (second, first), (first, first)] {
+                pausing.exits(0, "jobs pause sync --for 12h");
+                assert_eq!(both(&sync), ["", ""]);
+                resuming.exits(0, "jobs resume sync");
+                assert_eq!(both(&sync), ["ran", "ran"]);
+            }
+            assert_eq!(both("jobs history --json sync").map(|runs| runs.lines().count()), [8, 8]);
+            first.exits(0, "jobs pause daily --for 12h");
+            assert_eq!(both("jobs --json").map(|jobs| jobs.lines().count()), [3, 3]);
+            second.exits(0, "jobs forget *");
+            assert_eq!(both("jobs --json"), ["", ""]);
+        });
+    }
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn last_release_ends_a_long_pause_and_writes_over_what_has_outlived_its_agent() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    share_jobs_on_consul([LEASEHOLD, &released], |leaving, old, leave| {
+        let (new, [daily, slot, sync]) = (Host { program: LEASEHOLD, env: old.env }, three_jobs());
+        assert_eq!([&daily, &slot, &sync].map(|job| leaving.exits(0, job)), ["ran"; 3]);
+        leaving.exits(0, "jobs pause sync --for 30days");
+        assert_eq!(old.exits(0, &sync), "");
+        old.exits(0, "jobs resume sync");
+        assert_eq!(new.exits(0, &sync), "ran");
+
+        leaving.exits(0, "jobs pause sync --for 30days");
+        leave();
+        assert_eq!([&daily, &slot, &sync].map(|job| new.exits(0, job)), [""; 3]);
+        old.exits(0, "jobs pause sync --for 1h");
+        old.exits(0, "jobs resume sync");
+        assert_eq!([old, &new].map(|host| host.exits(0, &sync)), ["ran"; 2]);
+    });
 }
 
 /// Both versions hold a lock while the server forgets it, and each tries to get the other's.

@@ -8,6 +8,7 @@ mod breaking;
 mod campaign;
 mod common;
 mod config;
+mod consul;
 mod contended;
 mod dashboard;
 mod database;

@@ -4,6 +4,7 @@
 mod claims;
 mod consul;
 mod consul_model;
+mod consul_notes;
 mod etcd;
 mod etcd_model;
 mod failovers;

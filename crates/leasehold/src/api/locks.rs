@@ -321,7 +321,7 @@ impl Locks {
     /// The note may or may not have been written, and the earlier one may be gone.
     ///
     /// # Round trips
-    /// One; three to replace a note.
+    /// One; three to replace a note. Consul needs up to three more.
     pub async fn write_note(
         &self,
         name: impl AsRef<[u8]>,

@@ -173,7 +173,7 @@ impl Locks {
         } else if store.may_evict && lacks_history {
             Some("the store seems to have evicted histories; set maxmemory-policy noeviction")
         } else if store.most_note_ttl() < RETENTION {
-            Some("this store cannot remember a silent job for 35 days; Consul forgets it after 24 hours")
+            Some("this store cannot remember a silent job for 35 days")
         } else {
             None
         }

@@ -7,14 +7,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
-pub(super) use crate::types::LATEST_PREFIX;
 use crate::types::{FencingToken, KEPT_UNTIL, Name, Record};
+pub(super) use crate::types::{KEY_PREFIX, LATEST_PREFIX, PERIOD_PREFIX};
 
-/// Followed by the key of a slot.
-pub(super) const KEY_PREFIX: &str = "once:key:";
-/// Followed by the length in milliseconds, a colon, and the number of such lengths from the Unix epoch to the
-/// start of the run.
-pub(super) const PERIOD_PREFIX: &str = "once:period:";
 /// Takes the place of the length for a cron line, whose number is the Unix time of the tick.
 pub(super) const CRON: &str = "cron";
 /// The code of a run that was stopped: the command's for a lost lock.

@@ -183,7 +183,8 @@ pub(crate) async fn break_lock(
         .insert("broken-holder".into(), holder.to_string().chars().take(MAX_HOLDER_CHARS).collect());
     // Not capped at the remaining lease: the holder may renew between our read and the revocation.
     let guarantees = store.guarantees();
-    let ttl = delay.saturating_add(HAND_OFF_MARGIN).clamp(guarantees.least_ttl, guarantees.most_note_ttl());
+    let ttl =
+        delay.saturating_add(HAND_OFF_MARGIN).clamp(guarantees.least_ttl, guarantees.most_ttl_beyond_grace());
     let by = Claim::new(name.clone(), clock::claim_id(), ttl)
         .with_mode(holder.mode)
         .with_binding(Binding::Expiry)

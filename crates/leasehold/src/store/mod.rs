@@ -359,7 +359,7 @@ pub fn check_ttl(guarantees: &Guarantees, ttl: Duration) -> Result<()> {
     if (min..=max).contains(&ttl) {
         return Ok(());
     }
-    if ttl > max && max < guarantees.most_note_ttl() {
+    if ttl > max && max < guarantees.most_ttl_beyond_grace() {
         return Err(Error::longer_than_grace(ttl, max));
     }
     Err(Error::invalid(format!("a TTL of {ttl:?} is outside this store's range of {min:?} to {max:?}")))
@@ -372,8 +372,8 @@ pub(crate) fn check_ttl_of(
     ttl: Duration,
     beyond_grace: bool,
 ) -> Result<()> {
-    let is_exempt =
-        ttl > guarantees.most_ttl && (beyond_grace || name.is_note()) && ttl <= guarantees.most_note_ttl();
+    let most = if name.is_note() { guarantees.most_note_ttl() } else { guarantees.most_ttl_beyond_grace() };
+    let is_exempt = ttl > guarantees.most_ttl && (beyond_grace || name.is_note()) && ttl <= most;
     if is_exempt { Ok(()) } else { check_ttl(guarantees, ttl) }
 }
 

@@ -100,6 +100,8 @@ pub struct Guarantees {
     pub grace: Option<Duration>,
     /// What `most_ttl` would be, if the grace of any server limits it.
     pub(crate) most_ttl_without_grace: Option<Duration>,
+    /// The longest time for which a note is kept, if that exceeds the TTL of any lock.
+    pub(crate) longer_note_ttl: Option<Duration>,
     /// The longest time for which the store blocks a lock whose lease it ended early, as Consul does when an
     /// agent is removed. A longer TTL allows two holders then. `None` if there is no such delay.
     pub lock_delay: Option<Duration>,
@@ -141,6 +143,7 @@ impl Guarantees {
             most_ttl: Duration::from_secs(366 * 24 * 3600),
             grace: None,
             most_ttl_without_grace: None,
+            longer_note_ttl: None,
             lock_delay: None,
             may_evict: false,
             may_evict_any: false,
@@ -167,7 +170,11 @@ impl Guarantees {
             most_ttl: self.most_ttl.min(other.most_ttl),
             grace: self.grace.min(other.grace),
             most_ttl_without_grace: (self.has_any_grace() || other.has_any_grace())
-                .then(|| self.most_note_ttl().min(other.most_note_ttl())),
+                .then(|| self.most_ttl_beyond_grace().min(other.most_ttl_beyond_grace())),
+            longer_note_ttl: self
+                .longer_note_ttl
+                .or(other.longer_note_ttl)
+                .map(|_| self.most_note_ttl().min(other.most_note_ttl())),
             lock_delay: self.lock_delay.into_iter().chain(other.lock_delay).min(),
             is_replica: self.is_replica || other.is_replica,
             may_evict_any: self.may_evict_any || other.may_evict_any,
@@ -191,10 +198,15 @@ impl Guarantees {
         self.most_ttl_without_grace.is_some()
     }
 
-    /// The longest time for which a note is kept. Unlike [`most_ttl`](Self::most_ttl), it is not limited by a
-    /// [`grace`](Self::grace).
-    pub fn most_note_ttl(&self) -> Duration {
+    /// The maximum TTL of a lock that gives up the protection of a grace.
+    pub(crate) fn most_ttl_beyond_grace(&self) -> Duration {
         self.most_ttl_without_grace.unwrap_or(self.most_ttl)
+    }
+
+    /// The longest time for which a note is kept. Unlike [`most_ttl`](Self::most_ttl), it is not limited by a
+    /// [`grace`](Self::grace), or by Consul's sessions.
+    pub fn most_note_ttl(&self) -> Duration {
+        self.longer_note_ttl.unwrap_or(self.most_ttl_beyond_grace())
     }
 
     /// The longest time after its grant that an unrenewed lock with this TTL can stay held.

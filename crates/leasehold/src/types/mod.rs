@@ -43,7 +43,8 @@ pub use name::{Escaped, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX};
 pub(crate) use note::NOTE_PREFIX;
 #[allow(unused_imports, reason = "only Redis and the feature `once` use them")]
 pub(crate) use note::{
-    CARD_KIND, HISTORY_KIND, JOB_KINDS, KEPT_UNTIL, LATEST_PREFIX, ORDERS_KIND, note_prefix,
+    CARD_KIND, HISTORY_KIND, JOB_KINDS, KEPT_UNTIL, KEY_PREFIX, LATEST_PREFIX, ORDERS_KIND, PERIOD_PREFIX,
+    note_prefix,
 };
 pub use note::{MAX_NOTE_KIND_BYTES, Note};
 pub use owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};

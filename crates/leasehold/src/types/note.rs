@@ -17,6 +17,11 @@ pub(crate) const ORDERS_KIND: &str = "leasehold-orders";
 /// The notes that make up a job's state. The history is read last, because its time is that of the state.
 #[allow(dead_code, reason = "only Redis and the feature `once` use it")]
 pub(crate) const JOB_KINDS: [&str; 3] = [CARD_KIND, ORDERS_KIND, HISTORY_KIND];
+/// Followed by the key of a slot.
+pub(crate) const KEY_PREFIX: &str = "once:key:";
+/// Followed by the length in milliseconds, a colon, and the number of such lengths from the Unix epoch to the
+/// start of the run.
+pub(crate) const PERIOD_PREFIX: &str = "once:period:";
 /// Followed by the length of a period in milliseconds, or by `cron`: a copy of a job's latest record.
 pub(crate) const LATEST_PREFIX: &str = "once-latest:";
 /// In the metadata of a note: its deadline in Unix milliseconds.
@@ -103,6 +108,13 @@ impl Name {
         let length = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
         let (kind, rest) = parts.next()?.split_at_checked(length)?;
         Some((std::str::from_utf8(kind).ok()?.to_owned(), Self::new(rest.strip_prefix(b":")?).ok()?))
+    }
+
+    /// Whether this is the record of a slot, or a job's latest one. Without it, the run is repeated.
+    #[allow(dead_code, reason = "only Consul uses it")]
+    pub(crate) fn is_last_proof_of_run(&self) -> bool {
+        self.note_parts()
+            .is_some_and(|(kind, _)| kind.starts_with(KEY_PREFIX) || kind.starts_with(LATEST_PREFIX))
     }
 
     /// Whether a listing of this prefix includes the name. Notes are listed under their own prefix only.

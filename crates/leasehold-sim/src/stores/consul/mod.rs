@@ -119,6 +119,19 @@ impl Consul {
         self.end_session(&session.expect("a holder"));
     }
 
+    /// Like an agent that leaves the cluster, and joins it again.
+    pub fn end_all_sessions(&self) {
+        let sessions: Vec<_> = self.model.borrow().sessions().cloned().collect();
+        for session in &sessions {
+            self.end_session(session);
+        }
+    }
+
+    /// The names of all keys.
+    pub fn keys(&self) -> Vec<String> {
+        self.model.borrow().keys.under("").map(|entry| entry.key.clone()).collect()
+    }
+
     /// Destroys the sessions that hold no key. Returns their number.
     pub fn destroy_idle_sessions(&self) -> usize {
         let idle: Vec<String> = {

@@ -361,6 +361,28 @@ async fn execute(http: &reqwest::Client, request: Request) -> Result<Reply, reqw
     Ok(Reply { status, index, body })
 }
 
+/// What Consul does with a session's keys when it ends.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum AtSessionEnd {
+    DeleteKeys,
+    KeepKeys,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SessionTerms<'a> {
+    pub(super) name: &'a str,
+    /// Without one, the session lasts until its node leaves.
+    pub(super) ttl: Option<Duration>,
+    pub(super) lock_delay: Duration,
+    pub(super) at_end: AtSessionEnd,
+}
+
+impl SessionTerms<'_> {
+    pub(super) fn for_locks(ttl: Duration, lock_delay: Duration) -> Self {
+        Self { name: "leasehold", ttl: Some(ttl), lock_delay, at_end: AtSessionEnd::DeleteKeys }
+    }
+}
+
 #[derive(Deserialize)]
 struct SessionId {
     #[serde(rename = "ID")]
@@ -465,6 +487,20 @@ impl Client {
         }
     }
 
+    /// Lists the keys that start with `key_prefix`.
+    pub(super) async fn keys(&self, key_prefix: &str) -> Result<Vec<String>> {
+        let reply = self.get(&["kv", key_prefix], &[("keys", "")]).await?;
+        match reply.status {
+            StatusCode::NOT_FOUND => Ok(Vec::new()),
+            // A transaction accepts any key, but also transfers the values.
+            _ if reply.is_path_rejected() => {
+                let entries = self.tree(key_prefix, self.timeout).await?;
+                Ok(entries.into_iter().map(|entry| entry.key).collect())
+            }
+            _ => reply.json(),
+        }
+    }
+
     fn unreadable(&self, key: &str) -> Error {
         permission_denied(&format!("the key {key} exists but is not readable"), "key")
             .on_store(&self.location)
@@ -479,14 +515,17 @@ impl Client {
     pub(super) async fn create_session(
         &self,
         permit: OwnedSemaphorePermit,
-        ttl: Duration,
-        lock_delay: Duration,
+        terms: SessionTerms<'_>,
         timeout: Duration,
     ) -> Result<String> {
+        let behavior = match terms.at_end {
+            AtSessionEnd::DeleteKeys => "delete",
+            AtSessionEnd::KeepKeys => "release",
+        };
         // A failing check would invalidate the session early, while holders still rely on its locks.
         let body = serde_json::json!({
-            "Name": "leasehold", "TTL": millis(ttl), "LockDelay": millis(lock_delay), "Behavior": "delete",
-            "Checks": [], "NodeChecks": [],
+            "Name": terms.name, "TTL": terms.ttl.map(millis).unwrap_or_default(),
+            "LockDelay": millis(terms.lock_delay), "Behavior": behavior, "Checks": [], "NodeChecks": [],
         });
         let mut request = self.request(Method::PUT, &["session", "create"], &[])?;
         *request.body_mut() = Some(body.to_string().into());

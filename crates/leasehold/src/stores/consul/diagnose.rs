@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use serde_json::Value as Json;
 
-use super::connection::Reply;
+use super::connection::{Reply, SessionTerms};
 use super::keys::{LOCK_FLAGS, encode_value};
 use super::messages::{Op, Txn};
 use super::{ConsulStore, agent};
@@ -129,7 +129,8 @@ impl ConsulStore {
         let timeout = self.client.timeout;
         let mut findings = Vec::new();
         let (client, ttl) = (&self.client, self.guarantees.least_ttl);
-        let create = |permit| client.create_session(permit, ttl, Duration::ZERO, timeout);
+        let create =
+            |permit| client.create_session(permit, SessionTerms::for_locks(ttl, Duration::ZERO), timeout);
         let session = client.permit(timeout).and_then(create).await;
         let created = session.as_ref().map(drop).map_err(Error::clone);
         findings.push(finding("session write", created, CANNOT_ACQUIRE));

@@ -67,12 +67,22 @@ impl Keyspace {
         format!("{}{TOMBSTONES}{session}/{claim}", self.prefix)
     }
 
+    /// The key with the time of the last sweep. It is beside the notes, so whoever may write those may write it.
+    pub(super) fn last_sweep(&self) -> String {
+        format!("{}leasehold:note:swept", self.prefix)
+    }
+
     /// The inverse of [`key`](Self::key).
     pub(super) fn name(&self, key: &str) -> Option<Name> {
         let text = key.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
         let name = Name::stored(percent::decode(text)?)?;
         // Reject non-canonical encodings.
         (self.key(&name) == key).then_some(name)
+    }
+
+    /// The names of those `keys` that a listing of `prefix` includes.
+    pub(super) fn names(&self, keys: &[String], prefix: &[u8]) -> Vec<Name> {
+        keys.iter().filter_map(|key| self.name(key)).filter(|name| name.is_listed_under(prefix)).collect()
     }
 
     /// A key prefix that covers all names starting with `prefix`, cut to what every Consul version accepts in
@@ -145,7 +155,7 @@ fn escape(name: &[u8], out: &mut String) {
 /// moved to another session stores its original token. Two marks are invisible to releases without modes, which
 /// parse them as part of a number: `+` before the TTL for a sole permit, and before the token for a queue.
 ///
-/// Members prepend `lhm1:<mode>:<extra sessions>:`, and waiters `lhw1:<mode>:<early or late>:`.
+/// A note has its deadline in the place of the token. Members prepend `lhm1:<mode>:<extra sessions>:`, and waiters `lhw1:<mode>:<early or late>:`.
 #[derive(Debug)]
 pub(super) struct Value {
     pub(super) id: ClaimId,
@@ -214,7 +224,17 @@ impl Value {
         FencingToken::new(if self.token == 0 { entry.modify_index } else { self.token })
     }
 
-    fn read(bytes: &[u8]) -> Option<Self> {
+    /// The Unix time at which a note ends, if it outlives its session.
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        (self.token != 0).then(|| Duration::from_millis(self.token))
+    }
+
+    /// What a note with this deadline stores in the place of a token.
+    pub(super) fn token_for_deadline(deadline: Duration) -> FencingToken {
+        FencingToken::new(deadline.as_millis().try_into().unwrap_or(u64::MAX))
+    }
+
+    pub(super) fn read(bytes: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(bytes).ok()?;
         let mut parts = text.splitn(4, ':');
         let kind @ ("lhm1" | "lhw1") = parts.next()? else { return Self::read_plain(text) };
@@ -238,6 +258,13 @@ impl Value {
         let record = Record::decode(parts.next()?.as_bytes());
         Some(Self { id, ttl, is_shared, token, mode, extra_sessions: Vec::new(), is_early: false, record })
     }
+}
+
+/// The Unix time at which the note in `entry` ends. `None` if it is no note, or if Consul still times it.
+pub(super) fn note_deadline(entry: &Entry) -> Option<Duration> {
+    let value = Value::read(&entry.value)?;
+    let is_timed_by_consul = entry.session().is_some() && !value.is_shared;
+    value.deadline().filter(|_| !is_timed_by_consul)
 }
 
 /// What holds a key.

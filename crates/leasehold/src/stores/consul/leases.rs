@@ -3,7 +3,7 @@
 //! Renewed claims with the same TTL share one session, except for permits. Every other claim gets a dedicated
 //! session, which is kept for reuse afterwards.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
 
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
-use super::connection::Client;
+use super::connection::{Client, SessionTerms};
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::flight::runtime_shut_down;
 use crate::stores::shared_lease::{Lease, LeaseKind, LeasePool, Seat};
-use crate::types::{Binding, Claim, Error, ErrorKind, Mode, Name, Result};
+use crate::types::{Binding, Claim, Error, ErrorKind, Mode, Result};
 
 /// The limit on idle dedicated sessions per TTL.
 const MAX_IDLE: usize = 64;
@@ -37,21 +37,11 @@ pub(super) fn whole_millis(duration: Duration) -> Duration {
 pub(super) enum Purpose {
     SharedLocks,
     OneLock,
-    /// It has no lock-delay. A note is meant to expire, and the next one must be writable at once.
-    Note,
-}
-
-impl Purpose {
-    /// That of a session for this name alone.
-    pub(super) fn of(name: &Name) -> Self {
-        if name.is_note() { Self::Note } else { Self::OneLock }
-    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Consul {
     tombstones: AtomicUsize,
-    is_for_notes: AtomicBool,
 }
 
 impl LeaseKind for Consul {
@@ -66,11 +56,7 @@ pub(super) type Session = Lease<Consul>;
 
 impl Session {
     pub(super) fn purpose(&self) -> Purpose {
-        match self.kind.is_for_notes.load(Ordering::Relaxed) {
-            true => Purpose::Note,
-            false if self.is_shared => Purpose::SharedLocks,
-            false => Purpose::OneLock,
-        }
+        if self.is_shared { Purpose::SharedLocks } else { Purpose::OneLock }
     }
 
     /// Restores the full TTL. Returns false if the session no longer exists.
@@ -131,13 +117,11 @@ struct Sweep {
 
 impl Pool {
     /// Takes the most recently used idle session that is fresh.
-    fn take_idle(&self, ttl: Duration, purpose: Purpose) -> Option<Arc<Session>> {
+    fn take_idle(&self, ttl: Duration) -> Option<Arc<Session>> {
         let now = clock::now();
         let mut idle = locked(&self.idle);
         let sessions = idle.get_mut(&ttl)?;
-        let index = sessions
-            .iter()
-            .rposition(|it| it.purpose() == purpose && it.is_fresh(now) && it.is_reusable())?;
+        let index = sessions.iter().rposition(|it| it.is_fresh(now) && it.is_reusable())?;
         Some(sessions.remove(index))
     }
 
@@ -225,7 +209,7 @@ impl Sessions {
         if is_renewed && !matches!(claim.mode, Mode::Permit { of: 2.., .. }) {
             return self.shared(ttl, timeout).await;
         }
-        Ok(Seat::new(self.dedicated(&self.client, ttl, Purpose::of(&claim.name), timeout).await?))
+        Ok(Seat::new(self.dedicated(&self.client, ttl, timeout).await?))
     }
 
     /// Reuses an idle session, or creates one.
@@ -233,12 +217,11 @@ impl Sessions {
         self: &Arc<Self>,
         client: &Client,
         ttl: Duration,
-        purpose: Purpose,
         timeout: Duration,
     ) -> Result<Arc<Session>> {
-        match self.pool.take_idle(ttl, purpose) {
+        match self.pool.take_idle(ttl) {
             Some(session) => Ok(session),
-            None => self.create(client, ttl, purpose, timeout).await,
+            None => self.create(client, ttl, Purpose::OneLock, timeout).await,
         }
     }
 
@@ -283,14 +266,12 @@ impl Sessions {
     ) -> Result<Arc<Session>> {
         let permit = client.permit(timeout).await?;
         let (sender, receiver) = oneshot::channel();
-        let (client, sessions, is_for_notes) = (client.clone(), self.clone(), purpose == Purpose::Note);
-        let lock_delay = if is_for_notes { Duration::ZERO } else { self.lock_delay.for_ttl(ttl) };
+        let (client, sessions) = (client.clone(), self.clone());
+        let terms = SessionTerms::for_locks(ttl, self.lock_delay.for_ttl(ttl));
         spawn_boxed(&self.client.runtime, async move {
             let sent = clock::read();
-            let id = client.create_session(permit, ttl, lock_delay, timeout + DEFAULT_TIMEOUT).await;
-            let session = id
-                .map(|id| Session::new(id, ttl, purpose == Purpose::SharedLocks, sent))
-                .inspect(|session| session.kind.is_for_notes.store(is_for_notes, Ordering::Relaxed));
+            let id = client.create_session(permit, terms, timeout + DEFAULT_TIMEOUT).await;
+            let session = id.map(|id| Session::new(id, ttl, purpose == Purpose::SharedLocks, sent));
             if let Err(Ok(unwanted)) = sender.send(session) {
                 sessions.keep(unwanted);
             }
@@ -447,13 +428,12 @@ mod tests {
     #[test]
     fn idle_session_is_reused_once_and_only_while_fresh() {
         let pool = Pool::default();
-        assert!(pool.take_idle(TTL, Purpose::OneLock).is_none());
+        assert!(pool.take_idle(TTL).is_none());
         pool.insert(aged("old", TTL / 2));
         pool.insert(aged("fresh", Duration::ZERO));
-        assert!(pool.take_idle(TTL * 2, Purpose::OneLock).is_none());
-        assert!(pool.take_idle(TTL, Purpose::Note).is_none(), "their lock-delays differ");
-        assert_eq!(pool.take_idle(TTL, Purpose::OneLock).unwrap().id, "fresh");
-        assert!(pool.take_idle(TTL, Purpose::OneLock).is_none());
+        assert!(pool.take_idle(TTL * 2).is_none());
+        assert_eq!(pool.take_idle(TTL).unwrap().id, "fresh");
+        assert!(pool.take_idle(TTL).is_none());
     }
 
     #[test]

@@ -1,15 +1,15 @@
 //! Inspecting and listing locks.
 
 use futures_util::future::join_all;
-use reqwest::StatusCode;
 
 use super::ConsulStore;
 use super::connection::MAX_TXN_OPS;
 use super::editor::read_snapshot;
-use super::keys::{LOCK_FLAGS, Occupant, has_queue};
+use super::keys::{LOCK_FLAGS, Occupant, has_queue, note_deadline};
 use super::messages::Entry;
+use super::notes;
 use super::snapshot::Document;
-use crate::types::{FencingToken, Holder, LockView, Name, Page, Query, Result, Waiter};
+use crate::types::{FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Waiter};
 
 impl ConsulStore {
     pub(super) async fn query(&self, query: &Query) -> Result<Page<LockView>> {
@@ -32,6 +32,12 @@ impl ConsulStore {
 
     /// Reads the lock's other keys if `entry` shows a group or a queue.
     async fn view(&self, name: &Name, entry: Option<Entry>) -> Result<LockView> {
+        if name.is_note() {
+            return Ok(LockView {
+                holder: entry.as_ref().and_then(notes::holder),
+                ..LockView::free(name.clone())
+            });
+        }
         let Some(entry) = entry.as_ref().filter(|entry| has_queue(entry) || Document::of(entry).is_some())
         else {
             return Ok(self.view_of_key(name, entry.as_ref()));
@@ -64,29 +70,19 @@ impl ConsulStore {
     /// Lists all keys without their values, then reads the values for one page.
     async fn list(&self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<Page<LockView>> {
         let limit = limit.max(1);
-        let key_prefix = self.keyspace.key_prefix(prefix);
-        let reply = self.client.get(&["kv", &key_prefix], &[("keys", "")]).await?;
-        let keys: Vec<String> = match reply.status {
-            StatusCode::NOT_FOUND => Vec::new(),
-            // A transaction accepts any key, but also transfers the values.
-            _ if reply.is_path_rejected() => {
-                let entries = self.client.tree(&key_prefix, self.client.timeout).await?;
-                entries.into_iter().map(|entry| entry.key).collect()
-            }
-            _ => reply.json()?,
-        };
-        let mut names: Vec<Name> = keys
-            .iter()
-            .filter_map(|key| self.keyspace.name(key))
-            .filter(|name| name.is_listed_under(prefix) && after.is_none_or(|after| name > after))
-            .collect();
+        let keys = self.client.keys(&self.keyspace.key_prefix(prefix)).await?;
+        let mut names = self.keyspace.names(&keys, prefix);
+        names.retain(|name| after.is_none_or(|after| name > after));
         names.sort_unstable();
         let mut items = Vec::new();
         for names in names.chunks(MAX_TXN_OPS) {
             let keys: Vec<String> = names.iter().map(|name| self.keyspace.key(name)).collect();
             let entries = self.client.entries(&keys, self.client.timeout).await?;
             // Skip keys that are unreadable or not held.
-            let held = |entry: &Entry| entry.session().is_some() || Document::of(entry).is_some();
+            let held = |entry: &Entry| {
+                let is_note = prefix.starts_with(NOTE_PREFIX) && note_deadline(entry).is_some();
+                entry.session().is_some() || Document::of(entry).is_some() || is_note
+            };
             let entries = entries.into_iter().map(|entry| entry.ok().flatten().filter(held));
             let views: Vec<_> =
                 names.iter().zip(entries).map(|(name, entry)| self.view(name, entry)).collect();

@@ -81,6 +81,14 @@ impl<'a> Op<'a> {
         Self { verb, key, ..Self::default() }
     }
 
+    /// Requires the key to be as it was read.
+    pub(super) fn unchanged(key: &'a str, read: Option<&Entry>) -> Self {
+        match read {
+            Some(entry) => Self::new("check-index", key).at(entry.modify_index),
+            None => Self::new("check-not-exists", key),
+        }
+    }
+
     pub(super) fn session(mut self, session: &'a str) -> Self {
         self.session = Some(session);
         self

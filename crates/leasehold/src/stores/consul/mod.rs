@@ -28,11 +28,14 @@ mod list;
 mod maintenance;
 mod members;
 mod messages;
+mod note_sessions;
+mod notes;
 mod queue;
 mod release;
 mod renew;
 mod revoke;
 mod snapshot;
+mod sweep;
 mod throttle;
 mod waiting;
 
@@ -55,6 +58,8 @@ use connection::Client;
 use groups::Groups;
 use keys::Keyspace;
 use leases::Sessions;
+use note_sessions::NoteSessions;
+use sweep::Sweeper;
 use waiting::Waiting;
 
 pub use config::{ConsulConfig, DEFAULT_TIMEOUT, MAX_LOCK_DELAY, MOST_LOCK_DELAY, TOKEN_VARIABLE};
@@ -81,6 +86,8 @@ pub struct ConsulStore {
     release_client: Client,
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
+    note_sessions: NoteSessions,
+    sweeper: Arc<Sweeper>,
     claims: Claims,
     second_looks: SecondLooks<claims::Leftover>,
     waiting: Arc<Waiting>,
@@ -105,10 +112,14 @@ impl ConsulStore {
     /// Two after connecting.
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
         let client = Arc::new(Client::new(&config, runtime).await?);
-        let guarantees = agent::guarantees(&client, config.lock_delay).await?;
+        let agent = agent::describe(&client).await?;
+        let guarantees = agent::guarantees(&client, agent.as_ref(), config.lock_delay).await?;
+        let keyspace = Keyspace::new(&config.prefix);
         let renew_client = client.with_limit(connection::MAX_CONCURRENT_RENEWALS);
         let store = Arc::new(Self {
-            keyspace: Keyspace::new(&config.prefix),
+            note_sessions: NoteSessions::new(client.clone(), agent::node(agent.as_ref())),
+            sweeper: Sweeper::new(client.clone(), keyspace.clone()),
+            keyspace,
             sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
             claims: Claims::default(),
             second_looks: SecondLooks::default(),
@@ -158,9 +169,10 @@ impl Drop for ConsulStore {
 #[async_trait]
 impl Store for ConsulStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        if !claim.name.is_note() {
-            self.warn_of_long_ttl(claim.ttl);
+        if claim.name.is_note() {
+            return self.located(&claim.name, self.create_note(claim).await);
         }
+        self.warn_of_long_ttl(claim.ttl);
         let call = self.claims.ledger.acquire(claim).await?;
         let reply = self.located(&claim.name, call.answered(self.acquire_claim(claim).await));
         if reply.as_ref().is_err_and(Error::needs_new_claim) {
@@ -191,12 +203,18 @@ impl Store for ConsulStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
+        if held.name.is_note() {
+            return self.located(&held.name, self.delete_note(held).await);
+        }
         let call = self.claims.ledger.release(held);
         let reply = self.release_claim(&call.held).await;
         call.answered(self.located(&held.name, reply))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
+        if held.name.is_note() {
+            return self.located(&held.name, self.replace_note(held, by).await);
+        }
         self.located(&held.name, self.revoke_claim(held, by).await)
     }
 

@@ -261,7 +261,7 @@ impl ConsulStore {
         timeout: Duration,
     ) -> Result<Renewal> {
         check_ttl(&self.guarantees, ttl)?;
-        let mut target = self.sessions.dedicated(&self.renew_client, ttl, Purpose::OneLock, timeout).await?;
+        let mut target = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
         for is_replacement in [false, true] {
             if is_replacement {
                 target = self.sessions.create(&self.renew_client, ttl, Purpose::OneLock, timeout).await?;

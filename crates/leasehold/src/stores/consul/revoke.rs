@@ -82,10 +82,6 @@ impl ConsulStore {
                 if let Some(attempt) = attempt.take() {
                     attempt.granted(Granted { token: FencingToken::new(version.index), version }, lease, now);
                 }
-                // Nobody releases a note, so its session would stay for the whole TTL.
-                if held.name.is_note() {
-                    self.destroy_dedicated_session(entry);
-                }
                 return Ok(Revoked::Revoked(lease));
             }
         }
@@ -135,7 +131,7 @@ impl ConsulStore {
     /// Begins an attempt with a new dedicated session, tracked so that the revoker's release finds it. A lock's
     /// session has the usual lock-delay, in case it is invalidated early.
     async fn begin_revocation(&self, by: &Claim, ttl: Duration, timeout: Duration) -> Result<Attempt<'_>> {
-        let session = self.sessions.create(&self.client, ttl, Purpose::of(&by.name), timeout).await?;
+        let session = self.sessions.create(&self.client, ttl, Purpose::OneLock, timeout).await?;
         match self.claims.begin(by, Seat::new(session.clone())) {
             Ok(mut attempt) => {
                 if !Arc::ptr_eq(&attempt.session, &session) {
