@@ -3,9 +3,10 @@
 use std::rc::Rc;
 
 use leasehold::clock::{claim_id, now, sleep};
+use leasehold::once::{DAY, Outcome, Schedule};
 use leasehold::store::{Acquired, Claim, Held, Name};
 use leasehold::stores::kubernetes::{KubernetesConfig, KubernetesStore};
-use leasehold::{ErrorKind, Locks, Released, Status};
+use leasehold::{ErrorKind, Locks, Record, Released, Status};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::network::{Fate, script};
 use leasehold_sim::process::Process;
@@ -305,4 +306,87 @@ fn lease_ends_before_the_hold_at_any_fraction_of_a_second() {
             calls.await;
         });
     }
+}
+
+async fn with_limit(max_leases: usize) -> Locks {
+    let url = format!("kubernetes+http://kubernetes.invalid/default?max_leases={max_leases}");
+    let config = KubernetesConfig::from_url(&url).unwrap();
+    Locks::over(KubernetesStore::connect(config, Executor::Keeper.runtime()).await.unwrap()).unwrap()
+}
+
+#[test]
+fn as_many_jobs_fit_as_the_error_says() {
+    scripted(async {
+        let (_cluster, process, _) = start().await;
+        let script = process.run(async |_| {
+            let locks = with_limit(48).await;
+            let run = async |name: String, per| {
+                let schedule = Schedule::every(per).unwrap();
+                Box::pin(locks.mutex(name).run_once(&schedule, async |_| Ok::<_, ()>(()))).await
+            };
+            for _ in 0..20 {
+                for job in 0..3 {
+                    assert!(matches!(run(format!("job-{job}"), secs(60)).await, Ok(Outcome::Ran(_))));
+                }
+                sleep(secs(60)).await;
+            }
+            assert!(matches!(run("nightly".into(), DAY).await, Ok(Outcome::Ran(_))));
+            for job in 0..48 {
+                if let Err(error) = run(format!("more-{job}"), DAY).await {
+                    let advice = error.advice().unwrap();
+                    return assert!(
+                        advice.contains("6 scheduled jobs, or 4 that run every minute"),
+                        "{advice}"
+                    );
+                }
+            }
+            panic!("there is no limit");
+        });
+        script.await;
+    });
+}
+
+#[test]
+fn no_name_is_refused_while_expired_notes_are_left() {
+    scripted(async {
+        let (_cluster, process, _) = start().await;
+        let script = process.run(async |_| {
+            let (locks, began) = (with_limit(152).await, now());
+            let lock = async |name: String| drop(locks.mutex(name).try_lock().await.unwrap());
+            lock("first".into()).await;
+            sleep(secs(100)).await;
+            for note in 0..150 {
+                locks.write_note("a", &note.to_string(), &Record::default(), secs(2)).await.unwrap();
+            }
+            // The clean-up in the background comes too soon for them.
+            sleep(began.plus(secs(310)).since(now())).await;
+            lock("second".into()).await;
+            sleep(secs(200)).await;
+            for name in 0..150 {
+                lock(name.to_string()).await;
+            }
+        });
+        script.await;
+    });
+}
+
+#[test]
+fn erased_note_keeps_its_lease_while_a_creation_may_arrive() {
+    scripted(async {
+        let (cluster, process, _) = start().await;
+        let calls = process.run(async move |_| {
+            let (locks, record) = (with_limit(10).await, Record::default());
+            let store = locks.store::<KubernetesStore>().unwrap();
+            script(cluster.servers()[0], [Fate::Delivered, Fate::Late(secs(240))]);
+            locks.write_note("a", "done", &record, DAY).await.unwrap_err();
+            locks.write_note("a", "done", &record, DAY).await.unwrap();
+            locks.erase_note("a", "done").await.unwrap();
+            sleep(secs(200)).await;
+            assert_eq!(store.clean_up().await.unwrap(), 0);
+            sleep(secs(110)).await;
+            assert_eq!(locks.note("a", "done").await.unwrap(), None);
+            assert_eq!(store.clean_up().await.unwrap(), 1);
+        });
+        calls.await;
+    });
 }

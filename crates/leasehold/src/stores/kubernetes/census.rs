@@ -12,11 +12,23 @@ use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result};
 
-/// What to do about too many Leases.
-pub(super) const FEWER_NAMES: &str = "each name keeps a Lease for an hour: for a lock per order, use Locks::striped \
-                                      or another store; or raise max_leases in the URL";
+/// A job's lock, history, schedule, pause and latest record, and the records of three ticks.
+const LEASES_PER_JOB: usize = 8;
+/// The same with the records of seven ticks: each stays for five minutes, and then until the next clean-up.
+const LEASES_PER_MINUTELY_JOB: usize = 12;
 /// A claim that makes room stops this far below the limit, so that it is not delayed for long.
 const HEADROOM: usize = 100;
+
+/// What to do about too many Leases.
+pub(super) fn fewer_names(max: usize) -> String {
+    format!(
+        "{max} Leases are enough for about {} scheduled jobs, or {} that run every minute; raise max_leases in \
+         the URL for more. Each lock name keeps a Lease for an hour: for a lock per order, use Locks::striped or \
+         another store",
+        max / LEASES_PER_JOB,
+        max / LEASES_PER_MINUTELY_JOB
+    )
+}
 
 /// Lets something happen at most once per interval.
 #[derive(Debug)]
@@ -38,6 +50,10 @@ impl Pace {
             *next = now.plus(self.interval);
         }
         is_due
+    }
+
+    fn end_interval(&self) {
+        *locked(&self.next) = clock::now();
     }
 }
 
@@ -62,7 +78,7 @@ impl Census {
             max,
             leases: Mutex::default(),
             counts: Pace::every(1),
-            clean_ups: Pace::every(600),
+            clean_ups: Pace::every(300),
             urgent_clean_ups: Pace::every(60),
             turn: tokio::sync::Mutex::default(),
         };
@@ -102,7 +118,11 @@ impl Census {
         if let Some(excess) = excess
             && self.urgent_clean_ups.is_due()
         {
-            self.clean_up(excess.saturating_add(HEADROOM)).await;
+            let wanted = excess.saturating_add(HEADROOM);
+            if self.clean_up(wanted).await == wanted {
+                // There may be more to delete, and busy jobs use up the headroom within the interval.
+                self.urgent_clean_ups.end_interval();
+            }
         }
         let (leases, max) = (*locked(&self.leases), self.max);
         if leases < max {
@@ -110,7 +130,7 @@ impl Census {
         }
         let what =
             format!("no room for a new name: the namespace has {leases} Leases, and the limit is {max}");
-        Err(Error::rejected(what).with_passing_cause().advise(FEWER_NAMES))
+        Err(Error::rejected(what).with_passing_cause().advise(fewer_names(max)))
     }
 
     /// For a note that has exceeded the limit. Its writer holds a lock and waits, so this has a time limit.
@@ -130,13 +150,14 @@ impl Census {
         }
     }
 
-    async fn clean_up(&self, limit: usize) {
-        match list::clean_up(self.client.clone(), limit).await {
-            Ok(deleted) => {
-                let mut leases = locked(&self.leases);
-                *leases = leases.saturating_sub(deleted);
-            }
-            Err(error) => tracing::debug!(%error, "idle Leases were not cleaned up"),
-        }
+    /// Returns the number of deleted Leases.
+    async fn clean_up(&self, limit: usize) -> usize {
+        let deleted = list::clean_up(self.client.clone(), limit).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "idle Leases were not cleaned up");
+            0
+        });
+        let mut leases = locked(&self.leases);
+        *leases = leases.saturating_sub(deleted);
+        deleted
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::{Value as Json, json};
 
-use super::census::FEWER_NAMES;
+use super::census::fewer_names;
 use super::connection::{Client, Outcome};
 use super::error::{VERBS, role_advice};
 use super::list;
@@ -40,9 +40,9 @@ pub(super) async fn findings(client: Arc<Client>, max_leases: usize) -> Result<V
     }));
     if let Ok(leases) = list::count(&client).await {
         let (severity, meaning) = if leases >= max_leases - max_leases / 4 {
-            (Severity::Warning, format!("new names are refused at the limit; {FEWER_NAMES}"))
+            (Severity::Warning, format!("new names are refused at the limit; {}", fewer_names(max_leases)))
         } else {
-            (Severity::Good, "each name keeps a Lease for an hour after its last use".into())
+            (Severity::Good, "each lock name keeps a Lease for an hour after its last use".into())
         };
         findings.push(Check("leases").rated(severity, format!("{leases} of at most {max_leases}"), meaning));
     }

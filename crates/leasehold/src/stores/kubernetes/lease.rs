@@ -9,7 +9,7 @@ use super::state::{ANNOTATION, Entry, Id, Sighting, State};
 use super::time::{Bounds, MAX_SKEW};
 use crate::stores::engine::Hold;
 use crate::types::{
-    ClaimId, Error, Escaped, FencingToken, Holder, LockView, Name, Record, Result, stable_hash,
+    ClaimId, Error, Escaped, FencingToken, Holder, LockView, Name, PERIOD_PREFIX, Record, Result, stable_hash,
 };
 
 /// Marks the Leases that Leasehold has created, and so may delete.
@@ -20,6 +20,9 @@ const MAX_CREATION_DELAY: Duration = Duration::from_secs(10);
 /// How long an unused Lease is kept. No ballot that is still acceptable is then below its last token.
 const IDLE: Duration = Duration::from_secs(61 * 60);
 const IDLE_ON_NODE: Duration = Duration::from_secs(24 * 3600);
+/// A note has no token to protect. Its Lease only keeps a delayed creation from bringing back a note that was
+/// erased, and an API server gives up a request after a minute.
+const IDLE_NOTE: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Clone, Debug)]
 pub(super) struct Lease {
@@ -180,11 +183,24 @@ impl Lease {
         ends.map(|until| until.saturating_add(MAX_SKEW)).chain(reserved).min()
     }
 
+    /// How long after its last write it must stay.
+    fn idle_time(&self) -> Duration {
+        match (self.name.note_parts(), self.state.on_node) {
+            (None, false) => IDLE,
+            (Some(_), false) => IDLE_NOTE,
+            // A quorum orders the versions of a note by their tokens, but a tick that is long over gets no new one.
+            (Some((kind, _)), true) if kind.starts_with(PERIOD_PREFIX) && !self.lapsed.is_empty() => {
+                IDLE_NOTE
+            }
+            (_, true) => IDLE_ON_NODE,
+        }
+    }
+
     /// The preconditions for deleting it, if nothing is lost by that.
     pub(super) fn garbage(&self, date: Duration) -> Option<Json> {
         let (state, metadata) = (&self.state, &self.object["metadata"]);
         let used = state.written.max(Duration::from_micros(state.last_token));
-        let is_idle = date >= used + if state.on_node { IDLE_ON_NODE } else { IDLE };
+        let is_idle = date >= used + self.idle_time();
         let is_ours = metadata["labels"][MANAGED_BY] == "leasehold" && metadata["finalizers"].is_null();
         (is_idle && is_ours && state.holds.is_empty() && self.foreign.is_none())
             .then(|| json!({ "uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"] }))
@@ -278,5 +294,21 @@ mod tests {
         assert!(lease.is_closed());
         lease.expire(Duration::from_millis(10_500));
         assert!(!lease.is_closed() && lease.lapsed == [claim]);
+    }
+
+    #[test]
+    fn node_keeps_the_token_of_every_note_but_an_expired_tick() {
+        let now = Bounds { earliest: Duration::ZERO, latest: Duration::ZERO };
+        for (kind, has_expired, idle) in [
+            ("once:period:cron:60", true, IDLE_NOTE),
+            ("once:period:cron:60", false, IDLE_ON_NODE),
+            ("once:key:v8", true, IDLE_ON_NODE),
+        ] {
+            let name = Name::of_note(kind, &Name::new("a").unwrap()).unwrap();
+            let mut lease = Lease::parse(&name, Json::Null, now, None).unwrap();
+            lease.state.on_node = true;
+            lease.lapsed.extend(has_expired.then_some(Id(ClaimId::from_bytes([1; 16]))));
+            assert_eq!(lease.idle_time(), idle, "{kind}, {has_expired}");
+        }
     }
 }

@@ -97,9 +97,10 @@ impl KubernetesStore {
         Ok(Arc::new(Self { client, ledger: Arc::default(), locks: LockTable::default(), guarantees, census }))
     }
 
-    /// Deletes the Leases that Leasehold has created and that nobody has used for an hour. Returns their number.
+    /// Deletes the Leases that Leasehold has created and that nobody has used for an hour, or for five minutes if
+    /// they had a note that has ended. Returns their number.
     ///
-    /// A process does this in the background when it creates a Lease, at most every ten minutes.
+    /// A process does this in the background when it creates a Lease, at most every five minutes.
     ///
     /// # Errors
     /// `Rejected` without the permissions to list and delete Leases, or any other store error.
