@@ -56,3 +56,4 @@ mod top;
 mod users;
 mod waiting;
 mod watch;
+mod zones;

@@ -47,6 +47,7 @@ mod stop;
 mod tick;
 mod turn;
 mod verdict;
+mod zone;
 
 pub use begin::{Begun, SLOT_METADATA};
 pub use fleet::{DamagedJob, JobList};

@@ -124,7 +124,7 @@ impl Periods {
     }
 
     pub(super) fn zone_name(&self) -> &str {
-        self.zone.iana_name().unwrap_or("local time")
+        super::zone::true_name(&self.zone).unwrap_or("local time")
     }
 
     /// A moment in the zone's local time.

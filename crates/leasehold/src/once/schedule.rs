@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cron::Cron;
 use super::period::{DAY, Periods, length_text};
+use super::zone;
 use crate::types::{Error, Guarantees, Result};
 
 pub(super) const MAX_SLOT_BYTES: usize = 100;
@@ -138,7 +139,7 @@ impl Schedule {
     /// # Errors
     /// `Invalid` for an unknown zone.
     pub fn time_zone(self, name: &str) -> Result<Self> {
-        Self { zone: Some(zone(name.trim())?), ..self }.divided()
+        Self { zone: Some(zone::find(name.trim())?), ..self }.divided()
     }
 
     /// Sets when a period starts: `12:00`, or `sun 06:00` for weeks, or `15 06:00` for months.
@@ -349,7 +350,7 @@ impl Schedule {
         self.key.is_none().then(|| StoredSchedule {
             cron: self.cron_line().map(Into::into),
             per: self.per,
-            zone: zone.and_then(TimeZone::iana_name).map(Into::into),
+            zone: zone.and_then(zone::true_name).map(Into::into),
             offset: zone.map(|zone| zone.to_offset(now).seconds()),
             start: self.start.as_ref().map(|start| start.split_whitespace().collect::<Vec<_>>().join(" ")),
         })
@@ -375,7 +376,7 @@ pub(super) struct StoredSchedule {
     cron: Option<String>,
     per: Duration,
     zone: Option<String>,
-    /// In seconds east of UTC. It stands in for a zone without a name, such as a copied `/etc/localtime`.
+    /// In seconds east of UTC. It stands in for a zone without a name, or one that the reader does not know.
     offset: Option<i32>,
     start: Option<String>,
 }
@@ -383,25 +384,10 @@ pub(super) struct StoredSchedule {
 impl StoredSchedule {
     pub(super) fn restore(&self) -> Result<Schedule> {
         let fixed = || Offset::from_seconds(self.offset?).ok().map(TimeZone::fixed);
-        let zone = self.zone.as_deref().map(zone).transpose()?.or_else(fixed);
+        let zone = self.zone.as_deref().and_then(|name| zone::find(name).ok()).or_else(fixed);
         let cron = self.cron.as_deref().map(Cron::parse).transpose()?.map(Arc::new);
         Schedule { cron, zone, start: self.start.clone(), ..Schedule::every(self.per)? }.divided()
     }
-}
-
-fn zone(name: &str) -> Result<TimeZone> {
-    if !name.eq_ignore_ascii_case("local") {
-        return TimeZone::get(name).map_err(|_| {
-            Error::invalid("unknown time zone; expected a name such as Europe/Berlin, UTC or local")
-        });
-    }
-    TimeZone::try_system().or_else(|_| {
-        // Many containers set no zone, which means UTC.
-        if std::env::var_os("TZ").is_none() && !std::path::Path::new("/etc/localtime").exists() {
-            return Ok(TimeZone::UTC);
-        }
-        Err(Error::invalid("TZ or /etc/localtime names an unknown zone; specify one, such as Europe/Berlin"))
-    })
 }
 
 pub(super) fn checked_slot(key: &str) -> Result<&str> {
