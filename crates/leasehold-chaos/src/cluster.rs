@@ -224,11 +224,7 @@ impl Cluster {
     /// Records on this master that the grace period of the prefix `{0}` is over, so that a test need not wait.
     #[track_caller]
     pub fn end_grace(&self, master: usize, length: Duration) {
-        let node = &self.nodes[master];
-        let info = node.cli(&["INFO", "replication"]) + "\n" + &node.cli(&["CLUSTER", "INFO"]);
-        let [id, epoch] = ["master_replid:", "cluster_my_epoch:"]
-            .map(|field| info.lines().find_map(|line| line.strip_prefix(field)).expect("INFO has it"));
-        ok(node, &["SET", "leasehold:{0}:grace", &format!("{} {id}-{epoch}", length.as_millis())]);
+        self.nodes[master].end_grace_of_slot(length);
     }
 
     /// Starts migrating a slot. Existing keys stay; requests for missing keys are redirected.

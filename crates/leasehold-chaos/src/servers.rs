@@ -410,6 +410,16 @@ impl RedisServer {
         assert_eq!(self.cli(&["SET", "leasehold:grace", &format!("{} {id}", length.as_millis())]), "OK");
     }
 
+    /// The same on a cluster's master, for a prefix with the hash tag `{0}`.
+    #[track_caller]
+    pub fn end_grace_of_slot(&self, length: Duration) {
+        let info = self.cli(&["INFO", "replication"]) + "\n" + &self.cli(&["CLUSTER", "INFO"]);
+        let [id, epoch] = ["master_replid:", "cluster_my_epoch:"]
+            .map(|field| info.lines().find_map(|line| line.strip_prefix(field)).expect("INFO has it"));
+        let record = format!("{} {id}-{epoch}", length.as_millis());
+        assert_eq!(self.cli(&["SET", "leasehold:{0}:grace", &record]), "OK");
+    }
+
     /// Opens a connection as the default user.
     #[track_caller]
     pub fn connect(&self) -> Client {

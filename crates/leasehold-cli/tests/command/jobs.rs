@@ -15,7 +15,7 @@ pub(crate) fn quiet_line(weekday: &str) -> String {
 }
 
 /// `name:state` of each job that the subcommand prints.
-fn states(env: &TestEnv, code: i32, words: &[&str]) -> String {
+pub(crate) fn states(env: &TestEnv, code: i32, words: &[&str]) -> String {
     let jobs = json_lines(&env.exits(code, ["jobs", "--json"].iter().chain(words)).stdout);
     jobs.iter()
         .map(|job| format!("{}:{}", job["name"], job["state"]).replace('"', ""))

@@ -39,6 +39,7 @@ mod newcomer;
 mod once;
 mod other_languages;
 mod otlp;
+mod permissions;
 mod permits;
 mod pipes;
 mod postgres;

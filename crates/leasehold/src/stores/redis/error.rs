@@ -180,6 +180,12 @@ pub(super) fn is_forbidden(error: &Error) -> bool {
     rejection.is_some_and(|rejection| rejection.code == "NOPERM")
 }
 
+/// Like [`is_forbidden`], but also for a command inside a script.
+pub(super) fn lacks_permission(error: &Error) -> bool {
+    let rejection = error.cause().and_then(|cause| cause.downcast_ref::<Rejection>());
+    rejection.is_some_and(Rejection::is_missing_permission)
+}
+
 /// Whether the server does not support RESP3.
 pub(super) fn is_unknown_hello(error: &RedisError) -> bool {
     let detail = error.detail().unwrap_or_default();

@@ -9,19 +9,31 @@ use super::client::Client;
 use super::config::RedisConfig;
 use super::guarantees::ServerInfo;
 use super::keys::{slot_tag, value_prefix};
-use super::{error, reply, script};
+use super::script::{self, Script};
+use super::{error, reply};
 use crate::store::grace::{self, Reading, Reclaim, Reclaimer};
 use crate::store::lease::DEFAULT_TTL;
 use crate::store::ledger::Ledger;
 use crate::types::{Check, Finding, Persistence, Result};
 
 /// Reads the grace. With `may_start`, it starts one if this is the first call since the server may have forgotten.
+/// A user who may not write only looks.
 pub(super) async fn read(client: &Client, may_start: bool, asking: bool) -> Result<Reading> {
-    let script = if may_start { &script::START_GRACE } else { &script::READ_GRACE };
+    if may_start {
+        let started = run(client, &script::START_GRACE, false, asking).await;
+        let left = started.as_ref().and_then(|reading| reading.left.as_ref());
+        if !left.is_err_and(error::lacks_permission) {
+            return started;
+        }
+    }
+    client.reading(|is_read_only| run(client, &script::READ_GRACE, is_read_only, asking)).await
+}
+
+async fn run(client: &Client, script: &Script, is_read_only: bool, asking: bool) -> Result<Reading> {
     let tag = client.keyspace.only_slot().map(|slot| format!("{{{}}}:", slot_tag(slot))).unwrap_or_default();
     let call = |by| {
         // As with a lock, the declared key is not the record, which an endpoint with slots may refuse.
-        let mut call = script.call(by, 1, 2, 64);
+        let mut call = script.call_as(is_read_only, by, 1, 2, 64);
         call.write_arg_fmt(format_args!("leasehold:{tag}probe"));
         client.keyspace.with_grace(client.keyspace.grace.unwrap_or(DEFAULT_TTL)).add_to(&mut call);
         call
