@@ -41,6 +41,7 @@ mod other_languages;
 mod otlp;
 mod permissions;
 mod permits;
+mod persistence;
 mod pipes;
 mod postgres;
 mod readme;

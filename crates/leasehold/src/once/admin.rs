@@ -11,7 +11,7 @@ use super::schedule::checked_slot;
 use crate::api::locks::Locks;
 use crate::clock::task::shielded;
 use crate::store::note::{self, Reading};
-use crate::types::{ErrorKind, FencingToken, Name, ORDERS_KIND, Result};
+use crate::types::{ErrorKind, Fencing, FencingToken, Name, ORDERS_KIND, Persistence, Result};
 
 /// Bounds the reads of a history that keeps changing.
 const MAX_REREADS: usize = 3;
@@ -85,6 +85,23 @@ impl Locks {
 
     pub(super) fn orders_retention(&self) -> Duration {
         self.guarantees().most_note_ttl().min(MAX_RETENTION)
+    }
+
+    /// A warning if the store is known to forget a pause.
+    #[doc(hidden)]
+    pub fn pause_warning(&self) -> Option<&'static str> {
+        let store = self.guarantees();
+        match store.persistence {
+            // The memory store ends with its jobs.
+            _ if store.fencing == Fencing::Process => None,
+            Persistence::None => Some(
+                "a server of this store has no persistence, so its restart can end the pause; `leasehold doctor` says what to set",
+            ),
+            Persistence::Snapshot => Some(
+                "a server of this store saves only now and then, so its crash can end the pause; `leasehold doctor` says what to set",
+            ),
+            Persistence::Log | Persistence::Durable | Persistence::Unknown => None,
+        }
     }
 
     /// Changes a job's orders, without losing another operator's change. With `repairs`, it replaces damaged ones.

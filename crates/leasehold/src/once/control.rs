@@ -15,6 +15,7 @@ impl Locks {
     /// Lets the job `name` start no run for `span`, or gives its pause this new end. A run that has started goes on.
     /// A tick that falls into the pause is [skipped](super::PastRun::pause), even if it gets the lock afterwards.
     /// Slots and recorded runs fail with `Paused`. Version 0.1.2 and earlier ignore a pause.
+    /// It logs a warning if the store lacks the persistence to keep one.
     ///
     /// # Errors
     /// `Invalid` for an invalid name, a reason of over 300 bytes, or a span that is under a second or longer than
@@ -39,6 +40,9 @@ impl Locks {
         };
         let name = Name::new(name)?;
         let pause = self.change_orders(&name, true, pause).await?;
+        if let Some(warning) = self.pause_warning() {
+            tracing::warn!(target: LOG_TARGET, lock = %name, "{warning}");
+        }
         if self.is_unknown(&name).await {
             tracing::warn!(target: LOG_TARGET, lock = %name,
                 "the pause is stored, but no job of this name has run or been declared; check its spelling");

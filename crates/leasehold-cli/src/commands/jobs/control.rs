@@ -45,6 +45,10 @@ pub(super) async fn change_all(
             }
         }
     }
+    let has_paused = matches!(change, Change::Pause(..)) && !output.is_empty();
+    if let Some(warning) = locks.pause_warning().filter(|_| has_paused) {
+        log(&format!("warning: {warning}"));
+    }
     if output.is_empty() && code == 0 {
         log(&format!("nothing was done: no job matches {name} in {}", text::store(&locks)));
         code = exit::MISMATCH;

@@ -13,7 +13,7 @@ use super::reply::{self, server_time};
 use super::sentinel::diagnose::check_sentinels;
 use crate::clock;
 use crate::stores::round_trip;
-use crate::types::{Check, Finding, Name, Persistence, Result, Severity};
+use crate::types::{Check, Finding, Name, Persistence, Result};
 
 const SAMPLED_SLOTS: usize = 256;
 
@@ -280,27 +280,25 @@ fn role(info: &ServerInfo) -> Finding {
 
 fn persistence(info: &ServerInfo, has_grace: bool) -> Finding {
     let check = Check("persistence");
+    let lost = if has_grace {
+        "pauses and finished runs of jobs, which a grace does not protect"
+    } else {
+        "locks, so two jobs can run at once, and also pauses and finished runs"
+    };
     let mut finding = match info.persistence() {
         Persistence::Durable => check.good("append-only file, fsync always", "locks survive a restart"),
-        Persistence::Log => {
-            check.good("append-only file, fsync every second", "a crash can lose the locks of the last second")
-        }
+        Persistence::Log => check
+            .good("append-only file, fsync every second", "a crash can lose the locks of the last second"),
         Persistence::Snapshot => check.warning(
             "snapshots only, or appendfsync no",
-            "a crash forgets recent locks, so two jobs can run at once: set appendonly yes and appendfsync everysec",
+            format!("a crash forgets recent {lost}: set appendonly yes and appendfsync everysec"),
         ),
         Persistence::None => {
-            check.warning("none", "a restart forgets every lock, so two jobs can run at once: set appendonly yes")
+            check.warning("none", format!("a restart forgets all {lost}: set appendonly yes"))
         }
-        Persistence::Unknown => {
-            check.note("not reported by the server", "grant INFO and CONFIG GET to see what survives a restart")
-        }
+        Persistence::Unknown => check
+            .note("not reported by the server", "grant INFO and CONFIG GET to see what survives a restart"),
     };
-    if has_grace && finding.severity == Severity::Warning {
-        let meaning = "holders reclaim their locks, but a restart can forget that a job has run: for --cron \
-                       and --once-per, set appendonly yes";
-        finding = Check("persistence").note(finding.found, meaning);
-    }
     if let Some(error) = &info.config_error {
         finding.found = format!("{} (CONFIG GET: {error})", finding.found);
     }
