@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use crate::common::{Running, TestEnv, eventually, json_lines, parse_json, send, text};
 
-const HANG: &str = "echo $LEASEHOLD_TOKEN; exec sleep 1000";
+pub(crate) const HANG: &str = "echo $LEASEHOLD_TOKEN; exec sleep 1000";
 const EACH_SECOND: &str = "* * * * * *";
 
 /// A line whose ticks are at least eleven hours away, daily or weekly.

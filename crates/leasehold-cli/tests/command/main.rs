@@ -44,6 +44,7 @@ mod permits;
 mod persistence;
 mod pipes;
 mod postgres;
+mod quorum_jobs;
 mod readme;
 mod restarts;
 mod run;

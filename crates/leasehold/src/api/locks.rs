@@ -263,8 +263,8 @@ impl Locks {
         delay: Duration,
     ) -> Result<Broken> {
         let store = self.keeper.store().clone();
-        let breaking = breaking::break_lock(store, self.clock(), Name::new(name)?, expected, reason, delay);
-        shielded(breaking).await
+        let name = Name::new(name)?;
+        shielded(breaking::break_lock(store, self.clock(), name, expected, expected, reason, delay)).await
     }
 
     /// Asks the current holders of the lock `name` to release it. A holder that listens

@@ -11,7 +11,7 @@ use super::schedule::checked_slot;
 use crate::api::locks::Locks;
 use crate::clock::task::shielded;
 use crate::store::note::{self, Reading};
-use crate::types::{ErrorKind, Fencing, FencingToken, Name, ORDERS_KIND, Persistence, Result};
+use crate::types::{ErrorKind, Fencing, Name, ORDERS_KIND, Persistence, Result};
 
 /// Bounds the reads of a history that keeps changing.
 const MAX_REREADS: usize = 3;
@@ -43,28 +43,30 @@ impl Locks {
             }
             stored
         };
-        let ((mut history, mut version), mut holder) = (read().await?, None);
+        let (mut history, mut version) = read().await?;
+        let mut running = None;
         for _ in 0..MAX_REREADS {
             if history.runs().first().is_none_or(|run| run.state != State::Running) {
                 break;
             }
-            let view = self.show(name.as_bytes()).await?;
-            // During a grace period, the run may yet reclaim its lock.
-            holder =
-                view.holder.and_then(|holder| holder.token).or(view.grace_left.map(|_| FencingToken::new(0)));
+            let lock = self.show(name.as_bytes()).await?;
             // A run that has ended and released since the first read has not vanished.
             let before = version;
             (history, version) = read().await?;
+            let newest = history.runs().first();
             if version == before {
+                running = newest.filter(|run| history.may_hold(run, &lock)).map(|run| run.token);
                 break;
             }
+            // This run may have started after the lock was read.
+            running = newest.map(|run| run.token);
         }
         if let Some(kind) = history.record_kind.clone()
             && let Some(note) = self.note(name.as_bytes(), &kind).await?
         {
             history.add_recorded(&Run { name: name.clone(), kind, record: note.record });
         }
-        history.settle(holder);
+        history.settle(running);
         if history.runs().first().is_some_and(|run| matches!(run.state, State::Lost | State::Vanished))
             && let Ok(orders) = Orders::of(&self.reading(ORDERS_KIND, &name).await?)
             && let Some(stopped) = orders.stopped(&name)

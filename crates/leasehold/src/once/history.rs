@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
 use super::record::{Run, Target, from_millis, millis};
-use crate::types::{FencingToken, MAX_RECORD_BYTES, Record};
+use crate::types::{ClaimId, FencingToken, LockView, MAX_RECORD_BYTES, Record};
 
 const MAX_RUNS: usize = 20;
 /// With this limit, a full history fits into one note.
@@ -27,10 +27,12 @@ const MAX_DETAIL_CHARS: usize = 100;
 /// The cause of a run that an operator stopped.
 const STOPPED: &str = "stopped";
 
-/// What stopping the newest run needs to know of it.
+/// What recognising and stopping the newest run needs to know of it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct Attempt {
     pub(super) token: u64,
+    /// The id of the claim that holds its lock. `None` if version 0.1.3 has written this.
+    pub(super) claim: Option<String>,
     pub(super) ttl: Duration,
     /// `None` if it leaves no record.
     pub(super) target: Option<Target>,
@@ -352,12 +354,32 @@ impl History {
         }
     }
 
-    /// Decides on the runs without an end, given the token with which the lock is held.
-    pub(super) fn settle(&mut self, holder: Option<FencingToken>) {
+    /// The claim of a run, if that is the newest and has left it.
+    pub(super) fn claim_of(&self, run: &Entry) -> Option<ClaimId> {
+        let attempt = self.attempt.as_ref().filter(|attempt| attempt.token == run.token.get())?;
+        ClaimId::parse(attempt.claim.as_ref()?)
+    }
+
+    /// Whether a run may still hold the lock that has this view.
+    ///
+    /// Its token does not tell. A node of a quorum that gets the lock late, as after a reboot, issues a larger one.
+    pub(super) fn may_hold(&self, run: &Entry, lock: &LockView) -> bool {
+        let Some(holder) = &lock.holder else {
+            // During a grace period, the run may yet reclaim its lock.
+            return lock.grace_left.is_some() || self.claim_of(run).is_some_and(|it| lock.may_hide(it));
+        };
+        match self.claim_of(run) {
+            Some(claim) => holder.has_claim(claim),
+            // After a hand-off within a process, the store has a smaller token than the guard.
+            None => holder.token.is_some_and(|token| token <= run.token),
+        }
+    }
+
+    /// Decides on the runs without an end, given the token of the one that may still hold its lock.
+    pub(super) fn settle(&mut self, running: Option<FencingToken>) {
         for (index, entry) in self.entries.iter_mut().enumerate().filter(|(_, it)| it.state == State::Running)
         {
-            // After a hand-off within a process, the store has a smaller token than the guard.
-            if index == 0 && holder.is_some_and(|token| token <= entry.token) {
+            if index == 0 && running == Some(entry.token) {
                 entry.duration = Some(self.read_at.duration_since(entry.started).unwrap_or_default());
             } else {
                 entry.state = State::Vanished;

@@ -238,7 +238,12 @@ impl Writer {
     }
 
     fn attempt(&self) -> Attempt {
-        Attempt { token: self.job.token.get(), ttl: self.ttl, target: self.scheduled.target.clone() }
+        Attempt {
+            token: self.job.token.get(),
+            claim: Some(self.job.lock.held.id.to_string()),
+            ttl: self.ttl,
+            target: self.scheduled.target.clone(),
+        }
     }
 
     async fn write_card(&self, timeout: Duration) -> Result<()> {

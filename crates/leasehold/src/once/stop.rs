@@ -12,9 +12,9 @@ use super::schedule::Schedule;
 use super::slot::Slot;
 use crate::api::locks::Locks;
 use crate::clock::task::shielded;
-use crate::store::breaking::{Break, Broken};
+use crate::store::breaking::{Break, Broken, break_lock};
 use crate::store::note;
-use crate::types::{CARD_KIND, Error, ErrorKind, HISTORY_KIND, Name, Result};
+use crate::types::{CARD_KIND, ClaimId, Error, ErrorKind, HISTORY_KIND, Name, Result};
 
 /// Assumed if neither the store nor the run tells the length of its lease.
 const UNKNOWN_LEASE: Duration = Duration::from_secs(60);
@@ -53,7 +53,8 @@ impl Locks {
         {
             Box::pin(self.settle_tick(&name, run, &target)).await?;
         }
-        let reported = match self.break_run(&name, run, attempt.map(|it| it.ttl), reason).await? {
+        let claim = history.claim_of(run);
+        let reported = match self.break_run(&name, run, claim, attempt.map(|it| it.ttl), reason).await? {
             Broken::Broken(broken) => self.await_end(&name, run, broken).await,
             Broken::NotHeld => None,
             Broken::HolderChanged(holder) => {
@@ -95,19 +96,35 @@ impl Locks {
         &self,
         name: &Name,
         run: &Entry,
+        claim: Option<ClaimId>,
         ttl: Option<Duration>,
         reason: &str,
     ) -> Result<Broken> {
         let mut grace = self.grace_wait();
         loop {
-            let holder = self.show(name.as_bytes()).await?.holder.unwrap_or_default();
-            // After a hand-off within a process, the store has a smaller token than the run.
-            let token = holder.token.map_or(run.token, |token| token.min(run.token));
+            let lock = self.show(name.as_bytes()).await?;
+            if claim.is_some_and(|claim| lock.may_hide(claim)) {
+                // Too few of the nodes that reply have the lock. Unless another returns, the run ends with its lease.
+                self.clock().sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            let holder = lock.holder.unwrap_or_default();
+            let shown = match (holder.token, claim) {
+                (Some(token), Some(claim)) if holder.has_claim(claim) => token,
+                // After a hand-off within a process, the store has a smaller token than the run.
+                (Some(token), None) => token.min(run.token),
+                _ => run.token,
+            };
             // The holder may renew once more before the break.
             let renewed = holder.remaining.map(|left| left.saturating_add(left / 4));
             let lease = renewed.max(ttl).unwrap_or(UNKNOWN_LEASE);
-            match self.break_lock(name.as_bytes(), token, reason, lease).await {
+            let store = self.keeper().store().clone();
+            let broken = break_lock(store, self.clock(), name.clone(), shown, run.token, reason, lease);
+            match shielded(broken).await {
                 Err(error) if grace.outlasts(&error).await => {}
+                // A node has come or gone since the lock was read, so most now have another token.
+                Ok(Broken::HolderChanged(now))
+                    if claim.is_some_and(|claim| now.has_claim(claim)) && now.token != Some(shown) => {}
                 broken => return broken,
             }
         }

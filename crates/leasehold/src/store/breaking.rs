@@ -160,17 +160,19 @@ impl Ask {
     }
 }
 
-/// See [`Locks::break_lock`](crate::Locks::break_lock).
+/// See [`Locks::break_lock`](crate::Locks::break_lock). The store must show the token `expected`. The note about the
+/// break names `own`, by which the holder looks for it.
 pub(crate) async fn break_lock(
     store: Arc<dyn Store>,
     clock: &Clock,
     name: Name,
     expected: FencingToken,
+    own: FencingToken,
     reason: &str,
     delay: Duration,
 ) -> Result<Broken> {
     let mut record = Record { label: Some(reason.to_owned()), ..Record::of_this_process() };
-    record.metadata.insert(BROKEN_TOKEN.into(), expected.to_string());
+    record.metadata.insert(BROKEN_TOKEN.into(), own.to_string());
     note::encoded(&record, &name)?;
     let holders = holders_of(&*store, &name).await?;
     let wanted = holders.iter().find(|holder| holder.token == Some(expected));

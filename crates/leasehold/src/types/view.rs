@@ -147,6 +147,12 @@ impl LockView {
         self
     }
 
+    /// Whether this claim would be the holder if the silent nodes of a quorum had it too.
+    #[allow(dead_code, reason = "only the feature `once` uses it")]
+    pub(crate) fn may_hide(&self, claim: ClaimId) -> bool {
+        self.holder.is_none() && self.possible_holders.iter().any(|id| id.is_attempt_of(claim))
+    }
+
     /// Sorts by name. Views of the same lock keep their order.
     pub(crate) fn sort_by_name(views: &mut [Self]) {
         views.sort_by(|one, other| one.name.cmp(&other.name));
@@ -189,6 +195,12 @@ pub struct Holder {
 }
 
 impl Holder {
+    /// Whether it is this claim, under any of the ids that a quorum gives it.
+    #[allow(dead_code, reason = "only the feature `once` uses it")]
+    pub(crate) fn has_claim(&self, claim: ClaimId) -> bool {
+        self.id.is_some_and(|id| id.is_attempt_of(claim))
+    }
+
     /// A warning if this holder, on the store at `location`, may be an application's data: on Redis, where locks
     /// and data share their keys, a foreign key without an expiry.
     #[doc(hidden)]
