@@ -9,7 +9,7 @@ use crate::servers::assert_has;
 
 /// All three nodes have the lock of the job `x`.
 fn running_job() -> ([RedisServer; 3], TestEnv, Running) {
-    let nodes = [(); 3].map(|()| RedisServer::start());
+    let nodes = [(); 3].map(|()| RedisServer::builder().args(["--appendonly", "yes"]).start());
     let urls = nodes.each_ref().map(RedisServer::url);
     let env = TestEnv::with_store(format!("quorum:?node={}", urls.join("&node=")));
     let job = env.start(&["--cron", &quiet_line("*"), "--time-zone", "UTC"], HANG);
@@ -53,16 +53,30 @@ fn job_is_running_and_can_be_stopped_after_a_rolling_reboot() {
 
 #[test]
 #[ignore = "needs redis"]
+fn job_is_running_and_can_be_stopped_if_a_node_with_its_token_is_down() {
+    let (mut nodes, env, job) = running_job();
+    expire_lock(&nodes[0]);
+    await_lock(&nodes[0]);
+    nodes[1].stop();
+    assert_is_running(&env);
+    env.exits(0, ["jobs", "stop", "x", "--reason", "wrong rows"]);
+    assert_was_stopped(&env, job);
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn job_is_running_and_can_be_stopped_while_its_majority_needs_a_node_that_is_down() {
     let (mut nodes, env, job) = running_job();
     // The runner would give the node its lock back.
     job.signal(Signal::STOP);
     expire_lock(&nodes[0]);
-    nodes[1].kill9();
+    nodes[1].stop();
     assert_eq!(env.show()["held"], false);
+    assert_has(&text(&env.exits(0, ["jobs", "ls"]).stderr), "lacks a node");
     assert_is_running(&env);
     let stop = env.spawn(["jobs", "stop", "x", "--reason", "wrong rows"]);
     eventually("the stop has begun", || !nodes[2].cli(&["KEYS", "*leasehold-orders:x"]).is_empty());
+    nodes[1].restart();
     job.signal(Signal::CONT);
     let stop = stop.wait_with_output().unwrap();
     assert!(stop.status.success(), "{stop:?}");

@@ -56,6 +56,7 @@ impl Locks {
             let newest = history.runs().first();
             if version == before {
                 running = newest.filter(|run| history.may_hold(run, &lock)).map(|run| run.token);
+                history.is_in_doubt = running.is_some() && lock.holder.is_none();
                 break;
             }
             // This run may have started after the lock was read.
@@ -67,6 +68,7 @@ impl Locks {
             history.add_recorded(&Run { name: name.clone(), kind, record: note.record });
         }
         history.settle(running);
+        history.is_in_doubt &= history.runs().first().is_some_and(|run| run.state == State::Running);
         if history.runs().first().is_some_and(|run| matches!(run.state, State::Lost | State::Vanished))
             && let Ok(orders) = Orders::of(&self.reading(ORDERS_KIND, &name).await?)
             && let Some(stopped) = orders.stopped(&name)

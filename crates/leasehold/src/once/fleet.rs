@@ -17,6 +17,8 @@ use crate::types::{
 
 /// How many jobs are looked at more closely at a time.
 const CONCURRENCY: usize = 64;
+const HOLDER_IN_DOUBT: &str = "the store is in a grace period or lacks a node, so a run that has crashed can \
+                               show as running";
 
 /// The jobs of a store.
 ///
@@ -142,6 +144,9 @@ impl Locks {
                     Err(damaged) => list.damaged.push(damaged),
                 }
             }
+        }
+        if list.jobs.iter().any(|job| job.history.is_in_doubt) {
+            list.incomplete.get_or_insert_with(|| HOLDER_IN_DOUBT.into());
         }
         list.jobs.sort_by_key(|job| (!job.is_trouble(), job.state));
         Ok(list)

@@ -235,6 +235,8 @@ pub struct History {
     older_failures: u32,
     /// Whether the note had runs, and all could be read.
     pub(super) is_whole: bool,
+    /// Whether the newest run counts as running only because the store cannot tell who holds its lock.
+    pub(super) is_in_doubt: bool,
 }
 
 impl History {
@@ -278,6 +280,7 @@ impl History {
         let field = |key| record.metadata.get(key);
         Self {
             is_whole: count > 0 && entries.len() == count,
+            is_in_doubt: false,
             entries,
             record_kind: field(RECORD_KIND).cloned(),
             read_at,
