@@ -29,7 +29,14 @@ impl Cluster {
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
-        Self::build(true, false, &[], None, false)
+        Self::with_replicas(&[])
+    }
+
+    /// The same with extra server arguments.
+    #[must_use]
+    #[track_caller]
+    pub fn with_replicas(arguments: &[&str]) -> Self {
+        Self::build(true, false, arguments, None, false)
     }
 
     /// Starts three masters with extra server arguments.

@@ -156,7 +156,7 @@ impl ConsulAgent {
     #[must_use]
     pub fn start_client(&self) -> Self {
         let join = format!("\"retry_join\": [\"127.0.0.1:{}\"]", self.ports.serf_lan);
-        Builder { is_client: true, ..Builder::default() }.setting(&join).start()
+        Builder { is_client: true, acl: self.builder.acl, ..Builder::default() }.setting(&join).start()
     }
 
     /// Makes the agent leave its cluster, which then ends its sessions.

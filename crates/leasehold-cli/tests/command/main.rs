@@ -33,6 +33,7 @@ mod limits;
 mod listing;
 mod metrics;
 mod modes;
+mod month;
 mod names;
 mod nested;
 mod newcomer;

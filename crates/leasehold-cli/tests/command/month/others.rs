@@ -1,0 +1,206 @@
+//! SQLite, PostgreSQL, etcd, Consul and Kubernetes.
+
+use std::time::Duration;
+
+use leasehold::clock;
+use leasehold_chaos::consul::ConsulAgent;
+use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdServer};
+use leasehold_chaos::kubernetes::ApiServer;
+use leasehold_chaos::postgres::PostgresServer;
+use tempfile::TempDir;
+
+use super::{Site, Urls, month};
+use crate::book;
+use crate::common::{TestEnv, eventually, text};
+use crate::permissions::GRACE;
+
+struct Sqlite(TempDir);
+
+impl Site for Sqlite {
+    fn urls(&self) -> Urls {
+        let url = format!("sqlite:{}", self.0.path().join("locks.db").display());
+        Urls::new(url.clone(), url)
+    }
+
+    /// It has no server.
+    fn restart(&mut self) {}
+}
+
+struct Postgres {
+    server: PostgresServer,
+    options: String,
+}
+
+impl Postgres {
+    /// An administrator sets up the schema, for a role that may create nothing.
+    fn start(options: String) -> Self {
+        let site = Self { server: PostgresServer::builder().setting("fsync", "on").start(), options };
+        site.server.sql("CREATE ROLE app LOGIN; CREATE ROLE reader LOGIN");
+        site.server.sql(text(&TestEnv::with_store(site.urls().first_host).exits(0, ["schema"]).stdout));
+        for grant in book::read("docs/reference/jobs.md").lines().filter(|line| line.starts_with("GRANT ")) {
+            site.server.sql(grant);
+        }
+        site
+    }
+}
+
+impl Site for Postgres {
+    fn urls(&self) -> Urls {
+        Urls::new(self.server.url_as("app") + &self.options, self.server.url_as("reader") + &self.options)
+    }
+
+    fn restart(&mut self) {
+        self.server.stop();
+        self.server.restart();
+    }
+
+    fn end_grace(&self) {
+        if self.options.contains("grace") {
+            self.server.sql(&format!(
+                "INSERT INTO leasehold.grace VALUES (true, leasehold.incarnation(txid_current()::text), {}, NULL)
+                 ON CONFLICT (is_only_row) DO UPDATE SET incarnation = excluded.incarnation, ends = NULL",
+                GRACE.as_millis()
+            ));
+        }
+    }
+}
+
+struct Etcd(EtcdServer);
+
+impl Etcd {
+    fn start() -> Self {
+        let mut server = EtcdServer::start();
+        server.etcdctl(&["role", "add", "readers"]);
+        server.etcdctl(&["role", "grant-permission", "readers", "--prefix=true", "read", "app/"]);
+        server.etcdctl(&["user", "add", &format!("reader:{APP_PASSWORD}")]);
+        server.etcdctl(&["user", "grant-role", "reader", "readers"]);
+        server.enable_auth("app/");
+        Self(server)
+    }
+}
+
+impl Site for Etcd {
+    fn urls(&self) -> Urls {
+        Urls::new(self.0.app_url(), self.0.app_url().replace(&format!("//{APP}:"), "//reader:"))
+    }
+
+    fn restart(&mut self) {
+        self.0.stop();
+        self.0.restart();
+        self.0.wait_until_healthy();
+    }
+}
+
+/// The first host has an agent of its own.
+struct Consul {
+    server: ConsulAgent,
+    client: ConsulAgent,
+    writer: String,
+    reader: String,
+}
+
+impl Consul {
+    fn start() -> Self {
+        let server = ConsulAgent::builder().persistent().acl().start();
+        let page = book::read("docs/reference/stores/consul.md");
+        let (rules, _) = page.split_once("```hcl\n").unwrap().1.split_once("```").unwrap();
+        let writer = server.token("writer", &rules.replace('\n', "\\n"));
+        let reader = server.token("reader", r#"key_prefix "prefix/" { policy = "read" }"#);
+        Self { client: server.start_client(), server, writer, reader }
+    }
+}
+
+impl Site for Consul {
+    const TTL: &str = "60s";
+
+    fn urls(&self) -> Urls {
+        let url = |agent: &ConsulAgent, token| format!("consul://:{token}@127.0.0.1:{}/prefix", agent.port());
+        Urls {
+            first_host: url(&self.client, &self.writer),
+            second_host: url(&self.server, &self.writer),
+            reader: url(&self.server, &self.reader),
+        }
+    }
+
+    fn lose_first_host(&mut self) {
+        self.client.leave();
+        let sessions = format!("/v1/session/node/{}", self.client.node());
+        eventually("its sessions have ended", || !self.server.ask("GET", &sessions, "").contains("ID"));
+    }
+
+    fn restart(&mut self) {
+        self.server.restart();
+    }
+}
+
+struct Kubernetes(ApiServer);
+
+impl Kubernetes {
+    /// The user `app` has the role of `packaging/kubernetes/rbac.yaml`.
+    fn start() -> Self {
+        let site = Self(ApiServer::start());
+        site.0.kubectl(&["create", "role", "reader", "--verb=get,list", "--resource=leases"]);
+        site.0.kubectl(&["create", "rolebinding", "reader", "--role=reader", "--user=nobody"]);
+        site.await_roles();
+        site
+    }
+
+    fn await_roles(&self) {
+        eventually("the roles apply", || self.0.try_kubectl(&["get", "leases", "--as=nobody"], "").is_ok());
+    }
+}
+
+impl Site for Kubernetes {
+    const TTL: &str = "3m";
+
+    fn urls(&self) -> Urls {
+        Urls::new(self.0.url(), self.0.url_as("nobody"))
+    }
+
+    fn restart(&mut self) {
+        self.0.kill9();
+        self.0.restart();
+        self.await_roles();
+    }
+
+    /// It tells its time only to the second, as `docs/reference/schedules.md` says.
+    fn await_later_time(&self) {
+        let later = clock::wall() + Duration::from_secs(2);
+        eventually("the error of its clock has passed", || clock::wall() > later);
+    }
+}
+
+#[test]
+fn sqlite() {
+    month(Sqlite(TempDir::new().unwrap()));
+}
+
+#[test]
+#[ignore = "repeats other stores: scripts/test month"]
+fn postgres() {
+    month(Postgres::start(String::new()));
+}
+
+#[test]
+#[ignore = "needs postgres"]
+fn postgres_with_a_grace() {
+    month(Postgres::start(format!("?grace={GRACE:?}")));
+}
+
+#[test]
+#[ignore = "is slow to restart: scripts/test month"]
+fn etcd() {
+    month(Etcd::start());
+}
+
+#[test]
+#[ignore = "is slow to restart: scripts/test month"]
+fn consul() {
+    month(Consul::start());
+}
+
+#[test]
+#[ignore = "is slow to restart: scripts/test month"]
+fn kubernetes() {
+    month(Kubernetes::start());
+}
