@@ -23,6 +23,8 @@ const REACTION: Duration = secs(3);
 
 pub(super) async fn operate(crowd: Rc<Crowd>, process: Rc<Process>, job: Rc<Job>, day: Rc<Day>) {
     if chance(0.5) {
+        // The line may have a tick before the first that the schedulers know.
+        sleep(day.ticks[0].saturating_sub(elapsed() + REACTION)).await;
         declare(&process, &job, &day).await;
     }
     let mut knows_pause = true;
