@@ -60,6 +60,9 @@ func withLock(ctx context.Context, name string, work func(context.Context, strin
 		fmt.Fprintln(input, 0)
 	} else if held.Err() == nil {
 		fmt.Fprintln(input, 1)
+	} else if context.Cause(held) == errLost { // the code is not recorded, but tells `jobs stop` that the work has ended
+		fmt.Fprintln(input, 1)
+		err = errors.Join(err, errLost)
 	} else { // without an exit code, another replica repeats the job
 		err = errors.Join(err, context.Cause(held))
 	}

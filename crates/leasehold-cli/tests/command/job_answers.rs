@@ -6,7 +6,7 @@ use leasehold::clock;
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 
-use crate::common::{TestEnv, eventually, json_lines, parse_json, text};
+use crate::common::{TestEnv, eventually, json_lines, parse_json, read_until, text};
 use crate::dashboard::Dashboard;
 use crate::jobs::quiet_line;
 
@@ -134,9 +134,24 @@ fn stop_fails_until_work_that_cannot_be_interrupted_has_ended() {
         text(&env.exits(1, ["jobs", "stop", "x"]).stdout).contains(&process),
         "a later run hides nothing"
     );
+    let later = env.start(&["--record", "--ttl", "6s"], "echo up; exec sleep 1000");
+    assert!(text(&env.exits(0, ["jobs", "stop", "x"]).stdout).contains(&process), "nor does a later stop");
+    later.exits(123);
     work.child.stdin.take().unwrap().write_all(b"0\n").unwrap();
     work.exits(123);
     assert!(text(&env.exits(1, ["jobs", "stop", "x"]).stdout).contains("is not running"));
+}
+
+#[test]
+fn input_that_closes_without_a_code_is_no_end() {
+    let env = TestEnv::new();
+    let mut work = env.launch_with_stdin(["hold", "x", "--stdin", "--ttl", "6s", "--record"]);
+    let stop = env.spawn(["jobs", "stop", "x"]);
+    read_until(&mut work.child, "is lost");
+    drop(work.child.stdin.take());
+    work.exits(123);
+    assert_eq!(stop.wait_with_output().unwrap().status.code(), Some(124));
+    assert!(text(&env.exits(1, ["jobs", "stop", "x"]).stdout).contains("was cancelled"));
 }
 
 #[test]

@@ -98,8 +98,20 @@ impl Card {
         let Some(attempt) = self.attempt.as_ref().filter(|_| newest < Some(token)) else { return };
         if let Some(started) = attempt.target.as_ref().map(|it| it.tick.counts_for).or(self.counts_for()) {
             let (state, host, pid) = (State::Running, self.host.clone(), self.pid);
-            let (duration, code, cause, label, slot) = Default::default();
-            history.put(Entry { state, started, duration, code, host, pid, token, cause, label, slot });
+            let (duration, code, cause, label, slot, was_cut_off) = Default::default();
+            history.put(Entry {
+                state,
+                started,
+                duration,
+                code,
+                host,
+                pid,
+                token,
+                cause,
+                label,
+                slot,
+                was_cut_off,
+            });
             history.attempt.clone_from(&self.attempt);
         }
     }

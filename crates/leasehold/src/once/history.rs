@@ -24,6 +24,8 @@ const OLDER_FAILURES: &str = "older-failures";
 /// Room for the deadline that the writer may add.
 const DEADLINE_BYTES: usize = 40;
 const MAX_DETAIL_CHARS: usize = 100;
+/// Follows the details of a run that its maximum hold has cut off. Release 5 reads only the first three.
+const CUT_OFF: &str = "cut off";
 /// The cause of a run that an operator stopped.
 const STOPPED: &str = "stopped";
 
@@ -119,6 +121,8 @@ pub struct Entry {
     pub label: Option<String>,
     /// The key of its slot.
     pub slot: Option<String>,
+    /// Whether its code comes from the timer of its maximum hold, and not from its work.
+    pub(super) was_cut_off: bool,
 }
 
 impl Entry {
@@ -128,9 +132,9 @@ impl Entry {
     }
 
     /// Whether it has told the store that its work is over. A run that was cancelled has not, because the threads that
-    /// it awaited may go on.
+    /// it awaited may go on. Nor has one that reached its [`max_hold`](crate::Mutex::max_hold).
     pub fn has_reported_end(&self) -> bool {
-        self.code.is_some()
+        self.code.is_some() && !self.was_cut_off
     }
 
     /// Why and where its work may go on, such as `has reported no end, so process 7 on db1 may still be working`.
@@ -139,6 +143,9 @@ impl Entry {
         let process = format!("process {} on {}", self.pid, self.host.escape_debug());
         match self.state {
             _ if self.has_reported_end() => None,
+            _ if self.was_cut_off => {
+                Some(format!("reached its maximum hold, but {process} may still be working"))
+            }
             State::Running | State::Vanished => {
                 Some(format!("has reported no end, so {process} may still be working"))
             }
@@ -174,13 +181,16 @@ impl Entry {
             cause: None,
             label: None,
             slot: None,
+            was_cut_off: false,
         })
     }
 
     fn encode_details(&self) -> Option<(String, String)> {
         let cut = |text: &str| text.chars().take(MAX_DETAIL_CHARS).collect::<String>().replace('\n', " ");
-        let parts =
-            [&self.cause, &self.label, &self.slot].map(|part| cut(part.as_deref().unwrap_or_default()));
+        let mut parts = [&self.cause, &self.label, &self.slot]
+            .map(|part| cut(part.as_deref().unwrap_or_default()))
+            .to_vec();
+        parts.extend(self.was_cut_off.then(|| CUT_OFF.into()));
         parts
             .iter()
             .any(|part| !part.is_empty())
@@ -191,7 +201,13 @@ impl Entry {
         let Some(text) = record.metadata.get(&format!("{DETAILS_PREFIX}{}", self.token)) else { return self };
         let mut parts = text.split('\n');
         let mut next = || parts.next().filter(|part| !part.is_empty()).map(String::from);
-        Self { cause: next(), label: next(), slot: next(), ..self }
+        Self {
+            cause: next(),
+            label: next(),
+            slot: next(),
+            was_cut_off: next().is_some_and(|part| part == CUT_OFF),
+            ..self
+        }
     }
 }
 
@@ -353,6 +369,7 @@ impl History {
                 cause: None,
                 label,
                 slot: run.slot().map(Into::into),
+                was_cut_off: false,
             });
         }
     }
@@ -413,6 +430,7 @@ mod tests {
             cause: None,
             label: None,
             slot: None,
+            was_cut_off: false,
         }
     }
 

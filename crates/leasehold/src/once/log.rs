@@ -160,6 +160,7 @@ impl RunLog {
             started: started.map_or_else(OnceLock::new, OnceLock::from),
             stored: Mutex::new(known.map(|(stored, _)| stored)),
             has_ended: AtomicBool::new(false),
+            was_cut_off: AtomicBool::new(false),
             ttl: guard.lease_ttl(),
             cause: OnceLock::new(),
         })));
@@ -224,6 +225,7 @@ pub(super) struct Writer {
     /// What the store has, by the last read or confirmed write.
     stored: Mutex<Option<Stored>>,
     has_ended: AtomicBool,
+    was_cut_off: AtomicBool,
     ttl: Duration,
     cause: OnceLock<String>,
 }
@@ -231,6 +233,12 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn set_cause(&self, cause: &str) {
         self.cause.get_or_init(|| cause.into());
+    }
+
+    /// For the timer of a maximum hold, which cannot tell whether the work has ended.
+    pub(super) fn cut_off(&self) {
+        self.set_cause("time limit");
+        self.was_cut_off.store(true, Ordering::Relaxed);
     }
 
     fn retention(&self) -> Duration {
@@ -296,7 +304,20 @@ impl Writer {
                 let Record { host, pid, .. } = Record::of_this_process();
                 let (token, Scheduled { label, slot, .. }) = (job.token, &self.scheduled);
                 let (cause, label, slot) = (self.cause.get().cloned(), label.clone(), slot.clone());
-                history.put(Entry { state, started, duration, code, host, pid, token, cause, label, slot });
+                let was_cut_off = self.was_cut_off.load(Ordering::Relaxed);
+                history.put(Entry {
+                    state,
+                    started,
+                    duration,
+                    code,
+                    host,
+                    pid,
+                    token,
+                    cause,
+                    label,
+                    slot,
+                    was_cut_off,
+                });
                 if history.runs().first().is_some_and(|newest| newest.token == token) {
                     history.attempt = (state == State::Running).then(|| self.attempt().into());
                 }

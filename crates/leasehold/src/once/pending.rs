@@ -152,7 +152,7 @@ impl PendingRun {
                         "the job reached its maximum hold, and may run again");
                 }
                 if let Some(log) = log {
-                    log.set_cause("time limit");
+                    log.cut_off();
                     log.close(Some(TIMED_OUT)).await;
                 }
             };

@@ -59,7 +59,7 @@ impl Locks {
             Broken::NotHeld => None,
             Broken::HolderChanged(holder) => {
                 let error =
-                    Error::new(ErrorKind::Busy, format!("the run has ended, and {holder} has the lock"));
+                    Error::new(ErrorKind::Busy, format!("the run no longer has the lock, but {holder} has"));
                 return Err(error.for_name(&name).advise("if that is running too, stop the job again"));
             }
         };
@@ -101,14 +101,16 @@ impl Locks {
         reason: &str,
     ) -> Result<Broken> {
         let mut grace = self.grace_wait();
+        let mut patience = ttl.unwrap_or(UNKNOWN_LEASE).saturating_mul(2);
         loop {
             let lock = self.show(name.as_bytes()).await?;
             if claim.is_some_and(|claim| lock.may_hide(claim)) {
-                // Too few of the nodes that reply have the lock. Unless another returns, the run ends with its lease.
-                self.clock().sleep(RETRY_INTERVAL).await;
+                // Too few of the nodes that reply have the lock. It expires, unless the run reaches a node that we do not.
+                self.await_nodes(name, &mut patience).await?;
                 continue;
             }
             let holder = lock.holder.unwrap_or_default();
+            let is_held = claim.is_some_and(|claim| holder.has_claim(claim));
             let shown = match (holder.token, claim) {
                 (Some(token), Some(claim)) if holder.has_claim(claim) => token,
                 // After a hand-off within a process, the store has a smaller token than the run.
@@ -124,10 +126,25 @@ impl Locks {
                 Err(error) if grace.outlasts(&error).await => {}
                 // A node has come or gone since the lock was read, so most now have another token.
                 Ok(Broken::HolderChanged(now))
-                    if claim.is_some_and(|claim| now.has_claim(claim)) && now.token != Some(shown) => {}
+                    if claim.is_some_and(|claim| now.has_claim(claim)) && now.token != Some(shown) =>
+                {
+                    self.await_nodes(name, &mut patience).await?;
+                }
+                // The run has just ended, or one of its nodes has missed the second read.
+                Ok(Broken::NotHeld) if is_held => self.await_nodes(name, &mut patience).await?,
                 broken => return broken,
             }
         }
+    }
+
+    /// Waits before another look at a quorum, and fails once that has used up the `patience`.
+    async fn await_nodes(&self, name: &Name, patience: &mut Duration) -> Result<()> {
+        *patience = patience.checked_sub(RETRY_INTERVAL).ok_or_else(|| {
+            Error::unavailable("the run was not stopped: too few of the nodes that have its lock reply")
+                .for_name(name)
+        })?;
+        self.clock().sleep(RETRY_INTERVAL).await;
+        Ok(())
     }
 
     async fn settle_tick(&self, name: &Name, run: &Entry, target: &Target) -> Result<()> {

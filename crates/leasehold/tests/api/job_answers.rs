@@ -48,6 +48,20 @@ async fn stop_waits_out_the_lease_of_a_cancelled_future() {
 }
 
 #[tokio::test]
+async fn maximum_hold_is_no_end_of_the_work() {
+    isolate!();
+    let (warned, week) = (job_warnings(), Week::new().await);
+    let _thread = week.locks.mutex("x").max_hold(SECOND * 5).begin_once(&cron("@daily")).await.unwrap();
+    let run = week.job(SECOND * 10).await.history.runs()[0].clone();
+    assert_eq!(
+        (run.code, run.cause.as_deref(), run.has_reported_end()),
+        (Some(122), Some("time limit"), false)
+    );
+    assert_eq!(week.locks.stop_job("x", "hangs").await.unwrap(), None);
+    assert_one_line(&warned(), &["maximum hold", "may still be working"]);
+}
+
+#[tokio::test]
 async fn stop_returns_as_soon_as_the_run_reports_its_end() {
     isolate!();
     let (warned, week) = (job_warnings(), Week::new().await);

@@ -296,8 +296,8 @@ impl Holding<'_> {
                 (State::Interrupted, Some(reporter.failed(&why, exit::FAILURE)))
             }
         };
-        // The input has closed, so the work has ended. `jobs stop` learns that from the code.
-        let code = written.ok().or(lost.then_some(exit::LOST));
+        // Only a code tells `jobs stop` that the work has ended. The input also closes if the caller cancels it, or dies.
+        let code = written.ok();
         self.recording.end(state, code, reporter, &mut self.signals, &mut terminated).await;
         if state == State::Succeeded {
             reporter.last_success.set(Some(std::time::UNIX_EPOCH + clock::wall()));

@@ -31,7 +31,10 @@ pub(super) async fn run(store: &str, name: &OsString, reason: &str, json: bool) 
     let (name, locks) = open(store, name).await?;
     let run = Box::pin(locks.stop_job(name.as_bytes(), reason)).await?;
     let (text, code) = match &run {
-        Some(run) => with_a_run(&name, run),
+        Some(run) => {
+            let (text, code) = with_a_run(&name, run);
+            (text + &earlier_stop(&locks, &name, run).await.unwrap_or_default(), code)
+        }
         None => without_a_run(&locks, &name).await?,
     };
     Ok((line(&name, &text, json!({ "stopped": code == 0, "run": run, "message": text }), json), code))
@@ -52,6 +55,17 @@ fn with_a_run(name: &Name, run: &Entry) -> (String, u8) {
     (text, 0)
 }
 
+/// Names another run that was stopped, and whose work may have gone on beside this one.
+async fn earlier_stop(locks: &Locks, name: &Name, stopped: &Entry) -> Option<String> {
+    let history = locks.history(name.as_bytes()).await.ok()?;
+    let mut others = history.runs().iter().filter(|run| run.token != stopped.token && was_stopped(run));
+    Some(format!("; an earlier run that was stopped {}", others.find_map(Entry::doubt)?))
+}
+
+fn was_stopped(run: &Entry) -> bool {
+    run.cause.as_deref() == Some("stopped")
+}
+
 /// A holder may record nothing, or the store may have lost its history. And work can go on without its lock.
 async fn without_a_run(locks: &Locks, name: &Name) -> Result<(String, u8)> {
     if let Some(holder) = show_reclaimed(locks, name).await?.holder {
@@ -63,7 +77,6 @@ async fn without_a_run(locks: &Locks, name: &Name) -> Result<(String, u8)> {
         return Ok(("has no known run".into(), exit::MISMATCH));
     };
     // Later ticks may have run since an earlier stop.
-    let was_stopped = |run: &Entry| run.cause.as_deref() == Some("stopped");
     let unended =
         history.runs().iter().find(|run| !run.has_reported_end() && (*run == last || was_stopped(run)));
     let Some((run, doubt)) = unended.and_then(|run| Some((run, run.doubt()?))) else {
