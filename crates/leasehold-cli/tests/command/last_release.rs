@@ -100,14 +100,7 @@ fn declaration_is_shared(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!(is_listed(), [true; 2]);
     assert_ne!(run(first), "");
     let mut respelt = today.command("jobs declare declared --time-zone UTC");
-    assert!(
-        respelt
-            .args(["--cron", &line.replacen('0', "0/60", 1).replace("* * *", "? * *")])
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
+    assert!(respelt.args(["--cron", &line.replace("* * *", "? * *")]).output().unwrap().status.success());
     assert_eq!(is_listed(), [true; 2]);
     assert_eq!([second, first].map(run), ["", ""]);
 }

@@ -68,7 +68,9 @@ impl Card {
     }
 
     pub(super) fn has_schedule(&self, schedule: &Schedule, now: SystemTime) -> bool {
-        self.restored().is_some_and(|own| own.agrees_with(schedule, now))
+        // A zone without a name comes back as a fixed offset, which has another period while the clocks change.
+        let is_identical = self.schedule.is_some() && self.schedule == schedule.stored(now);
+        is_identical || self.restored().is_some_and(|own| own.agrees_with(schedule, now))
     }
 
     /// The schedule of the last run, unless another has been declared since.
@@ -149,7 +151,7 @@ impl Card {
     /// A warning if the job has another cron line, or a zone with other ticks.
     pub(super) fn disagreement(&self, ours: &Schedule, now: SystemTime) -> Option<String> {
         let theirs = self.restored()?;
-        if ours.cron_line().is_none() || theirs.cron_line().is_none() || theirs.agrees_with(ours, now) {
+        if ours.cron_line().is_none() || theirs.cron_line().is_none() || self.has_schedule(ours, now) {
             return None;
         }
         let source = match &self.declared_on {

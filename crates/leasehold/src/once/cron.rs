@@ -102,6 +102,8 @@ fn plain_line(text: &str) -> String {
             return "*".to_owned();
         }
         let terms = field.split(',').map(|term| match term.split_once('/') {
+            // With a `*`, the line follows the clock through daylight saving, as it does in Kubernetes.
+            Some(("0", step)) if at < DAY_FIELDS[0] => format!("*/{step}"),
             Some((first, step)) if is_value(first, FIELDS[at].2) => {
                 format!("{first}-{}/{step}", LAST_VALUES[at])
             }

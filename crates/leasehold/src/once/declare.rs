@@ -16,7 +16,7 @@ const MAX_SWAPS: usize = 20;
 
 impl Locks {
     /// Stores the schedule of the job `name` without running it, so that the job is listed and watched from now on.
-    /// Returns whether that schedule is new to it.
+    /// Returns whether that changes its schedule, or its [`overdue_after`](Schedule::overdue_after).
     ///
     /// With a new schedule, the job can become overdue only for a later tick. Declaring the same one again moves no
     /// deadline, so a service can do that at each start. A declaration repeats no tick, clears no failure and ends no
@@ -53,7 +53,8 @@ impl Locks {
             let keep = keep.min(self.guarantees().most_note_ttl());
 
             let earlier = reading.record().and_then(Card::decode).unwrap_or_default();
-            let is_new = !earlier.has_schedule(schedule, now);
+            let is_new =
+                !earlier.has_schedule(schedule, now) || earlier.overdue_after != schedule.overdue_after;
             let record = earlier.declared(schedule, now).encode(now + keep);
 
             // A run that starts now adds the kind of its records to the card. Overwriting that could repeat its tick.
@@ -67,7 +68,7 @@ impl Locks {
             ErrorKind::Busy,
             "the job's schedule could not be replaced, because it keeps changing",
         );
-        Err(error.for_name(&name).advise("declare it again"))
+        Err(error.for_name(&name).advise("declare it again, or let its next run store the schedule"))
     }
 
     /// Lets the history last as long as the card. That of a daily job that becomes a yearly one would expire first.

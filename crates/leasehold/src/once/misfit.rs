@@ -83,8 +83,7 @@ impl Misfit {
 
 /// The schedule of `run`, as far as it is known, if that is not ours.
 fn other_schedule(ours: &Schedule, call: Call, run: &Run, card: Option<&Card>) -> Option<String> {
-    let theirs =
-        card.and_then(Card::schedule_of_run).filter(|theirs| !theirs.agrees_with(ours, call.granted));
+    let theirs = card.filter(|card| !card.has_schedule(ours, call.granted)).and_then(Card::schedule_of_run);
     let their_line = theirs.filter(|theirs| theirs.cron_line().is_some()).map(|theirs| theirs.to_string());
     match (ours.cron_line(), run.period()) {
         // The zone and the start of a period may change at any time.

@@ -371,7 +371,7 @@ impl fmt::Display for Schedule {
 }
 
 /// What another host needs to know a schedule's periods.
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(super) struct StoredSchedule {
     cron: Option<String>,
     per: Duration,

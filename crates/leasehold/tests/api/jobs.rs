@@ -40,7 +40,7 @@ fn spellings_of_kubernetes_become_those_that_every_release_reads() {
         ("5/20,7 0 2/9 feb/3 *", "5-59/20,7 0 2-31/9 feb-12/3 *"),
         ("0 4 ? * MON/2", "0 4 * * mon-6/2"),
         ("0 4 * * ?", "0 4 * * *"),
-        ("0/30 0 4 * * ?", "0-59/30 0 4 * * *"),
+        ("0/30 0 4 * * ?", "*/30 0 4 * * *"),
     ] {
         assert_eq!(cron(given).to_string(), format!("{plain} (UTC)"));
     }

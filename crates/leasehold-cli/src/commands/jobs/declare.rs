@@ -47,6 +47,9 @@ pub(super) async fn run(store: &str, args: &DeclareArgs, json: bool) -> Result<(
     let (name, locks) = open(store, &args.name).await?;
     let is_new = Box::pin(locks.declare_job(name.as_bytes(), &schedule)).await?;
     let what = if is_new { "now has" } else { "keeps" };
-    let text = format!("{what} the schedule {schedule} in {}", text::store(&locks));
+    let limit = args.once.overdue_after.map_or("without --overdue-after".into(), |limit| {
+        format!("with --overdue-after {}", text::duration(limit))
+    });
+    let text = format!("{what} the schedule {schedule}, {limit}, in {}", text::store(&locks));
     Ok((line(&name, &text, json!({ "schedule": schedule.to_string(), "changed": is_new }), json), 0))
 }
