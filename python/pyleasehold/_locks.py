@@ -320,7 +320,9 @@ class Once(_Job):
         elif self._recipe.arguments["raise_failed"]:
             raise error
         else:
-            message = f"skipped: {error}; retry_failed=True runs it again, and raise_failed=True raises"
+            # Only a run that was stopped is skipped in spite of `retry_failed`.
+            cure = "clear() lets it run again" if self._recipe.arguments["retry_failed"] else "retry_failed=True runs it again"
+            message = f"skipped: {error}; {cure}, and raise_failed=True raises"
             log(WARNING, message, {"event": "skipped", "lock": self._shown_name})
 
     def _decorate(
@@ -544,7 +546,7 @@ class Locks:
         time_zone: use the days, weeks and months of a zone such as "Europe/Berlin", or "local".
         period_start: such as "12:00", "sun 06:00" or "15 06:00". Choose a time well before the job's.
         slot: run once for this key instead, and remember that for `per`. If the caller goes on to rely on the work, as
-            after a migration, add `retry_failed` or `raise_failed`.
+            after a migration, add `raise_failed`.
         retry_failed: run again if the earlier run raised an exception.
         raise_failed: after a failed run, a decorated function raises `AlreadyRan` instead of returning None.
         tick_window: calls this close together are one tick; 5 s by default, and at most a quarter of `per`.

@@ -64,7 +64,7 @@ Exit codes:
 
 Examples:
   leasehold wait deploy --free && echo 'no deployment running'
-  leasehold wait nightly-backup --token-above 17 -w 1h    until it has run again";
+  leasehold wait nightly-backup --token-above 17 -w 1h    until it has been locked again";
 
 pub(crate) async fn run(store: &str, args: &WaitArgs) -> Result<(String, u8)> {
     let name = Name::new(args.name.as_encoded_bytes())?;

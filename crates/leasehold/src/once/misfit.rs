@@ -1,4 +1,4 @@
-//! Skipped calls that point to a mistake: one that fits no tick, and one that met another schedule's record.
+//! Skipped calls that point to a mistake: one that fits no tick, or that met a record of another schedule or without a result.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,6 +16,8 @@ use crate::types::CARD_KIND;
 
 #[derive(Debug)]
 pub(super) enum Misfit {
+    /// It was skipped for a record that does not say how its run ended.
+    UnknownResult,
     /// It was skipped for a run with this other schedule.
     OtherSchedule(String),
     /// Its tick had succeeded, and it came too late to be another host's call for that tick.
@@ -25,6 +27,9 @@ pub(super) enum Misfit {
 impl Misfit {
     /// What is wrong with a call that is skipped because of `run`.
     pub(super) fn of(schedule: &Schedule, call: Call, run: &Run, card: Option<&Card>) -> Option<Self> {
+        if run.stored_code().is_none() {
+            return Some(Self::UnknownResult);
+        }
         if schedule.key.is_some() {
             return None;
         }
@@ -45,6 +50,10 @@ impl Misfit {
     pub(super) fn warning(&self, schedule: &Schedule, call: Call, run: &Run) -> String {
         let name = run.name();
         match self {
+            Self::UnknownResult => format!(
+                "{name} was skipped for a record that does not say whether its run succeeded; `leasehold jobs clear` \
+                 lets it run again"
+            ),
             Self::OtherSchedule(theirs) => format!(
                 "{name} was skipped for a run with another schedule: the one here is {schedule}, but the run on {} had \
                  {theirs}. A name has one schedule, so give all hosts the same. Two jobs that must not overlap get a \

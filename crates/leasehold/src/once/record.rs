@@ -190,7 +190,7 @@ impl Run {
         self.number(TOKEN).map(FencingToken::new)
     }
 
-    fn stored_code(&self) -> Option<u64> {
+    pub(super) fn stored_code(&self) -> Option<u64> {
         self.number(CODE).or(self.was_stopped().then_some(STOPPED_CODE.into()))
     }
 

@@ -118,6 +118,16 @@ fn failed_slot_is_an_error_and_a_failed_tick_a_warning() {
     assert_one_line(&warned(), &["failed with code 1", "retry_failed"]);
 }
 
+#[test]
+fn record_without_a_result_warns() {
+    isolate!();
+    let (warned, locks) = (warnings(), leasehold::blocking::connect("memory:").unwrap());
+    locks.write_note("x", "once:key:v8", &leasehold::Record::default(), DAY).unwrap();
+    let v8 = Schedule::every(DAY).unwrap().slot("v8").unwrap();
+    assert_eq!(locks.mutex("x").run_once(&v8, |_| Ok::<_, Error>(())).unwrap().into_result().unwrap(), None);
+    assert_one_line(&warned(), &["does not say whether its run succeeded"]);
+}
+
 #[tokio::test]
 async fn stopped_slot_is_an_error_even_with_retries() {
     let (week, v8) =

@@ -395,6 +395,12 @@ impl<'a> Run<'a> {
     async fn finish(&mut self, guard: GuardSet, mut outcome: JobEnd, granted_at: Instant) -> ExitStatus {
         let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.status };
         let own_code = code.code();
+        if own_code == 0 && self.was_told_to_stop && !outcome.lost && self.plan.once.is_some() {
+            self.reporter.note(
+                "warning: the command exited 0 after it was told to stop, so no host repeats it; if its work is not \
+                 done, use `leasehold jobs clear`, and let it exit with another code",
+            );
+        }
         if outcome.executed && !outcome.lost {
             let first = &guard.guards()[0];
             let record = self.recording.record(
