@@ -20,7 +20,7 @@ const MAX_SWAPS: usize = 10;
 
 impl Locks {
     /// Reads the last runs of the job `name`. They are kept for two periods and 35 days after the last one,
-    /// and at most for the store's longest TTL.
+    /// and at most as long as the store keeps notes.
     ///
     /// # Errors
     /// `Invalid` for an invalid name, or any store error.
