@@ -82,6 +82,7 @@ fn declaration_runs_nothing_and_sets_the_deadline() {
     calendar.go_to(26 * 60);
     assert!(!declare("new", "--cron @daily --overdue-after 1h"));
     assert_eq!(calendar.output(1, &["jobs", "check"]), "new is overdue: it never ran\n");
+    assert!(declare("new", "--cron @daily"), "it loses its allowance");
     for flags in
         ["", "--record", "--once-per 1day --slot v8", "--cron @daily --once-per 1day", "--may-be-late"]
     {

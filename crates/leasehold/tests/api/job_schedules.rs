@@ -56,8 +56,8 @@ async fn call_on_time_raises_no_alarm() {
     let warned = warnings();
     let wide = cron("@daily").tick_window(HOUR).unwrap();
     for (what, schedule, first, second) in [
-        ("skew within the window", wide, DAY - HOUR / 2, DAY + HOUR / 2),
-        ("a random delay", cron("@daily").overdue_after(HOUR * 2), DAY, DAY + HOUR * 2 - SECOND),
+        ("skew within the window", wide, HOUR * 47 / 2, DAY + HOUR / 2),
+        ("a random delay", cron("@daily").overdue_after(HOUR * 2), DAY, DAY + SECOND * 7199),
         ("a late first host", cron("@daily"), DAY + HOUR, DAY + HOUR + SECOND * 59),
         ("late on purpose", cron("@daily").may_be_late(true), DAY, DAY + HOUR * 9),
         ("a period", Schedule::every(DAY).unwrap(), DAY, DAY + HOUR * 9),
