@@ -194,6 +194,7 @@ fn hold_takes_a_line() {
         "UTC",
         "--overdue-after",
         "1h",
+        "--may-be-late",
     ]);
     std::io::Write::write_all(&mut held.child.stdin.take().unwrap(), b"3\n").unwrap();
     held.exits(3);
