@@ -28,8 +28,10 @@ _WRAPPERS = _EXIT_STACK | {"__enter__", "__aenter__"}
 
 # The entries that wrappers have made for this context.
 _INDIRECT: ContextVar[tuple[ref[Entry], ...]] = ContextVar("pyleasehold.entries", default=())
-# The exit of this context's latest statement whose `__enter__` is wrapped. It dies when the statement ends.
-_WRAPPED: ContextVar[ref[Any] | None] = ContextVar("pyleasehold.wrapped", default=None)
+# The exits of this context's statements whose `__enter__` is wrapped, newest first. Each dies when its statement ends.
+_WRAPPED: ContextVar[tuple[ref[Any], ...]] = ContextVar("pyleasehold.wrapped", default=())
+# How the names of the instructions begin with which a statement takes the result of `__enter__`.
+_TAKES_RESULT = ("POP_TOP", "STORE_", "UNPACK_")
 
 
 def running_task() -> Any:
@@ -70,15 +72,38 @@ def _stack() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+def _entering(exit_reference: ref[Any]) -> tuple[Entry, Block] | None:
+    """The entry and lock of a wrapped statement that still waits for the result of `__enter__`.
+
+    Its line would not tell: a statement returns to it to exit. A thread of its body could then take the entry, and
+    lose its own hold when the statement ends.
+    """
+    if not (statement := getattr(exit_reference(), "statement", None)):
+        return None
+    entry, lock, frame, position = statement
+    passed = frame.f_code.co_code[position : frame.f_lasti + 1 : 2]
+    return (
+        (entry, lock) if passed and not any(opname[it].startswith(_TAKES_RESULT) for it in passed) else None
+    )
+
+
 def offer_to_wrapper(exit_method: Any, lock: Block, frame: FrameType) -> None:
     """Passes the entry of the statement in `frame` on, because a wrapper calls `__enter__` from another frame or task."""
-    exit_method.statement = _native.offered(lock, frame), lock, frame, frame.f_lineno
+    exit_method.statement = _native.offered(lock, frame), lock, frame, frame.f_lasti
+    # A wrapper can have a statement of its own.
+    outer = tuple(filter(_entering, _WRAPPED.get()))
     try:
-        _WRAPPED.set(ref(exit_method))
+        _WRAPPED.set((ref(exit_method), *outer))
     except BaseException:
         # An interrupt's traceback keeps the exit alive, and a later call would take the entry of this dead statement.
-        _WRAPPED.set(None)
+        _WRAPPED.set(outer)
         raise
+
+
+def _is_for_exit_stack(lock: Block, frame: FrameType) -> bool:
+    """Whether an `ExitStack` is entering the lock, from `frame` or through a wrapper."""
+    stacks = (it for it in _stack() if it.f_code.co_name in _EXIT_STACK)
+    return any(it is frame or it.f_locals.get("cm") is lock for it in stacks)
 
 
 class Entry:
@@ -92,11 +117,8 @@ class Entry:
     @classmethod
     def for_call(cls, lock: Block) -> Entry:
         """For a call of `__enter__`: the entry of the statement that is entering through a wrapper, or a new one."""
-        if (reference := _WRAPPED.get()) and (statement := getattr(reference(), "statement", None)):
-            entry: Entry = statement[0]
-            entering, frame, line = statement[1:]
-            # On another line its body has begun, whose calls and tasks enter for themselves.
-            if entering is lock and frame.f_lineno == line and not entry.share:
+        for entry, entering in filter(None, map(_entering, _WRAPPED.get())):
+            if entering is lock and not entry.share:
                 return entry
         entry = cls()
         entry.share, entry.is_by_hand = _native.Share(), True
@@ -120,7 +142,7 @@ class Entry:
         if self.is_by_hand:
             lock._entries[self] = None
             # A lock that was entered by hand may be meant for good. An `ExitStack` that is dropped has missed its exit.
-            if code.co_name not in _EXIT_STACK:
+            if not _is_for_exit_stack(lock, frame):
                 _process.keep(hold)
 
     def encloses_caller(self) -> bool:

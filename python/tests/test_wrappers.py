@@ -2,17 +2,20 @@
 
 import asyncio
 import gc
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from contextvars import copy_context
+from types import FrameType
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, create_autospec
 
 import pytest
 from pyleasehold import Busy, Held, Lock, Locks
 from pytest import MonkeyPatch
-from support import TIMEOUT, printed, program
+from support import TIMEOUT, eventually, printed, program
 
 ENTER, AENTER = Lock.__enter__, Lock.__aenter__
 
@@ -102,6 +105,61 @@ def test_wrapped_statement_that_failed_owns_no_later_hold(
         gc.collect()
         assert held.status == "held"
     assert held.status == "released"
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["entered", "busy"])
+def test_wrapped_statement_that_exits_owns_no_hold_of_its_body_s_thread(
+    locks: Locks, name: str, monkeypatch: MonkeyPatch, is_busy: bool
+) -> None:
+    def forgiving(lock: Lock) -> Held | None:
+        with suppress(Busy):
+            return ENTER(lock)
+        other.release()
+        return None
+
+    def enter_during_exit(frame: FrameType, event: str, _: object) -> None:
+        if event == "return" and frame.f_code.co_name == "_exit":
+            holds.append(on_a_thread(context.run, stack.enter_context, lock))
+
+    lock, stack = locks.mutex(name, wait=0), ExitStack()
+    holds: list[Held] = []
+    if is_busy:
+        other = lock.acquire()
+    monkeypatch.setattr(Lock, "__enter__", forgiving)
+    try:
+        with lock:
+            context = copy_context()
+            sys.setprofile(enter_during_exit)
+    finally:
+        sys.setprofile(None)
+    with stack:
+        assert [held.status for held in holds] == ["held"]
+    assert not lock.holders()
+
+
+def test_wrapper_can_have_a_statement_of_its_own(locks: Locks, name: str, monkeypatch: MonkeyPatch) -> None:
+    def gated(lock: Lock) -> Held:
+        if lock is not gate:
+            with gate:
+                pass
+        return ENTER(lock)
+
+    gate = locks.mutex(f"{name}-gate")
+    monkeypatch.setattr(Lock, "__enter__", gated)
+    steps = holding(locks.mutex(name))
+    held = next(steps)
+    on_a_thread(next, steps, None)
+    assert held.status == "released"
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_dropped_exit_stack_ends_its_renewals_behind_a_wrapper(
+    locks: Locks, name: str, monkeypatch: MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Lock, "__enter__", lambda lock: ENTER(lock))
+    ExitStack().enter_context(locks.mutex(name, ttl=2))
+    gc.collect()
+    eventually(lambda: not locks.mutex(name).holders())
 
 
 @pytest.mark.parametrize(
