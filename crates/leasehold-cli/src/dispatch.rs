@@ -141,7 +141,9 @@ fn report_parse_error(argv: &[OsString], failure: ParseError) -> u8 {
         }
         return 0;
     }
-    let may_be_a_command = lacks_command(&error) || error.kind() == ClapError::UnknownArgument;
+    let is_misspelt = error.get(ContextKind::SuggestedArg).is_some();
+    let may_be_a_command =
+        lacks_command(&error) || (error.kind() == ClapError::UnknownArgument && !is_misspelt);
     let corrected = corrected.or_else(|| separator::guessed(argv).filter(|_| may_be_a_command));
     if lacks_command(&error) {
         let line = corrected.as_deref().unwrap_or("leasehold run nightly-backup -- ./backup.sh");

@@ -52,17 +52,17 @@ const OPTIONS: &[Guess] = &[
 ];
 
 /// Adds a tip to a usage error, if there is one for it.
-pub(crate) fn improve(error: Error) -> Error {
-    match tip(&error) {
-        Some(tip) => with_tip(error, tip.to_owned()),
-        None => error,
-    }
-}
-
-/// Replaces clap's own tips, which go by spelling.
-pub(crate) fn with_tip(mut error: Error, tip: String) -> Error {
+///
+/// It replaces clap's own tips, which go by spelling.
+pub(crate) fn improve(mut error: Error) -> Error {
+    let Some(tip) = tip(&error) else { return error };
     error.remove(ContextKind::SuggestedSubcommand);
     error.remove(ContextKind::SuggestedArg);
+    with_tip(error, tip.to_owned())
+}
+
+/// Adds a tip, and keeps clap's for a misspelt word.
+pub(crate) fn with_tip(mut error: Error, tip: String) -> Error {
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }

@@ -4,22 +4,22 @@ use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use leasehold::Escaped;
-
 use crate::child;
 use crate::cli::Cli;
 use crate::commands::run::args::RunArgs;
-use crate::config::password::has_password;
+use crate::output::shell::quoted;
 
 /// How long a person has to interrupt.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Stands for a word that may contain a password.
+/// Stands for words that may contain a password.
 const HIDDEN: &str = "...";
+/// How many places are tried for the `--`. Each costs a parse of the whole line.
+const MAX_PLACES: usize = 32;
 
 /// Adds a warning if a name after the first is a program. On a terminal, the run then pauses before it locks.
 pub(crate) fn check(argv: &[OsString], args: &mut RunArgs) {
     let Some(program) = args.lock.names.iter().skip(1).find(|name| is_program(name)) else { return };
-    let program = quoted(program);
+    let program = quoted(program.as_encoded_bytes());
     let mut lines =
         vec![format!("warning: {program} is a program, but it is locked as a name and does not run")];
     if let Some(line) = corrected(argv) {
@@ -48,39 +48,41 @@ pub(crate) fn guessed(argv: &[OsString]) -> Option<String> {
 
 fn separated_at(argv: &[OsString], is_command: fn(&OsStr) -> bool) -> Option<String> {
     let end = argv.iter().position(|word| word == "--").unwrap_or(argv.len());
-    (1..end).filter(|&at| is_command(&argv[at])).find_map(|at| {
+    let at = (1..end).filter(|&at| is_command(&argv[at])).take(MAX_PLACES).find(|&at| {
         let words = [&argv[..at], &["--".into()], &argv[at..]].concat();
         // It is invalid if that word is the first name, or the value of an option.
-        let matches = Cli::parser().try_get_matches_from(&words).ok()?;
-        (matches.subcommand_name() == Some("run")).then(|| shown(&words[1..]))
-    })
+        Cli::parser().try_get_matches_from(words).is_ok_and(|it| it.subcommand_name() == Some("run"))
+    })?;
+    // The command would get such an option, and the line would take other locks than were meant.
+    (!argv[at..end].iter().any(|word| selects_locks(word))).then(|| shown(&argv[1..at], &argv[at..]))
 }
 
 fn is_program(word: &OsStr) -> bool {
     child::find_program(word).is_ok()
 }
 
-/// The arguments as a shell's line, without the store and passwords.
-fn shown(arguments: &[OsString]) -> String {
-    let mut line = vec!["leasehold".to_owned()];
-    for word in arguments {
-        let text = word.to_string_lossy().to_lowercase();
-        if text.starts_with("--store=") {
-            line.push(format!("--store={HIDDEN}"));
-        } else if has_password(&text)
-            || line.last().is_some_and(|last| last == "--store" || last == "--password")
-        {
-            line.push(HIDDEN.to_owned());
-        } else {
-            line.push(quoted(word));
-        }
-    }
-    line.join(" ")
+fn selects_locks(word: &OsStr) -> bool {
+    matches!(word.to_string_lossy().split('=').next(), Some("--store" | "--config" | "--and"))
 }
 
-/// The word as a POSIX shell needs it, and safe to print.
-fn quoted(word: &OsStr) -> String {
-    let text = Escaped(word.as_encoded_bytes()).to_string();
-    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "-_./:=@,+".contains(c));
-    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+/// Our arguments and the command as a shell's line, without the store.
+///
+/// Except on a terminal, it may reach a log. It then lacks the program's arguments, and whatever follows a `=`.
+fn shown(ours: &[OsString], command: &[OsString]) -> String {
+    let is_full = io::stderr().is_terminal();
+    let (command, omitted) = command.split_at(if is_full { command.len() } else { 1 });
+    let mut line = vec!["leasehold".to_owned()];
+    for word in [ours, &["--".into()], command].concat() {
+        let word = word.as_encoded_bytes();
+        let key = word.iter().position(|&byte| byte == b'=').map(|at| &word[..at]);
+        line.push(match key {
+            _ if line.last().is_some_and(|last| last == "--store") => HIDDEN.to_owned(),
+            Some(key) if !is_full || key == b"--store" => format!("{}={HIDDEN}", quoted(key)),
+            _ => quoted(word),
+        });
+    }
+    if !omitted.is_empty() {
+        line.push(HIDDEN.to_owned());
+    }
+    line.join(" ")
 }

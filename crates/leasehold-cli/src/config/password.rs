@@ -19,7 +19,7 @@ pub(crate) fn warn_if_password_exposed(settings: &Settings) {
 }
 
 /// Whether the URL, or one nested in it, contains a password.
-pub(crate) fn has_password(url: &str) -> bool {
+fn has_password(url: &str) -> bool {
     // Node URLs are query parameters, so each level of nesting may add a layer of percent-encoding.
     let mut plain = url.to_owned();
     for _ in 0..3 {

@@ -1,20 +1,25 @@
-//! Names in the commands that we suggest.
+//! Names and other words in the commands that we suggest.
 
-use leasehold::Name;
+use leasehold::{Escaped, Name};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 /// The name as the last argument of a command.
 pub(crate) fn argument(name: &Name) -> String {
-    let (bytes, shown) = (name.as_bytes(), name.to_string());
-    let word = if bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(byte)) {
+    let word = quoted(name.as_bytes());
+    if name.as_bytes().starts_with(b"-") { format!("-- {word}") } else { word }
+}
+
+/// The word as a shell needs it, and safe to print.
+pub(crate) fn quoted(bytes: &[u8]) -> String {
+    let shown = Escaped(bytes).to_string();
+    if !bytes.is_empty() && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(byte)) {
         shown
     } else if shown.as_bytes() == bytes {
         format!("'{}'", shown.replace('\'', r"'\''"))
     } else {
         // A shell that lacks this form would end the word at `\'`.
         format!("$'{}'", percent_encode(bytes, NON_ALPHANUMERIC).to_string().replace('%', r"\x"))
-    };
-    if bytes.starts_with(b"-") { format!("-- {word}") } else { word }
+    }
 }
 
 #[cfg(test)]

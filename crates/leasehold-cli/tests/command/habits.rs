@@ -99,7 +99,9 @@ fn program_among_the_names_gets_a_warning_with_a_line_that_runs_it() {
     ] {
         let errors = env.expect(&format!("{WITH_SSH} $L run {line}"), 0, here);
         let corrected = format!("leasehold run {corrected}");
-        assert!(errors.contains(&format!("to run it: {corrected}\n")), "{errors}");
+        let (ours, command) = corrected.split_once(" -- ").unwrap();
+        let program = command.split(' ').next().unwrap();
+        assert!(errors.contains(&format!("to run it: {ours} -- {program} ...\n")), "{errors}");
         assert_eq!(errors.matches("warning: ").count(), 1, "{errors}");
         assert!(errors.contains("write --and ") && !errors.contains("Ctrl-C"), "{errors}");
         assert_eq!(env.expect(&format!("{WITH_SSH} {corrected}"), 0, there), "");
@@ -124,7 +126,7 @@ fn warning_of_a_program_comes_on_every_path() {
         assert_eq!(errors.matches("warning: sh is a program").count(), 1, "{line}: {errors}");
     }
     let events = json_lines(&env.exits(0, ["run", "--json", "job", "sh", "--", "true"]).stderr);
-    assert!(events[0]["message"].as_str().unwrap().contains("job -- sh -- true"), "{events:?}");
+    assert!(events[0]["message"].as_str().unwrap().contains("job -- sh ..."), "{events:?}");
     assert!(
         env.expect("$L acquire a -- true >/dev/null", 0, "").contains("only `leasehold run` takes a command")
     );
@@ -132,15 +134,28 @@ fn warning_of_a_program_comes_on_every_path() {
 }
 
 #[test]
-fn corrected_line_has_no_password_and_no_control_character() {
+fn corrected_line_in_a_log_has_no_password() {
     let env = TestEnv::new();
-    for store in ["--store ", "--store="] {
-        let secrets = "redis://:s3cret@db PGPASSWORD=s3cret --password s3cret";
-        let errors =
-            env.expect(&format!("$L {store}sqlite:s3cret.db run job sh -- true {secrets} $'\\e[2J'"), 0, "");
-        assert!(errors.contains(&format!("leasehold {store}... run job -- sh -- true ...")), "{errors}");
-        assert!(!errors.contains("s3cret") && !errors.contains('\x1b'), "{errors}");
+    for (line, code, corrected) in [
+        ("--store sqlite:s3cret.db run job sh -- true", 0, "--store ... run job -- sh ...\n"),
+        ("--store=sqlite:s3cret.db run job sh -- true", 0, "--store=... run job -- sh ...\n"),
+        ("run -q job sh -- true -ps3cret -u bob:s3cret MYSQL_PWD=s3cret", 0, "run -q job -- sh ...\n"),
+        ("run job env -u bob:s3cret", 64, "run job -- env ...\n"),
+        ("run job MYSQL_PWD=s3cret not-installed", 64, "run job -- MYSQL_PWD=... ...\n"),
+    ] {
+        let errors = env.expect(&format!("$L {line}"), code, "");
+        assert!(errors.contains(corrected) && !errors.contains("s3cret"), "{line}: {errors}");
     }
+}
+
+#[test]
+fn no_corrected_line_hands_the_choice_of_locks_to_the_command() {
+    let env = TestEnv::new();
+    for option in ["--store sqlite:other.db", "--store=sqlite:other.db", "--config empty.toml", "--and b"] {
+        let errors = env.expect(&format!(": >empty.toml; $L run job sh {option} -c true"), 0, "");
+        assert!(errors.contains("sh is a program") && !errors.contains("job -- sh"), "{errors}");
+    }
+    assert!(env.expect("$L run job sh -- true --config a", 0, "").contains("job -- sh"));
 }
 
 #[test]

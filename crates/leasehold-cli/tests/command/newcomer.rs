@@ -17,10 +17,13 @@ fn first_guesses_lead_to_the_right_words() {
         ("run -- true", 64, "leasehold run NAME -- COMMAND"),
         ("run --semaphore 3 a -- true", 64, "--permits N"),
         ("run --redis db a -- true", 64, "--store redis://"),
-        ("run a touch b", 64, "put -- before it: leasehold run a -- touch b"),
-        ("run a env -u HOME id", 64, "put -- before the command: leasehold run a -- env -u HOME id"),
-        ("run a not-installed -u nobody id", 64, "leasehold run a -- not-installed -u nobody id"),
-        ("run a df -h >/dev/null", 0, "put -- before the command: leasehold run a -- df -h"),
+        ("run a touch b", 64, "put -- before it: leasehold run a -- touch ..."),
+        ("run a env -u HOME id", 64, "put -- before the command: leasehold run a -- env ..."),
+        ("run a not-installed -u nobody id", 64, "leasehold run a -- not-installed ..."),
+        ("run a df -h >/dev/null", 0, "put -- before the command: leasehold run a -- df ..."),
+        ("run a b --tll 10s -c true", 64, "'--ttl'"),
+        ("run a sh --tll 10s -c true", 64, "'--ttl'"),
+        ("run a env --exclude b", 64, "leasehold run a -- env ..."),
         ("run a -- cd /", 127, "-c 'TEXT'"),
         ("run a -- 'echo hi'", 127, "-c 'TEXT'"),
         ("run a -- A=1 env", 127, "-c 'TEXT'"),
@@ -35,6 +38,12 @@ fn first_guesses_lead_to_the_right_words() {
         assert!(errors.contains(tip), "{line}: {errors}");
     }
     assert!(!env.expect("$L config status", 64, "").contains("leasehold ls"));
+    assert!(!env.expect("$L run a b --tll 10s -c true", 64, "").contains("a -- b"));
+}
+
+#[test]
+fn usage_error_in_a_long_line_takes_little_processor_time() {
+    TestEnv::new().expect("ulimit -t 10; $L run --bogus $(seq 10000)", 64, "");
 }
 
 #[test]

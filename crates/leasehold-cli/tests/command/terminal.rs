@@ -667,3 +667,11 @@ fn program_among_the_names_leaves_five_seconds_for_an_interrupt() {
     holding.terminate();
     assert!(!env.path("ran").exists());
 }
+
+#[test]
+fn corrected_line_on_a_terminal_is_whole_and_can_be_pasted() {
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
+    terminal.type_text("$L --store=sqlite:a.db run x env \"$(printf 'a\\nb\\033')\" \"it's\" '' A=1\n");
+    terminal.wait_for(r"leasehold --store=... run x -- env $'a\x0Ab\x1B' 'it'\''s' '' 'A=1'");
+}
