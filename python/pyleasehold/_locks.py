@@ -321,7 +321,11 @@ class Once(_Job):
             raise error
         else:
             # Only a run that was stopped is skipped in spite of `retry_failed`.
-            cure = "clear() lets it run again" if self._recipe.arguments["retry_failed"] else "retry_failed=True runs it again"
+            cure = (
+                "clear() lets it run again"
+                if self._recipe.arguments["retry_failed"]
+                else "retry_failed=True runs it again"
+            )
             message = f"skipped: {error}; {cure}, and raise_failed=True raises"
             log(WARNING, message, {"event": "skipped", "lock": self._shown_name})
 

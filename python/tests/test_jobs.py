@@ -80,7 +80,9 @@ def test_world_pauses_a_job_under_every_prefix(lock_world, caplog):
 
 def test_migration_of_the_manual_fails_after_a_failed_run(lock_world):
     page = (ROOT / "docs/reference/python.md").read_text()
-    [recipe] = [block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "def migrate" in block]
+    [recipe] = [
+        block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "def migrate" in block
+    ]
     names = {"locks": locks}
     exec(recipe.replace("...", "raise OSError"), names)  # noqa: S102 - the manual's own code
     with pytest.raises(OSError):
