@@ -157,6 +157,13 @@ impl Recording {
         }
     }
 
+    /// Says in the history that the work has given no code, and may go on.
+    pub(crate) fn assume_code(&self) {
+        if let Some(log) = &self.log {
+            log.assume_code();
+        }
+    }
+
     /// Writes the end into the history. A failure is only reported, and a termination signal shortens the attempts.
     pub(crate) async fn end(
         &self,

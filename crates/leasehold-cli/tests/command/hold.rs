@@ -190,13 +190,13 @@ fn flags_that_contradict_stdin_are_refused() {
 }
 
 #[test]
-fn stopped_job_is_freed_when_its_input_closes() {
+fn stopped_job_is_freed_when_it_has_written_its_code() {
     let env = TestEnv::new();
     let mut holding = env.launch_with_stdin(["hold", "x", "--stdin", "--record"]);
     let mut stop = env.shell("$L jobs stop x").spawn().unwrap();
     std::io::BufRead::read_line(&mut holding.stdout, &mut holding.first_line).unwrap();
     assert!(holding.first_line.ends_with("lost\n") && !env.is_free());
-    close_with(holding, "").exits(123);
+    close_with(holding, "1").exits(123);
     assert!(stop.wait().unwrap().success() && env.is_free());
-    assert!(text(&env.exits(0, ["jobs", "history", "x", "--json"]).stdout).contains(r#""code":123"#));
+    assert!(text(&env.exits(0, ["jobs", "history", "x", "--json"]).stdout).contains(r#""code":1,"#));
 }

@@ -153,6 +153,7 @@ fn input_that_closes_without_a_code_is_no_end() {
     work.exits(123);
     assert_eq!(stop.wait_with_output().unwrap().status.code(), Some(124));
     assert!(text(&env.exits(1, ["jobs", "stop", "x"]).stdout).contains("was cancelled"));
+    assert_eq!(parse_json(&env.exits(0, ["jobs", "history", "x", "--json"]).stdout)["code"], 123);
 }
 
 #[test]

@@ -100,7 +100,7 @@ impl Card {
         let Some(attempt) = self.attempt.as_ref().filter(|_| newest < Some(token)) else { return };
         if let Some(started) = attempt.target.as_ref().map(|it| it.tick.counts_for).or(self.counts_for()) {
             let (state, host, pid) = (State::Running, self.host.clone(), self.pid);
-            let (duration, code, cause, label, slot, was_cut_off) = Default::default();
+            let (duration, code, cause, label, slot, is_code_assumed) = Default::default();
             history.put(Entry {
                 state,
                 started,
@@ -112,7 +112,7 @@ impl Card {
                 cause,
                 label,
                 slot,
-                was_cut_off,
+                is_code_assumed,
             });
             history.attempt.clone_from(&self.attempt);
         }

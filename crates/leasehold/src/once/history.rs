@@ -24,8 +24,8 @@ const OLDER_FAILURES: &str = "older-failures";
 /// Room for the deadline that the writer may add.
 const DEADLINE_BYTES: usize = 40;
 const MAX_DETAIL_CHARS: usize = 100;
-/// Follows the details of a run that its maximum hold has cut off. Release 5 reads only the first three.
-const CUT_OFF: &str = "cut off";
+/// Follows the details of a run whose code is assumed. Release 5 reads only the first three.
+const ASSUMED: &str = "assumed";
 /// The cause of a run that an operator stopped.
 const STOPPED: &str = "stopped";
 
@@ -121,8 +121,8 @@ pub struct Entry {
     pub label: Option<String>,
     /// The key of its slot.
     pub slot: Option<String>,
-    /// Whether its code comes from the timer of its maximum hold, and not from its work.
-    pub(super) was_cut_off: bool,
+    /// Whether Leasehold has supplied its code, without hearing from the work.
+    pub(super) is_code_assumed: bool,
 }
 
 impl Entry {
@@ -134,7 +134,7 @@ impl Entry {
     /// Whether it has told the store that its work is over. A run that was cancelled has not, because the threads that
     /// it awaited may go on. Nor has one that reached its [`max_hold`](crate::Mutex::max_hold).
     pub fn has_reported_end(&self) -> bool {
-        self.code.is_some() && !self.was_cut_off
+        self.code.is_some() && !self.is_code_assumed
     }
 
     /// Why and where its work may go on, such as `has reported no end, so process 7 on db1 may still be working`.
@@ -143,9 +143,7 @@ impl Entry {
         let process = format!("process {} on {}", self.pid, self.host.escape_debug());
         match self.state {
             _ if self.has_reported_end() => None,
-            _ if self.was_cut_off => {
-                Some(format!("reached its maximum hold, but {process} may still be working"))
-            }
+            State::Failed => Some(format!("reached its maximum hold, but {process} may still be working")),
             State::Running | State::Vanished => {
                 Some(format!("has reported no end, so {process} may still be working"))
             }
@@ -181,7 +179,7 @@ impl Entry {
             cause: None,
             label: None,
             slot: None,
-            was_cut_off: false,
+            is_code_assumed: false,
         })
     }
 
@@ -190,7 +188,7 @@ impl Entry {
         let mut parts = [&self.cause, &self.label, &self.slot]
             .map(|part| cut(part.as_deref().unwrap_or_default()))
             .to_vec();
-        parts.extend(self.was_cut_off.then(|| CUT_OFF.into()));
+        parts.extend(self.is_code_assumed.then(|| ASSUMED.into()));
         parts
             .iter()
             .any(|part| !part.is_empty())
@@ -205,7 +203,7 @@ impl Entry {
             cause: next(),
             label: next(),
             slot: next(),
-            was_cut_off: next().is_some_and(|part| part == CUT_OFF),
+            is_code_assumed: next().is_some_and(|part| part == ASSUMED),
             ..self
         }
     }
@@ -369,7 +367,7 @@ impl History {
                 cause: None,
                 label,
                 slot: run.slot().map(Into::into),
-                was_cut_off: false,
+                is_code_assumed: false,
             });
         }
     }
@@ -430,7 +428,7 @@ mod tests {
             cause: None,
             label: None,
             slot: None,
-            was_cut_off: false,
+            is_code_assumed: false,
         }
     }
 

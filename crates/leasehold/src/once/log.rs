@@ -160,7 +160,7 @@ impl RunLog {
             started: started.map_or_else(OnceLock::new, OnceLock::from),
             stored: Mutex::new(known.map(|(stored, _)| stored)),
             has_ended: AtomicBool::new(false),
-            was_cut_off: AtomicBool::new(false),
+            is_code_assumed: AtomicBool::new(false),
             ttl: guard.lease_ttl(),
             cause: OnceLock::new(),
         })));
@@ -174,6 +174,11 @@ impl RunLog {
     /// Sets the [cause](Entry::cause) that the end will have. No I/O.
     pub fn set_cause(&self, cause: &str) {
         self.0.set_cause(cause);
+    }
+
+    /// Says that the code of the end will not come from the work, which may go on. No I/O.
+    pub fn assume_code(&self) {
+        self.0.assume_code();
     }
 
     /// Writes how the run ended. Call it before the release, or the run seems to have vanished meanwhile.
@@ -225,7 +230,7 @@ pub(super) struct Writer {
     /// What the store has, by the last read or confirmed write.
     stored: Mutex<Option<Stored>>,
     has_ended: AtomicBool,
-    was_cut_off: AtomicBool,
+    is_code_assumed: AtomicBool,
     ttl: Duration,
     cause: OnceLock<String>,
 }
@@ -235,10 +240,8 @@ impl Writer {
         self.cause.get_or_init(|| cause.into());
     }
 
-    /// For the timer of a maximum hold, which cannot tell whether the work has ended.
-    pub(super) fn cut_off(&self) {
-        self.set_cause("time limit");
-        self.was_cut_off.store(true, Ordering::Relaxed);
+    pub(super) fn assume_code(&self) {
+        self.is_code_assumed.store(true, Ordering::Relaxed);
     }
 
     fn retention(&self) -> Duration {
@@ -304,7 +307,7 @@ impl Writer {
                 let Record { host, pid, .. } = Record::of_this_process();
                 let (token, Scheduled { label, slot, .. }) = (job.token, &self.scheduled);
                 let (cause, label, slot) = (self.cause.get().cloned(), label.clone(), slot.clone());
-                let was_cut_off = self.was_cut_off.load(Ordering::Relaxed);
+                let is_code_assumed = self.is_code_assumed.load(Ordering::Relaxed);
                 history.put(Entry {
                     state,
                     started,
@@ -316,7 +319,7 @@ impl Writer {
                     cause,
                     label,
                     slot,
-                    was_cut_off,
+                    is_code_assumed,
                 });
                 if history.runs().first().is_some_and(|newest| newest.token == token) {
                     history.attempt = (state == State::Running).then(|| self.attempt().into());

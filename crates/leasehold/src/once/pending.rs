@@ -152,7 +152,8 @@ impl PendingRun {
                         "the job reached its maximum hold, and may run again");
                 }
                 if let Some(log) = log {
-                    log.cut_off();
+                    log.set_cause("time limit");
+                    log.assume_code();
                     log.close(Some(TIMED_OUT)).await;
                 }
             };

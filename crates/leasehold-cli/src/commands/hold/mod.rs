@@ -296,8 +296,11 @@ impl Holding<'_> {
                 (State::Interrupted, Some(reporter.failed(&why, exit::FAILURE)))
             }
         };
-        // Only a code tells `jobs stop` that the work has ended. The input also closes if the caller cancels it, or dies.
-        let code = written.ok();
+        // Only a written code shows that the work has ended. The input also closes if the caller cancels it, or dies.
+        if written.is_err() {
+            self.recording.assume_code();
+        }
+        let code = written.ok().or(lost.then_some(exit::LOST));
         self.recording.end(state, code, reporter, &mut self.signals, &mut terminated).await;
         if state == State::Succeeded {
             reporter.last_success.set(Some(std::time::UNIX_EPOCH + clock::wall()));

@@ -24,7 +24,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("README.md", "sh", 2),
     // Run by the tests of the Python package.
     ("docs/guides/python.md", "python", 2),
-    ("docs/reference/python.md", "python", 3),
+    ("docs/reference/python.md", "python", 4),
     // Run by `other_languages`.
     ("docs/guides/other-languages.md", "go", 1),
     ("docs/guides/other-languages.md", "js", 1),
@@ -172,7 +172,11 @@ fn guides_print_the_same_with_a_grace() {
         let mut text =
             read(&page).replace("sqlite:/home/me/.local/state/leasehold/locks.db", "redis://127.0.0.1:6379");
         if !text.contains(STORE) {
-            text = text.replacen("<!-- before", &format!("<!-- before\nredis_at 127.0.0.1 6379\n{STORE}"), 1);
+            text = text.replacen(
+                "<!-- before",
+                &format!("<!-- before\nredis_at 127.0.0.1 6379 --appendonly yes\n{STORE}"),
+                1,
+            );
         }
         // The first lock waits out the grace. The rest of the line may export more.
         let text = text.replace(STORE, &format!("{STORE}?grace=30s; leasehold run test -- true; export"));
