@@ -84,7 +84,7 @@ pub(crate) async fn run(store: &str, command: &OnceCommand) -> Result<(String, u
             return check(&locks, &name, *within, *json).await;
         }
         OnceCommand::Ls { pattern, json } => list_records(store, pattern, *json).await?,
-        OnceCommand::Clear { name, slot } => clear(store, name, slot.as_deref(), false).await?,
+        OnceCommand::Clear { name, slot } => clear(store, name, slot.as_deref(), false).await?.0,
     };
     Ok((text, 0))
 }
@@ -128,23 +128,31 @@ pub(super) async fn list_records(store: &str, pattern: &OsString, json: bool) ->
     Ok(if json {
         json::lines(runs.iter().map(to_json))
     } else if runs.is_empty() {
-        format!("no records of --once-per found in {}\n", text::store(locks))
+        format!("no records of --cron or --once-per found in {}\n", text::store(locks))
     } else {
         table(&["NAME", "ONCE PER", "STARTED", "HOST", "EXIT"], &runs.iter().map(row).collect::<Vec<_>>())
     })
 }
 
-pub(super) async fn clear(store: &str, name: &OsString, slot: Option<&str>, json: bool) -> Result<String> {
+/// Also returns the number of runs whose records it has deleted.
+pub(super) async fn clear(
+    store: &str,
+    name: &OsString,
+    slot: Option<&str>,
+    json: bool,
+) -> Result<(String, usize)> {
     let (name, locks) = open(store, name).await?;
     let store = text::store(&locks);
-    Ok(match locks.clear_runs(name.as_bytes(), slot).await? {
+    let count = locks.clear_runs(name.as_bytes(), slot).await?;
+    let text = match count {
         count if json => {
             json::line(&json::merged(json::named(&name, "name"), serde_json::json!({ "cleared": count })))
         }
         0 => format!("no record of {name} to clear in {store}\n"),
         1 => format!("cleared 1 record of {name} in {store}\n"),
         count => format!("cleared {count} records of {name} in {store}\n"),
-    })
+    };
+    Ok((text, count))
 }
 
 fn to_json(run: &Run) -> Value {
