@@ -44,13 +44,8 @@ fn jobs_outlast_a_day_with_the_permissions_of_the_manual() {
         );
         assert_eq!(env.expect(&jobs, 0, "a\nb\n"), "");
         env.expect(&jobs, 0, "");
-        assert_eq!(
-            env.expect(
-                "$L jobs pause x --for 30days >/dev/null && $L jobs --json | grep -c state...paused",
-                0,
-                "1\n"
-            ),
-            ""
-        );
+        // An agent for tests has no persistence, of which the pause warns.
+        env.exits(0, ["jobs", "pause", "x", "--for", "30days"]);
+        assert_eq!(env.expect("$L jobs --json | grep -c state...paused", 0, "1\n"), "");
     }
 }

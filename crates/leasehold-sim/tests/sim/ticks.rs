@@ -155,10 +155,11 @@ fn declaration_keeps_what_a_run_stores_meanwhile() {
     on_memory(async |node, process| {
         until(secs(1)).await;
         // The run ends between the declaration's read and its write.
-        script(node.machine, [Delivered, Slow(secs(2))]);
+        script(node.machine, [Delivered, Slow(ms(300))]);
         let line = cron();
         let declaring = Box::pin(process.locks.declare_job("a", &line));
-        assert!(join(declaring, runs_at(secs(2), &process.locks, &period())).await.1);
+        let (declared, ran) = join(declaring, runs_at(ms(1050), &process.locks, &period())).await;
+        assert!(declared.is_ok() && ran);
         process.locks.erase_note("a", "once-history").await.unwrap();
         assert!(!runs_at(secs(10), &process.locks, &cron()).await);
     });
