@@ -1,8 +1,28 @@
 //! From a claim to a grant.
+//!
+//! Each of the first four files calls the next, and repeats that call for its own reasons:
+//!
+//! | file | repeats the call |
+//! |---|---|
+//! | [`waiting`] | while the lock is busy, or an [`outage`] may pass. In between it is [`queued`], or sleeps by its [`policy`] |
+//! | [`after_releases`] | once, if the lock was busy only with this process's own earlier release |
+//! | [`resend`] | at once, if a reply was lost, came too late or asks for a new id |
+//! | [`order`] | never: it sends one request, in the order of the calls |
+//!
+//! All work on one [`pending`] claim. That file says when the claim gets a new id, and why.
 
+mod after_releases;
 mod deadlock;
 pub(crate) mod local_queue;
+pub(crate) mod lock_ref;
+pub(crate) mod options;
+mod order;
+pub(crate) mod outage;
+mod pending;
+mod policy;
+mod queued;
 pub(crate) mod reply_timeout;
+mod resend;
 pub(crate) mod retry;
 pub(crate) mod self_wait;
 pub(crate) mod waiting;

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use crate::acquire::local_queue::LockRef;
+use crate::acquire::lock_ref::LockRef;
 use crate::acquire::self_wait::CallerHold;
 use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::task::{catch_panic, shielded};

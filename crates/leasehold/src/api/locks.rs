@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::local_queue::LocalQueues;
+use crate::acquire::lock_ref::LockRef;
 use crate::acquire::self_wait::CallerHolds;
 use crate::api::election::Election;
 use crate::api::mutex::Mutex;
@@ -43,7 +44,7 @@ use crate::types::{
 #[derive(Clone, Debug)]
 pub struct Locks {
     pub(super) keeper: Arc<Keeper>,
-    queues: Arc<LocalQueues>,
+    queues: Arc<LocalQueues<LockRef>>,
     holds: Arc<CallerHolds>,
     detects_self_waits: bool,
     defaults: Arc<LockOptions>,

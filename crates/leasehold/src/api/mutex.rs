@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use leasehold_macros::owned_future;
 
-use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, LockRef, QueueKey, QueueTurn};
+use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, QueueKey, QueueTurn};
+use crate::acquire::lock_ref::LockRef;
+use crate::acquire::options::{WaitEnd, WaitOptions};
+use crate::acquire::outage::{self, OUTAGE_RETRY_DELAY};
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::{self, OUTAGE_RETRY_DELAY, WaitEnd, WaitOptions};
+use crate::acquire::waiting;
 use crate::api::guard::Guard;
 use crate::api::options::{LockOptions, Terms, option_methods};
 use crate::api::run::RunOutcome;
@@ -53,15 +56,15 @@ pub struct Mutex {
     pub(super) mode: Mode,
     /// The encoded record, cached until the options change.
     record: Arc<OnceLock<Result<Arc<str>>>>,
-    queues: Arc<LocalQueues>,
+    queues: Arc<LocalQueues<LockRef>>,
     /// The local queue, cached until the name or the options change.
-    queue: OnceLock<Arc<LocalQueue>>,
+    queue: OnceLock<Arc<LocalQueue<LockRef>>>,
 }
 
 impl Mutex {
     pub(crate) fn new(
         keeper: Arc<Keeper>,
-        queues: Arc<LocalQueues>,
+        queues: Arc<LocalQueues<LockRef>>,
         name: std::result::Result<Name, InvalidName>,
         options: Arc<LockOptions>,
     ) -> Self {
@@ -319,9 +322,9 @@ impl Mutex {
         }
     }
 
-    /// See [`waiting::is_outage`].
+    /// See [`outage::is_outage`].
     pub(super) fn is_outage(&self, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
-        waiting::is_outage(&self.keeper, error, retry, deadline)
+        outage::is_outage(&self.keeper, error, retry, deadline)
     }
 
     /// Acquires the lock, or explains why it stayed busy. Without a policy it neither waits nor queues.
@@ -367,13 +370,13 @@ impl Mutex {
     /// Waits in the local queue for a hand-off, or for the turn to claim the lock from the store.
     async fn queue_locally(
         &self,
-        queue: &Arc<LocalQueue>,
+        queue: &Arc<LocalQueue<LockRef>>,
         retry: &Retry,
         wait: &WaitOptions<'_>,
     ) -> Result<WaitEnd<LockRef>> {
         let started = wait.wait_for_store.then(|| self.clock().now());
         let mut deadline = wait.deadline;
-        let entering = pin!(queue.enter(self.clock(), retry, deadline, wait.attempt));
+        let entering = pin!(queue.enter(self.clock(), retry, deadline, wait.attempt, LockRef::accept));
         let entered = postponing(self.clock(), &mut deadline, entering).await?;
         let wait = &WaitOptions { deadline, ..*wait };
         match entered {
@@ -412,9 +415,13 @@ impl Mutex {
     }
 
     /// Claims the lock for a local queue. A task that waited there tolerates an outage, like any waiter.
-    async fn claim_in_turn(&self, turn: &QueueTurn, wait: &WaitOptions<'_>) -> Result<WaitEnd<LockRef>> {
+    async fn claim_in_turn(
+        &self,
+        turn: &QueueTurn<LockRef>,
+        wait: &WaitOptions<'_>,
+    ) -> Result<WaitEnd<LockRef>> {
         let clock = self.clock();
-        let until = clock.now().plus(waiting::tolerated_outage(self.options.ttl)).min(wait.deadline);
+        let until = clock.now().plus(outage::tolerated_outage(self.options.ttl)).min(wait.deadline);
         // With `wait_for_store`, `claim` has already waited as long as allowed.
         let tolerates = |error: &Error| {
             turn.was_awaited() && self.is_outage(error, wait.retry, wait.deadline) && !wait.wait_for_store
@@ -536,7 +543,7 @@ impl Mutex {
     }
 
     /// The local queue, if the options and the store allow hand-offs within the process.
-    fn local_queue(&self) -> Result<Option<Arc<LocalQueue>>> {
+    fn local_queue(&self) -> Result<Option<Arc<LocalQueue<LockRef>>>> {
         if let Some(queue) = self.queue.get() {
             return Ok(Some(queue.clone()));
         }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::default_limits::{DefaultLimits, Limit};
+use crate::acquire::options::Callback;
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::Callback;
 use crate::store::check_ttl_of;
 use crate::store::lease::DEFAULT_TTL;
 use crate::types::{Error, Fairness, Guarantees, Name, Owner, Replication, Result, Ticket};
@@ -236,7 +236,7 @@ macro_rules! option_methods {
         /// None.
         #[must_use = "this returns the changed value"]
         pub fn on_wait(self, callback: impl Fn(&$crate::types::Ticket) + Send + Sync + 'static) -> Self {
-            let callback = $crate::acquire::waiting::Callback(std::sync::Arc::new(callback));
+            let callback = $crate::acquire::options::Callback(std::sync::Arc::new(callback));
             self.configure(|options| options.on_wait = Some(callback))
         }
 
@@ -247,7 +247,7 @@ macro_rules! option_methods {
         /// None. The error is logged either way.
         #[must_use = "this returns the changed value"]
         pub fn on_outage(self, callback: impl Fn(&$crate::types::Error) + Send + Sync + 'static) -> Self {
-            let callback = $crate::acquire::waiting::Callback(std::sync::Arc::new(callback));
+            let callback = $crate::acquire::options::Callback(std::sync::Arc::new(callback));
             self.configure(|options| options.on_outage = Some(callback))
         }
 

@@ -15,9 +15,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use leasehold_macros::owned_future;
 use tokio::task::unconstrained;
 
+use crate::acquire::options::Callback;
+use crate::acquire::outage::{OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
-use crate::acquire::waiting::{Callback, OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};

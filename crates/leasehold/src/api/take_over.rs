@@ -3,7 +3,7 @@
 //! The hold is revoked in favour of a new claim, rather than renewed under the old one. The store does that
 //! atomically, so a handle that a message queue delivers twice still makes only one holder.
 
-use crate::acquire::local_queue::LockRef;
+use crate::acquire::lock_ref::LockRef;
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, Terms};

@@ -156,7 +156,7 @@ impl Claimant<'_> {
         let mut tries = 0;
         loop {
             tries += 1;
-            self.state.submit(&self.claim)?;
+            self.state.sending(&self.claim)?;
             let reply = self.store.acquire(&self.claim).await;
             self.state.answered(&reply);
             match reply {

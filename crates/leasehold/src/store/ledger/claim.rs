@@ -115,7 +115,7 @@ impl ClaimState {
     }
 
     /// Records that `claim` is about to be sent, unless it is no longer live.
-    pub(crate) fn submit(&mut self, claim: &Claim) -> Result<()> {
+    pub(crate) fn sending(&mut self, claim: &Claim) -> Result<()> {
         debug_assert!(!self.is_in_flight(), "requests for one claim must not overlap");
         self.check_live()?;
         self.requests = if self.is_suspect() { Requests::InFlightAndDoubtful } else { Requests::InFlight };

@@ -59,7 +59,7 @@ impl Ledger {
                 }
                 return Poll::Pending;
             }
-            Poll::Ready(match state.check_live().and_then(|()| state.submit(claim)) {
+            Poll::Ready(match state.check_live().and_then(|()| state.sending(claim)) {
                 Ok(()) => Ok(Acquiring { ledger: self, claim }),
                 Err(error) => {
                     host::reached(Branch::RefusedId);

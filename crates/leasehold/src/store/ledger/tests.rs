@@ -125,7 +125,7 @@ fn diagram_of_a_claim_has_exactly_its_transitions() {
     while let Some(from) = unvisited.pop() {
         let mut next = [from; 6];
         for (state, reply) in next.iter_mut().zip(&replies) {
-            state.submit(&claim).unwrap();
+            state.sending(&claim).unwrap();
             state.answered(&Ok(reply.clone()));
         }
         next[3].handed_off(&GRANT);

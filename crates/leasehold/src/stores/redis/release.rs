@@ -62,7 +62,7 @@ pub(super) async fn send_release(
     job.variant = client.keyspace.variant_of(&keys);
     job.is_contended = held.session & HANDED_OFF != 0;
     let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
-    match client.check_reply(connection.submit(job, options).await?)? {
+    match client.check_reply(connection.run_job(job, options).await?)? {
         Value::Int(RELEASED) => Ok(Released::Released),
         Value::Int(code @ (HAND_OFF_UNFINISHED | LEFT_UNFINISHED)) => {
             // Finish before returning, because the process may be about to exit.

@@ -185,7 +185,7 @@ impl Connection {
     }
 
     /// Runs a job, batched with others that are ready. Error replies are returned as values.
-    pub(super) async fn submit(self: &Arc<Self>, mut job: Box<Job>, options: SendOptions) -> Result<Value> {
+    pub(super) async fn run_job(self: &Arc<Self>, mut job: Box<Job>, options: SendOptions) -> Result<Value> {
         let gone = |kind| {
             self.closed.store(true, Ordering::Release);
             Err(Error::new(kind, "the connection's runtime has shut down").on_store(&self.context.location))
@@ -198,15 +198,15 @@ impl Connection {
         if (is_alone || may_share) && !options.asking && !options.is_ordered && self.batcher.is_running() {
             match self.direct.enter(job) {
                 // Boxed to keep the future of batched jobs small.
-                Ok(call) => return Box::pin(self.submit_directly(call, options)).await,
+                Ok(call) => return Box::pin(self.run_directly(call, options)).await,
                 Err(refused) => job = refused,
             }
         }
         if options.asking || is_alone {
-            return Box::pin(self.submit_alone(job, options)).await;
+            return Box::pin(self.run_alone(job, options)).await;
         }
         let sent = clock::now();
-        let reply = pin!(self.batcher.submit(job, options));
+        let reply = pin!(self.batcher.run_in_batch(job, options));
         match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {
             Ok(value) => Ok(self.check_demotion(value)),
             Err(NoReply::Broken(error)) => Err(self.unanswered(sent, Some(error))),
@@ -217,11 +217,7 @@ impl Connection {
     }
 
     /// Completes a call on a direct socket.
-    async fn submit_directly(
-        self: &Arc<Self>,
-        call: direct::Call<'_>,
-        options: SendOptions,
-    ) -> Result<Value> {
+    async fn run_directly(self: &Arc<Self>, call: direct::Call<'_>, options: SendOptions) -> Result<Value> {
         host::reached(Branch::DirectSocket);
         let (outcome, sent) = (pin!(call.outcome(options.deadline)), clock::now());
         let outcome = self.unless_abandoned(outcome).await.ok_or_else(|| self.abandoned_error())?;
@@ -234,7 +230,7 @@ impl Connection {
                 Err(self.no_reply(Some(io::Error::from(io::ErrorKind::ConnectionAborted).into())))
             }
             Some(Outcome::Reply(reply)) => Ok(self.check_demotion(reply)),
-            Some(Outcome::Resend(job)) => Box::pin(self.submit_alone(job, options)).await,
+            Some(Outcome::Resend(job)) => Box::pin(self.run_alone(job, options)).await,
             None => {
                 // What has silenced this socket has probably silenced the older connection too.
                 self.direct.close();
@@ -250,7 +246,7 @@ impl Connection {
     }
 
     /// Sends a job as a command of its own.
-    async fn submit_alone(self: &Arc<Self>, job: Box<Job>, options: SendOptions) -> Result<Value> {
+    async fn run_alone(self: &Arc<Self>, job: Box<Job>, options: SendOptions) -> Result<Value> {
         let call = |by| command(std::slice::from_ref(&job), by);
         self.eval(options.asking, options.deadline, call).await.map(single_reply)
     }

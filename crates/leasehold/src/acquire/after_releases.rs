@@ -1,0 +1,49 @@
+//! Keeps a caller from finding the lock busy with a guard that it has just dropped.
+
+use crate::acquire::options::{WaitOptions, is_endless};
+use crate::acquire::order::Earlier;
+use crate::acquire::pending::PendingClaim;
+use crate::acquire::resend;
+use crate::clock::Now;
+use crate::types::{Acquired, ErrorKind, Result};
+
+/// Asks for the lock, and returns the reply and when its request was sent.
+pub(super) async fn ask(
+    pending: &mut PendingClaim<'_>,
+    options: &WaitOptions<'_>,
+) -> Result<(Acquired, Now)> {
+    loop {
+        let reply = resend::until_usable(pending, options.deadline).await;
+        let Earlier::Pending(earlier) = &pending.order.earlier else { return reply };
+        if !is_refusal(&reply, options) {
+            return reply;
+        }
+        // Do not believe this refusal. It may have come about like this:
+        // 1. the caller drops a guard, whose release is on its way;
+        // 2. it asks for the same lock, and that request arrives first;
+        // 3. the store finds the lock held.
+        match earlier.finished().await {
+            // A queued claim keeps its place, and has probably been handed the lock.
+            Ok(()) if matches!(reply, Ok((Acquired::Queued(_), _))) => {}
+            Ok(()) => pending.replace_id(),
+            // A waiter outlasts the retries of the release, and hears of it only if it gives up before.
+            Err(_) if options.retry.is_some() && reply.is_ok() => return reply,
+            Err(error) => return Err(pending.qualify(error).on_store(&pending.keeper.store().location())),
+        }
+        // So the next reply is final.
+        pending.order.earlier = Earlier::Awaited;
+    }
+}
+
+/// Whether `reply` could end the call without the lock.
+fn is_refusal(reply: &Result<(Acquired, Now)>, options: &WaitOptions<'_>) -> bool {
+    match reply {
+        Ok((Acquired::Granted(_), _)) => false,
+        Ok((Acquired::Busy(_), _)) => true,
+        // The release will hand the lock over, unless the waiter gives up or sees a deadlock before.
+        Ok((Acquired::Queued(_), _)) => {
+            options.owner.is_some() || !is_endless(options.retry, options.deadline)
+        }
+        Err(error) => error.kind() == ErrorKind::QueueFull,
+    }
+}

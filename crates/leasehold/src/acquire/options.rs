@@ -1,0 +1,61 @@
+//! What a caller asks of one acquisition, and how that can end.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::acquire::retry::Retry;
+use crate::clock::Instant;
+use crate::observe::Attempt;
+use crate::types::{Error, Holder, Name, Owner, Ticket};
+
+/// The callback of `on_wait` or `on_outage`.
+#[derive(Clone)]
+pub(crate) struct Callback<T>(pub(crate) Arc<dyn Fn(&T) + Send + Sync>);
+
+impl<T> fmt::Debug for Callback<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Callback")
+    }
+}
+
+/// How one acquisition waits.
+#[derive(Debug)]
+pub(crate) struct WaitOptions<'a> {
+    /// `None` means a single attempt.
+    pub(crate) retry: Option<&'a Retry>,
+    pub(crate) deadline: Instant,
+    /// Whether to wait for an unreachable store as for a busy lock, even on the first attempt.
+    pub(crate) wait_for_store: bool,
+    pub(crate) on_wait: Option<&'a Callback<Ticket>>,
+    pub(crate) on_outage: Option<&'a Callback<Error>>,
+    /// The owner, and how long it is queued before it checks for a deadlock.
+    pub(crate) owner: Option<(&'a Owner, Duration)>,
+    /// Records metrics and spans.
+    pub(crate) attempt: &'a Attempt<'a>,
+}
+
+impl WaitOptions<'_> {
+    /// Logs an error that the waiter outlasts and passes it to the callback, unless it continues an outage.
+    pub(super) fn report(&self, name: &Name, error: &Error) {
+        if self.attempt.failed(name, error)
+            && let Some(Callback(callback)) = self.on_outage
+        {
+            callback(error);
+        }
+    }
+}
+
+/// Whether a wait with these limits never gives up on a busy lock.
+pub(super) fn is_endless(retry: Option<&Retry>, deadline: Instant) -> bool {
+    deadline == Instant::FAR && retry.is_some_and(Retry::is_endless)
+}
+
+/// How an acquisition ended without an error.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "returned once per acquisition and never stored")]
+pub(crate) enum WaitEnd<T> {
+    Granted(T),
+    /// The deadline passed or the policy ran out.
+    Busy(Option<Holder>),
+}

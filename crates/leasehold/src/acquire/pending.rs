@@ -1,0 +1,164 @@
+//! A claim that may exist in the store, and when it gets a new id.
+//!
+//! **A claim keeps its id when it is merely sent again**, as after a lost reply or a wake-up. The store then
+//! recognises it: the claim finds its own grant, or keeps its place in the queue.
+//!
+//! **It gets a new id as soon as a release of the old one may have been sent**, by anybody. Otherwise:
+//! 1. the release is delayed on its way;
+//! 2. the claim is sent again, and is granted;
+//! 3. the release arrives and frees the lock, which another claim takes: there are two holders.
+//!
+//! A store with several nodes sends such releases by itself, when it gets only a part of the lock. So these are the
+//! callers of [`PendingClaim::replace_id`]:
+//!
+//! | after | because | in |
+//! |---|---|---|
+//! | an error that [needs a new claim](Error::needs_new_claim) | the store knows of such a release | `resend` |
+//! | a wait for itself on a changing ring | it has one node of the lock, which we release to make way | `queued` |
+//! | "busy" | the store may have released some of its nodes | `waiting`, `after_releases` |
+//! | a rejection that the waiter outlasts | stores consider a rejected claim finished | `waiting` |
+//! | a grant that is lost before the caller gets it | we release what some nodes may still have of it | `resend` |
+
+use std::time::Duration;
+
+use crate::acquire::deadlock::DeadlockDetector;
+use crate::acquire::order::{Earlier, ProgramOrder};
+use crate::clock::{self, Instant, Now};
+use crate::keeper::{Keeper, ReceivedGrant};
+use crate::store::ledger::{ClaimState, Standing};
+use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Owner, Result};
+
+/// How long a waiter that gives up waits for confirmation that it has left the queue.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
+const RELEASE_ADVICE: &str = "the lock, if it was granted, is being released in the background";
+
+/// Dropping it releases whatever the store may have of the claim.
+pub(super) struct PendingClaim<'a> {
+    pub(super) keeper: &'a Keeper,
+    claim: &'a mut Claim,
+    /// What the store may have under the current id.
+    state: ClaimState,
+    pub(super) order: ProgramOrder<'a>,
+    /// The ids that it has left to the keeper to release.
+    former_ids: Vec<ClaimId>,
+    /// Set once the current id is queued, if the claim has an owner.
+    pub(super) detector: Option<DeadlockDetector>,
+    /// Whether it has waited in the store's queue, under any id.
+    pub(super) has_queued: bool,
+}
+
+impl<'a> PendingClaim<'a> {
+    pub(super) fn new(keeper: &'a Keeper, claim: &'a mut Claim) -> Self {
+        Self {
+            keeper,
+            order: ProgramOrder::enter(keeper, claim),
+            claim,
+            state: ClaimState::default(),
+            former_ids: Vec::new(),
+            detector: None,
+            has_queued: false,
+        }
+    }
+
+    pub(super) fn claim(&self) -> &Claim {
+        self.claim
+    }
+
+    /// Sends one request, and returns its reply and when it was sent. Fails if the id may no longer be used.
+    pub(super) async fn send_once(&mut self, deadline: Instant) -> Result<(Result<Acquired>, Now)> {
+        // Recorded first. If the caller is cancelled during the request, `drop` must release what it may take.
+        self.state.sending(self.claim)?;
+        let (reply, sent) = self.order.send(self.keeper, self.claim, deadline).await;
+        self.state.answered(&reply);
+        Ok((reply, sent))
+    }
+
+    /// Ends the acquisition. From here on the caller is responsible for the release.
+    pub(super) fn accept(&mut self, grant: Grant, sent: Now) -> ReceivedGrant {
+        self.state.granted(&grant);
+        ReceivedGrant { grant, sent, state: std::mem::take(&mut self.state) }
+    }
+
+    /// Leaves the old id to the keeper, which releases it if the store may have anything of it.
+    pub(super) fn replace_id(&mut self) {
+        if !self.state.is_clear() {
+            self.former_ids.push(self.claim.id);
+        }
+        self.release_in_background();
+        self.claim.id = clock::claim_id();
+        self.detector = None;
+    }
+
+    /// Releases the current id, and waits for the reply. The id must be replaced afterwards.
+    pub(super) async fn release_now(&mut self) -> Result<()> {
+        if let Some(held) = self.state.to_release(self.claim) {
+            self.keeper.release(&held).await.map_err(|error| self.qualify(error))?;
+            self.state.forget();
+        }
+        Ok(())
+    }
+
+    /// Leaves the queue before a timeout is reported, so that an unlock right afterwards does not hand the
+    /// lock to this claim. If this is slow or cancelled, the keeper takes over.
+    pub(super) async fn leave_queue(&mut self) {
+        let Some(held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else { return };
+        let left = self.keeper.release(&held);
+        let clock = self.keeper.clock();
+        if let Some(Ok(_)) = clock.timeout_at(clock.now().plus(LEAVE_TIMEOUT), left).await {
+            self.state = ClaimState::default();
+        }
+    }
+
+    fn release_in_background(&mut self) {
+        if let Some(held) = std::mem::take(&mut self.state).to_release(self.claim) {
+            let until = self.keeper.clock().now().plus(self.claim.ttl).plus(Duration::from_secs(1));
+            self.keeper.post_release(held, until, None);
+        }
+    }
+
+    /// Begins to look for a deadlock, `after` this long.
+    pub(super) fn detect_deadlocks(&mut self, owner: &Owner, after: Duration) {
+        self.detector
+            .get_or_insert_with(|| DeadlockDetector::new(self.keeper, owner, &self.former_ids, after));
+    }
+
+    /// Names the lock in `error`, and makes it `Unknown` if the claim may hold the lock. `Unavailable` promises
+    /// that nothing happened, but:
+    /// 1. a request is granted, and its reply is lost;
+    /// 2. the claim is sent again, and now the store is down.
+    pub(super) fn qualify(&self, error: Error) -> Error {
+        let may_hold = self.state.is_suspect() || matches!(self.state.standing(), Standing::Granted(..));
+        if may_hold && error.grace_left().is_some() {
+            return error.into_unknown().for_name(&self.claim.name);
+        }
+        if may_hold && error.kind() == ErrorKind::Unavailable {
+            return Error::new(ErrorKind::Unknown, "the store became unreachable before it replied")
+                .for_name(&self.claim.name)
+                .caused_by(error)
+                .advise(RELEASE_ADVICE);
+        }
+        error.for_name(&self.claim.name)
+    }
+
+    /// The error if the deadline passes before the store's first usable reply.
+    pub(super) fn unanswered(&self) -> Error {
+        Error::new(ErrorKind::Unknown, "the store did not reply before the deadline")
+            .for_name(&self.claim.name)
+            .on_store(&self.keeper.store().location())
+            .advise(RELEASE_ADVICE)
+    }
+
+    /// Fails if the lock may be busy only because a release that preceded the call is still unfinished.
+    pub(super) fn check_earlier_releases(&self) -> Result<()> {
+        let Earlier::Pending(earlier) = &self.order.earlier else { return Ok(()) };
+        earlier
+            .check_finished()
+            .map_err(|error| self.qualify(error).on_store(&self.keeper.store().location()))
+    }
+}
+
+impl Drop for PendingClaim<'_> {
+    fn drop(&mut self) {
+        self.release_in_background();
+    }
+}

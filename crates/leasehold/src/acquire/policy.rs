@@ -1,0 +1,78 @@
+//! One waiter's position in its retry policy.
+//!
+//! A waiter that polls sleeps for each delay in turn. A queued waiter does not poll, so only the sum of the delays
+//! matters to it. It reads them ahead in steps, to learn when they end.
+
+use std::time::Duration;
+
+use crate::acquire::retry::{Retry, Waits};
+use crate::clock::{Clock, Instant};
+
+/// The shortest delay, regardless of the policy.
+pub(super) const MIN_DELAY: Duration = Duration::from_millis(1);
+/// How far a queued waiter reads ahead. The step doubles up to the maximum.
+pub(super) const FIRST_STEP: Duration = Duration::from_millis(50);
+const MAX_STEP: Duration = Duration::from_secs(60);
+/// The delay between polls that use up time which was read ahead.
+const FALLBACK_DELAY: Duration = Duration::from_millis(250);
+
+pub(super) struct Policy {
+    waits: Waits,
+    is_endless: bool,
+    /// The time up to which `waits` has been read ahead. Set once the claim has been queued.
+    read_until: Option<Instant>,
+    step: Duration,
+}
+
+impl Policy {
+    pub(super) fn start(retry: &Retry, clock: &Clock) -> Self {
+        Self {
+            waits: retry.waits_with(clock),
+            is_endless: retry.is_endless(),
+            read_until: None,
+            step: FIRST_STEP,
+        }
+    }
+
+    /// The time up to which a queued waiter is known to be allowed to wait.
+    pub(super) fn read_until(&mut self, clock: &Clock) -> Instant {
+        *self.read_until.get_or_insert_with(|| if self.is_endless { Instant::FAR } else { clock.now() })
+    }
+
+    /// Moves that time one step on. Returns `None` if the policy has run out.
+    pub(super) fn read_ahead(&mut self, clock: &Clock) -> Option<Instant> {
+        self.read_until = Some(read_ahead(&mut self.waits, self.step, clock)?);
+        self.step = (self.step * 2).min(MAX_STEP);
+        self.read_until
+    }
+
+    /// The delay before the next poll, of `min` or more if the policy lasts. Returns `None` if it has run out.
+    pub(super) fn next_delay(&mut self, min: Duration, clock: &Clock) -> Option<Duration> {
+        match self.unused(clock) {
+            Some(unused) => Some(unused.min(min.max(FALLBACK_DELAY))),
+            None => sum_delays(&mut self.waits, min),
+        }
+    }
+
+    /// The time that was read ahead while the claim was queued, and has not passed yet.
+    fn unused(&self, clock: &Clock) -> Option<Duration> {
+        let until = self.read_until?;
+        let unused = until.since(clock.now());
+        (until != Instant::FAR && !unused.is_zero()).then_some(unused)
+    }
+}
+
+/// Reads `waits` about `step` ahead and returns the time reached, or `None` if they have run out.
+pub(super) fn read_ahead(waits: &mut Waits, step: Duration, clock: &Clock) -> Option<Instant> {
+    sum_delays(waits, step).map(|sum| clock.now().plus(sum))
+}
+
+/// Sums delays (at least one) until they reach `min`. Returns `None` if there is none left.
+fn sum_delays(waits: &mut Waits, min: Duration) -> Option<Duration> {
+    let mut sum = waits.next()?.max(MIN_DELAY);
+    while sum < min {
+        let Some(wait) = waits.next() else { break };
+        sum = sum.saturating_add(wait.max(MIN_DELAY));
+    }
+    Some(sum)
+}

@@ -1,0 +1,127 @@
+//! Waits in the store's queue for a hand-off.
+
+use std::convert::Infallible;
+use std::pin::pin;
+
+use crate::acquire::deadlock::DeadlockDetector;
+use crate::acquire::options::{Callback, WaitEnd, WaitOptions};
+use crate::acquire::pending::PendingClaim;
+use crate::acquire::policy::Policy;
+use crate::acquire::reply_timeout::reply_by;
+use crate::clock::host::{self, Branch};
+use crate::clock::{Instant, Now};
+use crate::keeper::{Keeper, ReceivedGrant};
+use crate::store::Woken;
+use crate::store::lease::valid_until;
+use crate::types::{ClaimId, Grant, Result, Ticket};
+
+/// A waiter's position and the holder, as `on_wait` has last heard of them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Position(Option<u64>, Option<ClaimId>);
+
+impl Position {
+    fn of(ticket: &Ticket) -> Self {
+        Self(ticket.ahead(), ticket.holder().and_then(|holder| holder.id))
+    }
+}
+
+/// One stay in the queue. What it borrows lasts for the whole acquisition.
+pub(super) struct Queued<'a, 'claim> {
+    pub(super) pending: &'a mut PendingClaim<'claim>,
+    pub(super) options: &'a WaitOptions<'a>,
+    pub(super) policy: &'a mut Policy,
+    pub(super) deadline: &'a mut Instant,
+    pub(super) reported: &'a mut Option<Position>,
+}
+
+impl Queued<'_, '_> {
+    /// Waits for a hand-off or the end of the wait. Returns `None` if the claim must be sent again.
+    pub(super) async fn wait(mut self, mut ticket: Ticket) -> Result<Option<WaitEnd<ReceivedGrant>>> {
+        let clock = self.pending.keeper.clock();
+        let mut until = self.policy.read_until(clock);
+        self.pending.has_queued = true;
+        // Only queued waiters are visible to deadlock detection.
+        if let Some((owner, after)) = self.options.owner.filter(|_| ticket.is_queued()) {
+            self.pending.detect_deadlocks(owner, after);
+        }
+        if *self.reported != Some(Position::of(&ticket)) {
+            self.report(&ticket);
+        }
+        let mut is_new_ticket = true;
+        loop {
+            if clock.now() >= until {
+                let Some(later) = self.policy.read_ahead(clock) else { break };
+                until = later;
+            }
+            if std::mem::take(&mut is_new_ticket) {
+                self.options.attempt.waits(ticket.holder(), ticket.ahead());
+            }
+            match self.next_news(&ticket, until).await {
+                Ok(Some(Woken::Granted { grant, sent })) => return Ok(self.accept_hand_off(grant, sent)),
+                Ok(Some(Woken::Waiting(new))) => {
+                    ticket = new;
+                    is_new_ticket = true;
+                    self.report(&ticket);
+                }
+                Ok(Some(Woken::Look)) => return Ok(None),
+                Ok(None) if clock.now() >= *self.deadline => break,
+                Ok(None) => {}
+                // The deadlock detector has found that this claim itself has a part of the lock.
+                Err(error) if error.needs_new_claim() => {
+                    self.pending.replace_id();
+                    return Ok(None);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Some(WaitEnd::Busy(ticket.holder().cloned())))
+    }
+
+    fn report(&mut self, ticket: &Ticket) {
+        if let Some(Callback(callback)) = self.options.on_wait {
+            *self.reported = Some(Position::of(ticket));
+            callback(ticket);
+        }
+    }
+
+    /// Returns `None` at `until` or at the deadline. The errors are those of the deadlock detector.
+    async fn next_news(&mut self, ticket: &Ticket, until: Instant) -> Result<Option<Woken>> {
+        let keeper = self.pending.keeper;
+        let deadline = &mut *self.deadline;
+        let woken = keeper.store().wait_for_grant(ticket);
+        let logging = log_while_queued(keeper, ticket, self.options);
+        let woken = keeper.clock().timeout_at(until, async {
+            let woken = pin!(woken);
+            let woken = reply_by(keeper.clock(), deadline, woken);
+            tokio::select! { biased; woken = woken => woken, never = logging => match never {} }
+        });
+        Ok(DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, woken).await?.flatten())
+    }
+
+    fn accept_hand_off(&mut self, grant: Grant, sent: Now) -> Option<WaitEnd<ReceivedGrant>> {
+        // The lease of a hand-off counts from the waiter's last request, however long ago that was. If half of it
+        // has passed, there may be no time to renew it. Sending the claim again tells how much is really left.
+        if valid_until(sent.boot, grant.ttl / 2) <= self.pending.keeper.clock().now() {
+            host::reached(Branch::AgedHandOff);
+            return None;
+        }
+        Some(WaitEnd::Granted(self.pending.accept(grant, sent)))
+    }
+}
+
+/// Logs a long wait. A queued waiter may hear nothing for hours, not even of an outage, so the lock is read first.
+async fn log_while_queued(keeper: &Keeper, ticket: &Ticket, options: &WaitOptions<'_>) -> Infallible {
+    let (clock, attempt) = (keeper.clock(), options.attempt);
+    loop {
+        clock.sleep_until(attempt.slow_at()).await;
+        if let Some(after) = attempt.needs_read_after() {
+            match keeper.reads().view(&ticket.name, after).await {
+                Ok(view) => attempt.sees(&view, ticket.id),
+                Err(error) if error.is_transient() => options.report(&ticket.name, &error),
+                // The user may be allowed to wait, but not to inspect.
+                Err(_) => {}
+            }
+        }
+        attempt.log_if_slow(&ticket.name);
+    }
+}
