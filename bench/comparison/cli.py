@@ -28,8 +28,10 @@ FAILURES = (BenchError, SubprocessError, OSError)
 FEATURES = {"sqlite": "sqlite", "grace": "postgres"}
 # These run a benchmark with clients of its own.
 POSTGRES = {"postgres", "delayed-postgres"}
+# These need requests that the clients of earlier commits lack.
+DROPPING = {"dropped", "delayed-dropped", "service"}
 # These need more than the Rust client with mutexes on Redis.
-WITHOUT_COMMITS = {"command", "python", "modes", "holders", *FEATURES, *POSTGRES}
+WITHOUT_COMMITS = {"command", "python", "modes", "holders", *FEATURES, *POSTGRES, *DROPPING}
 
 # The clients of each chosen scenario.
 Plan = dict[str, list[str]]

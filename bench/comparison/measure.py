@@ -22,6 +22,7 @@ from .results import (
     PER_HAND_OFF,
     RECOVERY,
     SERVER_PER_HAND_OFF,
+    SERVER_PER_LOCK,
     STEADY_MEMORY,
     Metrics,
     percentile,
@@ -38,15 +39,23 @@ POLL_JITTER = 0.2
 NAMES = (f"bench-{number}" for number in itertools.count())
 
 
-def free(clients: list[Client], workers: int, seconds: float, fresh: bool = False) -> Metrics:
+def free(
+    clients: list[Client], workers: int, seconds: float, fresh: bool = False, server: Redis | None = None
+) -> Metrics:
+    """With a `server`, also measures its processor time."""
+    before = server.cpu_seconds() if server else 0
     for client in clients:
         client.send("cycle", "*" if fresh else f"free-{client.child.pid}", workers, seconds)
     replies = [client.receive(seconds) for client in clients]
-    return {
+    cycles = sum(reply["cycles"] for reply in replies)
+    metrics = {
         P50: statistics.median(reply["p50"] for reply in replies) * 1e3,
         "p99 ms": max(reply["p99"] for reply in replies) * 1e3,
-        CYCLES: sum(reply["cycles"] for reply in replies) / max(reply["seconds"] for reply in replies),
+        CYCLES: cycles / max(reply["seconds"] for reply in replies),
     }
+    if server:
+        metrics[SERVER_PER_LOCK] = (server.cpu_seconds() - before) * 1e6 / cycles
+    return metrics
 
 
 def warm_up(clients: list[Client], workers: int = 1) -> None:

@@ -13,12 +13,14 @@ from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
 from .results import CYCLES, RELATIVE_TIME
 from .run import WARM_UP_SECONDS, Measurement, Run
-from .servers import Consul, Etcd, Postgres, Redis
+from .servers import Consul, DelayedRedis, Etcd, Postgres, Redis
 
 # Python needs a thread for each waiter and for each renewed lock.
 MAX_THREADS = 1000
 # Seconds that the scenarios with a network add to each round trip.
 DELAY = 0.001
+# Seconds for which a service holds each lock.
+WORK = 0.001
 NEW_NAMES = 20_000
 CURVE = tuple(2**power for power in range(10))
 
@@ -44,6 +46,23 @@ def free(
         run.interleave(
             count, {name: partial(measure.free, clients[name], count, fresh=fresh) for name in run.names}
         )
+
+
+def dropped(run: Run, delay: float = 0, work: float = 0) -> None:
+    """Leasehold drops its guards, and the others await their releases. With `work`, each lock has a new name."""
+    [server] = run.redis()
+    near = run.stack.enter_context(DelayedRedis(run.folder, server, delay)) if delay else server
+    clients = {
+        name: run.clients(name, [near], variant=":drop" if name == "leasehold" else "") for name in run.names
+    }
+    if "leasehold" in run.names:
+        clients["leasehold, awaited"] = run.clients("leasehold", [near])
+    for [client] in clients.values():
+        client.ask("work", work)
+        measure.warm_up([client])
+    for count in CURVE:
+        cycles = partial(measure.free, fresh=work > 0, server=server)
+        run.interleave(count, {name: partial(cycles, group, count) for name, group in clients.items()})
 
 
 def current_thread(run: Run) -> None:
@@ -229,6 +248,7 @@ RENEWING = (*NOTIFIED, "rslock", "node-redlock")
 BLOCKING = ("leasehold", "raw", "raw-token")
 RUST = ("leasehold", "raw", "rslock")
 TOKENS = ("leasehold", "raw-token", "rslock")
+DROPPED = ("leasehold", "rslock")
 PYTHON = ("pyleasehold", "redis-py", "python-redis-lock")
 QUORUM = (*BLOCKING, "rslock", "redsync", "node-redlock")
 COMMANDS = ("leasehold", "flock", "consul", "etcdctl")
@@ -241,6 +261,18 @@ SCENARIOS = {
         "workers",
         partial(free, workers=CURVE, delay=DELAY),
         TOKENS,
+        7,
+        0.1,
+    ),
+    "dropped": Scenario("Dropped guards", "workers", dropped, DROPPED, 11, 0.1),
+    "delayed-dropped": Scenario(
+        "Dropped guards, 1 ms away", "workers", partial(dropped, delay=DELAY), DROPPED, 7, 0.1
+    ),
+    "service": Scenario(
+        "Dropped guards, new names and 1 ms of work, 1 ms away",
+        "workers",
+        partial(dropped, delay=DELAY, work=WORK),
+        DROPPED,
         7,
         0.1,
     ),

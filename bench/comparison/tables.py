@@ -15,6 +15,7 @@ from .results import (
     RECOVERY,
     RELATIVE_TIME,
     SERVER_PER_HAND_OFF,
+    SERVER_PER_LOCK,
     STEADY_MEMORY,
     Case,
     Results,
@@ -70,6 +71,9 @@ FIGURES = (
 CURVES = {
     "curve": ("Redis", "rslock"),
     "delayed-curve": ("Redis, 1 ms away", "rslock"),
+    "dropped": ("dropped", "rslock"),
+    "delayed-dropped": ("dropped, 1 ms away", "rslock"),
+    "service": ("service, 1 ms away", "rslock"),
     "postgres": ("PostgreSQL", "ShedLock's statements"),
     "delayed-postgres": ("PostgreSQL, 1 ms away", "ShedLock's statements"),
 }
@@ -161,6 +165,15 @@ def curve_rows(results: Results) -> Iterator[Row]:
         yield {"throughput, by workers": label} | {str(size): f"{ratio:.2f}" for size, ratio in curve.items()}
 
 
+def server_rows(results: Results) -> Iterator[Row]:
+    for scenario, cases in results.scenarios.items():
+        for client, rounds in next(iter(cases.values()), {}).items():
+            if SERVER_PER_LOCK in rounds[0]:
+                yield {SERVER_PER_LOCK: f"{scenario}: {client}"} | {
+                    size: number(median(case[client], SERVER_PER_LOCK)) for size, case in cases.items()
+                }
+
+
 def commit_rows(results: Results) -> Iterator[Row]:
     for scenario, cases in results.scenarios.items():
         for peer in next(iter(cases.values()), {}):
@@ -187,6 +200,7 @@ def report(results: Results) -> str:
         *tables(summary_rows(results)),
         *tables(figure_rows(results)),
         *tables(curve_rows(results)),
+        *tables(server_rows(results)),
         *tables(commit_rows(results)),
     ]:
         blocks += ["## Summary", *summary]

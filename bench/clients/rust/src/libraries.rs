@@ -15,6 +15,11 @@ pub(crate) trait Library: Clone + Send + 'static {
 
     fn unlock(&mut self, name: &str, guard: Self::Guard) -> impl Future<Output = ()> + Send;
 
+    /// Waits until the server has acknowledged the releases that `unlock` did not wait for.
+    fn finish_releases(&mut self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
     /// Acquires a lock that is renewed until the process exits.
     fn keep(&mut self, name: String) -> impl Future<Output = ()> + Send {
         async move { panic!("this library cannot renew {name}") }
@@ -35,15 +40,18 @@ pub(crate) struct Leasehold {
     locks: Locks,
     ttl: Duration,
     mode: Mode,
+    /// Whether guards are dropped, instead of unlocked.
+    drops: bool,
     kept: Arc<Mutex<Vec<leasehold::Guard>>>,
 }
 
 impl Leasehold {
-    pub(crate) async fn connect(url: &str, ttl: Duration) -> Self {
+    pub(crate) async fn connect(url: &str, ttl: Duration, drops: bool) -> Self {
         Self {
             locks: leasehold::connect(url).await.unwrap(),
             ttl,
             mode: Mode::Exclusive,
+            drops,
             kept: Arc::default(),
         }
     }
@@ -57,7 +65,15 @@ impl Library for Leasehold {
     }
 
     async fn unlock(&mut self, _: &str, guard: Self::Guard) {
-        assert_eq!(guard.unlock().await.unwrap(), Released::Released);
+        if self.drops {
+            drop(guard);
+        } else {
+            assert_eq!(guard.unlock().await.unwrap(), Released::Released);
+        }
+    }
+
+    async fn finish_releases(&mut self) {
+        self.locks.clone().close().await;
     }
 
     async fn keep(&mut self, name: String) {

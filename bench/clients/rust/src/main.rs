@@ -29,12 +29,12 @@ fn main() {
     let runtime = match mode {
         "blocking" => return blocking::serve(library, &urls[0], ttl),
         "current-thread" => Builder::new_current_thread().enable_all().build().unwrap(),
-        "" => Builder::new_multi_thread().enable_all().build().unwrap(),
+        "" | "drop" => Builder::new_multi_thread().enable_all().build().unwrap(),
         _ => panic!("unknown mode {mode}"),
     };
     let has_token = library == "raw-token";
     match (library, urls) {
-        ("leasehold", [url]) => session::serve(&runtime, Leasehold::connect(url, ttl)),
+        ("leasehold", [url]) => session::serve(&runtime, Leasehold::connect(url, ttl, mode == "drop")),
         ("rslock", _) => session::serve(&runtime, async { Rslock::new(urls, ttl) }),
         ("raw" | "raw-token", [url]) => session::serve(&runtime, Raw::connect(url, ttl, has_token)),
         ("raw" | "raw-token", _) => session::serve(&runtime, RawQuorum::connect(urls, ttl, has_token)),

@@ -22,6 +22,7 @@ pub(crate) fn serve<L: Library>(runtime: &Runtime, connect: impl Future<Output =
     let mut session = Session {
         library,
         mode: Mode::Exclusive,
+        work: Duration::ZERO,
         held: None,
         contenders: JoinSet::new(),
         stop: Arc::default(),
@@ -37,6 +38,8 @@ fn now() -> f64 {
 struct Session<L: Library> {
     library: L,
     mode: Mode,
+    /// How long a `cycle` holds each lock.
+    work: Duration,
     held: Option<(String, L::Guard)>,
     contenders: JoinSet<Vec<[f64; 2]>>,
     stop: Arc<AtomicBool>,
@@ -49,9 +52,15 @@ impl<L: Library> Session<L> {
         match *request {
             ["cycle", name, workers, ref bounds @ ..] => {
                 let round = Round::start(bounds);
-                let worker = |number| cycle(library.clone(), format!("{name}/{number}"), round);
+                let worker = |number| cycle(library.clone(), format!("{name}/{number}"), self.work, round);
                 let workers: JoinSet<_> = range(workers).map(worker).collect();
-                round.summary(workers.join_all().await.concat())
+                let times = workers.join_all().await;
+                library.finish_releases().await;
+                round.summary(times.concat())
+            }
+            ["work", seconds] => {
+                self.work = crate::seconds(seconds);
+                Value::Null
             }
             ["lock", name] => {
                 let name = name.to_owned();
@@ -100,13 +109,17 @@ impl<L: Library> Session<L> {
     }
 }
 
-async fn cycle(mut library: impl Library, name: String, round: Round) -> Vec<Duration> {
+async fn cycle(mut library: impl Library, name: String, work: Duration, round: Round) -> Vec<Duration> {
     let mut times = Vec::new();
     loop {
         let fresh = name.starts_with('*').then(|| format!("order:{}", fastrand::u64(..)));
         let name = fresh.as_ref().unwrap_or(&name);
         let began = Instant::now();
         let guard = library.lock(name).await;
+        if !work.is_zero() {
+            // Tokio's timer would round a millisecond up to as much as two.
+            leasehold::clock::sleep(work).await;
+        }
         library.unlock(name, guard).await;
         if round.record(&mut times, began) {
             return times;
