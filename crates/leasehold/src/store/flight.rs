@@ -3,10 +3,10 @@
 //! The attempt is a task on the store's runtime. So it continues if the caller that started it is cancelled or
 //! is no longer polled, and it works whatever executor the callers use.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 use crate::clock::task::{locked, spawn_boxed};
 use crate::types::{Error, ErrorKind, Result};
@@ -18,31 +18,57 @@ pub(crate) fn runtime_shut_down() -> Error {
 
 /// An attempt, which is running or has an outcome.
 #[derive(Clone, Debug)]
-pub(crate) struct Flight<T>(watch::Receiver<Option<Result<T>>>);
+pub(crate) struct Flight<T>(Arc<Ending<T>>);
+
+/// Not a `watch` channel, which wakes its receivers in random order. The simulator could not repeat that.
+#[derive(Debug)]
+struct Ending<T> {
+    /// `None` inside if the task was dropped.
+    outcome: OnceLock<Option<Result<T>>>,
+    has_ended: Notify,
+}
+
+/// The task's side of a flight, which ends when this is dropped.
+struct Running<T>(Arc<Ending<T>>);
+
+impl<T> Running<T> {
+    fn finish(self, outcome: Result<T>) {
+        self.0.outcome.get_or_init(|| Some(outcome));
+    }
+}
+
+impl<T> Drop for Running<T> {
+    fn drop(&mut self) {
+        self.0.outcome.get_or_init(|| None);
+        self.0.has_ended.notify_waiters();
+    }
+}
 
 impl<T: Clone + Send + Sync + 'static> Flight<T> {
     pub(crate) fn start(runtime: &Handle, attempt: impl Future<Output = Result<T>> + Send + 'static) -> Self {
-        let (sender, outcome) = watch::channel(None);
-        spawn_boxed(runtime, async move { drop(sender.send_replace(Some(attempt.await))) });
-        Self(outcome)
+        let ending = Arc::new(Ending { outcome: OnceLock::new(), has_ended: Notify::new() });
+        let running = Running(ending.clone());
+        spawn_boxed(runtime, async move { running.finish(attempt.await) });
+        Self(ending)
     }
 
     /// Waits for the attempt to end. `Unavailable` if its task is dropped first.
-    pub(crate) async fn outcome(mut self) -> Result<T> {
-        let outcome = self.0.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
-        outcome.unwrap_or_else(|| Err(runtime_shut_down()))
+    pub(crate) async fn outcome(self) -> Result<T> {
+        // Created before the check, so that it sees an end in between.
+        let has_ended = self.0.has_ended.notified();
+        if self.0.outcome.get().is_none() {
+            has_ended.await;
+        }
+        self.0.outcome.get().cloned().flatten().unwrap_or_else(|| Err(runtime_shut_down()))
     }
 
     fn value(&self) -> Option<T> {
-        self.0.borrow().as_ref()?.as_ref().ok().cloned()
+        self.0.outcome.get()?.as_ref()?.as_ref().ok().cloned()
     }
 
     /// Whether it is running, or has an outcome that `is_current`.
     fn is_worth_joining(&self, is_current: impl FnOnce(&Result<T>) -> bool) -> bool {
-        // In this order, because the task sends its outcome before it ends.
-        let has_task = self.0.has_changed().is_ok();
-        let outcome = self.0.borrow().clone();
-        outcome.as_ref().map_or(has_task, is_current)
+        self.0.outcome.get().is_none_or(|outcome| outcome.as_ref().is_some_and(is_current))
     }
 }
 
