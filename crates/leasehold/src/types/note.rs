@@ -21,6 +21,7 @@ pub(crate) const JOB_KINDS: [&str; 3] = [CARD_KIND, ORDERS_KIND, HISTORY_KIND];
 pub(crate) const KEY_PREFIX: &str = "once:key:";
 /// Followed by the length in milliseconds, a colon, and the number of such lengths from the Unix epoch to the
 /// start of the run.
+#[allow(dead_code, reason = "only Kubernetes and the feature `once` use it")]
 pub(crate) const PERIOD_PREFIX: &str = "once:period:";
 /// Followed by the length of a period in milliseconds, or by `cron`: a copy of a job's latest record.
 pub(crate) const LATEST_PREFIX: &str = "once-latest:";
