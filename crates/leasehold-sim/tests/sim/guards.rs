@@ -59,6 +59,29 @@ fn dropped_guard_does_not_make_the_lock_busy_for_its_process() {
 }
 
 #[test]
+fn task_does_not_queue_behind_the_guard_that_it_has_dropped() {
+    on_memory(async |node, process| {
+        let mutex = process.locks.mutex("a").on_wait(|ticket| panic!("queued: {ticket:?}"));
+        let guard = mutex.lock().await.unwrap();
+        script(node.machine, [Slow(ms(100))]);
+        drop(guard);
+        sleep(ms(20)).await;
+        drop(mutex.lock().await.unwrap());
+    });
+}
+
+#[test]
+fn call_that_timed_out_does_not_use_up_the_time_of_the_next() {
+    on_memory(async |node, process| {
+        let mutex = process.locks.mutex("a");
+        script(node.machine, [SlowReply(ms(200)), SlowReply(ms(100)), SlowReply(ms(100))]);
+        assert!(mutex.lock_for(ms(150)).await.is_err());
+        sleep(ms(5)).await;
+        assert!(mutex.lock_for(ms(150)).await.unwrap().is_some());
+    });
+}
+
+#[test]
 fn waiters_are_served_in_order_although_the_first_request_is_slow() {
     on_memory(async |node, process| {
         let mutex = process.locks.mutex("a");

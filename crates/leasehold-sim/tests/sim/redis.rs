@@ -1,12 +1,12 @@
 //! Replies and messages of one Redis server that are read late, or together.
 
 use futures_util::FutureExt as _;
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Woken, refresh_interval};
 use leasehold::{Broken, Error};
 use leasehold_sim::backend::Backend as _;
-use leasehold_sim::network::Direction::Down;
+use leasehold_sim::network::Direction::{Down, Up};
 use leasehold_sim::network::{connections, silence};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
@@ -80,6 +80,42 @@ fn callers_that_share_a_socket_get_their_own_replies() {
         connections(process.machine)[0].hold(Down);
         let replies = join(store.acquire(&free), store.acquire(&busy)).await;
         assert!(matches!(replies, (Ok(Acquired::Granted(_)), Ok(Acquired::Busy(_)))), "{replies:?}");
+    });
+}
+
+#[test]
+fn claim_does_not_overtake_the_release_of_a_dropped_guard_on_another_path() {
+    on_one(Redis::start, async |_, process| {
+        let direct = open_direct_socket(&process).await;
+        let mutex = process.locks.mutex("a").on_wait(|ticket| panic!("queued: {ticket:?}"));
+        let guard = mutex.lock().await.unwrap();
+        direct.hold(Up);
+        drop(guard);
+        // Under this load, claims take the command connection.
+        let others = join_all((0..10).map(|number| process.locks.mutex(format!("n{number}")).try_lock()));
+        let delay = async {
+            sleep(ms(100)).await;
+            direct.open(Up);
+        };
+        drop(join(join(others, mutex.lock()), delay).await.0.1.unwrap());
+    });
+}
+
+#[test]
+fn keeper_repeats_a_release_that_drop_has_sent_in_vain() {
+    on_one(Redis::start, async |redis, process| {
+        let direct = open_direct_socket(&process).await;
+        let ttl = secs(3600);
+        let [first, second] = ["a", "b"].map(|name| process.locks.mutex(name).ttl(ttl));
+        let (first, second) = (first.lock().await.unwrap(), second.lock().await.unwrap());
+        let name = second.name().clone();
+        // The keeper is awake for the first release. For the second, it only plans to wake.
+        drop(first);
+        sleep(ms(1)).await;
+        direct.hold(Up);
+        drop(second);
+        sleep(secs(60)).await;
+        assert_eq!(holders(&*redis, &name), []);
     });
 }
 

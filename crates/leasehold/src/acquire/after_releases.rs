@@ -1,4 +1,4 @@
-//! Keeps a caller from finding the lock busy with a guard that it has just dropped.
+//! Keeps a caller from finding the lock busy with a guard that it has just dropped, or a claim that it has cancelled.
 
 use crate::acquire::options::{WaitOptions, is_endless};
 use crate::acquire::order::Earlier;
@@ -23,7 +23,7 @@ pub(super) async fn ask(
         // 2. it asks for the same lock, and that request arrives first;
         // 3. the store finds the lock held.
         match earlier.finished().await {
-            // A queued claim keeps its place, and has probably been handed the lock.
+            // Under the same id, the next request keeps the claim's place, or finds that it was handed the lock.
             Ok(()) if matches!(reply, Ok((Acquired::Queued(_), _))) => {}
             Ok(()) => pending.replace_id(),
             // A waiter outlasts the retries of the release, and hears of it only if it gives up before.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::acquire::policy::{FIRST_STEP, read_ahead};
+use crate::acquire::policy::{FIRST_STEP, time_after};
 use crate::acquire::retry::Retry;
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
@@ -123,7 +123,7 @@ impl<L> LocalQueue<L> {
         loop {
             // An earlier wake-up, to log a slow wait, must not consume the policy.
             if clock.now() >= until {
-                match read_ahead(waits.get_or_insert_with(|| retry.waits_with(clock)), FIRST_STEP, clock) {
+                match time_after(waits.get_or_insert_with(|| retry.waits_with(clock)), FIRST_STEP, clock) {
                     Some(later) => until = later,
                     None => return Ok(Entered::TimedOut),
                 }

@@ -5,7 +5,7 @@
 //! | file | repeats the call |
 //! |---|---|
 //! | [`waiting`] | while the lock is busy, or an [`outage`] may pass. In between it is [`queued`], or sleeps by its [`policy`] |
-//! | [`after_releases`] | once, if the lock was busy only with this process's own earlier release |
+//! | [`after_releases`] | once, if it was refused while this process was still releasing the lock |
 //! | [`resend`] | at once, if a reply was lost, came too late or asks for a new id |
 //! | [`order`] | never: it sends one request, in the order of the calls |
 //!

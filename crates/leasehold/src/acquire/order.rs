@@ -3,35 +3,37 @@
 use std::time::Duration;
 
 use crate::clock::task::spawn_on;
-use crate::clock::{Instant, Now};
+use crate::clock::{Clock, Instant, Now};
 use crate::keeper::Keeper;
 use crate::keeper::lanes::{Place, Rivals};
 use crate::keeper::releases::EarlierReleases;
+use crate::store::Store;
 use crate::types::{Acquired, Claim, Error, Result};
 
 /// How long a claim waits for its turn, at most. The caller ahead may not be polled, or the store may be silent.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// The releases of the same lock that preceded a call.
-pub(super) enum Earlier<'a> {
+pub(super) enum Earlier {
+    /// There were none, or they had finished when the claim was sent.
     None,
     /// They are not known to have finished.
-    Pending(EarlierReleases<'a>),
-    /// The claim has waited for them.
+    Pending(EarlierReleases),
+    /// The store has refused the claim, which then waited for them.
     Awaited,
 }
 
 /// What this process had under way for the lock when a call began.
-pub(super) struct ProgramOrder<'a> {
-    /// The claim's place among the others, until it is first sent.
+pub(super) struct ProgramOrder {
+    /// The place of a waiting claim among the others, until it is first sent.
     place: Option<Place>,
     /// Set if it had to wait there.
     rivals: Option<Rivals>,
-    pub(super) earlier: Earlier<'a>,
+    pub(super) earlier: Earlier,
 }
 
-impl<'a> ProgramOrder<'a> {
-    pub(super) fn enter(keeper: &'a Keeper, claim: &Claim) -> Self {
+impl ProgramOrder {
+    pub(super) fn enter(keeper: &Keeper, claim: &Claim) -> Self {
         let place = claim.queue.then(|| keeper.lanes().enter(&claim.name, claim.mode));
         let earlier = keeper.releases().of(&claim.name).map_or(Earlier::None, Earlier::Pending);
         Self { place, rivals: None, earlier }
@@ -44,44 +46,84 @@ impl<'a> ProgramOrder<'a> {
         claim: &Claim,
         deadline: Instant,
     ) -> (Result<Acquired>, Now) {
-        let (store, clock) = (keeper.store(), keeper.clock());
-        let mut place = self.place.take();
-        let called = clock.read();
-        // A store without a queue keeps no order anyway. A lazy one does not know yet.
-        let may_be_fifo = || !store.is_connected() || store.guarantees().fifo;
-        let rivals = place.as_mut().and_then(|place| place.rivals.take_if(|_| may_be_fifo()));
-        let must_wait = rivals.is_some();
-        if must_wait {
-            self.rivals = rivals;
-        } else if !store.needs_prompt_polls(&claim.name) {
-            let reply = store.acquire(claim).await;
-            if let Some(place) = place {
-                place.leave(reply.is_ok());
-            }
-            return (reply, called);
+        let store = keeper.store();
+        let called = keeper.clock().read();
+        let place = self.place.take();
+        let turn = place.as_ref().and_then(|place| self.turn_to_await(place, &**store, claim));
+        if turn.is_none() && !store.needs_prompt_polls(&claim.name) {
+            return (acquire_and_leave(&**store, claim, place).await, called);
         }
         let limit = called.boot.plus(MAX_WAIT.min(deadline.since(called.boot) / 2));
-        let (store, clock, claim) = (store.clone(), clock.clone(), claim.clone());
-        // The keeper sends it. Otherwise:
+        let (store, clock, claim) = (store.clone(), keeper.clock().clone(), claim.clone());
+        // The claim must wait, or the store needs several steps for it. So the keeper sends it. Otherwise:
         // 1. the caller polls this claim once, and then works on something else;
         // 2. the claim's turn comes, but nobody sends it;
         // 3. the claims behind it wait, although the lock may be free.
         let sending = spawn_on(keeper.runtime(), async move {
-            if let Some(place) = place.as_mut().filter(|_| must_wait) {
-                place.turn(&clock, limit).await;
-            }
+            let mut place = place;
+            let are_released = match turn.zip(place.as_mut()) {
+                Some((turn, place)) => turn.wait(place, &clock, limit).await,
+                None => false,
+            };
             let sent = clock.read();
-            let reply = store.acquire(&claim).await;
-            if let Some(place) = place {
-                place.leave(reply.is_ok());
-            }
-            (reply, sent)
+            (acquire_and_leave(&*store, &claim, place).await, sent, are_released)
         });
-        sending.await.unwrap_or_else(|_| (Err(Error::unknown("the store did not reply")), called))
+        let Ok((reply, sent, are_released)) = sending.await else {
+            return (Err(Error::unknown("the store did not reply")), called);
+        };
+        if are_released {
+            self.earlier = Earlier::None;
+        }
+        (reply, sent)
+    }
+
+    /// Returns `None` if the first request of a waiting claim can be sent at once.
+    fn turn_to_await(&mut self, place: &Place, store: &dyn Store, claim: &Claim) -> Option<Turn> {
+        // Overtaking these releases would be safe, but slow:
+        // 1. a task drops its guard, and at once asks for the same lock;
+        // 2. that claim arrives before the release, and joins the queue;
+        // 3. the release hands the lock over, which costs the store more than twice as much as a free lock.
+        let releases = match &self.earlier {
+            Earlier::Pending(releases) if releases.can_block(claim.mode) => Some(releases),
+            _ => None,
+        };
+        let stays_behind = |releases: &EarlierReleases| {
+            releases.are_sent() && store.keeps_order(&claim.name, claim.record.len())
+        };
+        if place.rivals.is_none() && releases.is_none_or(stays_behind) {
+            return None;
+        }
+        // Without a queue there is no order to keep. A lazy store does not know yet whether it has one.
+        if store.is_connected() && !store.guarantees().fifo {
+            return None;
+        }
+        self.rivals.clone_from(&place.rivals);
+        Some(Turn(releases.cloned()))
     }
 
     /// Whether the store has answered what the claim had to wait for. It then works, and the lock was in use.
     pub(super) fn was_held_up(&self) -> bool {
         matches!(self.earlier, Earlier::Awaited) || self.rivals.as_ref().is_some_and(Rivals::were_answered)
     }
+}
+
+/// A claim's wait for the claims ahead of it, and for these releases.
+struct Turn(Option<EarlierReleases>);
+
+impl Turn {
+    /// Waits until `limit` at the latest. Returns whether it has seen the releases finish.
+    async fn wait(self, place: &mut Place, clock: &Clock, limit: Instant) -> bool {
+        place.turn(clock, limit).await;
+        let Some(releases) = self.0 else { return false };
+        matches!(clock.timeout_at(limit, releases.finished()).await, Some(Ok(())))
+    }
+}
+
+/// Sends the claim, and lets the next one of its lane go when it has its answer.
+async fn acquire_and_leave(store: &dyn Store, claim: &Claim, place: Option<Place>) -> Result<Acquired> {
+    let reply = store.acquire(claim).await;
+    if let Some(place) = place {
+        place.leave(reply.is_ok());
+    }
+    reply
 }

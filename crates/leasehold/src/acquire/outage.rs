@@ -20,15 +20,17 @@ pub(crate) fn tolerated_outage(ttl: Duration) -> Duration {
     ttl.max(MIN_TOLERATED_OUTAGE)
 }
 
-/// Whether `error` counts as an outage for a wait with these limits. A rejection with a passing cause does if the
-/// wait is endless and the store has served a claim before, which shows that the configuration is right. A grace
-/// period is no outage: every waiter outlasts it, within its own limits.
+/// Whether `error` shows that the store is down, to a wait with these limits.
+///
+/// A rejection whose cause may pass, such as a full server, counts too if the wait is endless and the store has
+/// served a claim before, which shows that the configuration is right. A grace period, in which a restarted server
+/// grants nothing, does not count: every waiter outlasts that, within its own limits.
 pub(crate) fn is_outage(keeper: &Keeper, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
     error.is_transient() && error.grace_left().is_none()
         || error.has_passing_cause() && is_endless(retry, deadline) && keeper.has_served()
 }
 
-/// A run of errors from the store.
+/// A run of errors from the store, because it is down or in a grace period.
 pub(super) struct Outage {
     since: Instant,
     latest: Error,
@@ -46,7 +48,7 @@ impl Outage {
         Self { since, latest: error, has_met_grace }
     }
 
-    /// Whether the waiter tries again. Without `wait_for_store`, a call fails fast on its first attempt.
+    /// Whether the waiter tries again. Without `wait_for_store`, it fails fast if the store is down at first.
     pub(super) fn is_outlasted(
         &self,
         keeper: &Keeper,

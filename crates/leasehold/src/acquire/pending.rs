@@ -8,16 +8,16 @@
 //! 2. the claim is sent again, and is granted;
 //! 3. the release arrives and frees the lock, which another claim takes: there are two holders.
 //!
-//! A store with several nodes sends such releases by itself, when it gets only a part of the lock. So these are the
+//! A store with several nodes sends such releases by itself, when it gets only a part of the lock. These are the
 //! callers of [`PendingClaim::replace_id`]:
 //!
 //! | after | because | in |
 //! |---|---|---|
 //! | an error that [needs a new claim](Error::needs_new_claim) | the store knows of such a release | `resend` |
-//! | a wait for itself on a changing ring | it has one node of the lock, which we release to make way | `queued` |
-//! | "busy" | the store may have released some of its nodes | `waiting`, `after_releases` |
-//! | a rejection that the waiter outlasts | stores consider a rejected claim finished | `waiting` |
+//! | "busy", or a full queue | the store may have released some of its nodes | `waiting`, `after_releases` |
+//! | a rejection that the waiter outlasts | so may a store that rejects a claim, which it considers finished | `waiting` |
 //! | a grant that is lost before the caller gets it | we release what some nodes may still have of it | `resend` |
+//! | a deadlock in which the claim holds one node of a ring and waits for another | we release that node | `queued` |
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(super) struct PendingClaim<'a> {
     claim: &'a mut Claim,
     /// What the store may have under the current id.
     state: ClaimState,
-    pub(super) order: ProgramOrder<'a>,
+    pub(super) order: ProgramOrder,
     /// The ids that it has left to the keeper to release.
     former_ids: Vec<ClaimId>,
     /// Set once the current id is queued, if the claim has an owner.

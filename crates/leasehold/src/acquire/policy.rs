@@ -41,12 +41,12 @@ impl Policy {
 
     /// Moves that time one step on. Returns `None` if the policy has run out.
     pub(super) fn read_ahead(&mut self, clock: &Clock) -> Option<Instant> {
-        self.read_until = Some(read_ahead(&mut self.waits, self.step, clock)?);
+        self.read_until = Some(time_after(&mut self.waits, self.step, clock)?);
         self.step = (self.step * 2).min(MAX_STEP);
         self.read_until
     }
 
-    /// The delay before the next poll, of `min` or more if the policy lasts. Returns `None` if it has run out.
+    /// The delay before the next poll, which aims at `min` or more. Returns `None` if the policy has run out.
     pub(super) fn next_delay(&mut self, min: Duration, clock: &Clock) -> Option<Duration> {
         match self.unused(clock) {
             Some(unused) => Some(unused.min(min.max(FALLBACK_DELAY))),
@@ -63,7 +63,7 @@ impl Policy {
 }
 
 /// Reads `waits` about `step` ahead and returns the time reached, or `None` if they have run out.
-pub(super) fn read_ahead(waits: &mut Waits, step: Duration, clock: &Clock) -> Option<Instant> {
+pub(super) fn time_after(waits: &mut Waits, step: Duration, clock: &Clock) -> Option<Instant> {
     sum_delays(waits, step).map(|sum| clock.now().plus(sum))
 }
 

@@ -66,7 +66,7 @@ impl Queued<'_, '_> {
                 Ok(Some(Woken::Look)) => return Ok(None),
                 Ok(None) if clock.now() >= *self.deadline => break,
                 Ok(None) => {}
-                // The deadlock detector has found that this claim itself has a part of the lock.
+                // A deadlock runs through the one node that this claim has of a changing ring. Give that up.
                 Err(error) if error.needs_new_claim() => {
                     self.pending.replace_id();
                     return Ok(None);
@@ -98,6 +98,7 @@ impl Queued<'_, '_> {
         Ok(DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, woken).await?.flatten())
     }
 
+    /// Returns `None` if the claim must be sent again.
     fn accept_hand_off(&mut self, grant: Grant, sent: Now) -> Option<WaitEnd<ReceivedGrant>> {
         // The lease of a hand-off counts from the waiter's last request, however long ago that was. If half of it
         // has passed, there may be no time to renew it. Sending the claim again tells how much is really left.

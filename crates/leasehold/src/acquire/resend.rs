@@ -7,7 +7,7 @@ use crate::keeper::Keeper;
 use crate::store::lease::{DEFAULT_TTL, valid_until};
 use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Held, Renewal, Result};
 
-/// How often a claim is sent in a row.
+/// How often a claim is sent in a row, at most.
 const MAX_TRIES: u32 = 3;
 
 /// Sends the claim until the store gives a usable reply. Also returns when that request was sent.
@@ -41,10 +41,11 @@ pub(super) async fn until_usable(
             Err(error) if error.needs_new_claim() => start_over(pending, error).await?,
             // The request may have been granted. Under the same id, the next one finds that grant.
             Err(error) if error.kind() == ErrorKind::Unknown => error.for_name(&pending.claim().name),
-            // A read, or the request for a session, has met a dead connection. The next is a new one.
+            // A step before the claim itself, such as a read, has met a dead connection. The next is a new one.
             Err(error) if tries == 1 && error.is_transient() && error.is_unanswered() => error,
             Err(error) => return Err(pending.qualify(error)),
         };
+        // A store in its grace period refuses all claims until that ends.
         if tries >= MAX_TRIES || error.grace_left().is_some() {
             return Err(error);
         }
@@ -80,6 +81,9 @@ async fn renew_first(keeper: &Keeper, claim: &Claim, grant: Grant, granted: Now)
 }
 
 /// Takes a new id because of `error`, and returns what to report if that does not help.
+///
+/// # Errors
+/// If the old id had to be released first, and that has failed.
 async fn start_over(pending: &mut PendingClaim<'_>, error: Error) -> Result<Error> {
     host::reached(Branch::NewId);
     // A claim that does not wait must see the old id released. Otherwise:

@@ -33,7 +33,7 @@ pub(crate) async fn acquire(
             Some(Ok((Acquired::Granted(grant), sent))) => {
                 return Ok(WaitEnd::Granted(waiter.pending.accept(grant, sent)));
             }
-            // Boxed: it is three times the size of a free lock's request.
+            // Boxed, because its future is three times the size of the others.
             Some(Ok((Acquired::Queued(ticket), _))) => match Box::pin(waiter.wait_in_queue(ticket)).await? {
                 Some(outcome) => return Ok(outcome),
                 None => continue,
@@ -56,7 +56,7 @@ struct Waiter<'a> {
     options: &'a WaitOptions<'a>,
     /// That of the options, postponed by the time in which the caller did not poll.
     deadline: Instant,
-    /// Set unless the store has served the latest attempt.
+    /// Set if the latest attempt has ended in an error.
     outage: Option<Outage>,
     /// Set from the first wait on.
     policy: Option<Policy>,
@@ -145,7 +145,7 @@ impl<'a> Waiter<'a> {
         clock.now() < self.deadline
     }
 
-    /// Ends a wait as busy, unless the caller was waiting for the store.
+    /// Ends a wait as busy, unless it was a wait for the store, or for this process's own release.
     fn give_up(&mut self, holder: Option<Holder>) -> Result<Outcome> {
         if let Some(error) = self.outage.take().and_then(|outage| outage.into_error(self.options)) {
             return Err(error);

@@ -26,7 +26,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A held lock, renewed in the background until it is unlocked or dropped.
 ///
 /// Dropping a guard releases the lock in the background; [`unlock`](Self::unlock) waits and returns the
-/// result. Either way, later calls through the same [`Locks`](crate::Locks) see the release.
+/// result. Either way, later calls through the same [`Locks`](crate::Locks) see the release. `drop` never blocks.
 /// A guard can be dropped anywhere, even outside a runtime. After `std::mem::forget` the lock is
 /// renewed for as long as the process lives.
 ///

@@ -8,28 +8,60 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
-use crate::types::{Error, Name, Result};
+use crate::types::{Error, Held, Mode, Name, Result};
 
 /// The unfinished releases of one `Locks`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Releases {
     table: Mutex<Table>,
-    /// The table's length, so that most calls need not lock it.
+    /// The number of locks in the table, so that most calls need not lock it.
     count: AtomicUsize,
+    /// Wakes the keeper, which is in no hurry with releases that have been sent.
+    keeper: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     /// Releases are numbered in the order in which they are posted.
     last: u64,
-    unfinished: BTreeMap<(Name, u64), Arc<Progress>>,
+    locks: HashMap<Name, OfLock>,
 }
 
-impl Table {
-    /// The latest unfinished release of `name`, up to the number `last`.
-    fn latest(&self, name: &Name, last: u64) -> Option<&Arc<Progress>> {
-        self.unfinished.range((name.clone(), 0)..=(name.clone(), last)).next_back().map(|(_, it)| it)
+/// The unfinished releases of one lock.
+#[derive(Debug, Default)]
+struct OfLock {
+    by_number: BTreeMap<u64, Arc<Progress>>,
+    grants: Grants,
+}
+
+/// Counts the releases of grants. Those of cancelled claims are left out, so that no claim waits for them. Otherwise:
+/// 1. a call with a short timeout waits for a release, and so runs out of time during its own request;
+/// 2. its claim is released in the background;
+/// 3. the next such call waits for that release, and none ever gets the free lock.
+#[derive(Clone, Copy, Debug, Default)]
+struct Grants {
+    shared: usize,
+    unshared: usize,
+    /// Those that the keeper has yet to send, or to send again.
+    unsent: usize,
+}
+
+impl Grants {
+    fn of(held: &Held, is_sent: bool) -> Self {
+        if held.token.is_none() {
+            return Self::default();
+        }
+        let is_shared = held.mode == Mode::Shared;
+        Self { shared: is_shared.into(), unshared: (!is_shared).into(), unsent: (!is_sent).into() }
+    }
+
+    /// Replaces the part `old` of this sum.
+    fn replace(&mut self, old: Self, new: Self) {
+        self.shared = self.shared - old.shared + new.shared;
+        self.unshared = self.unshared - old.unshared + new.unshared;
+        self.unsent = self.unsent - old.unsent + new.unsent;
     }
 }
 
@@ -73,24 +105,37 @@ impl Progress {
 }
 
 impl Releases {
-    pub(super) fn begin(self: &Arc<Self>, name: &Name) -> Unfinished {
+    pub(super) fn new(keeper: Arc<Notify>) -> Arc<Self> {
+        Arc::new(Self { table: Mutex::default(), count: AtomicUsize::new(0), keeper })
+    }
+
+    pub(super) fn begin(self: &Arc<Self>, held: &Held, is_sent: bool) -> Unfinished {
+        let progress = Arc::<Progress>::default();
+        let grant = Grants::of(held, is_sent);
         let mut table = locked(&self.table);
         table.last += 1;
-        let (key, progress) = ((name.clone(), table.last), Arc::<Progress>::default());
-        table.unfinished.insert(key.clone(), progress.clone());
-        self.count.store(table.unfinished.len(), Ordering::Release);
-        Unfinished { releases: self.clone(), key, progress }
+        let number = table.last;
+        let lock = table.locks.entry(held.name.clone()).or_default();
+        lock.by_number.insert(number, progress.clone());
+        lock.grants.replace(Grants::default(), grant);
+        self.count.store(table.locks.len(), Ordering::Release);
+        Unfinished { releases: self.clone(), name: held.name.clone(), number, grant, progress }
     }
 
     /// The releases of `name` that are unfinished now, if any. Later ones are left out, or a stream of readers
     /// could keep a caller waiting for ever.
-    pub(crate) fn of(&self, name: &Name) -> Option<EarlierReleases<'_>> {
+    pub(crate) fn of(self: &Arc<Self>, name: &Name) -> Option<EarlierReleases> {
         if self.count.load(Ordering::Acquire) == 0 {
             return None;
         }
         let table = locked(&self.table);
-        table.latest(name, table.last)?;
-        Some(EarlierReleases { releases: self, name: name.clone(), last: table.last })
+        let lock = table.locks.get(name)?;
+        Some(EarlierReleases {
+            releases: self.clone(),
+            name: name.clone(),
+            last: table.last,
+            grants: lock.grants,
+        })
     }
 }
 
@@ -98,12 +143,20 @@ impl Releases {
 #[derive(Debug)]
 pub(super) struct Unfinished {
     releases: Arc<Releases>,
-    key: (Name, u64),
+    name: Name,
+    number: u64,
+    /// Its part in the lock's counts.
+    grant: Grants,
     progress: Arc<Progress>,
 }
 
 impl Unfinished {
-    pub(super) fn failed(&self, error: Error) {
+    pub(super) fn failed(&mut self, error: Error) {
+        let unsent = Grants { unsent: self.grant.shared + self.grant.unshared, ..self.grant };
+        if let Some(lock) = locked(&self.releases.table).locks.get_mut(&self.name) {
+            lock.grants.replace(self.grant, unsent);
+        }
+        self.grant = unsent;
         self.progress.set(State::Failed(error));
     }
 
@@ -116,25 +169,43 @@ impl Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         let mut table = locked(&self.releases.table);
-        table.unfinished.remove(&self.key);
-        self.releases.count.store(table.unfinished.len(), Ordering::Release);
+        if let Some(lock) = table.locks.get_mut(&self.name) {
+            lock.by_number.remove(&self.number);
+            lock.grants.replace(self.grant, Grants::default());
+            if lock.by_number.is_empty() {
+                table.locks.remove(&self.name);
+            }
+        }
+        self.releases.count.store(table.locks.len(), Ordering::Release);
         drop(table);
         self.progress.set(State::Finished);
     }
 }
 
 /// The releases of one lock that were unfinished when a call began.
-#[derive(Debug)]
-pub(crate) struct EarlierReleases<'a> {
-    releases: &'a Releases,
+#[derive(Clone, Debug)]
+pub(crate) struct EarlierReleases {
+    releases: Arc<Releases>,
     name: Name,
     last: u64,
+    grants: Grants,
 }
 
-impl EarlierReleases<'_> {
+impl EarlierReleases {
+    /// Whether a claim in this mode may find the lock held if it overtakes them. Any permit can be the last one.
+    pub(crate) fn can_block(&self, mode: Mode) -> bool {
+        self.grants.unshared > 0 || self.grants.shared > 0 && mode != Mode::Shared
+    }
+
+    /// Whether the `drop` of each guard has sent its release, and none has failed.
+    pub(crate) fn are_sent(&self) -> bool {
+        self.grants.unsent == 0
+    }
+
     /// Waits for them, and fails as an outage as soon as an attempt of one does.
     pub(crate) async fn finished(&self) -> Result<()> {
         while let Some(progress) = self.latest() {
+            self.releases.keeper.notify_one();
             progress.next_attempt().await.map_err(|cause| self.outage().caused_by(cause))?;
         }
         Ok(())
@@ -149,7 +220,9 @@ impl EarlierReleases<'_> {
     }
 
     fn latest(&self) -> Option<Arc<Progress>> {
-        locked(&self.releases.table).latest(&self.name, self.last).cloned()
+        let table = locked(&self.releases.table);
+        let (_, progress) = table.locks.get(&self.name)?.by_number.range(..=self.last).next_back()?;
+        Some(progress.clone())
     }
 
     fn outage(&self) -> Error {

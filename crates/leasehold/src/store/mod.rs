@@ -187,6 +187,14 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         false
     }
 
+    /// Whether a request for this lock that this thread begins now leaves at its first poll, and is applied after
+    /// the unattended releases before it. If so, a guard's `drop` sends its release, and the next claim need not
+    /// wait for the reply. `record_bytes` is the size of a claim's record, and 0 for a release.
+    #[doc(hidden)]
+    fn keeps_order(&self, _name: &Name, _record_bytes: usize) -> bool {
+        false
+    }
+
     /// Extends or confirms held locks, in as few round trips as possible. Returns one result per item.
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>>;
 

@@ -97,6 +97,10 @@ impl Store for LazyStore {
         self.store.get().is_some_and(|store| store.needs_prompt_polls(name))
     }
 
+    fn keeps_order(&self, name: &Name, record_bytes: usize) -> bool {
+        self.store.get().is_some_and(|store| store.keeps_order(name, record_bytes))
+    }
+
     fn renewal_group(&self, name: &Name) -> u64 {
         self.store.get().map_or(0, |store| store.renewal_group(name))
     }

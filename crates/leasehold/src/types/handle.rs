@@ -108,6 +108,7 @@ impl Handle {
             binding: Binding::Expiry,
             tenure: None,
             beyond_grace: false,
+            is_unattended: false,
             session: 0,
             suspect: self.is_suspect,
             // Once the hold has ended, a late request may have queued the claim again.

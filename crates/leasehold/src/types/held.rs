@@ -21,6 +21,7 @@ use super::{Binding, Claim, ClaimId, FencingToken, Grant, Mode, Name, Stage, Ten
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent, and two are public")]
 pub struct Held {
     /// The lock.
     pub name: Name,
@@ -43,6 +44,8 @@ pub struct Held {
     pub(crate) tenure: Option<Arc<Tenure>>,
     /// Whether its lease may be longer than the grace period.
     pub(crate) beyond_grace: bool,
+    /// For a release: after its first poll, it may not be polled for a while. See `Store::keeps_order`.
+    pub(crate) is_unattended: bool,
 }
 
 impl Held {
@@ -71,6 +74,7 @@ impl Held {
             waiting: claim.queue,
             tenure: claim.tenure.clone(),
             beyond_grace: claim.beyond_grace,
+            is_unattended: false,
         }
     }
 

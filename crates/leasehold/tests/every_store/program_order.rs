@@ -1,6 +1,8 @@
 //! Calls through one `Locks` take effect in the order in which they were made, on real servers.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -46,6 +48,7 @@ pub(crate) async fn check(locks: &Locks, rounds: u32) {
         free_after_drops_and_cancellations(locks, rounds).await;
         if locks.guarantees().fifo {
             burst_is_served_in_order(locks).await;
+            lone_task_never_queues(locks).await;
         }
     });
     clock::timeout_at(clock::now().plus(TIMEOUT), checks).await.expect("it ends in time");
@@ -91,5 +94,21 @@ async fn burst_is_served_in_order(locks: &Locks) {
         .await;
         // The order is promised for claims that the store takes within a second.
         assert!(tokens.is_sorted() || took >= Duration::from_secs(1), "{tokens:?}");
+    }
+}
+
+async fn lone_task_never_queues(locks: &Locks) {
+    let permits = Mode::Permit { count: 2, of: 3 };
+    let modes = [Mode::Exclusive, Mode::Exclusive, Mode::Shared, Mode::Exclusive, permits, permits];
+    let modes = modes.into_iter().filter(|mode| mode.is_exclusive() || locks.guarantees().all_modes);
+    for (round, mode) in modes.cycle().take(60).enumerate() {
+        let has_queued = Arc::new(AtomicBool::new(false));
+        let flag = has_queued.clone();
+        let mutex = locks.mutex("alone").mode(mode).on_wait(move |_| flag.store(true, Ordering::Relaxed));
+        let started = clock::now();
+        drop(mutex.lock().await.unwrap());
+        // A claim waits for a second at most.
+        let was_slow = clock::now().since(started) >= Duration::from_secs(1);
+        assert!(!has_queued.load(Ordering::Relaxed) || was_slow, "{mode} in round {round}");
     }
 }

@@ -67,7 +67,7 @@ fn tombstones(server: &RedisServer) -> usize {
 }
 
 #[test]
-fn claims_and_awaited_releases_are_direct_and_the_keeper_does_the_rest() {
+fn claims_and_releases_are_direct_and_the_keeper_does_the_rest() {
     let (server, proxy, locks, runtime) = service("");
     runtime.block_on(async {
         cycle(&locks, "a").await;
@@ -76,7 +76,7 @@ fn claims_and_awaited_releases_are_direct_and_the_keeper_does_the_rest() {
     });
     eventually("the dropped guard is released", || !has_key(&server, "a"));
     assert_eq!(were_direct(&proxy, acquires("a")), [true, true]);
-    assert_eq!(were_direct(&proxy, releases("a")), [true, false]);
+    assert_eq!(were_direct(&proxy, releases("a")), [true, true]);
     assert_eq!(were_direct(&proxy, renews("a")).iter().max(), Some(&false));
     assert_eq!(tombstones(&server), 0, "a change of connection needs no tombstone");
 }

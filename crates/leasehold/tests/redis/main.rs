@@ -7,6 +7,7 @@ mod support;
 mod batching;
 mod capabilities;
 mod direct;
+mod dropped;
 mod errors;
 mod grace;
 mod holder;

@@ -42,6 +42,7 @@ mod script;
 mod sentinel;
 mod shared;
 mod store;
+mod unattended;
 mod vocabulary;
 mod waiting;
 
@@ -54,7 +55,7 @@ use crate::clock::Instant;
 use crate::store::grace::{after_inspect, after_release, after_renewals, outsiders};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal, Replication,
+    Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal, Replication,
     Result, Revoked, Ticket,
 };
 use acquire::Routing;
@@ -132,6 +133,13 @@ impl Store for RedisStore {
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         self.client.annotate(&ticket.name, list::announce(&self.client, ticket, owner, false).await)
+    }
+
+    fn keeps_order(&self, name: &Name, record_bytes: usize) -> bool {
+        let Ok(keys) = self.client.keyspace.keys(name) else { return false };
+        let connection = self.client.connector.current();
+        connection
+            .is_some_and(|connection| connection.keeps_order(name, acquire::max_size(&keys, record_bytes)))
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

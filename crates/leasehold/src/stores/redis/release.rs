@@ -61,8 +61,11 @@ pub(super) async fn send_release(
     let mut job = Box::new(release_job(&keys, client.keyspace.slot_of(&keys), held, tombstone));
     job.variant = client.keyspace.variant_of(&keys);
     job.is_contended = held.session & HANDED_OFF != 0;
+    job.is_unattended = held.is_unattended;
     let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
-    match client.check_reply(connection.run_job(job, options).await?)? {
+    let reply = client.check_reply(connection.run_job(&held.name, job, options).await?)?;
+    connection.note_release_script();
+    match reply {
         Value::Int(RELEASED) => Ok(Released::Released),
         Value::Int(code @ (HAND_OFF_UNFINISHED | LEFT_UNFINISHED)) => {
             // Finish before returning, because the process may be about to exit.

@@ -267,6 +267,13 @@ impl Store for RingStore {
         }
     }
 
+    fn keeps_order(&self, name: &Name, record_bytes: usize) -> bool {
+        match self.placement(name) {
+            Placement::At(node) => self.nodes[node].store.keeps_order(name, record_bytes),
+            Placement::Migrating(..) => false,
+        }
+    }
+
     fn renewal_group(&self, name: &Name) -> u64 {
         match self.placement(name) {
             Placement::At(node) => node as u64,

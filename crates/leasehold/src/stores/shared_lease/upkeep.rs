@@ -34,6 +34,7 @@ pub(crate) fn overdue_claim(name: &Name, id: ClaimId, mode: Mode, token: Option<
     Held {
         tenure: None,
         beyond_grace: false,
+        is_unattended: false,
         mode,
         name,
         id,

@@ -318,6 +318,11 @@ impl Store for ClusterStore {
         self.at_lock(&held.name, deadline, replicate).await
     }
 
+    fn keeps_order(&self, name: &Name, record_bytes: usize) -> bool {
+        let owner = self.slot(name).and_then(|slot| self.nodes.owner(slot));
+        owner.is_ok_and(|node| node.store.keeps_order(name, record_bytes))
+    }
+
     async fn release(&self, held: &Held) -> Result<Released> {
         let call = self.nodes.shared.ledger.release(held);
         let (asked, held) = (held, &call.held);

@@ -22,6 +22,7 @@ use crate::clock::{self, Instant};
 use crate::stores::redis::batch::Job;
 use crate::stores::redis::error::Rejection;
 use crate::stores::redis::reply;
+use crate::stores::redis::unattended::{Path, Unanswered};
 
 pub(super) const MAX_SOCKETS: usize = 2;
 /// More concurrent calls than this go to the command connection, which batches them.
@@ -58,28 +59,39 @@ impl DirectSockets {
     /// Begins a call, or returns its job if no socket can take it.
     pub(super) fn enter(&self, job: Box<Job>) -> Result<Call<'_>, Box<Job>> {
         let Some(reactor) = self.reactor() else { return Err(job) };
-        self.enter_if(|pipeline| !pipeline.has_calls(), job, &reactor).or_else(|job| {
+        self.enter_if(|_, pipeline| !pipeline.has_callers(), job, &reactor).or_else(|job| {
             if self.misses.fetch_add(1, Ordering::Relaxed) % MISSES_TO_OPEN == MISSES_TO_OPEN - 1 {
                 self.open();
             }
-            self.enter_if(Pipeline::has_calls, job, &reactor)
+            self.enter_if(|_, pipeline| pipeline.has_callers(), job, &reactor)
         })
+    }
+
+    /// The same for the socket with this number.
+    pub(super) fn enter_at(&self, number: usize, job: Box<Job>) -> Result<Call<'_>, Box<Job>> {
+        let Some(reactor) = self.reactor() else { return Err(job) };
+        self.enter_if(|at, _| at == number, job, &reactor)
+    }
+
+    /// Whether that socket would take a job of `size` bytes from this thread.
+    pub(super) fn can_enter(&self, number: usize, size: usize) -> bool {
+        self.reactor().is_some_and(|reactor| locked(&self.slots[number]).pipeline.can_take(size, &reactor))
     }
 
     fn enter_if(
         &self,
-        is_suitable: impl Fn(&Pipeline) -> bool,
+        is_suitable: impl Fn(usize, &Pipeline) -> bool,
         mut job: Box<Job>,
         reactor: &Reactor,
     ) -> Result<Call<'_>, Box<Job>> {
-        for slot in &self.slots {
+        for (number, slot) in self.slots.iter().enumerate() {
             let mut deferred = Deferred::default();
             let mut state = locked(slot);
-            if is_suitable(&state.pipeline) {
+            if is_suitable(number, &state.pipeline) {
                 match state.pipeline.enter(job, reactor, &mut deferred) {
                     Ok(id) => {
                         state.was_used = true;
-                        return Ok(Call { slot, id: Some(id), process: self.process });
+                        return Ok(Call { slot, number, id: Some(id), process: self.process });
                     }
                     Err(refused) => job = refused,
                 }
@@ -176,6 +188,7 @@ async fn maintain(slot: Weak<Mutex<Slot>>, dial: impl Future<Output = Option<Red
 /// One job's place on a socket. Dropping it cancels the job if it is unsent, and discards its reply otherwise.
 pub(super) struct Call<'a> {
     slot: &'a Mutex<Slot>,
+    number: usize,
     /// `None` once the call has ended.
     id: Option<CallId>,
     /// A forked child must not touch the socket: the parent's replies would shift to the wrong callers.
@@ -183,7 +196,18 @@ pub(super) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Sends the job. Returns `None` at the deadline.
+    pub(super) fn path(&self) -> Path {
+        Path::Socket(self.number)
+    }
+
+    /// Writes the job, and leaves the reply to whoever reads the socket next.
+    pub(super) fn send_unattended(&self, unanswered: Unanswered) {
+        let Some(id) = self.id else { return };
+        let mut deferred = Deferred::default();
+        locked(self.slot).pipeline.send_unattended(id, unanswered, &mut deferred);
+    }
+
+    /// Sends the job, unless it has been sent. Returns `None` at the deadline.
     pub(super) async fn outcome(mut self, deadline: Instant) -> Option<Outcome> {
         let id = self.id?;
         let outcome = socket::poll_until(deadline, |cx, timer| {

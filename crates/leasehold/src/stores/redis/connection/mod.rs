@@ -11,13 +11,16 @@ mod routes;
 mod socket;
 pub(super) mod subscription;
 
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
 use std::time::Duration;
 use std::{fmt, io};
 
 use redis::{Cmd, ProtocolVersion, PushInfo, PushKind, RedisError, Value};
+use tokio::runtime::RuntimeFlavor;
 use tokio::sync::Notify;
 
 use super::address::{Address, Endpoint};
@@ -25,11 +28,12 @@ use super::batch::{CommandBatcher, Job, NoReply, SendOptions, command, single_re
 use super::error::{self, Rejection};
 use super::script::ScriptRef;
 use super::sentinel::tracker::Master;
+use super::unattended::{Path, Unattended};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::login::Account;
-use crate::types::{Error, ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Name, Result};
 use context::ServerContext;
 use dial::{OwnedConnection, PushHandler};
 use direct::DirectSockets;
@@ -46,6 +50,9 @@ pub(super) struct Connection {
     inner: OwnedConnection,
     direct: DirectSockets,
     batcher: CommandBatcher,
+    unattended: Arc<Unattended>,
+    /// Whether the server has run the script for releases on this connection.
+    has_release_script: AtomicBool,
     /// The sequence number among the store's connections, from 1.
     pub(super) generation: u64,
     opened_at: Instant,
@@ -136,6 +143,8 @@ impl Connection {
                 direct: DirectSockets::new(context.clone(), server, inner.clone()),
                 inner,
                 batcher,
+                unattended: Arc::default(),
+                has_release_script: AtomicBool::new(false),
                 generation,
                 opened_at: clock::now(),
                 closed,
@@ -184,27 +193,88 @@ impl Connection {
         locked(&self.routes)
     }
 
-    /// Runs a job, batched with others that are ready. Error replies are returned as values.
-    pub(super) async fn run_job(self: &Arc<Self>, mut job: Box<Job>, options: SendOptions) -> Result<Value> {
+    /// See `Store::keeps_order`. The request has `size` bytes.
+    pub(super) fn keeps_order(&self, name: &Name, size: usize) -> bool {
+        // A server without the script refuses the release. The next claim would arrive before it is sent again.
+        if !self.has_release_script.load(Ordering::Relaxed) {
+            return false;
+        }
+        // Each batch is a task. Only one thread starts them in the order in which they were spawned.
+        if self.context.runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
+            return false;
+        }
+        match self.unattended.path_of(name) {
+            None | Some(Path::Batch) => true,
+            Some(Path::Socket(number)) => self.direct.can_enter(number, size),
+            Some(Path::Several) => false,
+        }
+    }
+
+    pub(super) fn note_release_script(&self) {
+        // Reading first keeps the cache line shared.
+        if !self.has_release_script.load(Ordering::Relaxed) {
+            self.has_release_script.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Chooses the way for a job of the lock `name`, while `others` await their replies.
+    fn route(&self, name: &Name, mut job: Box<Job>, options: SendOptions, others: usize) -> Route<'_> {
+        if options.asking {
+            return Route::Alone(job);
+        }
+        let may_be_direct = !options.is_ordered && self.batcher.is_running();
+        // Follow the release of a dropped guard. Otherwise:
+        // 1. a task drops its guard, and the release takes one path;
+        // 2. it claims the same lock on another path, and that request arrives first;
+        // 3. the task queues behind itself, and the release must hand the lock over.
+        match self.unattended.path_of(name) {
+            Some(Path::Batch) => return Route::Batch(job),
+            Some(Path::Socket(number)) if may_be_direct => match self.direct.enter_at(number, job) {
+                Ok(call) => return Route::Direct(call),
+                Err(refused) => job = refused,
+            },
+            _ => {}
+        }
+        let is_alone = others < direct::MAX_SOCKETS;
+        // The batcher rations claims that join a queue, and writes them together with the releases that serve it.
+        let may_share = others < direct::MAX_CALLS && !job.is_contended;
+        if (is_alone || may_share) && may_be_direct {
+            match self.direct.enter(job) {
+                Ok(call) => return Route::Direct(call),
+                Err(refused) => job = refused,
+            }
+        }
+        // Only the batcher completes a job whose caller does not poll.
+        if is_alone && !job.is_unattended { Route::Alone(job) } else { Route::Batch(job) }
+    }
+
+    /// Runs a job for the lock `name`. Error replies are returned as values.
+    pub(super) async fn run_job(
+        self: &Arc<Self>,
+        name: &Name,
+        job: Box<Job>,
+        options: SendOptions,
+    ) -> Result<Value> {
         let gone = |kind| {
             self.closed.store(true, Ordering::Release);
             Err(Error::new(kind, "the connection's runtime has shut down").on_store(&self.context.location))
         };
-        let others = self.batcher.load.fetch_add(1, Ordering::Relaxed);
-        let _in_flight = InFlight(&self.batcher.load);
-        let is_alone = others < direct::MAX_SOCKETS;
-        // The batcher rations claims that join a queue, and writes them together with the releases that serve it.
-        let may_share = others < direct::MAX_CALLS && !job.is_contended;
-        if (is_alone || may_share) && !options.asking && !options.is_ordered && self.batcher.is_running() {
-            match self.direct.enter(job) {
-                // Boxed to keep the future of batched jobs small.
-                Ok(call) => return Box::pin(self.run_directly(call, options)).await,
-                Err(refused) => job = refused,
+        let is_unattended = job.is_unattended;
+        let in_flight = InFlight::begin(&self.batcher.load, usize::from(!is_unattended));
+        let note = |path| is_unattended.then(|| self.unattended.add(name, path));
+        // Two branches are boxed, to keep the future of batched jobs small.
+        let mut job = match self.route(name, job, options, in_flight.others) {
+            Route::Direct(call) => {
+                if let Some(unanswered) = note(call.path()) {
+                    call.send_unattended(unanswered);
+                    yield_once().await;
+                }
+                return Box::pin(self.run_directly(call, options)).await;
             }
-        }
-        if options.asking || is_alone {
-            return Box::pin(self.run_alone(job, options)).await;
-        }
+            Route::Alone(job) => return Box::pin(self.run_alone(job, options)).await,
+            Route::Batch(job) => job,
+        };
+        job.unanswered = note(Path::Batch);
         let sent = clock::now();
         let reply = pin!(self.batcher.run_in_batch(job, options));
         match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {
@@ -421,12 +491,45 @@ impl Connection {
     }
 }
 
-struct InFlight<'a>(&'a AtomicUsize);
+/// The three ways in which a job reaches the server.
+enum Route<'a> {
+    Direct(direct::Call<'a>),
+    /// As a command of its own on the command connection.
+    Alone(Box<Job>),
+    Batch(Box<Job>),
+}
+
+/// Adds `weight` to a connection's load until it is dropped.
+struct InFlight<'a> {
+    load: &'a AtomicUsize,
+    weight: usize,
+    /// The load before.
+    others: usize,
+}
+
+impl<'a> InFlight<'a> {
+    fn begin(load: &'a AtomicUsize, weight: usize) -> Self {
+        Self { load, weight, others: load.fetch_add(weight, Ordering::Relaxed) }
+    }
+}
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.load.fetch_sub(self.weight, Ordering::Relaxed);
     }
+}
+
+/// Ends the current poll, and asks for another.
+async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 impl fmt::Debug for Connection {

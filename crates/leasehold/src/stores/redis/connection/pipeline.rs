@@ -2,6 +2,8 @@
 //!
 //! No task serves the socket. Each caller writes its job when it is first polled, and reads the replies
 //! of all. The socket's readiness wakes the caller that has waited longest.
+//!
+//! The release of a dropped guard is *unattended*: `drop` writes it, and the keeper comes for its reply later.
 
 use std::task::{Context, Poll, Waker};
 
@@ -15,9 +17,12 @@ use crate::clock::readiness::Reactor;
 use crate::stores::redis::batch::{Job, command, single_reply};
 use crate::stores::redis::error::Rejection;
 use crate::stores::redis::script::ScriptRef;
+use crate::stores::redis::unattended::Unanswered;
 
-/// Bounds the arguments of all calls, because a write that finds the send buffer full breaks the socket.
+/// Bounds the arguments of the pending calls, because a write that finds the send buffer full breaks the socket.
 const MAX_BYTES: usize = 8 * 1024;
+/// A release and a claim for each of eight tasks. The rest of a burst of dropped guards is cheaper in a batch.
+const MAX_PENDING: usize = 16;
 
 /// How a call on a direct socket ended.
 pub(super) enum Outcome {
@@ -52,6 +57,11 @@ impl Call {
     fn is_pending(&self) -> bool {
         matches!(self.stage, Stage::Unsent | Stage::Sent(..))
     }
+
+    fn end(&mut self, stage: Stage) {
+        self.stage = stage;
+        self.job.unanswered = None;
+    }
 }
 
 /// What to do after unlocking a pipeline, because wakers run user code, even when they are dropped.
@@ -76,6 +86,8 @@ pub(super) struct Pipeline {
     is_retired: bool,
     /// The runtime of the pending calls. Another one, or a blocked thread, would be held up whenever it is busy.
     runtime: Option<Id>,
+    /// The waker that the socket's readiness may have.
+    reader: Option<Waker>,
     /// In order of arrival.
     calls: Vec<Call>,
     last_id: u64,
@@ -97,6 +109,20 @@ impl Pipeline {
         !self.calls.is_empty()
     }
 
+    /// Whether it has calls other than unattended ones.
+    pub(super) fn has_callers(&self) -> bool {
+        self.calls.iter().any(|call| !call.job.is_unattended)
+    }
+
+    /// Whether a job of `size` bytes from `reactor` can join the pending calls, if any.
+    pub(super) fn can_take(&self, size: usize, reactor: &Reactor) -> bool {
+        let pending = self.calls.iter().filter(|call| call.is_pending());
+        let (count, bytes) =
+            pending.fold((0, size), |(count, bytes), call| (count + 1, bytes + call.job.size()));
+        let is_same_runtime = self.runtime.is_some() && self.runtime == reactor.runtime();
+        self.is_open() && (count == 0 || is_same_runtime && count < MAX_PENDING && bytes <= MAX_BYTES)
+    }
+
     /// Adds a call, or returns its job if the socket cannot take it.
     pub(super) fn enter(
         &mut self,
@@ -104,12 +130,9 @@ impl Pipeline {
         reactor: &Reactor,
         deferred: &mut Deferred,
     ) -> Result<CallId, Box<Job>> {
-        let Some(socket) = self.socket.as_mut().filter(|_| !self.is_retired) else { return Err(job) };
+        let can_take = self.can_take(job.size(), reactor);
+        let Some(socket) = self.socket.as_mut().filter(|_| can_take) else { return Err(job) };
         if self.calls.iter().any(Call::is_pending) {
-            let bytes: usize = self.calls.iter().map(|call| call.job.size()).sum();
-            if self.runtime.is_none() || self.runtime != reactor.runtime() || bytes + job.size() > MAX_BYTES {
-                return Err(job);
-            }
             host::reached(Branch::SharedSocket);
         } else if socket.is_quiet() && socket.readiness.attach(reactor) {
             self.runtime = reactor.runtime();
@@ -121,6 +144,15 @@ impl Pipeline {
         let id = CallId(self.last_id);
         self.calls.push(Call { id, job, stage: Stage::Unsent, waker: None });
         Ok(id)
+    }
+
+    /// Writes the job of a call that will not be polled for a while.
+    pub(super) fn send_unattended(&mut self, id: CallId, unanswered: Unanswered, deferred: &mut Deferred) {
+        let Some(at) = self.position(id).filter(|at| self.calls[*at].is_pending()) else { return };
+        self.calls[at].job.unanswered = Some(unanswered);
+        if let Err(error) = self.send(at) {
+            self.fail(&error, deferred);
+        }
     }
 
     /// Serves all calls, and ends this one if it has its outcome. Its caller polls again by `timer` at the latest.
@@ -171,6 +203,7 @@ impl Pipeline {
         self.is_retired = true;
         if self.calls.is_empty() {
             deferred.closed = self.socket.take();
+            deferred.dropped.extend(self.reader.take());
         }
     }
 
@@ -203,17 +236,21 @@ impl Pipeline {
     fn receive(&mut self, reader: CallId, timer: Instant, deferred: &mut Deferred) -> Result<(), RedisError> {
         let Some(socket) = &mut self.socket else { return Ok(()) };
         let mut timer = Some(timer);
-        // A caller without a waker has only just entered, so it is about to poll.
-        while let Some(waker) =
-            self.calls.iter().filter(|call| call.is_pending()).find_map(|call| call.waker.as_ref())
-        {
+        while let Some(waker) = next_reader(&self.calls) {
+            // Keep a copy, so that the readiness never drops the last one. Otherwise:
+            // 1. it replaces the waker of an earlier call, which may be all that keeps a task alive;
+            // 2. that task's guard is dropped, and sends its release;
+            // 3. that needs the mutex of this pipeline, which this thread has.
+            if !self.reader.as_ref().is_some_and(|known| known.will_wake(waker)) {
+                deferred.dropped.extend(self.reader.replace(waker.clone()));
+            }
             let Poll::Ready(reply) = socket.poll_reply(&mut Context::from_waker(waker), timer) else { break };
             let reply = reply?;
             let is_next =
                 |call: &&mut Call| matches!(call.stage, Stage::Sent(number) if number == self.next_reply);
             if let Some(call) = self.calls.iter_mut().find(is_next) {
                 let is_refused = Rejection::matches(&reply, Rejection::is_unknown_script);
-                call.stage = if is_refused { Stage::Refused } else { Stage::Answered(single_reply(reply)) };
+                call.end(if is_refused { Stage::Refused } else { Stage::Answered(single_reply(reply)) });
                 deferred.woken.extend(call.waker.take_if(|_| call.id != reader));
             }
             self.next_reply += 1;
@@ -226,8 +263,15 @@ impl Pipeline {
     fn fail(&mut self, error: &RedisError, deferred: &mut Deferred) {
         self.is_retired = true;
         for call in self.calls.iter_mut().filter(|call| call.is_pending()) {
-            call.stage = Stage::Broken(error.clone());
+            call.end(Stage::Broken(error.clone()));
             deferred.woken.extend(call.waker.take());
         }
     }
+}
+
+/// Whom the socket's readiness wakes: a caller rather than the keeper, which would only have to wake that caller.
+fn next_reader(calls: &[Call]) -> Option<&Waker> {
+    // The owner of a call without a waker is about to poll it.
+    let waiting = calls.iter().filter(|call| call.is_pending() && call.waker.is_some());
+    waiting.min_by_key(|call| call.job.is_unattended)?.waker.as_ref()
 }
