@@ -236,8 +236,10 @@ impl Connection {
             _ => {}
         }
         let is_alone = others < direct::MAX_SOCKETS;
+        // A task that drops its guard has two requests on the socket: the release, and the claim that follows it.
+        let max_calls = if job.is_unattended { direct::MAX_CALLS / 2 } else { direct::MAX_CALLS };
         // The batcher rations claims that join a queue, and writes them together with the releases that serve it.
-        let may_share = others < direct::MAX_CALLS && !job.is_contended;
+        let may_share = others < max_calls && !job.is_contended;
         if (is_alone || may_share) && may_be_direct {
             match self.direct.enter(job) {
                 Ok(call) => return Route::Direct(call),
