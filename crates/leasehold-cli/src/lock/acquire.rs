@@ -99,7 +99,8 @@ pub(crate) async fn acquire_again(
         let mut reported = String::new();
         loop {
             clock::sleep(CAMPAIGN_PAUSE).await;
-            match lock_and_number(locks, lock, reporter, waits_since.unwrap_or_else(clock::now)).await {
+            let started = waits_since.unwrap_or_else(clock::now);
+            match Box::pin(lock_and_number(locks, lock, reporter, started)).await {
                 Err(error)
                     if lock.wait_limit == WaitLimit::Forever && error.kind() == ErrorKind::Rejected =>
                 {
@@ -143,9 +144,9 @@ async fn connect_and_lock(
     let locks = locks.metric_labels(MAX_LABELS, |name| Some(lock_label(name)));
     let max = locks.guarantees().most_note_ttl();
     if lock.note_retention > max {
+        let advice = locks.guarantees().session_warning().unwrap_or("use a shorter period or another store");
         let message = format!(
-            "this store keeps records for at most {}, but --once-per needs {}; use a shorter period or \
-             another store",
+            "this store keeps records for at most {}, but --once-per needs {}; {advice}",
             text::duration(max),
             text::duration(lock.note_retention)
         );
@@ -154,7 +155,7 @@ async fn connect_and_lock(
     if let Some(warning) = long_ttl_warning(&locks, lock.ttl) {
         reporter.progress(&warning);
     }
-    let guard = lock_and_number(&locks, lock, reporter, started).await?;
+    let guard = Box::pin(lock_and_number(&locks, lock, reporter, started)).await?;
     Ok((locks, guard))
 }
 

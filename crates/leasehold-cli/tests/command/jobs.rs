@@ -1,5 +1,6 @@
 //! `--cron` and `leasehold jobs`: a fleet on the morning after.
 
+use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
@@ -156,6 +157,15 @@ fn latest_record_and_pause_survive_eviction_but_not_their_deadline() {
     server.set_clock_offset(900 * 86_400_000_000);
     env.expect("$L run --record e -- true && $L jobs forget '*'", 0, "e is forgotten\n");
     assert_eq!(server.cli(&["KEYS", "leasehold:note:*"]).trim(), "");
+}
+
+#[test]
+#[ignore = "needs consul"]
+fn consul_refuses_a_line_with_a_weekend() {
+    let agent = ConsulAgent::start();
+    let errors =
+        TestEnv::with_store(agent.url()).expect("$L run --cron '0 23 * * 1-5' x -- echo ran", 64, "");
+    assert!(errors.contains("at most 1day, but a period lasts 3days"), "{errors}");
 }
 
 #[test]

@@ -7,7 +7,10 @@ use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{LEASEHOLD, Running, TestEnv, eventually, new_session, read_until, text};
+use crate::common::{
+    LEASEHOLD, Running, TestEnv, eventually, json_lines, new_session, parse_json, read_until, text,
+};
+use crate::consul::durable;
 use crate::jobs::quiet_line;
 
 /// A host with one version of the command.
@@ -105,6 +108,24 @@ fn declaration_is_shared(first: &Host<'_>, second: &Host<'_>) {
     assert_eq!([second, first].map(run), ["", ""]);
 }
 
+/// Today's command stores a run's claim in the history, and the release does not. Each sees and stops the other's run.
+fn running_job_is_shared(first: &Host<'_>, second: &Host<'_>) {
+    let states = |host: &Host<'_>| -> Vec<String> {
+        let runs = json_lines(host.exits(0, "jobs history --json watched").as_bytes());
+        let mut states: Vec<_> = runs.iter().map(|run| run["state"].as_str().unwrap().to_owned()).collect();
+        states.sort();
+        states
+    };
+    let job = Running::start(first.job("--record --ttl 10s watched"));
+    assert_eq!([first, second].map(states), [["running"]; 2]);
+    finish(job);
+    let job = Running::start(second.job("--record --ttl 10s watched"));
+    assert_eq!([first, second].map(states), [["running", "succeeded"]; 2]);
+    first.exits(0, "jobs stop watched");
+    job.exits(123);
+    assert_eq!([first, second].map(states), [["lost", "succeeded"]; 2]);
+}
+
 fn modes_are_shared(first: &Host<'_>, second: &Host<'_>) {
     for (admitted, refused) in [("--shared r", "r"), ("--permits 2 p", "--permits 2 p")] {
         let jobs = [first, second].map(|host| Running::start(host.job(&format!("-n {admitted}"))));
@@ -125,9 +146,9 @@ fn share<Server>(start: fn() -> Server, url: fn(&Server) -> String, further: &[S
         let server = start();
         let env = TestEnv::with_store(url(&server));
         let [first, second] = programs.map(|program| Host { program, env: &env });
-        for scenario in
-            [lock_passes_on, handle_passes_on, job_runs_once, declaration_is_shared].iter().chain(further)
-        {
+        let common =
+            [lock_passes_on, handle_passes_on, job_runs_once, declaration_is_shared, running_job_is_shared];
+        for scenario in common.iter().chain(further) {
             scenario(&first, &second);
         }
     }
@@ -163,7 +184,7 @@ fn shares_consul() {
     share(ConsulAgent::start, ConsulAgent::url, &[]);
 }
 
-/// Both versions on Consul. The first one writes through an agent of its own.
+/// Both versions on Consul, each with an agent of its own. The callback lets the first one's agent leave.
 fn share_jobs_on_consul(programs: [&str; 2], then: impl FnOnce(&Host<'_>, &Host<'_>, &dyn Fn())) {
     let server = ConsulAgent::start();
     let client = server.start_client();
@@ -215,23 +236,74 @@ fn each_version_honours_and_changes_the_others_jobs_on_consul() {
 
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
-fn last_release_ends_a_long_pause_and_writes_over_what_has_outlived_its_agent() {
+fn neither_version_keeps_what_the_other_has_lost_with_an_agent() {
     let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
     share_jobs_on_consul([LEASEHOLD, &released], |leaving, old, leave| {
         let (new, [daily, slot, sync]) = (Host { program: LEASEHOLD, env: old.env }, three_jobs());
         assert_eq!([&daily, &slot, &sync].map(|job| leaving.exits(0, job)), ["ran"; 3]);
-        leaving.exits(0, "jobs pause sync --for 30days");
-        assert_eq!(old.exits(0, &sync), "");
-        old.exits(0, "jobs resume sync");
-        assert_eq!(new.exits(0, &sync), "ran");
-
-        leaving.exits(0, "jobs pause sync --for 30days");
+        leaving.exits(0, "jobs pause sync --for 12h");
         leave();
-        assert_eq!([&daily, &slot, &sync].map(|job| new.exits(0, job)), [""; 3]);
-        old.exits(0, "jobs pause sync --for 1h");
-        old.exits(0, "jobs resume sync");
-        assert_eq!([old, &new].map(|host| host.exits(0, &sync)), ["ran"; 2]);
+        // Otherwise the release could not end what today's command still honours.
+        assert_eq!([old, &new].map(|host| host.exits(0, "jobs --json")), [""; 2]);
+        assert_eq!([&daily, &slot, &sync].map(|job| new.exits(0, job)), ["ran"; 3]);
     });
+}
+
+/// For each note under the prefix: its key, its flags, the end of the head of its value, and its session's terms.
+fn forms_of_notes(agent: &ConsulAgent, prefix: &str) -> Vec<String> {
+    let read = |path: &str| parse_json(agent.ask("GET", &format!("/v1/{path}"), "").as_bytes());
+    let keys = read(&format!("kv/{prefix}/?recurse"));
+    let notes = keys.as_array().unwrap().iter().filter(|it| it["Key"].as_str().unwrap().contains(":note:"));
+    let form = |entry: &serde_json::Value| {
+        let key = entry["Key"].as_str().unwrap();
+        let value = agent.ask("GET", &format!("/v1/kv/{key}?raw"), "");
+        let token = value.split(':').nth(3).unwrap();
+        let session = &read(&format!("session/info/{}", entry["Session"].as_str().unwrap()))[0];
+        let terms = ["Name", "Behavior", "LockDelay", "TTL"].map(|field| session[field].to_string());
+        format!("{} {} {token} {terms:?}", key.strip_prefix(prefix).unwrap(), entry["Flags"])
+    };
+    notes.map(form).collect()
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn both_versions_write_one_form_of_notes_on_consul() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let (agent, [daily, ..]) = (ConsulAgent::start(), three_jobs());
+    let [old, new] = [("old", released.as_str()), ("new", LEASEHOLD)].map(|(prefix, program)| {
+        let host = Host { program, env: &TestEnv::with_store(format!("{}/{prefix}", agent.url())) };
+        host.exits(0, &daily);
+        host.exits(0, "jobs pause daily --for 12h");
+        forms_of_notes(&agent, prefix)
+    });
+    assert_eq!(new.len(), 5, "{new:#?}");
+    assert_eq!(old, new);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn durable_jobs_honours_the_last_release_and_can_be_rolled_back() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let (agent, jobs) = (ConsulAgent::start(), three_jobs());
+    let (plain, with_option) = (TestEnv::with_store(agent.url()), durable(&agent.url()));
+    let (old, new) = (Host { program: &released, env: &plain }, Host { program: LEASEHOLD, env: &plain });
+    let upgraded = Host { program: LEASEHOLD, env: &with_option };
+    let all = |host: &Host<'_>| jobs.each_ref().map(|job| host.exits(0, job));
+    assert_eq!(all(&old), ["ran"; 3]);
+    old.exits(0, "jobs pause sync --for 12h");
+    assert_eq!(all(&upgraded), [""; 3]);
+
+    // A host that was left out of the upgrade cannot join in unnoticed.
+    Host { program: &released, env: &with_option }.exits(64, &jobs[0]);
+
+    // The steps back of `docs/reference/upgrading.md`.
+    upgraded.exits(0, "jobs pause sync --for 30days");
+    new.exits(0, "jobs pause sync --for 24h");
+    assert_eq!(all(&old), [""; 3]);
+    upgraded.exits(0, "jobs pause sync --for 30days");
+    old.exits(0, "jobs pause sync --for 1h");
+    old.exits(0, "jobs resume sync");
+    assert_eq!([&old, &upgraded].map(|host| host.exits(0, &jobs[2])), ["ran"; 2]);
 }
 
 /// Both versions hold a lock while the server forgets it, and each tries to get the other's.

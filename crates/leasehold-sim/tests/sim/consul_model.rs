@@ -54,9 +54,7 @@ impl<'a> Pair<'a> {
         request.query.retain(|key, _| key != "index" && key != "wait");
         if request.path == "session/create" {
             let mut body = parsed(&request.body);
-            if body["TTL"] != "" {
-                body["TTL"] = "1h".into();
-            }
+            body["TTL"] = "1h".into();
             body["LockDelay"] = if body["LockDelay"] == "0ms" { "0s" } else { "60s" }.into();
             request.body = body.to_string();
         } else if request.path == "txn" {
@@ -71,24 +69,12 @@ impl<'a> Pair<'a> {
                 }
             }
             request.body = body.to_string();
-        } else if request.path.starts_with("session/node/") {
-            return self.ask_for_sessions(request);
         } else if let Some((verb, id)) =
             request.path.strip_prefix("session/").and_then(|it| it.split_once('/'))
         {
             request.path = format!("session/{verb}/{}", self.sessions[id]);
         }
         call(self.agent, &request)
-    }
-
-    /// Leaves out the sessions of other pairs, and sorts the rest like the model.
-    fn ask_for_sessions(&self, request: Request) -> Reply {
-        let reply =
-            call(self.agent, &Request { path: format!("session/node/{}", self.agent.node()), ..request });
-        let all = parsed(&reply.body);
-        let find = |id: &String| all.as_array().expect("sessions").iter().find(|it| it["ID"] == **id);
-        let ours: Vec<_> = self.sessions.values().filter_map(find).collect();
-        Reply { index: 0, body: json!(ours).to_string(), ..reply }
     }
 
     /// Indexes may differ, but not in their order.
@@ -197,29 +183,6 @@ fn agent_refuses_wrong_and_ended_sessions_like_the_model() {
         (Request::put("session/destroy/session1", ""), "true"),
         (lock("a", &other, "YQ=="), "lock delay"),
         (lock("b", &ended, "YQ=="), "invalid session"),
-    ] {
-        let reply = pair.send(&request).expect("the same reply");
-        assert!(reply.body.contains(text), "{reply:?}");
-    }
-}
-
-#[test]
-#[ignore = "needs consul"]
-fn agent_keeps_the_key_of_an_ended_session_like_the_model() {
-    let agent = ConsulAgent::start();
-    let mut pair = Pair::new(&agent);
-    let terms = json!({
-        "Name": "notes", "TTL": "", "LockDelay": "0ms", "Behavior": "release", "Checks": [], "NodeChecks": [],
-    });
-    let create = Request::put("session/create", &terms.to_string());
-    let [ended, next] = [(); 2].map(|()| pair.send(&create).expect("a session"));
-    let sessions = Request { path: "session/node/node".into(), ..get("") };
-    for (request, text) in [
-        (lock("a", &ended, "YQ=="), "session1"),
-        (Request::put("session/destroy/session1", ""), "true"),
-        (get("a"), "YQ=="),
-        (sessions, "notes"),
-        (lock("a", &next, "Yg=="), "session2"),
     ] {
         let reply = pair.send(&request).expect("the same reply");
         assert!(reply.body.contains(text), "{reply:?}");

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use leasehold::clock::sleep;
 use leasehold::once::{DAY, JobState, Outcome, Schedule};
-use leasehold::{Locks, Record};
+use leasehold::stores::consul::{ConsulConfig, ConsulStore};
+use leasehold::{ErrorKind, Guard, Locks, Record};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::Fate::{Delivered, Late};
 use leasehold_sim::network::script;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::secs;
+use leasehold_sim::scheduler::Executor;
 use leasehold_sim::scripted;
 use leasehold_sim::stores::consul::{Consul, record};
 
@@ -19,7 +21,7 @@ use crate::setup::on_one;
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn start() -> Rc<Consul> {
-    Consul::with_query("")
+    Consul::with_query("?durable_jobs=yes")
 }
 
 async fn runs(locks: &Locks, name: &str, schedule: &Schedule) -> bool {
@@ -66,7 +68,6 @@ fn job_keeps_its_data_when_the_agent_leaves() {
         }
         let list = locks.jobs().await.unwrap();
         assert_eq!((list.jobs.len(), list.jobs[0].state, list.incomplete), (6, JobState::Failed, None));
-        // This process still knows the session that has ended.
         assert!(locks.resume_job("paused").await.unwrap());
         assert_eq!(locks.clear_runs("monthly", None).await.unwrap(), 1);
         assert!(runs(locks, "monthly", &jobs[2].1).await);
@@ -88,26 +89,57 @@ fn late_pause_does_not_undo_a_later_resume() {
 }
 
 #[test]
-fn clock_that_is_ahead_ends_only_the_notes_that_consul_does_not_time() {
+fn durable_note_ends_at_its_deadline_by_the_readers_clock() {
     scripted(async {
-        let consul = start();
-        let layout = add(consul.clone());
-        let is_seen = async |ahead, name: &'static str, expected| {
+        let layout = add(start());
+        let is_seen = async |ahead, expected| {
             at(&layout, ahead, async move |locks| {
-                assert_eq!(locks.note(name, "k").await.unwrap().is_some(), expected, "{name}, {ahead:?}");
+                assert_eq!(locks.note("a", "k").await.unwrap().is_some(), expected, "{ahead:?}");
             })
             .await;
         };
-        write(&layout, Duration::ZERO, "short", HOUR * 2).await;
-        write(&layout, Duration::ZERO, "long", DAY * 30).await;
-        is_seen(DAY * 29, "short", true).await;
-        is_seen(DAY * 29, "long", true).await;
-        is_seen(DAY * 30, "long", false).await;
+        write(&layout, Duration::ZERO, "a", DAY * 30).await;
+        is_seen(DAY * 29, true).await;
+        is_seen(DAY * 30, false).await;
+        write(&layout, DAY * 30, "a", HOUR * 2).await;
+        is_seen(DAY * 30 + HOUR, true).await;
+    });
+}
+
+async fn without_the_option() -> Locks {
+    let config = ConsulConfig::from_url("consul://simulated.invalid/locks").unwrap();
+    Locks::over(ConsulStore::connect(config, Executor::Keeper.runtime()).await.unwrap()).unwrap()
+}
+
+#[test]
+fn pause_outlives_the_session_of_the_one_that_it_has_replaced() {
+    on_one(start, async |consul, process| {
+        without_the_option().await.pause_job("a", HOUR, "").await.unwrap();
+        assert!(process.locks.jobs().await.unwrap().incomplete.is_some());
+        process.locks.pause_job("a", DAY * 30, "").await.unwrap();
         consul.end_all_sessions();
-        is_seen(HOUR, "short", true).await;
-        is_seen(HOUR * 2, "short", false).await;
-        write(&layout, HOUR * 2, "short", HOUR * 2).await;
-        is_seen(HOUR * 3, "short", true).await;
+        let list = process.locks.jobs().await.unwrap();
+        assert_eq!((list.jobs[0].state, list.incomplete), (JobState::Paused, None));
+    });
+}
+
+#[test]
+fn host_without_the_option_does_not_cut_a_long_pause_short() {
+    on_one(start, async |consul, process| {
+        let (locks, other) = (&process.locks, without_the_option().await);
+        let (job, daily) = (locks.mutex("a"), Schedule::every(DAY).unwrap());
+        let work = async |_: &Guard| {
+            locks.pause_job("a", DAY * 30, "").await.unwrap();
+            Ok::<_, ()>(Box::pin(other.stop_job("a", "")).await)
+        };
+        let Ok(Outcome::Ran(Ok(Err(error)))) = Box::pin(job.run_once(&daily, work)).await else {
+            panic!("the stop has written the pause again");
+        };
+        assert_eq!(error.kind(), ErrorKind::Rejected);
+        assert!(error.advice().unwrap().contains("durable_jobs=yes"), "{error}");
+        consul.end_all_sessions();
+        assert!(other.resume_job("a").await.unwrap());
+        assert!(!locks.resume_job("a").await.unwrap());
     });
 }
 
@@ -148,8 +180,8 @@ fn sweep_leaves_a_note_that_was_written_after_its_read() {
         write(&layout, DAY * 3 + HOUR, "other", DAY * 2).await;
         let server = consul.servers()[0];
         at(&layout, DAY * 4, async move |locks| {
-            // Three requests write the note, two take the turn, and two read all notes.
-            script(server, [vec![Delivered; 7], vec![Late(secs(20))]].concat());
+            // Two requests write the note, two take the turn, and two read all notes.
+            script(server, [vec![Delivered; 6], vec![Late(secs(20))]].concat());
             locks.write_note("sweeper", "k", &Record::default(), DAY * 2).await.unwrap();
         })
         .await;
@@ -161,7 +193,7 @@ fn sweep_leaves_a_note_that_was_written_after_its_read() {
 }
 
 #[test]
-fn runs_of_a_frequent_job_share_one_scan_and_leave_no_more_keys_or_sessions() {
+fn runs_of_a_frequent_job_share_one_scan_and_leave_no_more_keys() {
     let requests = record(|| {
         scripted(async {
             let consul = start();
@@ -178,5 +210,4 @@ fn runs_of_a_frequent_job_share_one_scan_and_leave_no_more_keys_or_sessions() {
         });
     });
     assert_eq!(requests.iter().filter(|request| request.query.contains_key("keys")).count(), 1);
-    assert_eq!(requests.iter().filter(|request| request.body.contains(r#""TTL":"""#)).count(), 1);
 }

@@ -5,18 +5,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::card::Card;
 use super::history::{History, State};
 use super::log::{self, MAX_RETENTION};
-use super::orders::Orders;
+use super::orders::{Orders, Pause};
 use super::record::{KEY_PREFIX, Run};
 use super::schedule::checked_slot;
 use crate::api::locks::Locks;
 use crate::clock::task::shielded;
 use crate::store::note::{self, Reading};
-use crate::types::{ErrorKind, Fencing, Name, ORDERS_KIND, Persistence, Result};
+use crate::types::{Error, ErrorKind, Fencing, Name, ORDERS_KIND, Persistence, Result};
 
 /// Bounds the reads of a history that keeps changing.
 const MAX_REREADS: usize = 3;
 /// After this many swaps the orders are overwritten. A quorum whose nodes disagree may refuse every swap.
 const MAX_SWAPS: usize = 10;
+/// The host that gave the longest pause that fits may have a clock that is this far ahead.
+const CLOCK_MARGIN: Duration = Duration::from_secs(600);
 
 impl Locks {
     /// Reads the last runs of the job `name`. They are kept for two periods and 35 days after the last one,
@@ -98,6 +100,7 @@ impl Locks {
         match store.persistence {
             // The memory store ends with its jobs.
             _ if store.fencing == Fencing::Process => None,
+            _ if store.notes_end_with_sessions => store.session_warning(),
             Persistence::None => Some(
                 "a server of this store has no persistence, so its restart can end the pause; `leasehold doctor` says what to set",
             ),
@@ -125,11 +128,13 @@ impl Locks {
             };
             let mut orders = before.clone().unwrap_or_default();
             let answer = change(&mut orders, now)?;
+            let pause = orders.current(now);
             let record = orders.encode(now + keep);
             // On a quorum, the orders that were read may be on too few nodes, if their swap has failed.
             if before == Some(orders) && !(repairs && reading.record().is_some()) {
                 return Ok(answer);
             }
+            self.check_pause_fits(pause, now + keep).map_err(|error| error.for_name(name))?;
             match shielded(note::swap(store, ORDERS_KIND, name, reading.id(), &record, keep)).await {
                 Ok(Some(_)) => return Ok(answer),
                 Ok(None) if swaps < MAX_SWAPS => swaps += 1,
@@ -142,6 +147,16 @@ impl Locks {
                 }
             }
         }
+    }
+
+    /// Fails if orders that are kept until `end` would cut this pause short. Otherwise:
+    /// 1. a host with `durable_jobs` pauses a job for a month;
+    /// 2. a host without it stops the job's run, and so writes the orders again, for a day;
+    /// 3. the job runs on the third day.
+    fn check_pause_fits(&self, pause: Option<Pause>, end: SystemTime) -> Result<()> {
+        let pause = pause.filter(|pause| pause.until > end + CLOCK_MARGIN);
+        let Some((pause, advice)) = pause.zip(self.guarantees().session_warning()) else { return Ok(()) };
+        Err(Error::rejected(format!("this would end the job's pause early: it is {pause}")).advise(advice))
     }
 
     /// Lists the recorded runs of all jobs that [run once](crate::once), by name and time. Meant for operators,

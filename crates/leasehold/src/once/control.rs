@@ -15,7 +15,7 @@ impl Locks {
     /// Lets the job `name` start no run for `span`, or gives its pause this new end. A run that has started goes on.
     /// A tick that falls into the pause is [skipped](super::PastRun::pause), even if it gets the lock afterwards.
     /// Slots and recorded runs fail with `Paused`. Version 0.1.2 and earlier ignore a pause.
-    /// It logs a warning if the store lacks the persistence to keep one.
+    /// It logs a warning if the store may forget the pause.
     ///
     /// # Errors
     /// `Invalid` for an invalid name, a reason of over 300 bytes, or a span that is under a second or longer than
@@ -33,10 +33,12 @@ impl Locks {
                     .current(now)
                     .ok_or_else(|| Error::invalid("the clock is beyond the year 9999"));
             }
-            Err(Error::invalid(format!(
-                "on this store, a pause lasts from 1 s to {} hours",
-                most.as_secs() / 3600
-            )))
+            let hours = most.as_secs() / 3600;
+            let error = Error::invalid(format!("on this store, a pause lasts from 1 s to {hours} hours"));
+            Err(match self.guarantees().session_warning().filter(|_| span > most) {
+                Some(advice) => error.advise(advice),
+                None => error,
+            })
         };
         let name = Name::new(name)?;
         let pause = self.change_orders(&name, true, pause).await?;

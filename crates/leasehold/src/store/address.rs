@@ -144,6 +144,15 @@ impl UrlSyntax {
         Ok(Some(span.min(MAX_TIMEOUT)).filter(|span| !span.is_zero()))
     }
 
+    #[allow(dead_code, reason = "only Redis and Consul use it")]
+    pub(crate) fn yes_or_no(self, text: &str, part: &str) -> Result<bool> {
+        match text {
+            "yes" => Ok(true),
+            "no" => Ok(false),
+            _ => Err(self.bad(format!("{part} must be yes or no, not {}", self.shown(text)))),
+        }
+    }
+
     pub(crate) fn check_prefix_length(self, prefix: &[u8]) -> Result<()> {
         if prefix.len() <= MAX_PREFIX_BYTES {
             return Ok(());

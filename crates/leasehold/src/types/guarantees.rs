@@ -102,6 +102,8 @@ pub struct Guarantees {
     pub(crate) most_ttl_without_grace: Option<Duration>,
     /// The longest time for which a note is kept, if that exceeds the TTL of any lock.
     pub(crate) longer_note_ttl: Option<Duration>,
+    /// Whether each note that this client writes ends with a session of its Consul agent.
+    pub(crate) notes_end_with_sessions: bool,
     /// The longest time for which the store blocks a lock whose lease it ended early, as Consul does when an
     /// agent is removed. A longer TTL allows two holders then. `None` if there is no such delay.
     pub lock_delay: Option<Duration>,
@@ -144,6 +146,7 @@ impl Guarantees {
             grace: None,
             most_ttl_without_grace: None,
             longer_note_ttl: None,
+            notes_end_with_sessions: false,
             lock_delay: None,
             may_evict: false,
             may_evict_any: false,
@@ -175,6 +178,7 @@ impl Guarantees {
                 .longer_note_ttl
                 .or(other.longer_note_ttl)
                 .map(|_| self.most_note_ttl().min(other.most_note_ttl())),
+            notes_end_with_sessions: self.notes_end_with_sessions || other.notes_end_with_sessions,
             lock_delay: self.lock_delay.into_iter().chain(other.lock_delay).min(),
             is_replica: self.is_replica || other.is_replica,
             may_evict_any: self.may_evict_any || other.may_evict_any,
@@ -204,9 +208,18 @@ impl Guarantees {
     }
 
     /// The longest time for which a note is kept. Unlike [`most_ttl`](Self::most_ttl), it is not limited by a
-    /// [`grace`](Self::grace), or by Consul's sessions.
+    /// [`grace`](Self::grace), or by Consul's sessions if the URL has `durable_jobs=yes`.
     pub fn most_note_ttl(&self) -> Duration {
         self.longer_note_ttl.unwrap_or(self.most_ttl_beyond_grace())
+    }
+
+    /// The limits of notes that end with a session, and their cure.
+    #[doc(hidden)]
+    pub fn session_warning(&self) -> Option<&'static str> {
+        self.notes_end_with_sessions.then_some(
+            "Consul keeps a job's runs and pauses for only 24 hours, and loses them if the agent that wrote them \
+             leaves; add durable_jobs=yes to the store's URL once every host accepts that option",
+        )
     }
 
     /// The longest time after its grant that an unrenewed lock with this TTL can stay held.

@@ -192,12 +192,15 @@ pub struct Holder {
     /// Whether its client has the option `grace`.
     #[serde(skip)]
     pub(crate) has_grace: bool,
+    /// Whether it is a note that ends with a session of the Consul agent that wrote it.
+    #[serde(skip)]
+    pub(crate) ends_with_session: bool,
 }
 
 impl Holder {
     /// Whether it is this claim, under any of the ids that a quorum gives it.
-    #[allow(dead_code, reason = "only the feature `once` uses it")]
-    pub(crate) fn has_claim(&self, claim: ClaimId) -> bool {
+    #[doc(hidden)]
+    pub fn has_claim(&self, claim: ClaimId) -> bool {
         self.id.is_some_and(|id| id.is_attempt_of(claim))
     }
 

@@ -56,6 +56,12 @@ struct Host {
 }
 
 impl Host {
+    fn pair(first_url: String, second_url: String) -> (Self, Self) {
+        let daily = format!("--cron '{}' --time-zone UTC", quiet_line("*"));
+        let host = |url| Self { env: TestEnv::with_store(url), daily: daily.clone() };
+        (host(first_url), host(second_url))
+    }
+
     /// Runs a job that would print `ran`, and checks the result.
     #[track_caller]
     fn run(&self, options: &str, code: i32, printed: &str) -> String {
@@ -136,11 +142,42 @@ fn repair(site: &impl Site, host: &Host, reader: &TestEnv) {
     reader.exits(0, ["jobs", "check"]);
 }
 
+/// A store that cannot keep a month refuses what is too long, and warns of the rest. It keeps that through a restart.
+fn short_month(mut site: impl Site, advice: &str) {
+    let urls = site.urls();
+    let (first, second) = Host::pair(urls.first_host, urls.second_host);
+    let reader = TestEnv::with_store(urls.reader);
+    let pause = |host: &Host, name, span, code| {
+        assert_has(&text(&host.env.exits(code, ["jobs", "pause", name, "--for", span]).stderr), advice);
+    };
+    let look = |jobs| {
+        assert_eq!(states(&reader, 0, &["ls"]), jobs);
+        assert_has(&text(&reader.exits(1, ["jobs", "check"]).stderr), advice);
+    };
+    assert_has(&first.run(MIGRATION, 64, ""), advice);
+    first.run_daily("lost", 0, "ran\n");
+    second.run_daily("report", 0, "ran\n");
+    second.run_daily("broken", 3, "ran\n");
+    second.run(PURGE, 0, "ran\n");
+    second.env.expect(&format!("$L jobs declare planned {} >/dev/null", second.daily), 0, "");
+    pause(&second, "purge", "20days", 64);
+    pause(&second, "purge", "20h", 0);
+    second.stop("runaway", second.start("runaway", "30s"));
+    look("broken:failed runaway:failed purge:paused lost:ok planned:ok report:ok");
+
+    site.lose_first_host();
+    site.restart();
+    look("broken:failed runaway:failed purge:paused planned:ok report:ok");
+    second.run_daily("report", 0, "");
+    second.run_daily("broken", 3, "");
+    second.run_daily("--retry-failed runaway", 123, "");
+    second.run(PURGE, 0, "");
+    second.run_daily("lost", 0, "ran\n");
+}
+
 fn month<S: Site>(mut site: S) {
     let urls = site.urls();
-    let daily = format!("--cron '{}' --time-zone UTC", quiet_line("*"));
-    let host = |url| Host { env: TestEnv::with_store(url), daily: daily.clone() };
-    let (first, second) = (host(urls.first_host), host(urls.second_host));
+    let (first, second) = Host::pair(urls.first_host, urls.second_host);
     let reader = TestEnv::with_store(urls.reader);
     site.end_grace();
 

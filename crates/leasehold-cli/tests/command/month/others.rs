@@ -9,9 +9,10 @@ use leasehold_chaos::kubernetes::ApiServer;
 use leasehold_chaos::postgres::PostgresServer;
 use tempfile::TempDir;
 
-use super::{Site, Urls, month};
+use super::{Site, Urls, month, short_month};
 use crate::book;
 use crate::common::{TestEnv, eventually, text};
+use crate::consul::DURABLE;
 use crate::permissions::GRACE;
 
 struct Sqlite(TempDir);
@@ -97,16 +98,17 @@ struct Consul {
     client: ConsulAgent,
     writer: String,
     reader: String,
+    query: String,
 }
 
 impl Consul {
-    fn start() -> Self {
+    fn start(query: String) -> Self {
         let server = ConsulAgent::builder().persistent().acl().start();
         let page = book::read("docs/reference/stores/consul.md");
         let (rules, _) = page.split_once("```hcl\n").unwrap().1.split_once("```").unwrap();
         let writer = server.token("writer", &rules.replace('\n', "\\n"));
         let reader = server.token("reader", r#"key_prefix "prefix/" { policy = "read" }"#);
-        Self { client: server.start_client(), server, writer, reader }
+        Self { client: server.start_client(), server, writer, reader, query }
     }
 }
 
@@ -114,7 +116,9 @@ impl Site for Consul {
     const TTL: &str = "60s";
 
     fn urls(&self) -> Urls {
-        let url = |agent: &ConsulAgent, token| format!("consul://:{token}@127.0.0.1:{}/prefix", agent.port());
+        let url = |agent: &ConsulAgent, token| {
+            format!("consul://:{token}@127.0.0.1:{}/prefix{}", agent.port(), self.query)
+        };
         Urls {
             first_host: url(&self.client, &self.writer),
             second_host: url(&self.server, &self.writer),
@@ -196,7 +200,13 @@ fn etcd() {
 #[test]
 #[ignore = "is slow to restart: scripts/test month"]
 fn consul() {
-    month(Consul::start());
+    short_month(Consul::start(String::new()), DURABLE);
+}
+
+#[test]
+#[ignore = "is slow to restart: scripts/test month"]
+fn consul_with_durable_jobs() {
+    month(Consul::start(format!("?{DURABLE}")));
 }
 
 #[test]

@@ -71,18 +71,12 @@ impl Keys {
         written.chain(under(&self.deleted, prefix).copied()).max().unwrap_or(self.changed.max(1))
     }
 
-    /// Unlocks or deletes the keys that a session holds, and returns them as they were.
-    pub(super) fn end_session(&mut self, session: &str, keeps_keys: bool, index: u64) -> Vec<Entry> {
+    /// Deletes the keys that a session holds, and returns them.
+    pub(super) fn delete_held_by(&mut self, session: &str, index: u64) -> Vec<Entry> {
         let held = self.entries.values().filter(|entry| entry.session.as_deref() == Some(session));
         let held: Vec<_> = held.cloned().collect();
         for entry in &held {
-            if keeps_keys {
-                self.entries
-                    .insert(entry.key.clone(), Entry { session: None, modify_index: index, ..entry.clone() });
-                self.changed = index;
-            } else {
-                self.delete(&entry.key, index);
-            }
+            self.delete(&entry.key, index);
         }
         held
     }

@@ -95,7 +95,7 @@ pub struct Consul {
 impl Consul {
     /// Starts a cluster.
     pub fn start() -> Rc<Self> {
-        Self::with_query(pick(&["", "", "?lock_delay=0s"]))
+        Self::with_query(pick(&["", "?durable_jobs=yes", "?lock_delay=0s"]))
     }
 
     /// Starts a cluster whose clients end their URL with `query`.

@@ -13,8 +13,6 @@ use super::keys::{Entry, Keys, Op};
 const MIN_TTL: Duration = Duration::from_secs(1);
 const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
 const MAX_OPS: usize = 64;
-/// The only node.
-const NODE: &str = "node";
 
 /// An HTTP request.
 #[derive(Clone, Debug)]
@@ -75,11 +73,8 @@ impl Reply {
 
 #[derive(Debug)]
 struct Session {
-    name: String,
-    /// Without one, it does not expire.
-    ttl: Option<Duration>,
+    ttl: Duration,
     lock_delay: Duration,
-    keeps_keys: bool,
     renewed: Duration,
 }
 
@@ -110,25 +105,19 @@ impl Model {
 
     /// The session that expires first, and when. The caller destroys it then.
     pub fn next_expiry(&self) -> Option<(Duration, &String)> {
-        self.sessions
-            .iter()
-            .filter_map(|(id, it)| Some((it.renewed + it.ttl? * self.lifetime / 100, id)))
-            .min()
+        self.sessions.iter().map(|(id, it)| (it.renewed + it.ttl * self.lifetime / 100, id)).min()
     }
 
     /// Until when Consul promises that nobody else locks a key that this session has locked.
     pub(super) fn promised(&self, session: &str, key: &str) -> Option<Duration> {
-        self.sessions
-            .get(session)
-            .and_then(|it| Some(it.renewed + it.ttl?))
-            .or_else(|| self.delays.get(key).copied())
+        self.sessions.get(session).map(|it| it.renewed + it.ttl).or_else(|| self.delays.get(key).copied())
     }
 
-    /// Ends a session, and starts the lock-delay of its keys. Returns those.
+    /// Deletes a session and its keys, and starts their lock-delay. Returns the deleted keys.
     pub(super) fn end_session(&mut self, id: &str, now: Duration) -> Vec<Entry> {
         self.index += 1;
         let Some(session) = self.sessions.remove(id) else { return Vec::new() };
-        let deleted = self.keys.end_session(id, session.keeps_keys, self.index);
+        let deleted = self.keys.delete_held_by(id, self.index);
         self.delays.extend(deleted.iter().map(|entry| (entry.key.clone(), now + session.lock_delay)));
         deleted
     }
@@ -154,16 +143,12 @@ impl Model {
                 self.end_session(id, now);
                 Reply::json(200, &true)
             }
-            ("GET", "session", ("node", NODE)) => {
-                let sessions = self.sessions.iter().map(|(id, it)| json!({"ID": id, "Name": it.name}));
-                Reply::json(200, &sessions.collect::<Vec<_>>())
-            }
             ("GET", "status", ("leader", _)) => Reply::json(200, &"127.0.0.1:8300"),
             ("GET", "agent", ("self", _)) => {
                 let debug = json!({"DevMode": false, "SessionTTLMin": format!("{MIN_TTL:?}")});
                 Reply::json(
                     200,
-                    &json!({"Config": {"Version": "1.8.7", "Server": true, "NodeName": NODE}, "DebugConfig": debug}),
+                    &json!({"Config": {"Version": "1.8.7", "Server": true}, "DebugConfig": debug}),
                 )
             }
             _ => panic!("the model of Consul does not know {} {}", request.method, request.path),
@@ -222,22 +207,14 @@ impl Model {
 
     fn create_session(&mut self, body: &str, now: Duration) -> Reply {
         let body: Value = serde_json::from_str(body).expect("a session");
-        assert_eq!(body["NodeChecks"], json!([]), "not modelled");
-        let text = |field: &str| body[field].as_str().unwrap_or_default();
-        let ttl = Some(text("TTL")).filter(|ttl| !ttl.is_empty()).map(millis);
-        if let Some(ttl) = ttl.filter(|ttl| !(MIN_TTL..=MAX_TTL).contains(ttl)) {
+        assert_eq!((&body["Behavior"], &body["NodeChecks"]), (&json!("delete"), &json!([])), "not modelled");
+        let [ttl, lock_delay] = ["TTL", "LockDelay"].map(|it| millis(body[it].as_str().unwrap_or_default()));
+        if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
             return Reply::text(500, format!("Invalid Session TTL '{}'", ttl.as_nanos()));
         }
-        let session = Session {
-            name: text("Name").into(),
-            ttl,
-            lock_delay: millis(text("LockDelay")),
-            keeps_keys: text("Behavior") == "release",
-            renewed: now,
-        };
         self.sessions_created += 1;
         let id = format!("session{}", self.sessions_created);
-        self.sessions.insert(id.clone(), session);
+        self.sessions.insert(id.clone(), Session { ttl, lock_delay, renewed: now });
         Reply::json(200, &json!({"ID": id}))
     }
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 use reqwest::StatusCode;
 use serde_json::Value as Json;
 
-use super::config::LockDelay;
+use super::config::ConsulConfig;
 use super::connection::Client;
 use crate::types::{Error, ErrorKind, Guarantees, Persistence, Result};
 
 /// Consul's default bounds on a session's TTL.
 const MIN_TTL: Duration = Duration::from_secs(10);
-pub(super) const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
+const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Allows for a typical leader election and the granularity of Consul's timers.
 const ELECTION_SLACK: Duration = Duration::from_secs(10);
 
@@ -35,20 +35,13 @@ pub(super) async fn leader(client: &Client) -> Result<String> {
     client.get(&["status", "leader"], &[]).await?.json()
 }
 
-pub(super) fn node(agent: Option<&Json>) -> Option<String> {
-    Some(agent?.pointer("/Config/NodeName")?.as_str()?.to_owned())
-}
-
-pub(super) async fn guarantees(
-    client: &Client,
-    agent: Option<&Json>,
-    lock_delay: LockDelay,
-) -> Result<Guarantees> {
+pub(super) async fn guarantees(client: &Client, config: &ConsulConfig) -> Result<Guarantees> {
+    let (agent, lock_delay) = (describe(client).await?, config.lock_delay);
     if leader(client).await?.is_empty() {
         let error = Error::unavailable("Consul has no leader at the moment");
         return Err(error.on_store(&client.location));
     }
-    let at = |path: &str| agent.and_then(|agent| agent.pointer(path));
+    let at = |path: &str| agent.as_ref().and_then(|agent| agent.pointer(path));
     let version = at("/Config/Version").and_then(Json::as_str).unwrap_or("of unknown version");
     let mut guarantees = Guarantees::strict(format!("Consul {version}"));
     // A client agent cannot report on the servers' disks, but stock servers sync every entry.
@@ -63,8 +56,9 @@ pub(super) async fn guarantees(
         let min_ttl = at("/DebugConfig/SessionTTLMin").and_then(Json::as_str).and_then(parse_duration);
         guarantees.least_ttl = min_ttl.filter(|min_ttl| !min_ttl.is_zero()).unwrap_or(MIN_TTL);
     }
-    // A note needs no session, so it can last as long as on any other store.
-    guarantees.longer_note_ttl = Some(guarantees.most_ttl);
+    // Without a session, a note can last as long as on any other store.
+    guarantees.longer_note_ttl = config.has_durable_jobs.then_some(guarantees.most_ttl);
+    guarantees.notes_end_with_sessions = !config.has_durable_jobs;
     guarantees.most_ttl = MAX_TTL;
     // The leader expires a session after twice its TTL, and the lock-delay follows.
     guarantees.slack = lock_delay.configured().unwrap_or_default() + ELECTION_SLACK;

@@ -62,6 +62,7 @@ pub struct ConsulConfig {
     pub(crate) login: Login,
     pub(super) prefix: String,
     pub(super) datacenter: Option<String>,
+    pub(super) has_durable_jobs: bool,
     pub(super) lock_delay: LockDelay,
     pub(super) timeout: Duration,
 }
@@ -72,7 +73,8 @@ impl ConsulConfig {
     /// - Scheme: `consul` (HTTP, default port 8500) or `consuls` (HTTPS, default port 8501).
     /// - Password: the ACL token.
     /// - Path: the key prefix.
-    /// - Parameters: `dc` (default: the agent's datacenter), `lock_delay` (0 to 60 s; default: each claim's
+    /// - Parameters: `dc` (default: the agent's datacenter), `durable_jobs` (default `no`; with `yes`, the data of
+    ///   jobs outlasts a day and the agent that wrote it), `lock_delay` (0 to 60 s; default: each claim's
     ///   TTL, at most 60 s), `timeout` (default `5s`), `token_file`, and for TLS `ca`, `fingerprint`, `cert` and
     ///   `key` (see `docs/reference/tls.md`).
     ///
@@ -103,6 +105,7 @@ impl ConsulConfig {
             login: Login::new(&LOGIN, None, token.and_then(non_empty)),
             prefix: FORM.decoded(url.path().trim_start_matches('/').trim_end_matches('/'), "prefix")?,
             datacenter: None,
+            has_durable_jobs: false,
             lock_delay: LockDelay::default(),
             timeout: DEFAULT_TIMEOUT,
         };
@@ -123,14 +126,15 @@ impl ConsulConfig {
                 }
                 self.datacenter = Some(name);
             }
+            "durable_jobs" => self.has_durable_jobs = FORM.yes_or_no(value, key)?,
             "timeout" => self.timeout = FORM.duration(value, "timeout")?,
             "lock_delay" => self.lock_delay = LockDelay(Some(FORM.duration(value, "lock_delay")?)),
             "token_file" => self.login.password.file = Some(FORM.file(value, key)?),
             _ if self.tls.take_parameter(FORM, key, value)? => {}
             _ => {
                 return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: dc, lock_delay, timeout, token_file, and for TLS ca, \
-                     fingerprint, cert, key)",
+                    "unknown parameter {} (known: dc, durable_jobs, lock_delay, timeout, token_file, and for TLS \
+                     ca, fingerprint, cert, key)",
                     FORM.shown(key)
                 )));
             }
@@ -213,6 +217,9 @@ mod tests {
         assert_eq!(ttls.map(|ttl| plain.lock_delay.for_ttl(ttl).as_secs()), [10, 60, 60]);
         assert_eq!(&*plain.location(), "consul://[::1]:8500");
         assert_eq!(read("consuls://h/").port, 8501);
+        assert!(!plain.has_durable_jobs);
+        let is_durable = |value| read(&format!("consul://h?durable_jobs={value}")).has_durable_jobs;
+        assert_eq!(["yes", "no"].map(is_durable), [true, false]);
     }
 
     #[test]
@@ -241,6 +248,7 @@ mod tests {
             ("consul://:hunter2@h?prefx=a", "prefx"),
             ("consul://:hunter2@h?dc=a&dc=b", "twice"),
             ("consul://:hunter2@h?dc=a%26b", "dc"),
+            ("consul://:hunter2@h?durable_jobs=30days", "yes or no"),
             ("consul://:hunter2@h?timeout=2", "timeout"),
             ("consul://:hunter2@h?timeout=0s", "timeout"),
             ("consul://:hunter2@h?timeout=11m", "timeout"),

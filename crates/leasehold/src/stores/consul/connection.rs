@@ -361,28 +361,6 @@ async fn execute(http: &reqwest::Client, request: Request) -> Result<Reply, reqw
     Ok(Reply { status, index, body })
 }
 
-/// What Consul does with a session's keys when it ends.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum AtSessionEnd {
-    DeleteKeys,
-    KeepKeys,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SessionTerms<'a> {
-    pub(super) name: &'a str,
-    /// Without one, the session lasts until its node leaves.
-    pub(super) ttl: Option<Duration>,
-    pub(super) lock_delay: Duration,
-    pub(super) at_end: AtSessionEnd,
-}
-
-impl SessionTerms<'_> {
-    pub(super) fn for_locks(ttl: Duration, lock_delay: Duration) -> Self {
-        Self { name: "leasehold", ttl: Some(ttl), lock_delay, at_end: AtSessionEnd::DeleteKeys }
-    }
-}
-
 #[derive(Deserialize)]
 struct SessionId {
     #[serde(rename = "ID")]
@@ -515,17 +493,14 @@ impl Client {
     pub(super) async fn create_session(
         &self,
         permit: OwnedSemaphorePermit,
-        terms: SessionTerms<'_>,
+        ttl: Duration,
+        lock_delay: Duration,
         timeout: Duration,
     ) -> Result<String> {
-        let behavior = match terms.at_end {
-            AtSessionEnd::DeleteKeys => "delete",
-            AtSessionEnd::KeepKeys => "release",
-        };
         // A failing check would invalidate the session early, while holders still rely on its locks.
         let body = serde_json::json!({
-            "Name": terms.name, "TTL": terms.ttl.map(millis).unwrap_or_default(),
-            "LockDelay": millis(terms.lock_delay), "Behavior": behavior, "Checks": [], "NodeChecks": [],
+            "Name": "leasehold", "TTL": millis(ttl), "LockDelay": millis(lock_delay), "Behavior": "delete",
+            "Checks": [], "NodeChecks": [],
         });
         let mut request = self.request(Method::PUT, &["session", "create"], &[])?;
         *request.body_mut() = Some(body.to_string().into());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use serde_json::Value as Json;
 
-use super::connection::{Reply, SessionTerms};
+use super::connection::Reply;
 use super::keys::{LOCK_FLAGS, encode_value};
 use super::messages::{Op, Txn};
 use super::{ConsulStore, agent};
@@ -23,6 +23,7 @@ impl ConsulStore {
         findings.extend(self.servers().await?);
         findings.push(self.persistence());
         findings.push(self.delay());
+        findings.push(self.jobs());
         findings.extend(self.round_trip().await?);
         findings.extend(self.permissions().await);
         Ok(findings)
@@ -105,6 +106,13 @@ impl ConsulStore {
         Check("lock-delay").good(format!("{delay:?}"), meaning)
     }
 
+    fn jobs(&self) -> Finding {
+        match self.guarantees.session_warning() {
+            Some(warning) => Check("durable_jobs").warning("no, which matters only if you run jobs", warning),
+            None => Check("durable_jobs").good("yes", "the data of jobs outlasts the agent that wrote it"),
+        }
+    }
+
     /// Measures a consistent read. Returns `None` if the token lacks read permission.
     async fn round_trip(&self) -> Result<Option<Finding>> {
         let key = self.probe()?;
@@ -129,8 +137,7 @@ impl ConsulStore {
         let timeout = self.client.timeout;
         let mut findings = Vec::new();
         let (client, ttl) = (&self.client, self.guarantees.least_ttl);
-        let create =
-            |permit| client.create_session(permit, SessionTerms::for_locks(ttl, Duration::ZERO), timeout);
+        let create = |permit| client.create_session(permit, ttl, Duration::ZERO, timeout);
         let session = client.permit(timeout).and_then(create).await;
         let created = session.as_ref().map(drop).map_err(Error::clone);
         findings.push(finding("session write", created, CANNOT_ACQUIRE));

@@ -155,7 +155,9 @@ fn escape(name: &[u8], out: &mut String) {
 /// moved to another session stores its original token. Two marks are invisible to releases without modes, which
 /// parse them as part of a number: `+` before the TTL for a sole permit, and before the token for a queue.
 ///
-/// A note has its deadline in the place of the token. Members prepend `lhm1:<mode>:<extra sessions>:`, and waiters `lhw1:<mode>:<early or late>:`.
+/// A note without a session has its deadline in the place of the token.
+///
+/// Members prepend `lhm1:<mode>:<extra sessions>:`, and waiters `lhw1:<mode>:<early or late>:`.
 #[derive(Debug)]
 pub(super) struct Value {
     pub(super) id: ClaimId,
@@ -224,8 +226,8 @@ impl Value {
         FencingToken::new(if self.token == 0 { entry.modify_index } else { self.token })
     }
 
-    /// The Unix time at which a note ends, if it outlives its session.
-    pub(super) fn deadline(&self) -> Option<Duration> {
+    /// The Unix time at which a note without a session ends.
+    fn deadline(&self) -> Option<Duration> {
         (self.token != 0).then(|| Duration::from_millis(self.token))
     }
 
@@ -260,11 +262,9 @@ impl Value {
     }
 }
 
-/// The Unix time at which the note in `entry` ends. `None` if it is no note, or if Consul still times it.
+/// The Unix time at which the note in `entry` ends. `None` if it is no note, or if it ends with a session.
 pub(super) fn note_deadline(entry: &Entry) -> Option<Duration> {
-    let value = Value::read(&entry.value)?;
-    let is_timed_by_consul = entry.session().is_some() && !value.is_shared;
-    value.deadline().filter(|_| !is_timed_by_consul)
+    Value::read(&entry.value)?.deadline().filter(|_| entry.session().is_none())
 }
 
 /// What holds a key.

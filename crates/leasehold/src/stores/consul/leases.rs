@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
 
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
-use super::connection::{Client, SessionTerms};
+use super::connection::Client;
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
@@ -267,10 +267,10 @@ impl Sessions {
         let permit = client.permit(timeout).await?;
         let (sender, receiver) = oneshot::channel();
         let (client, sessions) = (client.clone(), self.clone());
-        let terms = SessionTerms::for_locks(ttl, self.lock_delay.for_ttl(ttl));
+        let lock_delay = self.lock_delay.for_ttl(ttl);
         spawn_boxed(&self.client.runtime, async move {
             let sent = clock::read();
-            let id = client.create_session(permit, terms, timeout + DEFAULT_TIMEOUT).await;
+            let id = client.create_session(permit, ttl, lock_delay, timeout + DEFAULT_TIMEOUT).await;
             let session = id.map(|id| Session::new(id, ttl, purpose == Purpose::SharedLocks, sent));
             if let Err(Ok(unwanted)) = sender.send(session) {
                 sessions.keep(unwanted);

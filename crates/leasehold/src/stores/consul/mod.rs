@@ -28,7 +28,6 @@ mod list;
 mod maintenance;
 mod members;
 mod messages;
-mod note_sessions;
 mod notes;
 mod queue;
 mod release;
@@ -58,7 +57,6 @@ use connection::Client;
 use groups::Groups;
 use keys::Keyspace;
 use leases::Sessions;
-use note_sessions::NoteSessions;
 use sweep::Sweeper;
 use waiting::Waiting;
 
@@ -86,7 +84,6 @@ pub struct ConsulStore {
     release_client: Client,
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
-    note_sessions: NoteSessions,
     sweeper: Arc<Sweeper>,
     claims: Claims,
     second_looks: SecondLooks<claims::Leftover>,
@@ -112,12 +109,10 @@ impl ConsulStore {
     /// Two after connecting.
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
         let client = Arc::new(Client::new(&config, runtime).await?);
-        let agent = agent::describe(&client).await?;
-        let guarantees = agent::guarantees(&client, agent.as_ref(), config.lock_delay).await?;
+        let guarantees = agent::guarantees(&client, &config).await?;
         let keyspace = Keyspace::new(&config.prefix);
         let renew_client = client.with_limit(connection::MAX_CONCURRENT_RENEWALS);
         let store = Arc::new(Self {
-            note_sessions: NoteSessions::new(client.clone(), agent::node(agent.as_ref())),
             sweeper: Sweeper::new(client.clone(), keyspace.clone()),
             keyspace,
             sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),

@@ -1,14 +1,15 @@
-//! Notes, which outlive the session that holds their key. `internals.md` has the form, and the reasons for it.
+//! Notes. One either ends with the session that holds its key, or is *durable*: it has no session, and carries its
+//! deadline. Both forms are always read, and the option `durable_jobs` decides which is written.
 //!
 //! Each call reads the key, and then writes it if it is unchanged, so a late request changes no later note. A note's
 //! claim is neither renewed nor withdrawn, so it needs no tombstone, and no place in the ledger.
 
 use std::time::Duration;
 
-use super::connection::AtSessionEnd;
 use super::error::{missing_entry, not_a_lock};
 use super::keys::{LOCK_FLAGS, Occupant, Value, encode_value, note_deadline};
-use super::messages::{Entry, Op, Txn, mentions};
+use super::leases::whole_millis;
+use super::messages::{Entry, Op, Txn};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock;
 use crate::store::{check_record, check_ttl_of};
@@ -20,23 +21,15 @@ use crate::types::{
 /// second would leave 86,400 keys for the sweep.
 const BRIEF: Duration = Duration::from_secs(3600);
 
-fn outlives_its_session(note: &Claim) -> bool {
-    note.ttl >= BRIEF || note.name.is_last_proof_of_run()
-}
-
 /// What the key of a note holds now. That may be a value that is no note.
 pub(super) fn holder(entry: &Entry) -> Option<Holder> {
-    let now = clock::wall();
-    let is_kept = match note_deadline(entry) {
-        Some(deadline) if deadline <= now => return None,
-        Some(_) => true,
-        None => entry.session().is_some(),
+    let Some(deadline) = note_deadline(entry) else {
+        let holder = Occupant::of(Some(entry)).into_holder(None)?;
+        return Some(Holder { ends_with_session: holder.id.is_some(), ..holder });
     };
-    let Some(value) = Value::read(&entry.value).filter(|_| is_kept) else {
-        return Occupant::of(Some(entry)).into_holder(None);
-    };
-    let remaining = value.deadline().map(|deadline| deadline.saturating_sub(now));
-    Occupant::Claim { value, token: FencingToken::new(entry.modify_index) }.into_holder(remaining)
+    let remaining = deadline.checked_sub(clock::wall()).filter(|left| !left.is_zero())?;
+    let token = FencingToken::new(entry.modify_index);
+    Occupant::Claim { value: Value::read(&entry.value)?, token }.into_holder(Some(remaining))
 }
 
 impl ConsulStore {
@@ -106,45 +99,77 @@ impl ConsulStore {
         self.client.entry(&self.keyspace.key(&note.name), self.client.timeout_for(note.ttl)).await
     }
 
+    fn is_durable(&self, note: &Claim) -> bool {
+        !self.guarantees.notes_end_with_sessions && (note.ttl >= BRIEF || note.name.is_last_proof_of_run())
+    }
+
     /// Puts the note in the place of `old`. Returns `None` if the key has changed, or the session has ended.
     async fn write_note(&self, old: Option<&Entry>, note: &Claim) -> Result<Option<FencingToken>> {
-        let (key, timeout) = (self.keyspace.key(&note.name), self.client.timeout_for(note.ttl));
-        let lasts = outlives_its_session(note);
-        let at_end = if lasts { AtSessionEnd::KeepKeys } else { AtSessionEnd::DeleteKeys };
-        let session = self.note_sessions.for_note(note.ttl, at_end, timeout).await?;
-        let deadline = lasts.then(|| Value::token_for_deadline(clock::wall() + note.ttl));
-        let value = encode_value(note.id, note.ttl, session.is_shared, deadline, &note.record);
+        let key = self.keyspace.key(&note.name);
+        if !self.is_durable(note) {
+            return self.write_with_session(&key, old, note).await;
+        }
+        let deadline = Value::token_for_deadline(clock::wall() + note.ttl);
+        let value = encode_value(note.id, note.ttl, false, Some(deadline), &note.record);
+        let token = self.put(&key, old, Op::new("set", &key).with(&value, LOCK_FLAGS), note.ttl).await?;
+        self.sweeper.sweep_if_due().await;
+        Ok(token)
+    }
+
+    async fn write_with_session(
+        &self,
+        key: &str,
+        old: Option<&Entry>,
+        note: &Claim,
+    ) -> Result<Option<FencingToken>> {
+        let session = self.create_note_session(whole_millis(note.ttl)).await?;
+        let value = encode_value(note.id, note.ttl, false, None, &note.record);
+        let lock = Op::new("lock", key).session(&session).with(&value, LOCK_FLAGS);
+        let reply = self.put(key, old, lock, note.ttl).await;
+        let may_hold = match &reply {
+            Ok(token) => token.is_some(),
+            Err(error) => error.kind() == ErrorKind::Unknown,
+        };
+        if !may_hold {
+            self.sessions.destroy_in_background(&session);
+        }
+        reply
+    }
+
+    async fn create_note_session(&self, ttl: Duration) -> Result<String> {
+        let timeout = self.client.timeout_for(ttl);
+        let permit = self.client.permit(timeout).await?;
+        // A note is meant to end, and the next one must be writable at once.
+        let lock_delay = Duration::ZERO;
+        let session = self.client.create_session(permit, ttl, lock_delay, timeout).await;
+        session.map_err(|error| match error.kind() {
+            // If the session was created after all, it holds nothing.
+            ErrorKind::Unknown => {
+                Error::unavailable("could not create a session for the note").caused_by(error)
+            }
+            _ => error,
+        })
+    }
+
+    /// Creates the key anew with `write`, if it is still `old`.
+    async fn put(
+        &self,
+        key: &str,
+        old: Option<&Entry>,
+        write: Op<'_>,
+        ttl: Duration,
+    ) -> Result<Option<FencingToken>> {
         // The condition matters even to a writer that holds the job's lock. Otherwise:
         // 1. a pause times out, but is still on its way;
         // 2. the operator pauses the job again, and later resumes it;
         // 3. the first request arrives, and the job is paused.
-        let ops = [
-            Op::unchanged(&key, old),
-            Op::new("delete", &key),
-            Op::new("lock", &key).session(&session.id).with(&value, LOCK_FLAGS),
-        ];
-        let reply = self.client.write(&ops, timeout).await;
-        let may_hold = match &reply {
-            Ok(txn) => matches!(txn, Txn::Done(_)),
-            Err(error) => error.kind() == ErrorKind::Unknown,
-        };
-        if !may_hold && !session.is_shared {
-            self.sessions.destroy_in_background(&session.id);
-        }
-        let entries = match reply? {
-            Txn::Done(entries) => entries,
-            Txn::Conflict(errors) => {
-                if mentions(&errors, "invalid session") {
-                    self.note_sessions.forget(&session);
-                }
-                return Ok(None);
-            }
-        };
+        let unchanged = Op::unchanged(key, old);
+        // Without the deletion, the old note's session would still hold the key, and take it along when it ends.
+        let ops = [unchanged, Op::new("delete", key), write];
+        let reply = self.client.write(&ops, self.client.timeout_for(ttl)).await?;
+        let Txn::Done(entries) = reply else { return Ok(None) };
         if let Some(old) = old {
             self.destroy_dedicated_session(old);
-        }
-        if lasts {
-            self.sweeper.sweep_if_due().await;
         }
         Ok(Some(FencingToken::new(entries.last().ok_or_else(missing_entry)?.modify_index)))
     }

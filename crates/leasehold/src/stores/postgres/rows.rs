@@ -146,6 +146,7 @@ pub(super) fn holder(row: &Row) -> Result<Holder> {
         record: id.and_then(|_| Record::decode(record)),
         has_grace: grace::is_marked(record),
         foreign: id.is_none().then(|| format!("ShedLock: {}", Escaped(record))),
+        ..Holder::default()
     })
 }
 

@@ -156,8 +156,8 @@ impl RedisConfig {
                 self.replicas =
                     value.parse().map_err(|_| FORM.bad("replicas is a number: that of all replicas"))?;
             }
-            "line" => self.queue = yes_or_no(key, value)?,
-            "direct" => self.direct = Some(yes_or_no(key, value)?),
+            "line" => self.queue = FORM.yes_or_no(value, key)?,
+            "direct" => self.direct = Some(FORM.yes_or_no(value, key)?),
             _ if self.login.take_parameter(FORM, key, value)? => {}
             _ => return Err(FORM.bad(format!("the parameter {key} is for redis+sentinel:// URLs"))),
         }
@@ -296,14 +296,6 @@ fn database(text: &str) -> Result<Option<u32>> {
         return Ok(None);
     }
     text.parse().map(Some).map_err(|_| FORM.bad(format!("the database {} is not a number", FORM.shown(text))))
-}
-
-fn yes_or_no(key: &str, text: &str) -> Result<bool> {
-    match text {
-        "yes" => Ok(true),
-        "no" => Ok(false),
-        _ => Err(FORM.bad(format!("{key} must be yes or no, not {}", FORM.shown(text)))),
-    }
 }
 
 #[cfg(test)]
