@@ -17,6 +17,7 @@ mod late_polls;
 mod outages;
 mod postgres;
 mod promptness;
+mod quorum_jobs;
 mod redis;
 mod redis_replay;
 mod redis_replies;

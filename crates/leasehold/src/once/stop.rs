@@ -11,6 +11,7 @@ use super::record::{self, LATEST_PREFIX, Run, Target, Tick};
 use super::schedule::Schedule;
 use super::slot::Slot;
 use crate::api::locks::Locks;
+use crate::clock::Instant;
 use crate::clock::task::shielded;
 use crate::store::breaking::{Break, Broken, break_lock};
 use crate::store::note;
@@ -101,12 +102,13 @@ impl Locks {
         reason: &str,
     ) -> Result<Broken> {
         let mut grace = self.grace_wait();
-        let mut patience = ttl.unwrap_or(UNKNOWN_LEASE).saturating_mul(2);
+        let patience = ttl.unwrap_or(UNKNOWN_LEASE).saturating_mul(2);
+        let mut first_wait = None;
         loop {
             let lock = self.show(name.as_bytes()).await?;
             if claim.is_some_and(|claim| lock.may_hide(claim)) {
                 // Too few of the nodes that reply have the lock. It expires, unless the run reaches a node that we do not.
-                self.await_nodes(name, &mut patience).await?;
+                self.await_nodes(name, &mut first_wait, patience).await?;
                 continue;
             }
             let holder = lock.holder.unwrap_or_default();
@@ -128,21 +130,23 @@ impl Locks {
                 Ok(Broken::HolderChanged(now))
                     if claim.is_some_and(|claim| now.has_claim(claim)) && now.token != Some(shown) =>
                 {
-                    self.await_nodes(name, &mut patience).await?;
+                    self.await_nodes(name, &mut first_wait, patience).await?;
                 }
                 // The run has just ended, or one of its nodes has missed the second read.
-                Ok(Broken::NotHeld) if is_held => self.await_nodes(name, &mut patience).await?,
+                Ok(Broken::NotHeld) if is_held => self.await_nodes(name, &mut first_wait, patience).await?,
                 broken => return broken,
             }
         }
     }
 
-    /// Waits before another look at a quorum, and fails once that has used up the `patience`.
-    async fn await_nodes(&self, name: &Name, patience: &mut Duration) -> Result<()> {
-        *patience = patience.checked_sub(RETRY_INTERVAL).ok_or_else(|| {
-            Error::unavailable("the run was not stopped: too few of the nodes that have its lock reply")
-                .for_name(name)
-        })?;
+    /// Waits before another look at a quorum, and fails once `patience` has passed since the first such wait.
+    /// The looks count too, because each waits for the silent nodes.
+    async fn await_nodes(&self, name: &Name, first: &mut Option<Instant>, patience: Duration) -> Result<()> {
+        let now = self.clock().now();
+        if now.since(*first.get_or_insert(now)) > patience {
+            let what = "the run was not stopped: too few of the nodes that have its lock reply";
+            return Err(Error::unavailable(what).for_name(name));
+        }
         self.clock().sleep(RETRY_INTERVAL).await;
         Ok(())
     }
