@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::exit;
 use crate::inspect::notes::{BreakNote, find_break};
 use crate::inspect::poll::show_reclaimed;
+use crate::lock::environment;
 use crate::output::{group, json, stray, text};
 
 #[derive(Args, Debug)]
@@ -81,6 +82,10 @@ fn evaluate(view: &LockView, token: FencingToken) -> (bool, String) {
     let holder = view.holder.as_ref();
     let newest = holder.and_then(|holder| holder.token).max(view.last_token);
     match (newest, holder) {
+        // A node of a quorum that gets the lock late, as after a reboot, shows the same hold with a larger token.
+        (_, Some(holder)) if environment::is_inherited(token, holder) => {
+            (true, format!("{} holds {name} with token {token}", text::holder_name(holder)))
+        }
         (_, Some(holder)) if holder.token.is_none() => {
             (false, format!("{name} is held by {}, which uses no tokens", text::holder_name(holder)))
         }

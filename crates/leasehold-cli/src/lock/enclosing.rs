@@ -1,6 +1,6 @@
 //! What a run passes on to the runs inside it: its owner, and the holds that last until they exit.
 
-use leasehold::{Guard, Owner};
+use leasehold::{FencingToken, Guard, Name, Owner};
 use serde::{Deserialize, Serialize};
 
 use crate::child;
@@ -34,6 +34,12 @@ impl Enclosing {
 
     pub(crate) fn holds(&self) -> Vec<Hold> {
         self.holds.iter().map(|(hold, _)| hold.clone()).collect()
+    }
+
+    /// The token with which the run of `runner` got this lock.
+    pub(crate) fn token_of(&self, name: &Name, runner: &str) -> Option<FencingToken> {
+        let mut holds = self.holds.iter().filter(|(_, own)| own == runner).map(|(hold, _)| hold);
+        holds.find(|(held, _)| held.as_bytes() == name.as_bytes()).map(|(_, token)| FencingToken::new(*token))
     }
 
     /// The holds that are known to last until this process exits. A command that has other work, or a timer, may

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use leasehold::{ClaimId, FencingToken, Name};
+use leasehold::{ClaimId, FencingToken, Holder, Name};
 
 use crate::child;
 
@@ -38,4 +38,13 @@ pub(crate) fn for_locks(names: &[Name], grants: impl Iterator<Item = (FencingTok
         variables.push((list, lists_fit(names).then_some(value)));
     }
     variables
+}
+
+/// Whether the variables say that the enclosing run got this token with the claim of `holder`.
+pub(crate) fn is_inherited(token: FencingToken, holder: &Holder) -> bool {
+    let [tokens, owners] =
+        ["LEASEHOLD_TOKENS", "LEASEHOLD_OWNERS"].map(|list| std::env::var(list).unwrap_or_default());
+    tokens.lines().zip(owners.lines()).any(|(own, claim)| {
+        own == token.to_string() && ClaimId::parse(claim).is_some_and(|claim| holder.has_claim(claim))
+    })
 }

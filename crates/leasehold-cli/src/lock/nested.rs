@@ -1,6 +1,8 @@
 //! Detects locks that are held by an enclosing `leasehold run`, or for an enclosing script.
 
-use leasehold::{Connector, Error, ErrorKind, Holder, LockView, Locks, Mode, Name, Result, clock};
+use leasehold::{
+    ClaimId, Connector, Error, ErrorKind, FencingToken, Holder, LockView, Locks, Mode, Name, Result, clock,
+};
 
 use super::connect::connect;
 use super::enclosing::Enclosing;
@@ -41,8 +43,8 @@ impl EnclosingRuns {
         for name in lock.names.iter().take_while(|_| !self.is_none()) {
             // The wait that follows deals with a store that is down.
             let Ok(view) = show(locks, name).await else { break };
-            let is_inherited =
-                |holder: &Holder| holder.id.is_some_and(|id| self.claims.contains(&id.to_string()));
+            let claims = || self.claims.lines().filter_map(ClaimId::parse);
+            let is_inherited = |holder: &Holder| claims().any(|claim| holder.has_claim(claim));
             let outer = view.holders().filter(|holder| self.supervises(holder) || is_inherited(holder));
             let outer: Vec<&Holder> = outer.collect();
             let Some(first) = outer.first() else { continue };
@@ -103,6 +105,13 @@ fn covers(outer: Mode, inner: Mode) -> bool {
     outer.is_exclusive() || outer == inner
 }
 
+/// The token of an enclosing run. A quorum whose nodes have rebooted shows a larger one. If the inner command wrote
+/// with that, a fence would reject the outer command's next write.
+fn token_of(name: &Name, holder: &Holder) -> Option<FencingToken> {
+    let runner = ProcessInfo::holder(holder).process;
+    runner.and_then(|runner| Enclosing::inherited().token_of(name, &runner)).or(holder.token)
+}
+
 /// For `--reentrant`: the command's variables, if enclosing runs hold all of its locks.
 pub(crate) async fn reenter(store: &str, lock: &LockRequest) -> Result<Option<Variables>> {
     let enclosing = EnclosingRuns::find();
@@ -115,7 +124,9 @@ pub(crate) async fn reenter(store: &str, lock: &LockRequest) -> Result<Option<Va
         let view = show(&locks, name).await?;
         let holder =
             view.holders().find(|holder| enclosing.supervises(holder) && covers(holder.mode, lock.mode));
-        let Some(grant) = holder.and_then(|holder| holder.token.zip(holder.id)) else { return Ok(None) };
+        let Some(grant) = holder.and_then(|holder| token_of(name, holder).zip(holder.id)) else {
+            return Ok(None);
+        };
         grants.push(grant);
     }
     Ok(Some(environment::for_locks(&lock.names, grants.into_iter())))

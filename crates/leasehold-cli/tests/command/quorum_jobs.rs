@@ -9,10 +9,14 @@ use crate::servers::assert_has;
 
 /// All three nodes have the lock of the job `x`.
 fn running_job() -> ([RedisServer; 3], TestEnv, Running) {
+    running_script(HANG)
+}
+
+fn running_script(script: &str) -> ([RedisServer; 3], TestEnv, Running) {
     let nodes = [(); 3].map(|()| RedisServer::builder().args(["--appendonly", "yes"]).start());
     let urls = nodes.each_ref().map(RedisServer::url);
     let env = TestEnv::with_store(format!("quorum:?node={}", urls.join("&node=")));
-    let job = env.start(&["--cron", &quiet_line("*"), "--time-zone", "UTC"], HANG);
+    let job = env.start(&["--cron", &quiet_line("*"), "--time-zone", "UTC"], script);
     nodes.iter().for_each(await_lock);
     (nodes, env, job)
 }
@@ -95,4 +99,28 @@ fn later_holder_is_not_taken_for_a_crashed_run() {
     env.exits(1, ["jobs", "stop", "x"]);
     assert_eq!(env.show()["holder"]["pid"], holder.pid());
     holder.terminate();
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn run_keeps_its_token_for_check_and_reentrant_after_a_rolling_reboot() {
+    let (nodes, env, job) = running_script(
+        r#"echo $LEASEHOLD_TOKEN; until [ -e rebooted ]; do sleep 0.05; done
+        check='$L check x --token $LEASEHOLD_TOKEN >&2; echo $? $LEASEHOLD_TOKEN'
+        {
+            sh -c "$check"
+            $L run y -- $L run --reentrant x -c "$check"
+            LEASEHOLD_TOKEN=$((LEASEHOLD_TOKEN - 1)) sh -c "$check"
+        } >results"#,
+    );
+    for node in &nodes[..2] {
+        expire_lock(node);
+        await_lock(node);
+    }
+    let token: u64 = job.first_line.parse().unwrap();
+    assert!(env.show()["holder"]["token"].as_u64().unwrap() > token, "the nodes kept the run's token");
+    std::fs::write(env.path("rebooted"), "").unwrap();
+    job.exits(0);
+    let results = std::fs::read_to_string(env.path("results")).unwrap();
+    assert_eq!(results, format!("0 {token}\n0 {token}\n1 {}\n", token - 1));
 }
