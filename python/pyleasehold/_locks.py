@@ -83,7 +83,7 @@ class Lock(_Decorator):
     def __call__(self, function: Callable[_P, _T]) -> Callable[_P, _T]:
         """Holds the lock during each call of a function or coroutine function; `current()` returns the hold.
 
-        Here the name, label and owner are templates: "invoice:{user.id}" is filled in from the parameter `user`.
+        Here the name, label and owner are templates: "lock:invoice:{user.id}" is filled in from the parameter `user`.
         """
         return self._decorate(function, {})
 

@@ -18,7 +18,7 @@ def book(account_id: int, held: pyleasehold.Held) -> None:
 
 
 @sync_to_async
-@locks.mutex("account:{account_id}", wait=30)
+@locks.mutex("lock:account:{account_id}", wait=30)
 def book_alone(account_id: int) -> None:
     book(account_id, pyleasehold.current())
 

@@ -17,7 +17,7 @@ locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
 # Async even for a `def` endpoint: waiters in a plain `def` would take all 40 threads, leaving the holder none.
 async def lock_account(account_id: int) -> AsyncIterator[pyleasehold.Held]:
     try:
-        async with locks.mutex(f"account:{account_id}", wait=30) as held:
+        async with locks.mutex(f"lock:account:{account_id}", wait=30) as held:
             yield held
     except pyleasehold.Busy as error:
         raise HTTPException(409, "the account is busy") from error

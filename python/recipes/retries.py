@@ -11,7 +11,7 @@ from celery import Celery
 app = Celery("retries")
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
 # If the store has the option `grace`, it does not protect the long hand-over below.
-account = locks.mutex("account:{account_id}", wait=0, beyond_grace=True)
+account = locks.mutex("lock:account:{account_id}", wait=0, beyond_grace=True)
 
 PASSING = (pyleasehold.Busy, pyleasehold.LockLost, pyleasehold.Unavailable, pyleasehold.OutcomeUnknown)
 

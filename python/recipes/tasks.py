@@ -19,7 +19,7 @@ def synchronize(account_id, fencing_token):
 # The lock is renewed for as long as the task runs, and outlives a killed worker by at most `ttl`.
 @app.task(bind=True, max_retries=None)
 def sync_account(task: Task, account_id: int) -> str | None:
-    lock = locks.mutex(f"sync:{account_id}", ttl=10, label=task.request.id)
+    lock = locks.mutex(f"lock:sync:{account_id}", ttl=10, label=task.request.id)
     if held := lock.try_acquire():
         with held:
             synchronize(account_id, held.fencing_token)

@@ -1,7 +1,7 @@
 """Django locks that are taken inside a transaction, and held until it commits or rolls back.
 
 with atomic():  # or @atomic() on a view, in place of ATOMIC_REQUESTS
-    lock_until_commit("account:7")  # at any depth
+    lock_until_commit("lock:account:7")  # at any depth
 
 A plain `with lock:` would end before the commit, so the next holder would read old rows. A release in
 `transaction.on_commit` would never run after a rollback.

@@ -93,6 +93,6 @@ pub(crate) fn holder(py: Python<'_>, holder: &admin::Holder) -> PyResult<Py<PyAn
     fields.set_item("mode", mode)?;
     fields.set_item("remaining", holder.remaining.map(|left| left.as_secs_f64()))?;
     fields.set_item("since", holder.since_unix_micros.map(|it| Duration::from_micros(it).as_secs_f64()))?;
-    fields.set_item("description", holder.to_string())?;
+    fields.set_item("description", format!("{holder:#}"))?;
     Ok(fields.unbind())
 }

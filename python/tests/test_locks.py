@@ -305,3 +305,12 @@ def test_importing_and_connecting_load_no_slow_module_and_start_no_thread():
         "print(len(os.listdir('/proc/self/task')), {'asyncio', 'inspect', 'logging', 'typing'} & set(sys.modules))"
     )
     assert printed(sys.executable, "-S", "-c", code) == ["1 set()"]
+
+
+def test_data_under_the_name_of_a_lock_is_shown_only_by_inspection(locks, server, name, caplog):
+    caplog.set_level(logging.DEBUG)
+    server.set(name, "private-words", ex=3600)
+    with pytest.raises(Busy, match="prefix") as raised, locks.mutex(name, wait=0.3):
+        pass
+    assert "private" not in f"{raised.value} {caplog.text}"
+    assert "private-words" in str(locks.mutex(name).holders()[0])

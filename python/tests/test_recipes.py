@@ -93,7 +93,7 @@ def test_celery_task_skips_itself_in_prefork_workers(start, server, redis_url, n
     else:
         server.rpush(f"{name}-finish", "")
         assert pop("results") == "done"
-    eventually(lambda: not server.exists(f"{name}:sync:7"))
+    eventually(lambda: not server.exists(f"{name}:lock:sync:7"))
     assert not server.exists(f"{name}-began")
 
 
@@ -173,13 +173,13 @@ def test_celery_task_is_retried_and_another_is_handed_its_lock(start, server, re
         @task_retry.connect
         def retried(reason, **_):
             server.sadd("{name}-events", type(reason.exc).__name__)
-            server.delete("{name}:account:7")
+            server.delete("{name}:lock:account:7")
         @task_success.connect
         def succeeded(sender, **_):
             server.sadd("{name}-events", sender.name)
         retries.settle = settle
         retries.app.conf.update(broker_url={redis_url!r}, task_default_queue={name!r})
-        server.set("{name}:account:7", "a rival")
+        server.set("{name}:lock:account:7", "a rival")
         retries.settle_account.delay(7)
         retries.queue_once(8)
         try: retries.queue_once(8)
@@ -189,7 +189,7 @@ def test_celery_task_is_retried_and_another_is_handed_its_lock(start, server, re
     start(sys.executable, "-c", textwrap.dedent(worker), stdout=subprocess.DEVNULL)
     expected = {b"Busy", b"LockLost", b"refused", b"retries.settle_account", b"retries.settle_handed_over"}
     eventually(lambda: server.smembers(f"{name}-events") == expected)
-    assert not server.exists(f"{name}:account:7", f"{name}:account:8")
+    assert not server.exists(f"{name}:lock:account:7", f"{name}:lock:account:8")
 
 
 def test_fastapi_leader_campaigns_again_after_an_exception(monkeypatch, lock_world, caplog):
@@ -227,12 +227,12 @@ def test_fastapi_dependency_serves_more_waiters_than_threads_and_reports_failure
     with listening() as listener, ThreadPoolExecutor(51) as pool:
         pool.submit(web.run, [listener])
         try:
-            with dependency.locks.mutex("account:7"):
+            with dependency.locks.mutex("lock:account:7"):
                 replies = pool.map(charge, range(50))
-                eventually(lambda: waiters(os.environ["LEASEHOLD_STORE"], "account:7") == 50)
+                eventually(lambda: waiters(os.environ["LEASEHOLD_STORE"], "lock:account:7") == 50)
             assert len({token for status, token in replies if status == 200}) == 50
             with World() as world:
-                with world.busy("account:7"):
+                with world.busy("lock:account:7"):
                     assert charge()[0] == 409
                 with world.unavailable():
                     assert charge()[0] == 503
@@ -287,11 +287,11 @@ def test_celery_task_of_a_killed_worker_is_not_skipped_when_it_comes_again(start
         server = redis.Redis.from_url({redis_url!r})
         def synchronize(account_id, fencing_token):
             if server.incr("{name}-attempts") == 1:
-                server.persist("{name}:sync:7")
+                server.persist("{name}:lock:sync:7")
                 os.kill(os.getpid(), 9)
         @task_retry.connect
         def expire(**_):
-            server.delete("{name}:sync:7")
+            server.delete("{name}:lock:sync:7")
         @task_success.connect
         def report(result, **_):
             server.rpush("{name}-results", str(result))
@@ -331,7 +331,7 @@ def test_django_work_keeps_its_lock_when_the_client_hangs_up(start, redis_url, n
     assert line(web) == "cancelled"
     with closing(client):
         client.request("GET", "/")
-        eventually(lambda: waiters(os.environ["LEASEHOLD_STORE"], "account:7"))
+        eventually(lambda: waiters(os.environ["LEASEHOLD_STORE"], "lock:account:7"))
         web.stdin.write(b"\n\n")
         assert [line(web) for _ in range(3)] == ["ended", "began", "ended"]
         assert client.getresponse().status == 200

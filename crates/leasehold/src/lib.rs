@@ -38,11 +38,12 @@
 //!
 //! A server drops a handler when its client hangs up. Spawn the `run`, so that the lock lasts as long as the work.
 //! `docs/guides/web-service.md` in the repository has a whole service, with its shutdown.
+//! On Redis a lock's name is its key, so keep it apart from your data: start it with `lock:`, or set `prefix` in the URL.
 //!
 //! ```
 //! # fn charge_unless_paid(_: u64) -> anyhow::Result<()> { Ok(()) }
 //! async fn pay(locks: &leasehold::Locks, order: u64) -> anyhow::Result<()> {
-//!     let payment = locks.mutex(format!("order:{order}")).run(async move |_| {
+//!     let payment = locks.mutex(format!("lock:order:{order}")).run(async move |_| {
 //!         tokio::task::spawn_blocking(move || charge_unless_paid(order)).await?
 //!     });
 //!     tokio::spawn(payment).await??
@@ -105,6 +106,9 @@
 //! A store can also lose a held lock, for example in a restart or failover of Redis. The holder then learns
 //! of the loss when its next renewal is answered, or at the end of its lease if it cannot reach the store.
 //! Until then there can be two holders. The same delay applies after a pause that stopped the clocks.
+//!
+//! On Redis and PostgreSQL, add `grace=30s` to the URL to survive a restart or failover: the store then grants nothing
+//! new for that long, while the holders reclaim their locks. See `docs/concepts/grace.md`.
 //!
 //! # Runtimes
 //!

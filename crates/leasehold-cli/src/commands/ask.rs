@@ -87,7 +87,7 @@ async fn ask_and_wait(store: &str, args: &AskArgs, name: Name) -> Result<(String
         for holder in &holders {
             let released = !still_holds(holder, &view);
             let verb = if released { "no longer holds" } else { "still holds" };
-            let text = format!("{} {verb} {name}", text::holder_with_token(holder));
+            let text = format!("{} {verb} {name}", text::holder_with_token(&holder.without_value()));
             output += &render(args, &name, Some(holder), released, text);
             code = if released { code } else { args.conflict_exit_code };
         }
@@ -106,7 +106,7 @@ async fn ask(locks: &Locks, name: &Name, why: &str) -> Result<Vec<Holder>> {
 
 /// Describes the request, including whether the holder will notice it.
 fn describe_request(name: &Name, holder: &Holder) -> String {
-    let who = text::holder_name(holder);
+    let who = text::holder_name(&holder.without_value());
     match ProcessInfo::holder(holder).listens {
         Some(true) => format!("asked {who} to release {name}"),
         Some(false) => format!("{who} holds {name} and does not listen for requests"),

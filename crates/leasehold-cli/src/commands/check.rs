@@ -48,8 +48,8 @@ pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
     let broken = find_break(&locks, &view, token).await?;
     let (is_newest, why) = match &broken {
         Some(note) => (false, format!("token {token} of {name} was broken {}", note.describe(&view))),
-        None if group::holds(&view) => evaluate_in_group(&view, token),
-        None => evaluate(&view, token),
+        None if group::holds(&view) => evaluate_in_group(&view.without_values(), token),
+        None => evaluate(&view.without_values(), token),
     };
     let text = if args.json {
         let mut object = json::lock(&view, locks.guarantees().knows_waiters);

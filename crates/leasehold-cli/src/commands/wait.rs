@@ -112,6 +112,7 @@ fn render(args: &WaitArgs, view: &LockView, knows_waiters: bool, is_met: bool) -
         object["reached"] = json!(is_met);
         return json::line(&object);
     }
+    let view = &view.without_values();
     match &view.holder {
         None if view.grace_left.is_some() => {
             format!("{} may be held: the store is in its grace period\n", view.name)

@@ -344,7 +344,7 @@ async fn find_holder(
     let (until, store) = (clock::now().plus(FIND_HOLDER_TIMEOUT), text::store(locks));
     for name in &lock.names {
         let view = match clock::timeout_at(until, locks.show(name.as_bytes())).await {
-            Some(Ok(view)) => view,
+            Some(Ok(view)) => view.without_values(),
             Some(Err(error)) if error.is_transient() => {
                 let description = format!("another process, as far as is known ({store} is unavailable)");
                 return (text::names(&lock.names), None, description);

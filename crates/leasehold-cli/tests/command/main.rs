@@ -16,6 +16,7 @@ mod every_store;
 mod exit_codes;
 mod faults;
 mod fencing;
+mod foreign_keys;
 mod gate;
 mod grace;
 mod guardian;

@@ -50,9 +50,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
-/// let accounts = locks.all(["account:17", "account:3"]);
+/// let accounts = locks.all(["lock:account:17", "lock:account:3"]);
 /// let guards = accounts.lock().await?;
-/// assert!(locks.mutex("account:3").try_lock().await?.is_none());
+/// assert!(locks.mutex("lock:account:3").try_lock().await?.is_none());
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]

@@ -269,8 +269,8 @@ impl Attempt<'_> {
     }
 
     /// Records that the lock stayed busy, and returns the explanation.
-    pub(crate) fn end_busy(&mut self, name: Option<&Name>, mut holder: Option<Holder>) -> BusyReport {
-        if let (Some(name), Some(holder)) = (name, &mut holder) {
+    pub(crate) fn end_busy(&mut self, name: Option<&Name>, holder: Option<Holder>) -> BusyReport {
+        if let (Some(name), Some(holder)) = (name, &holder) {
             self.observer.found_busy(name, holder);
         }
         let history = locked(&self.history).take();

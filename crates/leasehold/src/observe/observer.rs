@@ -99,10 +99,10 @@ impl Observer {
         }
     }
 
-    /// Warns, once, of a busy lock that is probably no lock at all, and keeps its value out of messages.
-    pub(crate) fn found_busy(&self, name: &Name, holder: &mut Holder) {
-        if let Some(warning) = holder.data_key_warning(&self.location) {
-            holder.foreign = Some("without an expiry".into());
+    /// Warns, once, of a busy lock that may be no lock at all. A `try_lock` has no error that could say so.
+    pub(crate) fn found_busy(&self, name: &Name, holder: &Holder) {
+        let any_key = || holder.quotes_value.then(|| format!("the lock is held by {holder}"));
+        if let Some(warning) = holder.data_key_warning(&self.location).map(String::from).or_else(any_key) {
             self.met_data.call_once_force(|_| {
                 catch_panic(|| tracing::warn!(target: "leasehold::mutex", lock = %name, "{warning}"));
             });

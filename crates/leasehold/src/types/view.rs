@@ -147,6 +147,15 @@ impl LockView {
         self
     }
 
+    /// This view with each holder [without its value](Holder::without_value).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_values(&self) -> Self {
+        let holder = self.holder.as_ref().map(Holder::without_value);
+        let other_holders = self.other_holders.iter().map(Holder::without_value).collect();
+        Self { holder, other_holders, ..self.clone() }
+    }
+
     /// Whether this claim would be the holder if the silent nodes of a quorum had it too.
     #[allow(dead_code, reason = "only the feature `once` uses it")]
     pub(crate) fn may_hide(&self, claim: ClaimId) -> bool {
@@ -187,8 +196,12 @@ pub struct Holder {
     pub since_unix_micros: Option<u64>,
     /// The holder's description.
     pub record: Option<Record>,
-    /// For another library's lock: the start of its stored value, escaped for printing.
+    /// For another library's lock: the start of its stored value, escaped for printing. That may be an application's
+    /// data, so `Display` leaves it out, except with `{:#}`.
     pub foreign: Option<String>,
+    /// Whether `foreign` quotes a value that may be data, and does not merely name a holder.
+    #[serde(skip)]
+    pub(crate) quotes_value: bool,
     /// Whether its client has the option `grace`.
     #[serde(skip)]
     pub(crate) has_grace: bool,
@@ -197,7 +210,19 @@ pub struct Holder {
     pub(crate) ends_with_session: bool,
 }
 
+/// What errors and logs say in the place of a foreign key's value.
+const MAY_BE_DATA: &str =
+    "or a program's data: then start the lock's name with \"lock:\", or give the store's URL a prefix";
+
 impl Holder {
+    /// This holder for a message, which must not repeat an application's data.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_value(&self) -> Self {
+        let foreign = if self.quotes_value { Some(MAY_BE_DATA.into()) } else { self.foreign.clone() };
+        Self { foreign, ..self.clone() }
+    }
+
     /// Whether it is this claim, under any of the ids that a quorum gives it.
     #[doc(hidden)]
     pub fn has_claim(&self, claim: ClaimId) -> bool {
@@ -228,6 +253,9 @@ fn millis<S: Serializer>(span: &Option<Duration>, serializer: S) -> Result<S::Ok
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.record, &self.foreign) {
+            (_, Some(_)) if self.quotes_value && !f.alternate() => {
+                write!(f, "another library's lock ({MAY_BE_DATA})")?;
+            }
             (_, Some(foreign)) => write!(f, "another library's lock ({foreign})")?,
             (Some(record), _) => {
                 match &record.owner {

@@ -15,6 +15,7 @@ mod exits;
 mod explanations;
 mod exporters;
 mod faulty_store;
+mod foreign_keys;
 mod fork;
 mod futures;
 mod gated;

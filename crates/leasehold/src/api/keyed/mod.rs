@@ -9,10 +9,10 @@
 //!
 //! # let (tenant, resource) = (123, "settings");
 //! let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?); // or KeyedLocks::new(&locks)
-//! let acquired = locks.acquire(format_args!("tenant:{tenant}:resource:{resource}"));
+//! let acquired = locks.acquire(format_args!("lock:tenant:{tenant}:resource:{resource}"));
 //! acquired.await?;
 //! // one at a time
-//! let released = locks.release(format_args!("tenant:{tenant}:resource:{resource}"));
+//! let released = locks.release(format_args!("lock:tenant:{tenant}:resource:{resource}"));
 //! released.await?;
 //! # Ok(()) }
 //! ```
@@ -50,7 +50,7 @@ pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a
 /// Locks by key, for injection as `Arc<dyn KeyedMutex>`. [`KeyedLocks`] implements it over any store,
 /// including an in-memory one for tests.
 ///
-/// A key is any formatted text, such as `format_args!("tenant:{id}")`. It is the lock's name: 1 to 512 bytes.
+/// A key is any formatted text, such as `format_args!("lock:tenant:{id}")`. It is the lock's name: 1 to 512 bytes.
 ///
 /// Call and await in two statements, as below. In a single statement `format_args!` lives across the await,
 /// so the enclosing future is not `Send` and `tokio::spawn` rejects it. [`KeyedLocks`] itself takes keys
@@ -69,10 +69,10 @@ pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a
 /// let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?);
 /// let tenant = 17;
 /// let work = tokio::spawn(async move {
-///     let acquired = locks.acquire(format_args!("tenant:{tenant}"));
+///     let acquired = locks.acquire(format_args!("lock:tenant:{tenant}"));
 ///     acquired.await?;
 ///     // one at a time
-///     let released = locks.release(format_args!("tenant:{tenant}"));
+///     let released = locks.release(format_args!("lock:tenant:{tenant}"));
 ///     released.await
 /// });
 /// work.await.expect("it does not panic")?;
@@ -144,7 +144,7 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
 /// # let locks = leasehold::connect("memory:").await?;
 /// use leasehold::keyed::KeyedLocks;
 /// let keys = KeyedLocks::new(&locks);
-/// keys.acquire("tenant:17").await?;
+/// keys.acquire("lock:tenant:17").await?;
 /// assert_eq!(keys.len(), 1);
 /// # Ok(()) }
 /// ```

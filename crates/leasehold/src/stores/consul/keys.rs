@@ -275,7 +275,7 @@ pub(super) enum Occupant {
     /// A Leasehold claim.
     Claim { value: Value, token: FencingToken },
     /// Another program.
-    Foreign(String),
+    Foreign { description: String, quotes_value: bool },
 }
 
 impl Occupant {
@@ -285,7 +285,9 @@ impl Occupant {
             (Some(_), Some(value)) => Self::Claim { token: value.token(entry), value },
             // A key without the lock flags blocks every claim, even if no session holds it.
             (None, _) if entry.flags == LOCK_FLAGS => Self::Free,
-            (session, _) => Self::Foreign(foreign(entry, session)),
+            (session, _) => {
+                Self::Foreign { description: foreign(entry, session), quotes_value: !entry.value.is_empty() }
+            }
         }
     }
 
@@ -300,7 +302,9 @@ impl Occupant {
                 record: value.record,
                 ..Holder::default()
             }),
-            Self::Foreign(foreign) => Some(Holder { foreign: Some(foreign), ..Holder::default() }),
+            Self::Foreign { description, quotes_value } => {
+                Some(Holder { quotes_value, ..placeholder(&description) })
+            }
         }
     }
 }

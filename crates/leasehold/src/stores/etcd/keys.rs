@@ -270,7 +270,10 @@ pub(super) fn holder(kv: &KeyValue) -> Holder {
             (holder.id, holder.remaining, holder.record) = (Some(id), ttl, record);
             holder.token = holder.token.filter(|_| !is_revoker);
         }
-        Value::Foreign(shown) => holder.foreign = Some(shown),
+        Value::Foreign(shown) => {
+            holder.foreign = Some(shown);
+            holder.quotes_value = !kv.value.is_empty();
+        }
     }
     holder
 }

@@ -131,7 +131,8 @@ impl Rejection {
                 rejected("the server is a cluster node").advise("connect to the cluster: redis+cluster://")
             }
             "WRONGTYPE" => return rejected("the lock's key holds another type of value").advise(
-                "Redisson keeps its locks as a hash under the same key: it and Leasehold cannot share a name",
+                "if that is data, start the lock's name with \"lock:\", or add ?prefix=lock: to the store's URL. \
+                 Redisson keeps its locks as a hash under the same key: it and Leasehold cannot share a name",
             ),
             _ if self.detail.contains("max number of clients") => {
                 return unavailable("the server has reached its client limit")

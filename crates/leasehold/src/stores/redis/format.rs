@@ -79,7 +79,11 @@ impl LockValue {
                 holder.record = record;
             }
             Self::Group => holder.foreign = Some("a group whose list of members is lost".into()),
-            Self::Newer(shown) | Self::Foreign(shown) => holder.foreign = Some(shown),
+            Self::Newer(shown) => holder.foreign = Some(shown),
+            Self::Foreign(shown) => {
+                holder.foreign = Some(shown);
+                holder.quotes_value = true;
+            }
         }
         holder
     }

@@ -46,7 +46,7 @@ async fn pay(State(app): State<App>, Path(order): Path<u64>) -> StatusCode {
 }
 
 async fn charge(app: App, order: u64) -> anyhow::Result<()> {
-    let lock = app.locks.mutex(format!("order:{order}")).max_wait(Duration::from_secs(20));
+    let lock = app.locks.mutex(format!("lock:order:{order}")).max_wait(Duration::from_secs(20));
     let charging = lock.run(async move |held| {
         let token = held.fencing_token();
         spawn_blocking(move || app.shop.charge_unless_paid(order, token)).await?
@@ -114,17 +114,17 @@ fn order_is_charged_once_despite_a_retry_and_a_shutdown() -> anyhow::Result<()> 
 
     let first = hang_up_while_charging(1)?;
     let retry = std::thread::spawn(move || http::request(address.port(), "POST", "/orders/1/pay", &[], ""));
-    eventually("the retry waits", || observer.show("order:1").unwrap().waiters == 1);
+    eventually("the retry waits", || observer.show("lock:order:1").unwrap().waiters == 1);
     let second = hang_up_while_charging(2)?;
     first.send(())?;
     assert_eq!(retry.join().unwrap()?.status, 200);
 
     drop(stop);
     eventually("the server takes no more requests", || TcpStream::connect(address).is_err());
-    assert!(observer.show("order:2")?.holder.is_some());
+    assert!(observer.show("lock:order:2")?.holder.is_some());
     second.send(())?;
     eventually("the server ends", || server.is_finished());
     assert_eq!(runtime.block_on(server)??, [1, 2]);
-    assert!(observer.show("order:2")?.holder.is_none());
+    assert!(observer.show("lock:order:2")?.holder.is_none());
     Ok(())
 }
