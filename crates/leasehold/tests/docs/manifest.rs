@@ -136,6 +136,18 @@ fn features_select_tls_and_its_provider() {
     }
 }
 
+/// A second provider makes `ClientConfig::builder()` panic in the application's other clients.
+#[test]
+fn guide_adds_no_crypto_provider() {
+    let guide = read("docs/guides/rust.md");
+    let line: toml::Table =
+        guide.lines().find(|line| line.starts_with("leasehold = ")).unwrap().parse().unwrap();
+    assert_eq!(line["leasehold"].get("default-features"), Some(&false.into()));
+    let features = line["leasehold"]["features"].as_array().unwrap().iter();
+    let built = built_with(&features.map(|it| it.as_str().unwrap()).collect::<Vec<_>>().join(","));
+    assert!(built.contains_key("redis") && !built.contains_key("aws-lc-sys") && !built.contains_key("ring"));
+}
+
 #[test]
 fn rust_versions_are_parsed() {
     let mut found = mentioned_versions("needs Rust 1.89 or later; badge/rust-1.88%2B; msrv = \"1.7\"");
