@@ -45,7 +45,8 @@ pub(super) struct Attempt {
 /// ```
 /// assert_eq!(leasehold::once::State::Vanished.to_string(), "vanished");
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum State {
     /// It holds its lock. After a crash, that lasts until the lease expires.

@@ -17,6 +17,9 @@
 //! locks.mutex("report").run_once(&daily, async |_held| send_report().await).await?.into_result()?;
 //! # Ok(()) }
 //! ```
+//!
+//! Something has to make that call. `docs/guides/rust.md` in the repository has a loop that does so at each tick of a
+//! cron line.
 
 mod admin;
 mod begin;

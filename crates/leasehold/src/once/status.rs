@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
 use super::card::Card;
@@ -23,7 +23,8 @@ const OFF_SCHEDULE_SHOWN: Duration = DAY.saturating_mul(8);
 /// ```
 /// assert!(leasehold::once::JobState::Overdue.is_trouble());
 /// ```
-#[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum JobState {
     /// Its last run did not succeed, and the next is not overdue.

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::error::Error as StdError;
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -363,6 +364,20 @@ impl From<InvalidName> for Error {
 impl From<InvalidOwner> for Error {
     fn from(bad: InvalidOwner) -> Self {
         Self::invalid(bad.to_string())
+    }
+}
+
+/// For functions that return `io::Result`. [`io::Error::downcast`] gives the error back.
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        let kind = match error.kind() {
+            ErrorKind::Invalid => io::ErrorKind::InvalidInput,
+            ErrorKind::Unsupported => io::ErrorKind::Unsupported,
+            ErrorKind::Busy | ErrorKind::QueueFull => io::ErrorKind::ResourceBusy,
+            ErrorKind::Deadlock => io::ErrorKind::Deadlock,
+            _ => io::ErrorKind::Other,
+        };
+        Self::new(kind, error)
     }
 }
 

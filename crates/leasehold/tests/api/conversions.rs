@@ -91,3 +91,29 @@ fn outcome_of_a_job_becomes_a_result_that_hides_no_error() {
     assert_eq!(shown(Outcome::Unrecorded(failed(), why())).unwrap_err(), "failed");
     assert_eq!(shown(Outcome::Unrecorded(Ok(17), why())).unwrap_err(), why().to_string());
 }
+
+#[test]
+fn states_of_jobs_and_runs_are_their_names_in_json() {
+    use leasehold::once::{JobState, State};
+    for state in [JobState::Failed, JobState::Overdue, JobState::Paused, JobState::Running, JobState::Ok] {
+        assert_eq!(serde_json::to_value(state).unwrap(), state.as_str());
+        assert_eq!(serde_json::from_value::<JobState>(state.as_str().into()).unwrap(), state);
+    }
+    assert_eq!(serde_json::to_value(State::Vanished).unwrap(), State::Vanished.as_str());
+    assert_eq!(serde_json::from_str::<State>(r#""lost""#).unwrap(), State::Lost);
+}
+
+#[test]
+fn work_that_returns_io_result_gets_the_errors_of_its_lock_as_io_errors() -> std::io::Result<()> {
+    use std::io;
+    let locks = leasehold::blocking::connect("memory:")?;
+    let v8 = leasehold::once::Schedule::every(leasehold::once::DAY)?.slot("v8")?;
+    let fail = || Err::<(), _>(io::Error::from(io::ErrorKind::StorageFull));
+    let migrate = || locks.mutex("x").run_once(&v8, |_| fail())?.into_result();
+    let [own, skipped]: [io::Error; 2] = [(); 2].map(|()| migrate().unwrap_err());
+    assert_eq!(own.kind(), io::ErrorKind::StorageFull);
+    assert_eq!(skipped.downcast::<leasehold::Error>()?.kind(), ErrorKind::RunFailed);
+    let busy = io::Error::from(leasehold::Error::new(ErrorKind::Busy, "it is held"));
+    assert_eq!((busy.kind(), busy.to_string()), (io::ErrorKind::ResourceBusy, "it is held".into()));
+    Ok(())
+}

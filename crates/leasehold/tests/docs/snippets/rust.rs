@@ -1,5 +1,28 @@
 //! The code of `docs/guides/rust.md`.
 
+use std::io;
+use std::time::Duration;
+
+use leasehold::Locks;
+use leasehold::once::{Outcome, Schedule};
+
+async fn send_reports(locks: &Locks, send: impl AsyncFn() -> io::Result<()>) -> leasehold::Result<()> {
+    let schedule = Schedule::cron("*/5 * * * *")?.time_zone("Europe/Berlin")?;
+    let (job, clock) = (locks.mutex("report"), locks.clock());
+    while let Some(period) = schedule.period_at(clock.wall_time()) {
+        // Short sleeps follow a clock that is set.
+        while clock.wall_time() < period.end {
+            clock.sleep(Duration::from_secs(1)).await;
+        }
+        let outcome = job.run_once(&schedule, async |_held| send().await).await;
+        // Neither an outage nor a failed run may end the loop.
+        if let Err(error) = outcome.map_err(io::Error::from).and_then(Outcome::into_result) {
+            tracing::error!(%error, "the report failed");
+        }
+    }
+    Ok(())
+}
+
 #[tokio::main]
 async fn main() -> leasehold::Result<()> {
     let locks = leasehold::connect("memory:").await?; // or "redis://127.0.0.1:6379"
@@ -31,4 +54,24 @@ fn blocking_api_needs_no_executor() -> leasehold::Result<()> {
     guard.unlock()?;
     assert!(locks.mutex("nightly-backup").try_lock()?.is_some());
     Ok(())
+}
+
+#[tokio::test]
+async fn replicas_run_each_tick_once_and_outlast_a_failure() {
+    let world = leasehold::testing::World::new();
+    let (here, there) = (world.locks(), world.locks());
+    let (start, minutes) = (here.clock().wall_time(), std::cell::RefCell::new(Vec::new()));
+    let send = async || {
+        let minute = here.clock().wall_time().duration_since(start).unwrap().as_secs() / 60;
+        minutes.borrow_mut().push(minute);
+        if minute == 10 { Err(io::Error::other("no disk")) } else { Ok(()) }
+    };
+    let replicas = futures_util::future::select(
+        Box::pin(send_reports(&here, &send)),
+        Box::pin(send_reports(&there, &send)),
+    );
+    let ended = here.clock().timeout_at(world.now().plus(Duration::from_secs(16 * 60)), replicas);
+    let (ended, ()) = tokio::join!(ended, world.advance(Duration::from_secs(16 * 60)));
+    assert!(ended.is_none(), "a loop has ended");
+    assert_eq!(*minutes.borrow(), [5, 10, 15]);
 }
