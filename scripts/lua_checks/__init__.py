@@ -1,1 +1,1 @@
-"""Compares the Lua scripts of the Redis store with their predecessors. `scripts/test lua` runs this."""
+"""Compares the Lua scripts of the Redis store with their rules and predecessors, for `scripts/test lua`."""

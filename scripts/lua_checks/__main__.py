@@ -1,9 +1,10 @@
 import argparse
 
-from . import behaviour, cost
+from . import behaviour, cost, shortcuts
 
 parser = argparse.ArgumentParser(prog="scripts/test lua")
-parser.add_argument("check", nargs="?", choices=["behaviour", "coverage", "cost"], default="behaviour")
+checks = ["behaviour", "shortcuts", "coverage", "cost"]
+parser.add_argument("check", nargs="?", choices=checks, default="behaviour")
 parser.add_argument("--seeds", type=int, default=300, help="how many, on each server")
 parser.add_argument("--from", dest="first", type=int, default=0, help="the first seed")
 parser.add_argument("--server", action="append", help="a program: Valkey, or Redis 7 or later")
@@ -14,5 +15,7 @@ servers = ["redis-server", "valkey-9"] if options.check == "behaviour" else ["re
 for program in options.server or servers:
     if options.check == "cost":
         cost.compare(program)
+    elif options.check == "shortcuts":
+        shortcuts.compare(program, seeds)
     else:
         behaviour.compare(program, seeds, with_coverage=options.check == "coverage")
