@@ -5,7 +5,7 @@ mod cron;
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use leasehold::clock::{sleep, wall};
@@ -40,6 +40,8 @@ struct Job {
     schedule: Schedule,
     /// The number of each tick at which the schedulers fire, and their Unix time for it.
     ticks: Vec<(u32, Duration)>,
+    /// The Unix time of each tick, if half of the calls name theirs.
+    named_ticks: Option<Vec<Duration>>,
     /// How long a record lasts at least.
     kept: Duration,
     jitter: Duration,
@@ -51,6 +53,18 @@ struct Job {
     /// Whether the work goes on after a loss of its lock, as a thread does.
     is_stubborn: bool,
     calls: RefCell<Vec<Call>>,
+}
+
+impl Job {
+    fn schedule_for(&self, tick: u32) -> Schedule {
+        let schedule = self.schedule.clone();
+        match &self.named_ticks {
+            Some(times) if chance(0.5) => {
+                schedule.for_tick(UNIX_EPOCH + times[tick as usize]).expect("a tick")
+            }
+            _ => schedule,
+        }
+    }
 }
 
 /// Runs one seed of a scheduled job on a store.
@@ -85,6 +99,7 @@ async fn schedule_everywhere(layout: Layout) {
     let job = Rc::new(Job {
         schedule,
         ticks: (0..TICKS).map(|tick| (tick, first + PERIOD * tick)).collect(),
+        named_ticks: None,
         kept: PERIOD * 2,
         jitter: pick(&[ms(0), ms(60), ms(400)]),
         longest_run: pick(&[ms(10), ms(10), secs(1), secs(1), PERIOD * 2 / 3, PERIOD * 3 / 2]),
@@ -131,7 +146,7 @@ fn start_scheduler(crowd: &Rc<Crowd>, job: &Rc<Job>, process: &Rc<Process>) {
             let due = time + job.jitter.mul_f64(fastrand::f64());
             sleep(due.saturating_sub(wall())).await;
             if wall() <= due + MAX_LATENESS {
-                Box::pin(call(&job, &job.schedule, &process, tick)).await;
+                Box::pin(call(&job, &job.schedule_for(tick), &process, tick)).await;
             }
         });
     }

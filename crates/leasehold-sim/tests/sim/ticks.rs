@@ -1,11 +1,11 @@
 //! Which tick a call belongs to, and the state of its job. Every job here is due once a minute.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join;
 use leasehold::Locks;
 use leasehold::clock::{now, sleep};
-use leasehold::once::{Begun, JobState, Outcome, Schedule, Turn};
+use leasehold::once::{Begun, JobState, Outcome, Schedule, TickState, Turn};
 use leasehold_sim::machine::{Machine, elapsed};
 use leasehold_sim::network::Fate::{Delivered, Refused, Slow, SlowReply};
 use leasehold_sim::network::{script, take_down};
@@ -189,5 +189,73 @@ fn stop_claims_no_end_for_work_that_goes_on() {
         };
         let stopped = join(Box::pin(process.locks.stop_job("a", "a test")), cancel).await.0;
         assert!(!stopped.unwrap().unwrap().has_reported_end());
+    });
+}
+
+/// The tick that is this many minutes after the first of the run.
+fn tick(minutes: u64) -> SystemTime {
+    let start = Machine::current().now().wall.saturating_sub(elapsed());
+    UNIX_EPOCH + secs((start.as_secs() / 60 + 1 + minutes) * 60)
+}
+
+fn named(minutes: u64) -> Schedule {
+    cron().for_tick(tick(minutes)).unwrap()
+}
+
+#[test]
+fn call_that_names_its_tick_neither_repeats_nor_drops_one() {
+    on_memory(async |_, process| {
+        let locks = &process.locks;
+        assert!(runs_at(secs(1), locks, &named(0)).await);
+        assert!(runs_at(secs(40), locks, &named(1)).await, "its host is 20 s ahead");
+        assert!(UNIX_EPOCH + Machine::current().now().wall >= tick(1), "it has waited for its tick");
+        assert!(!runs_at(secs(110), locks, &named(1)).await);
+        assert!(!runs_at(secs(130), locks, &named(1)).await, "its start was delayed beyond the next tick");
+        assert!(runs_at(secs(131), locks, &named(2)).await);
+        assert_eq!(locks.job("a").await.unwrap().unwrap().off_schedule, None);
+        assert!(cron().for_tick(tick(0) + secs(1)).is_err() && period().for_tick(tick(0)).is_err());
+    });
+}
+
+#[test]
+fn run_that_names_its_tick_keeps_a_schedule_that_is_declared_at_any_moment() {
+    for delay in 0..40 {
+        on_memory(async move |node, process| {
+            let locks = &process.locks;
+            let hourly = Schedule::cron_in("@hourly", "UTC").unwrap();
+            locks.declare_job("a", &cron()).await.unwrap();
+            until(secs(1)).await;
+            // One of the run's requests is slow, and the declaration overtakes it.
+            script(node.machine, std::iter::repeat_n(Delivered, delay % 20).chain([Slow(ms(300))]));
+            let declare = async {
+                sleep(ms(if delay < 20 { 0 } else { 150 })).await;
+                Box::pin(locks.declare_job("a", &hourly)).await.unwrap();
+            };
+            assert!(join(runs_at(secs(1), locks, &named(0)), declare).await.0);
+            assert!(runs_at(secs(61), locks, &named(1)).await);
+            assert_eq!(locks.job("a").await.unwrap().unwrap().schedule.unwrap(), "@hourly (UTC)", "{delay}");
+        });
+    }
+}
+
+#[test]
+fn outlook_tells_how_far_a_tick_has_got() {
+    on_memory(async |_, process| {
+        let locks = &process.locks;
+        let state = async |minutes| Box::pin(locks.outlook("a", &cron(), tick(minutes))).await.unwrap().state;
+        until(secs(1)).await;
+        locks.declare_job("a", &cron()).await.unwrap();
+        assert!(matches!(state(0).await, TickState::Undeclared));
+        until(secs(61)).await;
+        assert!(matches!(state(1).await, TickState::Owed));
+        let begun = locks.mutex("a").begin_once(&named(1)).await.unwrap();
+        assert!(matches!(state(1).await, TickState::Unfinished));
+        drop(begun);
+        until(secs(70)).await;
+        assert!(matches!(state(1).await, TickState::Unfinished), "it has left no record");
+        assert!(runs_at(secs(71), locks, &named(1)).await);
+        assert!(matches!(state(1).await, TickState::Settled(_)));
+        locks.clear_runs("a", None).await.unwrap();
+        assert!(matches!(state(1).await, TickState::Owed), "a cleared run has not vanished");
     });
 }

@@ -28,7 +28,7 @@ pub(super) struct Card {
     pid: u32,
     pub(super) attempt: Option<Box<Attempt>>,
     // A run of release 5 erases the next two, so no decision to run may depend on them.
-    /// The host that has declared the schedule, if no run has had it yet.
+    /// The host that has stored the schedule, unless the last run had it.
     declared_on: Option<String>,
     pub(super) off_schedule: Option<OffSchedule>,
 }
@@ -67,6 +67,26 @@ impl Card {
         self
     }
 
+    /// This card of a run with the schedule `ours`, but with all that a declaration has set in `stored`.
+    pub(super) fn yielding_to(mut self, stored: &Self, ours: &Schedule, now: SystemTime) -> Self {
+        let Some(theirs) = &stored.schedule else { return self };
+        self.overdue_after = stored.overdue_after;
+        self.off_schedule = stored.off_schedule;
+        // A zone without a name is stored as its offset, which only the runs keep up to date.
+        let is_ours = self.schedule.as_ref().is_some_and(|own| own.is_like(theirs));
+        if !is_ours && !stored.has_schedule(ours, now) {
+            self.schedule = Some(theirs.clone());
+            self.counts_for_ms = self.counts_for_ms.max(stored.counts_for_ms);
+            self.declared_on = Some(stored.declared_on.as_ref().unwrap_or(&stored.host).clone());
+        }
+        self
+    }
+
+    /// The tick of the last run that has started.
+    pub(super) fn tick_of_run(&self) -> Option<SystemTime> {
+        Some(self.attempt.as_ref()?.target.as_ref()?.tick.counts_for)
+    }
+
     pub(super) fn has_schedule(&self, schedule: &Schedule, now: SystemTime) -> bool {
         // A zone without a name comes back as a fixed offset, which has another period while the clocks change.
         let is_identical = self.schedule.is_some() && self.schedule == schedule.stored(now);
@@ -78,7 +98,7 @@ impl Card {
         self.restored().filter(|_| self.declared_on.is_none())
     }
 
-    fn restored(&self) -> Option<Schedule> {
+    pub(super) fn restored(&self) -> Option<Schedule> {
         self.schedule.as_ref()?.restore().ok()
     }
 

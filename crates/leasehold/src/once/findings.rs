@@ -36,6 +36,7 @@ impl Findings {
         let call = Call { made: situation.time.at(called), granted: situation.time.at(job.clock().now()) };
         let stopped = situation.orders.stopped(job.name());
         runs.extend(stopped.filter(|run| concerns(schedule, run, call.granted)));
+        let call = call.named_by(schedule);
         Ok(Self { situation, call, runs, history: None, former_kind: None })
     }
 
@@ -76,7 +77,7 @@ impl Findings {
 }
 
 /// Whether the record of a stopped run counts for this schedule, as that of a finished one would.
-fn concerns(schedule: &Schedule, stopped: &Run, now: SystemTime) -> bool {
+pub(super) fn concerns(schedule: &Schedule, stopped: &Run, now: SystemTime) -> bool {
     if stopped.slot() != schedule.slot_key() {
         return false;
     }

@@ -13,6 +13,7 @@ use super::history::{Attempt, Entry, History, State};
 use super::job::{Job, LOG_TARGET};
 use super::period::DAY;
 use super::record::{Run, Target, millis};
+use super::schedule::Schedule;
 use super::situation::Situation;
 use crate::api::guard::Guard;
 use crate::clock::task::{locked, spawn_boxed};
@@ -64,6 +65,7 @@ pub(super) struct Scheduled {
     pub(super) target: Option<Target>,
     /// The new card, and the claim of the one that it replaces.
     pub(super) card: Option<(Card, Option<ClaimId>)>,
+    pub(super) guest: Option<Box<Guest>>,
     pub(super) record_kind: Option<String>,
     /// The records that the run has found.
     pub(super) runs: Vec<Run>,
@@ -72,7 +74,25 @@ pub(super) struct Scheduled {
 impl Scheduled {
     fn retention(&self) -> Duration {
         let overdue_after = self.card.as_ref().and_then(|(card, _)| card.overdue_after);
-        retention(self.target.as_ref().map(|target| target.keep).unwrap_or_default(), overdue_after)
+        let own =
+            retention(self.target.as_ref().map(|target| target.keep).unwrap_or_default(), overdue_after);
+        own.max(self.guest.as_ref().and_then(|guest| guest.retention()).unwrap_or_default())
+    }
+}
+
+/// A run that [names its tick](Schedule::for_tick), and so leaves the stored schedule as it is.
+#[derive(Debug)]
+pub(super) struct Guest {
+    pub(super) schedule: Schedule,
+    /// The card that it has read.
+    pub(super) found: Option<Card>,
+}
+
+impl Guest {
+    /// What the stored schedule needs, whose ticks may be rarer.
+    fn retention(&self) -> Option<Duration> {
+        let found = self.found.as_ref()?;
+        Some(retention(found.restored()?.two_periods(self.schedule.named_tick?), found.overdue_after))
     }
 }
 
@@ -262,14 +282,33 @@ impl Writer {
         let mut card = card.clone();
         card.attempt = Some(self.attempt().into());
         let (store, keep) = (&*job.store, self.retention());
-        let record =
-            card.encode(self.started.get().copied().or(card.counts_for()).unwrap_or(UNIX_EPOCH) + keep);
-        let attempt = || async {
-            match note::swap(store, CARD_KIND, job.name(), *old, &record, keep).await {
-                Ok(Some(_)) => Ok(()),
-                Err(error) if error.kind() != ErrorKind::Unsupported => Err(error),
-                _ => note::write(store, CARD_KIND, job.name(), &record, keep).await,
+        let now = self.started.get().copied().or(card.counts_for()).unwrap_or(UNIX_EPOCH);
+        let guest = self.scheduled.guest.as_deref();
+        let replacing = |stored: Option<&Card>| match guest.zip(stored) {
+            Some((guest, stored)) => {
+                card.clone().yielding_to(stored, &guest.schedule, now).encode(now + keep)
             }
+            None => card.encode(now + keep),
+        };
+        let attempt = || async {
+            let mut record = replacing(guest.and_then(|guest| guest.found.as_ref()));
+            let mut old = *old;
+            for _ in 0..MAX_SWAPS {
+                match note::swap(store, CARD_KIND, job.name(), old, &record, keep).await {
+                    Ok(Some(_)) => return Ok(()),
+                    Ok(None) if guest.is_some() => {}
+                    Err(error) if error.kind() != ErrorKind::Unsupported => return Err(error),
+                    _ => break,
+                }
+                // A guest reads the card again. Otherwise:
+                // 1. it reads the old schedule;
+                // 2. a reload declares the new one, which takes no lock;
+                // 3. the guest writes the old one back, and no later guest replaces that.
+                let reading = note::look(store, CARD_KIND, job.name()).await?;
+                record = replacing(reading.record().and_then(Card::decode).as_ref());
+                old = reading.id();
+            }
+            note::write(store, CARD_KIND, job.name(), &record, keep).await
         };
         job.retry(job.clock().now().plus(timeout), Error::is_transient, attempt).await
     }

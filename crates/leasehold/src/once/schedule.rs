@@ -45,6 +45,8 @@ pub struct Schedule {
     allows_eviction: bool,
     pub(super) awaits_other_slots: bool,
     pub(super) caller: Caller,
+    /// The tick that the call [names](Self::for_tick).
+    pub(super) named_tick: Option<SystemTime>,
 }
 
 /// Who calls a job, which decides what a call that fits no tick means.
@@ -82,6 +84,7 @@ impl Schedule {
             allows_eviction: false,
             awaits_other_slots: false,
             caller: Caller::Scheduler,
+            named_tick: None,
         })
     }
 
@@ -131,6 +134,20 @@ impl Schedule {
     #[must_use = "this returns the changed value"]
     pub fn by_hand(self) -> Self {
         Self { caller: Caller::Person, ..self }
+    }
+
+    /// For a scheduler that knows which tick it calls for. However early or late the call comes, it counts only for
+    /// that tick, waits for it by the store's clock, and is never off schedule. Its run leaves a stored schedule as it
+    /// is, so such a scheduler [declares](crate::Locks::declare_job) its jobs. Set the zone first.
+    ///
+    /// # Errors
+    /// `Invalid` unless this is a tick of the cron line.
+    #[doc(hidden)]
+    pub fn for_tick(self, tick: SystemTime) -> Result<Self> {
+        if self.cron.is_none() || self.period_start_at(tick) != Some(tick) {
+            return Err(Error::invalid(format!("{self} has no tick at {}", self.local_time(tick))));
+        }
+        Ok(Self { named_tick: Some(tick), ..self })
     }
 
     /// Uses the days, weeks and months of a zone, such as `Europe/Berlin`, `UTC`, or `local` for the host's.
@@ -383,6 +400,11 @@ pub(super) struct StoredSchedule {
 }
 
 impl StoredSchedule {
+    /// Whether it is the same but for its offset, which daylight saving changes.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        *self == Self { offset: self.offset, ..other.clone() }
+    }
+
     pub(super) fn restore(&self) -> Result<Schedule> {
         let fixed = || Offset::from_seconds(self.offset?).ok().map(TimeZone::fixed);
         let zone = self.zone.as_deref().and_then(|name| zone::find(name).ok()).or_else(fixed);

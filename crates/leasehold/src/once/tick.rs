@@ -11,7 +11,7 @@ use super::schedule::Schedule;
 /// A call of a job, by the store's clock where it has one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
-    /// When it began to wait for the lock.
+    /// When it began to wait for the lock, or the tick that it names.
     pub(super) made: SystemTime,
     /// When it had the lock.
     pub(super) granted: SystemTime,
@@ -27,6 +27,11 @@ pub(super) struct Place<'a> {
 }
 
 impl Call {
+    /// A call that names its tick counts as made at that very moment, so that no clock and no delay can move it.
+    pub(super) fn named_by(self, schedule: &Schedule) -> Self {
+        Self { made: schedule.named_tick.unwrap_or(self.made), ..self }
+    }
+
     /// `None` at the limits of the calendar.
     pub(super) fn place<'a>(self, schedule: &Schedule, runs: &'a [Run]) -> Option<Place<'a>> {
         if schedule.key.is_some() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::card::Card;
 use super::findings::Findings;
 use super::job::{Job, LOG_TARGET};
-use super::log::{RunLog, Scheduled};
+use super::log::{Guest, RunLog, Scheduled};
 use super::misfit::Misfit;
 use super::past::PastRun;
 use super::pending::{Draft, PendingRun};
@@ -158,6 +158,8 @@ async fn start(
     let is_unchanged =
         |card: &&Card| card.has_schedule(schedule, started) && card.overdue_after == schedule.overdue_after;
     let off_schedule = situation.card.as_ref().filter(is_unchanged).and_then(|card| card.off_schedule);
+    let guest =
+        schedule.named_tick.map(|_| Guest { schedule: schedule.clone(), found: situation.card.clone() });
     let mut card = Card::of_run(situation.card, job.token, tick.counts_for);
     card.off_schedule = off_schedule;
     card.schedule = schedule.stored(started);
@@ -172,6 +174,7 @@ async fn start(
         slot: schedule.key.clone(),
         target: Some(Target { kind, tick, keep }),
         card: can_be_overdue.then_some((card, situation.card_id)),
+        guest: guest.map(Box::new),
         record_kind: Some(latest.clone()),
         runs,
     };

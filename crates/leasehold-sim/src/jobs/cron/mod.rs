@@ -62,6 +62,7 @@ async fn day(layout: Layout, resolution: Duration) {
             .filter(|it| it.0 == 0 || !chance(0.15))
             .map(|(number, tick)| (number, tick.saturating_sub(early)))
             .collect(),
+        named_ticks: chance(0.5).then(|| ticks.clone()),
         kept: PERIOD,
         jitter,
         longest_run: pick(&[ms(10), secs(1), secs(8), secs(40)]),
