@@ -11,6 +11,7 @@ use crate::commands::ask::AskArgs;
 use crate::commands::break_lock::BreakArgs;
 use crate::commands::check::CheckArgs;
 use crate::commands::config::ConfigArgs;
+use crate::commands::cron::CronArgs;
 use crate::commands::dashboard::args::DashboardArgs;
 use crate::commands::doctor::DoctorArgs;
 use crate::commands::handles::{ReleaseArgs, RenewArgs};
@@ -94,6 +95,7 @@ Examples:
   leasehold run -n backup -- ./backup.sh            exit 124 if it is already running
   leasehold run --permits 4 resize -- ./resize.sh   a semaphore: at most four at a time
   leasehold run --campaign worker -- ./worker       one leader, while the others stand by
+  leasehold cron ./crontab                          on every host: each line runs on one of them
   leasehold run --cron @daily report -- ./report    in a crontab: once per tick, on any host
   leasehold ls                                      who holds what
   leasehold doctor                                  check the store";
@@ -133,6 +135,8 @@ pub(crate) enum Command {
     /// Prints the SQL that creates or upgrades the schema of a PostgreSQL store
     #[command(after_help = schema::HELP)]
     Schema,
+    /// Runs a crontab: start it on several hosts, and each line runs on one of them
+    Cron(CronArgs),
     /// Lists, checks, declares, pauses and stops scheduled jobs
     Jobs(JobsArgs),
     /// Shows and checks a job's history, and lists or clears its records
@@ -159,6 +163,14 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    pub(crate) fn uses_store(&self) -> bool {
+        match self {
+            Self::Config(_) | Self::Schema | Self::Completions { .. } | Self::Man { .. } => false,
+            Self::Cron(args) => !args.check,
+            _ => true,
+        }
+    }
+
     /// The flags that select locks, if the subcommand acquires any.
     pub(crate) fn lock_args(&mut self) -> Option<&mut LockArgs> {
         match self {

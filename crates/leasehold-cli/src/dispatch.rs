@@ -21,6 +21,7 @@ const DEFAULT_STORE: &str = "sqlite:";
 pub(crate) fn main(arguments: Vec<OsString>) -> ExitStatus {
     let (argv, context, starter) = match child::role(arguments) {
         Role::Finished(code) => return code.into(),
+        Role::Call(context) => return commands::cron::make_call(context),
         Role::Main(argv) => (argv, None, None),
         Role::Holder(argv, starter) => (argv, None, Some(starter)),
         Role::Runner(argv, context) => (argv, Some(context), None),
@@ -52,10 +53,7 @@ fn dispatch(
     starter: Option<i32>,
 ) -> Result<ExitStatus, Failure> {
     let store = cli.store.as_deref().unwrap_or(DEFAULT_STORE);
-    let uses_store = !matches!(
-        cli.command,
-        Command::Config(_) | Command::Schema | Command::Completions { .. } | Command::Man { .. }
-    );
+    let uses_store = cli.command.uses_store();
     if cli.local_store == LocalStore::Deny
         && uses_store
         && let Some(why) = local_store_error(cli.store.as_deref())
@@ -93,6 +91,7 @@ fn dispatch(
         Command::Wait(args) => buffered(commands::wait::run(store, &args)),
         Command::Check(args) => buffered(commands::check::run(store, &args)),
         Command::Doctor(args) => buffered(commands::doctor::run(store, &args)),
+        Command::Cron(args) => commands::cron::run(store, &args, settings),
         Command::Jobs(args) => buffered(commands::jobs::run(store, &args)),
         Command::Once(args) => buffered(commands::once::run(store, &args)),
         Command::Watch(args) => streaming(commands::watch::run(store, &args)),

@@ -8,7 +8,7 @@ use clap::Command;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Locking", &["run", "hold", "acquire", "renew", "release", "ask", "break"]),
     ("Inspecting", &["ls", "show", "wait", "check", "watch", "top", "dashboard"]),
-    ("Jobs", &["jobs", "once"]),
+    ("Jobs", &["cron", "jobs", "once"]),
     ("Set-up", &["doctor", "config", "schema", "completions", "man"]),
 ];
 

@@ -8,6 +8,8 @@
 //! - The **front** exists only on a terminal under Linux. The shell starts it, and it shares a process group with
 //!   the command. Job control therefore works as usual while the runner keeps renewing.
 //!
+//! `leasehold cron` starts a **call** for each attempt at a job: a runner whose front is `cron` itself.
+//!
 //! `unix` and `windows` export the same names. Windows needs no launcher.
 
 mod command;
@@ -27,7 +29,7 @@ pub(crate) use self::command::{cannot_start, set_variables};
 pub(crate) use self::policy::{OnLost, StopPolicy};
 pub(crate) use self::process::Process;
 pub(crate) use self::protocol::{GuardianConfig, Hook, Message, Report, SignalEvent, SignalTarget};
-pub(crate) use self::role::{Descriptor, Relation, Role, RunnerContext};
+pub(crate) use self::role::{CallContext, Descriptor, Relation, Request, Role, RunnerContext};
 #[cfg(unix)]
 pub(crate) use self::unix::*;
 #[cfg(windows)]

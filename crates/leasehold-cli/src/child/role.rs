@@ -1,6 +1,7 @@
 //! The roles in which this executable is started.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
 
 use serde::de::DeserializeOwned;
@@ -24,6 +25,9 @@ pub(crate) enum Role {
     /// The background process of `hold --detach`, with the user's arguments and the foreground process's pid.
     #[cfg_attr(windows, expect(dead_code, reason = "a hold cannot detach"))]
     Holder(Vec<OsString>, i32),
+    /// The process in which `leasehold cron` calls a job.
+    #[cfg_attr(windows, expect(dead_code, reason = "`cron` refuses to start"))]
+    Call(CallContext),
     /// A helper that has finished with this exit code.
     Finished(u8),
 }
@@ -61,6 +65,28 @@ impl RunnerContext {
         let stdin = std::os::windows::io::AsHandle::as_handle(&io::stdin()).try_clone_to_owned()?;
         Ok(Self { stdin, group: None, front: None })
     }
+}
+
+/// What a call has from the `leasehold cron` that started it.
+#[derive(Debug)]
+pub(crate) struct CallContext {
+    /// What to run, as one line.
+    pub(crate) order: String,
+    /// Where `cron` reads the events of the run.
+    pub(crate) events: File,
+    /// For standard output and standard error: the pipe that has replaced it, and the original.
+    pub(crate) output: [(io::PipeReader, File); 2],
+    /// Its front is `cron`.
+    pub(crate) runner: RunnerContext,
+}
+
+/// What a signal asks of `leasehold cron`.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(windows, expect(dead_code, reason = "`cron` refuses to start"))]
+pub(crate) enum Request {
+    Reload,
+    /// With the number of the signal.
+    Stop(u8),
 }
 
 /// Splits a helper's arguments into its configuration and the rest.

@@ -5,6 +5,7 @@ pub(crate) mod ask;
 pub(crate) mod break_lock;
 pub(crate) mod check;
 pub(crate) mod config;
+pub(crate) mod cron;
 pub(crate) mod dashboard;
 pub(crate) mod doctor;
 pub(crate) mod generate;

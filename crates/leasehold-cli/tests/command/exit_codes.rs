@@ -29,6 +29,7 @@ const SUCCESS: &[Row] = &[
     (0, &["ls"], ""),
     (0, &["once", "ls"], ""),
     (0, &["jobs", "ls"], ""),
+    (0, &["cron", "--check", "/dev/null"], "has no jobs"),
     (0, &["show", "held"], ""),
     (0, &["show", "--graph"], ""),
     (0, &["wait", "held", "--token-above", "0"], ""),
@@ -112,6 +113,8 @@ const NO_STORE: &[Row] =
 
 /// Invalid arguments.
 const USAGE: &[Row] = &[
+    (64, &["cron", "no-such-file"], "cannot read no-such-file"),
+    (64, &["cron", "/dev/zero"], "larger than 1 MiB"),
     (64, &["once", "clear", ""], "empty"),
     (64, &["jobs", "stop", ""], "empty"),
     (64, &["dashboard", "--listen", "nowhere"], "[ADDRESS:]PORT"),
@@ -217,8 +220,9 @@ fn table_covers_every_subcommand() {
         // These run until interrupted and are tested separately.
         let is_endless = matches!(command, "watch" | "top" | "dashboard");
         assert!(has_normal_row || is_endless, "{command} has no row for normal use");
+        // These outlast a store that is down, and are tested separately.
         let has_store_row = STORE_COMMANDS.iter().any(|arguments| arguments[0] == command)
-            || matches!(command, "top" | "dashboard");
+            || matches!(command, "top" | "dashboard" | "cron");
         assert!(has_store_row == needs_store(command), "{command} has no row for a store that fails");
     }
 }

@@ -10,6 +10,7 @@ mod common;
 mod config;
 mod consul;
 mod contended;
+mod cron;
 mod dashboard;
 mod database;
 mod every_store;

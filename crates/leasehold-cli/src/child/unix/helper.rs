@@ -14,6 +14,9 @@ pub(super) const RUNNER: &str = "leasehold-runner";
 /// The process that `hold --detach` leaves behind.
 pub(super) const HOLDER: &str = "leasehold-holder";
 
+/// The runner of one job of `leasehold cron`.
+pub(super) const CALL: &str = "leasehold-call";
+
 /// The command that starts a helper. Its first argument is `config` as JSON.
 pub(super) fn command(name: &str, config: &impl Serialize) -> io::Result<Command> {
     // On Linux, all helpers are of the same version even after an upgrade has replaced the file.

@@ -4,6 +4,7 @@
     expect(clippy::trivially_copy_pass_by_ref, reason = "a `SigSet` is large on Linux")
 )]
 
+mod cron;
 mod detach;
 mod files;
 mod guardian;
@@ -28,12 +29,13 @@ mod wait;
 
 use std::ffi::OsString;
 
-use self::helper::{GUARDIAN, HOLDER, LAUNCHER};
+use self::helper::{CALL, GUARDIAN, HOLDER, LAUNCHER};
 use super::role::Role;
 use crate::exit;
 use crate::output::log;
 
 pub(crate) use self::{
+    cron::{CallHandle, Requests},
     detach::{close_output, start_holder},
     files::{is_world_readable, make_world_readable, release_stdio},
     guardian_handle::{GuardianHandle, start_error},
@@ -47,7 +49,7 @@ pub(crate) use self::{
         run_front, waiting_runners, watch_process,
     },
     terminal::TerminalSettings,
-    user::{home, user_name},
+    user::{home, is_user, user_name},
 };
 
 /// Determines the role from `argv[0]`. The guardian and the launcher run to completion here.
@@ -56,6 +58,7 @@ pub(crate) fn role(argv: Vec<OsString>) -> Role {
     let role = match argv.first().and_then(|name| name.to_str()) {
         Some(LAUNCHER) => Ok(Role::Finished(launcher::main(&argv[1..]))),
         Some(GUARDIAN) => guardian::main(&argv[1..]).map(|()| Role::Finished(0)),
+        Some(CALL) => cron::become_call().map(Role::Call),
         Some(HOLDER) => detach::become_holder(&argv[1..]),
         #[cfg(all(target_os = "linux", not(leasehold_posix)))]
         Some(helper::RUNNER) => system::become_runner(&argv[1..]),

@@ -2,6 +2,7 @@
 
 mod channel;
 mod console;
+mod cron;
 mod guardian;
 mod guardian_handle;
 mod job;
@@ -21,6 +22,7 @@ pub(crate) use self::{
         release_stdio, run_front, signal_name, signal_number, start_holder, survive_file_size_limit,
         suspend_job,
     },
+    cron::{CallHandle, Requests, is_user},
     guardian_handle::{GuardianHandle, start_error},
     job::check_system_calls,
     processes::{enclosing_runners, watch_process},

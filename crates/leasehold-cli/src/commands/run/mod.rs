@@ -8,6 +8,8 @@ mod runner;
 mod unstartable;
 
 use std::ffi::OsString;
+use std::fs::File;
+use std::time::SystemTime;
 
 use leasehold::clock;
 
@@ -56,4 +58,22 @@ pub(crate) fn run(
     }
     let context = context.map_or_else(RunnerContext::direct, Ok)?;
     block_on(runner::run(store, &plan, context))?
+}
+
+/// A run for `leasehold cron`, which names the tick, gives the command its `variables`, and reads the `events`.
+pub(crate) fn run_tick(
+    store: &str,
+    args: RunArgs,
+    tick: SystemTime,
+    variables: Vec<(String, String)>,
+    events: File,
+    context: RunnerContext,
+) -> Result<ExitStatus, Failure> {
+    let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
+    plan.once = plan.once.map(|schedule| schedule.for_tick(tick)).transpose()?;
+    plan.variables = variables;
+    plan.front = "leasehold cron";
+    let mut reporter = Reporter::new(&plan.lock, false);
+    reporter.copy_events_to(events)?;
+    Ok(block_on(runner::run_reporting(store, &plan, context, &reporter))?)
 }

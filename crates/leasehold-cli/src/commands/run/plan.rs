@@ -20,6 +20,10 @@ pub(crate) struct RunPlan {
     pub(crate) command: Vec<OsString>,
     pub(crate) policy: StopPolicy,
     pub(crate) once: Option<Schedule>,
+    /// For the command alone.
+    pub(crate) variables: Vec<(String, String)>,
+    /// What the messages call the front.
+    pub(crate) front: &'static str,
 }
 
 impl RunPlan {
@@ -53,7 +57,8 @@ impl RunPlan {
             Some(text) => child::shell(text),
             None => args.command.clone(),
         };
-        Ok(Self { args, lock, command, policy, once })
+        let front = "the process that the shell started";
+        Ok(Self { args, lock, command, policy, once, variables: Vec::new(), front })
     }
 }
 

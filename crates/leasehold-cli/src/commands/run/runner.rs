@@ -38,6 +38,15 @@ pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> 
         let file = child::open_descriptor(number).map_err(|error| failure(exit::USAGE, error))?;
         reporter.copy_events_to(file).map_err(|error| failure(exit::FAILURE, error))?;
     }
+    Ok(run_reporting(store, plan, context, &reporter).await)
+}
+
+pub(super) async fn run_reporting(
+    store: &str,
+    plan: &RunPlan,
+    context: RunnerContext,
+    reporter: &Reporter,
+) -> ExitStatus {
     reporter.warn_about(&plan.lock);
     if !environment::lists_fit(&plan.lock.names) {
         reporter.progress(
@@ -45,8 +54,8 @@ pub(crate) async fn run(store: &str, plan: &RunPlan, context: RunnerContext) -> 
              --status-fd reports the tokens",
         );
     }
-    let work = Box::pin(acquire_and_run(store, plan, context, &reporter));
-    Ok(instrumented("run", &plan.args.metrics, &plan.lock.names, &reporter, work).await)
+    let work = Box::pin(acquire_and_run(store, plan, context, reporter));
+    instrumented("run", &plan.args.metrics, &plan.lock.names, reporter, work).await
 }
 
 async fn acquire_and_run(
@@ -219,7 +228,11 @@ impl<'a> Run<'a> {
             );
             return self.give_up(guard, &why).await;
         }
-        let environment = self.environment(&guard);
+        let given = self.plan.variables.iter().map(|(name, value)| (name.as_str(), Some(value.into())));
+        let mut environment: Vec<_> = given.collect();
+        for (name, value) in self.environment(&guard) {
+            environment.push((name, value));
+        }
         let liveness_file = self.locks.liveness_file();
         self.signals.set_standby(false);
         let is_suspended = self.signals.is_suspended();
@@ -362,7 +375,7 @@ impl<'a> Run<'a> {
     /// was reaped.
     fn evaluate(&self, guard: &GuardSet, report: Report, lost: bool) -> JobEnd {
         if report.cut_short && self.front_is_gone {
-            self.reporter.note("the process that the shell started is gone; the command was stopped");
+            self.reporter.note(&format!("{} is gone; the command was stopped", self.plan.front));
         } else if report.cut_short && !lost {
             self.reporter.note(&format!(
                 "the lock {} was not renewed in time; the command was stopped before the lease expired{}",

@@ -549,7 +549,7 @@ fn manifests_pass_a_dry_run_under_restricted_pod_security() {
         server.try_kubectl(&[&["-n", "restricted", "create", "-f", "-"][..], &options].concat(), manifest)
     };
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap();
-    let files = ["rbac", "deployment", "cronjob", "flowschema"]
+    let files = ["rbac", "deployment", "cronjob", "flowschema", "cron"]
         .map(|it| read(&format!("packaging/kubernetes/{it}.yaml")));
     let unrestricted = files[1].replace("allowPrivilegeEscalation: false", "");
     eventually("a violation is noticed", || {

@@ -1,0 +1,138 @@
+//! The processes of `leasehold cron`: its signals, and the socket between it and each call.
+//!
+//! That socket is the call's standard input. `cron` writes one line, the order, and then a byte for each signal that
+//! it passes on. The call writes the events of its run. Each learns of the other's death from the end of file.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use rustix::process::{WaitOptions, wait};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::helper::{self, CALL};
+use super::socket;
+use super::system::socket_pair;
+use crate::child::protocol::Message;
+use crate::child::role::{CallContext, Request, RunnerContext, started_manually};
+
+const INT: u8 = 2;
+const TERM: u8 = 15;
+
+/// The signals of `leasehold cron`.
+#[derive(Debug)]
+pub(crate) struct Requests {
+    hangup: Signal,
+    interrupt: Signal,
+    terminate: Signal,
+    child: Signal,
+}
+
+impl Requests {
+    pub(crate) fn listen() -> io::Result<Self> {
+        Ok(Self {
+            hangup: signal(SignalKind::hangup())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+            child: signal(SignalKind::child())?,
+        })
+    }
+
+    /// Waits for the next one. Meanwhile it reaps every child: the calls, and as process 1 all orphans. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Request {
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.terminate.recv() => return Request::Stop(TERM),
+                _ = self.interrupt.recv() => return Request::Stop(INT),
+                _ = self.hangup.recv() => return Request::Reload,
+                _ = self.child.recv() => while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {},
+            }
+        }
+    }
+}
+
+/// The end of the socket that `cron` has. Dropping it stops the job.
+#[derive(Debug)]
+pub(crate) struct CallHandle {
+    socket: tokio::net::UnixStream,
+    /// What has been read of the next lines.
+    unread: Vec<u8>,
+}
+
+impl CallHandle {
+    /// Starts a call. The order is not on its command line, because the store's URL may have a password.
+    pub(crate) async fn start(order: &str) -> io::Result<Self> {
+        let (local, remote) = UnixStream::pair()?;
+        local.set_nonblocking(true)?;
+        let socket = tokio::net::UnixStream::from_std(local)?;
+        helper::command(CALL, &())?.stdin(OwnedFd::from(remote)).spawn()?;
+        let handle = Self { socket, unread: Vec::new() };
+        handle.write(format!("{order}\n").as_bytes()).await?;
+        Ok(handle)
+    }
+
+    /// Passes a signal on to the job.
+    pub(crate) async fn signal(&self, number: u8) {
+        // A call that has ended needs none.
+        let _ = self.write(&[number]).await;
+    }
+
+    async fn write(&self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            self.socket.writable().await?;
+            match self.socket.try_write(bytes) {
+                Ok(length) => bytes = &bytes[length..],
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// The next event; `None` once the call has exited. Cancel safe.
+    pub(crate) async fn next_line(&mut self) -> Option<Vec<u8>> {
+        loop {
+            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
+                return Some(self.unread.drain(..=end).collect());
+            }
+            self.socket.readable().await.ok()?;
+            let mut bytes = [0; 1024];
+            match self.socket.try_read(&mut bytes) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Ok(0) | Err(_) => return None,
+                Ok(length) => self.unread.extend(&bytes[..length]),
+            }
+        }
+    }
+}
+
+/// Initialises the process of a call.
+pub(super) fn become_call() -> io::Result<CallContext> {
+    // Without a terminal, ^C reaches only `cron`, and no job can be stopped for reading from it.
+    rustix::process::setsid().map_err(|_| started_manually())?;
+    let events = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut from_cron = BufReader::new(events.try_clone()?);
+    let mut order = String::new();
+    from_cron.read_line(&mut order)?;
+
+    let (front, to_runner) = socket_pair()?;
+    std::thread::Builder::new().spawn(move || relay_signals(from_cron, &to_runner))?;
+    let runner = RunnerContext { stdin: File::open("/dev/null")?.into(), group: None, front: Some(front) };
+
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
+    let (from_stdout, new_stdout) = io::pipe()?;
+    let (from_stderr, new_stderr) = io::pipe()?;
+    rustix::stdio::dup2_stdout(new_stdout)?;
+    rustix::stdio::dup2_stderr(new_stderr)?;
+    Ok(CallContext { order, events, output: [(from_stdout, stdout), (from_stderr, stderr)], runner })
+}
+
+/// Speaks for `cron` as a front would. When this returns, the runner finds its front gone, and stops the job.
+fn relay_signals(from_cron: BufReader<impl Read>, to_runner: &OwnedFd) {
+    for number in from_cron.bytes().map_while(Result::ok) {
+        socket::send(to_runner, &Message::Signal { number: number.into(), from_terminal: false });
+    }
+}

@@ -1,0 +1,56 @@
+//! When to try again.
+
+use std::time::{Duration, SystemTime};
+
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+
+/// Why a try has come to nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Setback {
+    Held,
+    Store,
+    Call,
+}
+
+impl Setback {
+    const fn longest_pause(self) -> Duration {
+        match self {
+            // The next try is one request. This is how long a takeover can lag behind the end of a lease.
+            Self::Held | Self::Store => Duration::from_secs(2),
+            // The next try is a process, and a line in the log.
+            Self::Call => Duration::from_secs(15),
+        }
+    }
+}
+
+/// A pause that doubles while the setback stays the same.
+#[derive(Debug)]
+pub(super) struct Backoff {
+    pub(super) until: SystemTime,
+    pause: Duration,
+    setback: Option<Setback>,
+    /// The holder or the error that was logged last.
+    cause: String,
+}
+
+impl Backoff {
+    pub(super) fn ready_at(until: SystemTime) -> Self {
+        Self { until, pause: Duration::ZERO, setback: None, cause: String::new() }
+    }
+
+    pub(super) fn pause(&mut self, setback: Setback, now: SystemTime) {
+        let is_repeated = self.setback.replace(setback) == Some(setback);
+        self.pause = if is_repeated { (self.pause * 2).min(setback.longest_pause()) } else { FIRST_PAUSE };
+        self.until = now + self.pause;
+    }
+
+    /// Whether the cause differs from the last, and so deserves a line in the log.
+    pub(super) fn is_news(&mut self, cause: &str) -> bool {
+        std::mem::replace(&mut self.cause, cause.into()) != cause
+    }
+
+    /// A clock that is set back does not lengthen the pause.
+    pub(super) fn follow_clock(&mut self, now: SystemTime) {
+        self.until = self.until.min(now + self.pause);
+    }
+}

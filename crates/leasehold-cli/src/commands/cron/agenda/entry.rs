@@ -1,0 +1,317 @@
+//! One job in the agenda.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use super::backoff::{Backoff, Setback};
+use super::messages::{Action, Ending, Progress, Sight, Step};
+use crate::commands::cron::job::Job;
+use crate::commands::cron::note::Note;
+
+/// Readings of the store's clock differ a little. Going back by no more than this does not bring a tick again.
+const CLOCK_NOISE: Duration = Duration::from_secs(5);
+
+/// What this runner owes the latest tick.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Duty {
+    /// The tick came before this runner had the line. The reply to the declaration decides.
+    Unknown,
+    Open,
+    Closed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Declaration {
+    Needed,
+    Sent,
+    /// A reload has come meanwhile. Its declaration waits, so that the older one cannot arrive last.
+    Outdated,
+    Done,
+}
+
+/// Each has its tick, which need not be the latest any more.
+#[derive(Clone, Copy, Debug)]
+enum Activity {
+    Idle,
+    Looking(SystemTime),
+    Calling(SystemTime),
+    Running { tick: SystemTime, since: SystemTime },
+}
+
+#[derive(Debug)]
+pub(super) struct Entry {
+    job: Arc<Job>,
+    /// Whether it only waits for its last replies.
+    is_removed: bool,
+    /// From the latest tick to the next.
+    period: Range<SystemTime>,
+    duty: Duty,
+    activity: Activity,
+    next_look: Backoff,
+    declaration: Declaration,
+    next_declaration: Backoff,
+}
+
+impl Entry {
+    pub(super) fn new(job: Arc<Job>, now: SystemTime) -> Self {
+        Self {
+            is_removed: false,
+            period: job.period_at(now),
+            duty: Duty::Unknown,
+            activity: Activity::Idle,
+            next_look: Backoff::ready_at(now),
+            declaration: Declaration::Needed,
+            next_declaration: Backoff::ready_at(now),
+            job,
+        }
+    }
+
+    /// Takes the job's line from a reload. A tick that both lines have keeps its state.
+    pub(super) fn replace(&mut self, job: Arc<Job>, now: SystemTime, actions: &mut Vec<Action>) {
+        if self.is_removed || !job.has_ticks_of(&self.job) {
+            let period = job.period_at(now);
+            if self.is_removed || period.start != self.period.start {
+                self.leave(actions);
+                self.duty = Duty::Unknown;
+                self.next_look = Backoff::ready_at(now);
+            }
+            self.period = period;
+        }
+        self.job = job;
+        self.is_removed = false;
+        self.declaration = if self.is_declaring() { Declaration::Outdated } else { Declaration::Needed };
+        self.next_declaration = Backoff::ready_at(now);
+    }
+
+    pub(super) fn remove(&mut self, actions: &mut Vec<Action>) {
+        if !self.is_removed {
+            self.is_removed = true;
+            self.leave(actions);
+            self.log(Note::Removed, actions);
+        }
+    }
+
+    /// Gives up the latest tick. A call that is under way goes on.
+    fn leave(&mut self, actions: &mut Vec<Action>) {
+        if self.is_waiting() {
+            self.log(Note::Left(self.period.start), actions);
+        }
+        self.duty = Duty::Closed;
+    }
+
+    /// Moves on to the period that `now` is in.
+    pub(super) fn follow_clock(&mut self, now: SystemTime, is_stopping: bool, actions: &mut Vec<Action>) {
+        if self.is_removed {
+            return;
+        }
+        if now >= self.period.end {
+            self.open_latest_tick(now, actions);
+        } else if now + CLOCK_NOISE < self.period.start {
+            self.log(Note::SetBack(self.period.start), actions);
+            self.period = self.job.period_at(now);
+            self.duty = Duty::Closed;
+        }
+        if is_stopping {
+            self.leave(actions);
+        }
+        self.next_look.follow_clock(now);
+        self.next_declaration.follow_clock(now);
+    }
+
+    fn open_latest_tick(&mut self, now: SystemTime, actions: &mut Vec<Action>) {
+        let period = self.job.period_at(now);
+        let first = if self.is_waiting() { self.period.start } else { self.period.end };
+        if first < period.start {
+            let last = self.job.period_at(period.start - Duration::from_secs(1)).start;
+            self.log(Note::Superseded(first..=last), actions);
+        }
+        if self.called_tick().is_some() {
+            self.log(Note::StandingBy(period.start, "an earlier run here".into()), actions);
+        }
+        self.next_look = Backoff::ready_at(period.start);
+        self.period = period;
+        self.duty = Duty::Open;
+    }
+
+    pub(super) fn declare(&mut self, actions: &mut Vec<Action>) {
+        self.declaration = Declaration::Sent;
+        self.ask(Step::Declare(self.period.start), actions);
+    }
+
+    pub(super) fn on_declared(
+        &mut self,
+        progress: Result<Progress, String>,
+        catch_up: Duration,
+        now: SystemTime,
+        actions: &mut Vec<Action>,
+    ) {
+        let is_outdated = self.declaration == Declaration::Outdated;
+        self.declaration = Declaration::Needed;
+        match progress {
+            _ if is_outdated => {}
+            Ok(progress) => {
+                self.declaration = Declaration::Done;
+                if self.duty == Duty::Unknown {
+                    self.duty = self.inherited_duty(progress, catch_up, now, actions);
+                }
+            }
+            Err(error) => {
+                self.next_declaration.pause(Setback::Store, now);
+                if self.next_declaration.is_news(&error) {
+                    self.log(Note::Unreachable(error), actions);
+                }
+            }
+        }
+    }
+
+    /// What is owed to a tick that came before this runner had the line.
+    fn inherited_duty(
+        &self,
+        progress: Progress,
+        catch_up: Duration,
+        now: SystemTime,
+        actions: &mut Vec<Action>,
+    ) -> Duty {
+        let tick = self.period.start;
+        let is_recent = now.duration_since(tick).unwrap_or_default() < catch_up;
+        match progress {
+            Progress::Unfinished => return Duty::Open,
+            Progress::Owed if is_recent => return Duty::Open,
+            Progress::Owed => self.log(Note::Missed(tick), actions),
+            Progress::Undeclared => self.log(Note::Undeclared(tick), actions),
+            Progress::Settled => {}
+        }
+        Duty::Closed
+    }
+
+    pub(super) fn look(&mut self, actions: &mut Vec<Action>) {
+        self.activity = Activity::Looking(self.period.start);
+        self.ask(Step::Look(self.period.start), actions);
+    }
+
+    pub(super) fn on_looked(
+        &mut self,
+        sight: Result<Sight, String>,
+        now: SystemTime,
+        actions: &mut Vec<Action>,
+    ) {
+        let Activity::Looking(tick) = self.activity else { return };
+        self.activity = Activity::Idle;
+        // An early call would hold the lock until its tick. The look may have shown that our time was ahead.
+        if !self.is_open(tick) || now < tick {
+            return;
+        }
+        match sight {
+            Ok(Sight::Free) => {
+                self.activity = Activity::Calling(tick);
+                self.ask(Step::Call(tick), actions);
+            }
+            Ok(Sight::Settled(message)) => {
+                self.duty = Duty::Closed;
+                self.log(Note::Settled(message), actions);
+            }
+            Ok(Sight::Held(holder)) => {
+                self.next_look.pause(Setback::Held, now);
+                if self.next_look.is_news(&holder) {
+                    self.log(Note::StandingBy(tick, holder), actions);
+                }
+            }
+            Err(error) => {
+                self.next_look.pause(Setback::Store, now);
+                if self.next_look.is_news(&error) {
+                    self.log(Note::Unreachable(error), actions);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_started(&mut self, now: SystemTime, actions: &mut Vec<Action>) {
+        if let Activity::Calling(tick) = self.activity {
+            self.activity = Activity::Running { tick, since: now };
+            self.log(Note::Started(tick), actions);
+        }
+    }
+
+    pub(super) fn on_ended(&mut self, ending: Ending, now: SystemTime, actions: &mut Vec<Action>) {
+        let (tick, since) = match self.activity {
+            Activity::Calling(tick) => (tick, now),
+            Activity::Running { tick, since } => (tick, since),
+            Activity::Idle | Activity::Looking(_) => return,
+        };
+        self.activity = Activity::Idle;
+        let setback = match ending {
+            Ending::Skipped => None,
+            Ending::Exited { code, is_recorded } => {
+                let took = now.duration_since(since).unwrap_or_default();
+                self.log(Note::Ended { tick, code, is_recorded, took }, actions);
+                None
+            }
+            Ending::Busy => Some(Setback::Held),
+            Ending::Unfinished => {
+                self.log(Note::Unfinished(tick), actions);
+                Some(Setback::Call)
+            }
+        };
+        match setback {
+            // Even with `--retry-failed`: each runner tries a tick once.
+            None if tick == self.period.start => self.duty = Duty::Closed,
+            None => {}
+            Some(setback) if self.is_open(tick) => self.next_look.pause(setback, now),
+            Some(_) if tick < self.period.start => self.log(Note::Superseded(tick..=tick), actions),
+            Some(_) => self.log(Note::Left(tick), actions),
+        }
+    }
+
+    pub(super) fn next_tick(&self) -> Option<SystemTime> {
+        (!self.is_removed).then_some(self.period.end)
+    }
+
+    /// From when it wants to [look](Self::look).
+    pub(super) fn look_at(&self) -> Option<SystemTime> {
+        let is_ready = self.duty == Duty::Open && matches!(self.activity, Activity::Idle);
+        is_ready.then(|| self.next_look.until.max(self.period.start))
+    }
+
+    /// From when it wants to [declare](Self::declare).
+    pub(super) fn declare_at(&self) -> Option<SystemTime> {
+        (self.declaration == Declaration::Needed && !self.is_removed).then_some(self.next_declaration.until)
+    }
+
+    /// The tick for which it has a process.
+    pub(super) fn called_tick(&self) -> Option<SystemTime> {
+        match self.activity {
+            Activity::Calling(tick) | Activity::Running { tick, .. } => Some(tick),
+            Activity::Idle | Activity::Looking(_) => None,
+        }
+    }
+
+    pub(super) fn is_attempting(&self) -> bool {
+        matches!(self.activity, Activity::Looking(_) | Activity::Calling(_))
+    }
+
+    pub(super) fn is_declaring(&self) -> bool {
+        matches!(self.declaration, Declaration::Sent | Declaration::Outdated)
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.is_removed && matches!(self.activity, Activity::Idle) && !self.is_declaring()
+    }
+
+    fn is_open(&self, tick: SystemTime) -> bool {
+        self.duty == Duty::Open && tick == self.period.start
+    }
+
+    /// Whether the latest tick may be owed, and has no process here.
+    fn is_waiting(&self) -> bool {
+        self.duty != Duty::Closed && self.called_tick() != Some(self.period.start)
+    }
+
+    fn ask(&self, step: Step, actions: &mut Vec<Action>) {
+        actions.push(Action { job: self.job.clone(), step });
+    }
+
+    fn log(&self, note: Note, actions: &mut Vec<Action>) {
+        self.ask(Step::Log(note), actions);
+    }
+}

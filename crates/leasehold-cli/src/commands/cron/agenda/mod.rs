@@ -1,0 +1,151 @@
+//! Every decision of the runner, as a state machine that is given the time and does no I/O.
+//!
+//! A job owes at most one tick, its latest, so there can be no backlog. The agenda only decides when to ask. Whether a
+//! tick runs is decided by its call, under the lock, so no mistake here can repeat one.
+
+mod backoff;
+mod entry;
+mod messages;
+#[cfg(test)]
+mod seeded_tests;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use leasehold::Name;
+
+use self::entry::Entry;
+pub(super) use self::messages::{Action, Ending, Progress, Reply, Sight, Step};
+use super::job::Job;
+
+/// How many jobs may be between their look and their start. That bounds the processes and connections that a minute
+/// with many ticks takes for nothing. A running job does not count.
+const MAX_ATTEMPTS: usize = 8;
+/// These have their own limit, so that a reload delays no tick.
+const MAX_DECLARATIONS: usize = 8;
+
+#[derive(Debug)]
+pub(super) struct Agenda {
+    entries: BTreeMap<Name, Entry>,
+    catch_up: Duration,
+    is_stopping: bool,
+    actions: Vec<Action>,
+}
+
+impl Agenda {
+    pub(super) fn new(catch_up: Duration) -> Self {
+        Self { entries: BTreeMap::new(), catch_up, is_stopping: false, actions: Vec::new() }
+    }
+
+    /// Takes the jobs of a start or a reload. Running jobs go on, even if they are not among them.
+    pub(super) fn load(&mut self, jobs: &[Arc<Job>], now: SystemTime) {
+        self.follow_clock(now);
+        let names: BTreeSet<_> = jobs.iter().map(|job| &job.name).collect();
+        for (name, entry) in &mut self.entries {
+            if !names.contains(name) {
+                entry.remove(&mut self.actions);
+            }
+        }
+        for job in jobs {
+            match self.entries.get_mut(&job.name) {
+                Some(entry) => entry.replace(job.clone(), now, &mut self.actions),
+                None => drop(self.entries.insert(job.name.clone(), Entry::new(job.clone(), now))),
+            }
+        }
+    }
+
+    /// From now on, nothing more is started.
+    pub(super) fn stop(&mut self, now: SystemTime) {
+        self.is_stopping = true;
+        self.follow_clock(now);
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    /// The jobs that have a process here.
+    pub(super) fn running(&self) -> impl Iterator<Item = &Name> {
+        self.entries.iter().filter(|(_, entry)| entry.called_tick().is_some()).map(|(name, _)| name)
+    }
+
+    /// Takes the reply to an action.
+    pub(super) fn on_reply(&mut self, name: &Name, reply: Reply, now: SystemTime) {
+        let Some(entry) = self.entries.get_mut(name) else { return };
+        let actions = &mut self.actions;
+        entry.follow_clock(now, self.is_stopping, actions);
+        match reply {
+            Reply::Declared(progress) => entry.on_declared(progress, self.catch_up, now, actions),
+            Reply::Looked(sight) => entry.on_looked(sight, now, actions),
+            Reply::Started => entry.on_started(now, actions),
+            Reply::Ended(ending) => entry.on_ended(ending, now, actions),
+        }
+    }
+
+    /// What is to be done now. Call it after every input, and at [`wake_at`](Self::wake_at).
+    pub(super) fn poll(&mut self, now: SystemTime) -> Vec<Action> {
+        self.follow_clock(now);
+        self.entries.retain(|_, entry| !entry.is_over());
+
+        let room = self.room_for_attempts();
+        for entry in longest_waiting(&mut self.entries, Entry::look_at, now, room) {
+            entry.look(&mut self.actions);
+        }
+        let room = self.room_for_declarations();
+        for entry in longest_waiting(&mut self.entries, Entry::declare_at, now, room) {
+            entry.declare(&mut self.actions);
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    /// When there is more to do, unless a reply comes first.
+    pub(super) fn wake_at(&self) -> Option<SystemTime> {
+        let may_look = self.room_for_attempts() > 0;
+        let may_declare = self.room_for_declarations() > 0;
+        let times = |entry: &Entry| {
+            [
+                entry.next_tick(),
+                entry.look_at().filter(|_| may_look),
+                entry.declare_at().filter(|_| may_declare),
+            ]
+        };
+        self.entries.values().flat_map(times).flatten().min()
+    }
+
+    fn follow_clock(&mut self, now: SystemTime) {
+        for entry in self.entries.values_mut() {
+            entry.follow_clock(now, self.is_stopping, &mut self.actions);
+        }
+    }
+
+    fn room_for_attempts(&self) -> usize {
+        MAX_ATTEMPTS - self.entries.values().filter(|entry| entry.is_attempting()).count()
+    }
+
+    fn room_for_declarations(&self) -> usize {
+        if self.is_stopping {
+            return 0;
+        }
+        MAX_DECLARATIONS - self.entries.values().filter(|entry| entry.is_declaring()).count()
+    }
+}
+
+/// Up to `room` of the entries that are ready by `now`, first come, first served.
+fn longest_waiting(
+    entries: &mut BTreeMap<Name, Entry>,
+    ready_at: fn(&Entry) -> Option<SystemTime>,
+    now: SystemTime,
+    room: usize,
+) -> Vec<&mut Entry> {
+    if room == 0 {
+        return Vec::new();
+    }
+    let mut ready: Vec<_> =
+        entries.values_mut().filter(|entry| ready_at(entry).is_some_and(|at| at <= now)).collect();
+    ready.sort_by_key(|entry| ready_at(entry));
+    ready.truncate(room);
+    ready
+}

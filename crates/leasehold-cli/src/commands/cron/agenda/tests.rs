@@ -1,0 +1,161 @@
+//! One test for each row of the manual's table. The job `a` is due every hour.
+
+use std::time::UNIX_EPOCH;
+
+use super::*;
+use crate::commands::cron::crontab::tests::jobs;
+use crate::commands::cron::note::Note;
+
+const HOURLY: &str = "# leasehold: a\n@hourly true\n";
+const SUCCESS: Reply = Reply::Ended(Ending::Exited { code: 0, is_recorded: true });
+
+fn at(minutes: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(1_800_000_000 + minutes * 60)
+}
+
+fn steps(agenda: &mut Agenda, minutes: u64) -> Vec<Step> {
+    agenda.poll(at(minutes)).into_iter().map(|action| action.step).collect()
+}
+
+fn after(agenda: &mut Agenda, reply: Reply, minutes: u64) -> Vec<Step> {
+    agenda.on_reply(&Name::new("a").unwrap(), reply, at(minutes));
+    steps(agenda, minutes)
+}
+
+/// An agenda whose declaration is under way.
+fn starting(minutes: u64) -> Agenda {
+    let mut agenda = Agenda::new(Duration::from_secs(30 * 60));
+    agenda.load(&jobs(HOURLY), at(minutes));
+    assert_eq!(steps(&mut agenda, minutes), [Step::Declare(at(0))]);
+    agenda
+}
+
+/// One whose look for the tick at 60 is under way.
+fn looking() -> Agenda {
+    let mut agenda = starting(1);
+    assert_eq!(after(&mut agenda, Reply::Declared(Ok(Progress::Settled)), 1), []);
+    assert_eq!(agenda.wake_at(), Some(at(60)));
+    assert_eq!(steps(&mut agenda, 60), [Step::Look(at(60))]);
+    agenda
+}
+
+fn running() -> Agenda {
+    let mut agenda = looking();
+    assert_eq!(after(&mut agenda, Reply::Looked(Ok(Sight::Free)), 60), [Step::Call(at(60))]);
+    assert_eq!(after(&mut agenda, Reply::Started, 60), [Step::Log(Note::Started(at(60)))]);
+    agenda
+}
+
+fn held() -> Reply {
+    Reply::Looked(Ok(Sight::Held("b".into())))
+}
+
+#[test]
+fn start_takes_over_at_any_age_but_catches_up_only_on_a_recent_tick_of_its_line() {
+    for (minutes, progress, expected) in [
+        (59, Progress::Unfinished, Step::Look(at(0))),
+        (29, Progress::Owed, Step::Look(at(0))),
+        (30, Progress::Owed, Step::Log(Note::Missed(at(0)))),
+        (1, Progress::Undeclared, Step::Log(Note::Undeclared(at(0)))),
+    ] {
+        assert_eq!(after(&mut starting(minutes), Reply::Declared(Ok(progress)), minutes), [expected]);
+    }
+}
+
+#[test]
+fn standby_calls_only_for_the_latest_tick() {
+    let mut agenda = looking();
+    assert_eq!(after(&mut agenda, held(), 60), [Step::Log(Note::StandingBy(at(60), "b".into()))]);
+    assert_eq!(steps(&mut agenda, 61), [Step::Look(at(60))]);
+    assert_eq!(after(&mut agenda, held(), 61), [], "the holder is logged once");
+    let superseded = Step::Log(Note::Superseded(at(60)..=at(180)));
+    assert_eq!(steps(&mut agenda, 250), [superseded, Step::Look(at(240))]);
+    assert_eq!(after(&mut agenda, Reply::Looked(Ok(Sight::Free)), 250), [Step::Call(at(240))]);
+}
+
+#[test]
+fn outage_is_logged_once_and_tried_every_two_seconds() {
+    let (mut agenda, mut logged) = (looking(), Vec::new());
+    for minutes in 60..70 {
+        logged.extend(after(&mut agenda, Reply::Looked(Err("down".into())), minutes));
+        assert!(agenda.wake_at().unwrap() <= at(minutes) + Duration::from_secs(2));
+        assert_eq!(steps(&mut agenda, minutes + 1), [Step::Look(at(60))]);
+    }
+    assert_eq!(logged, [Step::Log(Note::Unreachable("down".into()))]);
+}
+
+#[test]
+fn failed_run_is_left_but_one_without_a_result_is_tried_again() {
+    let mut agenda = running();
+    after(&mut agenda, Reply::Ended(Ending::Exited { code: 1, is_recorded: true }), 61);
+    assert_eq!(agenda.wake_at(), Some(at(120)));
+
+    let mut agenda = running();
+    after(&mut agenda, Reply::Ended(Ending::Unfinished), 61);
+    assert_eq!(steps(&mut agenda, 62), [Step::Look(at(60))]);
+}
+
+#[test]
+fn reload_keeps_a_tick_that_both_lines_have_and_declares_in_order() {
+    let mut agenda = looking();
+    agenda.load(&jobs("# leasehold: a\n0,30 * * * * new"), at(61));
+    assert_eq!(steps(&mut agenda, 61), [Step::Declare(at(60))]);
+    agenda.on_reply(&Name::new("a").unwrap(), Reply::Looked(Ok(Sight::Free)), at(61));
+    let call = agenda.poll(at(61)).remove(0);
+    assert_eq!((call.step, &*call.job.command), (Step::Call(at(60)), "new"));
+
+    agenda.load(&jobs("# leasehold: a\n1 * * * * newer"), at(62));
+    assert_eq!(steps(&mut agenda, 62), [], "the earlier declaration is still on its way");
+    assert_eq!(after(&mut agenda, Reply::Declared(Ok(Progress::Owed)), 62), [Step::Declare(at(61))]);
+}
+
+#[test]
+fn removed_job_finishes_and_gets_no_further_tick() {
+    let mut agenda = running();
+    agenda.load(&[], at(61));
+    assert_eq!(steps(&mut agenda, 130), [Step::Log(Note::Removed)]);
+    assert_eq!(agenda.running().count(), 1);
+    assert!(matches!(after(&mut agenda, SUCCESS, 131)[..], [Step::Log(Note::Ended { .. })]));
+    assert!(agenda.entries.is_empty());
+}
+
+#[test]
+fn stop_starts_nothing_more() {
+    let mut agenda = looking();
+    agenda.stop(at(60));
+    assert_eq!(after(&mut agenda, Reply::Looked(Ok(Sight::Free)), 60), [Step::Log(Note::Left(at(60)))]);
+
+    let mut agenda = running();
+    agenda.stop(at(61));
+    assert!(steps(&mut agenda, 120).contains(&Step::Log(Note::Left(at(120)))));
+    assert_eq!(agenda.running().count(), 1);
+    assert!(matches!(after(&mut agenda, SUCCESS, 121)[..], [Step::Log(Note::Ended { .. })]));
+    assert_eq!(agenda.running().count(), 0);
+}
+
+#[test]
+fn look_that_shows_an_earlier_time_makes_no_call() {
+    let mut agenda = looking();
+    let early = at(60) - Duration::from_secs(1);
+    agenda.on_reply(&Name::new("a").unwrap(), Reply::Looked(Ok(Sight::Free)), early);
+    assert!(agenda.poll(early).is_empty());
+    assert_eq!(agenda.wake_at(), Some(at(60)));
+}
+
+#[test]
+fn attempts_are_limited_and_running_jobs_are_not() {
+    let text =
+        (0..100).map(|number| format!("# leasehold: {number}\n@hourly true")).collect::<Vec<_>>().join("\n");
+    let mut agenda = Agenda::new(Duration::ZERO);
+    agenda.load(&jobs(&text), at(1));
+    let mut asked = Vec::new();
+    while agenda.running().count() < 100 {
+        asked.extend(
+            agenda.poll(at(60)).into_iter().filter(|it| matches!(it.step, Step::Look(_) | Step::Call(_))),
+        );
+        assert!(asked.len() <= MAX_ATTEMPTS);
+        let Action { job, step } = asked.remove(0);
+        let reply = if step == Step::Look(at(60)) { Reply::Looked(Ok(Sight::Free)) } else { Reply::Started };
+        agenda.on_reply(&job.name, reply, at(60));
+    }
+}

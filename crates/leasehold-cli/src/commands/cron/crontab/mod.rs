@@ -1,0 +1,354 @@
+//! Reads a crontab. Every mistake is reported with its line and its cure.
+
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use leasehold::Name;
+use leasehold::once::Schedule;
+
+use super::comment::{self, Comment};
+use super::job::{Defaults, Job};
+use crate::child;
+use crate::output::text::escaped;
+
+const MAX_BYTES: usize = 1024 * 1024;
+const MAX_JOBS: usize = 10_000;
+/// Reading ends with this many mistakes. The file is then probably no crontab.
+const MAX_MISTAKES: usize = 20;
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+const BLANKS: [char; 2] = [' ', '\t'];
+
+#[derive(Debug)]
+pub(super) struct Crontab {
+    pub(super) jobs: Vec<Arc<Job>>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// The file, and what stays the same however often it is read.
+#[derive(Debug)]
+pub(super) struct Source {
+    path: PathBuf,
+    defaults: Defaults,
+    /// The name of the host's zone at the start, or `local` if it has none.
+    host_zone: String,
+}
+
+impl Source {
+    pub(super) fn new(path: PathBuf, defaults: Defaults) -> Self {
+        let local = Schedule::cron("@daily").ok().map(|schedule| schedule.zone_name().to_owned());
+        let host_zone = local.filter(|name| check_zone(name).is_ok()).unwrap_or("local".into());
+        Self { path, defaults, host_zone }
+    }
+
+    /// The path, safe to print.
+    pub(super) fn name(&self) -> String {
+        escaped(&self.path.to_string_lossy())
+    }
+
+    /// The error has a message for each mistake.
+    pub(super) fn read(&self) -> Result<Crontab, Vec<String>> {
+        let mut bytes = Vec::new();
+        File::open(&self.path)
+            .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
+            .map_err(|error| vec![format!("cannot read {}: {error}", self.name())])?;
+        self.parse(&bytes)
+    }
+
+    /// Like [`read`](Self::read). A pipe would now be empty, or block.
+    pub(super) fn read_again(&self) -> Result<Crontab, Vec<String>> {
+        if self.path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+            return Err(vec![format!(
+                "{} is no regular file, so only a restart reads it again",
+                self.name()
+            )]);
+        }
+        self.read()
+    }
+
+    pub(super) fn parse(&self, bytes: &[u8]) -> Result<Crontab, Vec<String>> {
+        let refuse = |why: &str| Err(vec![format!("{} {why}", self.name())]);
+        if bytes.len() > MAX_BYTES {
+            return refuse("is larger than 1 MiB: split it, and start a runner for each part");
+        }
+        if bytes.contains(&0) {
+            return refuse("is not plain text: if it is UTF-16, save it as UTF-8");
+        }
+        let lines = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes).split(|byte| *byte == b'\n');
+        let lines = lines.map(<[u8]>::trim_ascii);
+        if lines.clone().filter(|line| is_job(line)).count() > MAX_JOBS {
+            return refuse("has more than 10,000 jobs: split it, and start a runner for each part");
+        }
+        let mut reader = Reader::new(self);
+        for (number, line) in (1..).zip(lines) {
+            reader.read_line(number, line);
+            if reader.mistakes.len() >= MAX_MISTAKES {
+                break;
+            }
+        }
+        reader.finish()
+    }
+}
+
+/// What the lines so far have set.
+struct Reader<'a> {
+    source: &'a Source,
+    /// That of `CRON_TZ`.
+    zone: Option<String>,
+    assignments: Vec<(String, String)>,
+    /// The number and the text of the last line, if it names a job.
+    comment: Option<(usize, String)>,
+    /// The line of each name.
+    names: BTreeMap<Name, usize>,
+    jobs: Vec<Job>,
+    warnings: Vec<String>,
+    mistakes: Vec<String>,
+}
+
+impl<'a> Reader<'a> {
+    fn new(source: &'a Source) -> Self {
+        Self {
+            source,
+            zone: None,
+            assignments: Vec::new(),
+            comment: None,
+            names: BTreeMap::new(),
+            jobs: Vec::new(),
+            warnings: Vec::new(),
+            mistakes: Vec::new(),
+        }
+    }
+
+    fn finish(mut self) -> Result<Crontab, Vec<String>> {
+        self.drop_comment();
+        if !self.mistakes.is_empty() {
+            return Err(self.mistakes);
+        }
+        if self.jobs.is_empty() {
+            self.warnings.push(format!("warning: {} has no jobs", self.source.name()));
+        }
+        let assignments: Arc<[_]> = self.assignments.into();
+        let jobs = self.jobs.into_iter().map(|job| Arc::new(Job { assignments: assignments.clone(), ..job }));
+        Ok(Crontab { jobs: jobs.collect(), warnings: self.warnings })
+    }
+
+    fn warn(&mut self, number: usize, what: &str) {
+        self.warnings.push(format!("warning: {}:{number}: {what}", self.source.name()));
+    }
+
+    /// As when its job has been commented out.
+    fn drop_comment(&mut self) {
+        if let Some((number, _)) = self.comment.take() {
+            self.warn(number, "this comment names no job, because none is directly below it");
+        }
+    }
+
+    fn read_line(&mut self, number: usize, bytes: &[u8]) {
+        let line = String::from_utf8_lossy(bytes);
+        let comment = comment::text_of(&line);
+        let above = if is_job(bytes) { self.comment.take() } else { None };
+        self.drop_comment();
+        self.comment = comment.map(|text| (number, text.to_owned()));
+
+        let read = if line.contains('\r') {
+            Err((number, "a carriage return is inside the line: save the file with LF or CRLF".into()))
+        } else if line.is_empty() || line.starts_with('#') && comment.is_none() {
+            Ok(())
+        } else if str::from_utf8(bytes).is_err() {
+            Err((number, "the line is not valid UTF-8: save the file as UTF-8".into()))
+        } else if comment.is_some() {
+            Ok(())
+        } else if is_job(bytes) {
+            self.read_job(number, &line, above)
+        } else {
+            self.read_assignment(number, &line).map_err(|why| (number, why))
+        };
+        if let Err((number, why)) = read {
+            self.mistakes.push(format!("{}:{number}: {why}", self.source.name()));
+        }
+    }
+
+    /// No message quotes the value, which may be a password.
+    fn read_assignment(&mut self, number: usize, line: &str) -> Result<(), String> {
+        let expected =
+            "expected NAME=VALUE, a comment, or a job: five fields or an @ word, and then its command";
+        let (name, value) = line.split_once('=').ok_or(expected)?;
+        let name = unquoted(name)?;
+        if name.split(BLANKS).next() == Some("export") && name.contains(BLANKS) {
+            return Err("a crontab has no export: write NAME=VALUE".into());
+        }
+        if name.is_empty() || name.contains(BLANKS) {
+            return Err(expected.into());
+        }
+        let value = unquoted(value)?;
+        if name == "CRON_TZ" {
+            self.zone = None;
+            if !value.is_empty() {
+                check_zone(value).map_err(|error| format!("CRON_TZ: {error}"))?;
+                self.zone = Some(value.into());
+            }
+        }
+        if let Some(warning) = self.surprise(name, value) {
+            self.warn(number, warning);
+        }
+        self.assignments.push((name.into(), value.into()));
+        Ok(())
+    }
+
+    /// A warning if the variable probably does not do what its author expects.
+    fn surprise(&self, name: &str, value: &str) -> Option<&'static str> {
+        match name {
+            "MAILTO" if !value.is_empty() => {
+                Some("no mail is sent; the output of a job goes to the runner's")
+            }
+            "TZ" if self.zone.is_none() => {
+                Some("TZ reaches only the jobs; for their ticks, set CRON_TZ above it")
+            }
+            "LEASEHOLD_STORE" | "LEASEHOLD_CONFIG" => {
+                Some("this reaches only the jobs; the runner takes its store from its own environment")
+            }
+            _ if ["$PATH", "${PATH}", "$HOME", "${HOME}"].iter().any(|other| value.contains(other)) => {
+                Some("a crontab expands no variables; write the value out")
+            }
+            _ => None,
+        }
+    }
+
+    /// The error has the number of the line to change.
+    fn read_job(
+        &mut self,
+        number: usize,
+        line: &str,
+        comment: Option<(usize, String)>,
+    ) -> Result<(), (usize, String)> {
+        let here = |why| (number, why);
+        let zone = self.zone.as_ref().unwrap_or(&self.source.host_zone);
+        let (times, command) = split_job(line);
+        let schedule = schedule(times, zone).map_err(here)?;
+        self.check_start(command).map_err(here)?;
+        let command = without_escapes(command).map_err(here)?;
+
+        let unnamed = "the job has no name: write # leasehold: NAME directly above it";
+        let (above, comment) = comment.ok_or_else(|| here(unnamed.into()))?;
+        let there = |why| (above, why);
+        let comment = Comment::parse(&comment).map_err(there)?;
+        let name = comment.name().map_err(there)?;
+        if let Some(first) = self.names.get(&name) {
+            return Err(there(format!(
+                "the name {name} is taken by line {first}: give each job its own; two jobs that must not overlap \
+                 start their commands with leasehold run SHARED --"
+            )));
+        }
+        let mut flags = comment.flags(&self.source.defaults).map_err(there)?;
+        flags.extend([format!("--cron={times}"), format!("--time-zone={zone}")]);
+
+        self.names.insert(name.clone(), above);
+        let schedule = comment.apply_to(schedule);
+        let assigned = self.assignments.len();
+        self.jobs.push(Job { name, schedule, flags, command, assignments: Arc::default(), assigned });
+        Ok(())
+    }
+
+    /// Refuses a command that is missing, or that starts with the sixth column of another kind of crontab.
+    fn check_start(&self, command: &str) -> Result<(), String> {
+        let (first, rest) = split_word(command);
+        if first.is_empty() {
+            return Err("the job has no command: write it after the schedule".into());
+        }
+        if is_field(first) {
+            return Err("a schedule has five fields, without seconds or a year: remove the sixth".into());
+        }
+        if !rest.is_empty() && !first.contains('/') && child::is_user(first) && !self.is_program(first) {
+            return Err(format!(
+                "{} is a user, but all jobs run as the runner's: remove that column, or give the path of a program \
+                 with this name",
+                escaped(first)
+            ));
+        }
+        Ok(())
+    }
+
+    /// On Debian, `backup` and `sync` are users too.
+    fn is_program(&self, word: &str) -> bool {
+        let assigned = self.assignments.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| path.into());
+        let path = assigned.or_else(|| std::env::var_os("PATH")).unwrap_or_default();
+        std::env::split_paths(&path).any(|folder| folder.join(word).is_file())
+    }
+}
+
+fn is_job(line: &[u8]) -> bool {
+    line.first().is_some_and(|first| first.is_ascii_digit() || b"*@".contains(first))
+}
+
+fn is_field(word: &str) -> bool {
+    const WORDS: [&str; 9] = ["*", "?", "sun", "mon", "tue", "wed", "thu", "fri", "sat"];
+    let is_value =
+        |part: &str| part.parse::<u16>().is_ok() || WORDS.iter().any(|it| it.eq_ignore_ascii_case(part));
+    word.split([',', '-', '/']).all(is_value)
+}
+
+fn split_word(text: &str) -> (&str, &str) {
+    let (word, rest) = text.split_once(BLANKS).unwrap_or((text, ""));
+    (word, rest.trim_start_matches(BLANKS))
+}
+
+/// The schedule and the command.
+fn split_job(line: &str) -> (&str, &str) {
+    let fields = if line.starts_with('@') { 1 } else { 5 };
+    let command = (0..fields).fold(line, |rest, _| split_word(rest).1);
+    (line[..line.len() - command.len()].trim_end(), command)
+}
+
+fn schedule(times: &str, zone: &str) -> Result<Schedule, String> {
+    if times.eq_ignore_ascii_case("@reboot") {
+        return Err("@reboot has no tick that hosts could share: start that command as a service".into());
+    }
+    let parsed = Schedule::cron_in(times, zone);
+    let is_whole = !times.starts_with('@') && times.split_whitespace().count() == 5;
+    parsed.map_err(|error| match check_zone(zone) {
+        Err(unknown) => format!("{unknown}, with CRON_TZ=ZONE above this line"),
+        Ok(()) if is_whole => error.to_string(),
+        Ok(()) => "expected five fields (minute, hour, day of the month, month, day of the week), or @hourly, @daily, \
+                   @weekly, @monthly or @yearly, and then a command"
+            .into(),
+    })
+}
+
+fn check_zone(name: &str) -> leasehold::Result<()> {
+    Schedule::cron_in("@daily", name).map(drop)
+}
+
+/// Without the blanks around it, and without its quotes if it has them at both ends.
+fn unquoted(text: &str) -> Result<&str, String> {
+    let text = text.trim_matches(BLANKS);
+    let Some(quote) = text.chars().next().filter(|first| ['\'', '"'].contains(first)) else {
+        return Ok(text);
+    };
+    text[1..].strip_suffix(quote).ok_or_else(|| {
+        format!(
+            "what starts with {quote} must end with it: close the quote, and give a remark a line of its own"
+        )
+    })
+}
+
+/// Turns `\%` into `%`. Debian's cron ends the command at any other `%`, whereas BusyBox's passes that on.
+fn without_escapes(command: &str) -> Result<String, String> {
+    let mut plain = String::with_capacity(command.len());
+    let mut is_escaped = false;
+    for character in command.chars() {
+        if character == '%' {
+            if !is_escaped {
+                return Err(r"crons read a bare % in two ways: write \% for a percent sign".into());
+            }
+            plain.pop();
+        }
+        plain.push(character);
+        is_escaped = character == '\\' && !is_escaped;
+    }
+    Ok(plain)
+}

@@ -1,0 +1,101 @@
+//! What the runner says about a job.
+
+use std::ops::RangeInclusive;
+use std::time::{Duration, SystemTime};
+
+use super::job::Job;
+use crate::exit;
+use crate::output::{shell, text};
+
+/// Each time is a tick.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Note {
+    /// At a start: the line was stored only after its latest tick.
+    Undeclared(SystemTime),
+    /// At a start: the latest tick is beyond `--catch-up`.
+    Missed(SystemTime),
+    /// A later tick has come before these could run here.
+    Superseded(RangeInclusive<SystemTime>),
+    /// The runner stops, or the line is no longer in the file.
+    Left(SystemTime),
+    /// The clock has gone back to before this tick.
+    SetBack(SystemTime),
+    Removed,
+    /// With the holder of the lock.
+    StandingBy(SystemTime, String),
+    /// With the store's error.
+    Unreachable(String),
+    /// With the run or the pause, in words.
+    Settled(String),
+    Started(SystemTime),
+    Ended {
+        tick: SystemTime,
+        code: u8,
+        is_recorded: bool,
+        took: Duration,
+    },
+    /// The call has failed, or its run was cut short.
+    Unfinished(SystemTime),
+}
+
+impl Note {
+    pub(super) fn text(&self, job: &Job) -> String {
+        let name = &job.name;
+        let time = |tick: &SystemTime| job.schedule.local_time(*tick);
+        let after = |tick: &SystemTime| time(&job.period_at(*tick).end);
+        match self {
+            Self::Undeclared(tick) => format!(
+                "{name} begins with the tick of {}: its schedule was stored after that of {}",
+                after(tick),
+                time(tick)
+            ),
+            Self::Missed(tick) => format!(
+                "{name} has {} the tick of {}, which is too old for --catch-up; the next is {}",
+                if job.schedule.retries_failed() { "missed or failed" } else { "missed" },
+                time(tick),
+                after(tick)
+            ),
+            Self::Superseded(ticks) if ticks.start() == ticks.end() => {
+                format!(
+                    "{name} does not run here for the tick of {}: a later one is due",
+                    time(ticks.start())
+                )
+            }
+            Self::Superseded(ticks) => format!(
+                "{name} does not run here for the ticks from {} to {}: a later one is due",
+                time(ticks.start()),
+                time(ticks.end())
+            ),
+            Self::Left(tick) => format!("{name} leaves the tick of {} to other hosts", time(tick)),
+            Self::SetBack(tick) => {
+                format!(
+                    "{name}: the clock was set back to before {}; no tick that has run runs again",
+                    time(tick)
+                )
+            }
+            Self::Removed => format!(
+                "{name} is no longer in the file, and will become overdue; once no host has it, use: leasehold jobs \
+                 forget {}",
+                shell::argument(name)
+            ),
+            Self::StandingBy(tick, holder) => {
+                format!("{name} stands by for the tick of {}: it is held by {holder}", time(tick))
+            }
+            Self::Unreachable(error) => format!("{name} waits for the store: {error}"),
+            Self::Settled(message) => message.clone(),
+            Self::Started(tick) => format!("{name} has started for the tick of {}", time(tick)),
+            Self::Ended { tick, code, is_recorded, took } => {
+                let result = match (*code, is_recorded) {
+                    (0, true) => "has succeeded".into(),
+                    (exit::NOT_FOUND, true) => format!("has failed (exit {code}: a command was not found)"),
+                    (_, true) => format!("has failed (exit {code})"),
+                    (_, false) => format!("has exited with {code}"),
+                };
+                let doubt =
+                    if *is_recorded { "" } else { "; that is not recorded, so another host may run it" };
+                format!("{name} {result} for the tick of {}, after {}{doubt}", time(tick), text::rough(*took))
+            }
+            Self::Unfinished(tick) => format!("{name} has no result for the tick of {}", time(tick)),
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Carries out what the agenda decides, and tells it the time, the replies and the signals.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use leasehold::clock::{self, Instant};
+use leasehold::{Connector, Name};
+use tokio::sync::broadcast;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use super::agenda::{Action, Agenda, Ending, Reply, Step};
+use super::call::{self, Order};
+use super::crontab::Source;
+use super::job::Job;
+use super::output::Log;
+use super::store::Store;
+use crate::child::{self, Request, Requests};
+use crate::exit::Failure;
+use crate::output::text::{self, escaped};
+
+/// How often an idle runner reads the store's clock, and so how long a step of that clock can go unnoticed.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(20);
+/// Of more signals at once, the jobs miss the oldest.
+const MAX_PENDING_SIGNALS: usize = 16;
+
+/// Returns when it has been told to stop, and no job is running.
+pub(super) async fn run(
+    url: &str,
+    source: Source,
+    jobs: Vec<Arc<Job>>,
+    catch_up: Duration,
+) -> Result<(), Failure> {
+    let requests = Requests::listen()?;
+    let log = Log::start()?;
+    let served = serve(url, source, jobs, catch_up, requests, &log).await;
+    log.flush();
+    served
+}
+
+async fn serve(
+    url: &str,
+    source: Source,
+    mut jobs: Vec<Arc<Job>>,
+    catch_up: Duration,
+    mut requests: Requests,
+    log: &Log,
+) -> Result<(), Failure> {
+    announce(url, &source, jobs.len(), log)?;
+    // Any lock tells the time, but the store's user may be allowed only those of its jobs.
+    let clock_lock = match jobs.first() {
+        Some(job) => job.name.clone(),
+        None => Name::new("cron").map_err(Failure::usage)?,
+    };
+    let mut opening = pin!(Store::open(url, &clock_lock, log));
+    let store = loop {
+        tokio::select! {
+            biased;
+            request = requests.next() => match request {
+                Request::Reload => jobs = reload(&source, log).unwrap_or(jobs),
+                Request::Stop(_) => return Ok(()),
+            },
+            store = &mut opening => break store?,
+        }
+    };
+    let (sender, mut replies) = unbounded_channel();
+    let mut runner = Runner {
+        url: url.into(),
+        source,
+        agenda: Agenda::new(catch_up),
+        store,
+        replies: sender,
+        signals: broadcast::Sender::new(MAX_PENDING_SIGNALS),
+        log: log.clone(),
+    };
+    runner.agenda.load(&jobs, runner.store.now());
+    drop(jobs);
+    let mut timekeeping = pin!(keep_time(runner.store.clone(), clock_lock.clone()));
+    while let Some(wake_at) = runner.act() {
+        tokio::select! {
+            biased;
+            request = requests.next() => runner.obey(request),
+            () = &mut timekeeping => {
+                timekeeping.set(keep_time(runner.store.clone(), clock_lock.clone()));
+            }
+            Some((name, reply)) = replies.recv() => {
+                runner.agenda.on_reply(&name, reply, runner.store.now());
+                while let Ok((name, reply)) = replies.try_recv() {
+                    runner.agenda.on_reply(&name, reply, runner.store.now());
+                }
+            }
+            () = clock::sleep_until(wake_at) => {}
+        }
+    }
+    Ok(())
+}
+
+fn announce(url: &str, source: &Source, jobs: usize, log: &Log) -> leasehold::Result<()> {
+    let connector = Connector::new(url);
+    let location = escaped(&connector.location()?);
+    log.line(&format!("running {} of {}, with the store {location}", count(jobs), source.name()));
+    if connector.is_embedded()? {
+        log.line(
+            "warning: other hosts cannot see this store, so each would run every job; set LEASEHOLD_STORE",
+        );
+    }
+    Ok(())
+}
+
+/// `None` if the file is wrong.
+fn reload(source: &Source, log: &Log) -> Option<Vec<Arc<Job>>> {
+    match source.read_again() {
+        Ok(crontab) => {
+            crontab.warnings.iter().for_each(|warning| log.line(warning));
+            log.line(&format!("reloaded {}, which has {}", source.name(), count(crontab.jobs.len())));
+            Some(crontab.jobs)
+        }
+        Err(mistakes) => {
+            for mistake in mistakes {
+                log.line(&mistake);
+            }
+            log.line(&format!("warning: {} was not reloaded, and the old jobs go on", source.name()));
+            None
+        }
+    }
+}
+
+fn count(jobs: usize) -> String {
+    if jobs == 1 { "1 job".into() } else { format!("{jobs} jobs") }
+}
+
+/// Reads the store's clock after a while. An outage is reported by the jobs that it delays.
+async fn keep_time(store: Store, name: Name) {
+    clock::sleep(CLOCK_INTERVAL).await;
+    let _ = store.show(&name).await;
+}
+
+struct Runner {
+    url: String,
+    source: Source,
+    agenda: Agenda,
+    store: Store,
+    replies: UnboundedSender<(Name, Reply)>,
+    /// To the running jobs.
+    signals: broadcast::Sender<u8>,
+    log: Log,
+}
+
+impl Runner {
+    /// Does what is due. Returns when to act again, or `None` if it is time to exit.
+    fn act(&mut self) -> Option<Instant> {
+        for action in self.agenda.poll(self.store.now()) {
+            self.perform(action);
+        }
+        if self.agenda.is_stopping() && self.agenda.running().next().is_none() {
+            return None;
+        }
+        let rest = |at: SystemTime| at.duration_since(self.store.now()).unwrap_or_default();
+        Some(self.agenda.wake_at().map_or(Instant::FAR, |at| clock::now().plus(rest(at))))
+    }
+
+    fn perform(&self, Action { job, step }: Action) {
+        let (store, replies, name) = (self.store.clone(), self.replies.clone(), job.name.clone());
+        let reply = move |reply| drop(replies.send((name.clone(), reply)));
+        let cause = |error| text::cause(&error);
+        match step {
+            Step::Log(note) => self.log.line(&note.text(&job)),
+            Step::Declare(tick) => spawn(async move {
+                reply(Reply::Declared(Box::pin(store.declare(&job, tick)).await.map_err(cause)));
+            }),
+            Step::Look(tick) => spawn(async move {
+                reply(Reply::Looked(Box::pin(store.look(&job, tick)).await.map_err(cause)));
+            }),
+            Step::Call(tick) => {
+                let order = Order::new(&self.url, &job, tick);
+                let (signals, log) = (self.signals.subscribe(), self.log.clone());
+                spawn(async move {
+                    let ending = call::attend(order, signals, || reply(Reply::Started)).await;
+                    reply(Reply::Ended(ending.unwrap_or_else(|error| {
+                        log.line(&format!("{}: {}", job.name, child::cannot_start(&error)));
+                        Ending::Unfinished
+                    })));
+                });
+            }
+        }
+    }
+
+    fn obey(&mut self, request: Request) {
+        match request {
+            Request::Reload if self.agenda.is_stopping() => {}
+            Request::Reload => {
+                if let Some(jobs) = reload(&self.source, &self.log) {
+                    self.agenda.load(&jobs, self.store.now());
+                }
+            }
+            Request::Stop(number) if self.agenda.is_stopping() => {
+                self.log.line(&format!(
+                    "passing {} on to {}",
+                    child::signal_name(number.into()),
+                    self.running()
+                ));
+                let _ = self.signals.send(number);
+            }
+            Request::Stop(_) => {
+                self.agenda.stop(self.store.now());
+                self.log.line(&match self.running().as_str() {
+                    "" => "stopping".into(),
+                    names => format!("stopping after the end of {names}; a second signal is passed on"),
+                });
+            }
+        }
+    }
+
+    fn running(&self) -> String {
+        text::names(&self.agenda.running().cloned().collect::<Vec<_>>())
+    }
+}
+
+fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(task);
+}

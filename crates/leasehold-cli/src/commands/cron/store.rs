@@ -1,0 +1,118 @@
+//! What the runner asks the store, over one connection for all jobs. It takes no lock.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use leasehold::clock::{self, Instant};
+use leasehold::once::TickState;
+use leasehold::{Connector, LockView, Locks, Name, Result};
+
+use super::agenda::{Progress, Sight};
+use super::job::Job;
+use super::output::Log;
+use crate::lock::connect::connect;
+use crate::once;
+use crate::output::text::{self, escaped};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A difference between the clocks that is worth a line in the log.
+const NOTABLE_SKEW: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug)]
+pub(super) struct Store {
+    locks: Locks,
+    /// The last reading of its clock, and when that was. `None` if it has no clock of its own.
+    time: Arc<Mutex<Option<(SystemTime, Instant)>>>,
+}
+
+impl Store {
+    /// Connects and reads the time at the lock `name`, however long the store is down.
+    pub(super) async fn open(url: &str, name: &Name, log: &Log) -> Result<Self> {
+        let (sender, warnings) = std::sync::mpsc::channel();
+        let connector = Connector::new(url).setup_warnings(sender);
+        let locks = connect(connector, Some(Instant::FAR), |down| log.line(down)).await?;
+        for warning in warnings.try_iter() {
+            log.line(&format!("warning: {}; {}", escaped(&warning.found), warning.meaning));
+        }
+        let store = Self { locks, time: Arc::default() };
+        let mut is_reported = false;
+        while let Err(error) = store.show(name).await {
+            if !error.is_transient() {
+                return Err(error);
+            }
+            if !std::mem::replace(&mut is_reported, true) {
+                log.line(&format!("waiting for the store: {}", text::cause(&error)));
+            }
+            clock::sleep(RETRY_INTERVAL).await;
+        }
+        store.report_skew(log);
+        Ok(store)
+    }
+
+    fn report_skew(&self, log: &Log) {
+        let (skew, side) = match (UNIX_EPOCH + clock::wall()).duration_since(self.now()) {
+            Ok(lead) => (lead, "ahead of"),
+            Err(lag) => (lag.duration(), "behind"),
+        };
+        if skew >= NOTABLE_SKEW {
+            let skew = text::brief(skew);
+            log.line(&format!(
+                "warning: this host's clock is {skew} {side} the store's, which the ticks follow"
+            ));
+        }
+    }
+
+    /// The time by the store's clock where it has one. From a reading it goes on by the boot-time clock, so that
+    /// neither a step of this host's clock nor a suspension misleads it.
+    pub(super) fn now(&self) -> SystemTime {
+        match *self.time.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some((time, read_at)) => time + clock::now().since(read_at),
+            None => UNIX_EPOCH + clock::wall(),
+        }
+    }
+
+    /// Reads a lock, and with it the time.
+    pub(super) async fn show(&self, name: &Name) -> Result<LockView> {
+        let sent = clock::now();
+        let view = self.locks.show(name.as_bytes()).await?;
+        let received = clock::now();
+        // The reply took an unknown part of the round trip. Within that range, the local clock is the best guess.
+        let stamped = view.now_unix_micros.map(Duration::from_micros);
+        let time = stamped.map(|stamped| clock::wall().clamp(stamped, stamped + received.since(sent)));
+        *self.time.lock().unwrap_or_else(PoisonError::into_inner) =
+            time.map(|time| (UNIX_EPOCH + time, received));
+        Ok(view)
+    }
+
+    /// Stores the job's schedule, and tells how far `tick` has got.
+    pub(super) async fn declare(&self, job: &Job, tick: SystemTime) -> Result<Progress> {
+        self.locks.declare_job(job.name.as_bytes(), &job.schedule).await?;
+        Ok(match self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?.state {
+            TickState::Settled(_) => Progress::Settled,
+            TickState::Unfinished => Progress::Unfinished,
+            TickState::Owed => Progress::Owed,
+            TickState::Undeclared => Progress::Undeclared,
+        })
+    }
+
+    pub(super) async fn look(&self, job: &Job, tick: SystemTime) -> Result<Sight> {
+        // The lock comes first: a run that has released it has left its record.
+        let view = self.show(&job.name).await?;
+        if let Some(holder) = &view.holder {
+            return Ok(Sight::Held(text::holder_with_label(holder)));
+        }
+        if view.grace_left.is_some() {
+            self.locks.start_grace(&job.name).await?;
+            return Ok(Sight::Held("the store's grace period".into()));
+        }
+        let outlook = self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?;
+        let TickState::Settled(past) = outlook.state else { return Ok(Sight::Free) };
+        let message = match past.pause() {
+            Some(pause) => format!("{} did not run: it was {pause}", job.name),
+            None => once::message(&past, &job.schedule),
+        };
+        // Otherwise the call warns.
+        let warning = outlook.disagreement.map(|warning| format!("; warning: {warning}"));
+        Ok(Sight::Settled(message + &warning.unwrap_or_default()))
+    }
+}

@@ -1,0 +1,307 @@
+//! Three runners on a real server, in real minutes. In each scenario runs never overlap, each tick succeeds exactly
+//! once, and the job is never off schedule.
+
+use std::fs;
+use std::time::Duration;
+
+use leasehold::clock;
+use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::wall_clock::WallClock;
+use leasehold_chaos::within;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{Mark, Runner, marks, write_crontab};
+use crate::common::{TestEnv, children, eventually, json_lines};
+
+const TTL: Duration = Duration::from_secs(10);
+const EVERY_MINUTE: &str = "# leasehold: --ttl 10s a\n* * * * * sh job";
+/// For the next tick, and its run.
+const PATIENCE: Duration = Duration::from_secs(150);
+
+enum Server {
+    Redis(Box<RedisServer>),
+    Postgres(Box<PostgresServer>),
+}
+
+impl Server {
+    fn redis() -> Self {
+        Self::Redis(RedisServer::builder().args(["--appendonly", "yes"]).start().into())
+    }
+
+    fn postgres() -> Self {
+        Self::Postgres(PostgresServer::start().into())
+    }
+
+    fn env(&self) -> TestEnv {
+        TestEnv::with_store(match self {
+            Self::Redis(server) => server.url(),
+            Self::Postgres(server) => server.url(),
+        })
+    }
+
+    fn stop(&mut self) {
+        match self {
+            Self::Redis(server) => server.stop(),
+            Self::Postgres(server) => server.stop(),
+        }
+    }
+
+    fn restart(&mut self) {
+        match self {
+            Self::Redis(server) => server.restart(),
+            Self::Postgres(server) => server.restart(),
+        }
+    }
+}
+
+struct Fleet {
+    runners: Vec<Runner>,
+    env: TestEnv,
+    /// The Unix time of a tick that came after all had started.
+    first_tick: i64,
+}
+
+impl Fleet {
+    fn start(server: &Server, crontab: &str) -> Self {
+        Self::start_with(server, crontab, Runner::start)
+    }
+
+    fn start_with(server: &Server, crontab: &str, start: impl Fn(&TestEnv, usize) -> Runner) -> Self {
+        let env = server.env();
+        write_crontab(&env, crontab);
+        let runners: Vec<_> = (0..3).map(|host| start(&env, host)).collect();
+        eventually("the jobs are declared", || runners.iter().any(|it| it.log().contains("begins with")));
+        Self { runners, env, first_tick: next_minute() }
+    }
+
+    /// Waits for the start of a run that goes on until [`release`](Self::release).
+    fn hold_next_run(&self) -> Mark {
+        let before = marks(&self.env, "start").len();
+        fs::write(self.env.path("hold"), "").unwrap();
+        self.watch("a run starts", || marks(&self.env, "start").len() > before);
+        marks(&self.env, "start").remove(before)
+    }
+
+    fn release(&self) {
+        fs::remove_file(self.env.path("hold")).unwrap();
+    }
+
+    /// Waits, while no job is off schedule or overdue.
+    fn watch(&self, what: &str, is_done: impl Fn() -> bool) {
+        let mut checked = 0;
+        within(PATIENCE, what, || {
+            if unix_time() >= checked + 5 {
+                checked = unix_time();
+                self.check_states();
+            }
+            is_done()
+        });
+    }
+
+    fn check_states(&self) {
+        for job in json_lines(&self.env.exits(0, ["jobs", "ls", "--json"]).stdout) {
+            assert!(job["state"] != "overdue" && job["off_schedule_unix_ms"].is_null(), "{job}");
+        }
+    }
+
+    fn await_success(&self, tick: i64) {
+        self.watch("the tick succeeds", || self.successes("a").contains(&tick));
+    }
+
+    fn successes(&self, name: &str) -> Vec<i64> {
+        marks(&self.env, "end")
+            .iter()
+            .filter(|run| run.name == name)
+            .map(|run| run.tick.as_second())
+            .collect()
+    }
+
+    /// Lets one more tick pass, and checks that each has succeeded once.
+    fn finish(mut self) -> TestEnv {
+        self.await_success(next_minute());
+        self.runners.iter_mut().for_each(Runner::stop);
+        let ticks = self.successes("a");
+        assert!(
+            ticks[0] <= self.first_tick && ticks.is_sorted_by(|tick, next| tick + 60 == *next),
+            "{ticks:?}"
+        );
+        self.check_states();
+        self.env.exits(0, ["jobs", "check"]);
+        self.env
+    }
+}
+
+fn unix_time() -> i64 {
+    clock::wall().as_secs().cast_signed()
+}
+
+fn next_minute() -> i64 {
+    (unix_time() / 60 + 1) * 60
+}
+
+fn descendants(pid: i32) -> Vec<i32> {
+    let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+    list.split_whitespace().flat_map(|child| descendants(child.parse().unwrap())).chain([pid]).collect()
+}
+
+fn killed_host(server: &Server) {
+    let mut fleet = Fleet::start(server, EVERY_MINUTE);
+    let run = fleet.hold_next_run();
+    // As in a power cut, none of them gets to react to the death of another.
+    let processes = descendants(fleet.runners[run.host].pid());
+    for signal in [Signal::STOP, Signal::KILL] {
+        for pid in &processes {
+            let _ = kill_process(Pid::from_raw(*pid).unwrap(), signal);
+        }
+    }
+    fleet.release();
+    within(TTL + Duration::from_secs(5), "the run starts again", || marks(&fleet.env, "start").len() == 2);
+    assert_eq!(marks(&fleet.env, "start")[1].tick, run.tick);
+    fleet.runners[run.host] = Runner::start(&fleet.env, run.host);
+    fleet.finish();
+}
+
+fn clock_ahead(server: &Server) {
+    let folder = tempfile::tempdir().unwrap();
+    let wall_clock = WallClock::new(folder.path());
+    wall_clock.set_offset(20_000_000);
+    let mut fleet = Fleet::start_with(
+        server,
+        "# leasehold: a\n* * * * * sh job; env -i date +\\%s >> times",
+        |env, host| {
+            let mut command = env.leasehold(["cron", "crontab"]);
+            if host == 0 {
+                wall_clock.apply_to(&mut command);
+            }
+            Runner::of(command, env, host)
+        },
+    );
+    fleet.runners[0].awaits("ahead of the store's");
+    fleet.await_success(fleet.first_tick);
+    // The next tick has only that host.
+    fleet.runners.drain(1..).for_each(|mut runner| runner.stop());
+    let env = fleet.finish();
+    let times = fs::read_to_string(env.path("times")).unwrap();
+    for (run, time) in marks(&env, "end").iter().zip(times.lines()) {
+        assert!(time.parse::<i64>().unwrap() >= run.tick.as_second(), "{run:?} ran early, at {time}");
+    }
+}
+
+fn rolling_restart(server: &Server) {
+    let mut fleet = Fleet::start(server, EVERY_MINUTE);
+    let run = fleet.hold_next_run();
+    for host in [(run.host + 1) % 3, (run.host + 2) % 3] {
+        fleet.runners[host].stop();
+        fleet.runners[host] = Runner::start(&fleet.env, host);
+        fleet.runners[host].awaits("a stands by");
+    }
+    fleet.runners[run.host].signal(Signal::TERM);
+    fleet.runners[run.host].awaits("stopping after the end of a");
+    fleet.release();
+    fleet.runners[run.host].exits(0);
+    fleet.runners[run.host] = Runner::start(&fleet.env, run.host);
+
+    // And again and again, across the next tick.
+    let tick = next_minute();
+    fleet.watch("the tick is near", || unix_time() >= tick - 2);
+    for host in (0..3).cycle().take_while(|_| unix_time() < tick + 2) {
+        fleet.runners[host].stop();
+        fleet.runners[host] = Runner::start(&fleet.env, host);
+        fleet.runners[host].awaits("running 1 job");
+    }
+    let env = fleet.finish();
+    assert_eq!(marks(&env, "start").len(), marks(&env, "end").len(), "a run was interrupted");
+}
+
+fn reloads(server: &Server) {
+    let fleet = Fleet::start(server, &format!("{EVERY_MINUTE}\n# leasehold: b\n@yearly sh job"));
+    let reload = |crontab: &str, expected: &str| {
+        write_crontab(&fleet.env, crontab);
+        for runner in &fleet.runners {
+            runner.signal(Signal::HUP);
+            runner.awaits(expected);
+        }
+    };
+    let run = fleet.hold_next_run();
+    reload("# leasehold: a\n0-59 * * * * sh job\n# leasehold: b\n* * * * * sh job", "reloaded crontab");
+    fleet.release();
+    let second = run.tick.as_second() + 60;
+    fleet.watch("the edited line runs", || fleet.successes("b") == [second]);
+    reload("# leasehold: a\n* * * * * date +%F", "the old jobs go on");
+    fleet.watch("the old jobs go on", || fleet.successes("b") == [second, second + 60]);
+    fleet.finish();
+}
+
+fn outage(server: &mut Server) {
+    let fleet = Fleet::start(server, EVERY_MINUTE);
+    let tick = fleet.first_tick + 60;
+    fleet.await_success(fleet.first_tick);
+    fleet.watch("the tick is near", || unix_time() >= tick - 10);
+    server.stop();
+    for runner in &fleet.runners {
+        within(PATIENCE, "it logs the outage", || runner.log().contains("a waits for the store"));
+    }
+    within(PATIENCE, "the outage has lasted 45 s", || unix_time() >= tick + 35);
+    server.restart();
+    within(PATIENCE, "the delayed tick succeeds", || fleet.successes("a").contains(&tick));
+    fleet.finish();
+}
+
+macro_rules! on_both_servers {
+    ($($scenario:ident),*) => {$(
+        mod $scenario {
+            #[test]
+            #[ignore = "takes minutes: scripts/test cron"]
+            fn on_redis() {
+                super::$scenario(&mut super::Server::redis());
+            }
+
+            #[test]
+            #[ignore = "takes minutes: scripts/test cron"]
+            fn on_postgres() {
+                super::$scenario(&mut super::Server::postgres());
+            }
+        }
+    )*};
+}
+
+on_both_servers!(killed_host, clock_ahead, rolling_restart, reloads, outage);
+
+/// A hundred jobs that are due once an hour, at this Unix time.
+fn hundred_jobs(tick: i64, command: &str) -> String {
+    let job = |number| format!("# leasehold: job-{number}\n{} * * * * {command}\n", tick / 60 % 60);
+    (0..100).map(job).collect()
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test cron"]
+fn hundred_jobs_of_one_minute_each_succeed_once_on_a_postgres_with_default_settings() {
+    let server = PostgresServer::start();
+    assert_eq!(server.sql("SHOW max_connections"), "100");
+    let (server, tick) = (Server::Postgres(server.into()), next_minute() + 60);
+    let mut fleet = Fleet::start(&server, &hundred_jobs(tick, "sh job 1"));
+    within(2 * PATIENCE, "all have ended", || marks(&fleet.env, "end").len() >= 100);
+    fleet.runners.iter_mut().for_each(Runner::stop);
+    assert_eq!(marks(&fleet.env, "start").len(), 100);
+    for number in 0..100 {
+        assert_eq!(fleet.successes(&format!("job-{number}")), [tick]);
+    }
+    fleet.env.exits(0, ["jobs", "check"]);
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test cron"]
+fn hundred_long_jobs_do_not_keep_another_from_starting() {
+    let (server, tick) = (Server::redis(), next_minute() + 60);
+    let env = server.env();
+    let other = format!("# leasehold: other\n{} * * * * sh job", (tick / 60 + 1) % 60);
+    write_crontab(&env, &(hundred_jobs(tick, "exec sleep 600") + &other));
+    let mut runner = Runner::start(&env, 0);
+    within(2 * PATIENCE, "the other job succeeds", || runner.log().contains("other has succeeded"));
+    assert_eq!(runner.log().matches("has started").count(), 101);
+    eventually("the hundred still run", || children(runner.pid()).len() == 100);
+    runner.signal(Signal::TERM);
+    runner.awaits("stopping after");
+    runner.stop();
+}

@@ -1,0 +1,334 @@
+//! What a runner does at its start, at a tick and at each signal.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+
+use leasehold::clock;
+use leasehold_chaos::servers::RedisServer;
+use rustix::process::Signal;
+
+use super::{Runner, marks, write_crontab};
+use crate::book;
+use crate::common::{
+    TestEnv, children, closed_port, eventually, is_alive, parse_json, parse_pid, send, state, text,
+};
+use crate::job_answers::Calendar;
+
+fn declare(env: &TestEnv, name: &str, line: &str) {
+    env.exits(0, ["jobs", "declare", name, "--cron", line, "--time-zone", "UTC"]);
+}
+
+/// A store in which these hourly jobs owe the tick of 01:00, a minute ago.
+fn owing(names: &[&str], crontab: &str) -> Calendar {
+    let calendar = Calendar::new();
+    calendar.go_to(1);
+    for name in names {
+        declare(&calendar.env, name, "@hourly");
+    }
+    calendar.go_to(61);
+    write_crontab(&calendar.env, crontab);
+    calendar
+}
+
+fn job(env: &TestEnv, name: &str) -> serde_json::Value {
+    parse_json(&env.run(["jobs", "ls", "--json", name]).stdout)
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn three_runners_run_a_tick_once_and_take_over_from_one_that_is_killed() {
+    let server = RedisServer::builder().own_clock().start();
+    let env = TestEnv::with_store(server.url());
+    let go_to = |second: i64| {
+        server.set_clock_offset(second * 1_000_000 - i64::try_from(clock::wall().as_micros()).unwrap());
+    };
+    let tick = 3_600_000_000;
+    write_crontab(&env, "# leasehold: a\n@hourly sh job");
+    fs::write(env.path("hold"), "").unwrap();
+    go_to(tick - 600);
+    declare(&env, "a", "@hourly");
+    go_to(tick - 2);
+
+    let mut runners = Vec::from([0, 1, 2].map(|host| Runner::start(&env, host)));
+    eventually("the job starts", || !marks(&env, "start").is_empty());
+    let first = marks(&env, "start").remove(0);
+    let killed = runners.remove(first.host);
+    for standby in &runners {
+        standby.awaits("a stands by");
+        eventually("a standby has no process", || children(standby.pid()).is_empty());
+    }
+    killed.signal(Signal::KILL);
+    eventually("another host takes over", || marks(&env, "start").len() == 2);
+    assert!(!is_alive(first.pid));
+    fs::remove_file(env.path("hold")).unwrap();
+    for runner in &mut runners {
+        eventually("it sees the result", || {
+            ["a has succeeded", "a already ran"].iter().any(|it| runner.log().contains(it))
+        });
+        runner.stop();
+    }
+    let ends = marks(&env, "end");
+    assert!(matches!(&ends[..], [one] if one.tick.as_second() == tick && one.host != first.host), "{ends:?}");
+    let job = job(&env, "a");
+    assert!(job["state"] == "ok" && job["off_schedule_unix_ms"].is_null(), "{job}");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn start_catches_up_only_on_a_recent_tick_of_a_stored_line_or_on_a_run_that_has_vanished() {
+    let calendar = Calendar::new();
+    let env = &calendar.env;
+    calendar.go_to(-10);
+    for (name, line) in [("recent", "@hourly"), ("old", "@daily"), ("edited", "@daily")] {
+        declare(env, name, line);
+    }
+    calendar.go_to(1);
+    let mut vanishing =
+        env.launch(["run", "--cron", "@daily", "--time-zone", "UTC", "vanished", "-c", "echo; sleep 600"]);
+    vanishing.signal(Signal::KILL);
+    vanishing.child.wait().unwrap();
+    calendar.go_to(10 * 60 + 30);
+    let lines = ["recent\n@hourly", "old\n@daily", "edited\n@hourly", "new\n@hourly", "vanished\n@daily"];
+    write_crontab(env, &lines.map(|line| format!("# leasehold: {line} sh job")).join("\n"));
+
+    let mut runner = Runner::of(env.leasehold(["cron", "--catch-up", "20m", "crontab"]), env, 0);
+    runner.awaits("recent has missed the tick of Thu 2084-12-28 10:00:00");
+    runner.awaits("vanished has succeeded for the tick of Thu 2084-12-28 00:00:00");
+    runner.awaits("new begins with the tick of Thu 2084-12-28 11:00:00");
+    runner.awaits("edited begins with");
+    runner.stop();
+    let mut runner = Runner::start(env, 1);
+    runner.awaits("recent has succeeded for the tick of Thu 2084-12-28 10:00:00");
+    runner.awaits("old has missed");
+    runner.awaits("new begins with");
+    runner.stop();
+    assert_eq!(marks(env, "start").iter().map(|run| &run.name).collect::<Vec<_>>(), ["vanished", "recent"]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn variables_reach_only_the_job_and_its_lines_get_its_name() {
+    let crontab = r#"
+# leasehold: plain
+@hourly echo "$0 ${WORDS-unset} $HOST $LEASEHOLD_STORE"; cat; echo 100\% >&2; printf 'no end'
+SHELL=/bin/bash
+WORDS = " two words"
+HOME=/nowhere
+TZ=Asia/Tokyo
+LEASEHOLD_STORE=memory:
+LEASEHOLD_TTL=never
+# leasehold: --label 'the label' --ttl 20s --kill-after 1s --overdue-after 5m --allow-eviction set
+@hourly echo "$0$WORDS $HOME $TZ $LEASEHOLD_STORE $LEASEHOLD_TICK $LEASEHOLD_TTL_MS"; ls crontab
+# leasehold: --max-time 100ms slow
+@hourly sleep 600"#;
+    let calendar = owing(&["plain", "set", "slow"], crontab);
+    let env = &calendar.env;
+    let mut command = env.leasehold(["--store", &env.url(), "cron", "crontab"]);
+    command.env("LEASEHOLD_STORE", "sqlite:/nowhere/locks.db").env("SHELL", "/usr/sbin/nologin");
+    let mut runner = Runner::of(command, env, 7);
+    for ending in ["plain has succeeded", "set has succeeded", "slow has failed (exit 122)"] {
+        runner.awaits(ending);
+    }
+    runner.stop();
+    for line in [
+        "[plain] /bin/sh unset 7 sqlite:/nowhere/locks.db",
+        "[plain] 100%",
+        "[plain] no end",
+        "[set] /bin/bash two words /nowhere Asia/Tokyo memory: 2084-12-28T01:00:00Z 20000",
+        "[set] crontab",
+    ] {
+        assert!(runner.log().lines().any(|logged| logged == line), "{line}");
+    }
+    let job = job(env, "set");
+    assert!(job["schedule"] == "@hourly (UTC)" && job["last_success"]["label"] == "the label", "{job}");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn failure_is_left_unless_each_runner_is_to_try_once() {
+    let crontab = "# leasehold: left\n@hourly sh job; exit 3\n# leasehold: --retry-failed retried\n@hourly sh job; exit 124";
+    let calendar = owing(&["left", "retried"], crontab);
+    let mut runners = [0, 1].map(|host| Runner::start(&calendar.env, host));
+    for runner in &runners {
+        runner.awaits("retried has failed (exit 124)");
+    }
+    eventually("the other job fails", || {
+        runners.iter().any(|it| it.log().contains("left has failed (exit 3)"))
+    });
+    runners.iter_mut().for_each(Runner::stop);
+    let mut names: Vec<_> = marks(&calendar.env, "start").into_iter().map(|run| run.name).collect();
+    names.sort();
+    assert_eq!(names, ["left", "retried", "retried"]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn lone_runner_repeats_a_run_whose_call_is_killed() {
+    let calendar = owing(&["a"], "# leasehold: a\n@hourly sh job");
+    let env = &calendar.env;
+    fs::write(env.path("hold"), "").unwrap();
+    let mut runner = Runner::start(env, 0);
+    eventually("the job starts", || marks(env, "start").len() == 1);
+    send(children(runner.pid())[0], Signal::KILL);
+    runner.awaits("a stands by");
+    eventually("the job is stopped", || !is_alive(marks(env, "start")[0].pid));
+    fs::remove_file(env.path("hold")).unwrap();
+    calendar.go_to(63);
+    runner.awaits("a has succeeded");
+    runner.stop();
+    assert_eq!([marks(env, "start").len(), marks(env, "end").len()], [2, 1]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn running_job_outlasts_reloads_and_gets_only_a_second_signal() {
+    let stubborn = "# leasehold: b\n@hourly trap 'echo told; exit 9' TERM; echo ready; sleep 600 & wait";
+    let calendar = owing(&["a", "b"], &format!("# leasehold: a\n@hourly sh job\n{stubborn}"));
+    let env = &calendar.env;
+    fs::write(env.path("hold"), "").unwrap();
+    let mut runner = Runner::start(env, 0);
+    runner.awaits("a has started");
+    runner.awaits("[b] ready");
+
+    write_crontab(env, "@hourly nameless");
+    runner.signal(Signal::HUP);
+    runner.awaits("crontab:2: the job has no name");
+    runner.awaits("the old jobs go on");
+    write_crontab(env, &stubborn.replace("@hourly", "@daily"));
+    runner.signal(Signal::HUP);
+    runner.awaits("leasehold jobs forget a");
+    eventually("the new line is stored", || job(env, "b")["schedule"] == "@daily (UTC)");
+
+    runner.signal(Signal::TERM);
+    runner.awaits("stopping after the end of a, b");
+    fs::remove_file(env.path("hold")).unwrap();
+    runner.awaits("a has succeeded");
+    assert!(!runner.log().contains("told"));
+    runner.signal(Signal::TERM);
+    runner.exits(0);
+    assert!(runner.log().contains("[b] told") && runner.log().contains("b has failed (exit 9)"));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn runner_with_an_older_file_runs_its_own_tick_and_warns_but_replaces_no_schedule() {
+    let calendar = owing(&["a"], "# leasehold: a\n@hourly sh job");
+    let env = &calendar.env;
+    let holder = env.hold(&["a"]);
+    let mut runner = Runner::start(env, 0);
+    runner.awaits("a stands by");
+    declare(env, "a", "@daily");
+    holder.terminate();
+    runner.awaits("a has succeeded");
+    runner.stop();
+    assert!(runner.log().contains("has declared @daily (UTC); give all hosts the same"));
+    assert_eq!(job(env, "a")["schedule"], "@daily (UTC)");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn job_that_prints_without_end_to_a_stalled_reader_waits_and_delays_no_other() {
+    let crontab =
+        "# leasehold: loud\n@hourly echo $$ > loud; exec cat /dev/zero\n# leasehold: other\n@hourly sh job";
+    let calendar = owing(&["loud", "other"], crontab);
+    let env = &calendar.env;
+    let holder = env.hold(&["other"]);
+    let (reader, writer) = std::io::pipe().unwrap();
+    let child = env
+        .leasehold(["cron", "crontab"])
+        .env("HOST", "0")
+        .stdout(writer.try_clone().unwrap())
+        .stderr(writer)
+        .spawn();
+    let runner = Runner { child: child.unwrap(), log: env.path("runs") };
+    let loud = parse_pid(&env.await_file("loud"));
+    eventually("it waits for the reader", || state(loud) == Some('S'));
+    holder.terminate();
+    eventually("the other job succeeds", || job(env, "other")["last_success"].is_object());
+    let written = fs::read_to_string(format!("/proc/{loud}/io")).unwrap_or_default();
+    let written = written.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok());
+    assert!(written.is_none_or(|bytes| bytes < 1 << 20), "{written:?}");
+    let mut lines =
+        BufReader::new(reader).lines().map(Result::unwrap).filter(|line| line.contains('\0')).take(50);
+    assert!(lines.all(|line| line.starts_with("[loud] \0") && line.len() < 4096));
+    drop(runner);
+    eventually("it is stopped with its runner", || !is_alive(loud));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn store_that_is_down_is_waited_for_and_one_that_refuses_the_password_is_not() {
+    let env = TestEnv::with_store(format!("redis://127.0.0.1:{}", closed_port()));
+    write_crontab(&env, "# leasehold: a\n@hourly sh job");
+    let mut runner = Runner::start(&env, 0);
+    runner.awaits("waiting for the store");
+    runner.stop();
+
+    let server = RedisServer::builder().requirepass("right").start();
+    let store = format!("redis://:hunter2@127.0.0.1:{}", server.port());
+    let mut runner = Runner::of(env.leasehold(["--store", &store, "cron", "crontab"]), &env, 0);
+    runner.exits(125);
+    assert!(!runner.log().contains("hunter2"));
+}
+
+#[test]
+fn store_that_other_hosts_cannot_see_gets_a_warning() {
+    let env = TestEnv::new();
+    write_crontab(&env, "# leasehold: a\n@yearly sh job");
+    let mut runner = Runner::start(&env, 0);
+    runner.awaits("a begins with");
+    runner.signal(Signal::INT);
+    runner.exits(0);
+    assert!(runner.log().contains("locks.db\nleasehold: warning: other hosts cannot see this store"));
+    env.exits(64, ["--local-store", "deny", "cron", "crontab"]);
+}
+
+#[test]
+fn check_prints_the_ticks_or_the_mistakes_and_touches_no_store() {
+    let env = TestEnv::new();
+    write_crontab(&env, "MAILTO=ops\n# leasehold: a\n30 3 1 1 * sync now");
+    let output = env.exits(0, ["--local-store", "deny", "cron", "--check", "crontab"]);
+    let printed = text(&output.stdout);
+    assert!(
+        printed.starts_with("a: 30 3 1 1 * (UTC)\n") && printed.matches("-01-01 03:30:00\n").count() == 3
+    );
+    assert!(text(&output.stderr).contains("crontab:2: no mail is sent"));
+
+    write_crontab(&env, "# leasehold: a\n30 3 * * * root backup");
+    for arguments in [&["cron", "--check", "crontab"][..], &["cron", "crontab"]] {
+        assert!(text(&env.exits(64, arguments).stderr).contains("crontab:3: root is a user"));
+    }
+    assert!(!env.path("locks.db").exists());
+}
+
+#[test]
+fn crontabs_of_the_manual_and_of_the_deployment_pass_the_check() {
+    let env = TestEnv::new();
+    for (file, before, after) in [
+        ("docs/guides/cron.md", "```text", "```"),
+        ("docs/reference/cron.md", "```text", "```"),
+        ("packaging/kubernetes/cron.yaml", "crontab: |", "---"),
+    ] {
+        let page = book::read(file);
+        fs::write(env.path("crontab"), page.split(before).nth(1).unwrap().split(after).next().unwrap())
+            .unwrap();
+        assert_eq!(text(&env.exits(0, ["cron", "--check", "crontab"]).stderr), "", "{file}");
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn as_process_1_it_reaps_orphans() {
+    let env = TestEnv::new();
+    write_crontab(&env, "# leasehold: a\n@yearly true");
+    // The orphan ends once the runner is up. Its entry in /proc then lasts until it is reaped.
+    let observer = r"
+        orphan=$(sh -c 'until grep -q begins log; do sleep 0.05; done > /dev/null & echo $!')
+        while [ -e /proc/$orphan ]; do sleep 0.05; done
+        echo reaped; kill 1";
+    fs::write(env.path("observer"), observer).unwrap();
+    let script =
+        "unshare -Urpf --mount-proc --kill-child sh -c ': > log; sh observer & exec $L cron crontab 2> log'";
+    let output = env.shell(script).output().unwrap();
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "reaped\n"), "{output:?}");
+}
