@@ -10,9 +10,10 @@ use leasehold_chaos::servers::RedisServer;
 
 use crate::programs::{Outcome, run, sqlite};
 
-const COOKBOOK: &str = include_str!("../../../../docs/reference/cookbook.md");
+const README: &str = include_str!("../../../../README.md");
+const GUIDE: &str = include_str!("../../../../docs/guides/examples.md");
 
-// The examples' last lines, which `docs/reference/cookbook.md` must quote.
+// The examples' last lines, which `docs/guides/examples.md` must quote.
 const TEN_COUPONS: &str = "10 users have one of 10 coupons.";
 const THREE_BILLS: &str = "3 bills were sent for 3 jobs.";
 const FOUR_CHANGES: &str = "4 of 4 changes are there.";
@@ -25,7 +26,7 @@ const BY_THE_SECOND: &str = "The report was written by the second holder.";
 #[track_caller]
 fn assert_outcome(outcome: &Outcome, code: i32, verdict: &str) {
     assert_eq!((outcome.code, outcome.verdict()), (Some(code), verdict));
-    assert!(COOKBOOK.contains(verdict), "docs/reference/cookbook.md lacks: {verdict}");
+    assert!(GUIDE.contains(verdict), "docs/guides/examples.md lacks: {verdict}");
 }
 
 #[track_caller]
@@ -51,6 +52,22 @@ fn succeeds_on_sqlite(example: &str, verdict: &str) -> Outcome {
 fn succeeds_on_redis(example: &str, verdict: &str) -> Outcome {
     let server = RedisServer::start();
     succeeds(example, &server.url(), verdict)
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn commands_of_the_pages_end_with_the_lines_shown() {
+    let server = RedisServer::start();
+    let steps = [README, GUIDE].into_iter().flat_map(|page| page.split("$ cargo run -q --example ").skip(1));
+    // The others show their whole output, which `docs::examples` compares.
+    let races: Vec<_> = steps.filter_map(|step| step.split("```").next()?.split_once("\n...\n")).collect();
+    assert_eq!(races.len(), 6, "{races:?}");
+    for (command, last_line) in races {
+        let command = command.replace("redis://127.0.0.1:6379", &server.url());
+        let (example, arguments) = command.split_once(" -- ").unwrap();
+        let arguments: Vec<_> = arguments.split(' ').collect();
+        assert_eq!(run(example, &arguments).verdict(), last_line.trim_end(), "{command}");
+    }
 }
 
 #[test]

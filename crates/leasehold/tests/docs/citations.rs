@@ -72,7 +72,7 @@ fn pages_cited_by_comments_and_messages_exist() {
 #[test]
 fn cited_examples_and_benchmarks_exist() {
     for (page, prefix, folder, least) in [
-        ("docs/reference/cookbook.md", "| `", "crates/leasehold/examples", 8),
+        ("docs/guides/examples.md", "| `", "crates/leasehold/examples", 8),
         ("bench/README.md", "- `", "bench/src/bin", 8),
     ] {
         let text = read(page);

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use leasehold_chaos::servers::RedisServer;
 
+use crate::repo::read;
+
 #[path = "../../examples/obtain_refresh.rs"]
 mod obtain_refresh;
 #[path = "../../examples/six_lines.rs"]
@@ -18,6 +20,12 @@ Still could not get the third lock since the first lock is still set.
 First lock released!
 Forth Lock acquired!
 Forth Lock released!
+";
+const OBTAIN_REFRESH: &str = "\
+I have a lock!
+Yay, I still have my lock!
+Now, my lock has expired!
+The guard says: Lost.
 ";
 
 /// A temporary SQLite store and its URL.
@@ -37,10 +45,16 @@ async fn obtain_refresh(url: &str) {
     // The example's own 100 ms would not survive a stall of a busy machine.
     let mut out = Vec::new();
     obtain_refresh::obtain_refresh(url, Duration::from_secs(6), &mut out).await.unwrap();
-    assert_eq!(
-        String::from_utf8(out).unwrap(),
-        "I have a lock!\nYay, I still have my lock!\nNow, my lock has expired!\nThe guard says: Lost.\n"
-    );
+    assert_eq!(String::from_utf8(out).unwrap(), OBTAIN_REFRESH);
+}
+
+#[test]
+fn guide_shows_what_they_print() {
+    let guide = read("docs/guides/examples.md");
+    for (example, output) in [("six_lines", SIX_LINES), ("obtain_refresh", OBTAIN_REFRESH)] {
+        let block = format!("$ cargo run -q --example {example} -- redis://127.0.0.1:6379\n{output}```");
+        assert!(guide.contains(&block), "the guide lacks: {block}");
+    }
 }
 
 #[tokio::test]

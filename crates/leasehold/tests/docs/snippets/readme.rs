@@ -1,12 +1,48 @@
 //! The code of `README.md`.
 
-#[tokio::test]
-async fn lock_is_taken_and_released() -> leasehold::Result<()> {
-    let locks = leasehold::connect("memory:").await?; // or "redis://127.0.0.1:6379"
-    let report = locks.mutex("report");
-    let guard = report.lock().await?; // waits its turn; renewed in the background
-    println!("working with token {}", guard.fencing_token());
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use leasehold::clock;
+use leasehold_chaos::servers::RedisServer;
+
+/// A table whose replies take a moment, so that instances without a lock would all read the same count.
+#[derive(Default)]
+struct Coupons(Cell<u32>);
+
+impl Coupons {
+    async fn count(&self) -> u32 {
+        let count = self.0.get();
+        clock::sleep(Duration::from_millis(20)).await;
+        count
+    }
+
+    async fn issue(&self) {
+        tokio::task::yield_now().await;
+        self.0.set(self.0.get() + 1);
+    }
+}
+
+/// One instance of the shop, which serves one user.
+async fn serve(url: &str, coupons: &Coupons) -> leasehold::Result<()> {
+    let locks = leasehold::connect(url).await?; // such as "redis://127.0.0.1:6379"; once per process
+
+    let guard = locks.mutex("lock:coupon").lock().await?; // waits its turn; renewed in the background
+    if coupons.count().await < 10 {
+        coupons.issue().await;
+    }
     guard.unlock().await?; // dropping the guard also releases the lock
-    assert!(report.try_lock().await?.is_some());
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn three_instances_issue_only_the_tenth_coupon() -> leasehold::Result<()> {
+    let server = RedisServer::start();
+    let url = server.url();
+    let coupons = Coupons(Cell::new(9));
+    try_join_all((0..3).map(|_| serve(&url, &coupons))).await?;
+    assert_eq!(coupons.0.get(), 10);
     Ok(())
 }
