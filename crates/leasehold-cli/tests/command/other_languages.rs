@@ -258,8 +258,10 @@ fn job_under_node_cron_runs_on_one_of_three_replicas() {
 }
 
 #[test]
-fn manual_shows_the_tested_files() {
-    for file in ["recipes/go/lock.go", "recipes/node/lock.mjs"] {
-        assert!(read("docs/guides/other-languages.md").contains(&read(file)), "{file}");
+fn manual_shows_excerpts_of_the_tested_files() {
+    let guide = read("docs/guides/other-languages.md");
+    for (fence, file) in [("```go\n", "recipes/go/scheduler.go"), ("```js\n", "recipes/node/scheduler.mjs")] {
+        let excerpt = guide.split_once(fence).unwrap().1.split_once("```").unwrap().0;
+        assert!(excerpt.contains("withLock(") && read(file).contains(excerpt), "{file} lacks:\n{excerpt}");
     }
 }

@@ -52,6 +52,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Needs a Kubernetes cluster.
     ("docs/reference/stores/redis-helm.md", "sh,shown", 3),
     ("docs/reference/stores/redis-helm.md", "yaml", 3),
+    // nginx's configuration.
+    ("docs/reference/dashboard.md", "nginx", 1),
     // Consul's configuration.
     ("docs/reference/stores/consul.md", "hcl", 1),
     // Needs a server certificate, or an application's manifest.
@@ -138,7 +140,7 @@ fn run_page(page: &str, text: &str) -> (Vec<String>, String) {
 }
 
 #[test]
-#[ignore = "needs namespaces, redis, consul"]
+#[ignore = "needs namespaces, redis, consul, git"]
 fn console_blocks_match_actual_output() {
     // The pages start these themselves.
     for server in ["redis-server", "consul"] {
