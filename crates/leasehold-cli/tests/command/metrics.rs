@@ -260,17 +260,36 @@ fn exported() -> BTreeSet<String> {
     exported
 }
 
+/// For jobs, and for services.
+const GRAFANA_FILES: [&str; 2] =
+    ["packaging/grafana/leasehold-jobs.json", "packaging/grafana/leasehold.json"];
+
+#[test]
+fn grafana_has_one_file_for_jobs_and_one_for_services() {
+    let is_from_dashboard =
+        |name: &String| name.starts_with("leasehold_job_") || name.starts_with("leasehold_store_");
+    let [jobs, services]: [Value; 2] =
+        GRAFANA_FILES.map(|file| serde_json::from_str(&crate::book::read(file)).unwrap());
+    assert_ne!(jobs["uid"], services["uid"], "importing one would replace the other");
+    for (file, is_for_jobs, least_panels) in [(jobs, true, 5), (services, false, 10)] {
+        let panels = file["panels"].as_array().unwrap();
+        assert!(panels.len() > least_panels, "{}", file["title"]);
+        for panel in panels {
+            let metrics = names(&panel["targets"].to_string());
+            assert_eq!(metrics.iter().any(is_from_dashboard), is_for_jobs, "{}", panel["title"]);
+        }
+    }
+}
+
 #[test]
 fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     let exported = exported();
     let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
     let (dashboard, rules, page) = (
-        read("packaging/grafana/leasehold.json"),
+        GRAFANA_FILES.map(read).concat(),
         read("packaging/prometheus/leasehold.rules.yml"),
         read("docs/reference/observability.md"),
     );
-    let parsed: Value = serde_json::from_str(&dashboard).unwrap();
-    assert!(parsed["panels"].as_array().unwrap().len() > 10);
     for (what, text) in [("dashboard", &dashboard), ("rules", &rules), ("page", &page)] {
         let named = names(text);
         assert!(named.len() >= 6, "{what} names {named:?}");
