@@ -30,7 +30,7 @@ async fn ten_coupons_are_issued() -> leasehold::Result<()> {
     assert_eq!((coupons.issued(late)?, coupons.issued(next)?), (0, 0));
     assert!(coupons.issue(late).is_err());
     for _ in 0..12 {
-        let guard = locks.mutex("coupon:spring").lock().await?;
+        let guard = locks.mutex("lock:coupon:spring").lock().await?;
         let token = guard.fencing_token();
         let first_ten = coupons.issued(token)? < 10; // raises the token, then reads
         if first_ten {
@@ -45,7 +45,7 @@ async fn ten_coupons_are_issued() -> leasehold::Result<()> {
 #[tokio::test]
 async fn leaked_lock_stays_held() -> leasehold::Result<()> {
     let locks = leasehold::connect("memory:").await?;
-    let slot = locks.mutex("export:user:17").ttl(Duration::from_secs(60)).renew(false);
+    let slot = locks.mutex("lock:export:user:17").ttl(Duration::from_secs(60)).renew(false);
     match slot.try_lock().await? {
         Some(guard) => {
             guard.leak().await?; // stays locked for 60 s
@@ -78,7 +78,7 @@ async fn ends_in_time(
     work: impl Future<Output = ()>,
 ) -> leasehold::Result<bool> {
     let deadline = locks.clock().now().plus(limit);
-    let stock = locks.mutex("stock:7");
+    let stock = locks.mutex("lock:stock:7");
     let done = locks.clock().timeout_at(deadline, stock.run(async |_held| work.await)).await;
     let in_time = done.transpose()?.is_some(); // None if the deadline passed
     Ok(in_time)
@@ -90,7 +90,7 @@ async fn deadline_covers_waiting_and_working() -> leasehold::Result<()> {
     let (locks, start) = (world.locks(), world.now());
     assert!(world.until(ends_in_time(&locks, limit, async {})).await?);
     assert!(!world.until(ends_in_time(&locks, limit, std::future::pending())).await?);
-    let _other = world.until(locks.mutex("stock:7").lock()).await?;
+    let _other = world.until(locks.mutex("lock:stock:7").lock()).await?;
     assert!(!world.until(ends_in_time(&locks, limit, async {})).await?);
     assert_eq!(world.now().since(start), 2 * limit);
     Ok(())
@@ -145,10 +145,10 @@ async fn key_is_acquired_and_released() -> leasehold::Result<()> {
     let locks = leasehold::connect("memory:").await?;
     let tenant = 7;
     let keyed: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::new(&locks));
-    let acquired = keyed.acquire(format_args!("tenant:{tenant}:settings"));
+    let acquired = keyed.acquire(format_args!("lock:tenant:{tenant}:settings"));
     acquired.await?; // held for 60 s; fails with Busy after about 5 s
-    let released = keyed.release(format_args!("tenant:{tenant}:settings"));
+    let released = keyed.release(format_args!("lock:tenant:{tenant}:settings"));
     released.await?;
-    assert!(locks.mutex("tenant:7:settings").try_lock().await?.is_some());
+    assert!(locks.mutex("lock:tenant:7:settings").try_lock().await?.is_some());
     Ok(())
 }
