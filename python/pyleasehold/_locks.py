@@ -375,6 +375,7 @@ class Locks:
         The default is 30 s, or while the lock is renewed the store's `grace` if that is shorter.
     beyond_grace: allow a lease above the store's `grace`. After a restart or failover, it can get a second holder.
     wait: how long to wait before raising `Busy`. Zero tries once, and None has no limit.
+        A job also waits out a grace period, however short its `wait`.
     max_hold: the lock is lost after this time, even if its holder is stuck.
     label: shown to those who ask who holds the lock.
     owner: names one unit of work, such as a request. Owners that wait in a cycle get `Deadlock`.
@@ -557,7 +558,7 @@ class Locks:
         allow_eviction: do not warn of a Redis that may evict the record, so that the job runs again.
         overdue_after: the job is overdue this long after a tick of `cron` without a start, or else its last start.
         may_be_late: a call may come long after its tick of `cron` on purpose, so it is never off schedule.
-        wait: if given, it also covers a store that is down.
+        wait: if given, it also covers a store that is down. A grace period is waited out, and does not count.
         max_hold: a run that reaches it loses the lock, and counts as failed with code 122.
         """
         recipe = Recipe.of("once", locals())
@@ -602,7 +603,7 @@ class Locks:
         )
 
     def jobs(self, *, scan: bool = False) -> JobList:
-        """Lists all jobs with their states. On Redis, `scan` also finds those that only version 0.1.2 has run."""
+        """Lists all jobs with their states. On Redis, `scan` also finds those that are missing from the index."""
         return block(self._store.jobs(scan))
 
     async def jobs_async(self, *, scan: bool = False) -> JobList:

@@ -115,12 +115,20 @@ fn check_names_exactly_the_trouble_on_postgres() {
 
 #[test]
 #[ignore = "needs redis"]
+fn first_list_only_says_how_to_add_a_job() {
+    let server = RedisServer::start();
+    let listed = TestEnv::with_store(server.url()).exits(0, ["jobs"]);
+    assert!(text(&listed.stdout).ends_with("--record, adds one\n"), "{listed:?}");
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn damaged_job_hides_no_other_and_a_scan_finds_what_the_index_lacks() {
     let server = RedisServer::start();
     let env = TestEnv::with_store(server.url());
     env.expect("for name in a b c; do $L run --once-per daily $name -- true; done", 0, "");
     server.command(&["SET", "leasehold:note:12:once-history:a", "garbage"]);
-    // As if only release 4 had run it.
+    // As if only version 0.1.2 had run it.
     server.command(&["ZREM", "leasehold:jobs:", "c"]);
     server.command(&["DEL", "leasehold:note:13:leasehold-job:c"]);
     assert_eq!(states(&env, 1, &["check"]), "a:damaged");

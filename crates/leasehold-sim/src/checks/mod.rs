@@ -1,4 +1,4 @@
-//! The invariants, and the exceptions that `docs/reference/failures.md` admits.
+//! The invariants, and the exceptions that `docs/reference/failures.md` and the rare cases that it lists admit.
 //!
 //! An exception covers one claim or one name, and ends by itself. None switches a check off.
 

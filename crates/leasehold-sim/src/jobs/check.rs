@@ -1,4 +1,4 @@
-//! One run for each tick, and the exceptions that `docs/reference/schedules.md` admits.
+//! One run for each tick, and the exceptions that `docs/reference/schedules.md` and the README of `once` admit.
 
 use std::time::Duration;
 

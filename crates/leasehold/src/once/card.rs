@@ -27,7 +27,7 @@ pub(super) struct Card {
     host: String,
     pid: u32,
     pub(super) attempt: Option<Box<Attempt>>,
-    // A run of release 5 erases the next two, so no decision to run may depend on them.
+    // A run of version 0.1.3 erases the next two, so no decision to run may depend on them.
     /// The host that has stored the schedule, unless the last run had it.
     declared_on: Option<String>,
     pub(super) off_schedule: Option<OffSchedule>,
@@ -106,7 +106,7 @@ impl Card {
         self.token > 0
     }
 
-    /// For a job that only release 4 has run: its records tell the length of a period, but not the start.
+    /// For a job that only version 0.1.2 has run: its records tell the length of a period, but not the start.
     pub(super) fn of_record_kind(kind: &str) -> Option<Self> {
         let per = Duration::from_millis(kind.strip_prefix(LATEST_PREFIX)?.parse().ok()?);
         let schedule = Schedule::every(per).ok()?.stored(SystemTime::UNIX_EPOCH);

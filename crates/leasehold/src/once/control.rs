@@ -14,7 +14,7 @@ const MAX_REASON_BYTES: usize = 300;
 impl Locks {
     /// Lets the job `name` start no run for `span`, or gives its pause this new end. A run that has started goes on.
     /// A tick that falls into the pause is [skipped](super::PastRun::pause), even if it gets the lock afterwards.
-    /// Slots and recorded runs fail with `Paused`. Version 0.1.2 and earlier ignore a pause.
+    /// Slots and recorded runs fail with `Paused`.
     /// It logs a warning if the store may forget the pause.
     ///
     /// # Errors

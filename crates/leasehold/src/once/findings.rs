@@ -54,7 +54,7 @@ impl Findings {
         };
         self.runs.extend(others);
 
-        // Release 4 leaves no card.
+        // Version 0.1.2 leaves no card.
         let former = self.history.as_ref().and_then(|((history, _), _)| history.record_kind.clone());
         self.former_kind =
             former.filter(|kind| slot::is_counterpart(schedule, kind) && !kinds.contains(kind));

@@ -98,7 +98,7 @@ impl Notes {
 
 impl Locks {
     /// Lists the jobs that [run once](crate::once) or are [recorded](crate::Mutex::run_recorded), with their states.
-    /// It needs no right to write. On Redis it reads an index, which lacks the jobs that only version 0.1.2 has run.
+    /// It needs no right to write. On Redis it reads an index, which can lack a job until its next run.
     ///
     /// # Errors
     /// Any store error.

@@ -34,7 +34,7 @@ pub(super) struct Tick {
     /// A moment in the period that it counts for.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub(super) counts_for: SystemTime,
-    /// When a run of release 3 would have started instead: now, or at the boundary that is about to come.
+    /// When a run of version 0.1.1 would have started instead: now, or at the boundary that is about to come.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub(super) dated: SystemTime,
 }

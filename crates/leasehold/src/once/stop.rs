@@ -49,9 +49,7 @@ impl Locks {
             return Ok(None);
         }
         let attempt = history.attempt.as_ref().filter(|attempt| attempt.token == run.token.get());
-        if let Some(target) =
-            attempt.map_or_else(|| target_of_release_4(&history, run), |it| it.target.clone())
-        {
+        if let Some(target) = attempt.map_or_else(|| target_by_start(&history, run), |it| it.target.clone()) {
             Box::pin(self.settle_tick(&name, run, &target)).await?;
         }
         let claim = history.claim_of(run);
@@ -184,8 +182,8 @@ fn entry_of(history: &History, run: &Entry) -> Option<Entry> {
     history.runs().iter().find(|entry| entry.token == run.token).cloned()
 }
 
-/// Release 4 does not say which tick it runs, so its start has to do.
-fn target_of_release_4(history: &History, run: &Entry) -> Option<Target> {
+/// Version 0.1.2 does not say which tick it runs, so its start has to do.
+fn target_by_start(history: &History, run: &Entry) -> Option<Target> {
     let kind = history.record_kind.clone()?;
     let tick = Tick { called: run.started, counts_for: run.started, dated: run.started };
     let Some(per) = kind.strip_prefix(LATEST_PREFIX) else { return Some(Target { kind, tick, keep: DAY }) };

@@ -78,7 +78,7 @@ mod tests {
         run(Tick { called: at(called), counts_for: at(counts_for), dated: at(started) }, at(started), code)
     }
 
-    fn of_release_3(started: u64, code: u8) -> Run {
+    fn of_0_1_1(started: u64, code: u8) -> Run {
         let mut run = ran(0, 0, started, code);
         run.record.metadata.retain(|key, _| key == "code" || key == "started-ms");
         run
@@ -114,10 +114,10 @@ mod tests {
             ("early", 599, 599, vec![ran(500, 500, 500, 3)], Some(6), Some(6)),
             ("too early", 594, 594, vec![ran(500, 500, 500, 0)], None, None),
             ("overtaken", 599, 710, vec![ran(699, 699, 699, 3)], None, None),
-            ("a clock set back", 550, 550, vec![ran(510, 510, 510, 3), of_release_3(650, 1)], None, None),
-            ("release 3, same tick", 599, 599, vec![of_release_3(598, 0)], None, None),
-            ("release 3, late takeover", 600, 600, vec![of_release_3(598, 0)], Some(6), Some(6)),
-            ("release 3, failed takeover", 599, 640, vec![of_release_3(630, 1)], None, Some(6)),
+            ("a clock set back", 550, 550, vec![ran(510, 510, 510, 3), of_0_1_1(650, 1)], None, None),
+            ("version 0.1.1, same tick", 599, 599, vec![of_0_1_1(598, 0)], None, None),
+            ("version 0.1.1, late takeover", 600, 600, vec![of_0_1_1(598, 0)], Some(6), Some(6)),
+            ("version 0.1.1, failed takeover", 599, 640, vec![of_0_1_1(630, 1)], None, Some(6)),
             ("unreadable", 550, 550, vec![unreadable], None, None),
         ] {
             let due = |retry| due(&schedule().retry_failed(retry), called, now, &runs);
@@ -141,7 +141,7 @@ mod tests {
                 if runs.iter().any(|run| run.dated() >= Some(at(now - now % PERIOD))) {
                     continue;
                 }
-                runs.push(of_release_3(now, 0));
+                runs.push(of_0_1_1(now, 0));
             } else {
                 let Some(tick) = due_tick(&schedule(), called, now, &runs) else {
                     continue;

@@ -24,7 +24,7 @@ pub(super) struct ListArgs {
     #[arg(default_value = "")]
     pattern: OsString,
 
-    /// On Redis, scan all keys instead of reading the index. This also finds jobs that only version 0.1.2 has run
+    /// On Redis, scan all keys instead of reading the index. This also finds jobs that are missing from it
     #[arg(long)]
     scan: bool,
 }
@@ -47,7 +47,7 @@ pub(super) async fn ls(store: &str, args: &ListArgs, json: bool) -> Result<(Stri
     let text = if json {
         as_json(&damaged, jobs, incomplete.as_deref())
     } else if jobs.is_empty() && damaged.is_empty() {
-        none_found(&locks, args)
+        none_found(&locks)
     } else {
         let pauses = jobs.iter().filter_map(|job| Some(format!("{} is {}\n", job.name, job.pause.as_ref()?)));
         let notes: String =
@@ -69,13 +69,13 @@ pub(super) async fn check(store: &str, args: &ListArgs, json: bool) -> Result<(S
     let is_ok = count > 0 && jobs.is_empty() && damaged.is_empty();
     let text = if json {
         if count == 0 {
-            log(none_found(&locks, args).trim_end());
+            log(none_found(&locks).trim_end());
         }
         // Standard output lists only the jobs in trouble.
         remarks.lines().for_each(log);
         as_json(&damaged, jobs, incomplete.as_deref())
     } else if count == 0 {
-        none_found(&locks, args)
+        none_found(&locks)
     } else if is_ok {
         format!("no trouble in {count} job{}\n{remarks}", if count == 1 { "" } else { "s" })
     } else {
@@ -84,11 +84,9 @@ pub(super) async fn check(store: &str, args: &ListArgs, json: bool) -> Result<(S
     Ok((text, if is_ok { 0 } else { exit::MISMATCH }))
 }
 
-fn none_found(locks: &Locks, args: &ListArgs) -> String {
-    let has_index = !args.scan && !locks.guarantees().lists_immediately;
-    let scan = if has_index { ", and --scan finds those of version 0.1.2" } else { "" };
+fn none_found(locks: &Locks) -> String {
     format!(
-        "no jobs found in {}; `jobs declare`, or `run` with --cron, --once-per or --record, adds one{scan}\n",
+        "no jobs found in {}; `jobs declare`, or `run` with --cron, --once-per or --record, adds one\n",
         text::store(locks)
     )
 }

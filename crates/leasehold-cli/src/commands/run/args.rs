@@ -130,7 +130,7 @@ Environment:
 Examples:
   leasehold run nightly-backup -- ./backup.sh
   leasehold run -w 10s --ttl 20s deploy -- make deploy
-  leasehold run account:3 --and account:17 -- ./transfer.sh
+  leasehold run lock:account:3 --and lock:account:17 -- ./transfer.sh
   leasehold run --permits 4 resize -- ./resize.sh
   leasehold run --permits 4 --numbered gpu -c './train --gpu $LEASEHOLD_PERMIT_NUMBER'
   leasehold run --campaign scheduler -- ./scheduler

@@ -197,7 +197,7 @@ pub(super) async fn announced(
             Some((name.clone(), ClaimId::parse(reply::text(&value)?.split(' ').next()?)?))
         })
         .collect();
-    // Release 1 announces no claim ids, so its waiters are searched for at the front of the queue.
+    // The early 0.1.0 announces no claim ids, so its waiters are searched for at the front of the queue.
     let first = if claims.len() == names.len() { 0 } else { MAX_WAITERS };
     Ok((names, WaiterFilter { first, claims }))
 }

@@ -60,7 +60,7 @@ impl Transaction<'_> {
                 Some(name) if LockRow::find(self.connection, &name)?.is_some_and(|it| it.has_group()) => {
                     self.clean_group(&name, dead)?;
                 }
-                // Release 1 has replaced or deleted the group's row.
+                // The early 0.1.0 has replaced or deleted the group's row.
                 _ => delete_members(self.connection, &next)?,
             }
             after = next;

@@ -1,7 +1,7 @@
 //! The readers or permit holders of one lock: rows of `members`, and a row of `locks` that stands for them.
 //!
-//! To release 1, that row is an unbound holder with the longest lease of the group. Members count only while
-//! it is in place, so they are all lost if release 1 breaks the lock.
+//! To the early 0.1.0, that row is an unbound holder with the longest lease of the group. Members count only while
+//! it is in place, so they are all lost if the early 0.1.0 breaks the lock.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::clock;
 use crate::stores::engine::Hold;
 use crate::types::{ClaimId, FencingToken, Name, Result};
 
-/// What release 1 shows as the holder.
+/// What the early 0.1.0 shows as the holder.
 const RECORD: &str = r#"{"host":"group","label":"readers or permit holders"}"#;
 
 /// A query for [`Group::read`], over the members of the lock `?1` that expire after `?2`.
@@ -170,7 +170,7 @@ impl<'a> Group<'a> {
 /// Writing, which must end with [`save`](Self::save) unless the group's row is replaced.
 impl<'a> Group<'a> {
     pub(super) fn create(context: Context<'a>) -> Result<Self> {
-        // Release 1 leaves the members behind when it replaces a group.
+        // The early 0.1.0 leaves the members behind when it replaces a group.
         delete_members(context.connection, context.name.as_bytes())?;
         Ok(Self::empty(context, micros(clock::wall())))
     }

@@ -7,7 +7,7 @@ use crate::stores::engine::{self, Hold};
 use crate::types::{ClaimId, Result};
 
 pub(super) enum Holders<'a> {
-    /// The holder in `locks`. Release 1 puts any waiter there, which then holds exclusively.
+    /// The holder in `locks`. The early 0.1.0 puts any waiter there, which then holds exclusively.
     Exclusive(Option<LiveHold>),
     Group(Group<'a>),
 }

@@ -96,7 +96,7 @@ pub(super) struct HoldRow {
     pub(super) token: FencingToken,
     pub(super) boot: Vec<u8>,
     pub(super) expires: i64,
-    /// Release 1 does not write this, so it can be missing or left over from an earlier grant.
+    /// The early 0.1.0 does not write this, so it can be missing or left over from an earlier grant.
     pub(super) began: Option<i64>,
     pub(super) process: Option<LivenessId>,
     pub(super) granted: i64,

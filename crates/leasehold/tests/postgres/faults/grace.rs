@@ -233,7 +233,7 @@ fn unusable_grace_fails_before_any_lock_and_doctor_says_why() {
     assert_eq!(holders_token(&deferred(&url), "a"), None);
 }
 
-/// The schema of a client without the option is that of release 3.
+/// The schema of a client without the option is that of version 0.1.1.
 #[test]
 fn only_the_option_extends_a_schema_and_its_users_need_no_new_grant() {
     let server = PostgresServer::start();
@@ -316,7 +316,7 @@ fn owner_replaces_the_functions_that_count_from_the_uptime_and_others_are_warned
     let server = PostgresServer::start();
     let url = with_grace(&add_app_role(&server));
     server.sql(&schema_sql(&PostgresConfig::from_url(&url).unwrap()));
-    let released = include_str!("grace-release-4.sql").replace("{schema}", "leasehold");
+    let released = include_str!("grace-0.1.2.sql").replace("{schema}", "leasehold");
     server.sql(&format!(
         "SET search_path = leasehold; {released} COMMENT ON FUNCTION submit_with_grace IS NULL"
     ));
