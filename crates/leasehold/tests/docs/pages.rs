@@ -19,7 +19,7 @@ pub(crate) fn pages() -> Vec<String> {
     }
     // The contract is part of the API documentation, where rustdoc checks it.
     pages.extend(files("crates", ".md").into_iter().filter(|page| !page.ends_with("/contract.md")));
-    pages.extend(["bench/README.md", "python/README.md"].map(str::to_owned));
+    pages.extend(["bench/README.md", "python/README.md", "python/rare-cases.md"].map(str::to_owned));
     assert!(pages.len() > 30, "{}", pages.len());
     pages
 }
