@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Args;
-use leasehold::{FencingToken, LockView, Name, Result};
+use leasehold::{FencingToken, Guarantees, LockView, Name, Result};
 use serde_json::json;
 
 use crate::exit;
@@ -49,7 +49,7 @@ pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
     let (is_newest, why) = match &broken {
         Some(note) => (false, format!("token {token} of {name} was broken {}", note.describe(&view))),
         None if group::holds(&view) => evaluate_in_group(&view.without_values(), token),
-        None => evaluate(&view.without_values(), token),
+        None => evaluate(&view.without_values(), token, &locks.guarantees()),
     };
     let text = if args.json {
         let mut object = json::lock(&view, locks.guarantees().knows_waiters);
@@ -77,13 +77,13 @@ fn evaluate_in_group(view: &LockView, token: FencingToken) -> (bool, String) {
 }
 
 /// Whether the token is provably the newest, and an explanation.
-fn evaluate(view: &LockView, token: FencingToken) -> (bool, String) {
+fn evaluate(view: &LockView, token: FencingToken, store: &Guarantees) -> (bool, String) {
     let name = &view.name;
     let holder = view.holder.as_ref();
     let newest = holder.and_then(|holder| holder.token).max(view.last_token);
     match (newest, holder) {
-        // A node of a quorum that gets the lock late, as after a reboot, shows the same hold with a larger token.
-        (_, Some(holder)) if environment::is_inherited(token, holder) => {
+        // On other stores, a larger token means that the claim has lost the lock and got it again.
+        (_, Some(holder)) if store.may_show_larger_tokens() && environment::is_inherited(token, holder) => {
             (true, format!("{} holds {name} with token {token}", text::holder_name(holder)))
         }
         (_, Some(holder)) if holder.token.is_none() => {

@@ -113,6 +113,7 @@ pub struct Guarantees {
     pub(crate) may_evict_any: bool,
     /// Whether the server was a replica when it was first reached.
     pub(crate) is_replica: bool,
+    pub(crate) is_quorum: bool,
     /// Whether an acknowledged grant can be lost by a failover to a replica. With a [`grace`](Self::grace), its
     /// guard then reclaims it.
     pub lost_at_failover: bool,
@@ -151,6 +152,7 @@ impl Guarantees {
             may_evict: false,
             may_evict_any: false,
             is_replica: false,
+            is_quorum: false,
             lost_at_failover: false,
             takes_ballots: true,
             knows_waiters: true,
@@ -181,6 +183,7 @@ impl Guarantees {
             notes_end_with_sessions: self.notes_end_with_sessions || other.notes_end_with_sessions,
             lock_delay: self.lock_delay.into_iter().chain(other.lock_delay).min(),
             is_replica: self.is_replica || other.is_replica,
+            is_quorum: self.is_quorum || other.is_quorum,
             may_evict_any: self.may_evict_any || other.may_evict_any,
             may_evict: self.may_evict || other.may_evict,
             lost_at_failover: self.lost_at_failover || other.lost_at_failover,
@@ -211,6 +214,13 @@ impl Guarantees {
     /// [`grace`](Self::grace), or by Consul's sessions if the URL has `durable_jobs=yes`.
     pub fn most_note_ttl(&self) -> Duration {
         self.longer_note_ttl.unwrap_or(self.most_ttl_beyond_grace())
+    }
+
+    /// Whether a hold may be shown with a larger token than its guard has. A node of a quorum that gets the lock late,
+    /// as after a reboot, gives it a token of its own.
+    #[doc(hidden)]
+    pub fn may_show_larger_tokens(&self) -> bool {
+        self.is_quorum
     }
 
     /// The limits of notes that end with a session, and their cure.

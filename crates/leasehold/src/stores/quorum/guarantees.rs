@@ -19,6 +19,7 @@ pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
     });
     Guarantees {
         fifo: false,
+        is_quorum: true,
         all_modes: false,
         slack: all.slack + drift(TYPICAL_TTL),
         least_ttl: all.least_ttl.max(MIN_TTL),
