@@ -79,7 +79,7 @@ pub(crate) async fn acquire_locks(
     let names = text::names(&lock.names);
     let locked =
         reminding(&names, |line| reporter.still_waiting(line), connect_and_lock(store, lock, reporter));
-    match unless_terminated(&mut signals, Box::pin(locked)).await? {
+    match unless_terminated(&mut signals, locked).await? {
         Ok((locks, Some(guard))) => Ok((signals, locks, guard)),
         Ok((_, None)) => Err(lock.busy_code.into()),
         Err(error) => Err(reporter.failed(&error.to_string(), exit::for_error(&error))),
@@ -95,7 +95,7 @@ pub(crate) async fn acquire_again(
     signals: &mut Signals,
     waits_since: Option<Instant>,
 ) -> Result<GuardSet, ExitStatus> {
-    let attempts = Box::pin(async {
+    let attempts = async {
         let mut reported = String::new();
         loop {
             clock::sleep(CAMPAIGN_PAUSE).await;
@@ -113,7 +113,7 @@ pub(crate) async fn acquire_again(
                 ended => return ended,
             }
         }
-    });
+    };
     let names = text::names(&lock.names);
     match unless_terminated(signals, reminding(&names, |line| reporter.still_waiting(line), attempts)).await?
     {

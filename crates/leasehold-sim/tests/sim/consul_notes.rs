@@ -144,6 +144,22 @@ fn host_without_the_option_does_not_cut_a_long_pause_short() {
 }
 
 #[test]
+fn host_without_the_option_neither_declares_nor_stops_a_durable_job() {
+    on_one(start, async |consul, process| {
+        let (locks, other) = (&process.locks, without_the_option().await);
+        let (job, daily) = (locks.mutex("a"), Schedule::every(DAY).unwrap());
+        let work = async |_: &Guard| Ok::<_, ()>(Box::pin(other.stop_job("a", "")).await);
+        let Ok(Outcome::Ran(Ok(Err(stop)))) = Box::pin(job.run_once(&daily, work)).await else {
+            panic!("the run was stopped");
+        };
+        let declaration = Box::pin(other.declare_job("a", &daily)).await.unwrap_err();
+        assert_eq!([stop.kind(), declaration.kind()], [ErrorKind::Rejected; 2]);
+        consul.end_all_sessions();
+        assert_eq!(Box::pin(locks.history("a")).await.unwrap().runs().len(), 1);
+    });
+}
+
+#[test]
 fn note_is_deleted_a_day_after_its_deadline() {
     scripted(async {
         let consul = start();

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::card::Card;
 use super::history::{History, State};
 use super::log::{self, MAX_RETENTION};
-use super::orders::{Orders, Pause};
+use super::orders::Orders;
 use super::record::{KEY_PREFIX, Run};
 use super::schedule::checked_slot;
 use crate::api::locks::Locks;
@@ -17,8 +17,6 @@ use crate::types::{Error, ErrorKind, Fencing, Name, ORDERS_KIND, Persistence, Re
 const MAX_REREADS: usize = 3;
 /// After this many swaps the orders are overwritten. A quorum whose nodes disagree may refuse every swap.
 const MAX_SWAPS: usize = 10;
-/// The host that gave the longest pause that fits may have a clock that is this far ahead.
-const CLOCK_MARGIN: Duration = Duration::from_secs(600);
 
 impl Locks {
     /// Reads the last runs of the job `name`. They are kept for two periods and 35 days after the last one,
@@ -128,13 +126,15 @@ impl Locks {
             };
             let mut orders = before.clone().unwrap_or_default();
             let answer = change(&mut orders, now)?;
-            let pause = orders.current(now);
+            let keeps_pause = !repairs && orders.current(now).is_some();
             let record = orders.encode(now + keep);
             // On a quorum, the orders that were read may be on too few nodes, if their swap has failed.
             if before == Some(orders) && !(repairs && reading.record().is_some()) {
                 return Ok(answer);
             }
-            self.check_pause_fits(pause, now + keep).map_err(|error| error.for_name(name))?;
+            if keeps_pause {
+                self.check_stays_durable(name, &reading)?;
+            }
             match shielded(note::swap(store, ORDERS_KIND, name, reading.id(), &record, keep)).await {
                 Ok(Some(_)) => return Ok(answer),
                 Ok(None) if swaps < MAX_SWAPS => swaps += 1,
@@ -149,14 +149,18 @@ impl Locks {
         }
     }
 
-    /// Fails if orders that are kept until `end` would cut this pause short. Otherwise:
+    /// Fails if this host would tie a note to its Consul session that has none. Otherwise:
     /// 1. a host with `durable_jobs` pauses a job for a month;
     /// 2. a host without it stops the job's run, and so writes the orders again, for a day;
-    /// 3. the job runs on the third day.
-    fn check_pause_fits(&self, pause: Option<Pause>, end: SystemTime) -> Result<()> {
-        let pause = pause.filter(|pause| pause.until > end + CLOCK_MARGIN);
-        let Some((pause, advice)) = pause.zip(self.guarantees().session_warning()) else { return Ok(()) };
-        Err(Error::rejected(format!("this would end the job's pause early: it is {pause}")).advise(advice))
+    /// 3. the job runs on the third day, or as soon as that host reboots.
+    pub(super) fn check_stays_durable(&self, name: &Name, reading: &Reading) -> Result<()> {
+        let is_durable = reading.record().is_some() && reading.ends_with_session == Some(false);
+        if is_durable && self.guarantees().notes_end_with_sessions {
+            let error =
+                Error::rejected("this job's data is durable, and this host would keep it for only 24 hours");
+            return Err(error.for_name(name).advise("add durable_jobs=yes to the store's URL"));
+        }
+        Ok(())
     }
 
     /// Lists the recorded runs of all jobs that [run once](crate::once), by name and time. Meant for operators,

@@ -48,6 +48,7 @@ impl Locks {
             let reading = self.reading(CARD_KIND, &name).await?;
             // Only now does a store that connects on first use know its limits.
             schedule.check_fits(&self.guarantees()).map_err(|error| error.for_name(&name))?;
+            self.check_stays_durable(&name, &reading)?;
             let now = self.time_of(&reading);
             let keep = retention(schedule.two_periods(now), schedule.overdue_after);
             let keep = keep.min(self.guarantees().most_note_ttl());

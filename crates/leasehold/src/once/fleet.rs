@@ -89,7 +89,7 @@ impl Notes {
             }
             _ => return,
         };
-        self.ends_with_session |= reading.ends_with_session;
+        self.ends_with_session |= reading.ends_with_session == Some(true);
         if reading.is_damaged || !is_whole {
             self.damaged = Some(part);
         }

@@ -41,7 +41,10 @@ impl Locks {
     pub async fn stop_job(&self, name: impl AsRef<[u8]>, reason: &str) -> Result<Option<Entry>> {
         check_reason(reason)?;
         let name = Name::new(name)?;
-        let card = self.reading(CARD_KIND, &name).await?.record().and_then(Card::decode);
+        let reading = self.reading(CARD_KIND, &name).await?;
+        self.check_stays_durable(&name, &reading)?;
+        let card = reading.record().and_then(Card::decode);
+        drop(reading);
         let history = self.read_history(name.clone(), card.as_ref()).await?;
         let Some(run) = history.runs().first() else { return Ok(None) };
         if run.state != State::Running {

@@ -205,9 +205,9 @@ pub struct Holder {
     /// Whether its client has the option `grace`.
     #[serde(skip)]
     pub(crate) has_grace: bool,
-    /// Whether it is a note that ends with a session of the Consul agent that wrote it.
+    /// For a note on Consul: whether it ends with a session of the agent that wrote it.
     #[serde(skip)]
-    pub(crate) ends_with_session: bool,
+    pub(crate) ends_with_session: Option<bool>,
 }
 
 /// What errors and logs say in the place of a foreign key's value.

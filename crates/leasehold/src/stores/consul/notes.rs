@@ -25,11 +25,12 @@ const BRIEF: Duration = Duration::from_secs(3600);
 pub(super) fn holder(entry: &Entry) -> Option<Holder> {
     let Some(deadline) = note_deadline(entry) else {
         let holder = Occupant::of(Some(entry)).into_holder(None)?;
-        return Some(Holder { ends_with_session: holder.id.is_some(), ..holder });
+        return Some(Holder { ends_with_session: holder.id.map(|_| true), ..holder });
     };
     let remaining = deadline.checked_sub(clock::wall()).filter(|left| !left.is_zero())?;
     let token = FencingToken::new(entry.modify_index);
-    Occupant::Claim { value: Value::read(&entry.value)?, token }.into_holder(Some(remaining))
+    let holder = Occupant::Claim { value: Value::read(&entry.value)?, token }.into_holder(Some(remaining))?;
+    Some(Holder { ends_with_session: Some(false), ..holder })
 }
 
 impl ConsulStore {
