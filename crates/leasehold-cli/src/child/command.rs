@@ -8,6 +8,10 @@ use crate::exit;
 
 pub(super) const TOO_LATE: &str = "the lease expired before the command could start";
 
+/// With this before its name, a variable has no effect on the guardian and the launcher, as `LD_PRELOAD` would. The
+/// launcher gives it to the command under its own name.
+pub(crate) const DEFERRED: &str = "LEASEHOLD_DEFERRED_";
+
 /// The message for a process that could not be started.
 pub(crate) fn cannot_start(error: &io::Error) -> String {
     let is_limit = error.kind() == io::ErrorKind::WouldBlock;

@@ -25,11 +25,11 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
-pub(crate) use self::command::{cannot_start, set_variables};
+pub(crate) use self::command::{DEFERRED, cannot_start, set_variables};
 pub(crate) use self::policy::{OnLost, StopPolicy};
 pub(crate) use self::process::Process;
 pub(crate) use self::protocol::{GuardianConfig, Hook, Message, Report, SignalEvent, SignalTarget};
-pub(crate) use self::role::{CallContext, Descriptor, Relation, Request, Role, RunnerContext};
+pub(crate) use self::role::{CallContext, Descriptor, Relation, Request, Role, RunnerContext, WITHDRAW};
 #[cfg(unix)]
 pub(crate) use self::unix::*;
 #[cfg(windows)]

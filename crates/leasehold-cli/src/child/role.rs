@@ -3,6 +3,8 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use serde::de::DeserializeOwned;
 
@@ -76,9 +78,14 @@ pub(crate) struct CallContext {
     pub(crate) events: File,
     /// For standard output and standard error: the pipe that has replaced it, and the original.
     pub(crate) output: [(io::PipeReader, File); 2],
+    /// Set once `cron` has sent [`WITHDRAW`].
+    pub(crate) is_withdrawn: Arc<AtomicBool>,
     /// Its front is `cron`.
     pub(crate) runner: RunnerContext,
 }
+
+/// In place of a signal's number, to a call: start no job, but leave a started one alone.
+pub(crate) const WITHDRAW: u8 = 0;
 
 /// What a signal asks of `leasehold cron`.
 #[derive(Clone, Copy, Debug)]

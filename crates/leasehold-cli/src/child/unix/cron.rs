@@ -7,6 +7,8 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use rustix::process::{WaitOptions, wait};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -15,7 +17,7 @@ use super::helper::{self, CALL};
 use super::socket;
 use super::system::socket_pair;
 use crate::child::protocol::Message;
-use crate::child::role::{CallContext, Request, RunnerContext, started_manually};
+use crate::child::role::{CallContext, Request, RunnerContext, WITHDRAW, started_manually};
 
 const INT: u8 = 2;
 const TERM: u8 = 15;
@@ -118,7 +120,9 @@ pub(super) fn become_call() -> io::Result<CallContext> {
     from_cron.read_line(&mut order)?;
 
     let (front, to_runner) = socket_pair()?;
-    std::thread::Builder::new().spawn(move || relay_signals(from_cron, &to_runner))?;
+    let is_withdrawn = Arc::new(AtomicBool::new(false));
+    let flag = is_withdrawn.clone();
+    std::thread::Builder::new().spawn(move || relay_signals(from_cron, &to_runner, &flag))?;
     let runner = RunnerContext { stdin: File::open("/dev/null")?.into(), group: None, front: Some(front) };
 
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
@@ -127,12 +131,22 @@ pub(super) fn become_call() -> io::Result<CallContext> {
     let (from_stderr, new_stderr) = io::pipe()?;
     rustix::stdio::dup2_stdout(new_stdout)?;
     rustix::stdio::dup2_stderr(new_stderr)?;
-    Ok(CallContext { order, events, output: [(from_stdout, stdout), (from_stderr, stderr)], runner })
+    Ok(CallContext {
+        order,
+        events,
+        output: [(from_stdout, stdout), (from_stderr, stderr)],
+        is_withdrawn,
+        runner,
+    })
 }
 
 /// Speaks for `cron` as a front would. When this returns, the runner finds its front gone, and stops the job.
-fn relay_signals(from_cron: BufReader<impl Read>, to_runner: &OwnedFd) {
+fn relay_signals(from_cron: BufReader<impl Read>, to_runner: &OwnedFd, is_withdrawn: &AtomicBool) {
     for number in from_cron.bytes().map_while(Result::ok) {
-        socket::send(to_runner, &Message::Signal { number: number.into(), from_terminal: false });
+        if number == WITHDRAW {
+            is_withdrawn.store(true, Relaxed);
+        } else {
+            socket::send(to_runner, &Message::Signal { number: number.into(), from_terminal: false });
+        }
     }
 }

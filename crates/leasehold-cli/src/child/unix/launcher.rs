@@ -22,7 +22,7 @@ use super::program::exec;
 use super::signals;
 use super::socket::{self, Received};
 use super::system::{die_with_parent, socket_pair};
-use crate::child::command::TOO_LATE;
+use crate::child::command::{DEFERRED, TOO_LATE};
 use crate::child::policy::OnLost;
 use crate::child::protocol::{BootTime, Message};
 use crate::child::role::parse_helper;
@@ -154,7 +154,13 @@ fn exec_command(arguments: &[OsString], socket: &OwnedFd) -> u8 {
     }
     socket::send(socket, &Message::Started(std::process::id()));
     let pids = format!("{} {}", std::env::var(COMMAND_PIDS).unwrap_or_default(), std::process::id());
-    exec(Command::new(program).args(rest).env(COMMAND_PIDS, pids.trim_start()))
+    let mut command = Command::new(program);
+    for (name, value) in std::env::vars_os() {
+        if let Some(own_name) = name.to_str().and_then(|name| name.strip_prefix(DEFERRED)) {
+            command.env_remove(&name).env(own_name, value);
+        }
+    }
+    exec(command.args(rest).env(COMMAND_PIDS, pids.trim_start()))
 }
 
 /// Sets the signal mask to `blocked`, which delivers pending signals.

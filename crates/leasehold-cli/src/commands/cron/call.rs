@@ -1,7 +1,9 @@
 //! A call: one attempt at a tick, as a `leasehold run -n --cron` in a process of its own. Both ends are here.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
 
 use clap::{Args as _, FromArgMatches as _};
@@ -10,12 +12,13 @@ use tokio::sync::broadcast;
 
 use super::agenda::Ending;
 use super::job::Job;
-use super::output::Forwarding;
+use super::output::{Forwarding, Log};
 use crate::child::{self, CallContext, CallHandle, RunnerContext};
 use crate::commands::run::args::RunArgs;
-use crate::commands::run::run_tick;
+use crate::commands::run::{Call, run_tick};
 use crate::exit::{self, ExitStatus, Failure};
 use crate::output::log;
+use crate::output::text::escaped;
 
 /// As in cron, the runner's own `SHELL` does not count. For the user of a service, that is often `nologin`.
 const DEFAULT_SHELL: &str = "/bin/sh";
@@ -32,18 +35,25 @@ pub(super) struct Order {
 }
 
 impl Order {
-    pub(super) fn new(store: &str, job: &Job, tick: SystemTime) -> Self {
+    /// The job gets `inner_store` as `LEASEHOLD_STORE`, unless the file sets that.
+    pub(super) fn new(store: &str, inner_store: &str, job: &Job, tick: SystemTime) -> Self {
+        let inherited = [("LEASEHOLD_STORE".into(), inner_store.into())];
         Self {
             store: store.into(),
             name: String::from_utf8_lossy(job.name.as_bytes()).into(),
             tick,
             flags: job.flags.clone(),
             command: job.command.clone(),
-            variables: job.variables().to_vec(),
+            variables: [&inherited, job.variables()].concat(),
         }
     }
 
-    fn carry_out(mut self, events: File, context: RunnerContext) -> Result<ExitStatus, Failure> {
+    fn carry_out(
+        mut self,
+        events: &File,
+        is_withdrawn: Arc<AtomicBool>,
+        context: RunnerContext,
+    ) -> Result<ExitStatus, Failure> {
         let assigned =
             self.variables.iter().rfind(|(name, _)| name == "SHELL").map(|(_, shell)| shell.as_str());
         let shell = assigned.filter(|shell| !shell.is_empty()).unwrap_or(DEFAULT_SHELL).to_owned();
@@ -56,23 +66,29 @@ impl Order {
         // Among the words, it could pass for a flag.
         args.lock.names = vec![self.name.into()];
         self.variables.push(("SHELL".into(), shell));
-        run_tick(&self.store, args, self.tick, self.variables, events, context)
+        let call = Call { variables: self.variables, is_withdrawn };
+        run_tick(&self.store, args, self.tick, call, events.try_clone()?, context)
     }
 }
 
 /// The `main` of a call.
 pub(crate) fn make(context: CallContext) -> ExitStatus {
-    let CallContext { order, events, output, runner } = context;
+    let CallContext { order, mut events, output, is_withdrawn, runner } = context;
     // Only a runner that has died sends half an order.
     let Ok(order) = serde_json::from_str::<Order>(&order) else { return exit::FAILURE.into() };
-    let Ok(_forwarding) = Forwarding::start(&order.name, output) else { return exit::FAILURE.into() };
-    order.carry_out(events, runner).unwrap_or_else(|failure| {
+    let Ok(forwarding) = Forwarding::start(&order.name, output) else { return exit::FAILURE.into() };
+    let status = order.carry_out(&events, is_withdrawn, runner).unwrap_or_else(|failure| {
         match failure {
             Failure::Flags(message) | Failure::Exit(_, message) => log(&message),
             Failure::Io(error) => log(&child::cannot_start(&error)),
         }
         exit::FAILURE.into()
-    })
+    });
+    let _ = events.write_all(b"{\"event\":\"over\"}\n");
+    if !forwarding.finish() {
+        let _ = events.write_all(b"{\"event\":\"output-dropped\"}\n");
+    }
+    status
 }
 
 /// The events of a run that tell how it went. Its exit code cannot, because the command may use any.
@@ -83,14 +99,24 @@ enum Event {
     Done,
     Paused,
     Started,
-    Exited { code: Option<u8>, lost: bool },
-    Recorded { code: u8 },
+    Exited {
+        code: Option<u8>,
+        lost: bool,
+    },
+    Recorded {
+        code: u8,
+    },
+    Withdrawn,
+    /// Only the rest of the output is still to be passed on.
+    Over,
+    OutputDropped,
 }
 
 /// Starts a call and follows it to its end. It gets each of the `signals`.
 pub(super) async fn attend(
     order: Order,
     mut signals: broadcast::Receiver<u8>,
+    log: &Log,
     on_start: impl Fn(),
 ) -> io::Result<Ending> {
     let mut call = CallHandle::start(&serde_json::to_string(&order)?).await?;
@@ -105,14 +131,20 @@ pub(super) async fn attend(
         };
         let Some(line) = line else { return Ok(ending) };
         match serde_json::from_slice(&line) {
-            Ok(Event::Busy) => ending = Ending::Busy,
+            Ok(Event::Busy | Event::Withdrawn) => ending = Ending::Busy,
             Ok(Event::Done | Event::Paused) => ending = Ending::Skipped,
             Ok(Event::Started) => on_start(),
             Ok(Event::Exited { code: Some(code), lost: false }) => {
                 ending = Ending::Exited { code, is_recorded: false };
             }
             Ok(Event::Recorded { code }) => ending = Ending::Exited { code, is_recorded: true },
-            Ok(Event::Exited { .. }) | Err(_) => {}
+            // Otherwise a stalled reader would keep other jobs from their attempts.
+            Ok(Event::Over) if matches!(ending, Ending::Busy | Ending::Skipped) => return Ok(ending),
+            Ok(Event::OutputDropped) => {
+                let name = escaped(&order.name);
+                log.line(&format!("warning: the last output of {name} was dropped, because nobody read it"));
+            }
+            Ok(Event::Exited { .. } | Event::Over) | Err(_) => {}
         }
     }
 }

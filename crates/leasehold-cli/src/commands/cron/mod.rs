@@ -48,8 +48,9 @@ The comment directly above a line names its job. It may also have these options 
 --kill-after, --ttl, --label, --retry-failed, --overdue-after and --allow-eviction.
 
   CRON_TZ=Europe/Berlin
+  SHELL=/bin/bash
   # leasehold: --max-time 2h --retry-failed backup
-  0 3 * * *  pg_dump app | gzip > /backups/app.gz
+  0 3 * * *  set -o pipefail; pg_dump app | gzip > /backups/app.gz
 
 Signals:
   HUP         read the file again

@@ -25,6 +25,8 @@ pub(super) enum Note {
     StandingBy(SystemTime, String),
     /// With the store's error.
     Unreachable(String),
+    /// With an error that does not pass by itself.
+    Refused(String),
     /// With the run or the pause, in words.
     Settled(String),
     Started(SystemTime),
@@ -82,6 +84,7 @@ impl Note {
                 format!("{name} stands by for the tick of {}: it is held by {holder}", time(tick))
             }
             Self::Unreachable(error) => format!("{name} waits for the store: {error}"),
+            Self::Refused(error) => format!("error: {name} cannot be scheduled: {error}"),
             Self::Settled(message) => message.clone(),
             Self::Started(tick) => format!("{name} has started for the tick of {}", time(tick)),
             Self::Ended { tick, code, is_recorded, took } => {

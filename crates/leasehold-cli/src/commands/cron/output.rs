@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, PipeReader, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use crate::child;
@@ -72,7 +72,7 @@ impl Log {
 }
 
 /// In a call: passes on all that it and its job print, with the job's name before each line. A job that prints more
-/// than is read waits, as it would for any pipe. Dropping this passes on the rest.
+/// than is read waits, as it would for any pipe.
 #[derive(Debug)]
 pub(super) struct Forwarding {
     /// Disconnected when the threads have ended.
@@ -91,12 +91,11 @@ impl Forwarding {
         }
         Ok(Self { ended })
     }
-}
 
-impl Drop for Forwarding {
-    fn drop(&mut self) {
+    /// Passes on the rest. Returns whether that was read in time.
+    pub(super) fn finish(self) -> bool {
         let _ = child::close_output();
-        let _ = self.ended.recv_timeout(EXIT_TIMEOUT);
+        self.ended.recv_timeout(EXIT_TIMEOUT) != Err(RecvTimeoutError::Timeout)
     }
 }
 

@@ -9,7 +9,7 @@ use leasehold::{Connector, Name};
 use tokio::sync::broadcast;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::agenda::{Action, Agenda, Ending, Reply, Step};
+use super::agenda::{Action, Agenda, Ending, Fault, Reply, Step};
 use super::call::{self, Order};
 use super::crontab::Source;
 use super::job::Job;
@@ -41,7 +41,7 @@ pub(super) async fn run(
 async fn serve(
     url: &str,
     source: Source,
-    mut jobs: Vec<Arc<Job>>,
+    jobs: Vec<Arc<Job>>,
     catch_up: Duration,
     mut requests: Requests,
     log: &Log,
@@ -52,12 +52,14 @@ async fn serve(
         Some(job) => job.name.clone(),
         None => Name::new("cron").map_err(Failure::usage)?,
     };
+    // Each version of the file, and when it was read. A tick that comes while the store is down is owed.
+    let mut loads = vec![(clock::now(), jobs)];
     let mut opening = pin!(Store::open(url, &clock_lock, log));
     let store = loop {
         tokio::select! {
             biased;
             request = requests.next() => match request {
-                Request::Reload => jobs = reload(&source, log).unwrap_or(jobs),
+                Request::Reload => loads.extend(reload(&source, log).map(|jobs| (clock::now(), jobs))),
                 Request::Stop(_) => return Ok(()),
             },
             store = &mut opening => break store?,
@@ -66,6 +68,7 @@ async fn serve(
     let (sender, mut replies) = unbounded_channel();
     let mut runner = Runner {
         url: url.into(),
+        inner_url: inner_url(url)?,
         source,
         agenda: Agenda::new(catch_up),
         store,
@@ -73,8 +76,9 @@ async fn serve(
         signals: broadcast::Sender::new(MAX_PENDING_SIGNALS),
         log: log.clone(),
     };
-    runner.agenda.load(&jobs, runner.store.now());
-    drop(jobs);
+    for (read_at, jobs) in loads {
+        runner.agenda.load(&jobs, runner.store.now() - clock::now().since(read_at));
+    }
     let mut timekeeping = pin!(keep_time(runner.store.clone(), clock_lock.clone()));
     while let Some(wake_at) = runner.act() {
         tokio::select! {
@@ -107,6 +111,12 @@ fn announce(url: &str, source: &Source, jobs: usize, log: &Log) -> leasehold::Re
     Ok(())
 }
 
+/// The same store, whatever a job's folder and `HOME` are.
+fn inner_url(url: &str) -> leasehold::Result<String> {
+    let location = Connector::new(url).location()?;
+    Ok(if location.starts_with("sqlite:") { &*location } else { url }.into())
+}
+
 /// `None` if the file is wrong.
 fn reload(source: &Source, log: &Log) -> Option<Vec<Arc<Job>>> {
     match source.read_again() {
@@ -137,6 +147,8 @@ async fn keep_time(store: Store, name: Name) {
 
 struct Runner {
     url: String,
+    /// For a `leasehold` inside a job.
+    inner_url: String,
     source: Source,
     agenda: Agenda,
     store: Store,
@@ -162,20 +174,27 @@ impl Runner {
     fn perform(&self, Action { job, step }: Action) {
         let (store, replies, name) = (self.store.clone(), self.replies.clone(), job.name.clone());
         let reply = move |reply| drop(replies.send((name.clone(), reply)));
-        let cause = |error| text::cause(&error);
+        let cause = |error| Fault::of(&error);
         match step {
             Step::Log(note) => self.log.line(&note.text(&job)),
             Step::Declare(tick) => spawn(async move {
-                reply(Reply::Declared(Box::pin(store.declare(&job, tick)).await.map_err(cause)));
+                if let Err(error) = Box::pin(store.declare(&job)).await {
+                    return reply(Reply::Declared(Err(cause(error))));
+                }
+                reply(Reply::Stored);
+                reply(Reply::Declared(Box::pin(store.survey(&job, tick)).await.map_err(cause)));
+            }),
+            Step::Survey(tick) => spawn(async move {
+                reply(Reply::Declared(Box::pin(store.survey(&job, tick)).await.map_err(cause)));
             }),
             Step::Look(tick) => spawn(async move {
                 reply(Reply::Looked(Box::pin(store.look(&job, tick)).await.map_err(cause)));
             }),
             Step::Call(tick) => {
-                let order = Order::new(&self.url, &job, tick);
+                let order = Order::new(&self.url, &self.inner_url, &job, tick);
                 let (signals, log) = (self.signals.subscribe(), self.log.clone());
                 spawn(async move {
-                    let ending = call::attend(order, signals, || reply(Reply::Started)).await;
+                    let ending = call::attend(order, signals, &log, || reply(Reply::Started)).await;
                     reply(Reply::Ended(ending.unwrap_or_else(|error| {
                         log.line(&format!("{}: {}", job.name, child::cannot_start(&error)));
                         Ending::Unfinished
@@ -203,6 +222,7 @@ impl Runner {
             }
             Request::Stop(_) => {
                 self.agenda.stop(self.store.now());
+                let _ = self.signals.send(child::WITHDRAW);
                 self.log.line(&match self.running().as_str() {
                     "" => "stopping".into(),
                     names => format!("stopping after the end of {names}; a second signal is passed on"),
@@ -218,4 +238,16 @@ impl Runner {
 
 fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn job_gets_the_whole_url_of_a_server_and_the_absolute_path_of_a_file() {
+        assert_eq!(inner_url("redis://:secret@db?grace=9s").unwrap(), "redis://:secret@db?grace=9s");
+        let path = std::path::absolute("locks.db").unwrap();
+        assert_eq!(inner_url("sqlite:locks.db").unwrap(), format!("sqlite:{}", path.display()));
+    }
 }

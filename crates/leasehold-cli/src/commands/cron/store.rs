@@ -84,9 +84,13 @@ impl Store {
         Ok(view)
     }
 
-    /// Stores the job's schedule, and tells how far `tick` has got.
-    pub(super) async fn declare(&self, job: &Job, tick: SystemTime) -> Result<Progress> {
-        self.locks.declare_job(job.name.as_bytes(), &job.schedule).await?;
+    /// Stores the job's schedule.
+    pub(super) async fn declare(&self, job: &Job) -> Result<()> {
+        self.locks.declare_job(job.name.as_bytes(), &job.schedule).await.map(drop)
+    }
+
+    /// Tells how far `tick` has got.
+    pub(super) async fn survey(&self, job: &Job, tick: SystemTime) -> Result<Progress> {
         Ok(match self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?.state {
             TickState::Settled(_) => Progress::Settled,
             TickState::Unfinished => Progress::Unfinished,
@@ -109,6 +113,11 @@ impl Store {
         let TickState::Settled(past) = outlook.state else { return Ok(Sight::Free) };
         let message = match past.pause() {
             Some(pause) => format!("{} did not run: it was {pause}", job.name),
+            None if past.run.was_stopped() => format!(
+                "{} already ran {} and was stopped; this runner waits for the next tick, even after `leasehold jobs clear`",
+                job.name,
+                past.when(&job.schedule)
+            ),
             None => once::message(&past, &job.schedule),
         };
         // Otherwise the call warns.

@@ -14,6 +14,7 @@ use std::time::SystemTime;
 use leasehold::clock;
 
 use self::args::RunArgs;
+pub(crate) use self::plan::Call;
 use self::plan::RunPlan;
 use crate::child::{self, RunnerContext};
 use crate::exit::{self, ExitStatus, Failure};
@@ -60,19 +61,18 @@ pub(crate) fn run(
     block_on(runner::run(store, &plan, context))?
 }
 
-/// A run for `leasehold cron`, which names the tick, gives the command its `variables`, and reads the `events`.
+/// A run for `leasehold cron`, which names the tick and reads the `events`.
 pub(crate) fn run_tick(
     store: &str,
     args: RunArgs,
     tick: SystemTime,
-    variables: Vec<(String, String)>,
+    call: Call,
     events: File,
     context: RunnerContext,
 ) -> Result<ExitStatus, Failure> {
     let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
     plan.once = plan.once.map(|schedule| schedule.for_tick(tick)).transpose()?;
-    plan.variables = variables;
-    plan.front = "leasehold cron";
+    plan.call = Some(call);
     let mut reporter = Reporter::new(&plan.lock, false);
     reporter.copy_events_to(events)?;
     Ok(block_on(runner::run_reporting(store, &plan, context, &reporter))?)

@@ -1,6 +1,8 @@
 //! Validates the flags of `run` and derives its plan.
 
 use std::ffi::OsString;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use leasehold::once::Schedule;
@@ -20,10 +22,16 @@ pub(crate) struct RunPlan {
     pub(crate) command: Vec<OsString>,
     pub(crate) policy: StopPolicy,
     pub(crate) once: Option<Schedule>,
-    /// For the command alone.
+    pub(crate) call: Option<Call>,
+}
+
+/// What `leasehold cron` adds to a run.
+#[derive(Debug)]
+pub(crate) struct Call {
+    /// For the command alone. The last one of a name counts.
     pub(crate) variables: Vec<(String, String)>,
-    /// What the messages call the front.
-    pub(crate) front: &'static str,
+    /// Whether `cron` is stopping. The run asks once, when it has got its lock.
+    pub(crate) is_withdrawn: Arc<AtomicBool>,
 }
 
 impl RunPlan {
@@ -57,8 +65,7 @@ impl RunPlan {
             Some(text) => child::shell(text),
             None => args.command.clone(),
         };
-        let front = "the process that the shell started";
-        Ok(Self { args, lock, command, policy, once, variables: Vec::new(), front })
+        Ok(Self { args, lock, command, policy, once, call: None })
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::ffi::OsString;
 use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering::Relaxed;
 
 use leasehold::clock::{self, Instant};
 use leasehold::once::State;
@@ -188,6 +189,11 @@ impl<'a> Run<'a> {
     /// Returns the guard if the command is due. Otherwise it releases the locks, and returns the status.
     async fn begin(&mut self, guard: GuardSet, called: Instant) -> Result<GuardSet, ExitStatus> {
         self.report_acquired(&guard);
+        // Any later, the store would show a run that has started.
+        if self.plan.call.as_ref().is_some_and(|call| call.is_withdrawn.load(Relaxed)) {
+            self.reporter.event("withdrawn", json!({}), None);
+            return Err(self.skip(guard, exit::FAILURE).await);
+        }
         let lookup = self.recording.begin(&self.locks, &guard.guards()[0], called, self.reporter);
         let error = match unless_terminated(self.signals, Box::pin(lookup)).await {
             Ok(Ok(None)) => return Ok(guard),
@@ -228,11 +234,10 @@ impl<'a> Run<'a> {
             );
             return self.give_up(guard, &why).await;
         }
-        let given = self.plan.variables.iter().map(|(name, value)| (name.as_str(), Some(value.into())));
-        let mut environment: Vec<_> = given.collect();
-        for (name, value) in self.environment(&guard) {
-            environment.push((name, value));
-        }
+        let own = self.environment(&guard);
+        let deferred = self.deferred_variables(&own);
+        let mut environment: Vec<(&str, _)> = own;
+        environment.extend(deferred.iter().map(|(name, value)| (name.as_str(), Some(value.clone()))));
         let liveness_file = self.locks.liveness_file();
         self.signals.set_standby(false);
         let is_suspended = self.signals.is_suspended();
@@ -375,7 +380,12 @@ impl<'a> Run<'a> {
     /// was reaped.
     fn evaluate(&self, guard: &GuardSet, report: Report, lost: bool) -> JobEnd {
         if report.cut_short && self.front_is_gone {
-            self.reporter.note(&format!("{} is gone; the command was stopped", self.plan.front));
+            let front = if self.plan.call.is_some() {
+                "leasehold cron"
+            } else {
+                "the process that the shell started"
+            };
+            self.reporter.note(&format!("{front} is gone; the command was stopped"));
         } else if report.cut_short && !lost {
             self.reporter.note(&format!(
                 "the lock {} was not renewed in time; the command was stopped before the lease expired{}",
@@ -392,8 +402,11 @@ impl<'a> Run<'a> {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
-            let advice =
-                if self.plan.args.leave_running { "" } else { "; --leave-running lets services survive" };
+            let advice = match self.plan.call {
+                Some(_) => "; if that was work, end the command with wait",
+                None if self.plan.args.leave_running => "",
+                None => "; --leave-running lets services survive",
+            };
             self.reporter.note(&format!(
                 "stopped {}{more}, left running by the command{advice}",
                 self.leftovers.join(", ")
@@ -570,6 +583,15 @@ impl<'a> Run<'a> {
             lock.enclosing.for_command(lock.owner.as_ref(), awaiting, self.plan.args.max_time.is_some());
         variables.push((enclosing::VARIABLE, inherited.map(Into::into)));
         variables
+    }
+
+    /// Those of a crontab, except where the run has its `own`.
+    fn deferred_variables(&self, own: &Variables) -> Vec<(String, OsString)> {
+        let given = self.plan.call.iter().flat_map(|call| &call.variables);
+        given
+            .filter(|(name, _)| own.iter().all(|(other, _)| name != other))
+            .map(|(name, value)| (format!("{}{name}", child::DEFERRED), value.into()))
+            .collect()
     }
 
     /// Adds the lock's name to an event if the run has several locks.

@@ -248,6 +248,22 @@ fn outage(server: &mut Server) {
     fleet.finish();
 }
 
+fn short_outage_in_mid_run(server: &mut Server) {
+    let fleet = Fleet::start(server, "# leasehold: --ttl 30s a\n* * * * * sh job");
+    let run = fleet.hold_next_run();
+    let started = unix_time();
+    // The first renewal is due after a third of the lease.
+    fleet.watch("a renewal is near", || unix_time() >= started + 7);
+    server.stop();
+    within(PATIENCE, "a renewal has failed", || unix_time() >= started + 12);
+    server.restart();
+    within(PATIENCE, "the first lease is over", || unix_time() >= started + 35);
+    fleet.release();
+    let env = fleet.finish();
+    assert_eq!(marks(&env, "start").iter().filter(|other| other.tick == run.tick).count(), 1);
+    assert_eq!(marks(&env, "end")[0].pid, run.pid);
+}
+
 macro_rules! on_both_servers {
     ($($scenario:ident),*) => {$(
         mod $scenario {
@@ -266,7 +282,7 @@ macro_rules! on_both_servers {
     )*};
 }
 
-on_both_servers!(killed_host, clock_ahead, rolling_restart, reloads, outage);
+on_both_servers!(killed_host, clock_ahead, rolling_restart, reloads, outage, short_outage_in_mid_run);
 
 /// A hundred jobs that are due once an hour, at this Unix time.
 fn hundred_jobs(tick: i64, command: &str) -> String {
@@ -288,6 +304,24 @@ fn hundred_jobs_of_one_minute_each_succeed_once_on_a_postgres_with_default_setti
         assert_eq!(fleet.successes(&format!("job-{number}")), [tick]);
     }
     fleet.env.exits(0, ["jobs", "check"]);
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test cron"]
+fn jobs_whose_connections_postgres_refuses_try_again_and_each_succeed_once() {
+    let server = PostgresServer::start();
+    server.sql("CREATE ROLE app LOGIN CONNECTION LIMIT 4; GRANT CREATE ON DATABASE postgres TO app");
+    let (env, tick) = (TestEnv::with_store(server.url_as("app")), next_minute() + 60);
+    let job = |number| format!("# leasehold: job-{number}\n{} * * * * sh job\n", tick / 60 % 60);
+    write_crontab(&env, &(0..6).map(job).collect::<String>());
+    fs::write(env.path("hold"), "").unwrap();
+    let mut runner = Runner::start(&env, 0);
+    within(PATIENCE, "a connection is refused", || runner.log().contains("too many connections"));
+    fs::remove_file(env.path("hold")).unwrap();
+    within(PATIENCE, "all succeed", || runner.log().matches("has succeeded").count() == 6);
+    runner.stop();
+    let starts = marks(&env, "start");
+    assert!(starts.len() == 6 && starts.iter().all(|run| run.tick.as_second() == tick), "{starts:?}");
 }
 
 #[test]

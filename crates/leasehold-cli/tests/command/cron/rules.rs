@@ -2,15 +2,18 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
 
 use leasehold::clock;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::within;
 use rustix::process::Signal;
 
 use super::{Runner, marks, write_crontab};
 use crate::book;
 use crate::common::{
-    TestEnv, children, closed_port, eventually, is_alive, parse_json, parse_pid, send, state, text,
+    LEASEHOLD, TestEnv, children, closed_port, eventually, is_alive, parse_json, parse_pid, send, state, text,
 };
 use crate::job_answers::Calendar;
 
@@ -57,6 +60,10 @@ fn three_runners_run_a_tick_once_and_take_over_from_one_that_is_killed() {
         standby.awaits("a stands by");
         eventually("a standby has no process", || children(standby.pid()).is_empty());
     }
+    // One for each runner, one for the running job, and the one that asks.
+    eventually("a standby has no further connection", || {
+        server.ask(&["CLIENT", "LIST"]).matches(" fd=").count() == 5
+    });
     killed.signal(Signal::KILL);
     eventually("another host takes over", || marks(&env, "start").len() == 2);
     assert!(!is_alive(first.pid));
@@ -117,6 +124,7 @@ HOME=/nowhere
 TZ=Asia/Tokyo
 LEASEHOLD_STORE=memory:
 LEASEHOLD_TTL=never
+LEASEHOLD_TICK=never
 # leasehold: --label 'the label' --ttl 20s --kill-after 1s --overdue-after 5m --allow-eviction set
 @hourly echo "$0$WORDS $HOME $TZ $LEASEHOLD_STORE $LEASEHOLD_TICK $LEASEHOLD_TTL_MS"; ls crontab
 # leasehold: --max-time 100ms slow
@@ -131,7 +139,7 @@ LEASEHOLD_TTL=never
     }
     runner.stop();
     for line in [
-        "[plain] /bin/sh unset 7 sqlite:/nowhere/locks.db",
+        format!("[plain] /bin/sh unset 7 {}", env.url()).as_str(),
         "[plain] 100%",
         "[plain] no end",
         "[set] /bin/bash two words /nowhere Asia/Tokyo memory: 2084-12-28T01:00:00Z 20000",
@@ -141,6 +149,144 @@ LEASEHOLD_TTL=never
     }
     let job = job(env, "set");
     assert!(job["schedule"] == "@hourly (UTC)" && job["last_success"]["label"] == "the label", "{job}");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn helpers_do_not_get_the_variables_and_a_job_with_leftovers_is_told_to_wait() {
+    let crontab = r"
+TZ=Asia/Tokyo
+# leasehold: a
+@hourly env > own; tr '\0' '\n' < /proc/$PPID/environ > guardian; sleep 600 & true";
+    let calendar = owing(&["a"], crontab);
+    let mut runner = Runner::start(&calendar.env, 0);
+    runner.awaits("left running by the command; if that was work, end the command with wait");
+    runner.stop();
+    let [own, guardian] =
+        ["own", "guardian"].map(|file| fs::read_to_string(calendar.env.path(file)).unwrap());
+    assert_eq!(own.lines().filter(|line| line.contains("Asia/Tokyo")).collect::<Vec<_>>(), ["TZ=Asia/Tokyo"]);
+    assert!(guardian.contains("LEASEHOLD_NAME=a") && guardian.lines().all(|line| line != "TZ=Asia/Tokyo"));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn leasehold_inside_a_job_uses_the_store_of_the_runner() {
+    let calendar = owing(&["a"], &format!("# leasehold: a\n@hourly '{LEASEHOLD}' run -n shared -- true"));
+    let env = &calendar.env;
+    let holder = env.hold(&["shared"]);
+    let mut command = env.leasehold(["--store", &env.url(), "cron", "crontab"]);
+    command.env_remove("LEASEHOLD_STORE");
+    let mut runner = Runner::of(command, env, 0);
+    runner.awaits("a has failed (exit 124)");
+    runner.stop();
+    holder.terminate();
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn declaration_that_the_store_rejects_is_an_error_and_is_made_once_it_can_be() {
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
+    write_crontab(&env, "# leasehold: a\n@yearly true");
+    let mut runner = Runner::start(&env, 0);
+    runner.awaits("a begins with");
+    server.ask(&["CONFIG", "SET", "maxmemory", "1"]);
+    write_crontab(&env, "# leasehold: b\n@yearly true");
+    runner.signal(Signal::HUP);
+    runner.awaits("error: b cannot be scheduled: ");
+    server.ask(&["CONFIG", "SET", "maxmemory", "0"]);
+    runner.awaits("b begins with");
+    runner.stop();
+    assert!(runner.log().contains("memory") && !runner.log().contains("waits for the store"));
+}
+
+/// A runner whose connections wait until the test relays them.
+fn start_behind_gate(env: &TestEnv) -> (Runner, TcpListener) {
+    let gate = TcpListener::bind("127.0.0.1:0").unwrap();
+    gate.set_nonblocking(true).unwrap();
+    let store = format!("redis://{}", gate.local_addr().unwrap());
+    (Runner::of(env.leasehold(["--store", &store, "cron", "crontab"]), env, 0), gate)
+}
+
+fn accept(gate: &TcpListener) -> TcpStream {
+    let mut client = None;
+    eventually("a client connects", || {
+        client = gate.accept().ok();
+        client.is_some()
+    });
+    client.unwrap().0
+}
+
+/// Connects a client with the store, until both have closed.
+fn relay(client: TcpStream, env: &TestEnv) {
+    let server = TcpStream::connect(env.url().split('/').nth(2).unwrap()).unwrap();
+    for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn call_that_has_no_lock_yet_when_the_runner_stops_starts_no_job() {
+    let calendar = owing(&["a"], "# leasehold: a\n@hourly sh job");
+    let env = &calendar.env;
+    let (mut runner, gate) = start_behind_gate(env);
+    relay(accept(&gate), env);
+    let call = accept(&gate);
+    runner.signal(Signal::TERM);
+    runner.awaits("stopping after the end of a");
+    relay(call, env);
+    runner.exits(0);
+    assert!(runner.log().contains("a leaves the tick") && marks(env, "start").is_empty());
+    assert_eq!(job(env, "a")["last_success"], serde_json::Value::Null);
+    env.exits(0, ["run", "-n", "a", "--", "true"]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn first_tick_of_a_job_that_comes_while_the_runner_waits_for_the_store_is_run() {
+    let calendar = Calendar::new();
+    let env = &calendar.env;
+    write_crontab(env, "# leasehold: a\n@hourly sh job");
+    let (mut runner, gate) = start_behind_gate(env);
+    let waiting = accept(&gate);
+    calendar.go_to(60);
+    relay(waiting, env);
+    eventually("the tick succeeds", || {
+        if let Ok((client, _)) = gate.accept() {
+            relay(client, env);
+        }
+        runner.log().contains("a has succeeded for the tick of Thu 2084-12-28 01:00:00")
+    });
+    runner.stop();
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn runner_that_has_seen_a_stop_says_that_it_does_not_come_back() {
+    let calendar = owing(&["a"], "# leasehold: --ttl 3s a\n@hourly sh job");
+    fs::write(calendar.env.path("hold"), "").unwrap();
+    let mut runner = Runner::start(&calendar.env, 0);
+    runner.awaits("a has started");
+    calendar.env.exits(0, ["jobs", "stop", "a", "--reason", "test"]);
+    runner.awaits("this runner waits for the next tick, even after `leasehold jobs clear`");
+    runner.stop();
+    assert_eq!(marks(&calendar.env, "start").len(), 1);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn last_output_that_nobody_reads_is_dropped_with_a_warning() {
+    // More than one pipe takes, and less than two.
+    let calendar = owing(&["a"], "# leasehold: a\n@hourly head -c 80000 /dev/zero");
+    let (_reader, writer) = std::io::pipe().unwrap();
+    let log = calendar.env.path("log");
+    let mut command = calendar.env.leasehold(["cron", "crontab"]);
+    command.stdout(writer).stderr(fs::File::create(&log).unwrap());
+    let mut runner = Runner { child: command.spawn().unwrap(), log };
+    within(Duration::from_secs(60), "the call gives up", || runner.log().contains("a has succeeded"));
+    runner.stop();
+    assert!(runner.log().contains("warning: the last output of a was dropped"));
 }
 
 #[test]

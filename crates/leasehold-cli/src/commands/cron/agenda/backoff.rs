@@ -2,6 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::messages::Fault;
+use crate::commands::cron::note::Note;
+
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 
 /// Why a try has come to nothing.
@@ -10,6 +13,7 @@ pub(super) enum Setback {
     Held,
     Store,
     Call,
+    Refusal,
 }
 
 impl Setback {
@@ -19,6 +23,8 @@ impl Setback {
             Self::Held | Self::Store => Duration::from_secs(2),
             // The next try is a process, and a line in the log.
             Self::Call => Duration::from_secs(15),
+            // The next try fails too, unless somebody has removed the cause.
+            Self::Refusal => Duration::from_secs(30),
         }
     }
 }
@@ -42,6 +48,20 @@ impl Backoff {
         let is_repeated = self.setback.replace(setback) == Some(setback);
         self.pause = if is_repeated { (self.pause * 2).min(setback.longest_pause()) } else { FIRST_PAUSE };
         self.until = now + self.pause;
+    }
+
+    /// Pauses after an error of the store. Returns what to log, if that is news.
+    pub(super) fn fail(&mut self, fault: Fault, now: SystemTime) -> Option<Note> {
+        match fault {
+            Fault::Passing(error) => {
+                self.pause(Setback::Store, now);
+                self.is_news(&error).then_some(Note::Unreachable(error))
+            }
+            Fault::Lasting(error) => {
+                self.pause(Setback::Refusal, now);
+                self.is_news(&error).then_some(Note::Refused(error))
+            }
+        }
     }
 
     /// Whether the cause differs from the last, and so deserves a line in the log.

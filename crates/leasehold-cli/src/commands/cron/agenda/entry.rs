@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::backoff::{Backoff, Setback};
-use super::messages::{Action, Ending, Progress, Sight, Step};
+use super::messages::{Action, Ending, Fault, Progress, Sight, Step};
 use crate::commands::cron::job::Job;
 use crate::commands::cron::note::Note;
 
@@ -50,6 +50,8 @@ pub(super) struct Entry {
     activity: Activity,
     next_look: Backoff,
     declaration: Declaration,
+    /// Whether the store has had this line. Storing it again could undo a later declaration of another host.
+    is_stored: bool,
     next_declaration: Backoff,
 }
 
@@ -62,6 +64,7 @@ impl Entry {
             activity: Activity::Idle,
             next_look: Backoff::ready_at(now),
             declaration: Declaration::Needed,
+            is_stored: false,
             next_declaration: Backoff::ready_at(now),
             job,
         }
@@ -80,6 +83,7 @@ impl Entry {
         }
         self.job = job;
         self.is_removed = false;
+        self.is_stored = false;
         self.declaration = if self.is_declaring() { Declaration::Outdated } else { Declaration::Needed };
         self.next_declaration = Backoff::ready_at(now);
     }
@@ -136,12 +140,17 @@ impl Entry {
 
     pub(super) fn declare(&mut self, actions: &mut Vec<Action>) {
         self.declaration = Declaration::Sent;
-        self.ask(Step::Declare(self.period.start), actions);
+        let tick = self.period.start;
+        self.ask(if self.is_stored { Step::Survey(tick) } else { Step::Declare(tick) }, actions);
+    }
+
+    pub(super) fn on_stored(&mut self) {
+        self.is_stored = self.declaration == Declaration::Sent;
     }
 
     pub(super) fn on_declared(
         &mut self,
-        progress: Result<Progress, String>,
+        progress: Result<Progress, Fault>,
         catch_up: Duration,
         now: SystemTime,
         actions: &mut Vec<Action>,
@@ -156,10 +165,9 @@ impl Entry {
                     self.duty = self.inherited_duty(progress, catch_up, now, actions);
                 }
             }
-            Err(error) => {
-                self.next_declaration.pause(Setback::Store, now);
-                if self.next_declaration.is_news(&error) {
-                    self.log(Note::Unreachable(error), actions);
+            Err(fault) => {
+                if let Some(note) = self.next_declaration.fail(fault, now) {
+                    self.log(note, actions);
                 }
             }
         }
@@ -192,7 +200,7 @@ impl Entry {
 
     pub(super) fn on_looked(
         &mut self,
-        sight: Result<Sight, String>,
+        sight: Result<Sight, Fault>,
         now: SystemTime,
         actions: &mut Vec<Action>,
     ) {
@@ -217,10 +225,9 @@ impl Entry {
                     self.log(Note::StandingBy(tick, holder), actions);
                 }
             }
-            Err(error) => {
-                self.next_look.pause(Setback::Store, now);
-                if self.next_look.is_news(&error) {
-                    self.log(Note::Unreachable(error), actions);
+            Err(fault) => {
+                if let Some(note) = self.next_look.fail(fault, now) {
+                    self.log(note, actions);
                 }
             }
         }

@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use leasehold::{Error, ErrorKind};
+
 use crate::commands::cron::job::Job;
 use crate::commands::cron::note::Note;
+use crate::output::text;
 
 #[derive(Debug)]
 pub(crate) struct Action {
@@ -15,8 +18,10 @@ pub(crate) struct Action {
 /// Each time is a tick.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Store the schedule, and reply with `Declared`.
+    /// Store the schedule, reply with `Stored`, and go on as for `Survey`. An error is a `Declared` too.
     Declare(SystemTime),
+    /// Find out how far the tick has got, and reply with `Declared`.
+    Survey(SystemTime),
     /// Find out whether a call is worth its process, and reply with `Looked`.
     Look(SystemTime),
     /// Try to run the job. Reply with `Started` if it does, and always with `Ended`.
@@ -24,13 +29,29 @@ pub(crate) enum Step {
     Log(Note),
 }
 
-/// An error is the store's, in words.
 #[derive(Debug)]
 pub(crate) enum Reply {
-    Declared(Result<Progress, String>),
-    Looked(Result<Sight, String>),
+    Stored,
+    Declared(Result<Progress, Fault>),
+    Looked(Result<Sight, Fault>),
     Started,
     Ended(Ending),
+}
+
+/// An error of the store, in words.
+#[derive(Debug)]
+pub(crate) enum Fault {
+    Passing(String),
+    /// It stays until somebody removes its cause.
+    Lasting(String),
+}
+
+impl Fault {
+    pub(crate) fn of(error: &Error) -> Self {
+        // A declaration is busy if those of other hosts keep coming between.
+        let is_passing = error.is_transient() || error.kind() == ErrorKind::Busy;
+        if is_passing { Self::Passing(text::cause(error)) } else { Self::Lasting(text::cause(error)) }
+    }
 }
 
 /// How far a tick has got, as [`leasehold::once::TickState`] has it.
@@ -53,7 +74,7 @@ pub(crate) enum Sight {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// Another host was quicker.
+    /// Another host was quicker, or the runner is stopping.
     Busy,
     /// The tick was settled after all.
     Skipped,

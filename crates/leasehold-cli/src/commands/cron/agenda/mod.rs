@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use leasehold::Name;
 
 use self::entry::Entry;
-pub(super) use self::messages::{Action, Ending, Progress, Reply, Sight, Step};
+pub(super) use self::messages::{Action, Ending, Fault, Progress, Reply, Sight, Step};
 use super::job::Job;
 
 /// How many jobs may be between their look and their start. That bounds the processes and connections that a minute
@@ -78,6 +78,7 @@ impl Agenda {
         let actions = &mut self.actions;
         entry.follow_clock(now, self.is_stopping, actions);
         match reply {
+            Reply::Stored => entry.on_stored(),
             Reply::Declared(progress) => entry.on_declared(progress, self.catch_up, now, actions),
             Reply::Looked(sight) => entry.on_looked(sight, now, actions),
             Reply::Started => entry.on_started(now, actions),

@@ -1,5 +1,7 @@
-//! Three agendas and a model of the store, around a change of daylight saving. Clocks step, hosts are suspended, and
-//! runs fail, crash or outlast their ticks. Times are Unix milliseconds.
+//! Three agendas and a model of the store, around a change of daylight saving. Clocks step, hosts are suspended,
+//! runners restart or reload, and runs fail, crash or outlast their ticks. Times are Unix milliseconds.
+//!
+//! That no tick succeeds twice is up to the calls, and so to the simulator. These checks are of what an agenda owes.
 
 use std::time::UNIX_EPOCH;
 
@@ -45,8 +47,12 @@ struct Host {
     suspended_until: u64,
     /// With the times at which they arrive.
     replies: Vec<(u64, Reply)>,
-    /// The ticks that it has run to their end since its clock was last set back.
-    ran: BTreeSet<SystemTime>,
+    /// The ticks that its agenda has been told are over, since its clock was last set back.
+    ended: BTreeSet<SystemTime>,
+    /// The tick of its last look or call.
+    asked: SystemTime,
+    /// Whether it has started or reloaded since its last declaration.
+    may_declare: bool,
     /// The ticks that a line of its log accounts for.
     logged: Vec<std::ops::RangeInclusive<SystemTime>>,
 }
@@ -74,19 +80,33 @@ impl World<'_> {
         host.replies.sort_by_key(|(at, _)| *at);
         let arrived = host.replies.partition_point(|(at, _)| *at <= self.now);
         for (_, reply) in host.replies.drain(..arrived) {
+            if matches!(
+                reply,
+                Reply::Looked(Ok(Sight::Settled(_))) | Reply::Ended(Ending::Skipped | Ending::Exited { .. })
+            ) && host.asked <= local
+            {
+                host.ended.insert(host.asked);
+            }
             host.agenda.on_reply(&self.job.name, reply, local);
         }
         for Action { step, .. } in host.agenda.poll(local) {
             let soon = self.now + self.random.u64(1..50);
             match step {
-                Step::Declare(_) => host.replies.push((soon, Reply::Declared(Ok(Progress::Undeclared)))),
+                Step::Declare(tick) => {
+                    assert!(std::mem::take(&mut host.may_declare), "a second declaration");
+                    host.replies.extend([(soon, Reply::Stored), (soon, self.survey(tick))]);
+                }
+                Step::Survey(tick) => host.replies.push((soon, self.survey(tick))),
                 Step::Look(tick) => {
+                    assert!(!host.ended.contains(&tick), "a look for a tick that it has seen end");
+                    host.asked = tick;
                     let sight = self.look(tick);
                     host.replies.push((soon, Reply::Looked(sight)));
                 }
                 Step::Call(tick) => {
                     assert_eq!(tick, self.job.period_at(local).start, "a backlog");
-                    assert!(!host.ran.contains(&tick), "a runner has repeated its own run");
+                    assert!(!host.ended.contains(&tick), "a call for a tick that it has seen end");
+                    assert_eq!(tick, host.asked, "a call without a look");
                     self.call(host, tick);
                 }
                 Step::Log(note) => self.log(host, note, local),
@@ -95,9 +115,17 @@ impl World<'_> {
         assert!(host.agenda.wake_at().is_none_or(|at| at > local), "a busy loop");
     }
 
-    fn look(&mut self, tick: SystemTime) -> Result<Sight, String> {
+    fn survey(&mut self, tick: SystemTime) -> Reply {
+        Reply::Declared(match self.look(tick) {
+            Ok(Sight::Held(_) | Sight::Settled(_)) => Ok(Progress::Unfinished),
+            Ok(Sight::Free) => Ok(Progress::Owed),
+            Err(fault) => Err(fault),
+        })
+    }
+
+    fn look(&mut self, tick: SystemTime) -> Result<Sight, Fault> {
         if !self.is_calm && self.random.u8(..20) == 0 {
-            Err("down".into())
+            Err(Fault::Passing("down".into()))
         } else if self.now < self.held_until {
             Ok(Sight::Held("another".into()))
         } else if self.is_settled(tick) {
@@ -124,7 +152,6 @@ impl World<'_> {
         };
         if let Ending::Exited { code, .. } = ending {
             self.records.push((tick, code));
-            host.ran.insert(tick);
         }
         host.replies.extend([(self.now + 1, Reply::Started), (self.held_until, Reply::Ended(ending))]);
     }
@@ -136,23 +163,38 @@ impl World<'_> {
                 assert!(*ticks.end() < self.job.period_at(local).start, "{ticks:?} include the latest");
                 host.logged.push(ticks);
             }
-            Note::Left(tick) | Note::Ended { tick, .. } => host.logged.push(tick..=tick),
+            Note::Left(tick) | Note::Missed(tick) | Note::Ended { tick, .. } => host.logged.push(tick..=tick),
             Note::Settled(tick) => {
                 let tick = time(tick.parse().unwrap());
                 host.logged.push(tick..=tick);
             }
-            Note::SetBack(_) => host.ran.clear(),
+            Note::SetBack(_) => host.ended.clear(),
             _ => {}
         }
     }
 
     fn disturb(&mut self, host: &mut Host, gap: u64) {
         let span = self.random.choice([1000, 20_000, gap / 2, 3 * gap]).unwrap();
-        match self.random.u8(..3) {
+        match self.random.u8(..5) {
             0 => host.skew += span.cast_signed(),
             1 => host.skew -= span.cast_signed(),
-            _ => host.suspended_until = self.now + span,
+            2 => host.suspended_until = self.now + span,
+            3 => self.load(host),
+            _ => {
+                // A runner that is killed logs nothing more.
+                host.logged.push(UNIX_EPOCH..=time(self.now.saturating_add_signed(host.skew)));
+                host.agenda = Agenda::new(Duration::from_millis(gap / 2));
+                host.replies.clear();
+                host.ended.clear();
+                self.load(host);
+            }
         }
+    }
+
+    fn load(&self, host: &mut Host) {
+        host.agenda.load(std::slice::from_ref(&self.job), time(self.now.saturating_add_signed(host.skew)));
+        host.may_declare = true;
+        host.suspended_until = 0;
     }
 
     fn next_event(&self, host: &Host) -> Option<u64> {
@@ -174,7 +216,7 @@ impl World<'_> {
 }
 
 #[test]
-fn no_tick_succeeds_twice_each_that_does_not_run_is_logged_and_there_is_no_backlog() {
+fn no_tick_is_asked_for_after_its_end_each_that_does_not_run_is_logged_and_there_is_no_backlog() {
     check(120, |random| {
         let ((line, gap), (zone, change)) = (random.choice(LINES).unwrap(), random.choice(CHANGES).unwrap());
         let retry = random.choice(["", "--retry-failed"]).unwrap();
@@ -189,7 +231,9 @@ fn no_tick_succeeds_twice_each_that_does_not_run_is_logged_and_there_is_no_backl
                 skew: 0,
                 suspended_until: 0,
                 replies: vec![],
-                ran: BTreeSet::new(),
+                ended: BTreeSet::new(),
+                asked: UNIX_EPOCH,
+                may_declare: true,
                 logged: vec![],
             }
         });
@@ -220,7 +264,6 @@ fn check_ticks(world: &World<'_>, hosts: &[Host], span: std::ops::Range<u64>) {
     };
     let successes: Vec<_> =
         world.records.iter().filter(|(_, code)| *code == 0).map(|(tick, _)| *tick).collect();
-    assert!(successes.is_sorted_by(|earlier, later| earlier < later), "{successes:?}");
     if world.is_calm {
         let due: Vec<_> = ticks_until(span.end - 1000).collect();
         assert!(successes.starts_with(&due) && due.len() > 5, "{successes:?} instead of {due:?}");

@@ -77,11 +77,37 @@ fn standby_calls_only_for_the_latest_tick() {
 fn outage_is_logged_once_and_tried_every_two_seconds() {
     let (mut agenda, mut logged) = (looking(), Vec::new());
     for minutes in 60..70 {
-        logged.extend(after(&mut agenda, Reply::Looked(Err("down".into())), minutes));
+        logged.extend(after(&mut agenda, Reply::Looked(Err(Fault::Passing("down".into()))), minutes));
         assert!(agenda.wake_at().unwrap() <= at(minutes) + Duration::from_secs(2));
         assert_eq!(steps(&mut agenda, minutes + 1), [Step::Look(at(60))]);
     }
     assert_eq!(logged, [Step::Log(Note::Unreachable("down".into()))]);
+}
+
+#[test]
+fn lasting_error_is_logged_once_and_tried_slowly() {
+    let (mut agenda, mut logged) = (starting(1), Vec::new());
+    for minutes in 1..10 {
+        logged.extend(after(&mut agenda, Reply::Declared(Err(Fault::Lasting("full".into()))), minutes));
+        assert!(minutes < 9 || agenda.wake_at() == Some(at(minutes) + Duration::from_secs(30)));
+        assert_eq!(steps(&mut agenda, minutes + 1), [Step::Declare(at(0))]);
+    }
+    assert_eq!(logged, [Step::Log(Note::Refused("full".into()))]);
+}
+
+#[test]
+fn schedule_is_stored_once_for_each_start_or_reload() {
+    let down = || Reply::Declared(Err(Fault::Passing("down".into())));
+    let mut agenda = starting(1);
+    after(&mut agenda, Reply::Stored, 1);
+    after(&mut agenda, down(), 1);
+    assert_eq!(steps(&mut agenda, 2), [Step::Survey(at(0))]);
+
+    agenda.load(&jobs(HOURLY), at(2));
+    assert_eq!(after(&mut agenda, down(), 2), [Step::Declare(at(0))]);
+    agenda.load(&jobs(HOURLY), at(3));
+    after(&mut agenda, Reply::Stored, 3);
+    assert_eq!(after(&mut agenda, down(), 3), [Step::Declare(at(0))], "that was the older line");
 }
 
 #[test]

@@ -185,6 +185,11 @@ impl<'a> Reader<'a> {
         if name.is_empty() || name.contains(BLANKS) {
             return Err(expected.into());
         }
+        if !name.starts_with(starts_name) || !name.chars().all(|it| starts_name(it) || it.is_ascii_digit()) {
+            return Err(
+                "a variable's name has only letters, digits and _, and is directly before a plain =".into()
+            );
+        }
         let value = unquoted(value)?;
         if name == "CRON_TZ" {
             self.zone = None;
@@ -212,7 +217,12 @@ impl<'a> Reader<'a> {
             "LEASEHOLD_STORE" | "LEASEHOLD_CONFIG" => {
                 Some("this reaches only the jobs; the runner takes its store from its own environment")
             }
-            _ if ["$PATH", "${PATH}", "$HOME", "${HOME}"].iter().any(|other| value.contains(other)) => {
+            "RANDOM_DELAY" => Some("no job is delayed; start its command with sleep instead"),
+            _ if value
+                .split('$')
+                .skip(1)
+                .any(|it| it.starts_with(starts_name) || it.starts_with(['{', '('])) =>
+            {
                 Some("a crontab expands no variables; write the value out")
             }
             _ => None,
@@ -227,10 +237,17 @@ impl<'a> Reader<'a> {
         comment: Option<(usize, String)>,
     ) -> Result<(), (usize, String)> {
         let here = |why| (number, why);
-        let zone = self.zone.as_ref().unwrap_or(&self.source.host_zone);
+        let zone = self.zone.as_ref().unwrap_or(&self.source.host_zone).clone();
         let (times, command) = split_job(line);
-        let schedule = schedule(times, zone).map_err(here)?;
+        let schedule = schedule(times, &zone).map_err(here)?;
         self.check_start(command).map_err(here)?;
+        check_end(command).map_err(|why| here(why.into()))?;
+        if let Some(user) = self.likely_user(command) {
+            self.warn(
+                number,
+                &format!("if {user} is meant as a user, remove it: all jobs run as the runner's"),
+            );
+        }
         let command = without_escapes(command).map_err(here)?;
 
         let unnamed = "the job has no name: write # leasehold: NAME directly above it";
@@ -243,6 +260,12 @@ impl<'a> Reader<'a> {
                 "the name {name} is taken by line {first}: give each job its own; two jobs that must not overlap \
                  start their commands with leasehold run SHARED --"
             )));
+        }
+        if takes_lock(&command, &name) {
+            self.warn(
+                number,
+                "the job already has this lock, so that run fails: keep only the command after its --",
+            );
         }
         let mut flags = comment.flags(&self.source.defaults).map_err(there)?;
         flags.extend([format!("--cron={times}"), format!("--time-zone={zone}")]);
@@ -257,7 +280,7 @@ impl<'a> Reader<'a> {
     /// Refuses a command that is missing, or that starts with the sixth column of another kind of crontab.
     fn check_start(&self, command: &str) -> Result<(), String> {
         let (first, rest) = split_word(command);
-        if first.is_empty() {
+        if first.is_empty() || first.starts_with('#') {
             return Err("the job has no command: write it after the schedule".into());
         }
         if is_field(first) {
@@ -271,6 +294,20 @@ impl<'a> Reader<'a> {
             ));
         }
         Ok(())
+    }
+
+    /// The first word, if a command follows it and it is not plainly a program that starts others, as `nice` is.
+    fn likely_user<'c>(&self, command: &'c str) -> Option<&'c str> {
+        const SHELL_WORDS: [&str; 9] =
+            ["builtin", "command", "eval", "exec", "if", "source", "time", "until", "while"];
+        let (first, rest) = split_word(command);
+        let second = split_word(rest).0;
+        let is_name = first.starts_with(starts_name)
+            && first.chars().all(|it| it.is_ascii_alphanumeric() || "_-".contains(it))
+            && !SHELL_WORDS.contains(&first);
+        let starts_command =
+            second == "cd" || second.contains('/') && child::find_program(second.as_ref()).is_ok();
+        (is_name && starts_command && (!self.is_program(first) || child::is_user(first))).then_some(first)
     }
 
     /// On Debian, `backup` and `sync` are users too.
@@ -289,7 +326,38 @@ fn is_field(word: &str) -> bool {
     const WORDS: [&str; 9] = ["*", "?", "sun", "mon", "tue", "wed", "thu", "fri", "sat"];
     let is_value =
         |part: &str| part.parse::<u16>().is_ok() || WORDS.iter().any(|it| it.eq_ignore_ascii_case(part));
-    word.split([',', '-', '/']).all(is_value)
+    // Quartz also has `L`, `LW`, `5L`, `15W` and `6#3`. In lower case, `w` is a program.
+    let is_special =
+        |part: &str| matches!(part, "L" | "LW") || part.strip_suffix(['L', 'W']).is_some_and(is_value);
+    word.split([',', '-', '/', '#']).all(|part| is_value(part) || is_special(part))
+}
+
+/// Whether the command is a line for another cron, which still has its `leasehold run NAME`.
+fn takes_lock(command: &str, name: &Name) -> bool {
+    let words: Vec<_> = command.split_whitespace().take_while(|word| !["--", "-c"].contains(word)).collect();
+    let [program, rest @ ..] = &words[..] else { return false };
+    program.rsplit('/').next() == Some("leasehold")
+        && rest.contains(&"run")
+        && !rest.contains(&"--reentrant")
+        && rest.iter().any(|word| word.as_bytes() == name.as_bytes())
+}
+
+fn starts_name(character: char) -> bool {
+    character.is_ascii_alphabetic() || character == '_'
+}
+
+/// Refuses a command whose shell would exit 0 without having done the work.
+fn check_end(command: &str) -> Result<(), &'static str> {
+    let escapes_next = |text: &str| (text.len() - text.trim_end_matches('\\').len()) % 2 == 1;
+    if escapes_next(command) {
+        return Err(r"a crontab has no continuation lines: remove the \, and write the command on one line");
+    }
+    if command.strip_suffix('&').is_some_and(|rest| !rest.ends_with('&') && !escapes_next(rest)) {
+        return Err(
+            "a job ends with its shell, which would stop the work in the background: remove the last &",
+        );
+    }
+    Ok(())
 }
 
 fn split_word(text: &str) -> (&str, &str) {
@@ -309,7 +377,9 @@ fn schedule(times: &str, zone: &str) -> Result<Schedule, String> {
         return Err("@reboot has no tick that hosts could share: start that command as a service".into());
     }
     let parsed = Schedule::cron_in(times, zone);
-    let is_whole = !times.starts_with('@') && times.split_whitespace().count() == 5;
+    // The error quotes the wrong field. If a field is missing, that is the start of the command, as in `PASSWORD=..`.
+    let is_whole = times.split_whitespace().count() == 5
+        && times.chars().all(|it| it.is_ascii_alphanumeric() || "*,-/?# \t".contains(it));
     parsed.map_err(|error| match check_zone(zone) {
         Err(unknown) => format!("{unknown}, with CRON_TZ=ZONE above this line"),
         Ok(()) if is_whole => error.to_string(),

@@ -87,7 +87,18 @@ fn each_mistake_names_its_line_and_its_cure() {
         ("# leasehold: a\n0 3 * *", "expected five fields"),
         ("# leasehold: a\n0 3 * * *", "the job has no command"),
         ("# leasehold: a\n0 25 * * * true", "tab:2: the hour cannot be \"25\": it takes 0 to 23"),
-        ("# leasehold: a\n0 3 * * backup.sh now", "the day of the week cannot be"),
+        ("# leasehold: a\n0 3 * * backup now", "the day of the week cannot be"),
+        ("# leasehold: a\n0 3 * * PGPASSWORD=hunter2 pg_dump app", "tab:2: expected five fields"),
+        ("# leasehold: a\n* * * * * (sleep 3; touch done) &", "remove the last &"),
+        ("# leasehold: a\n@daily echo \\\\&", "remove the last &"),
+        ("# leasehold: a\n@daily dump \\", "no continuation lines"),
+        ("# leasehold: a\n@daily # dump", "the job has no command"),
+        ("# leasehold: a\n0 0 12 * * 5L x", "remove the sixth"),
+        ("# leasehold: a\n0 0 12 * * L x", "remove the sixth"),
+        ("# leasehold: a\n0 0 12 * * 15W x", "remove the sixth"),
+        ("# leasehold: a\n0 0 12 * * FRI#3 x", "remove the sixth"),
+        ("PATH+=hunter2", "a variable's name has only"),
+        ("MY-KEY=hunter2", "a variable's name has only"),
         ("# leasehold: a\n0 0 30 2 * true", "never fires"),
         ("# leasehold: a\n0 0 3 * * * true", "remove the sixth"),
         ("# leasehold: a\n0 0 3 * * MON-FRI true", "remove the sixth"),
@@ -124,11 +135,60 @@ fn what_probably_does_not_work_as_meant_gets_a_warning() {
         ("TZ=Europe/Berlin", "set CRON_TZ"),
         ("LEASEHOLD_STORE=redis://other", "reaches only the jobs"),
         ("PATH=$PATH:/opt/bin", "expands no variables"),
+        ("LOGS=$BASE/logs", "expands no variables"),
+        ("DAY=$(date)", "expands no variables"),
+        ("RANDOM_DELAY=30", "no job is delayed"),
         ("# leasehold: off", "names no job"),
     ] {
         let warnings = read(format!("{line}\nMAILTO=''\n# leasehold: a\n@daily true")).unwrap().warnings;
         assert!(
             matches!(&warnings[..], [one] if one.starts_with("warning: tab:1: ") && one.contains(expected))
+        );
+    }
+}
+
+#[test]
+fn likely_user_column_gets_a_warning_and_an_ordinary_command_none() {
+    let folder = tempfile::tempdir().unwrap();
+    for program in ["root", "nice"] {
+        std::fs::write(folder.path().join(program), "").unwrap();
+    }
+    let warnings = |command| {
+        let text = format!("PATH={}\nPRICE=5$\n# leasehold: a\n@daily {command}", folder.path().display());
+        read(text).unwrap().warnings
+    };
+    for command in ["app-user /bin/sh backup", "app-user cd /srv && make", "root /bin/sh backup"] {
+        assert!(matches!(&warnings(command)[..], [one] if one.contains("is meant as a user")), "{command}");
+    }
+    for command in [
+        "nice /bin/sh backup",
+        "exec /bin/sh backup",
+        "A=1 /bin/sh backup",
+        "root /etc/passwd",
+        "cd /bin && w",
+        "w",
+        "absent sync",
+        "a & b & wait",
+        r"echo \&",
+        r"echo \\",
+    ] {
+        assert_eq!(warnings(command), [""; 0], "{command}");
+    }
+}
+
+#[test]
+fn run_of_the_jobs_own_lock_gets_a_warning() {
+    for (command, count) in [
+        ("/usr/bin/leasehold run -n a -- true", 1),
+        ("leasehold run shared -- echo a", 0),
+        ("leasehold run --reentrant a -- true", 0),
+        ("leasehold show a", 0),
+    ] {
+        let warnings = read(format!("# leasehold: a\n@daily {command}")).unwrap().warnings;
+        assert_eq!(
+            warnings.iter().filter(|it| it.contains("already has this lock")).count(),
+            count,
+            "{command}"
         );
     }
 }
