@@ -197,6 +197,8 @@ async fn take_over(
         Some(Err(error)) if error.kind() == ErrorKind::Unknown && may_split => {}
         Some(Err(error)) if error.kind() != ErrorKind::Lost => check_error(&error, began),
         Some(Err(_)) if copies == 1 => {
+            // From the revocation on, the lease has this mutex's TTL, which may be less than the handle had left.
+            let term = (term.0, term.1.min(began + plan().ttl));
             checks::check_lost_handle(&handle, former.id, &process.layout, began, term);
         }
         _ => {}
