@@ -9,6 +9,7 @@ use leasehold::store::{Acquired, Held, Renewal};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network::Fate::{Delivered, Late, Slow, SlowReply};
 use leasehold_sim::network::script;
+use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::consul::Consul;
 
@@ -44,6 +45,24 @@ fn late_release_leaves_the_next_holder_alone() {
         let next = take(&*process.store, &claim("a", secs(60))).await;
         sleep(secs(2)).await;
         assert_eq!(holders(&*consul, &next.name), [next.id]);
+    });
+}
+
+#[test]
+fn lock_that_is_broken_during_its_move_is_lost() {
+    on_one(start, async |consul, process| {
+        let other = Process::start(process.layout.clone()).await;
+        let held = take(&*process.store, &claim("a", secs(60))).await;
+        let mut longer = [held.clone()];
+        longer[0].extend = Some(secs(120));
+        // The key is read at once, and the new session takes a while.
+        script(consul.servers()[0], [Delivered, Slow(ms(500))]);
+        let breaking = async {
+            sleep(ms(100)).await;
+            other.store.revoke(&held, &claim("a", secs(60))).await.unwrap();
+        };
+        let (replies, ()) = join(process.store.renew(&longer), breaking).await;
+        assert!(matches!(replies[..], [Ok(Renewal::Lost)]), "{replies:?}");
     });
 }
 

@@ -315,6 +315,11 @@ impl ConsulStore {
             Ok(Txn::Conflict(_)) => {
                 self.claims.cancel_move(held, &new);
                 self.sessions.destroy_in_background(&new.id);
+                // Most likely the lock was broken since it was read. That is a loss, and no outage.
+                let entry = self.renew_client.entry(&confirmed.entry.key, timeout).await?;
+                if self.confirm(held, entry).is_none() {
+                    return Ok(Some(Renewal::Lost));
+                }
                 Err(Error::unavailable("the key changed while the lock was being moved to another session"))
             }
             Err(error) => {
