@@ -151,6 +151,10 @@ impl Store for Watched {
         self.store.needs_prompt_polls(name)
     }
 
+    fn keeps_order(&self, name: &Name, record_bytes: usize) -> bool {
+        self.store.keeps_order(name, record_bytes)
+    }
+
     fn renewal_group(&self, name: &Name) -> u64 {
         self.store.renewal_group(name)
     }
