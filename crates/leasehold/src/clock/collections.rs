@@ -8,6 +8,16 @@ use foldhash::fast::RandomState as HashKeys;
 pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, HashKeys>;
 pub(crate) type HashSet<T> = std::collections::HashSet<T, HashKeys>;
 
+/// Removes an entry, and gives back the memory that a burst of entries has left.
+pub(crate) fn remove_and_shrink<K: Eq + std::hash::Hash, V>(map: &mut HashMap<K, V>, key: &K) {
+    /// A map that stays below this is never allocated again.
+    const KEPT: usize = 64;
+    map.remove(key);
+    if map.capacity() > 4 * map.len().max(KEPT) {
+        map.shrink_to(KEPT.max(2 * map.len()));
+    }
+}
+
 #[cfg(feature = "__simulation")]
 #[derive(Clone, Debug)]
 pub(crate) struct HashKeys(std::hash::DefaultHasher);

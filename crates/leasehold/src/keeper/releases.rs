@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
-use crate::clock::collections::HashMap;
+use crate::clock::collections::{HashMap, remove_and_shrink};
 use crate::clock::task::locked;
 use crate::types::{Error, Held, Mode, Name, Result};
 
@@ -173,7 +173,7 @@ impl Drop for Unfinished {
             lock.by_number.remove(&self.number);
             lock.grants.replace(self.grant, Grants::default());
             if lock.by_number.is_empty() {
-                table.locks.remove(&self.name);
+                remove_and_shrink(&mut table.locks, &self.name);
             }
         }
         self.releases.count.store(table.locks.len(), Ordering::Release);

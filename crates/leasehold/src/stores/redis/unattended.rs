@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::clock::collections::HashMap;
+use crate::clock::collections::{HashMap, remove_and_shrink};
 use crate::clock::task::locked;
 use crate::types::Name;
 
@@ -61,7 +61,7 @@ impl Drop for Unanswered {
         let Some((_, count)) = locks.get_mut(&self.name) else { return };
         *count -= 1;
         if *count == 0 {
-            locks.remove(&self.name);
+            remove_and_shrink(&mut locks, &self.name);
             self.releases.count.store(locks.len(), Ordering::Release);
         }
     }
