@@ -5,7 +5,7 @@ use std::rc::Rc;
 use futures_util::future::join;
 use leasehold::Record;
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::store::{Acquired, Held, Renewal};
+use leasehold::store::{Acquired, Held, Renewal, Revoked};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network::Fate::{Delivered, Late, Slow, SlowReply};
 use leasehold_sim::network::script;
@@ -59,7 +59,8 @@ fn lock_that_is_broken_during_its_move_is_lost() {
         script(consul.servers()[0], [Delivered, Slow(ms(500))]);
         let breaking = async {
             sleep(ms(100)).await;
-            other.store.revoke(&held, &claim("a", secs(60))).await.unwrap();
+            let revoked = other.store.revoke(&held, &claim("a", secs(60))).await;
+            assert!(matches!(revoked, Ok(Revoked::Revoked(_))), "{revoked:?}");
         };
         let (replies, ()) = join(process.store.renew(&longer), breaking).await;
         assert!(matches!(replies[..], [Ok(Renewal::Lost)]), "{replies:?}");
