@@ -105,16 +105,13 @@ fn claim_does_not_overtake_the_release_of_a_dropped_guard_on_another_path() {
 fn keeper_repeats_a_release_that_drop_has_sent_in_vain() {
     on_one(Redis::start, async |redis, process| {
         let direct = open_direct_socket(&process).await;
-        let ttl = secs(3600);
-        let [first, second] = ["a", "b"].map(|name| process.locks.mutex(name).ttl(ttl));
-        let (first, second) = (first.lock().await.unwrap(), second.lock().await.unwrap());
-        let name = second.name().clone();
-        // The keeper is awake for the first release. For the second, it only plans to wake.
-        drop(first);
-        sleep(ms(1)).await;
+        let guard = process.locks.mutex("a").ttl(secs(3600)).lock().await.unwrap();
+        let name = guard.name().clone();
+        // After the first renewal, nothing else wakes the keeper for minutes.
+        sleep(secs(3)).await;
         direct.hold(Up);
-        drop(second);
-        sleep(secs(60)).await;
+        drop(guard);
+        sleep(secs(15)).await;
         assert_eq!(holders(&*redis, &name), []);
     });
 }
