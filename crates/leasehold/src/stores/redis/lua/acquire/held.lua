@@ -73,6 +73,8 @@ end
 
 function Held.answer(claim, lock)
   lock.value = lock.value or redis.pcall('GET', lock.key)
+  -- On Kvrocks, time goes on during a script, so the lock may have expired just now. That is busy, without a holder.
+  if not lock.value then return {} end
   if type(lock.value) ~= 'string' then return redis.error_reply(Reply.NOT_A_LOCK) end
   if Value.mode(lock.value) then return answer_shared(claim, lock) end
   return answer_exclusive(claim, lock)
