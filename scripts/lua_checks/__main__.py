@@ -1,9 +1,9 @@
 import argparse
 
-from . import behaviour, cost, shortcuts
+from . import behaviour, cost, expiry, shortcuts
 
 parser = argparse.ArgumentParser(prog="scripts/test lua")
-checks = ["behaviour", "shortcuts", "coverage", "cost"]
+checks = ["behaviour", "shortcuts", "expiry", "coverage", "cost"]
 parser.add_argument("check", nargs="?", choices=checks, default="behaviour")
 parser.add_argument("--seeds", type=int, default=300, help="how many, on each server")
 parser.add_argument("--from", dest="first", type=int, default=0, help="the first seed")
@@ -15,6 +15,8 @@ servers = ["redis-server", "valkey-9"] if options.check == "behaviour" else ["re
 for program in options.server or servers:
     if options.check == "cost":
         cost.compare(program)
+    elif options.check == "expiry":
+        expiry.check(program)
     elif options.check == "shortcuts":
         shortcuts.compare(program, seeds)
     else:

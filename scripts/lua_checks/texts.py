@@ -15,6 +15,9 @@ SOURCES = "src/stores/redis/lua"
 PREDECESSOR = "185e86f6"
 # What has changed on purpose since then, as replacements in the text of the predecessors.
 AMENDMENTS = {
+    # A new token does not bring back a key that has just expired.
+    "raised, 'KEEPTTL'": "raised, 'XX', 'KEEPTTL'",
+    "new, 'KEEPTTL'": "new, 'XX', 'KEEPTTL'",
     # A token of 2^53 is not rounded down to the limit.
     " + tokens - 1": " + (tokens - 1)",
     # A batch of claims that would wait tries the shortcut too.

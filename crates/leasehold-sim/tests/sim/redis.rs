@@ -3,7 +3,7 @@
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::store::{Acquired, Claim, Woken, refresh_interval};
+use leasehold::store::{Acquired, Claim, Renewal, Woken, refresh_interval};
 use leasehold::{Broken, Error};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network::Direction::{Down, Up};
@@ -113,6 +113,27 @@ fn keeper_repeats_a_release_that_drop_has_sent_in_vain() {
         drop(guard);
         sleep(secs(15)).await;
         assert_eq!(holders(&*redis, &name), []);
+    });
+}
+
+#[test]
+fn claim_whose_lock_expires_while_it_is_sent_again_has_no_lease() {
+    on_one(Redis::start, async |redis, process| {
+        let mine = claim("a", secs(30));
+        take(&*process.store, &mine).await;
+        redis.expire_during_next_script(&mine.name);
+        let reply = process.store.acquire(&mine).await;
+        assert!(matches!(&reply, Ok(Acquired::Granted(grant)) if grant.ttl.is_zero()), "{reply:?}");
+    });
+}
+
+#[test]
+fn lock_that_expires_during_its_renewal_is_lost() {
+    on_one(Redis::start, async |redis, process| {
+        let held = take(&*process.store, &claim("a", secs(30))).await;
+        redis.expire_during_next_script(&held.name);
+        let replies = process.store.renew(&[held]).await;
+        assert!(matches!(replies[..], [Ok(Renewal::Lost)]), "{replies:?}");
     });
 }
 

@@ -21,6 +21,8 @@ pub(super) struct Keyspace {
     pub(super) entries: BTreeMap<Bytes, Entry>,
     /// The keys that were written or have expired since the last [`take_changed`](Self::take_changed).
     changed: BTreeSet<Bytes>,
+    /// A key that expires just before its next `PTTL`.
+    pub(super) expiring: Option<Bytes>,
 }
 
 /// Whether a full server refuses the command, unless the script has already written.
@@ -113,6 +115,9 @@ impl Keyspace {
             b"MGET" => Reply::Array(words.iter().map(|key| optional(self.text(key))).collect()),
             b"SET" => self.set(words, now),
             b"PTTL" => {
+                if let Some(key) = self.expiring.take_if(|key| *key == words[0]) {
+                    self.put(&key, None);
+                }
                 Reply::Int(self.entries.get(&words[0]).map_or(-2, |it| it.1.map_or(-1, |end| end - now)))
             }
             b"PEXPIRE" if int(&words[1]) <= 0 => Reply::count(self.entries.remove(&words[0]).iter().count()),
@@ -139,7 +144,7 @@ impl Keyspace {
     fn set(&mut self, words: &[Bytes], now: i64) -> Reply {
         let find = |option: &[u8]| words[2..].iter().position(|word| word == option).map(|at| at + 2);
         let old = self.text(&words[0]);
-        let is_set = find(b"NX").is_none() || old.is_none();
+        let is_set = find(if old.is_some() { b"NX" } else { b"XX" }).is_none();
         if is_set {
             let kept = find(b"KEEPTTL").and_then(|_| self.entries.get(&words[0])?.1);
             let ttl = find(b"PX").map(|at| int(&words[at + 1]));

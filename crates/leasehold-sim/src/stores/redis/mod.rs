@@ -56,6 +56,11 @@ impl Redis {
         self.0.is_full.set(is_full);
     }
 
+    /// Lets a lock expire between a script's `GET` and its `PTTL`, as it can on Kvrocks.
+    pub fn expire_during_next_script(&self, name: &Name) {
+        self.0.keyspace.borrow_mut().expiring = Some(name.as_bytes().into());
+    }
+
     /// `SAVE`.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot(self.0.keyspace.borrow().clone())

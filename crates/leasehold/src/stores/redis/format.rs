@@ -7,7 +7,7 @@ use std::time::Duration;
 use redis::Value;
 
 use super::keys::{VALUE_PREFIX_BYTES, value_prefix};
-use super::reply::remaining;
+use super::reply::lease_left;
 use crate::store::grace;
 use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, Record, Waiter};
 
@@ -69,7 +69,7 @@ impl LockValue {
     }
 
     pub(super) fn into_holder(self, remaining_ms: i64) -> Holder {
-        let mut holder = Holder { remaining: remaining(remaining_ms), ..Holder::default() };
+        let mut holder = Holder { remaining: lease_left(remaining_ms), ..Holder::default() };
         match self {
             Self::Claim { id, token, mode, record, has_grace } => {
                 holder.has_grace = has_grace;

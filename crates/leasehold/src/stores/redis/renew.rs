@@ -120,9 +120,8 @@ pub(super) fn parse_renewals(client: &Client, count: usize, reply: Value) -> Vec
 fn parse_renewal(client: &Client, reply: Value) -> Result<Renewal> {
     match client.check_reply(reply)? {
         Value::Int(script::LOST) => Ok(Renewal::Lost),
-        // The key's expiry was removed externally; the lease stays bounded.
-        Value::Int(reply::NO_EXPIRY) => Ok(Renewal::Renewed(MAX_TTL)),
-        Value::Int(left) => Ok(Renewal::Renewed(reply::remaining(left).unwrap_or_default())),
+        // If the key's expiry was removed externally, the lease stays bounded.
+        Value::Int(left) => Ok(Renewal::Renewed(reply::lease_left(left).unwrap_or(MAX_TTL))),
         other => Err(error::unexpected(&other)),
     }
 }

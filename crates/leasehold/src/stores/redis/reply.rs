@@ -16,6 +16,16 @@ pub(super) fn remaining(ms: i64) -> Option<Duration> {
     u64::try_from(ms).ok().map(Duration::from_millis)
 }
 
+/// Converts the `PTTL` reply for a lease that a script has just read; `None` if it has no expiry.
+///
+/// A missing key has nothing left. On Kvrocks, time goes on during a script:
+/// 1. the script reads the lock's value, which is that of the claim that is sent again;
+/// 2. the key expires, and `PTTL` finds none;
+/// 3. another claim takes the lock, so the first must not count as granted.
+pub(super) fn lease_left(ms: i64) -> Option<Duration> {
+    (ms != NO_EXPIRY).then(|| remaining(ms).unwrap_or_default())
+}
+
 /// The text of a scalar reply.
 pub(super) fn text(value: &Value) -> Option<String> {
     match value {

@@ -39,6 +39,7 @@ local function renew_only_holder(key, ttl, ttl_text)
   if ttl > 0 and left < ttl then
     local set = redis.pcall('PEXPIRE', key, ttl_text)
     if Reply.is_error(set) then return set end
+    if set == 0 then return Reply.LOST end
     left = ttl
   else
     only_read = key

@@ -20,6 +20,7 @@ local Tombstone = require 'lock.tombstone'
 local Value = require 'format.value'
 
 local NOT_HELD, HELD_BY_OTHER = 0, -1
+local NO_EXPIRY = -1
 
 local lock_key, fence_key = KEYS[1], KEYS[2]
 local victim_grant, prefix, record, ttl, tokens, ballot_text, is_lasting = unpack(ARGV)
@@ -72,7 +73,7 @@ local function revoke_only_holder(value)
   -- The revoker comes again if the reply was lost.
   if Value.belongs_to(value, id) then
     local left = redis.call('PTTL', lock_key)
-    return left < 0 and tonumber(ttl) or math.max(left, 1)
+    return left == NO_EXPIRY and tonumber(ttl) or math.max(left, 1)
   end
   if not Value.matches(value, victim_grant) then return HELD_BY_OTHER end
 

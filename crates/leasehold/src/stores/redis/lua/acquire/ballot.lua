@@ -3,6 +3,7 @@
 local Fence = require 'format.fence'
 local Fencing = require 'lock.fencing'
 local Members = require 'group.members'
+local Reply = require 'server.reply'
 local Token = require 'format.token'
 local Value = require 'format.value'
 
@@ -28,8 +29,9 @@ function Ballot.raise(claim, lock, value, group)
     Members.update(group, value, raised)
     return raised
   end
-  local set = redis.pcall('SET', lock.key, raised, 'KEEPTTL')
-  return set.err and set or raised
+  -- Without XX, a key that has just expired would come back without a TTL.
+  local set = redis.pcall('SET', lock.key, raised, 'XX', 'KEEPTTL')
+  return Reply.is_error(set) and set or raised
 end
 
 return Ballot

@@ -42,6 +42,9 @@ function Group.open(lock, value)
   return group
 end
 
+-- The lock's value with its present queue mark, or the last known one if the key has expired during this script.
+function Group.stored_value(group) return redis.call('GET', group.lock_key) or group.value end
+
 -- The grant and then the expiry time of each member, earliest first.
 function Group.live_leases(group, limit)
   return redis.call('ZRANGEBYSCORE', group.leases, group.now_ms_text, '+inf', 'WITHSCORES', 'LIMIT', '0', limit)

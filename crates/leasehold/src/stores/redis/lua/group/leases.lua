@@ -14,7 +14,7 @@ function Leases.expire_group_in(group, ms)
   redis.call('PEXPIRE', group.members, longer)
   redis.call('PEXPIRE', group.leases, longer)
   -- PEXPIRE with a very short time could delete the key in the middle of the script.
-  redis.call('SET', group.lock_key, redis.call('GET', group.lock_key), 'PX', Time.text(math.max(ms, 1)))
+  redis.call('SET', group.lock_key, Group.stored_value(group), 'PX', Time.text(math.max(ms, 1)))
 end
 
 -- Dates an expired lease back. Otherwise it would come alive if its slot moved to a node whose clock is behind.

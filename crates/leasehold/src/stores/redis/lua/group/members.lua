@@ -47,7 +47,7 @@ end
 
 -- Turns the only holder into the first member. The lock is written last, so after a failure it is still the holder's.
 local function form(group)
-  local holder, left = redis.call('GET', group.lock_key), redis.call('PTTL', group.lock_key)
+  local holder, left = Group.stored_value(group), redis.call('PTTL', group.lock_key)
   local id = string.sub(redis.sha1hex(holder), 1, ID_DIGITS)
   local record = group.taken == 0 and '{"label":"readers"}' or '{"label":"permit holders"}'
   group.value = Value.new(id, Value.has_queue(holder), Value.token(holder), Value.record_with_mode(record, Mode.GROUP))
@@ -82,7 +82,7 @@ end
 
 -- Gives a holder a value with another token, and keeps its lease.
 function Members.update(group, old, new)
-  if not group.is_formed then return redis.call('SET', group.lock_key, new, 'KEEPTTL') end
+  if not group.is_formed then return redis.call('SET', group.lock_key, new, 'XX', 'KEEPTTL') end
   redis.call('ZADD', group.leases, redis.call('ZSCORE', group.leases, Value.grant(old)), Value.grant(new))
   redis.call('ZREM', group.leases, Value.grant(old))
   redis.call('HSET', group.members, Value.claim(new), new)

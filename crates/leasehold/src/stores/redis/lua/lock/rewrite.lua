@@ -14,8 +14,7 @@ function Rewrite.only_holder(key, grant, ttl)
   if type(value) ~= 'string' or not Value.matches(value, grant) then return Reply.LOST end
   local left = redis.call('PTTL', key)
   if left < 1 then left = tonumber(ttl) end
-  redis.call('PEXPIRE', key, left)
-  return left
+  return redis.call('PEXPIRE', key, left) == 1 and left or Reply.LOST
 end
 
 -- Returns the remaining ms or an error, or nil if the grant is not in a group.
