@@ -2,16 +2,12 @@
 
 use crate::acquire::options::{WaitOptions, is_endless};
 use crate::acquire::order::Earlier;
-use crate::acquire::pending::PendingClaim;
+use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::resend;
-use crate::clock::Now;
-use crate::types::{Acquired, ErrorKind, Result};
+use crate::types::{ErrorKind, Result};
 
-/// Asks for the lock, and returns the reply and when its request was sent.
-pub(super) async fn ask(
-    pending: &mut PendingClaim<'_>,
-    options: &WaitOptions<'_>,
-) -> Result<(Acquired, Now)> {
+/// Asks for the lock.
+pub(super) async fn ask(pending: &mut PendingClaim<'_>, options: &WaitOptions<'_>) -> Result<Answer> {
     loop {
         let reply = resend::until_usable(pending, options.deadline).await;
         let Earlier::Pending(earlier) = &pending.order.earlier else { return reply };
@@ -24,7 +20,7 @@ pub(super) async fn ask(
         // 3. the store finds the lock held.
         match earlier.finished().await {
             // Under the same id, the next request keeps the claim's place, or finds that it was handed the lock.
-            Ok(()) if matches!(reply, Ok((Acquired::Queued(_), _))) => {}
+            Ok(()) if matches!(reply, Ok(Answer::Queued(_))) => {}
             Ok(()) => pending.replace_id(),
             // A waiter outlasts the retries of the release, and hears of it only if it gives up before.
             Err(_) if options.retry.is_some() && reply.is_ok() => return reply,
@@ -36,14 +32,12 @@ pub(super) async fn ask(
 }
 
 /// Whether `reply` could end the call without the lock.
-fn is_refusal(reply: &Result<(Acquired, Now)>, options: &WaitOptions<'_>) -> bool {
+fn is_refusal(reply: &Result<Answer>, options: &WaitOptions<'_>) -> bool {
     match reply {
-        Ok((Acquired::Granted(_), _)) => false,
-        Ok((Acquired::Busy(_), _)) => true,
+        Ok(Answer::Granted(..)) => false,
+        Ok(Answer::Busy(_)) => true,
         // The release will hand the lock over, unless the waiter gives up or sees a deadlock before.
-        Ok((Acquired::Queued(_), _)) => {
-            options.owner.is_some() || !is_endless(options.retry, options.deadline)
-        }
+        Ok(Answer::Queued(_)) => options.owner.is_some() || !is_endless(options.retry, options.deadline),
         Err(error) => error.kind() == ErrorKind::QueueFull,
     }
 }

@@ -53,9 +53,15 @@ pub(super) fn is_endless(retry: Option<&Retry>, deadline: Instant) -> bool {
 
 /// How an acquisition ended without an error.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "returned once per acquisition and never stored")]
 pub(crate) enum WaitEnd<T> {
     Granted(T),
     /// The deadline passed or the policy ran out.
-    Busy(Option<Holder>),
+    Busy(Option<Box<Holder>>),
+}
+
+impl<T> WaitEnd<T> {
+    /// The end of a waiter that gives up in the queue.
+    pub(super) fn behind(ticket: &Ticket) -> Self {
+        Self::Busy(ticket.holder().cloned().map(Box::new))
+    }
 }

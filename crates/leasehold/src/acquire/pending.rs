@@ -26,11 +26,19 @@ use crate::acquire::order::{Earlier, ProgramOrder};
 use crate::clock::{self, Instant, Now};
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::store::ledger::{ClaimState, Standing};
-use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Owner, Result};
+use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Holder, Owner, Result, Ticket};
 
 /// How long a waiter that gives up waits for confirmation that it has left the queue.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
 const RELEASE_ADVICE: &str = "the lock, if it was granted, is being released in the background";
+
+/// The store's reply to a claim. It passes through many futures, so its large and rare parts are boxed.
+pub(super) enum Answer {
+    /// With the time at which the request was sent.
+    Granted(Grant, Now),
+    Queued(Box<Ticket>),
+    Busy(Box<Holder>),
+}
 
 /// Dropping it releases whatever the store may have of the claim.
 pub(super) struct PendingClaim<'a> {
@@ -64,13 +72,17 @@ impl<'a> PendingClaim<'a> {
         self.claim
     }
 
-    /// Sends one request, and returns its reply and when it was sent. Fails if the id may no longer be used.
-    pub(super) async fn send_once(&mut self, deadline: Instant) -> Result<(Result<Acquired>, Now)> {
+    /// Sends one request, and returns its reply. The outer error means that the id may no longer be used.
+    pub(super) async fn send_once(&mut self, deadline: Instant) -> Result<Result<Answer>> {
         // Recorded first. If the caller is cancelled during the request, `drop` must release what it may take.
         self.state.sending(self.claim)?;
         let (reply, sent) = self.order.send(self.keeper, self.claim, deadline).await;
         self.state.answered(&reply);
-        Ok((reply, sent))
+        Ok(reply.map(|reply| match reply {
+            Acquired::Granted(grant) => Answer::Granted(grant, sent),
+            Acquired::Queued(ticket) => Answer::Queued(Box::new(ticket)),
+            Acquired::Busy(holder) => Answer::Busy(Box::new(holder)),
+        }))
     }
 
     /// Ends the acquisition. From here on the caller is responsible for the release.

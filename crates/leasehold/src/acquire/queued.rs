@@ -74,7 +74,7 @@ impl Queued<'_, '_> {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Some(WaitEnd::Busy(ticket.holder().cloned())))
+        Ok(Some(WaitEnd::behind(&ticket)))
     }
 
     fn report(&mut self, ticket: &Ticket) {

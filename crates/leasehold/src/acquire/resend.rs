@@ -1,36 +1,35 @@
 //! Sends a claim again at once, if its reply is lost, comes too late or asks for a new id.
 
-use crate::acquire::pending::PendingClaim;
+use crate::acquire::pending::{Answer, PendingClaim};
 use crate::clock::host::{self, Branch};
 use crate::clock::{Instant, Now};
 use crate::keeper::Keeper;
 use crate::store::lease::{DEFAULT_TTL, valid_until};
-use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Held, Renewal, Result};
+use crate::types::{Claim, Error, ErrorKind, Grant, Held, Renewal, Result};
 
 /// How often a claim is sent in a row, at most.
 const MAX_TRIES: u32 = 3;
 
-/// Sends the claim until the store gives a usable reply. Also returns when that request was sent.
-pub(super) async fn until_usable(
-    pending: &mut PendingClaim<'_>,
-    deadline: Instant,
-) -> Result<(Acquired, Now)> {
+/// Sends the claim until the store gives a usable reply.
+pub(super) async fn until_usable(pending: &mut PendingClaim<'_>, deadline: Instant) -> Result<Answer> {
     let mut tries = 0;
     loop {
         tries += 1;
-        let (reply, sent) = pending.send_once(deadline).await?;
+        let reply = pending.send_once(deadline).await?;
         // Each branch returns, or gives the error to report if sending again does not help.
         let error = match reply {
             // The reply took longer than the lease, so another claim may have the lock by now. The next reply
             // shows whether it is still ours.
-            Ok(Acquired::Granted(grant)) if has_expired(pending.keeper, &grant, sent) => too_slow(pending),
-            Ok(Acquired::Granted(grant)) if is_nearly_over(pending, &grant, sent) => {
+            Ok(Answer::Granted(grant, sent)) if has_expired(pending.keeper, &grant, sent) => {
+                too_slow(pending)
+            }
+            Ok(Answer::Granted(grant, sent)) if is_nearly_over(pending, &grant, sent) => {
                 match Box::pin(renew_first(pending.keeper, pending.claim(), grant, sent)).await {
-                    Some((grant, sent)) => return Ok((Acquired::Granted(grant), sent)),
+                    Some((grant, sent)) => return Ok(Answer::Granted(grant, sent)),
                     None => start_over(pending, too_slow(pending)).await?,
                 }
             }
-            Ok(reply) => return Ok((reply, sent)),
+            Ok(answer) => return Ok(answer),
             // Report this as an outage, so that the waiter pauses. Otherwise, on a changing ring:
             // 1. the waiter is handed the old node, finds the new one down, and gives the old one up;
             // 2. under its new id it queues for the old node again, which is no error;

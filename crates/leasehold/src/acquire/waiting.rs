@@ -6,14 +6,14 @@ use std::time::Duration;
 use crate::acquire::after_releases;
 use crate::acquire::options::{WaitEnd, WaitOptions};
 use crate::acquire::outage::Outage;
-use crate::acquire::pending::PendingClaim;
+use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::policy::{MIN_DELAY, Policy};
 use crate::acquire::queued::{Position, Queued};
 use crate::acquire::reply_timeout::reply_by;
 use crate::acquire::retry::Retry;
-use crate::clock::{Instant, Now};
+use crate::clock::Instant;
 use crate::keeper::{Keeper, ReceivedGrant};
-use crate::types::{Acquired, Claim, Error, Holder, Result, Ticket};
+use crate::types::{Claim, Error, Holder, Result, Ticket};
 
 type Outcome = WaitEnd<ReceivedGrant>;
 
@@ -30,22 +30,22 @@ pub(crate) async fn acquire(
         let asked = keeper.clock().now();
         let holder = match waiter.ask().await {
             None => return waiter.give_up_unanswered(),
-            Some(Ok((Acquired::Granted(grant), sent))) => {
+            Some(Ok(Answer::Granted(grant, sent))) => {
                 return Ok(WaitEnd::Granted(waiter.pending.accept(grant, sent)));
             }
             // Boxed, because its future is three times the size of the others.
-            Some(Ok((Acquired::Queued(ticket), _))) => match Box::pin(waiter.wait_in_queue(ticket)).await? {
+            Some(Ok(Answer::Queued(ticket))) => match Box::pin(waiter.wait_in_queue(*ticket)).await? {
                 Some(outcome) => return Ok(outcome),
                 None => continue,
             },
-            Some(Ok((Acquired::Busy(holder), _))) => Some(holder),
+            Some(Ok(Answer::Busy(holder))) => Some(holder),
             Some(Err(error)) => {
                 waiter.outlast(error, asked)?;
                 None
             }
         };
         let Some(retry) = options.retry else { return Ok(WaitEnd::Busy(holder)) };
-        if !waiter.sleep(retry, holder.as_ref()).await {
+        if !waiter.sleep(retry, holder.as_deref()).await {
             return waiter.give_up(holder);
         }
     }
@@ -75,7 +75,7 @@ impl<'a> Waiter<'a> {
     }
 
     /// Makes one attempt. Returns `None` at the deadline.
-    async fn ask(&mut self) -> Option<Result<(Acquired, Now)>> {
+    async fn ask(&mut self) -> Option<Result<Answer>> {
         let keeper = self.pending.keeper;
         let asking = pin!(after_releases::ask(&mut self.pending, self.options));
         let reply = reply_by(keeper.clock(), &mut self.deadline, asking).await?;
@@ -89,7 +89,7 @@ impl<'a> Waiter<'a> {
     /// Returns `None` if the claim must be sent again.
     async fn wait_in_queue(&mut self, ticket: Ticket) -> Result<Option<Outcome>> {
         let Self { options, deadline, policy, reported, pending, .. } = self;
-        let Some(retry) = options.retry else { return Ok(Some(WaitEnd::Busy(ticket.holder().cloned()))) };
+        let Some(retry) = options.retry else { return Ok(Some(WaitEnd::behind(&ticket))) };
         let policy = policy.get_or_insert_with(|| Policy::start(retry, pending.keeper.clock()));
         let outcome = Queued { pending, options, policy, deadline, reported }.wait(ticket).await?;
         if matches!(outcome, Some(WaitEnd::Busy(_))) {
@@ -146,7 +146,7 @@ impl<'a> Waiter<'a> {
     }
 
     /// Ends a wait as busy, unless it was a wait for the store, or for this process's own release.
-    fn give_up(&mut self, holder: Option<Holder>) -> Result<Outcome> {
+    fn give_up(&mut self, holder: Option<Box<Holder>>) -> Result<Outcome> {
         if let Some(error) = self.outage.take().and_then(|outage| outage.into_error(self.options)) {
             return Err(error);
         }

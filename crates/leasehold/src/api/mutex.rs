@@ -359,7 +359,7 @@ impl Mutex {
                 attempt.end_granted(lock.token());
                 Ok(Ok(Guard::new(lock)))
             }
-            Ok(WaitEnd::Busy(holder)) => Ok(Err(attempt.end_busy(name, holder))),
+            Ok(WaitEnd::Busy(holder)) => Ok(Err(attempt.end_busy(name, holder.map(|holder| *holder)))),
             Err(error) => {
                 attempt.end_failed(&error);
                 Err(error)

@@ -263,20 +263,15 @@ impl Connection {
         };
         let is_unattended = job.is_unattended;
         let in_flight = InFlight::begin(&self.batcher.load, usize::from(!is_unattended));
-        let note = |path| is_unattended.then(|| self.unattended.add(name, path));
         // Two branches are boxed, to keep the future of batched jobs small.
         let mut job = match self.route(name, job, options, in_flight.others) {
             Route::Direct(call) => {
-                if let Some(unanswered) = note(call.path()) {
-                    call.send_unattended(unanswered);
-                    yield_once().await;
-                }
-                return Box::pin(self.run_directly(call, options)).await;
+                return Box::pin(self.run_directly(call, is_unattended.then_some(name), options)).await;
             }
             Route::Alone(job) => return Box::pin(self.run_alone(job, options)).await,
             Route::Batch(job) => job,
         };
-        job.unanswered = note(Path::Batch);
+        job.unanswered = is_unattended.then(|| self.unattended.add(name, Path::Batch));
         let sent = clock::now();
         let reply = pin!(self.batcher.run_in_batch(job, options));
         match self.unless_abandoned(reply).await.ok_or_else(|| self.abandoned_error())? {
@@ -288,8 +283,17 @@ impl Connection {
         }
     }
 
-    /// Completes a call on a direct socket.
-    async fn run_directly(self: &Arc<Self>, call: direct::Call<'_>, options: SendOptions) -> Result<Value> {
+    /// Completes a call on a direct socket. `unattended` is the lock, if this is the release of a dropped guard.
+    async fn run_directly(
+        self: &Arc<Self>,
+        call: direct::Call<'_>,
+        unattended: Option<&Name>,
+        options: SendOptions,
+    ) -> Result<Value> {
+        if let Some(name) = unattended {
+            call.send_unattended(self.unattended.add(name, call.path()));
+            yield_once().await;
+        }
         host::reached(Branch::DirectSocket);
         let (outcome, sent) = (pin!(call.outcome(options.deadline)), clock::now());
         let outcome = self.unless_abandoned(outcome).await.ok_or_else(|| self.abandoned_error())?;
