@@ -90,15 +90,13 @@ impl ProgramOrder {
         let stays_behind = |releases: &EarlierReleases| {
             releases.are_sent() && store.keeps_order(&claim.name, claim.record.len())
         };
-        if place.rivals.is_none() && releases.is_none_or(stays_behind) {
+        // Some stores keep no order among waiters. A lazy store does not know yet whether it does.
+        let rivals = place.rivals.as_ref().filter(|_| !store.is_connected() || store.guarantees().fifo);
+        if rivals.is_none() && releases.is_none_or(stays_behind) {
             return None;
         }
-        // Without a queue there is no order to keep. A lazy store does not know yet whether it has one.
-        if store.is_connected() && !store.guarantees().fifo {
-            return None;
-        }
-        self.rivals.clone_from(&place.rivals);
-        Some(Turn(releases.cloned()))
+        self.rivals = rivals.cloned();
+        Some(Turn { has_rivals: rivals.is_some(), releases: releases.cloned() })
     }
 
     /// Whether the store has answered what the claim had to wait for. It then works, and the lock was in use.
@@ -107,14 +105,19 @@ impl ProgramOrder {
     }
 }
 
-/// A claim's wait for the claims ahead of it, and for these releases.
-struct Turn(Option<EarlierReleases>);
+/// A claim's wait for the claims ahead of it, and for earlier releases.
+struct Turn {
+    has_rivals: bool,
+    releases: Option<EarlierReleases>,
+}
 
 impl Turn {
     /// Waits until `limit` at the latest. Returns whether it has seen the releases finish.
     async fn wait(self, place: &mut Place, clock: &Clock, limit: Instant) -> bool {
-        place.turn(clock, limit).await;
-        let Some(releases) = self.0 else { return false };
+        if self.has_rivals {
+            place.turn(clock, limit).await;
+        }
+        let Some(releases) = self.releases else { return false };
         matches!(clock.timeout_at(limit, releases.finished()).await, Some(Ok(())))
     }
 }

@@ -48,8 +48,8 @@ pub(crate) async fn check(locks: &Locks, rounds: u32) {
         free_after_drops_and_cancellations(locks, rounds).await;
         if locks.guarantees().fifo {
             burst_is_served_in_order(locks).await;
-            lone_task_never_queues(locks).await;
         }
+        lone_task_never_queues(locks).await;
     });
     clock::timeout_at(clock::now().plus(TIMEOUT), checks).await.expect("it ends in time");
 }
