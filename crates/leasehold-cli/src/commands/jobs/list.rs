@@ -47,7 +47,7 @@ pub(super) async fn ls(store: &str, args: &ListArgs, json: bool) -> Result<(Stri
     let text = if json {
         as_json(&damaged, jobs, incomplete.as_deref())
     } else if jobs.is_empty() && damaged.is_empty() {
-        none_found(&locks)
+        none_found(&locks, args)
     } else {
         let pauses = jobs.iter().filter_map(|job| Some(format!("{} is {}\n", job.name, job.pause.as_ref()?)));
         let notes: String =
@@ -69,13 +69,13 @@ pub(super) async fn check(store: &str, args: &ListArgs, json: bool) -> Result<(S
     let is_ok = count > 0 && jobs.is_empty() && damaged.is_empty();
     let text = if json {
         if count == 0 {
-            log(none_found(&locks).trim_end());
+            log(none_found(&locks, args).trim_end());
         }
         // Standard output lists only the jobs in trouble.
         remarks.lines().for_each(log);
         as_json(&damaged, jobs, incomplete.as_deref())
     } else if count == 0 {
-        none_found(&locks)
+        none_found(&locks, args)
     } else if is_ok {
         format!("no trouble in {count} job{}\n{remarks}", if count == 1 { "" } else { "s" })
     } else {
@@ -84,7 +84,11 @@ pub(super) async fn check(store: &str, args: &ListArgs, json: bool) -> Result<(S
     Ok((text, if is_ok { 0 } else { exit::MISMATCH }))
 }
 
-fn none_found(locks: &Locks) -> String {
+fn none_found(locks: &Locks, args: &ListArgs) -> String {
+    if !args.pattern.is_empty() {
+        let pattern = escaped(&args.pattern.to_string_lossy());
+        return format!("no jobs found that match \"{pattern}\" in {}\n", text::store(locks));
+    }
     format!(
         "no jobs found in {}; `jobs declare`, or `run` with --cron, --once-per or --record, adds one\n",
         text::store(locks)
