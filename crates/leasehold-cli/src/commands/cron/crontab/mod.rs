@@ -1,5 +1,6 @@
 //! Reads a crontab. Every mistake is reported with its line and its cure.
 
+mod background;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -23,6 +24,7 @@ const MAX_JOBS: usize = 10_000;
 const MAX_MISTAKES: usize = 20;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const BLANKS: [char; 2] = [' ', '\t'];
+const NO_BREAK_SPACE: char = '\u{a0}';
 
 #[derive(Debug)]
 pub(super) struct Crontab {
@@ -239,9 +241,12 @@ impl<'a> Reader<'a> {
         let here = |why| (number, why);
         let zone = self.zone.as_ref().unwrap_or(&self.source.host_zone).clone();
         let (times, command) = split_job(line);
+        if times.contains(NO_BREAK_SPACE) || split_word(command).0.contains(NO_BREAK_SPACE) {
+            return Err(here("the line has a no-break space (U+00A0): type a plain space instead".into()));
+        }
         let schedule = schedule(times, &zone).map_err(here)?;
         self.check_start(command).map_err(here)?;
-        check_end(command).map_err(|why| here(why.into()))?;
+        background::check(command, self.value_of("SHELL")).map_err(|why| here(why.into()))?;
         if let Some(user) = self.likely_user(command) {
             self.warn(
                 number,
@@ -310,10 +315,14 @@ impl<'a> Reader<'a> {
         (is_name && starts_command && (!self.is_program(first) || child::is_user(first))).then_some(first)
     }
 
+    fn value_of(&self, variable: &str) -> Option<&str> {
+        self.assignments.iter().rfind(|(name, _)| name == variable).map(|(_, value)| value.as_str())
+    }
+
     /// On Debian, `backup` and `sync` are users too.
     fn is_program(&self, word: &str) -> bool {
-        let assigned = self.assignments.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| path.into());
-        let path = assigned.or_else(|| std::env::var_os("PATH")).unwrap_or_default();
+        let path =
+            self.value_of("PATH").map(Into::into).or_else(|| std::env::var_os("PATH")).unwrap_or_default();
         std::env::split_paths(&path).any(|folder| folder.join(word).is_file())
     }
 }
@@ -344,20 +353,6 @@ fn takes_lock(command: &str, name: &Name) -> bool {
 
 fn starts_name(character: char) -> bool {
     character.is_ascii_alphabetic() || character == '_'
-}
-
-/// Refuses a command whose shell would exit 0 without having done the work.
-fn check_end(command: &str) -> Result<(), &'static str> {
-    let escapes_next = |text: &str| (text.len() - text.trim_end_matches('\\').len()) % 2 == 1;
-    if escapes_next(command) {
-        return Err(r"a crontab has no continuation lines: remove the \, and write the command on one line");
-    }
-    if command.strip_suffix('&').is_some_and(|rest| !rest.ends_with('&') && !escapes_next(rest)) {
-        return Err(
-            "a job ends with its shell, which would stop the work in the background: remove the last &",
-        );
-    }
-    Ok(())
 }
 
 fn split_word(text: &str) -> (&str, &str) {
