@@ -112,11 +112,13 @@ impl Recording {
         signals: &mut Signals,
         terminated: &mut Option<ExitStatus>,
     ) -> Option<ExitStatus> {
-        let Some(slot) = self.pending.take() else { return Some(status) };
+        let Some(slot) = &self.pending else { return Some(status) };
+        self.log.iter().for_each(RunLog::stop_timer);
         let code = status.code();
         let (name, details) = (guard.name(), json!({ "slot": slot.slot(), "code": code }));
         let attempts = slot.record(guard, code);
         let written = await_record(guard, attempts, reporter, signals, terminated).await;
+        let is_written = written.is_ok();
         match written.map_err(|error| error.on_store(&locks.location())) {
             Ok(Recorded::Kept) => reporter.event("recorded", details, None),
             Ok(Recorded::NotAsLatest(error)) => {
@@ -147,10 +149,16 @@ impl Recording {
                 reporter.failed(&why, code);
             }
         }
+        self.pending.take_if(|_| is_written);
         Some(status)
     }
 
-    /// Says in the history what has ended the run.
+    /// The run, until [`record`](Self::record) has succeeded.
+    pub(crate) fn unrecorded(&self) -> Option<(&Schedule, &PendingRun)> {
+        self.schedule.as_ref().zip(self.pending.as_ref())
+    }
+
+    /// Says in the history what the exit code does not.
     pub(crate) fn set_cause(&self, cause: &str) {
         if let Some(log) = &self.log {
             log.set_cause(cause);

@@ -247,7 +247,7 @@ fn outlook_tells_how_far_a_tick_has_got() {
         locks.declare_job("a", &cron()).await.unwrap();
         assert!(matches!(state(0).await, TickState::Undeclared));
         until(secs(61)).await;
-        assert!(matches!(state(1).await, TickState::Owed));
+        assert!(matches!(state(1).await, TickState::Owed { .. }));
         let begun = locks.mutex("a").begin_once(&named(1)).await.unwrap();
         assert!(matches!(state(1).await, TickState::Unfinished));
         drop(begun);
@@ -256,6 +256,6 @@ fn outlook_tells_how_far_a_tick_has_got() {
         assert!(runs_at(secs(71), locks, &named(1)).await);
         assert!(matches!(state(1).await, TickState::Settled(_)));
         locks.clear_runs("a", None).await.unwrap();
-        assert!(matches!(state(1).await, TickState::Owed), "a cleared run has not vanished");
+        assert!(matches!(state(1).await, TickState::Owed { .. }), "a cleared run has not vanished");
     });
 }

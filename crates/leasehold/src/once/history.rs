@@ -116,7 +116,8 @@ pub struct Entry {
     pub pid: u32,
     /// The token of its grant.
     pub token: FencingToken,
-    /// What ended it, if the code does not say: `time limit`, `could not start`, `stopped` or `signal SEGV`.
+    /// What the code does not say about its end: `time limit`, `could not start`, `stopped`, `signal SEGV` or
+    /// `its background processes were stopped`.
     pub cause: Option<String>,
     /// The first 100 characters of its lock's label.
     pub label: Option<String>,

@@ -89,10 +89,17 @@ pub(super) struct Guest {
 }
 
 impl Guest {
-    /// What the stored schedule needs, whose ticks may be rarer.
+    /// How long a record must last for the stored schedule, whose ticks may be rarer. Otherwise:
+    /// 1. a daily line is declared, while one host still has a line for every minute;
+    /// 2. that host runs the tick which both have, and its record ends after two minutes;
+    /// 3. a host with the daily line starts, and catches up on that tick.
+    pub(super) fn record_retention(&self) -> Option<Duration> {
+        Some(self.found.as_ref()?.restored()?.two_periods(self.schedule.named_tick?))
+    }
+
+    /// The same for the history and the card.
     fn retention(&self) -> Option<Duration> {
-        let found = self.found.as_ref()?;
-        Some(retention(found.restored()?.two_periods(self.schedule.named_tick?), found.overdue_after))
+        Some(retention(self.record_retention()?, self.found.as_ref()?.overdue_after))
     }
 }
 
@@ -177,6 +184,7 @@ impl RunLog {
             runtime: guard.keeper().runtime().clone(),
             scheduled,
             began,
+            ended: OnceLock::new(),
             started: started.map_or_else(OnceLock::new, OnceLock::from),
             stored: Mutex::new(known.map(|(stored, _)| stored)),
             has_ended: AtomicBool::new(false),
@@ -194,6 +202,11 @@ impl RunLog {
     /// Sets the [cause](Entry::cause) that the end will have. No I/O.
     pub fn set_cause(&self, cause: &str) {
         self.0.set_cause(cause);
+    }
+
+    /// Fixes the run's duration, however much later its end is written. No I/O.
+    pub fn stop_timer(&self) {
+        self.0.ended.get_or_init(|| self.0.job.clock().now());
     }
 
     /// Says that the code of the end will not come from the work, which may go on. No I/O.
@@ -247,6 +260,8 @@ pub(super) struct Writer {
     began: Instant,
     /// The same moment on the store's clock, once that has been read.
     started: OnceLock<SystemTime>,
+    /// Set if the work has ended before that is written.
+    ended: OnceLock<Instant>,
     /// What the store has, by the last read or confirmed write.
     stored: Mutex<Option<Stored>>,
     has_ended: AtomicBool,
@@ -336,7 +351,7 @@ impl Writer {
 
     async fn write(&self, state: State, code: Option<u8>, timeout: Duration) -> Result<()> {
         let (job, now, swaps) = (&self.job, self.job.clock().now(), AtomicU32::new(0));
-        let duration = (state != State::Running).then(|| now.since(self.began));
+        let duration = (state != State::Running).then(|| self.ended.get().unwrap_or(&now).since(self.began));
         let attempt = || async {
             // A holder that lost its lock writes beside its successor.
             loop {

@@ -54,7 +54,10 @@ pub enum TickState {
     /// Its run is working, or has ended without a result.
     Unfinished,
     /// The line and zone were stored before it. It has had no run, or one that may be retried.
-    Owed,
+    Owed {
+        /// The tick of the last run, or the time of the declaration. No tick has had a run since.
+        since: SystemTime,
+    },
     /// They were stored after it, or not at all.
     Undeclared,
 }
@@ -99,7 +102,7 @@ impl Locks {
             Verdict::Paused(pause) => settled_by(pause.into_run(name)),
             Verdict::Due(_) if self.is_unfinished(&name, &card, tick, &runs).await? => TickState::Unfinished,
             Verdict::Due(_) if card.has_schedule(&schedule, now) && card.counts_for() <= Some(tick) => {
-                TickState::Owed
+                TickState::Owed { since: card.counts_for().unwrap_or(tick) }
             }
             Verdict::Due(_) => TickState::Undeclared,
         };

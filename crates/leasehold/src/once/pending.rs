@@ -1,14 +1,14 @@
 //! Recording a run, so that later holders do not repeat it.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join;
 
 use super::job::{Job, LOG_TARGET};
 use super::log::RunLog;
-use super::record::{self, Tick};
+use super::record::{self, Run, Tick};
 use super::schedule::Schedule;
 use super::slot::Slot;
 use crate::api::guard::Guard;
@@ -16,7 +16,7 @@ use crate::clock::Instant;
 use crate::clock::task::{RemoteTask, spawn_on};
 use crate::store::lease::Status;
 use crate::store::note;
-use crate::types::{Error, ErrorKind, Held, KEPT_UNTIL, Renewal, Result};
+use crate::types::{Error, ErrorKind, FencingToken, Held, KEPT_UNTIL, Renewal, Result};
 
 /// The code of a run that reached its time limit, as with the command's `--max-time`.
 const TIMED_OUT: u8 = 122;
@@ -88,6 +88,11 @@ impl PendingRun {
         self.draft.schedule.rfc_3339(self.tick()?)
     }
 
+    /// Whether `record` is this run's own.
+    pub fn is_recorded_in(&self, record: &Run) -> bool {
+        record.token() == Some(self.draft.token) && !record.was_stopped()
+    }
+
     /// Takes over the run's entry in the history, which [`record`](Self::record) then leaves alone. For callers
     /// that know more about the end than its code.
     pub fn take_log(&mut self) -> Option<RunLog> {
@@ -96,6 +101,8 @@ impl PendingRun {
 
     /// Confirms that `guard`, with which the run began, still holds the lock. Then records the
     /// result: zero for success. Retries until the lease expires.
+    ///
+    /// After an error it may be repeated with a later guard, if the tick is still not [settled](super::TickState).
     ///
     /// # Errors
     /// `Lost` if the lock is lost; nothing is written then. Otherwise the store's last error.
@@ -114,6 +121,7 @@ impl PendingRun {
     }
 
     async fn confirm_and_write(&self, guard: &Guard, code: u8) -> Result<Recorded> {
+        self.draft.ended.get_or_init(|| guard.clock().now());
         if let Some(limit) = &self.limit {
             *limit.has_ended.lock().await = true;
         }
@@ -177,28 +185,38 @@ pub(super) struct Draft {
     pub(super) replaces: bool,
     /// The kind of the note with the latest record.
     pub(super) latest: String,
+    /// How long the record must last for the job's stored schedule.
+    pub(super) least_keep: Duration,
     pub(super) tick: Tick,
+    /// That of the grant under which the job runs.
+    pub(super) token: FencingToken,
     /// By the store's clock where it has one.
     pub(super) started: SystemTime,
     /// The same moment on the local clock.
     pub(super) began: Instant,
+    /// Set by the first attempt to record it, so that an outage does not count as work.
+    pub(super) ended: OnceLock<Instant>,
 }
 
 impl Draft {
     async fn write(&self, job: &Job, code: u8) -> Result<Recorded> {
         let (deadline, elapsed) = (job.lock.valid_until(), job.clock().now().since(self.began));
-        let times = self.started..self.started + elapsed;
-        let ended = times.end;
-        let mut record = record::encode(self.slot.text(), job.token, code, self.tick, times);
+        let took = self.ended.get().map_or(elapsed, |ended| ended.since(self.began));
+        let (times, now) = (self.started..self.started + took, self.started + elapsed);
+        let mut record = record::encode(self.slot.text(), self.token, code, self.tick, times);
         // Keep it for two periods if the store allows, so that late hosts and slow clocks still find it.
         let keep = match &self.slot {
             Slot::Key(_) => self.schedule.per.saturating_sub(elapsed),
-            _ => self.schedule.two_periods(ended).min(job.store.guarantees().most_note_ttl()),
+            _ => self
+                .schedule
+                .two_periods(now)
+                .max(self.least_keep)
+                .min(job.store.guarantees().most_note_ttl()),
         };
         if keep.is_zero() {
             return Ok(Recorded::NotKept);
         }
-        record.metadata.insert(KEPT_UNTIL.into(), record::millis(ended + keep).to_string());
+        record.metadata.insert(KEPT_UNTIL.into(), record::millis(now + keep).to_string());
         let record = &record;
         let write = |kind: String| async move {
             job.retry(deadline, may_pass, || note::write(&*job.store, &kind, job.name(), record, keep)).await

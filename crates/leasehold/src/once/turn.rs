@@ -1,5 +1,6 @@
 //! A holder's turn at a job: read what earlier runs have left, decide, and record the start.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::card::Card;
@@ -153,13 +154,15 @@ async fn start(
     let slot = Slot::at(schedule, tick.dated);
     let kind = slot.kind(schedule.per);
     let replaces = runs.iter().any(|run| run.kind == kind);
-    let keep = if schedule.key.is_some() { schedule.per } else { schedule.two_periods(started) };
+    let guest =
+        schedule.named_tick.map(|_| Guest { schedule: schedule.clone(), found: situation.card.clone() });
+    let least_keep = guest.as_ref().and_then(Guest::record_retention).unwrap_or_default();
+    let keep =
+        if schedule.key.is_some() { schedule.per } else { schedule.two_periods(started).max(least_keep) };
 
     let is_unchanged =
         |card: &&Card| card.has_schedule(schedule, started) && card.overdue_after == schedule.overdue_after;
     let off_schedule = situation.card.as_ref().filter(is_unchanged).and_then(|card| card.off_schedule);
-    let guest =
-        schedule.named_tick.map(|_| Guest { schedule: schedule.clone(), found: situation.card.clone() });
     let mut card = Card::of_run(situation.card, job.token, tick.counts_for);
     card.off_schedule = off_schedule;
     card.schedule = schedule.stored(started);
@@ -180,7 +183,8 @@ async fn start(
     };
     let log = RunLog::open(guard, scheduled, history).await;
     check_held(job)?;
-    let draft = Draft { schedule: schedule.clone(), slot, replaces, latest, tick, started, began };
+    let (schedule, token, ended) = (schedule.clone(), job.token, OnceLock::new());
+    let draft = Draft { schedule, slot, replaces, latest, least_keep, tick, token, started, began, ended };
     Ok(PendingRun::new(draft, log))
 }
 

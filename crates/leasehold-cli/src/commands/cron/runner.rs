@@ -60,7 +60,10 @@ async fn serve(
             biased;
             request = requests.next() => match request {
                 Request::Reload => loads.extend(reload(&source, log).map(|jobs| (clock::now(), jobs))),
-                Request::Stop(_) => return Ok(()),
+                Request::Stop(_) => {
+                    log.line("stopping; no tick has run here, because the store was never reached");
+                    return Ok(());
+                }
             },
             store = &mut opening => break store?,
         }

@@ -94,7 +94,7 @@ impl Store {
         Ok(match self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?.state {
             TickState::Settled(_) => Progress::Settled,
             TickState::Unfinished => Progress::Unfinished,
-            TickState::Owed => Progress::Owed,
+            TickState::Owed { since } => Progress::Owed { since },
             TickState::Undeclared => Progress::Undeclared,
         })
     }
@@ -110,7 +110,11 @@ impl Store {
             return Ok(Sight::Held("the store's grace period".into()));
         }
         let outlook = self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?;
-        let TickState::Settled(past) = outlook.state else { return Ok(Sight::Free) };
+        let past = match outlook.state {
+            TickState::Settled(past) => past,
+            TickState::Unfinished => return Ok(Sight::Abandoned),
+            TickState::Owed { .. } | TickState::Undeclared => return Ok(Sight::Free),
+        };
         let message = match past.pause() {
             Some(pause) => format!("{} did not run: it was {pause}", job.name),
             None if past.run.was_stopped() => format!(

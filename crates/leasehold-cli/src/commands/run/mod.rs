@@ -3,6 +3,8 @@
 pub(crate) mod args;
 mod explain;
 mod help;
+mod job_end;
+mod late;
 mod plan;
 mod runner;
 mod unstartable;

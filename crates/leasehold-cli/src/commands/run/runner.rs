@@ -11,7 +11,9 @@ use leasehold::{Guard, GuardSet, Locks, Loss, Name, Released};
 use serde_json::json;
 
 use super::args::OnAsk;
-use super::plan::RunPlan;
+use super::job_end::JobEnd;
+use super::late::LateRecord;
+use super::plan::{Call, RunPlan};
 use super::unstartable;
 use crate::child::{
     self, Descriptor, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext,
@@ -111,43 +113,6 @@ enum Ending {
     NotStarted,
     /// The store did not tell whether the job is due, and the wait goes on.
     Unchecked,
-}
-
-/// How the command finished.
-struct JobEnd {
-    status: ExitStatus,
-    /// Whether it is known to have been executed.
-    executed: bool,
-    /// Whether the lock cannot be shown to have been held until everything was reaped.
-    lost: bool,
-    /// Whether it was stopped at its maximum run time.
-    timed_out: bool,
-}
-
-impl JobEnd {
-    fn state(&self, was_told_to_stop: bool, front_is_gone: bool) -> State {
-        match self.status {
-            _ if self.lost && front_is_gone => State::Interrupted,
-            _ if self.lost => State::Lost,
-            _ if self.timed_out => State::Failed,
-            ExitStatus::Code(0) => State::Succeeded,
-            ExitStatus::Code(_) if !was_told_to_stop => State::Failed,
-            ExitStatus::Signal(number) if !was_told_to_stop && !child::is_termination(number.into()) => {
-                State::Failed
-            }
-            ExitStatus::Code(_) | ExitStatus::Signal(_) => State::Interrupted,
-        }
-    }
-
-    /// What its exit code does not say.
-    fn cause(&self) -> Option<String> {
-        match self.status {
-            _ if self.lost => None,
-            _ if self.timed_out => Some("time limit".into()),
-            ExitStatus::Signal(number) => Some(format!("signal {}", child::signal_name(number.into()))),
-            ExitStatus::Code(_) => (!self.executed).then(|| unstartable::CAUSE.into()),
-        }
-    }
 }
 
 struct Run<'a> {
@@ -444,11 +409,14 @@ impl<'a> Run<'a> {
                 let lookup = find_removal(self.locks.clone(), first.name().clone(), first.fencing_token());
                 self.break_lookup = Some(Box::pin(lookup));
             }
+            // A lock that was removed may have had another holder while the command ran.
+            let is_removed = clock::timeout_at(clock::now(), first.lost()).await == Some(Loss::Removed);
+            let is_late = self.recording.unrecorded().is_some() && self.terminated.is_none() && !is_removed;
+            if let Some(call) = self.plan.call.as_ref().filter(|_| is_late) {
+                return self.finish_late(guard, outcome, own_code, call).await;
+            }
         }
-        if let Some(cause) = outcome.cause() {
-            self.recording.set_cause(&cause);
-        }
-        self.end_history(outcome.state(self.was_told_to_stop, self.front_is_gone), own_code).await;
+        self.report_end(&outcome, own_code).await;
         let until = granted_at.plus(self.plan.args.hold_at_least.unwrap_or_default());
         let keeps_holding = !outcome.lost && clock::now() < until;
         if let Some(status) = self.terminated.filter(|_| keeps_holding) {
@@ -475,6 +443,42 @@ impl<'a> Run<'a> {
             self.ending = Ending::Lost;
         }
         if outcome.lost { exit::LOST.into() } else { code }
+    }
+
+    async fn finish_late(
+        &mut self,
+        guard: GuardSet,
+        mut outcome: JobEnd,
+        code: u8,
+        call: &Call,
+    ) -> ExitStatus {
+        let name = guard.guards()[0].name().clone();
+        drop(guard);
+        let Some((schedule, run)) = self.recording.unrecorded() else { return code.into() };
+        self.reporter.note("the run is recorded when the store is back, unless another host is quicker");
+        let late = LateRecord { locks: &self.locks, name: &name, schedule, run, code };
+        match unless_terminated(self.signals, Box::pin(late.write(call))).await {
+            Ok(Ok(true)) => {
+                outcome.lost = false;
+                self.reporter.event("recorded", json!({ "code": code }), None);
+            }
+            Ok(Ok(false)) => {}
+            Ok(Err(error)) => self.reporter.note(&format!("the run cannot be recorded: {error}")),
+            Err(status) => self.terminated = Some(status),
+        }
+        self.report_end(&outcome, code).await;
+        code.into()
+    }
+
+    /// Writes into the history how the command has ended.
+    async fn report_end(&mut self, outcome: &JobEnd, code: u8) {
+        // The code of the command does not cover the work that was cut off.
+        let has_leftovers = code == 0 && !self.leftovers.is_empty();
+        let cause = outcome.cause().or(has_leftovers.then(|| "its background processes were stopped".into()));
+        if let Some(cause) = cause {
+            self.recording.set_cause(&cause);
+        }
+        self.end_history(outcome.state(self.was_told_to_stop, self.front_is_gone), code).await;
     }
 
     async fn end_history(&mut self, state: State, code: u8) {

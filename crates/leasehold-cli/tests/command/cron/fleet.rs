@@ -264,6 +264,25 @@ fn short_outage_in_mid_run(server: &mut Server) {
     assert_eq!(marks(&env, "end")[0].pid, run.pid);
 }
 
+fn outage_across_the_end_of_a_run(server: &mut Server) {
+    let fleet = Fleet::start(server, EVERY_MINUTE);
+    let run = fleet.hold_next_run();
+    for standby in [1, 2].map(|offset| &fleet.runners[(run.host + offset) % 3]) {
+        standby.awaits("a stands by");
+    }
+    server.stop();
+    fleet.release();
+    within(PATIENCE, "the lease is long over", || unix_time() >= run.tick.as_second() + 35);
+    server.restart();
+    fleet.runners[run.host].awaits("a has succeeded");
+    let env = fleet.finish();
+    let history = json_lines(&env.exits(0, ["jobs", "history", "--json", "a"]).stdout);
+    let is_short_success = |run: &serde_json::Value| {
+        run["state"] == "succeeded" && run["duration_ms"].as_u64().unwrap() < 20_000
+    };
+    assert!(history.iter().all(is_short_success), "{history:?}");
+}
+
 macro_rules! on_both_servers {
     ($($scenario:ident),*) => {$(
         mod $scenario {
@@ -282,7 +301,15 @@ macro_rules! on_both_servers {
     )*};
 }
 
-on_both_servers!(killed_host, clock_ahead, rolling_restart, reloads, outage, short_outage_in_mid_run);
+on_both_servers!(
+    killed_host,
+    clock_ahead,
+    rolling_restart,
+    reloads,
+    outage,
+    short_outage_in_mid_run,
+    outage_across_the_end_of_a_run
+);
 
 /// A hundred jobs that are due once an hour, at this Unix time.
 fn hundred_jobs(tick: i64, command: &str) -> String {

@@ -13,7 +13,8 @@ use rustix::process::Signal;
 use super::{Runner, marks, write_crontab};
 use crate::book;
 use crate::common::{
-    LEASEHOLD, TestEnv, children, closed_port, eventually, is_alive, parse_json, parse_pid, send, state, text,
+    LEASEHOLD, TestEnv, children, closed_port, eventually, is_alive, json_lines, parse_json, parse_pid, send,
+    state, text,
 };
 use crate::job_answers::Calendar;
 
@@ -157,11 +158,13 @@ fn helpers_do_not_get_the_variables_and_a_job_with_leftovers_is_told_to_wait() {
     let crontab = r"
 TZ=Asia/Tokyo
 # leasehold: a
-@hourly env > own; tr '\0' '\n' < /proc/$PPID/environ > guardian; sleep 600 & true";
+@hourly env > own; tr '\0' '\n' < /proc/$PPID/environ > guardian; sh -c 'sleep 600 &'";
     let calendar = owing(&["a"], crontab);
     let mut runner = Runner::start(&calendar.env, 0);
     runner.awaits("left running by the command; if that was work, end the command with wait");
     runner.stop();
+    let history = calendar.env.exits(0, ["jobs", "history", "a"]).stdout;
+    assert!(text(&history).contains("succeeded (its background processes were stopped)"));
     let [own, guardian] =
         ["own", "guardian"].map(|file| fs::read_to_string(calendar.env.path(file)).unwrap());
     assert_eq!(own.lines().filter(|line| line.contains("Asia/Tokyo")).collect::<Vec<_>>(), ["TZ=Asia/Tokyo"]);
@@ -180,6 +183,69 @@ fn leasehold_inside_a_job_uses_the_store_of_the_runner() {
     runner.awaits("a has failed (exit 124)");
     runner.stop();
     holder.terminate();
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn tick_that_a_host_with_a_more_frequent_line_has_run_stays_done_for_the_stored_line() {
+    let calendar = Calendar::new();
+    let env = &calendar.env;
+    write_crontab(env, "# leasehold: a\n*/5 * * * * sh job");
+    calendar.go_to(56);
+    let mut old = Runner::start(env, 0);
+    old.awaits("a begins with");
+    declare(env, "a", "@hourly");
+    calendar.go_to(61);
+    // It reads the store's clock only now and then.
+    within(Duration::from_secs(60), "the tick succeeds", || old.log().contains("a has succeeded"));
+    old.stop();
+
+    calendar.go_to(90);
+    let call = ["run", "--cron", "@hourly", "--time-zone", "UTC", "a", "--", "echo", "again"];
+    assert_eq!(text(&env.exits(0, call).stdout), "");
+}
+
+/// Three runners, of which the first has run the job to its end in an outage that has outlasted its lease.
+fn after_run_that_ends_in_an_outage() -> (RedisServer, TestEnv, Vec<Runner>) {
+    let mut server = RedisServer::builder().own_clock().args(["--appendonly", "yes"]).start();
+    let env = TestEnv::with_store(server.url());
+    let now = i64::try_from(clock::wall().as_micros()).unwrap();
+    server.set_clock_offset(3_599_999_400_000_000 - now);
+    declare(&env, "a", "@hourly");
+    server.set_clock_offset(3_600_000_060_000_000 - now);
+    write_crontab(&env, "# leasehold: --ttl 10s a\n@hourly sh job");
+    fs::write(env.path("hold"), "").unwrap();
+    let mut runners = vec![Runner::start(&env, 0)];
+    eventually("the job starts", || !marks(&env, "start").is_empty());
+    runners.extend([1, 2].map(|host| Runner::start(&env, host)));
+    runners[1..].iter().for_each(|standby| standby.awaits("a stands by"));
+    server.stop();
+    fs::remove_file(env.path("hold")).unwrap();
+    runners[0].awaits("the run is recorded when the store is back");
+    runners[1..].iter().for_each(|standby| standby.awaits("a waits for the store"));
+    (server, env, runners)
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn run_that_ends_in_a_long_outage_is_recorded_afterwards_and_not_repeated() {
+    let (mut server, env, mut runners) = after_run_that_ends_in_an_outage();
+    server.restart();
+    runners[0].awaits("a has succeeded");
+    runners[1..].iter().for_each(|standby| standby.awaits("a already ran"));
+    runners.iter_mut().for_each(Runner::stop);
+    assert_eq!(marks(&env, "start").len(), 1);
+    let history = json_lines(&env.exits(0, ["jobs", "history", "--json", "a"]).stdout);
+    assert!(history.len() == 1 && history[0]["state"] == "succeeded", "{history:?}");
+    env.exits(0, ["jobs", "check"]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn runner_that_is_stopped_in_such_an_outage_says_that_its_run_is_not_recorded() {
+    let (_server, _env, mut runners) = after_run_that_ends_in_an_outage();
+    runners[0].stop();
+    assert!(runners[0].log().contains("that is not recorded, so another host may run it"));
 }
 
 #[test]

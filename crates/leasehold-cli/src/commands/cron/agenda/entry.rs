@@ -126,16 +126,20 @@ impl Entry {
     fn open_latest_tick(&mut self, now: SystemTime, actions: &mut Vec<Action>) {
         let period = self.job.period_at(now);
         let first = if self.is_waiting() { self.period.start } else { self.period.end };
-        if first < period.start {
-            let last = self.job.period_at(period.start - Duration::from_secs(1)).start;
-            self.log(Note::Superseded(first..=last), actions);
-        }
+        self.log_superseded(first..period.start, actions);
         if self.called_tick().is_some() {
             self.log(Note::StandingBy(period.start, "an earlier run here".into()), actions);
         }
         self.next_look = Backoff::ready_at(period.start);
         self.period = period;
         self.duty = Duty::Open;
+    }
+
+    fn log_superseded(&self, ticks: Range<SystemTime>, actions: &mut Vec<Action>) {
+        if !ticks.is_empty() {
+            let last = self.job.period_at(ticks.end - Duration::from_secs(1)).start;
+            self.log(Note::Superseded(ticks.start..=last), actions);
+        }
     }
 
     pub(super) fn declare(&mut self, actions: &mut Vec<Action>) {
@@ -185,8 +189,13 @@ impl Entry {
         let is_recent = now.duration_since(tick).unwrap_or_default() < catch_up;
         match progress {
             Progress::Unfinished => return Duty::Open,
-            Progress::Owed if is_recent => return Duty::Open,
-            Progress::Owed => self.log(Note::Missed(tick), actions),
+            Progress::Owed { since } => {
+                self.log_superseded(self.job.period_at(since).end..tick, actions);
+                if is_recent {
+                    return Duty::Open;
+                }
+                self.log(Note::Missed(tick), actions);
+            }
             Progress::Undeclared => self.log(Note::Undeclared(tick), actions),
             Progress::Settled => {}
         }
@@ -210,8 +219,18 @@ impl Entry {
         if !self.is_open(tick) || now < tick {
             return;
         }
+        let sight = sight.map(|sight| match sight {
+            // Leave the run's host time. Otherwise:
+            // 1. the store goes down, the run succeeds, and its lease ends;
+            // 2. the store comes back, and this runner reaches it first;
+            // 3. the tick succeeds a second time.
+            Sight::Abandoned if self.next_look.is_just_after_outage(now) => {
+                Sight::Held("nobody, but the host of its run may still record a result".into())
+            }
+            sight => sight,
+        });
         match sight {
-            Ok(Sight::Free) => {
+            Ok(Sight::Free | Sight::Abandoned) => {
                 self.activity = Activity::Calling(tick);
                 self.ask(Step::Call(tick), actions);
             }

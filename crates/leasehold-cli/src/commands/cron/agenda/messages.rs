@@ -59,7 +59,7 @@ impl Fault {
 pub(crate) enum Progress {
     Settled,
     Unfinished,
-    Owed,
+    Owed { since: SystemTime },
     Undeclared,
 }
 
@@ -69,6 +69,8 @@ pub(crate) enum Sight {
     Held(String),
     /// With the run or the pause, in words.
     Settled(String),
+    /// The lock is free, and the tick's run has left no result.
+    Abandoned,
     Free,
 }
 

@@ -64,6 +64,8 @@ struct World<'a> {
     longest_run: u64,
     is_calm: bool,
     held_until: u64,
+    /// The tick of the last run.
+    last_run: Option<SystemTime>,
     /// The tick and the code of each recorded run.
     records: Vec<(SystemTime, u8)>,
 }
@@ -117,8 +119,8 @@ impl World<'_> {
 
     fn survey(&mut self, tick: SystemTime) -> Reply {
         Reply::Declared(match self.look(tick) {
-            Ok(Sight::Held(_) | Sight::Settled(_)) => Ok(Progress::Unfinished),
-            Ok(Sight::Free) => Ok(Progress::Owed),
+            Ok(Sight::Held(_) | Sight::Settled(_) | Sight::Abandoned) => Ok(Progress::Unfinished),
+            Ok(Sight::Free) => Ok(Progress::Owed { since: self.last_run.unwrap_or(tick) }),
             Err(fault) => Err(fault),
         })
     }
@@ -130,6 +132,8 @@ impl World<'_> {
             Ok(Sight::Held("another".into()))
         } else if self.is_settled(tick) {
             Ok(Sight::Settled(millis(tick).to_string()))
+        } else if self.last_run == Some(tick) {
+            Ok(Sight::Abandoned)
         } else {
             Ok(Sight::Free)
         }
@@ -146,6 +150,7 @@ impl World<'_> {
             return host.replies.push((self.now + 1, Reply::Ended(Ending::Skipped)));
         }
         self.held_until = self.now + self.random.u64(2..self.longest_run);
+        self.last_run = Some(tick);
         let ending = match self.random.u8(..6) {
             0 if !self.is_calm => Ending::Unfinished,
             luck => Ending::Exited { code: u8::from(luck == 1 && !self.is_calm), is_recorded: true },
@@ -237,8 +242,16 @@ fn no_tick_is_asked_for_after_its_end_each_that_does_not_run_is_logged_and_there
                 logged: vec![],
             }
         });
-        let mut world =
-            World { random, job, now: start, longest_run, is_calm, held_until: 0, records: vec![] };
+        let mut world = World {
+            random,
+            job,
+            now: start,
+            longest_run,
+            is_calm,
+            held_until: 0,
+            last_run: None,
+            records: vec![],
+        };
         for _ in 0..GAPS / 2 {
             let end = world.now + world.random.u64(gap..3 * gap);
             world.run_until(end, &mut hosts);

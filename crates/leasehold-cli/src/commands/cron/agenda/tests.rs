@@ -54,12 +54,21 @@ fn held() -> Reply {
 fn start_takes_over_at_any_age_but_catches_up_only_on_a_recent_tick_of_its_line() {
     for (minutes, progress, expected) in [
         (59, Progress::Unfinished, Step::Look(at(0))),
-        (29, Progress::Owed, Step::Look(at(0))),
-        (30, Progress::Owed, Step::Log(Note::Missed(at(0)))),
+        (29, Progress::Owed { since: at(0) }, Step::Look(at(0))),
+        (30, Progress::Owed { since: at(0) }, Step::Log(Note::Missed(at(0)))),
         (1, Progress::Undeclared, Step::Log(Note::Undeclared(at(0)))),
     ] {
         assert_eq!(after(&mut starting(minutes), Reply::Declared(Ok(progress)), minutes), [expected]);
     }
+}
+
+#[test]
+fn start_logs_the_ticks_that_have_had_no_runner() {
+    let mut agenda = Agenda::new(Duration::MAX);
+    agenda.load(&jobs(HOURLY), at(181));
+    assert_eq!(steps(&mut agenda, 181), [Step::Declare(at(180))]);
+    let steps = after(&mut agenda, Reply::Declared(Ok(Progress::Owed { since: at(0) })), 181);
+    assert_eq!(steps, [Step::Log(Note::Superseded(at(60)..=at(120))), Step::Look(at(180))]);
 }
 
 #[test]
@@ -82,6 +91,19 @@ fn outage_is_logged_once_and_tried_every_two_seconds() {
         assert_eq!(steps(&mut agenda, minutes + 1), [Step::Look(at(60))]);
     }
     assert_eq!(logged, [Step::Log(Note::Unreachable("down".into()))]);
+}
+
+#[test]
+fn run_without_a_result_is_taken_over_at_once_but_only_ten_seconds_after_an_outage() {
+    let abandoned = || Reply::Looked(Ok(Sight::Abandoned));
+    assert_eq!(after(&mut looking(), abandoned(), 60), [Step::Call(at(60))]);
+    for (seconds, is_taken_over) in [(1, false), (9, false), (10, true)] {
+        let (mut agenda, now) = (looking(), at(60) + Duration::from_secs(seconds));
+        after(&mut agenda, Reply::Looked(Err(Fault::Passing("down".into()))), 60);
+        assert_eq!(agenda.poll(now)[0].step, Step::Look(at(60)));
+        agenda.on_reply(&Name::new("a").unwrap(), abandoned(), now);
+        assert_eq!(agenda.poll(now)[0].step == Step::Call(at(60)), is_taken_over, "{seconds}");
+    }
 }
 
 #[test]
@@ -132,7 +154,10 @@ fn reload_keeps_a_tick_that_both_lines_have_and_declares_in_order() {
 
     agenda.load(&jobs("# leasehold: a\n1 * * * * newer"), at(62));
     assert_eq!(steps(&mut agenda, 62), [], "the earlier declaration is still on its way");
-    assert_eq!(after(&mut agenda, Reply::Declared(Ok(Progress::Owed)), 62), [Step::Declare(at(61))]);
+    assert_eq!(
+        after(&mut agenda, Reply::Declared(Ok(Progress::Owed { since: at(0) })), 62),
+        [Step::Declare(at(61))]
+    );
 }
 
 #[test]

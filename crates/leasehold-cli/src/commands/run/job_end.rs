@@ -1,0 +1,43 @@
+//! How the command of a run has finished, and what its history says about that.
+
+use leasehold::once::State;
+
+use super::unstartable;
+use crate::child;
+use crate::exit::ExitStatus;
+
+pub(super) struct JobEnd {
+    pub(super) status: ExitStatus,
+    /// Whether it is known to have been executed.
+    pub(super) executed: bool,
+    /// Whether the lock cannot be shown to have been held until everything was reaped.
+    pub(super) lost: bool,
+    /// Whether it was stopped at its maximum run time.
+    pub(super) timed_out: bool,
+}
+
+impl JobEnd {
+    pub(super) fn state(&self, was_told_to_stop: bool, front_is_gone: bool) -> State {
+        match self.status {
+            _ if self.lost && front_is_gone => State::Interrupted,
+            _ if self.lost => State::Lost,
+            _ if self.timed_out => State::Failed,
+            ExitStatus::Code(0) => State::Succeeded,
+            ExitStatus::Code(_) if !was_told_to_stop => State::Failed,
+            ExitStatus::Signal(number) if !was_told_to_stop && !child::is_termination(number.into()) => {
+                State::Failed
+            }
+            ExitStatus::Code(_) | ExitStatus::Signal(_) => State::Interrupted,
+        }
+    }
+
+    /// What its exit code does not say.
+    pub(super) fn cause(&self) -> Option<String> {
+        match self.status {
+            _ if self.lost => None,
+            _ if self.timed_out => Some("time limit".into()),
+            ExitStatus::Signal(number) => Some(format!("signal {}", child::signal_name(number.into()))),
+            ExitStatus::Code(_) => (!self.executed).then(|| unstartable::CAUSE.into()),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Records a run of `leasehold cron` after an outage that has outlasted its lease, so that no other host repeats it.
+//!
+//! The other runners leave time for that. A plain `run` exits instead, because its caller waits for it.
+
+use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, UNIX_EPOCH};
+
+use leasehold::once::{PendingRun, Schedule, TickState};
+use leasehold::{ErrorKind, Locks, Name, Result, clock};
+
+use super::plan::Call;
+
+/// How often it checks whether the runner is stopping, and its pause after a failed attempt.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// A run that has ended under its lock.
+pub(super) struct LateRecord<'a> {
+    pub(super) locks: &'a Locks,
+    pub(super) name: &'a Name,
+    pub(super) schedule: &'a Schedule,
+    pub(super) run: &'a PendingRun,
+    pub(super) code: u8,
+}
+
+impl LateRecord<'_> {
+    /// Waits for the store and the lock, until the runner is told to stop. Returns whether the store has the record.
+    pub(super) async fn write(&self, call: &Call) -> Result<bool> {
+        let mut attempts = pin!(async {
+            loop {
+                match Box::pin(self.attempt()).await {
+                    Err(error) if error.is_transient() || error.kind() == ErrorKind::Lost => {}
+                    ended => return ended,
+                }
+                clock::sleep(INTERVAL).await;
+            }
+        });
+        while !call.is_withdrawn.load(Relaxed) {
+            if let Some(ended) = clock::timeout_at(clock::now().plus(INTERVAL), &mut attempts).await {
+                return ended;
+            }
+        }
+        Ok(false)
+    }
+
+    async fn attempt(&self) -> Result<bool> {
+        let mutex = self.locks.mutex(self.name.as_bytes()).label("recording a run").wait_for_store(true);
+        let guard = mutex.lock().await?;
+        let tick = self.run.tick().unwrap_or(UNIX_EPOCH);
+        let is_recorded = match self.locks.outlook(self.name.as_bytes(), self.schedule, tick).await?.state {
+            // Another host was quicker, an operator has stopped the job, or only our reply was lost.
+            TickState::Settled(past) => self.run.is_recorded_in(&past.run),
+            _ => self.run.record(&guard, self.code).await.map(|_| true)?,
+        };
+        // If this fails, the lease expires.
+        let _ = guard.unlock().await;
+        Ok(is_recorded)
+    }
+}
