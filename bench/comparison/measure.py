@@ -183,6 +183,25 @@ def recovery(holder: Client, waiter: Client) -> Metrics:
     return {RECOVERY: (granted - killed) * 1e3, "ms between the two grants": (granted - acquired) * 1e3}
 
 
+def hold(words: Command, _: float) -> Metrics:
+    """From the start of a `hold --stdin` to its exit. Its input is closed as soon as it has the lock."""
+    start, pipe = time.monotonic(), subprocess.PIPE
+    with subprocess.Popen(words, stdin=pipe, stdout=pipe, env=ENVIRONMENT, start_new_session=True) as child:
+        assert child.stdin is not None and child.stdout is not None
+        exited = os.pidfd_open(child.pid)
+        try:
+            select.select([child.stdout], [], [], TIMEOUT)
+            child.stdin.close()
+            select.select([exited], [], [], TIMEOUT)
+            took = time.monotonic() - start
+        finally:
+            os.close(exited)
+            child.kill()
+    if child.returncode:
+        raise BenchError(f"{' '.join(map(str, words))} exited with {child.returncode}")
+    return {P50: took * 1e3}
+
+
 def command(words: Command, seconds: float) -> Metrics:
     end = time.monotonic() + seconds
     times: list[float] = []

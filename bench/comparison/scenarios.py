@@ -175,6 +175,11 @@ def command(run: Run) -> None:
     compare("quorum of 5", quorum, "flock", flock)
     with servers[0].frozen():
         compare("quorum of 5, one frozen", quorum, "flock", flock)
+    with Postgres() as database:
+        for case, store in (("hold, Redis", single), ("hold, PostgreSQL", database.url)):
+            hold = [str(run.leasehold), "--store", store, "hold", "--stdin", "ours"]
+            peer = partial(measure.command, flock)
+            run.interleave(case, {"leasehold": partial(measure.hold, hold), "flock": peer})
     if "consul" in run.names:
         with Consul(run.folder) as consul:
             compare("Consul", consul.url, "consul", [*consul.lock_command, "theirs", "true"])
