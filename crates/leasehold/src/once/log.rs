@@ -89,17 +89,19 @@ pub(super) struct Guest {
 }
 
 impl Guest {
-    /// How long a record must last for the stored schedule, whose ticks may be rarer. Otherwise:
+    /// How long the record must last if the stored schedule has this tick too, and its ticks are rarer. Otherwise:
     /// 1. a daily line is declared, while one host still has a line for every minute;
     /// 2. that host runs the tick which both have, and its record ends after two minutes;
     /// 3. a host with the daily line starts, and catches up on that tick.
     pub(super) fn record_retention(&self) -> Option<Duration> {
-        Some(self.found.as_ref()?.restored()?.two_periods(self.schedule.named_tick?))
+        let (stored, tick) = (self.found.as_ref()?.restored()?, self.schedule.named_tick?);
+        (stored.period_at(tick)?.start == tick).then(|| stored.two_periods(tick))
     }
 
-    /// The same for the history and the card.
+    /// What the stored schedule needs of the history and the card.
     fn retention(&self) -> Option<Duration> {
-        Some(retention(self.record_retention()?, self.found.as_ref()?.overdue_after))
+        let found = self.found.as_ref()?;
+        Some(retention(found.restored()?.two_periods(self.schedule.named_tick?), found.overdue_after))
     }
 }
 

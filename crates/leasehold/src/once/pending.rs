@@ -102,7 +102,7 @@ impl PendingRun {
     /// Confirms that `guard`, with which the run began, still holds the lock. Then records the
     /// result: zero for success. Retries until the lease expires.
     ///
-    /// After an error it may be repeated with a later guard, if the tick is still not [settled](super::TickState).
+    /// After an error it may be repeated with a later guard, unless another run has [settled](super::TickState) the tick.
     ///
     /// # Errors
     /// `Lost` if the lock is lost; nothing is written then. Otherwise the store's last error.

@@ -21,7 +21,7 @@ pub(super) enum Note {
     /// The clock has gone back to before this tick.
     SetBack(SystemTime),
     Removed,
-    /// With the holder of the lock.
+    /// With the reason.
     StandingBy(SystemTime, String),
     /// With the store's error.
     Unreachable(String),
@@ -80,8 +80,8 @@ impl Note {
                  forget {}",
                 shell::argument(name)
             ),
-            Self::StandingBy(tick, holder) => {
-                format!("{name} stands by for the tick of {}: it is held by {holder}", time(tick))
+            Self::StandingBy(tick, why) => {
+                format!("{name} stands by for the tick of {}: {why}", time(tick))
             }
             Self::Unreachable(error) => format!("{name} waits for the store: {error}"),
             Self::Refused(error) => format!("error: {name} cannot be scheduled: {error}"),
@@ -94,8 +94,7 @@ impl Note {
                     (_, true) => format!("has failed (exit {code})"),
                     (_, false) => format!("has exited with {code}"),
                 };
-                let doubt =
-                    if *is_recorded { "" } else { "; that is not recorded, so another host may run it" };
+                let doubt = if *is_recorded { "" } else { "; that is not recorded" };
                 format!("{name} {result} for the tick of {}, after {}{doubt}", time(tick), text::rough(*took))
             }
             Self::Unfinished(tick) => format!("{name} has no result for the tick of {}", time(tick)),

@@ -2,6 +2,8 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use leasehold::clock::{self, Instant};
@@ -54,7 +56,8 @@ async fn serve(
     };
     // Each version of the file, and when it was read. A tick that comes while the store is down is owed.
     let mut loads = vec![(clock::now(), jobs)];
-    let mut opening = pin!(Store::open(url, &clock_lock, log));
+    let was_down = AtomicBool::new(false);
+    let mut opening = pin!(Store::open(url, &clock_lock, &was_down, log));
     let store = loop {
         tokio::select! {
             biased;
@@ -79,6 +82,9 @@ async fn serve(
         signals: broadcast::Sender::new(MAX_PENDING_SIGNALS),
         log: log.clone(),
     };
+    if was_down.load(Relaxed) {
+        runner.agenda.on_outage(runner.store.now());
+    }
     for (read_at, jobs) in loads {
         runner.agenda.load(&jobs, runner.store.now() - clock::now().since(read_at));
     }

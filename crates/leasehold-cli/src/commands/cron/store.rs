@@ -1,5 +1,7 @@
 //! What the runner asks the store, over one connection for all jobs. It takes no lock.
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -27,10 +29,14 @@ pub(super) struct Store {
 
 impl Store {
     /// Connects and reads the time at the lock `name`, however long the store is down.
-    pub(super) async fn open(url: &str, name: &Name, log: &Log) -> Result<Self> {
+    pub(super) async fn open(url: &str, name: &Name, was_down: &AtomicBool, log: &Log) -> Result<Self> {
         let (sender, warnings) = std::sync::mpsc::channel();
         let connector = Connector::new(url).setup_warnings(sender);
-        let locks = connect(connector, Some(Instant::FAR), |down| log.line(down)).await?;
+        let report = |down: &str| {
+            was_down.store(true, Relaxed);
+            log.line(down);
+        };
+        let locks = connect(connector, Some(Instant::FAR), report).await?;
         for warning in warnings.try_iter() {
             log.line(&format!("warning: {}; {}", escaped(&warning.found), warning.meaning));
         }
@@ -41,7 +47,7 @@ impl Store {
                 return Err(error);
             }
             if !std::mem::replace(&mut is_reported, true) {
-                log.line(&format!("waiting for the store: {}", text::cause(&error)));
+                report(&format!("waiting for the store: {}", text::cause(&error)));
             }
             clock::sleep(RETRY_INTERVAL).await;
         }
@@ -107,7 +113,7 @@ impl Store {
         }
         if view.grace_left.is_some() {
             self.locks.start_grace(&job.name).await?;
-            return Ok(Sight::Held("the store's grace period".into()));
+            return Ok(Sight::InGrace);
         }
         let outlook = self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?;
         let past = match outlook.state {

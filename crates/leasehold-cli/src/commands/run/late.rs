@@ -2,7 +2,6 @@
 //!
 //! The other runners leave time for that. A plain `run` exits instead, because its caller waits for it.
 
-use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,6 +12,8 @@ use super::plan::Call;
 
 /// How often it checks whether the runner is stopping, and its pause after a failed attempt.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// How long it delays a runner that is stopping.
+const LAST_CHANCE: Duration = Duration::from_secs(5);
 
 /// A run that has ended under its lock.
 pub(super) struct LateRecord<'a> {
@@ -24,9 +25,9 @@ pub(super) struct LateRecord<'a> {
 }
 
 impl LateRecord<'_> {
-    /// Waits for the store and the lock, until the runner is told to stop. Returns whether the store has the record.
+    /// Waits for the store and the lock, unless the runner is stopping. Returns whether the store has the record.
     pub(super) async fn write(&self, call: &Call) -> Result<bool> {
-        let mut attempts = pin!(async {
+        let attempts = async {
             loop {
                 match Box::pin(self.attempt()).await {
                     Err(error) if error.is_transient() || error.kind() == ErrorKind::Lost => {}
@@ -34,13 +35,17 @@ impl LateRecord<'_> {
                 }
                 clock::sleep(INTERVAL).await;
             }
-        });
-        while !call.is_withdrawn.load(Relaxed) {
-            if let Some(ended) = clock::timeout_at(clock::now().plus(INTERVAL), &mut attempts).await {
-                return ended;
+        };
+        let stopping = async {
+            while !call.is_withdrawn.load(Relaxed) {
+                clock::sleep(INTERVAL).await;
             }
+            clock::sleep(LAST_CHANCE).await;
+        };
+        tokio::select! {
+            written = attempts => written,
+            () = stopping => Ok(false),
         }
-        Ok(false)
     }
 
     async fn attempt(&self) -> Result<bool> {
@@ -48,8 +53,9 @@ impl LateRecord<'_> {
         let guard = mutex.lock().await?;
         let tick = self.run.tick().unwrap_or(UNIX_EPOCH);
         let is_recorded = match self.locks.outlook(self.name.as_bytes(), self.schedule, tick).await?.state {
-            // Another host was quicker, an operator has stopped the job, or only our reply was lost.
-            TickState::Settled(past) => self.run.is_recorded_in(&past.run),
+            // Another host was quicker, an operator has stopped the job, or only our reply was lost. A pause is no
+            // reason: after its end, the tick would run again.
+            TickState::Settled(past) if past.pause().is_none() => self.run.is_recorded_in(&past.run),
             _ => self.run.record(&guard, self.code).await.map(|_| true)?,
         };
         // If this fails, the lease expires.

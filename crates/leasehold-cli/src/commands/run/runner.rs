@@ -455,7 +455,7 @@ impl<'a> Run<'a> {
         let name = guard.guards()[0].name().clone();
         drop(guard);
         let Some((schedule, run)) = self.recording.unrecorded() else { return code.into() };
-        self.reporter.note("the run is recorded when the store is back, unless another host is quicker");
+        self.reporter.note("waiting for the store, to record the run");
         let late = LateRecord { locks: &self.locks, name: &name, schedule, run, code };
         match unless_terminated(self.signals, Box::pin(late.write(call))).await {
             Ok(Ok(true)) => {

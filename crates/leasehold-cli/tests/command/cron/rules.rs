@@ -205,8 +205,9 @@ fn tick_that_a_host_with_a_more_frequent_line_has_run_stays_done_for_the_stored_
     assert_eq!(text(&env.exits(0, call).stdout), "");
 }
 
-/// Three runners, of which the first has run the job to its end in an outage that has outlasted its lease.
-fn after_run_that_ends_in_an_outage() -> (RedisServer, TestEnv, Vec<Runner>) {
+/// Three runners. The first has run the job to its end in an outage that has outlasted its lease, and in which the
+/// last has started.
+fn after_run_that_ends_in_an_outage(before: impl Fn(&TestEnv)) -> (RedisServer, TestEnv, Vec<Runner>) {
     let mut server = RedisServer::builder().own_clock().args(["--appendonly", "yes"]).start();
     let env = TestEnv::with_store(server.url());
     let now = i64::try_from(clock::wall().as_micros()).unwrap();
@@ -217,22 +218,25 @@ fn after_run_that_ends_in_an_outage() -> (RedisServer, TestEnv, Vec<Runner>) {
     fs::write(env.path("hold"), "").unwrap();
     let mut runners = vec![Runner::start(&env, 0)];
     eventually("the job starts", || !marks(&env, "start").is_empty());
-    runners.extend([1, 2].map(|host| Runner::start(&env, host)));
-    runners[1..].iter().for_each(|standby| standby.awaits("a stands by"));
+    runners.push(Runner::start(&env, 1));
+    runners[1].awaits("a stands by");
+    before(&env);
     server.stop();
     fs::remove_file(env.path("hold")).unwrap();
-    runners[0].awaits("the run is recorded when the store is back");
-    runners[1..].iter().for_each(|standby| standby.awaits("a waits for the store"));
+    runners.push(Runner::start(&env, 2));
+    runners[0].awaits("waiting for the store, to record the run");
+    runners[1].awaits("a waits for the store");
+    runners[2].awaits("refused");
     (server, env, runners)
 }
 
 #[test]
 #[ignore = "needs redis"]
 fn run_that_ends_in_a_long_outage_is_recorded_afterwards_and_not_repeated() {
-    let (mut server, env, mut runners) = after_run_that_ends_in_an_outage();
+    let (mut server, env, mut runners) = after_run_that_ends_in_an_outage(|_| {});
     server.restart();
     runners[0].awaits("a has succeeded");
-    runners[1..].iter().for_each(|standby| standby.awaits("a already ran"));
+    runners[1].awaits("a already ran");
     runners.iter_mut().for_each(Runner::stop);
     assert_eq!(marks(&env, "start").len(), 1);
     let history = json_lines(&env.exits(0, ["jobs", "history", "--json", "a"]).stdout);
@@ -242,10 +246,19 @@ fn run_that_ends_in_a_long_outage_is_recorded_afterwards_and_not_repeated() {
 
 #[test]
 #[ignore = "needs redis"]
+fn such_a_run_is_recorded_even_if_its_job_is_paused() {
+    let pause = |env: &TestEnv| drop(env.exits(0, ["jobs", "pause", "a", "--for", "1h"]));
+    let (mut server, _env, runners) = after_run_that_ends_in_an_outage(pause);
+    server.restart();
+    runners[0].awaits("a has succeeded");
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn runner_that_is_stopped_in_such_an_outage_says_that_its_run_is_not_recorded() {
-    let (_server, _env, mut runners) = after_run_that_ends_in_an_outage();
+    let (_server, _env, mut runners) = after_run_that_ends_in_an_outage(|_| {});
     runners[0].stop();
-    assert!(runners[0].log().contains("that is not recorded, so another host may run it"));
+    assert!(runners[0].log().contains("that is not recorded"));
 }
 
 #[test]

@@ -6,8 +6,6 @@ use super::messages::Fault;
 use crate::commands::cron::note::Note;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The time in which the other hosts reach a store that is back.
-const RECOVERY: Duration = Duration::from_secs(10);
 
 /// Why a try has come to nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,24 +37,24 @@ pub(super) struct Backoff {
     setback: Option<Setback>,
     /// The holder or the error that was logged last.
     cause: String,
-    /// When the store last failed.
-    failed_at: Option<SystemTime>,
+    /// Whether any try has found the lock held.
+    pub(super) was_held: bool,
 }
 
 impl Backoff {
     pub(super) fn ready_at(until: SystemTime) -> Self {
-        Self { until, pause: Duration::ZERO, setback: None, cause: String::new(), failed_at: None }
+        Self { until, pause: Duration::ZERO, setback: None, cause: String::new(), was_held: false }
     }
 
     pub(super) fn pause(&mut self, setback: Setback, now: SystemTime) {
         let is_repeated = self.setback.replace(setback) == Some(setback);
         self.pause = if is_repeated { (self.pause * 2).min(setback.longest_pause()) } else { FIRST_PAUSE };
         self.until = now + self.pause;
+        self.was_held |= setback == Setback::Held;
     }
 
     /// Pauses after an error of the store. Returns what to log, if that is news.
     pub(super) fn fail(&mut self, fault: Fault, now: SystemTime) -> Option<Note> {
-        self.failed_at = Some(now);
         match fault {
             Fault::Passing(error) => {
                 self.pause(Setback::Store, now);
@@ -67,10 +65,6 @@ impl Backoff {
                 self.is_news(&error).then_some(Note::Refused(error))
             }
         }
-    }
-
-    pub(super) fn is_just_after_outage(&self, now: SystemTime) -> bool {
-        self.failed_at.is_some_and(|failed_at| (failed_at..failed_at + RECOVERY).contains(&now))
     }
 
     /// Whether the cause differs from the last, and so deserves a line in the log.

@@ -128,7 +128,7 @@ impl Entry {
         let first = if self.is_waiting() { self.period.start } else { self.period.end };
         self.log_superseded(first..period.start, actions);
         if self.called_tick().is_some() {
-            self.log(Note::StandingBy(period.start, "an earlier run here".into()), actions);
+            self.log(Note::StandingBy(period.start, "it is held by an earlier run here".into()), actions);
         }
         self.next_look = Backoff::ready_at(period.start);
         self.period = period;
@@ -210,6 +210,7 @@ impl Entry {
     pub(super) fn on_looked(
         &mut self,
         sight: Result<Sight, Fault>,
+        is_recovering: bool,
         now: SystemTime,
         actions: &mut Vec<Action>,
     ) {
@@ -219,17 +220,21 @@ impl Entry {
         if !self.is_open(tick) || now < tick {
             return;
         }
-        let sight = sight.map(|sight| match sight {
+        // A store that has lost its data knows of no run.
+        let has_had_run = matches!(sight, Ok(Sight::Abandoned)) || self.next_look.was_held;
+        match sight {
             // Leave the run's host time. Otherwise:
             // 1. the store goes down, the run succeeds, and its lease ends;
             // 2. the store comes back, and this runner reaches it first;
             // 3. the tick succeeds a second time.
-            Sight::Abandoned if self.next_look.is_just_after_outage(now) => {
-                Sight::Held("nobody, but the host of its run may still record a result".into())
+            Ok(Sight::Free | Sight::Abandoned) if has_had_run && is_recovering => {
+                self.stand_by(
+                    "the host of its run may still record a result".into(),
+                    Setback::Held,
+                    now,
+                    actions,
+                );
             }
-            sight => sight,
-        });
-        match sight {
             Ok(Sight::Free | Sight::Abandoned) => {
                 self.activity = Activity::Calling(tick);
                 self.ask(Step::Call(tick), actions);
@@ -239,16 +244,23 @@ impl Entry {
                 self.log(Note::Settled(message), actions);
             }
             Ok(Sight::Held(holder)) => {
-                self.next_look.pause(Setback::Held, now);
-                if self.next_look.is_news(&holder) {
-                    self.log(Note::StandingBy(tick, holder), actions);
-                }
+                self.stand_by(format!("it is held by {holder}"), Setback::Held, now, actions);
+            }
+            Ok(Sight::InGrace) => {
+                self.stand_by("the store is in its grace period".into(), Setback::Store, now, actions);
             }
             Err(fault) => {
                 if let Some(note) = self.next_look.fail(fault, now) {
                     self.log(note, actions);
                 }
             }
+        }
+    }
+
+    fn stand_by(&mut self, why: String, setback: Setback, now: SystemTime, actions: &mut Vec<Action>) {
+        self.next_look.pause(setback, now);
+        if self.next_look.is_news(&why) {
+            self.log(Note::StandingBy(self.period.start, why), actions);
         }
     }
 

@@ -38,6 +38,16 @@ pub(crate) enum Reply {
     Ended(Ending),
 }
 
+impl Reply {
+    pub(super) fn shows_outage(&self) -> bool {
+        matches!(
+            self,
+            Self::Declared(Err(Fault::Passing(_)))
+                | Self::Looked(Err(Fault::Passing(_)) | Ok(Sight::InGrace))
+        )
+    }
+}
+
 /// An error of the store, in words.
 #[derive(Debug)]
 pub(crate) enum Fault {
@@ -67,6 +77,8 @@ pub(crate) enum Progress {
 pub(crate) enum Sight {
     /// With the holder of the lock.
     Held(String),
+    /// The store has restarted, and grants nothing yet.
+    InGrace,
     /// With the run or the pause, in words.
     Settled(String),
     /// The lock is free, and the tick's run has left no result.

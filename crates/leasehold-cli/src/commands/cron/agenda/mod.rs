@@ -26,18 +26,28 @@ use super::job::Job;
 const MAX_ATTEMPTS: usize = 8;
 /// These have their own limit, so that a reload delays no tick.
 const MAX_DECLARATIONS: usize = 8;
+/// The time in which the other hosts reach a store that is back.
+const RECOVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Agenda {
     entries: BTreeMap<Name, Entry>,
     catch_up: Duration,
     is_stopping: bool,
+    /// When the store was last seen down.
+    last_outage: Option<SystemTime>,
     actions: Vec<Action>,
 }
 
 impl Agenda {
     pub(super) fn new(catch_up: Duration) -> Self {
-        Self { entries: BTreeMap::new(), catch_up, is_stopping: false, actions: Vec::new() }
+        Self {
+            entries: BTreeMap::new(),
+            catch_up,
+            is_stopping: false,
+            last_outage: None,
+            actions: Vec::new(),
+        }
     }
 
     /// Takes the jobs of a start or a reload. Running jobs go on, even if they are not among them.
@@ -72,15 +82,25 @@ impl Agenda {
         self.entries.iter().filter(|(_, entry)| entry.called_tick().is_some()).map(|(name, _)| name)
     }
 
+    /// Notes that the store has been down until now.
+    pub(super) fn on_outage(&mut self, now: SystemTime) {
+        self.last_outage = Some(now);
+    }
+
     /// Takes the reply to an action.
     pub(super) fn on_reply(&mut self, name: &Name, reply: Reply, now: SystemTime) {
+        if reply.shows_outage() {
+            self.on_outage(now);
+        }
+        // A store that is back may have another time.
+        let is_recovering = self.last_outage.is_some_and(|at| (at - RECOVERY..at + RECOVERY).contains(&now));
         let Some(entry) = self.entries.get_mut(name) else { return };
         let actions = &mut self.actions;
         entry.follow_clock(now, self.is_stopping, actions);
         match reply {
             Reply::Stored => entry.on_stored(),
             Reply::Declared(progress) => entry.on_declared(progress, self.catch_up, now, actions),
-            Reply::Looked(sight) => entry.on_looked(sight, now, actions),
+            Reply::Looked(sight) => entry.on_looked(sight, is_recovering, now, actions),
             Reply::Started => entry.on_started(now, actions),
             Reply::Ended(ending) => entry.on_ended(ending, now, actions),
         }

@@ -119,7 +119,9 @@ impl World<'_> {
 
     fn survey(&mut self, tick: SystemTime) -> Reply {
         Reply::Declared(match self.look(tick) {
-            Ok(Sight::Held(_) | Sight::Settled(_) | Sight::Abandoned) => Ok(Progress::Unfinished),
+            Ok(Sight::Held(_) | Sight::Settled(_) | Sight::Abandoned | Sight::InGrace) => {
+                Ok(Progress::Unfinished)
+            }
             Ok(Sight::Free) => Ok(Progress::Owed { since: self.last_run.unwrap_or(tick) }),
             Err(fault) => Err(fault),
         })

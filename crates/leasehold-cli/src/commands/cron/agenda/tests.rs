@@ -74,7 +74,10 @@ fn start_logs_the_ticks_that_have_had_no_runner() {
 #[test]
 fn standby_calls_only_for_the_latest_tick() {
     let mut agenda = looking();
-    assert_eq!(after(&mut agenda, held(), 60), [Step::Log(Note::StandingBy(at(60), "b".into()))]);
+    assert_eq!(
+        after(&mut agenda, held(), 60),
+        [Step::Log(Note::StandingBy(at(60), "it is held by b".into()))]
+    );
     assert_eq!(steps(&mut agenda, 61), [Step::Look(at(60))]);
     assert_eq!(after(&mut agenda, held(), 61), [], "the holder is logged once");
     let superseded = Step::Log(Note::Superseded(at(60)..=at(180)));
@@ -95,14 +98,30 @@ fn outage_is_logged_once_and_tried_every_two_seconds() {
 
 #[test]
 fn run_without_a_result_is_taken_over_at_once_but_only_ten_seconds_after_an_outage() {
-    let abandoned = || Reply::Looked(Ok(Sight::Abandoned));
-    assert_eq!(after(&mut looking(), abandoned(), 60), [Step::Call(at(60))]);
-    for (seconds, is_taken_over) in [(1, false), (9, false), (10, true)] {
-        let (mut agenda, now) = (looking(), at(60) + Duration::from_secs(seconds));
-        after(&mut agenda, Reply::Looked(Err(Fault::Passing("down".into()))), 60);
-        assert_eq!(agenda.poll(now)[0].step, Step::Look(at(60)));
-        agenda.on_reply(&Name::new("a").unwrap(), abandoned(), now);
-        assert_eq!(agenda.poll(now)[0].step == Step::Call(at(60)), is_taken_over, "{seconds}");
+    let down = || Err(Fault::Passing("down".into()));
+    let cases = || {
+        [
+            (vec![Ok(Sight::Abandoned)], false),
+            (vec![down(), Ok(Sight::Free)], false),
+            (vec![Ok(Sight::InGrace), Ok(Sight::Free)], false),
+            (vec![down(), Ok(Sight::Abandoned)], true),
+            (vec![Ok(Sight::InGrace), Ok(Sight::Abandoned)], true),
+            // The store has lost its data.
+            (vec![Ok(Sight::Held("b".into())), down(), Ok(Sight::Free)], true),
+        ]
+    };
+    for seconds in [9, 10] {
+        for (sights, waits) in cases() {
+            let (mut agenda, mut now, case) = (looking(), at(60), format!("{sights:?}"));
+            let mut last = None;
+            for sight in sights {
+                agenda.poll(now);
+                agenda.on_reply(&Name::new("a").unwrap(), Reply::Looked(sight), now);
+                last = agenda.poll(now).pop().map(|action| action.step);
+                now += Duration::from_secs(seconds);
+            }
+            assert_eq!(last != Some(Step::Call(at(60))), waits && seconds < 10, "{case} after {seconds} s");
+        }
     }
 }
 
