@@ -45,7 +45,7 @@ jobs:
           for part in lint compatibility deep kubernetes month cron; do
             scripts/test "$part" || status=1
           done
-          scripts/test platforms features posix && exit "$status"
+          scripts/test platforms types features posix && exit "$status"
         env:
           # As in .ci/run, so that no dependency is built again.
           CARGO_PROFILE_DEV_DEBUG: "false"

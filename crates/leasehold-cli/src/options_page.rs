@@ -11,7 +11,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/op
 const INTRODUCTION: &str = "\
 # Options of the command
 
-<!-- Generated: LEASEHOLD_BLESS=1 cargo test -p leasehold-cli options_page -->
+<!-- Generated: LEASEHOLD_BLESS=1 cargo test --bin leasehold options_page -->
 
 `leasehold help COMMAND` prints these options too, with examples and environment variables. A command's options
 also apply to its subcommands. [The command](command.md) explains how they work together.

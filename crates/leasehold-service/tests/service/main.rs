@@ -1,6 +1,10 @@
 //! Runs three replicas of the service, and kills, pauses and stops them.
+//!
+//! The other tests that use sqlx are here too, so that plain `cargo test` need not compile it.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod fence;
+mod fences_page;
 mod replica;
 
 use std::thread;

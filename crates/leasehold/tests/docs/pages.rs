@@ -174,12 +174,18 @@ fn every_rust_block_is_an_excerpt_of_its_test() {
     let mut tested = BTreeSet::from([format!("{folder}/mod.rs")]);
     for page in pages().into_iter().filter(|page| read(page).contains("```rust")) {
         let name = page.rsplit('/').next().unwrap().trim_end_matches(".md").replace('-', "_").to_lowercase();
-        let test = format!("{folder}/{name}.rs");
-        assert!(modules.contains(&format!("\nmod {name};")), "{page} has Rust code, so it needs {test}");
+        let test = if name == "fences" {
+            // It needs sqlx.
+            "crates/leasehold-service/tests/service/fences_page.rs".to_owned()
+        } else {
+            let test = format!("{folder}/{name}.rs");
+            assert!(modules.contains(&format!("\nmod {name};")), "{page} has Rust code, so it needs {test}");
+            tested.insert(test.clone());
+            test
+        };
         let text = read(&page);
         let untested = untested_blocks(&text, &read(&test));
         assert!(untested.is_empty(), "{test} lacks these blocks of {page}:{}", untested.concat());
-        tested.insert(test);
     }
     assert_eq!(
         tested.into_iter().collect::<Vec<_>>(),

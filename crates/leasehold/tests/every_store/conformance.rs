@@ -1,4 +1,4 @@
-//! The store contract, clause by clause, on every store.
+//! The store contract, clause by clause, on every store. `scripts/test-servers` repeats it on other versions of the servers.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::any::{Any, TypeId};
@@ -20,9 +20,9 @@ use leasehold::stores::sqlite::{Options, SqliteStore};
 use leasehold::{Acquired, Claim, Result};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
+use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
 use leasehold_chaos::kubernetes::ApiServer;
-use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Version as PostgresVersion};
+use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::{RedisServer, default_program};
 use tokio::runtime::Handle;
@@ -68,18 +68,14 @@ suite!(memory, async { ((), Arc::new(MemoryStore::new())) });
 suite!(sqlite, async { sqlite() });
 suite!(redis, redis(&default_program()));
 suite!(redis_8, redis("redis-8"));
-suite!(valkey_8, redis("valkey-8"));
-suite!(valkey_9, redis("valkey-9"));
 suite!(redis_enforcing_slots, redis_enforcing_slots());
 suite!(redis_with_grace, redis_with_grace());
 suite!(redis_sentinel, redis_sentinel());
 suite!(redis_cluster, redis_cluster(shared("cluster", Cluster::start)));
 suite!(redis_cluster_plain, redis_cluster(shared("plain cluster", without_sharded_pubsub)));
 suite!(postgres, postgres(shared("postgres", PostgresServer::start), PostgresServer::url));
-suite!(postgres_newest, postgres(shared("newest postgres", start_postgres_newest), PostgresServer::url));
 suite!(postgres_behind_pgbouncer, postgres(shared("pgbouncer", start_pgbouncer), |(pooler, _)| pooler.url()));
 suite!(etcd, etcd(shared("etcd", EtcdServer::start), EtcdServer::url));
-suite!(etcd_3_4, etcd(shared("etcd 3.4", start_etcd_3_4), |server| format!("{}/locks", server.url())));
 suite!(etcd_as_a_user, etcd(shared("etcd with users", start_etcd_with_users), EtcdServer::app_url));
 suite!(etcd_of_three, etcd(shared("etcd cluster", EtcdCluster::start), EtcdCluster::url));
 suite!(consul, consul());
@@ -162,10 +158,6 @@ async fn postgres<T>(servers: Arc<T>, url: fn(&T) -> String) -> (Arc<T>, Arc<dyn
     (servers, PostgresStore::connect(config, Handle::current()).await.unwrap())
 }
 
-fn start_postgres_newest() -> PostgresServer {
-    PostgresServer::builder().version(PostgresVersion::Newest).start()
-}
-
 fn start_pgbouncer() -> (PgBouncer, PostgresServer) {
     let server = PostgresServer::start();
     (PgBouncer::start(&server), server)
@@ -180,10 +172,6 @@ fn start_etcd_with_users() -> EtcdServer {
     let mut server = EtcdServer::start();
     server.enable_auth("app/");
     server
-}
-
-fn start_etcd_3_4() -> EtcdServer {
-    EtcdServer::builder().version(Version::V3_4).start()
 }
 
 /// Without a lock-delay, because waiting for Consul's leases is slow enough.

@@ -7,6 +7,5 @@ mod support;
 mod connecting;
 mod diagnose;
 mod faults;
-mod fence;
 mod store;
 mod urls;

@@ -41,7 +41,7 @@ fn node(program: &str) -> Command {
 
 /// An example of `leasehold-chaos`, which `cargo test --workspace` builds.
 fn rslock() -> PathBuf {
-    leasehold_chaos::built("LEASEHOLD_TEST_RSLOCK")
+    leasehold_chaos::built("LEASEHOLD_TEST_EXAMPLE_PEER_RSLOCK")
 }
 
 /// Runs a peer that tries the lock once and does not release it. Returns whether it succeeded.

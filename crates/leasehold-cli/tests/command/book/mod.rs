@@ -22,7 +22,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Run by the README tests, or by contributors.
     ("CONTRIBUTING.md", "sh", 2),
     ("README.md", "sh", 2),
-    // Run by `docs::examples` and the tests of `leasehold-examples`.
+    // Run by `docs::examples` and the test program `examples`.
     ("README.md", "console,example", 1),
     ("docs/guides/examples.md", "console,example", 4),
     // Run by the tests of the Python package.

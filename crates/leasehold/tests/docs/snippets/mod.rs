@@ -6,7 +6,6 @@
 mod cookbook;
 mod credentials;
 mod elections;
-mod fences;
 mod read_write_locks;
 mod readme;
 mod rust;

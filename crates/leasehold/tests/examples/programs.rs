@@ -25,7 +25,8 @@ impl Outcome {
 /// Runs an example to completion.
 #[track_caller]
 pub(crate) fn run(example: &str, arguments: &[&str]) -> Outcome {
-    let mut command = Command::new(program(example));
+    let program = leasehold_chaos::built(&format!("LEASEHOLD_TEST_EXAMPLE_{}", example.to_uppercase()));
+    let mut command = Command::new(program);
     command.env_remove("LEASEHOLD_STORE");
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
     let mut running = Running(command.spawn().unwrap());
@@ -55,20 +56,6 @@ impl Drop for Running {
             let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
             let _ = self.0.wait();
         }
-    }
-}
-
-fn program(example: &str) -> &'static str {
-    match example {
-        "coupon" => env!("CARGO_BIN_EXE_example_coupon"),
-        "cron" => env!("CARGO_BIN_EXE_example_cron"),
-        "fenced_write" => env!("CARGO_BIN_EXE_example_fenced_write"),
-        "leader" => env!("CARGO_BIN_EXE_example_leader"),
-        "process_job" => env!("CARGO_BIN_EXE_example_process_job"),
-        "rate_limit" => env!("CARGO_BIN_EXE_example_rate_limit"),
-        "striped_counter" => env!("CARGO_BIN_EXE_example_striped_counter"),
-        "tenant_settings" => env!("CARGO_BIN_EXE_example_tenant_settings"),
-        _ => panic!("no example is named {example}"),
     }
 }
 

@@ -13,7 +13,6 @@ async fn client_of(server: &PostgresServer) -> Result<tokio_postgres::Client, to
 }
 
 #[tokio::test]
-#[ignore = "needs postgres"]
 async fn both_clients_raise_the_fence() -> Result<(), Box<dyn Error>> {
     let server = PostgresServer::start();
     let locks = leasehold::connect(&server.url()).await?;
@@ -43,7 +42,6 @@ async fn both_clients_raise_the_fence() -> Result<(), Box<dyn Error>> {
 }
 
 #[tokio::test]
-#[ignore = "needs postgres"]
 async fn token_column_is_raised() -> Result<(), Box<dyn Error>> {
     let server = PostgresServer::start();
     let client = client_of(&server).await?;
