@@ -65,7 +65,7 @@ use crate::clock::Now;
 pub use crate::types::{
     Acquired, BALLOT_AHEAD, Binding, Claim, ClaimId, Escaped, Fencing, FencingToken, Grant, Guarantees, Held,
     InvalidName, InvalidOwner, MAX_NAME_BYTES, MAX_OWNER_BYTES, MAX_PERMITS, Mode, Name, Persistence,
-    RESERVED_PREFIX, Renewal, Replication, Revoked, Ticket, ballot_over,
+    RESERVED_PREFIX, Renewal, Replication, Revoked, Ticket, Withdrawal, ballot_over,
 };
 use crate::types::{Error, ErrorKind, Finding, LockView, Page, Query, Released, Result};
 
@@ -215,6 +215,21 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     /// # Errors
     /// See [`acquire`](Self::acquire). Not holding the lock is not an error.
     async fn release(&self, held: &Held) -> Result<Released>;
+
+    /// Removes a waiter from the queue, unless it has been handed the lock. One round trip.
+    ///
+    /// Under overload, the first waiter is always about to give up, so a hand-off often crosses this request. A
+    /// [`release`](Self::release) would pass the lock to the next waiter, which is leaving too, and nobody would use it.
+    ///
+    /// The lease of a grant counts from before this call. No request of a call that returns a grant may end the hold,
+    /// however late or often it arrives. The default releases the claim, and so never returns a grant. A wrapper
+    /// should forward this method.
+    ///
+    /// # Errors
+    /// See [`acquire`](Self::acquire). After an error or a cancellation, release the claim and accept no grant for it.
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.release(held).await.map(|_| Withdrawal::Left)
+    }
 
     /// Takes the lock from `held` if that grant still holds it, so that its next renewal returns `Lost`. One
     /// to three round trips.

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use crate::store::flight::{Flight, SingleFlight};
-use crate::store::{Store, Woken};
+use crate::store::{Store, Withdrawal, Woken};
 use crate::types::{
     Acquired, Check, Claim, ClaimId, Fencing, FencingToken, Finding, Guarantees, Held, LockView, Name, Page,
     Persistence, Query, Released, Renewal, Replication, Result, Revoked, Ticket,
@@ -118,6 +118,10 @@ impl Store for LazyStore {
 
     async fn release(&self, held: &Held) -> Result<Released> {
         self.store().await?.release(held).await
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.store().await?.withdraw(held).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -11,7 +11,7 @@ use crate::store::{Store, Woken};
 use crate::stores::memory::MemoryStore;
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal,
-    Result, Revoked, Ticket,
+    Result, Revoked, Ticket, Withdrawal,
 };
 
 #[derive(Debug)]
@@ -65,6 +65,11 @@ impl Store for Connection {
     async fn release(&self, held: &Held) -> Result<Released> {
         self.ready().await?;
         self.store.release(held).await
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.ready().await?;
+        self.store.withdraw(held).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -50,7 +50,7 @@ pub use note::{MAX_NOTE_KIND_BYTES, Note};
 pub use owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};
 pub use record::{MAX_RECORD_BYTES, Record};
 pub use replication::Replication;
-pub use reply::{Acquired, Grant, Released, Renewal, Revoked};
+pub use reply::{Acquired, Grant, Released, Renewal, Revoked, Withdrawal};
 pub(crate) use stray::{stray_advice, stray_character};
 pub(crate) use tenure::{Stage, Tenure};
 pub use ticket::Ticket;

@@ -1,4 +1,4 @@
-//! A store's replies to claims, renewals, releases and revocations.
+//! A store's replies to claims, renewals, releases, withdrawals and revocations.
 
 use std::fmt;
 use std::time::Duration;
@@ -111,6 +111,32 @@ impl fmt::Display for Released {
             Self::HeldByOther => "held by somebody else",
         })
     }
+}
+
+/// The reply to a waiter that gives up.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// # use std::time::Duration;
+/// # use leasehold::{Claim, Held, Name, store::Store, stores::memory::MemoryStore};
+/// # let store = MemoryStore::new();
+/// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
+/// # let waiter = Held::unanswered(&claim);
+/// use leasehold::store::Withdrawal;
+/// match store.withdraw(&waiter).await? {
+///     Withdrawal::Left => println!("timed out"),
+///     Withdrawal::Granted(grant) => println!("got token {} at the last moment", grant.token),
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Withdrawal {
+    /// The claim neither waits for the lock nor holds it, and needs no release.
+    Left,
+    /// The lock had been handed to the claim, which still holds it.
+    Granted(Grant),
 }
 
 /// The reply to a revocation.

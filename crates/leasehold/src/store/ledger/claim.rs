@@ -1,6 +1,6 @@
 //! What a client knows about one claim at one store. No I/O.
 
-use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Released, Result};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Released, Result, Withdrawal};
 
 /// What the store's replies have shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -222,6 +222,23 @@ impl ClaimState {
             Some(Err(error)) if !error.is_transient() => {}
             _ => self.retire(),
         }
+    }
+
+    /// Whether the reply to a withdrawal would settle the claim: it has queued, and nothing else is on its way.
+    pub(crate) fn can_withdraw(&self) -> bool {
+        self.has_queued() && self.is_live() && !self.is_suspect() && !self.is_clear()
+    }
+
+    /// Records the reply to a withdrawal, which has counted as a [`release`](Self::release) until now.
+    pub(crate) fn withdrawn(&mut self, reply: Withdrawal) -> Result<Withdrawal> {
+        self.releases -= 1;
+        match reply {
+            Withdrawal::Left => self.forget(),
+            Withdrawal::Granted(grant) if self.can_withdraw() => self.handed_off(&grant),
+            // A release has overlapped the withdrawal, and may have reached the store after it.
+            Withdrawal::Granted(_) => return Err(Error::spent_claim()),
+        }
+        Ok(reply)
     }
 
     /// Records the end of a release that the store made on its own. It leaves no tombstone, so the caller's

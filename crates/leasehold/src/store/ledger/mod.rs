@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::clock;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{locked, wake};
-use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Released, Result};
+use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Released, Result, Withdrawal};
 pub(crate) use claim::{ClaimState, Standing};
 use table::Table;
 
@@ -77,6 +77,17 @@ impl Ledger {
         state.complete(&mut held);
         state.release(held.suspect);
         Releasing { ledger: self, held, is_repeated, reply: None }
+    }
+
+    /// Begins a withdrawal. Returns `None` if the store must release the claim instead, because a request for it may
+    /// still arrive or it is not known to wait.
+    pub(crate) fn withdraw(&self, held: &Held) -> Option<Withdrawing<'_>> {
+        let mut book = self.book();
+        if held.suspect || !book.table.get(held.id)?.can_withdraw() {
+            return None;
+        }
+        book.table.begin(held.id).release(false);
+        Some(Withdrawing { ledger: self, id: held.id })
     }
 
     /// Records a grant that was pushed to a waiter. Returns false if the waiter must resubmit instead: the claim
@@ -188,6 +199,34 @@ impl Drop for Releasing<'_> {
     fn drop(&mut self) {
         let ttl = self.held.extend.unwrap_or_default();
         self.ledger.update(self.held.id, ttl, |state| state.released(self.reply.as_ref()));
+    }
+}
+
+/// A withdrawal in flight, during which only its reply can grant the claim. Dropping it forbids the id.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Withdrawing<'a> {
+    ledger: &'a Ledger,
+    id: ClaimId,
+}
+
+impl Withdrawing<'_> {
+    /// Records the reply and returns it, or an error in place of a grant that was released meanwhile.
+    pub(crate) fn answered(self, reply: Result<Withdrawal>) -> Result<Withdrawal> {
+        let reply = reply?;
+        let Self { ledger, id } = self;
+        std::mem::forget(self);
+        let ttl = match reply {
+            Withdrawal::Granted(grant) => grant.ttl,
+            Withdrawal::Left => Duration::ZERO,
+        };
+        ledger.update(id, ttl, |state| state.withdrawn(reply))
+    }
+}
+
+impl Drop for Withdrawing<'_> {
+    fn drop(&mut self) {
+        self.ledger.update(self.id, Duration::ZERO, |state| state.released(None));
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::store::HAND_OFF_TTL;
 use crate::types::{
     Acquired, Binding, Claim, ClaimId, Error, FencingToken, Grant, Held, Holder, Mode, Record, Released,
-    Renewal, Result, Revoked, Ticket, ballot_over,
+    Renewal, Result, Revoked, Ticket, Withdrawal, ballot_over,
 };
 
 /// How long a withdrawn claim is remembered, so that a request still in flight creates nothing.
@@ -179,6 +179,16 @@ impl<H: Holders, Q: Queue> LockSnapshot<H, Q> {
         }
         draft.admit(None)?;
         Ok((reply, draft.changes))
+    }
+
+    /// Ends the claim's wait, but never its hold.
+    pub(crate) fn withdraw(&self, held: &Held) -> Result<Decision<'static, Withdrawal, Q::Entry>> {
+        if let Some(hold) = self.holders.find(held.id)? {
+            let grant = Grant { token: hold.token, ttl: hold.remaining, session: 0 };
+            return Ok((Withdrawal::Granted(grant), Vec::new()));
+        }
+        let (_, changes) = self.release(&Held { waiting: true, ..held.clone() })?;
+        Ok((Withdrawal::Left, changes))
     }
 
     /// Admits the waiters that are no longer blocked, for example because a holder expired or a waiter died.

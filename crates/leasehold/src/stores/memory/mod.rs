@@ -19,10 +19,11 @@ use crate::store::{Store, Woken, alive_for, check_mode, check_ttl, refresh_inter
 use crate::types::{
     Acquired, Check, Claim, ClaimId, Error, Fencing, FencingToken, Finding, Grant, Guarantees, Held,
     LockView, Name, Page, Persistence, Query, Record, Released, Renewal, Result, Revoked, Ticket, Waiter,
+    Withdrawal,
 };
 use leases::{HoldersView, Lease, Leases};
 
-/// The operation that a fault applies to.
+/// The operation that a fault applies to. A withdrawal counts as a release.
 ///
 /// ```
 /// use leasehold::stores::memory::{MemoryStore, Verb};
@@ -99,6 +100,7 @@ enum Late {
     Acquire(Claim),
     Renew(Held),
     Release(Held),
+    Withdraw(Held),
 }
 
 #[derive(Debug, Default)]
@@ -182,6 +184,7 @@ impl MemoryStore {
                 Late::Acquire(claim) => drop(state.acquire(&claim)),
                 Late::Renew(held) => drop(state.renew(&held)),
                 Late::Release(held) => drop(state.release(&held)),
+                Late::Withdraw(held) => drop(state.withdraw(&held)),
             }
         }
     }
@@ -268,6 +271,10 @@ impl Contents {
 
     fn release(&mut self, held: &Held) -> Result<Released> {
         self.step(&held.name, |lock| lock.release(held))
+    }
+
+    fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
+        self.step(&held.name, |lock| lock.withdraw(held))
     }
 
     /// Loads a lock, lets the engine decide, and applies its changes.
@@ -446,6 +453,14 @@ impl Store for MemoryStore {
         let reply =
             self.call(Verb::Release, &held.name, || Late::Release(held.clone()), |state| state.release(held));
         call.answered(reply)
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let Some(call) = self.ledger.withdraw(held) else {
+            return self.release(held).await.map(|_| Withdrawal::Left);
+        };
+        let late = || Late::Withdraw(held.clone());
+        call.answered(self.call(Verb::Release, &held.name, late, |state| state.withdraw(held)))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

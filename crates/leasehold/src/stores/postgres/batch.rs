@@ -147,7 +147,7 @@ async fn call(shared: &StoreContext, requests: &[&Request]) -> Result<Vec<Row>> 
     let texts: serde_json::Result<Vec<_>> = requests.iter().map(serde_json::to_string).collect();
     let texts = texts.map_err(|error| Error::invalid(error.to_string()))?;
     let grace = shared.connector.config.grace;
-    if shared.has_shortcut() && (grace.is_none() || requests.iter().all(|it| it.is_acquire_or_release())) {
+    if shared.has_shortcut() && (grace.is_none() || !requests.iter().any(|it| it.concerns_grace())) {
         let plain = Plain::of(requests);
         let params = [
             (&texts as _, Type::TEXT_ARRAY),

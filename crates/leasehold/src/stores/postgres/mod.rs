@@ -38,7 +38,7 @@ use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl_of};
 use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
-    Result, Revoked, Ticket,
+    Result, Revoked, Ticket, Withdrawal,
 };
 use batch::Batcher;
 pub use config::{DEFAULT_TIMEOUT, PASSWORD_VARIABLE, PostgresConfig, USERNAME_VARIABLE};
@@ -162,6 +162,17 @@ impl Store for PostgresStore {
             other => Err(self.failure(other, &held.name)),
         };
         after_release(self, held, call.answered(reply)?).await
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let call = if self.shared.has_withdrawal() { self.ledger.withdraw(held) } else { None };
+        let Some(call) = call else { return self.release(held).await.map(|_| Withdrawal::Left) };
+        self.shared.waiters.forget(held.id);
+        call.answered(match self.batcher.submit(Request::withdraw(held)).await {
+            Ok(Reply::Granted(grant)) => Ok(Withdrawal::Granted(grant)),
+            Ok(Reply::NotHeld | Reply::HeldByOther) => Ok(Withdrawal::Left),
+            other => Err(self.failure(other, &held.name)),
+        })
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

@@ -1,4 +1,4 @@
-//! Encodes acquires, releases, reclaims and revocations as the SQL type `request`.
+//! Encodes acquires, releases, withdrawals, reclaims and revocations as the SQL type `request`.
 
 use serde::{Serialize, Serializer};
 
@@ -65,6 +65,13 @@ impl Request {
         }
     }
 
+    /// A restore can bring back functions that take this for a claim that does not queue, so it is a valid one.
+    pub(super) fn withdraw(held: &Held) -> Self {
+        let ttl = held.extend.unwrap_or_default();
+        let claim = Claim::new(held.name.clone(), held.id, ttl).with_mode(held.mode);
+        Self { is_waiting: true, ..Self::for_claim("withdraw", &claim) }
+    }
+
     pub(super) fn reclaim(claim: &Claim, token: FencingToken) -> Self {
         Self { victim_token: Some(token.into()), ..Self::for_claim("reclaim", claim) }
     }
@@ -74,8 +81,9 @@ impl Request {
         matches!(self.verb, "acquire" | "reclaim")
     }
 
-    pub(super) fn is_acquire_or_release(&self) -> bool {
-        matches!(self.verb, "acquire" | "release")
+    /// Whether `submit_with_grace` has work to do for it even after the grace.
+    pub(super) fn concerns_grace(&self) -> bool {
+        matches!(self.verb, "reclaim" | "revoke")
     }
 
     fn is_acquire(&self) -> bool {

@@ -49,6 +49,8 @@ pub(super) struct StoreContext {
     checked_generation: AtomicU64,
     /// Whether the schema had the function `shortcut` when it was last seen. A new one will have it.
     has_shortcut: AtomicBool,
+    /// The same for the verb `withdraw`.
+    has_withdrawal: AtomicBool,
 }
 
 impl StoreContext {
@@ -68,6 +70,7 @@ impl StoreContext {
             revalidation_needed: Notify::new(),
             push_needed: Notify::new(),
             has_shortcut: installed.as_ref().is_none_or(|installed| installed.has_shortcut).into(),
+            has_withdrawal: installed.as_ref().is_none_or(Installed::has_withdrawal).into(),
             first_schema: installed.map_or_else(OnceLock::new, |installed| installed.identity.into()),
             checked_generation: connection.generation.into(),
         })
@@ -100,6 +103,10 @@ impl StoreContext {
     /// Whether requests should go to [`call_shortcut`](Self::call_shortcut). It knows nothing of ShedLock.
     pub(super) fn has_shortcut(&self) -> bool {
         self.shedlock.0.is_empty() && self.has_shortcut.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_withdrawal(&self) -> bool {
+        self.has_withdrawal.load(Ordering::Relaxed)
     }
 
     /// Calls `shortcut`. `None` if an object or a privilege is missing, or during a grace. No lock was changed then.
@@ -142,6 +149,7 @@ impl StoreContext {
 
     fn found(&self, installed: &Installed) {
         self.has_shortcut.store(installed.has_shortcut, Ordering::Relaxed);
+        self.has_withdrawal.store(installed.has_withdrawal(), Ordering::Relaxed);
     }
 
     /// Whether the schema exists, after creating it if `access` needs it.

@@ -22,7 +22,7 @@ use crate::clock::task::join_all;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Finding, Guarantees, Held, LockView, Name,
-    Page, Query, Released, Renewal, Replication, Result, Revoked, Ticket, stable_hash,
+    Page, Query, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal, stable_hash,
 };
 use migration::{Legs, Migrations, Pair};
 
@@ -359,6 +359,13 @@ impl Store for RingStore {
         match self.placement(&held.name) {
             Placement::At(node) => self.nodes[node].store.shown_id(held),
             Placement::Migrating(..) => held.id,
+        }
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        match self.placement(&held.name) {
+            Placement::At(node) => self.nodes[node].store.withdraw(held).await,
+            Placement::Migrating(from, to) => self.migrations.leave_queue(self.pair(from, to), held).await,
         }
     }
 

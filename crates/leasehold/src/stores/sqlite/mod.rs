@@ -42,7 +42,7 @@ use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record};
 use crate::types::{
     Acquired, Claim, Error, Fencing, Finding, Guarantees, Held, LockView, Page, Persistence, Query, Released,
-    Renewal, Result, Revoked, Ticket,
+    Renewal, Result, Revoked, Ticket, Withdrawal,
 };
 pub use barrier::{Suspended, suspend_for_fork};
 pub(crate) use config::home;
@@ -203,6 +203,15 @@ impl Store for SqliteStore {
         let held = call.held.clone();
         let release = move |database: &mut Database| database.release(&held);
         call.answered(self.worker.transact(Database::take_existing_gate, release).await)
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let Some(call) = self.ledger.withdraw(held) else {
+            return self.release(held).await.map(|_| Withdrawal::Left);
+        };
+        let held = held.clone();
+        let withdraw = move |database: &mut Database| database.withdraw(&held);
+        call.answered(self.worker.transact(Database::take_existing_gate, withdraw).await)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

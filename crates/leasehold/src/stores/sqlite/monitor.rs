@@ -21,7 +21,7 @@ use crate::clock::{self, Instant, Now};
 use crate::store::{HAND_OFF_TTL, alive_for, refresh_interval};
 use crate::stores::engine::Hold;
 use crate::stores::waiters::News;
-use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket};
+use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket, Withdrawal};
 
 /// The delay before a new waiter's lock is first polled. Most waits are over by then.
 const FIRST_POLL: Duration = Duration::from_millis(50);
@@ -90,6 +90,16 @@ impl Database {
         if held.waiting {
             self.dequeued.push(held.id);
         }
+        Ok(reply)
+    }
+
+    /// Leaves a lock's queue, unless the claim has been handed the lock.
+    pub(super) fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
+        let mut reply = self.request(|transaction| transaction.withdraw(held))?;
+        if let Withdrawal::Granted(grant) = &mut reply {
+            grant.session = self.session;
+        }
+        self.dequeued.push(held.id);
         Ok(reply)
     }
 

@@ -16,6 +16,7 @@ use crate::clock::collections::HashSet;
 use crate::stores::engine::{Change, Decision, Hold, LockSnapshot, Position, Queue, TOMBSTONE_TTL, Waiter};
 use crate::types::{
     Acquired, Binding, Claim, ClaimId, FencingToken, Held, Name, Released, Renewal, Result, Revoked,
+    Withdrawal,
 };
 
 #[derive(Debug)]
@@ -86,6 +87,10 @@ impl Transaction<'_> {
 
     pub(super) fn release(&mut self, held: &Held) -> Result<Released> {
         self.step(&held.name, |state| state.release(held))
+    }
+
+    pub(super) fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
+        self.step(&held.name, |state| state.withdraw(held))
     }
 
     /// Admits the waiters that are no longer blocked.

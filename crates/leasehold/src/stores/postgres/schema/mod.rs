@@ -31,7 +31,14 @@ pub(super) struct Installed {
     has_cleanup: bool,
     /// Whether the function `shortcut` exists, and this role may call it.
     pub(super) has_shortcut: bool,
+    revision: i32,
     pub(super) functions: Functions,
+}
+
+impl Installed {
+    pub(super) fn has_withdrawal(&self) -> bool {
+        self.revision >= sql::WITHDRAWAL_REVISION
+    }
 }
 
 /// How the schema's functions compare with those of this release.
@@ -80,15 +87,14 @@ pub(super) async fn check(connection: &Connection, config: &PostgresConfig) -> R
             return Err(Error::rejected("the role lacks a privilege").advise(missing.advice()));
         }
     }
+    let revision = column(row, "revision")?;
     Ok(Some(Installed {
         identity: column(row, "identity")?,
         has_version: version.is_some(),
         has_cleanup: column(row, "has_cleanup")?,
         has_shortcut: column(row, "has_shortcut")?,
-        functions: Functions::of(
-            column::<i32>(row, "revision")? < sql::REVISION,
-            column(row, "may_upgrade")?,
-        ),
+        revision,
+        functions: Functions::of(revision < sql::REVISION, column(row, "may_upgrade")?),
     }))
 }
 

@@ -10,7 +10,9 @@ use crate::stores::postgres::shedlock::Candidates;
 pub(super) const VERSION: i32 = 1;
 /// Grows with each change to `FUNCTIONS`. A client works with every revision of its version. So a function
 /// that a revision adds is optional, and the functions of earlier revisions do not call it.
-pub(super) const REVISION: i32 = 3;
+pub(super) const REVISION: i32 = 4;
+/// The first revision in which `submit` knows the verb `withdraw`.
+pub(super) const WITHDRAWAL_REVISION: i32 = 4;
 
 /// Created once.
 const TABLES: [&str; 2] = [include_str!("../sql/tables.sql"), include_str!("../sql/fence.sql")];

@@ -26,7 +26,7 @@ BEGIN
   RETURN l;
 END $$;
 
--- Acquires, releases and revokes. Returns one reply per request, and the hand-offs.
+-- Acquires, releases, withdraws and revokes. Returns one reply per request, and the hand-offs.
 CREATE OR REPLACE FUNCTION submit(requests json, mirror regclass) RETURNS SETOF reply LANGUAGE plpgsql AS $$
 DECLARE
   r request;
@@ -52,6 +52,9 @@ BEGIN
     IF is_blocked AND (r.verb = 'revoke' OR r.verb = 'release' AND holds(r)) THEN
       replies := replies || answer(r.item, 'row locked');
     ELSIF r.verb = 'release' THEN
+      replies := replies || release_claim(r, now);
+    -- A waiter that has been handed the lock goes on below, and finds its grant like a resent claim.
+    ELSIF r.verb = 'withdraw' AND NOT holds(r) THEN
       replies := replies || release_claim(r, now);
     ELSIF EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim) THEN
       replies := replies || answer(r.item, 'withdrawn');
