@@ -160,6 +160,9 @@ fn tour() {
             let Ok(Acquired::Queued(ticket)) = store.acquire(&claim(Mode::Exclusive)).await else {
                 panic!("it is busy")
             };
+            let leaving = claim(Mode::Shared);
+            drop(store.acquire(&leaving).await.unwrap());
+            let _ = store.withdraw(&Held::queued(&leaving, ticket.session)).await.unwrap();
             store.announce(&ticket, "owner").await.unwrap();
             store.inspect(&Query::One(reader.name.clone())).await.unwrap();
             redis.0.is_full.set(true);
@@ -223,7 +226,7 @@ fn stand_in_runs_every_script_like_a_real_server() {
     let names: BTreeSet<_> = calls.iter().map(|call| call.name).collect();
     let all = [
         "acquire", "announce", "grace", "index", "inspect", "reclaim", "refresh", "release", "renew",
-        "reserve", "revoke",
+        "reserve", "revoke", "withdraw",
     ];
     assert_eq!(names, BTreeSet::from(all));
     let mut replayer = Replayer::new(&server);

@@ -195,7 +195,7 @@ impl Cluster {
     /// Tells the old master, which becomes a replica.
     pub fn demote(&self, number: usize) {
         let shard = &self.shards[number];
-        shard.demote(&["release", "revoke"]);
+        shard.demote(&["release", "revoke", "withdraw"]);
         let old = shard.servers.iter().filter(|node| node.address != shard.master().address);
         old.for_each(|node| self.inform(node, number));
     }

@@ -90,9 +90,9 @@ fn from_lua(value: Value) -> Reply {
 
 /// What traces call a script. The library's scripts name themselves in a comment.
 fn name_of(text: &[u8]) -> &'static str {
-    const NAMES: [&str; 10] = [
+    const NAMES: [&str; 11] = [
         "acquire", "release", "refresh", "renew", "revoke", "inspect", "announce", "reserve", "index",
-        "reclaim",
+        "reclaim", "withdraw",
     ];
     match String::from_utf8_lossy(text).lines().find_map(|line| line.strip_prefix("-- leasehold: ")) {
         Some("start_grace" | "read_grace") => "grace",

@@ -34,6 +34,12 @@ impl RedisStore {
         self.client.annotate(&claim.name, replicated.map(|_| reply).map_err(unconfirmed))
     }
 
+    /// The grant that a waiter has found on leaving, once the replicas have confirmed it.
+    pub(super) async fn confirmed_hand_off(&self, waiter: &Held, grant: Grant) -> Result<Grant> {
+        let held = Held { token: Some(grant.token), session: grant.session, ..waiter.clone() };
+        Ok(Grant { ttl: self.acknowledged(held, grant.ttl).await?, ..grant })
+    }
+
     /// The part of a new `lease` that the replicas have.
     pub(super) async fn acknowledged(&self, held: Held, lease: Duration) -> Result<Duration> {
         let mut results = [Ok(Renewal::Renewed(lease))];

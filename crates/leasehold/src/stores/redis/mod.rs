@@ -45,6 +45,7 @@ mod store;
 mod unattended;
 mod vocabulary;
 mod waiting;
+mod withdraw;
 
 use std::sync::Arc;
 
@@ -56,7 +57,7 @@ use crate::store::grace::{after_inspect, after_release, after_renewals, outsider
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal, Replication,
-    Result, Revoked, Ticket,
+    Result, Revoked, Ticket, Withdrawal,
 };
 use acquire::Routing;
 
@@ -156,6 +157,18 @@ impl Store for RedisStore {
         let reply = release::release(&self.client, &call.held, false).await;
         let reply = call.answered(self.client.annotate(&held.name, reply))?;
         after_release(&*self.client, held, reply).await
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let Some(call) = self.client.context.shared.ledger.withdraw(held) else {
+            return self.release(held).await.map(|_| Withdrawal::Left);
+        };
+        call.answered(match withdraw::withdraw(&self.client, held, false).await {
+            Ok(Withdrawal::Granted(grant)) if self.awaits_replicas() => {
+                Box::pin(self.confirmed_hand_off(held, grant)).await.map(Withdrawal::Granted)
+            }
+            reply => self.client.annotate(&held.name, reply),
+        })
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

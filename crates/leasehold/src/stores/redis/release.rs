@@ -12,12 +12,12 @@ use super::keys::{Keys, value_prefix};
 use super::waiting::HANDED_OFF;
 use crate::types::{Held, Released, Result};
 
-// The replies of `release.lua`.
-const NOT_HELD: i64 = 0;
+// The replies of `lua/release/outcome.lua`.
+pub(super) const NOT_HELD: i64 = 0;
 const RELEASED: i64 = 1;
-const HELD_BY_OTHER: i64 = 2;
+pub(super) const HELD_BY_OTHER: i64 = 2;
 const HAND_OFF_UNFINISHED: i64 = 3;
-const LEFT_UNFINISHED: i64 = 4;
+pub(super) const LEFT_UNFINISHED: i64 = 4;
 
 pub(super) async fn release(client: &Client, held: &Held, asking: bool) -> Result<Released> {
     let recent = &client.context.shared.recent_releases;
@@ -26,15 +26,22 @@ pub(super) async fn release(client: &Client, held: &Held, asking: bool) -> Resul
         client.connector.term()
     });
     let reply = release_and_leave(client, held, asking).await;
-    if term.is_some_and(|term| recent.end(held.id) && term != client.connector.term()) {
-        // A former master may have replied after the new one was checked for recent releases.
-        client.connector.repeat_term();
+    if let Some(term) = term {
+        end_recent_release(client, held, term);
     }
     if held.waiting {
         // Not earlier: this release also passed on any grant that arrived in the meantime.
         client.context.waiting.forget(held.id);
     }
     reply
+}
+
+/// Has a claim released again on any later master. Its request was sent in `term`.
+pub(super) fn end_recent_release(client: &Client, held: &Held, term: u64) {
+    if client.context.shared.recent_releases.end(held.id) && term != client.connector.term() {
+        // A former master may have replied after the new one was checked for recent releases.
+        client.connector.repeat_term();
+    }
 }
 
 /// A waiter can lose its grant and queue again before the news of that grant reaches it.

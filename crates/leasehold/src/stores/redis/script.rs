@@ -57,6 +57,7 @@ const WITH_GRACE: &str = include_str!("lua/variant/grace.lua");
 
 pub(super) static ACQUIRE: Variants = Variants::new(joined!("acquire"));
 pub(super) static RELEASE: Variants = Variants::new(joined!("release"));
+pub(super) static WITHDRAW: Variants = Variants::new(joined!("withdraw"));
 pub(super) static REFRESH: Variants = Variants::new(joined!("refresh"));
 pub(super) static REVOKE: Variants = Variants::new(joined!("revoke"));
 pub(super) static INSPECT: Script = Script::new(ON_SERVER, joined!("inspect"));

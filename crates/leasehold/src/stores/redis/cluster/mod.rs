@@ -25,7 +25,7 @@ use super::job_index;
 use super::keys::{self, Keyspace};
 use super::list::announce;
 use super::store::RedisStore;
-use super::{guarantees, release, revoke};
+use super::{guarantees, release, revoke, withdraw};
 use crate::clock::collections::HashSet;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{self, locked};
@@ -34,7 +34,7 @@ use crate::store::grace::{after_inspect, after_release, after_renewals, outsider
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
-    Query, Released, Renewal, Replication, Result, Revoked, Ticket,
+    Query, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
 };
 use map::{Redirect, not_routed};
 use nodes::Nodes;
@@ -346,6 +346,31 @@ impl Store for ClusterStore {
             self.visits.released(&self.nodes, slot, held);
         }
         after_release(self, asked, call.answered(result)?).await
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let Some(call) = self.nodes.shared.ledger.withdraw(held) else {
+            return self.release(held).await.map(|_| Withdrawal::Left);
+        };
+        let withdraw = |store: Arc<RedisStore>, asking| async move {
+            let withdrawal = withdraw::withdraw(&store.client, held, asking).await?;
+            Ok((withdrawal, store, asking))
+        };
+        let (withdrawal, node, asking) = self.at_lock(&held.name, self.deadline(None), withdraw).await?;
+        self.nodes.forget_elsewhere(held.id, None);
+        self.queued().remove(&held.id);
+        match withdrawal {
+            Withdrawal::Granted(_) => {
+                call.answered(Ok(withdrawal)).inspect(|_| _ = self.visits.add(held.id, &node))
+            }
+            // The redirect may be from an earlier migration, and the claim still on the slot's owner.
+            Withdrawal::Left if asking => call.answered(self.release(held).await.map(|_| withdrawal)),
+            Withdrawal::Left => {
+                self.visits.remove(held.id, &node);
+                self.visits.released(&self.nodes, self.slot(&held.name)?, held);
+                call.answered(Ok(withdrawal))
+            }
+        }
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

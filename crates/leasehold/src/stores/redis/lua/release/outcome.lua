@@ -1,4 +1,4 @@
--- What release.lua answers for a claim.
+-- What release.lua and withdraw.lua answer for a claim.
 local Outcome = {}
 
 Outcome.NOT_HELD = 0

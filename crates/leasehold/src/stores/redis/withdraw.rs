@@ -1,0 +1,92 @@
+//! Leaves a lock's queue, unless the waiter has been handed the lock.
+
+use std::io::Write;
+
+use redis::Value;
+
+use super::batch::{Job, Operation, SendOptions};
+use super::client::Client;
+use super::error;
+use super::format::parse_member;
+use super::heartbeat::finish_hand_off;
+use super::keys::{Keys, value_prefix};
+use super::limits::MAX_TTL;
+use super::release::{HELD_BY_OTHER, LEFT_UNFINISHED, NOT_HELD, end_recent_release};
+use super::waiting::HANDED_OFF;
+use crate::clock::{self, Now};
+use crate::store::{Woken, drift};
+use crate::types::{Error, Grant, Held, Holder, Result, Withdrawal};
+
+/// After an error or a cancellation, the waiter stays registered until its release.
+pub(super) async fn withdraw(client: &Client, held: &Held, asking: bool) -> Result<Withdrawal> {
+    let term = client.context.can_fail_over().then(|| client.connector.term());
+    // The message of a hand-off precedes the reply by up to a round trip, in which the lock would be idle. It is
+    // safe to go on without the reply, because the request cannot end the hold.
+    let withdrawal = tokio::select! {
+        biased;
+        Some(grant) = pushed_grant(client, held) => Withdrawal::Granted(grant),
+        reply = send_withdrawal(client, held, asking) => reply?,
+    };
+    if let (Withdrawal::Left, Some(term)) = (withdrawal, term) {
+        // A new master may still have the waiter, and hand it the lock.
+        client.context.shared.recent_releases.begin(held);
+        end_recent_release(client, held, term);
+    }
+    client.context.waiting.forget(held.id);
+    Ok(withdrawal)
+}
+
+/// Waits for a hand-off, whose lease then counts from this call. Returns `None` if only the server can tell.
+async fn pushed_grant(client: &Client, held: &Held) -> Option<Grant> {
+    let called = clock::read();
+    let ticket = client.context.waiting.ticket(&held.name, held.id)?;
+    loop {
+        match client.context.waiting.wait_for_grant(&ticket).await {
+            Woken::Granted { grant, sent } => return rest_of(grant, sent, called),
+            Woken::Waiting(_) => {}
+            Woken::Look => return None,
+        }
+    }
+}
+
+/// What is left at `now` of a lease that counts from `sent`, unless half of it has passed.
+fn rest_of(grant: Grant, sent: Now, now: Now) -> Option<Grant> {
+    // Only the wall clock may show that the machine was paused.
+    let age = now.boot.since(sent.boot).max(now.wall.saturating_sub(sent.wall));
+    (age < grant.ttl / 2).then(|| Grant { ttl: grant.ttl.saturating_sub(age + drift(age)), ..grant })
+}
+
+async fn send_withdrawal(client: &Client, held: &Held, asking: bool) -> Result<Withdrawal> {
+    let keys = client.keyspace.keys(&held.name)?;
+    let deadline = client.deadline(None);
+    let connection = client.connector.connection(deadline).await?;
+    let job = Box::new(withdrawal_job(client, &keys, held));
+    let options = SendOptions { deadline, is_short: false, asking, is_ordered: true };
+    match client.check_reply(connection.run_job(&held.name, job, options).await?)? {
+        Value::Int(NOT_HELD | HELD_BY_OTHER) => Ok(Withdrawal::Left),
+        Value::Int(LEFT_UNFINISHED) => {
+            Box::pin(finish_hand_off(client, &held.name)).await;
+            Ok(Withdrawal::Left)
+        }
+        reply => {
+            let Some(Holder { token: Some(token), remaining, .. }) = parse_member(&reply) else {
+                return Err(error::unexpected(&reply));
+            };
+            if client.context.shared.recent_releases.may_be_revived(held.id) {
+                return Err(Error::spent_claim());
+            }
+            let session = connection.generation | HANDED_OFF;
+            Ok(Withdrawal::Granted(Grant { token, ttl: remaining.unwrap_or(MAX_TTL), session }))
+        }
+    }
+}
+
+fn withdrawal_job(client: &Client, keys: &Keys<'_>, held: &Held) -> Job {
+    let slot = client.keyspace.slot_of(keys);
+    let mut job = Job::new(Operation::Withdraw, keys.is_plain(), slot, 2 * keys.max_len() + 40);
+    job.variant = client.keyspace.variant_of(keys);
+    job.push(|out| keys.write_lock(out));
+    job.push(|out| keys.write_fence(out));
+    job.push(|out| out.write_all(&value_prefix(held.id)));
+    job
+}
