@@ -10,6 +10,7 @@ mod jobs;
 pub mod machine;
 pub mod network;
 mod ordinary;
+pub mod overload;
 pub mod plan;
 pub mod process;
 pub mod random;
@@ -20,4 +21,5 @@ pub mod stores;
 
 pub use jobs::{simulate_cron, simulate_job};
 pub use ordinary::simulate_ordinary;
+pub use overload::simulate_overload;
 pub use run::{plan_of, scripted, scripted_with_grace, simulate};

@@ -27,6 +27,8 @@ pub enum Violation {
     Leak,
     /// A caller waits although all faults are over.
     Stall,
+    /// A wait ended before its limit, or long after it.
+    WrongTimeout,
     /// An error that no fault explains.
     NeedlessError,
     /// A holder lost its lock although it could have reached the store.

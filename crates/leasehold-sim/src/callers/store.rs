@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::join;
 use leasehold::clock::{Instant, claim_id, now, sleep, timeout_at};
-use leasehold::store::{Acquired, Claim, Grant, Held, Name, Renewal, Woken};
+use leasehold::store::{Acquired, Claim, Grant, Held, Name, Renewal, Withdrawal, Woken};
 use leasehold::{ErrorKind, Result};
 
 use super::crowd::{cancellable, choose_mode};
@@ -70,6 +70,16 @@ async fn acquire_and_hold(process: &Process, claim: &Claim) -> Held {
         trace!("gets {:?}", reply.as_ref().map(describe));
         let (grant, sent) = match reply {
             Some(Ok(Acquired::Granted(grant))) => (grant, sent),
+            Some(Ok(Acquired::Queued(ticket))) if !is_suspect && ticket.ahead().is_some() && chance(0.25) => {
+                // It ignores any hand-off during this time.
+                sleep(span(plan.latency / 10, plan.storm / 15)).await;
+                trace!("withdraws {}", short(claim.id));
+                let sent = now();
+                match cancellable(store.withdraw(&Held::queued(claim, ticket.session))).await {
+                    Some(Ok(Withdrawal::Granted(grant))) => (grant, sent),
+                    _ => break,
+                }
+            }
             Some(Ok(Acquired::Queued(ticket))) => {
                 is_suspect |= ticket.ahead().is_none();
                 match timeout_at(now().plus(plan.long_delay()), store.wait_for_grant(&ticket)).await {

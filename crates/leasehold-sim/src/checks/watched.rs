@@ -6,7 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use leasehold::admin::{Finding, LockView, Page, Query};
 use leasehold::store::{
-    Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Replication, Revoked, Store, Ticket, Woken,
+    Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Replication, Revoked, Store, Ticket,
+    Withdrawal, Woken,
 };
 use leasehold::{Error, FencingToken, Released, Result};
 
@@ -63,6 +64,22 @@ impl Watched {
             }
             (Level::Node(_), _) => grace::met_obstacle(&claim.name),
             (Level::Process(_), _) => {}
+        }
+    }
+
+    fn requests(&self, held: &Held) -> u32 {
+        if let Level::Node(node) = self.level { leaks::requests(node, held.id) } else { 0 }
+    }
+
+    /// The store has confirmed the end of a claim, which had had this many `requests` when it was asked to.
+    fn ended(&self, held: &Held, requests: u32, sent: Duration) {
+        match &self.level {
+            Level::Node(node) if self.requests(held) == requests => leaks::node_confirmed(*node, held, sent),
+            Level::Node(_) => {}
+            Level::Process(layout) => {
+                claims::released(held.id);
+                leaks::store_confirmed(layout, &held.name, held.id);
+            }
         }
     }
 
@@ -125,18 +142,19 @@ impl Store for Watched {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let requests = || if let Level::Node(node) = self.level { leaks::requests(node, held.id) } else { 0 };
-        let (before, sent) = (requests(), elapsed());
+        let (before, sent) = (self.requests(held), elapsed());
         let released = self.store.release(held).await?;
-        match &self.level {
-            Level::Node(node) if requests() == before => leaks::node_confirmed(*node, held, sent),
-            Level::Node(_) => {}
-            Level::Process(layout) => {
-                claims::released(held.id);
-                leaks::store_confirmed(layout, &held.name, held.id);
-            }
-        }
+        self.ended(held, before, sent);
         Ok(released)
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let (before, sent) = (self.requests(held), elapsed());
+        let reply = self.store.withdraw(held).await?;
+        if reply == Withdrawal::Left {
+            self.ended(held, before, sent);
+        }
+        Ok(reply)
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {

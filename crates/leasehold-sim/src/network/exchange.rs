@@ -8,7 +8,7 @@ use std::io;
 use leasehold::clock::{Instant, sleep};
 use tokio::sync::oneshot;
 
-use super::routes::{Fate, cut_for, is_down, lost_in_silence};
+use super::routes::{Fate, added_delay, is_down, lost_in_silence};
 use crate::machine::Machine;
 use crate::plan::plan;
 use crate::random::pick;
@@ -68,7 +68,7 @@ pub fn exchange<T: Send + 'static, F: Future<Output = T> + 'static>(
     }
     let there = if let Fate::Slow(delay) | Fate::Late(delay) = fate { delay } else { plan.delay() };
     let (there, is_answered) = (
-        there + cut_for(client, server),
+        there + added_delay(client, server),
         matches!(fate, Fate::Delivered | Fate::Slow(_) | Fate::SlowReply(_)),
     );
     let patience = if plan.is_stormy() && fastrand::bool() { plan.long_delay() } else { plan.latency * 4 };
@@ -82,7 +82,7 @@ pub fn exchange<T: Send + 'static, F: Future<Output = T> + 'static>(
             let output = work.await;
             if let Some(sender) = sender {
                 let back = if let Fate::SlowReply(delay) = fate { delay } else { plan.delay() };
-                sleep(back + cut_for(client, server)).await;
+                sleep(back + added_delay(client, server)).await;
                 drop(sender.send(output));
             }
         });

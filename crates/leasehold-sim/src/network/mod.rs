@@ -6,7 +6,8 @@ mod tcp;
 
 pub(crate) use exchange::takes_a_silent_connection;
 pub use exchange::{exchange, script};
-pub use routes::{Fate, cut, cut_for, is_down};
+pub(crate) use routes::added_delay;
+pub use routes::{Fate, cut, cut_for, is_down, set_distance};
 pub use tcp::{Connection, Direction, Gate, connections, dial, listen};
 
 use std::time::Duration;

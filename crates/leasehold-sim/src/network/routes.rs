@@ -50,11 +50,12 @@ impl Fate {
 
 thread_local! {
     static CUT_UNTIL: RefCell<BTreeMap<(Machine, Machine), Duration>> = RefCell::default();
+    static DISTANCES: RefCell<BTreeMap<(Machine, Machine), Duration>> = RefCell::default();
     static DOWN_UNTIL: RefCell<BTreeMap<Machine, Duration>> = RefCell::default();
 }
 
 pub(super) fn reset() {
-    drop((CUT_UNTIL.take(), DOWN_UNTIL.take()));
+    drop((CUT_UNTIL.take(), DISTANCES.take(), DOWN_UNTIL.take()));
 }
 
 /// Keeps two machines from reaching each other for `span`, which replaces an earlier partition.
@@ -67,6 +68,17 @@ pub fn cut(one: Machine, other: Machine, span: Duration) {
 pub fn cut_for(one: Machine, other: Machine) -> Duration {
     let until = CUT_UNTIL.with_borrow(|until| until.get(&(one.min(other), one.max(other))).copied());
     until.unwrap_or_default().saturating_sub(elapsed())
+}
+
+/// Makes every message between two machines take this much longer than the plan says.
+pub fn set_distance(one: Machine, other: Machine, delay: Duration) {
+    DISTANCES.with_borrow_mut(|all| all.insert((one.min(other), one.max(other)), delay));
+}
+
+/// What distance and a partition add to the time of a message that is sent now.
+pub(crate) fn added_delay(one: Machine, other: Machine) -> Duration {
+    let distance = DISTANCES.with_borrow(|all| all.get(&(one.min(other), one.max(other))).copied());
+    distance.unwrap_or_default() + cut_for(one, other)
 }
 
 /// Notes that a client may be waiting for a reply on a silent connection.

@@ -14,7 +14,7 @@ use leasehold::clock::host::Socket;
 use leasehold::clock::sleep;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::routes::{Fate, cut_for, is_down, lost_in_silence};
+use super::routes::{Fate, added_delay, is_down, lost_in_silence};
 use crate::machine::{Machine, elapsed};
 use crate::plan::plan;
 use crate::scheduler::wake_at;
@@ -96,7 +96,7 @@ struct Wire {
 impl Wire {
     fn push(&mut self, direction: Direction, delay: Duration, segment: Segment) {
         if !self.is_silent {
-            self.pipes[direction as usize].push(delay + cut_for(self.client, self.server), segment);
+            self.pipes[direction as usize].push(delay + added_delay(self.client, self.server), segment);
         } else if direction == Direction::Up && matches!(segment, Segment::Data(_)) {
             lost_in_silence(self.client);
         }
@@ -139,7 +139,7 @@ pub async fn dial(address: SocketAddr) -> io::Result<Connection> {
     let (client, refused) = (Machine::current(), || io::Error::from(io::ErrorKind::ConnectionRefused));
     let server = LISTENERS.with_borrow(|listeners| listeners.get(&address).map(|it| it.0));
     let server = server.ok_or_else(refused)?;
-    let delay = plan().delay() + cut_for(client, server);
+    let delay = plan().delay() + added_delay(client, server);
     sleep(delay).await;
     if is_down(server) || plan().is_faulty() {
         trace!("cannot connect to {server:?}");

@@ -13,7 +13,7 @@ use futures_util::future::LocalBoxFuture;
 use leasehold::admin::{Finding, LockView, Page, Query};
 use leasehold::clock::{Now, now, sleep, timeout_at};
 use leasehold::store::{
-    Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Revoked, Store, Ticket, Woken,
+    Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Revoked, Store, Ticket, Withdrawal, Woken,
     refresh_interval,
 };
 use leasehold::stores::memory::MemoryStore;
@@ -149,7 +149,7 @@ impl Store for Memory {
         let give_up = now().plus(span(ms(20), ms(800)).min(limit));
         while now() < give_up {
             let woken = polled_on(self.machine, self.engine.wait_for_grant(ticket)).await;
-            sleep(plan().delay() + network::cut_for(Machine::current(), self.machine)).await;
+            sleep(plan().delay() + network::added_delay(Machine::current(), self.machine)).await;
             if let Woken::Granted { grant, mut sent } = woken {
                 trace!("<- {:?} hand-off to {}", self.machine, short(ticket.id));
                 // The engine read that time on the server's clock.
@@ -181,6 +181,15 @@ impl Store for Memory {
             ready(engine.release(&held))
         };
         self.call(label, release, debug).await?
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        if held.suspect {
+            return self.release(held).await.map(|_| Withdrawal::Left);
+        }
+        let label = || format!("withdraw {} {}", held.name, short(held.id));
+        let held = held.clone();
+        self.call(label, move |engine| ready(engine.withdraw(&held)), debug).await?
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

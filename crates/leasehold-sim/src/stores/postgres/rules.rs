@@ -141,11 +141,12 @@ impl<'a> Transaction<'a> {
         }
         match verb {
             "release" => self.release(item, &claim.id, request["is_waiting"] == true),
+            "withdraw" if !self.lock().holders.contains_key(&claim.id) => self.release(item, &claim.id, true),
             _ if self.tables.tombstones.contains_key(&key) => self.answer(item, "withdrawn", None, None),
             "revoke" => {
                 self.revoke(item, claim, &bytea(&request["victim"]), request["victim_token"].as_i64());
             }
-            "acquire" => {
+            "acquire" | "withdraw" => {
                 let contact = request["channel"].as_str().map(|channel| Contact {
                     alive_until: self.now + number(&request["alive_for"]),
                     channel: channel.as_bytes().into(),

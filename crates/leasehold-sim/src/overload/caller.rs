@@ -1,0 +1,78 @@
+//! One caller of a rush.
+
+use std::time::Duration;
+
+use leasehold::clock::sleep;
+use leasehold::{ErrorKind, Fairness, Guard, Mode, Mutex, Result, Retry};
+
+use super::Style;
+use super::progress::Progress;
+use crate::checks::Belief;
+use crate::machine::elapsed;
+use crate::plan::plan;
+use crate::process::Process;
+use crate::random::ms;
+use crate::report::{self, Violation, fail, short};
+use crate::trace;
+
+/// The manual lets a call return 100 ms after its limit. The rest is for preemptions.
+const MAX_OVERTIME: Duration = ms(110);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Call {
+    pub(super) mode: Mode,
+    pub(super) style: Style,
+    pub(super) limit: Duration,
+    pub(super) work: Duration,
+}
+
+impl Call {
+    pub(super) async fn make(self, name: &str, process: &Process, progress: &Progress) {
+        report::update(|report| report.calls += 1);
+        let began = elapsed();
+        progress.arrives();
+        let outcome = self.lock(process.locks.mutex(name).mode(self.mode).ttl(plan().ttl)).await;
+        progress.stops_waiting();
+        let took = elapsed().saturating_sub(began);
+        // A policy limits the pauses, and not the requests between them.
+        if self.style != Style::Retries && took > self.limit + MAX_OVERTIME {
+            fail(Violation::WrongTimeout, format!("{self:?} returns after {took:?}"));
+        }
+        match outcome {
+            Ok(Some(guard)) => self.hold(guard, process, progress).await,
+            Ok(None) if took < self.limit => {
+                fail(Violation::WrongTimeout, format!("{self:?} gives up after {took:?}"))
+            }
+            Ok(None) => trace!("times out"),
+            Err(error) if error.kind() == ErrorKind::Unknown && took >= self.limit => {
+                trace!("UNKNOWN {error}")
+            }
+            Err(error) => fail(Violation::NeedlessError, format!("{self:?}: {error:?}")),
+        }
+    }
+
+    async fn lock(self, mutex: Mutex) -> Result<Option<Guard>> {
+        match self.style {
+            Style::Timeout => mutex.lock_for(self.limit).await,
+            Style::LocalFirst => mutex.fairness(Fairness::LocalFirst { max: 3 }).lock_for(self.limit).await,
+            Style::Retries => match mutex.retry(Retry::constant(self.limit / 5).at_most(5)).lock().await {
+                Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
+                outcome => outcome.map(Some),
+            },
+        }
+    }
+
+    async fn hold(self, guard: Guard, process: &Process, progress: &Progress) {
+        let believed = Belief::of(&guard, &process.layout).grant();
+        progress.enters();
+        sleep(self.work).await;
+        progress.leaves();
+        drop(believed);
+        trace!("releases {}", short(guard.claim_id()));
+        if fastrand::bool()
+            && let Err(error) = guard.unlock().await
+        {
+            fail(Violation::NeedlessError, format!("unlock: {error:?}"));
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! A rush: callers with timeouts arrive at random, often faster than their lock can serve them.
+
+mod caller;
+mod progress;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use leasehold::Mode;
+use leasehold::clock::sleep;
+
+use self::progress::Progress;
+use crate::backend::{Layout, backends};
+use crate::machine::elapsed;
+use crate::plan::{Feature, LONG_TTL, Plan, STORM_START, plan};
+use crate::process::Process;
+use crate::random::{ms, pick, secs};
+use crate::report::Report;
+use crate::run::{plan_of, run};
+use crate::stores::StoreKind;
+use crate::{checks, network, trace};
+
+const NAME: &str = "a";
+const MIN_CALLERS: usize = 100;
+/// Each caller's limit, in turns. A turn is one critical section and one round trip.
+const LIMIT: u32 = 15;
+/// How many turns the rush goes on after the first limit has passed. Only then can a lock collapse.
+const LENGTH: u32 = 30;
+
+/// The modes of the callers of a mutex.
+pub const MUTEX: &[Mode] = &[Mode::Exclusive];
+/// Those of a semaphore.
+pub const SEMAPHORE: &[Mode] = &[Mode::Permit { count: 1, of: 2 }];
+/// Those of a read-write lock.
+pub const READ_WRITE: &[Mode] = &[Mode::Exclusive, Mode::Shared];
+
+/// How the callers state their limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Style {
+    /// `lock_for`.
+    Timeout,
+    /// A `Retry` that ends.
+    Retries,
+    /// `lock_for` with `Fairness::LocalFirst`.
+    LocalFirst,
+}
+
+/// The parameters of a rush.
+#[derive(Clone, Copy, Debug)]
+pub struct Rush {
+    /// The number of client processes.
+    pub processes: usize,
+    /// The arrivals in each turn, for each permit. At about 1, the lock is at its capacity.
+    pub load: f64,
+    /// Each caller has one of these, if the store has them.
+    pub modes: &'static [Mode],
+    /// How they wait.
+    pub style: Style,
+}
+
+/// Runs one seed of a rush on a store.
+pub fn simulate_overload(store: &StoreKind, seed: u64) -> Report {
+    let Plan { preempt, epoch, skew, oldest_first, grace, .. } = plan_of(store, seed);
+    let mut plan = Plan {
+        latency: pick(&[ms(1), ms(2), ms(4)]),
+        grace: grace.and(Some(LONG_TTL)),
+        // Threads are preempted only in a storm. This one has nothing else.
+        storm: secs(24 * 3600),
+        preempt,
+        longest_preemption: ms(1) / 100,
+        epoch,
+        skew,
+        oldest_first,
+        ..Plan::faultless()
+    };
+    plan.add(&[(Feature::Pool, 0.4)]);
+    let rush = Rush {
+        processes: pick(&[1, 3, 8, 16]),
+        load: pick(&[0.5, 2.0, 10.0]),
+        modes: pick(&[MUTEX, MUTEX, SEMAPHORE, READ_WRITE]),
+        style: pick(&[Style::Timeout, Style::Timeout, Style::Retries, Style::LocalFirst]),
+    };
+    let start = store.start;
+    run(plan, async move { rush.on(start()).await })
+}
+
+/// The greatest distance between a client and a server.
+fn max_distance() -> Duration {
+    plan().latency
+}
+
+/// That of a client at an average distance.
+fn round_trip() -> Duration {
+    plan().latency.mul_f64(1.4) + max_distance()
+}
+
+/// The length of a critical section.
+fn work() -> Duration {
+    round_trip() * 2
+}
+
+fn turn() -> Duration {
+    work() + round_trip()
+}
+
+impl Rush {
+    /// Runs the rush within a run or a script, and checks it.
+    pub async fn on(mut self, layout: Layout) {
+        let processes = join_all((0..self.processes).map(|_| connect(layout.clone()))).await;
+        let guarantees = processes[0].store.guarantees();
+        if !guarantees.all_modes {
+            self.modes = MUTEX;
+        }
+        trace!("{self:?}, {:?}", plan());
+        sleep(STORM_START).await;
+        let progress = Rc::new(Progress::default());
+        let permits = if let Mode::Permit { of, .. } = self.modes[0] { of } else { 1 };
+        let mean_gap = turn().div_f64(self.load * f64::from(permits));
+        let steady_from = elapsed() + turn() * LIMIT;
+        let mut callers = Vec::new();
+        while callers.len() < MIN_CALLERS || elapsed() < steady_from + turn() * LENGTH {
+            let call = caller::Call {
+                mode: pick(self.modes),
+                style: self.style,
+                limit: turn() * LIMIT,
+                work: work(),
+            };
+            let progress = progress.clone();
+            callers
+                .push(pick(&processes).run(async move |process| call.make(NAME, &process, &progress).await));
+            sleep(mean_gap.mul_f64(-(1.0 - fastrand::f64()).ln())).await;
+        }
+        progress.check(steady_from, round_trip(), 1000);
+        join_all(callers).await;
+        sleep(secs(5)).await;
+        checks::nothing_is_left(|_| false);
+    }
+}
+
+/// Starts a process at a random distance from each server. It opens its connections, and outlasts any grace.
+async fn connect(layout: Layout) -> Rc<Process> {
+    let process = Process::start(layout).await;
+    for server in backends().iter().flat_map(|backend| backend.servers()) {
+        network::set_distance(process.machine, server, max_distance().mul_f64(fastrand::f64()));
+    }
+    process.run(async |it| drop(it.locks.mutex(NAME).ttl(plan().ttl).lock().await)).await;
+    process
+}
