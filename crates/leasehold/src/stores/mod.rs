@@ -14,6 +14,9 @@ mod http;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
 pub(crate) mod lazy;
+#[cfg(any(feature = "consul", feature = "etcd-plain"))]
+#[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "only etcd uses all of it"))]
+mod limiter;
 pub mod memory;
 #[cfg(feature = "postgres-plain")]
 pub mod postgres;

@@ -124,33 +124,54 @@ impl Keyspace {
         found.all(holds_for)
     }
 
+    /// Lists the operations that will run, and whether each is nested. etcd makes all comparisons before any write.
+    fn choose<'a>(
+        &self,
+        request: &'a TxnRequest,
+        is_nested: bool,
+        chosen: &mut Vec<(&'a Request, bool)>,
+    ) -> bool {
+        let succeeded = request.compare.iter().all(|compare| self.satisfies(compare));
+        for operation in if succeeded { &request.success } else { &request.failure } {
+            let operation = operation.request.as_ref().expect("an operation");
+            chosen.push((operation, is_nested));
+            if let Request::Txn(nested) = operation {
+                self.choose(nested, true, chosen);
+            }
+        }
+        succeeded
+    }
+
     /// Runs a transaction. All its writes get the same revision.
     pub(super) fn transact(
         &mut self,
         request: &TxnRequest,
         has_lease: impl Fn(i64) -> bool,
     ) -> Result<TxnResponse, Refusal> {
-        let succeeded = request.compare.iter().all(|compare| self.satisfies(compare));
-        let branch = if succeeded { &request.success } else { &request.failure };
-        let operations = branch.iter().map(|operation| operation.request.as_ref().expect("an operation"));
-        for operation in operations.clone() {
+        let mut operations = Vec::new();
+        let succeeded = self.choose(request, false, &mut operations);
+        for (operation, _) in &operations {
             match operation {
                 Request::Range(range) => self.check_revision(range.revision)?,
                 Request::Put(put) if put.lease != 0 && !has_lease(put.lease) => return Err(Refusal::NoLease),
                 Request::Put(put) if put.ignore_value && !self.keys.contains_key(&put.key) => {
                     return Err(Refusal::NoKey);
                 }
-                Request::Put(_) | Request::Delete(_) => {}
+                Request::Put(_) | Request::Delete(_) | Request::Txn(_) => {}
             }
         }
         let (revision, mut responses) = (self.revision + 1, Vec::new());
-        for operation in operations {
+        for (operation, is_nested) in operations {
             let response = match operation {
-                Request::Range(range) => Response::Range(self.range(range)?),
-                Request::Put(put) => Response::Put(self.put(put, revision)),
-                Request::Delete(delete) => Response::Delete(self.delete(&delete.key, revision)),
+                Request::Range(range) => Some(Response::Range(self.range(range)?)),
+                Request::Put(put) => Some(Response::Put(self.put(put, revision))),
+                Request::Delete(delete) => Some(Response::Delete(self.delete(&delete.key, revision))),
+                // The client does not decode it.
+                Request::Txn(_) => None,
             };
-            responses.push(ResponseOp { response: Some(response) });
+            if !is_nested {
+                responses.push(ResponseOp { response });
+            }
         }
         Ok(TxnResponse { header: Some(self.header()), succeeded, responses })
     }

@@ -45,6 +45,10 @@ fn operation(operation: &RequestOp) -> String {
             format!("put {} {} {}", key(&put.key), claim(&put.value), lease(put.lease))
         }
         Some(Request::Delete(delete)) => format!("delete {}", key(&delete.key)),
+        Some(Request::Txn(txn)) => {
+            let [success, failure] = [&txn.success, &txn.failure].map(|it| list(it, self::operation));
+            format!("if {} {success} else {failure}", list(&txn.compare, |compare| key(&compare.key)))
+        }
         None => String::new(),
     }
 }

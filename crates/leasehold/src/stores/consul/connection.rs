@@ -18,7 +18,6 @@ use super::error::{
     Effect, is_permission_error, is_rate_limited, is_unknown_token, permission_denied, status_error,
     transport_error,
 };
-use super::limiter::Limiter;
 use super::messages::{Entry, Op, Txn, TxnError};
 use super::throttle::Throttle;
 use crate::clock::host::{self, HttpReply};
@@ -26,6 +25,7 @@ use crate::clock::{self, Instant, task};
 use crate::store::address::authority;
 use crate::store::tls;
 use crate::stores::http::{Connections, Pool, Token};
+use crate::stores::limiter::Limiter;
 use crate::types::{Error, Escaped, Result};
 
 /// The limit on concurrent acquire and inspect requests. By default an agent accepts 200 connections per

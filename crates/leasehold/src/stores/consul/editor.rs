@@ -12,11 +12,11 @@ use super::change::Change;
 use super::connection::{Client, MAX_TXN_OPS};
 use super::error::missing_entry;
 use super::keys::{contender_key, session_key};
-use super::limiter::Limiter;
 use super::messages::{Op, Txn, TxnError};
 use super::snapshot::Snapshot;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
+use crate::stores::limiter::Limiter;
 use crate::types::{Error, Result};
 
 /// An operation without progress for this long loses its turn. Its caller may have stopped polling it.

@@ -23,7 +23,6 @@ mod join;
 mod keys;
 mod leases;
 mod leftover;
-mod limiter;
 mod list;
 mod maintenance;
 mod members;

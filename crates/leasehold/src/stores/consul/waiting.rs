@@ -14,11 +14,11 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::connection::{Client, Reply};
 use super::keys::{Value, has_queue};
-use super::limiter::Limiter;
 use super::messages::Entry;
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::limiter::Limiter;
 use crate::types::{ClaimId, Error, Name, Result};
 
 /// How long a blocking query may block. A lost reply goes unnoticed for this long.

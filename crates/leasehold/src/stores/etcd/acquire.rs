@@ -181,7 +181,7 @@ impl Submission<'_> {
     }
 
     async fn withdraw(&self) -> Result<()> {
-        self.store.withdraw(&self.entry, self.deadline).await
+        self.store.retract(&self.entry, self.deadline).await
     }
 }
 

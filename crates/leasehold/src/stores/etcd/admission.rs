@@ -2,7 +2,7 @@
 //! keys, and wakes only the waiters that a deletion admits.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::{mpsc, watch};
 
@@ -63,9 +63,11 @@ impl EtcdStore {
         let watcher = running.filter(|watcher| !watcher.is_closed()).unwrap_or_else(|| {
             let (sender, inbox) = mpsc::unbounded_channel();
             let (store, name) = (self.this.clone(), entry.name.clone());
+            let queue = Arc::<Mutex<LiveQueue>>::default();
+            *locked(&cache.live) = queue.clone();
             spawn_boxed(
                 &self.client.runtime,
-                QueueWatcher { store, name, inbox, waiters: BTreeMap::new() }.run(),
+                QueueWatcher { store, name, inbox, queue, waiters: BTreeMap::new() }.run(),
             );
             *known = Some(sender.downgrade());
             sender
@@ -81,6 +83,7 @@ struct QueueWatcher {
     store: Weak<EtcdStore>,
     name: Name,
     inbox: mpsc::UnboundedReceiver<Subscriber>,
+    queue: Arc<Mutex<LiveQueue>>,
     waiters: BTreeMap<Position, watch::Sender<bool>>,
 }
 
@@ -105,7 +108,8 @@ impl QueueWatcher {
         // Read after the watch is established, or a deletion in between is missed.
         clock::timeout_at(next_poll(), watch.fired()).await;
         watch.close_if_unconfirmed();
-        let (mut queue, mut poll_at) = (self.reload().await?, next_poll());
+        self.reload().await?;
+        let mut poll_at = next_poll();
         while watch.is_active() {
             tokio::select! {
                 biased;
@@ -118,47 +122,53 @@ impl QueueWatcher {
             let store = self.store()?;
             for kv in watch.take_deletions() {
                 if let Some(position) = store.keyspace.position(&self.name, &kv) {
-                    queue.remove(position.suffix, kv.mod_revision);
+                    locked(&self.queue).remove(position.suffix, kv.mod_revision);
                 }
             }
-            let mut is_stale = !self.wake_holders(&queue);
+            let mut is_stale = !self.wake_holders();
             if clock::now() >= poll_at {
                 poll_at = next_poll();
                 self.waiters.retain(|_, admit| !admit.is_closed());
-                is_stale = is_stale || !(self.waiters.is_empty() || self.is_still_blocked(&queue).await?);
+                is_stale = is_stale || !(self.waiters.is_empty() || self.is_still_blocked().await?);
             }
             if is_stale {
-                queue = self.reload().await?;
+                self.reload().await?;
             }
         }
         Ok(())
     }
 
     /// Wakes the waiters that hold the lock. Returns whether all others are known to be blocked.
-    fn wake_holders(&mut self, queue: &LiveQueue) -> bool {
-        while let Some(next) = self.waiters.first_entry().filter(|next| !queue.blocks(*next.key())) {
-            if !queue.covers(*next.key()) {
-                return false;
-            }
-            // If the key has been deleted, the waiter sees only that the sender is dropped.
+    fn wake_holders(&mut self) -> bool {
+        let queue = locked(&self.queue);
+        let mut unblocked = Vec::new();
+        let is_unblocked = |position: Position| !queue.blocks(position) && queue.covers(position);
+        while let Some(next) = self.waiters.first_entry().filter(|next| is_unblocked(*next.key())) {
             let (position, admit) = next.remove_entry();
-            admit.send_replace(queue.holds(position));
+            unblocked.push((admit, queue.holds(position)));
         }
-        true
+        let are_blocked = self.waiters.keys().next().is_none_or(|next| queue.blocks(*next));
+        drop(queue);
+        for (admit, holds) in unblocked {
+            // If the key has been deleted, the waiter sees only that the sender is dropped.
+            admit.send_replace(holds);
+        }
+        are_blocked
     }
 
     /// Reads the queue and wakes the waiters that are no longer blocked.
-    async fn reload(&mut self) -> Result<LiveQueue> {
+    async fn reload(&mut self) -> Result<()> {
         self.waiters.extend(std::iter::from_fn(|| self.inbox.try_recv().ok()));
         let store = self.store()?;
         let queue = store.read_positions(&self.name, store.client.deadline(None)).await?.to_live();
-        self.wake_holders(&queue);
-        Ok(queue)
+        *locked(&self.queue) = queue;
+        self.wake_holders();
+        Ok(())
     }
 
     /// Checks that no lost event keeps the queue waiting.
-    async fn is_still_blocked(&self, queue: &LiveQueue) -> Result<bool> {
-        let Some(blockers) = queue.blockers() else { return Ok(false) };
+    async fn is_still_blocked(&self) -> Result<bool> {
+        let Some(blockers) = locked(&self.queue).blockers() else { return Ok(false) };
         let store = self.store()?;
         let read = |key: &Position| {
             RangeRequest::one(&store.keyspace.key_at(&self.name, *key)).without_values().into()

@@ -73,6 +73,32 @@ pub(super) fn queue_blockers<'a>(
     Some(keys)
 }
 
+/// Sets of `older` keys that block a claim of `mode` while one key of each set exists. They have at most `limit` keys
+/// together. `None` if the claim can join these keys, or if it takes more sets than half of that.
+///
+/// Unlike [`blockers`], they outlast hand-offs, because the waiters ahead stand in for the holders.
+pub(super) fn obstacles(mode: Mode, older: &[Position], limit: usize) -> Option<Vec<Vec<Position>>> {
+    let rivals: Vec<_> =
+        older.iter().filter(|key| !mode.can_join([key.mode()])).take(limit).copied().collect();
+    if !rivals.is_empty() {
+        return Some(vec![rivals]);
+    }
+    let (holders, waiters) = older.split_at(count_holders(older.iter().map(|key| key.mode())));
+    let (firsts, stand_ins) = match blockers(mode, holders) {
+        Some(firsts) => (firsts.clone(), &older[firsts.len()..]),
+        // The claim waits only for a waiter ahead, which later keys do not block.
+        None => (queue_blockers(*waiters.first()?, holders)?, &[][..]),
+    };
+    let mut sets: Vec<_> = firsts.into_iter().map(|key| vec![key]).collect();
+    for key in stand_ins.iter().take(limit.saturating_sub(sets.len())) {
+        let fitting = sets.iter_mut().filter(|set| set[0].mode().permits() <= key.mode().permits());
+        if let Some(smallest) = fitting.min_by_key(|set| set.len()) {
+            smallest.push(*key);
+        }
+    }
+    (sets.len() <= limit / 2).then_some(sets)
+}
+
 /// A snapshot of a queue, minus the keys that have been deleted since.
 #[derive(Debug, Default)]
 pub(super) struct LiveQueue {
@@ -128,6 +154,11 @@ impl LiveQueue {
         self.waiters.first().is_some_and(|first| *first <= position)
     }
 
+    /// The keys ahead of `position`, oldest first.
+    pub(super) fn before(&self, position: Position) -> impl Iterator<Item = Position> {
+        self.holders.range(..position).chain(self.waiters.range(..position)).copied()
+    }
+
     /// See [`queue_blockers`].
     pub(super) fn blockers(&self) -> Option<Vec<Position>> {
         queue_blockers(*self.waiters.first()?, &self.holders)
@@ -153,6 +184,23 @@ mod tests {
 
     fn modes(keys: &[Position]) -> impl Iterator<Item = Mode> {
         keys.iter().map(|key| key.mode())
+    }
+
+    #[test]
+    fn claim_waits_while_one_key_of_each_obstacle_exists() {
+        let mut random = fastrand::Rng::with_seed(6);
+        for _ in 0..20_000 {
+            let mut older: Vec<_> =
+                (1..random.u8(1..9)).map(|created| random_key(&mut random, created)).collect();
+            let mode = random_key(&mut random, 9).mode();
+            let waits = |older: &[Position]| count_holders(modes(older).chain([mode])) <= older.len();
+            let sets = obstacles(mode, &older, 20);
+            assert_eq!(sets.is_some(), waits(&older), "{mode} behind {older:x?}");
+            let Some(sets) = sets else { continue };
+            let left: Vec<_> = sets.iter().map(|set| set[random.usize(..set.len())]).collect();
+            older.retain(|key| left.contains(key));
+            assert!(waits(&older), "{mode} behind {older:x?} of {sets:x?}");
+        }
     }
 
     #[test]

@@ -102,7 +102,7 @@ impl EtcdStore {
             }
             let blockers = queue.blockers(own).filter(|_| rechecks < MAX_RECHECKS).unwrap_or_default();
             let reply =
-                self.withdraw_if(entry, self.keyspace.all_exist(&entry.name, &blockers), deadline).await?;
+                self.retract_if(entry, self.keyspace.all_exist(&entry.name, &blockers), deadline).await?;
             if reply.succeeded || blockers.is_empty() {
                 return Ok(placement);
             }

@@ -12,7 +12,9 @@ pub(super) const DELETED: i32 = 1;
 /// The watch filter that omits put events.
 pub(super) const WITHOUT_WRITES: i32 = 0;
 const EQUAL: i32 = 0;
+const GREATER: i32 = 1;
 const LESS: i32 = 2;
+const NOT_EQUAL: i32 = 3;
 const CREATION: i32 = 1;
 const MODIFICATION: i32 = 2;
 const VALUE: i32 = 3;
@@ -207,11 +209,14 @@ pub(super) enum Request {
     Put(PutRequest),
     #[prost(message, tag = "3")]
     Delete(DeleteRequest),
+    /// Its response is not decoded.
+    #[prost(message, tag = "4")]
+    Txn(TxnRequest),
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct RequestOp {
-    #[prost(oneof = "Request", tags = "1, 2, 3")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
     pub(super) request: Option<Request>,
 }
 
@@ -279,6 +284,11 @@ impl Compare {
         Self::equal(key, CREATION, Operand::CreateRevision(revision))
     }
 
+    /// The key that was created at `revision` has been deleted.
+    pub(super) fn is_gone(key: &[u8], revision: i64) -> Self {
+        Self { result: NOT_EQUAL, ..Self::created_at(key, revision) }
+    }
+
     /// The key was last modified at `revision`.
     pub(super) fn modified_at(key: &[u8], revision: i64) -> Self {
         Self::equal(key, MODIFICATION, Operand::ModRevision(revision))
@@ -288,6 +298,11 @@ impl Compare {
     pub(super) fn all_created_before((key, range_end): (Vec<u8>, Vec<u8>), revision: i64) -> Self {
         let operand = Some(Operand::CreateRevision(revision));
         Self { result: LESS, target: CREATION, key, operand, range_end }
+    }
+
+    /// The range has keys, and none was created before `revision`.
+    pub(super) fn none_created_before(span: (Vec<u8>, Vec<u8>), revision: i64) -> Self {
+        Self { result: GREATER, ..Self::all_created_before(span, revision - 1) }
     }
 
     pub(super) fn has_value(key: &[u8], value: &[u8]) -> Self {
@@ -328,6 +343,11 @@ impl RangeRequest {
         Self { limit, ..self }
     }
 
+    /// Leaves out the keys that were created after `revision`. Revision 0 means no limit.
+    pub(super) fn created_up_to(self, revision: i64) -> Self {
+        Self { max_create_revision: revision, ..self }
+    }
+
     pub(super) fn created_at(self, revision: i64) -> Self {
         Self { min_create_revision: revision, max_create_revision: revision, ..self }
     }
@@ -346,6 +366,11 @@ impl From<PutRequest> for RequestOp {
 }
 
 impl RequestOp {
+    /// A nested transaction.
+    pub(super) fn branch(compare: Vec<Compare>, success: Vec<Self>, failure: Vec<Self>) -> Self {
+        Self { request: Some(Request::Txn(TxnRequest { compare, success, failure })) }
+    }
+
     pub(super) fn put(key: Vec<u8>, value: Vec<u8>, lease: i64) -> Self {
         PutRequest { key, value, lease, ignore_value: false }.into()
     }

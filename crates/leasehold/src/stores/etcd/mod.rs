@@ -30,11 +30,13 @@ mod read;
 mod release;
 mod renew;
 mod revoke;
+mod rush;
 mod stream;
 mod suffix;
 mod transport;
 mod waiting;
 mod watches;
+mod withdraw;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -46,10 +48,11 @@ use tokio::sync::Notify;
 use crate::clock::Instant;
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken};
+use crate::stores::limiter::LimitPerLock;
 use crate::stores::shared_lease::SecondLooks;
 use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal, Result,
-    Revoked, Ticket,
+    Revoked, Ticket, Withdrawal,
 };
 use claims::Claims;
 use connection::Client;
@@ -89,6 +92,8 @@ pub struct EtcdStore {
     second_looks: SecondLooks<(Vec<u8>, Vec<u8>)>,
     queues: Queues,
     poller: Poller,
+    arrivals: LimitPerLock,
+    departures: LimitPerLock,
     guarantees: Guarantees,
     /// How long expired claims are tracked.
     retention: Duration,
@@ -136,6 +141,8 @@ impl EtcdStore {
             second_looks: SecondLooks::default(),
             queues: Queues::default(),
             poller: Poller::default(),
+            arrivals: LimitPerLock::new(rush::MAX_CALLS_PER_LOCK),
+            departures: LimitPerLock::new(rush::MAX_CALLS_PER_LOCK),
             guarantees,
             retention: config.retention,
             new_waiter: Arc::default(),
@@ -166,8 +173,7 @@ impl EtcdStore {
 #[async_trait]
 impl Store for EtcdStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        let call = self.ledger.acquire(claim).await?;
-        call.answered(self.located(&claim.name, self.acquire_claim(claim).await))
+        self.located(&claim.name, self.acquire_in_turn(claim).await)
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -185,8 +191,15 @@ impl Store for EtcdStore {
 
     async fn release(&self, held: &Held) -> Result<Released> {
         let call = self.ledger.release(held);
-        let reply = self.release_claim(&call.held).await;
+        let reply = self.release_in_turn(&call.held).await;
         call.answered(self.located(&held.name, reply))
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let Some(call) = self.ledger.withdraw(held) else {
+            return self.release(held).await.map(|_| Withdrawal::Left);
+        };
+        call.answered(self.located(&held.name, self.withdraw_in_turn(held).await))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

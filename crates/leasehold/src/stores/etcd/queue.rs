@@ -61,7 +61,7 @@ impl Queue {
 
     /// Keys ahead of `own` that block it while they all exist, if there are few enough for a transaction.
     pub(super) fn blockers(&self, own: Position) -> Option<Vec<Position>> {
-        let ahead = &self.positions[..self.count_before(own.created)];
+        let ahead = self.before(own.created);
         let (holders, waiters) = ahead.split_at(self.holders.min(ahead.len()));
         blockers(own.mode(), holders).or_else(|| queue_blockers(*waiters.first()?, holders))
     }
@@ -70,13 +70,17 @@ impl Queue {
         LiveQueue::new(&self.positions, self.revision)
     }
 
+    pub(super) fn before(&self, created: i64) -> &[Position] {
+        &self.positions[..self.count_before(created)]
+    }
+
     pub(super) fn count_before(&self, created: i64) -> usize {
         self.positions.partition_point(|position| position.created < created)
     }
 
     /// What this snapshot shows of the keys ahead of the one created at `created`.
     pub(super) fn ahead_of(&self, created: i64) -> Ahead {
-        let before = &self.positions[..self.count_before(created)];
+        let before = self.before(created);
         let is_direct = self.revision >= created;
         Ahead {
             near: before.iter().rev().take(MAX_TRACKED).copied().collect(),
@@ -178,6 +182,8 @@ pub(super) struct QueueCache {
     pub(super) reading: tokio::sync::Mutex<()>,
     /// The inbox of the task that watches the queue while members wait.
     pub(super) watcher: Mutex<Option<mpsc::WeakUnboundedSender<Subscriber>>>,
+    /// That task's copy of the queue. Each task has its own, because one that is ending may overlap the next.
+    pub(super) live: Mutex<Arc<Mutex<LiveQueue>>>,
 }
 
 impl Queues {
@@ -192,6 +198,7 @@ impl Queues {
             last: Mutex::default(),
             reading: tokio::sync::Mutex::default(),
             watcher: Mutex::default(),
+            live: Mutex::default(),
         });
         queues.insert(name.clone(), Arc::downgrade(&new));
         new

@@ -11,7 +11,7 @@ use super::queue::Queue;
 use crate::clock::Instant;
 use crate::clock::host::{self, Branch};
 use crate::store::ledger::Ledger;
-use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};
+use crate::types::{ClaimId, Error, ErrorKind, Held, Name, Released, Result};
 
 /// What a release transaction also reads.
 #[derive(Clone, Copy)]
@@ -20,7 +20,7 @@ enum Reads {
     /// The head of the queue before the deletion. This is the final attempt, so a required tombstone is
     /// written even if the comparison fails.
     First,
-    /// Like `First`, but the whole queue, which shows whether a member held the lock.
+    /// Like `First`, but the queue up to the claim, which shows whether a member held the lock.
     Queue,
 }
 
@@ -50,8 +50,8 @@ impl EtcdStore {
                 }
                 self.forget(&entry);
             }
-            let (keys, _) = self.read_keys(&held.name, deadline).await?;
-            return Ok(if keys.is_empty() { Released::NotHeld } else { Released::HeldByOther });
+            let any = self.client.read(self.any_key(&held.name), deadline).await?.into_first();
+            return self.result_without_key(&held.name, any, deadline).await;
         };
         let released = self.delete(&entry, &key, is_suspect, deadline).await?;
         if is_suspect {
@@ -116,14 +116,39 @@ impl EtcdStore {
                 return Ok(released);
             }
         }
-        if !entry.mode.is_exclusive() {
-            let reply = self.delete_if(entry, key, vec![is_own], Reads::Queue, is_suspect, deadline).await?;
+        let reads = if entry.mode.is_exclusive() { Reads::First } else { Reads::Queue };
+        let reply = self.delete_if(entry, key, vec![is_own], reads, is_suspect, deadline).await?;
+        let was_deleted = reply.succeeded;
+        if was_deleted && !entry.mode.is_exclusive() {
             return Ok(self.member_result(entry, key, reply));
         }
-        let reply = self.delete_if(entry, key, vec![is_own], Reads::First, is_suspect, deadline).await?;
-        let was_deleted = reply.succeeded;
-        let first = reply.into_reads().next().flatten();
-        self.release_result(entry, key, was_deleted, first, deadline).await
+        let found = reply.into_reads().next().flatten();
+        if was_deleted {
+            self.release_result(entry, key, found, deadline).await
+        } else {
+            self.result_without_key(&entry.name, found, deadline).await
+        }
+    }
+
+    /// Reads one key under the name. Without an order, the server need not load the others.
+    fn any_key(&self, name: &Name) -> RangeRequest {
+        RangeRequest::all(self.keyspace.span(name)).without_values().at_most(1)
+    }
+
+    /// The result of releasing a claim that has no key, given the reply to [`any_key`](Self::any_key).
+    async fn result_without_key(
+        &self,
+        name: &Name,
+        any: Option<KeyValue>,
+        deadline: Instant,
+    ) -> Result<Released> {
+        let is_held = match any {
+            Some(kv) => {
+                self.keyspace.is_of(name, &kv.key) || !self.read_keys(name, deadline).await?.0.is_empty()
+            }
+            None => false,
+        };
+        Ok(if is_held { Released::HeldByOther } else { Released::NotHeld })
     }
 
     /// Predicts the result of a release, with the condition that proves it: either the claim's key still
@@ -144,9 +169,9 @@ impl EtcdStore {
 
     /// Derives the result of a member's release from the queue before it.
     fn member_result(&self, entry: &Entry, key: &[u8], reply: TxnResponse) -> Released {
-        let (was_deleted, revision) = (reply.succeeded, reply.revision());
+        let revision = reply.revision();
         let kvs = reply.into_ranges().next().unwrap_or_default().kvs;
-        let suffix = suffix_of(key).filter(|_| was_deleted);
+        let suffix = suffix_of(key);
         match Queue::new(&self.keyspace, &entry.name, &kvs, revision).holders() {
             [] => Released::NotHeld,
             holders if holders.iter().any(|holder| Some(holder.suffix) == suffix) => Released::Released,
@@ -166,19 +191,26 @@ impl EtcdStore {
     ) -> Result<TxnResponse> {
         loop {
             let span = || self.keyspace.span(&entry.name);
-            let mut failure: Vec<RequestOp> = match reads {
+            // A late request may have created the key again, further back.
+            let created = entry.created().filter(|_| !is_suspect).unwrap_or_default();
+            let mut success: Vec<RequestOp> = match reads {
                 Reads::First => vec![RangeRequest::oldest_first(span()).at_most(1).into()],
-                Reads::Queue => vec![RangeRequest::all(span()).without_values().into()],
+                Reads::Queue => {
+                    vec![RangeRequest::all(span()).without_values().created_up_to(created).into()]
+                }
                 Reads::None => Vec::new(),
             };
-            let mut success = failure.clone();
+            let mut failure: Vec<RequestOp> = match reads {
+                Reads::First | Reads::Queue => vec![self.any_key(&entry.name).into()],
+                Reads::None => Vec::new(),
+            };
             success.push(RequestOp::delete(key));
             let hints = self.hint_keys(entry);
             success.extend(hints.iter().map(|hint| RequestOp::delete(hint)));
             if is_suspect {
                 let put = match self.put_tombstone(entry.id, deadline).await {
                     Ok(put) => put,
-                    Err(error) => return self.withdraw(entry, deadline).await.and(Err(error)),
+                    Err(error) => return self.retract(entry, deadline).await.and(Err(error)),
                 };
                 success.push(put.clone());
                 if !matches!(reads, Reads::None) {
@@ -191,7 +223,7 @@ impl EtcdStore {
                 Err(CallError::NoLease) => self.leases.forget_tombstone_lease(),
                 Err(CallError::Full(error)) => {
                     // A tombstone needs space but a deletion does not. Delete now; the release is retried.
-                    return self.withdraw(entry, deadline).await.and(Err(error));
+                    return self.retract(entry, deadline).await.and(Err(error));
                 }
                 Err(CallError::Denied(_)) if !hints.is_empty() => {
                     // The user may have access to lock keys only, in which case no hints were written.
@@ -203,7 +235,7 @@ impl EtcdStore {
         }
     }
 
-    fn hint_keys(&self, entry: &Entry) -> Vec<Vec<u8>> {
+    pub(super) fn hint_keys(&self, entry: &Entry) -> Vec<Vec<u8>> {
         let progress = entry.progress();
         let holder = (progress.holder_hint == HolderHint::Written).then(|| self.keyspace.holder(&entry.name));
         progress.wait_key.iter().map(|wait| wait.key.clone()).chain(holder).collect()
@@ -214,20 +246,19 @@ impl EtcdStore {
         &self,
         entry: &Entry,
         key: &[u8],
-        was_deleted: bool,
         first: Option<KeyValue>,
         deadline: Instant,
     ) -> Result<Released> {
         let created = entry.created();
         let has_others = match first {
-            Some(first) if was_deleted && first.key == key => return Ok(Released::Released),
+            Some(first) if first.key == key => return Ok(Released::Released),
             Some(first) if self.keyspace.is_of(&entry.name, &first.key) => true,
             None => false,
             // The first key belongs to a nested name, so read this lock's queue.
             Some(_) => {
                 let (keys, _) = self.read_keys(&entry.name, deadline).await?;
                 let is_before = |kv: &KeyValue| created.is_none_or(|created| kv.create_revision < created);
-                if was_deleted && !keys.iter().any(is_before) {
+                if !keys.iter().any(is_before) {
                     return Ok(Released::Released);
                 }
                 !keys.is_empty()
@@ -237,12 +268,12 @@ impl EtcdStore {
     }
 
     /// Deletes a claim's key without writing a tombstone, so that the claim can be submitted again.
-    pub(super) async fn withdraw(&self, entry: &Entry, deadline: Instant) -> Result<()> {
-        self.withdraw_if(entry, Vec::new(), deadline).await.map(drop)
+    pub(super) async fn retract(&self, entry: &Entry, deadline: Instant) -> Result<()> {
+        self.retract_if(entry, Vec::new(), deadline).await.map(drop)
     }
 
-    /// Like [`withdraw`](Self::withdraw), but only if `compare` holds.
-    pub(super) async fn withdraw_if(
+    /// Like [`retract`](Self::retract), but only if `compare` holds.
+    pub(super) async fn retract_if(
         &self,
         entry: &Entry,
         mut compare: Vec<Compare>,

@@ -118,6 +118,8 @@ impl Transport {
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .initial_max_send_streams(INITIAL_MAX_STREAMS)
+            // h2 counts replies to cancelled calls as the server's errors, and closes the connection after 1,024.
+            .max_local_error_reset_streams(None)
             .enable_push(false)
             .handshake(stream)
             .await?;

@@ -221,7 +221,7 @@ impl EtcdStore {
 
     /// After a long queue, writes the holder hint in the background, so that the next waiter and deadlock
     /// detection need not read the queue.
-    fn write_holder_hint(&self, entry: &Arc<Entry>, own: Position, lease: i64) {
+    pub(super) fn write_holder_hint(&self, entry: &Arc<Entry>, own: Position, lease: i64) {
         {
             let mut progress = entry.progress();
             if progress.holder_hint == HolderHint::Unneeded {
