@@ -10,8 +10,10 @@
 //! | [`order`] | never: it sends one request, in the order of the calls |
 //!
 //! All work on one [`pending`] claim. That file says when the claim gets a new id, and why.
+//! [`deadline`] says when the wait ends.
 
 mod after_releases;
+mod deadline;
 mod deadlock;
 pub(crate) mod local_queue;
 pub(crate) mod lock_ref;

@@ -25,6 +25,8 @@ pub(crate) struct WaitOptions<'a> {
     /// `None` means a single attempt.
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) deadline: Instant,
+    /// Whether the caller has already spent some of its time in a local queue.
+    pub(crate) has_queued_locally: bool,
     /// Whether to wait for an unreachable store as for a busy lock, even on the first attempt.
     pub(crate) wait_for_store: bool,
     pub(crate) on_wait: Option<&'a Callback<Ticket>>,

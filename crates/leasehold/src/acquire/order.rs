@@ -34,7 +34,7 @@ pub(super) struct ProgramOrder {
 
 impl ProgramOrder {
     pub(super) fn enter(keeper: &Keeper, claim: &Claim) -> Self {
-        let place = claim.queue.then(|| keeper.lanes().enter(&claim.name, claim.mode));
+        let place = claim.queue.then(|| keeper.lanes().enter(&claim.name, claim.mode, claim.queue_limit));
         let earlier = keeper.releases().of(&claim.name).map_or(Earlier::None, Earlier::Pending);
         Self { place, rivals: None, earlier }
     }
@@ -126,7 +126,7 @@ impl Turn {
 async fn acquire_and_leave(store: &dyn Store, claim: &Claim, place: Option<Place>) -> Result<Acquired> {
     let reply = store.acquire(claim).await;
     if let Some(place) = place {
-        place.leave(reply.is_ok());
+        place.leave(&reply);
     }
     reply
 }

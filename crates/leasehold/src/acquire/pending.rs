@@ -26,10 +26,10 @@ use crate::acquire::order::{Earlier, ProgramOrder};
 use crate::clock::{self, Instant, Now};
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::store::ledger::{ClaimState, Standing};
-use crate::types::{Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Holder, Owner, Result, Ticket};
+use crate::types::{
+    Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Holder, Owner, Result, Ticket, Withdrawal,
+};
 
-/// How long a waiter that gives up waits for confirmation that it has left the queue.
-const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
 const RELEASE_ADVICE: &str = "the lock, if it was granted, is being released in the background";
 
 /// The store's reply to a claim. It passes through many futures, so its large and rare parts are boxed.
@@ -110,14 +110,18 @@ impl<'a> PendingClaim<'a> {
         Ok(())
     }
 
-    /// Leaves the queue before a timeout is reported, so that an unlock right afterwards does not hand the
-    /// lock to this claim. If this is slow or cancelled, the keeper takes over.
-    pub(super) async fn leave_queue(&mut self) {
-        let Some(held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else { return };
-        let left = self.keeper.release(&held);
+    /// Leaves the queue, or returns the grant that has come first and when its lease began. The id must not be sent
+    /// again. Without a reply by `until`, or if this is cancelled, `drop` releases the claim.
+    pub(super) async fn withdraw(&mut self, until: Instant) -> Option<(Grant, Now)> {
+        let held = self.state.to_release(self.claim).filter(|held| !held.suspect)?;
         let clock = self.keeper.clock();
-        if let Some(Ok(_)) = clock.timeout_at(clock.now().plus(LEAVE_TIMEOUT), left).await {
-            self.state = ClaimState::default();
+        let sent = clock.read();
+        match clock.timeout_at(until, self.keeper.withdraw(&held)).await?.ok()? {
+            Withdrawal::Granted(grant) => Some((grant, sent)),
+            Withdrawal::Left => {
+                self.state.forget();
+                None
+            }
         }
     }
 

@@ -3,11 +3,11 @@
 use std::convert::Infallible;
 use std::pin::pin;
 
+use crate::acquire::deadline::Deadline;
 use crate::acquire::deadlock::DeadlockDetector;
 use crate::acquire::options::{Callback, WaitEnd, WaitOptions};
 use crate::acquire::pending::PendingClaim;
 use crate::acquire::policy::Policy;
-use crate::acquire::reply_timeout::reply_by;
 use crate::clock::host::{self, Branch};
 use crate::clock::{Instant, Now};
 use crate::keeper::{Keeper, ReceivedGrant};
@@ -30,7 +30,7 @@ pub(super) struct Queued<'a, 'claim> {
     pub(super) pending: &'a mut PendingClaim<'claim>,
     pub(super) options: &'a WaitOptions<'a>,
     pub(super) policy: &'a mut Policy,
-    pub(super) deadline: &'a mut Instant,
+    pub(super) deadline: &'a mut Deadline,
     pub(super) reported: &'a mut Option<Position>,
 }
 
@@ -56,7 +56,7 @@ impl Queued<'_, '_> {
             if std::mem::take(&mut is_new_ticket) {
                 self.options.attempt.waits(ticket.holder(), ticket.ahead());
             }
-            match self.next_news(&ticket, until).await {
+            match self.next_news(&ticket, until.min(self.options.deadline)).await {
                 Ok(Some(Woken::Granted { grant, sent })) => return Ok(self.accept_hand_off(grant, sent)),
                 Ok(Some(Woken::Waiting(new))) => {
                     ticket = new;
@@ -64,8 +64,9 @@ impl Queued<'_, '_> {
                     self.report(&ticket);
                 }
                 Ok(Some(Woken::Look)) => return Ok(None),
-                Ok(None) if clock.now() >= *self.deadline => break,
-                Ok(None) => {}
+                Ok(None) if clock.now() < self.options.deadline => {}
+                Ok(None) if self.deadline.allows_last_attempt(clock) => return Ok(None),
+                Ok(None) => break,
                 // A deadlock runs through the one node that this claim has of a changing ring. Give that up.
                 Err(error) if error.needs_new_claim() => {
                     self.pending.replace_id();
@@ -84,7 +85,7 @@ impl Queued<'_, '_> {
         }
     }
 
-    /// Returns `None` at `until` or at the deadline. The errors are those of the deadlock detector.
+    /// Returns `None` at `until`. The errors are those of the deadlock detector.
     async fn next_news(&mut self, ticket: &Ticket, until: Instant) -> Result<Option<Woken>> {
         let keeper = self.pending.keeper;
         let deadline = &mut *self.deadline;
@@ -92,7 +93,7 @@ impl Queued<'_, '_> {
         let logging = log_while_queued(keeper, ticket, self.options);
         let woken = keeper.clock().timeout_at(until, async {
             let woken = pin!(woken);
-            let woken = reply_by(keeper.clock(), deadline, woken);
+            let woken = deadline.limit(keeper.clock(), woken);
             tokio::select! { biased; woken = woken => woken, never = logging => match never {} }
         });
         Ok(DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, woken).await?.flatten())

@@ -57,7 +57,7 @@ fn has_expired(keeper: &Keeper, grant: &Grant, sent: Now) -> bool {
 
 /// Whether less than a third of the lease is left. Resending a claim does not extend a grant, and a store
 /// with several nodes may have held one of them for long. A hand-off may grant only the default TTL.
-fn is_nearly_over(pending: &PendingClaim<'_>, grant: &Grant, sent: Now) -> bool {
+pub(super) fn is_nearly_over(pending: &PendingClaim<'_>, grant: &Grant, sent: Now) -> bool {
     let left = valid_until(sent.boot, grant.ttl).since(pending.keeper.clock().now());
     left < pending.claim().ttl.min(DEFAULT_TTL) / 3
 }

@@ -4,12 +4,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use crate::acquire::after_releases;
+use crate::acquire::deadline::Deadline;
 use crate::acquire::options::{WaitEnd, WaitOptions};
 use crate::acquire::outage::Outage;
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::policy::{MIN_DELAY, Policy};
 use crate::acquire::queued::{Position, Queued};
-use crate::acquire::reply_timeout::reply_by;
+use crate::acquire::resend::is_nearly_over;
 use crate::acquire::retry::Retry;
 use crate::clock::Instant;
 use crate::keeper::{Keeper, ReceivedGrant};
@@ -28,7 +29,7 @@ pub(crate) async fn acquire(
     let mut waiter = Waiter::new(keeper, claim, options);
     loop {
         let asked = keeper.clock().now();
-        let holder = match waiter.ask().await {
+        let holder = match waiter.ask(asked).await {
             None => return waiter.give_up_unanswered(),
             Some(Ok(Answer::Granted(grant, sent))) => {
                 return Ok(WaitEnd::Granted(waiter.pending.accept(grant, sent)));
@@ -54,8 +55,7 @@ pub(crate) async fn acquire(
 /// What an acquisition remembers from one attempt to the next.
 struct Waiter<'a> {
     options: &'a WaitOptions<'a>,
-    /// That of the options, postponed by the time in which the caller did not poll.
-    deadline: Instant,
+    deadline: Deadline,
     /// Set if the latest attempt has ended in an error.
     outage: Option<Outage>,
     /// Set from the first wait on.
@@ -67,7 +67,8 @@ struct Waiter<'a> {
 impl<'a> Waiter<'a> {
     fn new(keeper: &'a Keeper, claim: &'a mut Claim, options: &'a WaitOptions<'a>) -> Self {
         let pending = PendingClaim::new(keeper, claim);
-        Self { options, deadline: options.deadline, outage: None, policy: None, reported: None, pending }
+        let deadline = Deadline::new(options.deadline);
+        Self { options, deadline, outage: None, policy: None, reported: None, pending }
     }
 
     fn has_waited(&self) -> bool {
@@ -75,10 +76,22 @@ impl<'a> Waiter<'a> {
     }
 
     /// Makes one attempt. Returns `None` at the deadline.
-    async fn ask(&mut self) -> Option<Result<Answer>> {
+    async fn ask(&mut self, asked: Instant) -> Option<Result<Answer>> {
         let keeper = self.pending.keeper;
-        let asking = pin!(after_releases::ask(&mut self.pending, self.options));
-        let reply = reply_by(keeper.clock(), &mut self.deadline, asking).await?;
+        let clock = keeper.clock();
+        let has_queued = self.pending.has_queued || self.options.has_queued_locally;
+        let mut asking = pin!(after_releases::ask(&mut self.pending, self.options));
+        let reply = self.deadline.limit(clock, asking.as_mut()).await;
+        let reply = match reply {
+            Some(reply) => reply,
+            // Finish the request. Otherwise, under overload:
+            // 1. the turn comes to the first waiter, whose limit is about to pass;
+            // 2. it asks for the lock, gives up before the reply, and releases whatever it was granted;
+            // 3. the turn comes to the next waiter, which does the same.
+            None if has_queued => clock.timeout_at(self.deadline.overtime(clock), asking).await?,
+            None => return None,
+        };
+        self.deadline.attempt_ended(asked);
         if reply.is_ok() {
             keeper.record_served();
             self.outage = None;
@@ -94,9 +107,25 @@ impl<'a> Waiter<'a> {
         let outcome = Queued { pending, options, policy, deadline, reported }.wait(ticket).await?;
         if matches!(outcome, Some(WaitEnd::Busy(_))) {
             pending.check_earlier_releases()?;
-            pending.leave_queue().await;
+            if let Some(granted) = self.leave_queue().await {
+                return Ok(Some(WaitEnd::Granted(granted)));
+            }
         }
         Ok(outcome)
+    }
+
+    /// Gives up the place in the queue, but takes a lock that was handed over meanwhile. Otherwise, under overload:
+    /// 1. the first waiter's limit passes, and it sends a release;
+    /// 2. the store hands it the lock, and then that release passes the lock on;
+    /// 3. the next waiter's limit has just passed too, so nobody ever uses the lock.
+    async fn leave_queue(&mut self) -> Option<ReceivedGrant> {
+        let until = self.deadline.overtime(self.pending.keeper.clock());
+        let (grant, sent) = self.pending.withdraw(until).await?;
+        if is_nearly_over(&self.pending, &grant, sent) {
+            // There is no time left to renew it first.
+            return None;
+        }
+        Some(self.pending.accept(grant, sent))
     }
 
     /// Notes the error of the attempt that began at `asked`, or returns it if the waiter gives up.
@@ -140,9 +169,9 @@ impl<'a> Waiter<'a> {
         };
         let until_free = remaining.unwrap_or(Duration::MAX).saturating_add(MIN_DELAY);
         let again = clock.now().plus(delay.min(until_free).max(MIN_DELAY));
-        reply_by(clock, &mut self.deadline, pin!(clock.sleep_until(again))).await;
+        self.deadline.limit(clock, pin!(clock.sleep_until(again))).await;
         self.options.attempt.log_if_slow(&self.pending.claim().name);
-        clock.now() < self.deadline
+        !self.deadline.has_passed(clock)
     }
 
     /// Ends a wait as busy, unless it was a wait for the store, or for this process's own release.

@@ -2,7 +2,8 @@
 //!
 //! Concurrent requests overtake each other: on two connections, in a batch, or among a server's threads. So a claim
 //! is sent only when the earlier claims that conflict with it have their answers. It would queue behind them anyway.
-//! Claims that can hold the lock together are sent together.
+//! Claims that can hold the lock together are sent together. So are claims with `max_queue`, once the store has
+//! reported a full queue: most of them will be refused, and one refusal in each round trip would not shed the load.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +14,7 @@ use tokio::sync::oneshot;
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{Clock, Instant};
-use crate::types::{Mode, Name};
+use crate::types::{Acquired, ErrorKind, Mode, Name, Result};
 
 /// The claims of one `Locks` that await their first answer, by lock.
 #[derive(Debug, Default)]
@@ -32,9 +33,30 @@ struct Lane {
     sent: Share,
     /// Claims with a lower number are no longer waited for, and are not part of `sent`.
     first: u64,
-    waiting: BTreeMap<u64, (Share, oneshot::Sender<()>)>,
+    waiting: BTreeMap<u64, Waiting>,
     /// Counts the store's answers, from when a claim first had to wait.
     answers: Option<Arc<AtomicU64>>,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    share: Share,
+    queue_limit: Option<u32>,
+    turn: oneshot::Sender<()>,
+}
+
+impl Lane {
+    /// Gives the turn to all claims up to the first without `max_queue`, which nobody may overtake.
+    fn shed(&mut self) {
+        while let Some(next) = self.waiting.first_entry()
+            && next.get().queue_limit.is_some()
+        {
+            let next = next.remove();
+            // No further claim fits beside these.
+            self.sent = Share { count: self.sent.count + next.share.count, of: 0 };
+            let _ = next.turn.send(());
+        }
+    }
 }
 
 /// A part of a lock: `count` of `of`.
@@ -64,7 +86,7 @@ impl Share {
 }
 
 impl Lanes {
-    pub(crate) fn enter(self: &Arc<Self>, name: &Name, mode: Mode) -> Place {
+    pub(crate) fn enter(self: &Arc<Self>, name: &Name, mode: Mode, queue_limit: Option<u32>) -> Place {
         let (mut table, share) = (locked(&self.0), Share::new(mode));
         table.last += 1;
         let number = table.last;
@@ -73,7 +95,7 @@ impl Lanes {
         let may_send = lane.waiting.is_empty() && lane.sent.try_add(share);
         let turn = (!may_send).then(|| {
             let (sender, turn) = oneshot::channel();
-            lane.waiting.insert(number, (share, sender));
+            lane.waiting.insert(number, Waiting { share, queue_limit, turn: sender });
             turn
         });
         let rivals = (!may_send).then(|| {
@@ -89,10 +111,10 @@ impl Lanes {
         let Some(lane) = table.lanes.get_mut(name) else { return };
         change(lane);
         while let Some(next) = lane.waiting.first_entry()
-            && lane.sent.try_add(next.get().0)
+            && lane.sent.try_add(next.get().share)
         {
             // This wakes a task of the keeper, and runs no code of the user's.
-            let _ = next.remove().1.send(());
+            let _ = next.remove().turn.send(());
         }
         if lane.sent.count == 0 {
             table.lanes.remove(name);
@@ -129,8 +151,12 @@ pub(crate) struct Place {
 
 impl Place {
     /// Leaves the lane, because the claim's request has ended.
-    pub(crate) fn leave(mut self, is_answered: bool) {
-        self.is_answered = is_answered;
+    pub(crate) fn leave(mut self, reply: &Result<Acquired>) {
+        let is_full = reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::QueueFull);
+        if is_full {
+            self.lanes.change(&self.name, Lane::shed);
+        }
+        self.is_answered = reply.is_ok() || is_full;
     }
 
     /// Waits until the claim may be sent, or until `limit`.
@@ -181,7 +207,7 @@ mod tests {
         for _ in 0..5_000 {
             if random.usize(..8) >= places.len() {
                 let mode = modes[random.usize(..modes.len())];
-                places.push((mode, lanes.enter(&name, mode)));
+                places.push((mode, lanes.enter(&name, mode, None)));
             } else {
                 places.remove(random.usize(..places.len()));
             }
@@ -195,10 +221,23 @@ mod tests {
         assert!(locked(&lanes.0).lanes.is_empty());
     }
 
+    #[test]
+    fn full_queue_sends_the_claims_up_to_the_first_without_a_limit() {
+        let (lanes, name) = (Arc::<Lanes>::default(), Name::new("a").unwrap());
+        let enter = |limit| lanes.enter(&name, Mode::Exclusive, limit);
+        let first = enter(Some(5));
+        let others = [Some(5), Some(5), None, Some(5)].map(enter);
+        assert!(!others.iter().any(may_send));
+        first.leave(&Err(crate::types::Error::queue_full(5)));
+        assert_eq!(others.each_ref().map(may_send), [true, true, false, false]);
+        drop(others);
+        assert!(locked(&lanes.0).lanes.is_empty());
+    }
+
     #[tokio::test]
     async fn claim_that_is_not_polled_delays_only_its_successor() {
         let (lanes, name, clock) = (Arc::<Lanes>::default(), Name::new("a").unwrap(), Clock::default());
-        let enter = || lanes.enter(&name, Mode::Exclusive);
+        let enter = || lanes.enter(&name, Mode::Exclusive, None);
         let (stalled, mut second) = (enter(), enter());
         second.turn(&clock, clock.now()).await;
         drop(second);

@@ -1,0 +1,58 @@
+//! When an acquisition ends.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use crate::acquire::reply_timeout::reply_by;
+use crate::clock::{Clock, Instant};
+
+/// How long after its limit a waiter still awaits the store's replies, which may bring it the lock.
+const OVERTIME: Duration = Duration::from_millis(100);
+
+pub(super) struct Deadline {
+    /// The caller's limit. It ends the wait for a busy lock.
+    stated: Instant,
+    /// The same, plus the time in which the caller did not poll. It ends the wait for a reply.
+    postponed: Instant,
+    /// Set once the overtime has begun.
+    overtime_end: Option<Instant>,
+}
+
+impl Deadline {
+    pub(super) fn new(stated: Instant) -> Self {
+        Self { stated, postponed: stated, overtime_end: None }
+    }
+
+    pub(super) fn has_passed(&self, clock: &Clock) -> bool {
+        clock.now() >= self.postponed
+    }
+
+    /// Returns the output of `work`, or `None` once the deadline has passed.
+    pub(super) fn limit<F: Future>(
+        &mut self,
+        clock: &Clock,
+        work: Pin<&mut F>,
+    ) -> impl Future<Output = Option<F::Output>> {
+        reply_by(clock, &mut self.postponed, work)
+    }
+
+    /// Begins the overtime unless it has begun, and returns its end.
+    pub(super) fn overtime(&mut self, clock: &Clock) -> Instant {
+        *self.overtime_end.get_or_insert_with(|| clock.now().plus(OVERTIME))
+    }
+
+    /// Whether the caller has polled so late that the lock may have become free without its knowledge.
+    pub(super) fn allows_last_attempt(&self, clock: &Clock) -> bool {
+        self.postponed.since(self.stated) > OVERTIME && !self.has_passed(clock)
+    }
+
+    /// Records the end of an attempt that began at `asked`. The first one after the limit is the last. Otherwise:
+    /// 1. a busy executor polls the caller late, which postpones the deadline;
+    /// 2. the caller asks again, and the lock is still busy;
+    /// 3. it reads that reply late too, and so waits many times as long as it meant to.
+    pub(super) fn attempt_ended(&mut self, asked: Instant) {
+        if asked >= self.stated {
+            self.postponed = self.stated;
+        }
+    }
+}
