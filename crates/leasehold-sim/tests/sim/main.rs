@@ -15,6 +15,7 @@ mod kubernetes;
 mod kubernetes_model;
 mod last_moment;
 mod late_polls;
+mod limits;
 mod outages;
 mod overload;
 mod postgres;

@@ -9,3 +9,4 @@ mod network;
 mod owners;
 mod processes;
 mod stalled;
+mod withdrawal;

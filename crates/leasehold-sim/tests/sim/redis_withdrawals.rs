@@ -1,0 +1,187 @@
+//! Withdrawals on Redis that cross a hand-off, a cancellation or a failover.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join;
+use leasehold::clock::{now, sleep, timeout_at};
+use leasehold::store::{Claim, Held, Withdrawal};
+use leasehold::{Released, Status};
+use leasehold_sim::backend::{Backend, add};
+use leasehold_sim::network::Direction::{Down, Up};
+use leasehold_sim::network::{self, connections};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scripted_with_grace;
+use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel};
+
+use crate::claims::{claim, take};
+use crate::setup::{enqueue, holders, on_one};
+
+const TTL: Duration = secs(10);
+/// By then, a waiter has replaced a silent connection.
+const RECONNECT: Duration = secs(7);
+
+/// A waiter, behind a holder in another process.
+struct Contest {
+    other: Rc<Process>,
+    holder: Held,
+    claim: Claim,
+    waiter: Held,
+}
+
+impl Contest {
+    async fn start(process: &Process) -> Self {
+        let other = Process::start(process.layout.clone()).await;
+        let holder = take(&*other.store, &claim("a", TTL)).await;
+        let [first, claim] = [(); 2].map(|()| claim("a", TTL).with_queue(true));
+        // The first withdrawal loads its script.
+        let first = Held::queued(&first, enqueue(&*process.store, &first).await.session);
+        assert_eq!(process.store.withdraw(&first).await.unwrap(), Withdrawal::Left);
+        let waiter = Held::queued(&claim, enqueue(&*process.store, &claim).await.session);
+        Self { other, holder, claim, waiter }
+    }
+
+    async fn hand_off(&self) {
+        assert_eq!(self.other.store.release(&self.holder).await.unwrap(), Released::Released);
+    }
+}
+
+#[test]
+fn late_withdrawal_does_not_free_the_lock_of_a_guard() {
+    on_one(Redis::start, async |redis, process| {
+        let contest = Contest::start(&process).await;
+        process.store.release(&contest.waiter).await.unwrap();
+        let command = connections(process.machine)[0];
+        let cross = async {
+            sleep(ms(900)).await;
+            command.hold(Up);
+            sleep(ms(130)).await;
+            contest.hand_off().await;
+        };
+        let (guard, ()) = join(process.locks.mutex("a").lock_for(secs(1)), cross).await;
+        let guard = guard.unwrap().expect("the message suffices");
+        command.open(Up);
+        sleep(ms(100)).await;
+        assert_eq!((holders(&*redis, guard.name()), guard.status()), (vec![guard.claim_id()], Status::Held));
+    });
+}
+
+#[test]
+fn lease_of_an_unread_message_ends_before_the_server_frees_the_lock() {
+    on_one(Redis::start, async |redis, process| {
+        let contest = Contest::start(&process).await;
+        contest.hand_off().await;
+        sleep(secs(2)).await;
+        let called = now();
+        let reply = process.store.withdraw(&contest.waiter).await;
+        let Ok(Withdrawal::Granted(grant)) = reply else { panic!("{reply:?}") };
+        assert!(
+            process.machine.true_time(called.plus(grant.ttl)) <= redis.holds(&contest.claim.name)[0].until
+        );
+    });
+}
+
+#[test]
+fn message_that_follows_the_reply_does_not_get_the_grant_released() {
+    on_one(Cluster::start, async |cluster, process| {
+        let before = connections(process.machine).len();
+        let contest = Contest::start(&process).await;
+        let listener = connections(process.machine)[before];
+        listener.hold(Down);
+        contest.hand_off().await;
+        let reply = process.store.withdraw(&contest.waiter).await;
+        assert!(matches!(reply, Ok(Withdrawal::Granted(_))), "{reply:?}");
+        listener.open(Down);
+        sleep(secs(5)).await;
+        assert_eq!(holders(&*cluster, &contest.claim.name), [contest.claim.id]);
+    });
+}
+
+#[test]
+fn release_after_a_cancelled_withdrawal_leaves_nothing() {
+    for (direction, is_granted) in [(Up, false), (Down, false), (Down, true)] {
+        on_one(Redis::start, async move |redis, process| {
+            let contest = Contest::start(&process).await;
+            let command = connections(process.machine)[0];
+            command.hold(direction);
+            if is_granted {
+                contest.hand_off().await;
+            }
+            assert!(timeout_at(now().plus(ms(100)), process.store.withdraw(&contest.waiter)).await.is_none());
+            command.open(direction);
+            process.store.release(&contest.waiter).await.unwrap();
+            assert!(!holders(&*redis, &contest.claim.name).contains(&contest.claim.id));
+            assert_eq!(redis.waiters(&contest.claim.name), []);
+        });
+    }
+}
+
+#[test]
+fn waiter_that_has_left_does_not_keep_a_lock_that_a_failover_brings_back() {
+    on_one(Sentinel::start, async |sentinel, process| {
+        let contest = Contest::start(&process).await;
+        network::silence(process.machine, sentinel.shard.master().machine);
+        contest.hand_off().await;
+        sleep(ms(100)).await;
+        // The replicas have the grant, and miss its end.
+        sentinel.shard.stall_replication();
+        contest.other.store.release(&contest.waiter).await.unwrap();
+        sleep(RECONNECT).await;
+        assert_eq!(process.store.withdraw(&contest.waiter).await.unwrap(), Withdrawal::Left);
+        sentinel.promote(1);
+        sentinel.demote();
+        assert_eq!(holders(&*sentinel, &contest.claim.name), [contest.claim.id]);
+        network::crash(contest.other.machine);
+        sentinel.announce();
+        sleep(secs(1)).await;
+        assert_eq!(holders(&*sentinel, &contest.claim.name), []);
+    });
+}
+
+/// Runs `script` once the first grace is over.
+fn after_grace<B: Backend + 'static>(
+    start: fn() -> Rc<B>,
+    script: impl AsyncFnOnce(Rc<B>, Rc<Process>) + 'static,
+) {
+    scripted_with_grace(TTL, async move {
+        let backend = start();
+        let process = Process::start(add(backend.clone())).await;
+        sleep(TTL + secs(1)).await;
+        process.run(async move |process| script(backend, process).await).await;
+    });
+}
+
+#[test]
+fn withdrawal_reports_no_grant_during_the_grace() {
+    after_grace(Redis::start, async |redis, process| {
+        let contest = Contest::start(&process).await;
+        network::silence(process.machine, redis.0.machine);
+        contest.hand_off().await;
+        redis.restart_from(redis.snapshot(), Duration::ZERO);
+        sleep(RECONNECT).await;
+        assert_eq!(holders(&*redis, &contest.claim.name), [contest.claim.id]);
+        let reply = process.store.withdraw(&contest.waiter).await;
+        assert!(reply.as_ref().is_err_and(|error| error.grace_left().is_some()), "{reply:?}");
+    });
+}
+
+#[test]
+fn withdrawal_reports_only_a_grant_that_the_replicas_have() {
+    let start = || {
+        let sentinel = Sentinel::start();
+        sentinel.awaits_replicas.set(true);
+        sentinel
+    };
+    for is_cut in [false, true] {
+        after_grace(start, async move |sentinel, process| {
+            let contest = Contest::start(&process).await;
+            if is_cut {
+                network::cut(sentinel.shard.master().machine, sentinel.shard.servers[1].machine, TTL);
+            }
+            contest.hand_off().await;
+            let reply = process.store.withdraw(&contest.waiter).await;
+            assert_eq!(matches!(reply, Ok(Withdrawal::Granted(_))), !is_cut, "{reply:?}");
+        });
+    }
+}
