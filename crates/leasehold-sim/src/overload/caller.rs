@@ -44,9 +44,6 @@ impl Call {
                 fail(Violation::WrongTimeout, format!("{self:?} gives up after {took:?}"))
             }
             Ok(None) => trace!("times out"),
-            Err(error) if error.kind() == ErrorKind::Unknown && took >= self.limit => {
-                trace!("UNKNOWN {error}")
-            }
             Err(error) => fail(Violation::NeedlessError, format!("{self:?}: {error:?}")),
         }
     }

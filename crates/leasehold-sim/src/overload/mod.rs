@@ -81,8 +81,8 @@ pub fn simulate_overload(store: &StoreKind, seed: u64) -> Report {
         modes: pick(&[MUTEX, MUTEX, SEMAPHORE, READ_WRITE]),
         style: pick(&[Style::Timeout, Style::Timeout, Style::Retries, Style::LocalFirst]),
     };
-    let start = store.start;
-    run(plan, async move { rush.on(start()).await })
+    let store = *store;
+    run(plan, async move { rush.on(&store).await })
 }
 
 /// The greatest distance between a client and a server.
@@ -104,9 +104,28 @@ fn turn() -> Duration {
     work() + round_trip()
 }
 
+/// For how many round trips a wanted lock may be idle, on average for each grant. It is about twice what a hand-off
+/// takes, since all callers may be far from the servers.
+fn allowed_idle(store: &StoreKind) -> u32 {
+    match store.name {
+        "memory" | "redis" | "sentinel" | "cluster" => 2,
+        "postgres" | "etcd" => 5,
+        "ring" | "redis-ring" => 8,
+        // These have no hand-off, so the waiters race and back off.
+        "consul" | "kubernetes" => 12,
+        _ => 1000,
+    }
+}
+
 impl Rush {
     /// Runs the rush within a run or a script, and checks it.
-    pub async fn on(mut self, layout: Layout) {
+    pub async fn on(mut self, store: &StoreKind) {
+        let layout = (store.start)();
+        if layout.has_quorum() {
+            // A quorum does not keep granting under overload.
+            self.load = 0.5;
+        }
+        let allowed_idle = allowed_idle(store);
         let processes = join_all((0..self.processes).map(|_| connect(layout.clone()))).await;
         let guarantees = processes[0].store.guarantees();
         if !guarantees.all_modes {
@@ -131,7 +150,7 @@ impl Rush {
                 .push(pick(&processes).run(async move |process| call.make(NAME, &process, &progress).await));
             sleep(mean_gap.mul_f64(-(1.0 - fastrand::f64()).ln())).await;
         }
-        progress.check(steady_from, round_trip(), 1000);
+        progress.check(steady_from, round_trip(), allowed_idle);
         join_all(callers).await;
         sleep(secs(5)).await;
         checks::nothing_is_left(|_| false);

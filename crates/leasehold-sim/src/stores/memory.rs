@@ -65,6 +65,11 @@ impl Memory {
         Rc::new(Self { machine: plan().machine(Role::Server), engine, tombstones })
     }
 
+    /// How many releases have left a tombstone.
+    pub fn tombstones(&self) -> usize {
+        self.tombstones.lock().expect("no panic").len()
+    }
+
     /// Forgets all locks and tokens.
     fn lose_data(&self) {
         trace!("{:?} loses its data", self.machine);

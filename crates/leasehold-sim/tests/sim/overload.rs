@@ -6,8 +6,8 @@ use leasehold_sim::scripted;
 use leasehold_sim::stores::STORES;
 
 fn rush(store: &str, modes: &'static [Mode], style: Style) {
-    let start = STORES.iter().find(|it| it.name == store).unwrap().start;
-    scripted(async move { Rush { processes: 8, load: 10.0, modes, style }.on(start()).await });
+    let store = STORES.iter().find(|it| it.name == store).unwrap();
+    scripted(async move { Rush { processes: 8, load: 10.0, modes, style }.on(store).await });
 }
 
 macro_rules! rushes {
