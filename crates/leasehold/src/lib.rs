@@ -41,9 +41,11 @@
 //! On Redis a lock's name is its key, so keep it apart from your data: start it with `lock:`, or set `prefix` in the URL.
 //!
 //! ```
+//! # use std::time::Duration;
 //! # fn charge_unless_paid(_: u64) -> anyhow::Result<()> { Ok(()) }
 //! async fn pay(locks: &leasehold::Locks, order: u64) -> anyhow::Result<()> {
-//!     let payment = locks.mutex(format!("lock:order:{order}")).run(async move |_| {
+//!     let lock = locks.mutex(format!("lock:order:{order}"));
+//!     let payment = lock.max_wait(Duration::from_secs(5)).max_queue(10).run(async move |_| {
 //!         tokio::task::spawn_blocking(move || charge_unless_paid(order)).await?
 //!     });
 //!     tokio::spawn(payment).await??
@@ -207,6 +209,12 @@ pub mod admin {
         Finding, Handle, Holder, LockView, MAX_NOTE_KIND_BYTES, MAX_RECORD_BYTES, Note, Page, Query, Record,
         Severity, Waiter,
     };
+}
+
+/// For the command and the Python package. Not a stable API.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::api::guard::record_cancelled_work;
 }
 
 // These items are documented in their modules, and also exported here for compatibility. They are listed by

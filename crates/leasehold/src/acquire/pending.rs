@@ -19,12 +19,14 @@
 //! | a grant that is lost before the caller gets it | we release what some nodes may still have of it | `resend` |
 //! | a deadlock in which the claim holds one node of a ring and waits for another | we release that node | `queued` |
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::deadlock::DeadlockDetector;
 use crate::acquire::order::{Earlier, ProgramOrder};
 use crate::clock::{self, Instant, Now};
 use crate::keeper::{Keeper, ReceivedGrant};
+use crate::observe::Keys;
 use crate::store::ledger::{ClaimState, Standing};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Grant, Holder, Owner, Result, Ticket, Withdrawal,
@@ -44,6 +46,8 @@ pub(super) enum Answer {
 pub(super) struct PendingClaim<'a> {
     pub(super) keeper: &'a Keeper,
     claim: &'a mut Claim,
+    /// The metrics in which a background release is counted.
+    keys: Option<&'a Arc<Keys>>,
     /// What the store may have under the current id.
     state: ClaimState,
     pub(super) order: ProgramOrder,
@@ -56,11 +60,12 @@ pub(super) struct PendingClaim<'a> {
 }
 
 impl<'a> PendingClaim<'a> {
-    pub(super) fn new(keeper: &'a Keeper, claim: &'a mut Claim) -> Self {
+    pub(super) fn new(keeper: &'a Keeper, claim: &'a mut Claim, keys: Option<&'a Arc<Keys>>) -> Self {
         Self {
             keeper,
             order: ProgramOrder::enter(keeper, claim),
             claim,
+            keys,
             state: ClaimState::default(),
             former_ids: Vec::new(),
             detector: None,
@@ -128,7 +133,7 @@ impl<'a> PendingClaim<'a> {
     fn release_in_background(&mut self) {
         if let Some(held) = std::mem::take(&mut self.state).to_release(self.claim) {
             let until = self.keeper.clock().now().plus(self.claim.ttl).plus(Duration::from_secs(1));
-            self.keeper.post_release(held, until, None);
+            self.keeper.post_release(held, until, self.keys.cloned());
         }
     }
 

@@ -66,7 +66,7 @@ struct Waiter<'a> {
 
 impl<'a> Waiter<'a> {
     fn new(keeper: &'a Keeper, claim: &'a mut Claim, options: &'a WaitOptions<'a>) -> Self {
-        let pending = PendingClaim::new(keeper, claim);
+        let pending = PendingClaim::new(keeper, claim, options.attempt.keys.as_ref());
         let deadline = Deadline::new(options.deadline);
         Self { options, deadline, outage: None, policy: None, reported: None, pending }
     }

@@ -12,7 +12,7 @@ use crate::clock::task::{catch_panic, shielded};
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
 use crate::keeper::held_lock::HeldLock;
-use crate::observe::TARGET;
+use crate::observe::{AwaitedGrant, TARGET};
 use crate::store::breaking::{self, Ask};
 use crate::store::check_ttl_of;
 use crate::store::lease::{Loss, Status};
@@ -58,12 +58,17 @@ pub struct Guard {
     /// For a read-write lock: records the caller while the guard lives.
     _caller_hold: Option<Arc<CallerHold>>,
     term: Option<Box<Term>>,
+    awaited: Option<Box<AwaitedGrant>>,
     pub(crate) tick: Option<SystemTime>,
 }
 
 impl Guard {
     pub(crate) fn new(lock: LockRef) -> Self {
-        Self { lock, _caller_hold: None, term: None, tick: None }
+        Self { lock, _caller_hold: None, term: None, awaited: None, tick: None }
+    }
+
+    pub(super) fn with_awaited(self, awaited: Option<Box<AwaitedGrant>>) -> Self {
+        Self { awaited, ..self }
     }
 
     pub(super) fn with_caller_hold(self, hold: Arc<CallerHold>) -> Self {
@@ -307,8 +312,13 @@ impl Guard {
     }
 
     /// Awaits work under this lock, and warns if the caller drops it halfway.
-    pub(crate) async fn attend<F: Future>(&self, work: F) -> F::Output {
-        let unfinished = UnfinishedWork(self);
+    pub(crate) fn attend<F: Future>(&self, work: F) -> impl Future<Output = F::Output> {
+        Self::attend_all(std::slice::from_ref(self), work)
+    }
+
+    /// Like [`attend`](Self::attend), for work under several locks.
+    pub(super) async fn attend_all<F: Future>(guards: &[Self], work: F) -> F::Output {
+        let unfinished = UnfinishedWork(guards);
         let output = work.await;
         std::mem::forget(unfinished);
         output
@@ -384,12 +394,21 @@ impl Guard {
     }
 }
 
-struct UnfinishedWork<'a>(&'a Guard);
+/// Records that the work under `guard` was cancelled. If the guard had to wait, its grant counts as abandoned.
+pub fn record_cancelled_work(guard: &Guard) {
+    // Cancelling its work is how a leader resigns.
+    if let Some(awaited) = guard.awaited.as_ref().filter(|_| guard.term.is_none()) {
+        awaited.abandon();
+    }
+}
+
+struct UnfinishedWork<'a>(&'a [Guard]);
 
 impl Drop for UnfinishedWork<'_> {
     fn drop(&mut self) {
-        if !std::thread::panicking() {
-            self.0.keeper().observer().dropped_work(self.0.name(), self.0.fencing_token());
+        if let Some(first) = self.0.first().filter(|_| !std::thread::panicking()) {
+            first.keeper().observer().dropped_work(first.name(), first.fencing_token());
+            self.0.iter().for_each(record_cancelled_work);
         }
     }
 }

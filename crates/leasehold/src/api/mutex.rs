@@ -19,7 +19,7 @@ use crate::api::run::RunOutcome;
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper};
-use crate::observe::BusyReport;
+use crate::observe::{AwaitedGrant, BusyReport};
 use crate::store::{HAND_OFF_TTL, check_mode};
 use crate::types::{
     Claim, Error, ErrorKind, Fairness, FirstUse, Guarantees, Held, InvalidName, LockView, MAX_RECORD_BYTES,
@@ -152,6 +152,9 @@ impl Mutex {
     /// Safe: dropping the future at any point leaves neither a lock nor a queue entry behind. Any necessary
     /// release continues in the background.
     ///
+    /// Under an outer timeout, also set a shorter [`max_wait`](Self::max_wait). Otherwise an overloaded lock always goes
+    /// to a caller that has no time left for its work.
+    ///
     /// # Round trips
     /// One if the lock is free. Giving up after a wait takes one more (at most 250 ms), to name the holder in
     /// the error. Waiters that give up together share it.
@@ -215,7 +218,9 @@ impl Mutex {
     }
 
     /// Waits up to `timeout` for the lock, and returns `None` if it stayed busy. Makes at least one attempt.
-    /// Leaving the queue takes one more round trip; after 100 ms that continues in the background.
+    ///
+    /// Leaving the queue takes one more round trip. If the lock is handed over meanwhile, the call returns the guard, up
+    /// to 100 ms after `timeout`. A store with slower replies needs [`max_queue`](Self::max_queue) under overload.
     ///
     /// Match on the `Some`: `let Some(_guard) = bill.lock_for(limit).await? else { return .. };`. To treat a
     /// busy lock as an error, write `bill.max_wait(limit).lock().await?`.
@@ -340,6 +345,7 @@ impl Mutex {
         let wait = WaitOptions {
             retry,
             deadline,
+            has_queued_locally: false,
             wait_for_store: options.wait_for_store,
             on_wait: options.on_wait.as_ref(),
             on_outage: options.on_outage.as_ref(),
@@ -354,16 +360,32 @@ impl Mutex {
             }
             _ => attempt.within(pin!(shielded(self.claim(1, &wait)))).await,
         };
+        // Only now, because a lazy store knows its guarantees once it has replied.
+        if outcome.is_ok() {
+            self.warn_if_max_queue_is_ignored();
+        }
         match outcome {
             Ok(WaitEnd::Granted(lock)) => {
                 attempt.end_granted(lock.token());
-                Ok(Ok(Guard::new(lock)))
+                let awaited = AwaitedGrant::of(&mut attempt, &lock.held_lock().held.name);
+                Ok(Ok(Guard::new(lock).with_awaited(awaited)))
             }
             Ok(WaitEnd::Busy(holder)) => Ok(Err(attempt.end_busy(name, holder.map(|holder| *holder)))),
             Err(error) => {
                 attempt.end_failed(&error);
                 Err(error)
             }
+        }
+    }
+
+    fn warn_if_max_queue_is_ignored(&self) {
+        let store = self.keeper.store();
+        if self.options.max_queue.is_some()
+            && store.is_connected()
+            && !store.guarantees().has_queue()
+            && let Ok(name) = &self.name
+        {
+            self.keeper.observer().ignored_max_queue(name);
         }
     }
 
@@ -378,7 +400,8 @@ impl Mutex {
         let mut deadline = wait.deadline;
         let entering = pin!(queue.enter(self.clock(), retry, deadline, wait.attempt, LockRef::accept));
         let entered = postponing(self.clock(), &mut deadline, entering).await?;
-        let wait = &WaitOptions { deadline, ..*wait };
+        let has_queued_locally = matches!(&entered, Entered::Turn(turn) if turn.was_awaited());
+        let wait = &WaitOptions { deadline, has_queued_locally, ..*wait };
         match entered {
             Entered::Passed(lock) => Ok(WaitEnd::Granted(lock)),
             Entered::TimedOut => {

@@ -189,6 +189,10 @@ macro_rules! option_methods {
         /// means a single attempt. Any other limit shorter than the store's response time results in
         /// `Unknown`, even if the lock is free. `lock_for` takes the shorter of this limit and its own.
         ///
+        /// A call may return a guard up to 100 ms after the limit, if the lock is handed over while it leaves the
+        /// queue. This keeps an overloaded lock in use. A store with slower replies also needs
+        /// [`max_queue`](Self::max_queue). A set of locks has [another 100 ms](crate::MutexSet::lock_for).
+        ///
         /// # Default
         /// No limit other than the [`retry`](Self::retry) policy.
         #[must_use = "this returns the changed value"]
@@ -216,8 +220,8 @@ macro_rules! option_methods {
             self.configure(|options| options.wait_for_store = wait)
         }
 
-        /// Fails with [`QueueFull`](crate::ErrorKind::QueueFull) if `limit` waiters are already queued. Has
-        /// no effect on stores without a queue ([`Guarantees::fifo`](crate::Guarantees)).
+        /// Fails with [`QueueFull`](crate::ErrorKind::QueueFull) if `limit` waiters are already queued. A store
+        /// [without a queue](crate::Guarantees::has_queue) ignores the limit, which is logged as a warning once.
         ///
         /// # Default
         /// No limit.

@@ -32,6 +32,11 @@ use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, 
 const MAX_NAMES: usize = 65_536;
 /// How long to wait for surplus locks to be released before leaving that to the keeper.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a set that gets a lock at the end of its wait has for the remaining ones. Without that time:
+/// 1. under overload, the first waiter is always about to give up;
+/// 2. it is handed one lock, has no time to claim the next, and releases the first;
+/// 3. so does every waiter behind it, and no set is ever complete.
+const OVERTIME: Duration = Duration::from_millis(100);
 
 /// A handle to several locks that are acquired together, all or nothing. Created by
 /// [`Locks::all`](crate::Locks::all), without I/O.
@@ -139,6 +144,9 @@ impl MutexSet {
 
     /// Waits up to `timeout` for all the locks, trying each at least once. Returns `None` on timeout: match
     /// on the `Some`, as with [`Mutex::lock_for`].
+    ///
+    /// A set that gets one lock at the last moment has up to 100 ms more for the others. With the time to leave a
+    /// queue, it may therefore return its guards up to 200 ms after `timeout`.
     ///
     /// # Errors
     /// As [`lock`](Self::lock), but never `Busy`; `Unknown` if the store never replied before the timeout.
@@ -258,6 +266,7 @@ impl MutexSet {
                 Ok(Ok(guard)) => {
                     outage = None;
                     held.push(guard);
+                    postponed = postponed.max(clock.now().min(deadline).plus(OVERTIME));
                 }
                 Ok(Err(report)) => break Ok(Busy(name, report)),
                 Err(error) if is_outage(&error) && self.tolerates(&error, &mut outage, deadline) => {
@@ -505,10 +514,7 @@ impl GuardSet {
         work: Box<impl AsyncFnOnce(&Self) -> T>,
     ) -> (RunOutcome<T>, Option<Name>) {
         let working = unless(self.lost(), Box::pin((*work)(&self)));
-        let output = match self.guards.first() {
-            Some(first) => first.attend(working).await,
-            None => working.await,
-        };
+        let output = Guard::attend_all(&self.guards, working).await;
         let lost = self.unlock_after_work().await;
         match output {
             Ok(output) => (RunOutcome::new(Ok(output), lost.is_none()), lost),

@@ -75,7 +75,7 @@ impl Observer {
 pub(crate) struct Attempt<'a> {
     pub(super) observer: &'a Arc<Observer>,
     /// Set if a recorder is installed.
-    pub(super) keys: Option<Arc<Keys>>,
+    pub(crate) keys: Option<Arc<Keys>>,
     /// Set if a recorder or subscriber is installed.
     started: Option<Instant>,
     pub(super) traced: Option<Box<Traced>>,
@@ -112,6 +112,10 @@ impl Attempt<'_> {
     /// Whether there is neither a recorder nor a subscriber.
     pub(crate) fn is_silent(&self) -> bool {
         self.started.is_none()
+    }
+
+    pub(super) fn has_waited(&mut self) -> bool {
+        self.history.get_mut().is_ok_and(|history| history.is_some())
     }
 
     /// Runs `work` in the acquisition's span.

@@ -32,6 +32,8 @@ pub const RECLAIMS: &str = "leasehold_reclaims_total";
 pub const RELEASES: &str = "leasehold_releases_total";
 /// Locks received from the previous holder without a new request. The label `by` is `store` or `process`.
 pub const HAND_OFFS: &str = "leasehold_handoffs_total";
+/// Grants to a waiter that had already left, or whose work was then cancelled.
+pub const ABANDONED_GRANTS: &str = "leasehold_abandoned_grants_total";
 /// Acquisitions currently waiting for a busy lock.
 pub const WAITERS: &str = "leasehold_waiters";
 /// Locks held: granted, not released, and not known to be lost.
@@ -187,6 +189,12 @@ pub const METRICS: &[Metric] = &[
         kind: Kind::Counter,
         label: None,
         help: "Held locks that a server had forgotten, and restored during its grace period",
+    },
+    Metric {
+        name: ABANDONED_GRANTS,
+        kind: Kind::Counter,
+        label: None,
+        help: "Grants to a waiter that had already left, or whose work was then cancelled",
     },
 ];
 

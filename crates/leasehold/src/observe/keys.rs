@@ -7,9 +7,9 @@ use std::sync::Once;
 use std::time::Duration;
 
 use super::catalog::{
-    ACQUISITIONS, BY, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind, LAST_SUCCESS, LOCK_LABEL, LOST, METRICS,
-    REASON, REASONS, RECLAIMS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN, RENEWAL_RESULTS, RENEWALS, RESULT,
-    RESULTS, STORE_LABEL, TARGET, WAIT, WAITERS,
+    ABANDONED_GRANTS, ACQUISITIONS, BY, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind, LAST_SUCCESS,
+    LOCK_LABEL, LOST, METRICS, REASON, REASONS, RECLAIMS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN,
+    RENEWAL_RESULTS, RENEWALS, RESULT, RESULTS, STORE_LABEL, TARGET, WAIT, WAITERS,
 };
 
 /// Evaluates `$body` for each version, and returns both results. In it, `$facade` is that version's crate, and
@@ -57,6 +57,7 @@ pub(crate) struct Keys {
     pub(super) reclaims: Key,
     pub(super) releases: [Key; 4],
     pub(super) hand_offs: [Key; 2],
+    pub(super) abandoned: Key,
     pub(super) waiters: Key,
     pub(super) held: Key,
     pub(super) last_success: Key,
@@ -78,6 +79,7 @@ impl Keys {
             reclaims: plain(RECLAIMS),
             releases: each(RELEASES, &base, RESULT, RELEASE_RESULTS),
             hand_offs: each(HAND_OFFS, &base, BY, HAND_OFF_KINDS),
+            abandoned: plain(ABANDONED_GRANTS),
             waiters: plain(WAITERS),
             held: plain(HELD),
             last_success: plain(LAST_SUCCESS),
@@ -91,7 +93,7 @@ impl Keys {
         self.registered.call_once_force(|_| {
             let counters =
                 [&self.acquisitions[..], &self.renewals, &self.lost, &self.releases, &self.hand_offs];
-            for key in counters.into_iter().flatten().chain([&self.reclaims]) {
+            for key in counters.into_iter().flatten().chain([&self.reclaims, &self.abandoned]) {
                 with_handles!(register_counter(key), |counter| drop(counter));
             }
             for key in [&self.waiters, &self.held] {

@@ -9,6 +9,7 @@ use tracing::Span;
 
 use super::catalog::{LOCK_LABEL, OTHER_LOCKS, TARGET};
 use super::keys::{Keys, count, describe, has_recorder, set};
+use super::recent_hand_offs::RecentHandOffs;
 use super::throttle::{Throttles, warn_throttled};
 use crate::clock::Clock;
 use crate::clock::collections::HashMap;
@@ -46,6 +47,8 @@ pub(crate) struct Observer {
     plain: Arc<Keys>,
     labels: OnceLock<Labels>,
     met_data: Once,
+    ignored_max_queue: Once,
+    pub(super) hand_offs: Mutex<RecentHandOffs>,
     pub(super) throttles: Throttles,
     /// The spans of this process's traced holds, by the claim ID that others see. In an `Arc`, because
     /// cloning a span calls the subscriber.
@@ -61,6 +64,8 @@ impl Observer {
             location,
             labels: OnceLock::new(),
             met_data: Once::new(),
+            ignored_max_queue: Once::new(),
+            hand_offs: Mutex::default(),
             throttles: Throttles::default(),
             holds: Mutex::default(),
         }
@@ -107,6 +112,18 @@ impl Observer {
                 catch_panic(|| tracing::warn!(target: "leasehold::mutex", lock = %name, "{warning}"));
             });
         }
+    }
+
+    /// Warns, once, that the store has no queue to limit.
+    pub(crate) fn ignored_max_queue(&self, name: &Name) {
+        self.ignored_max_queue.call_once_force(|_| {
+            catch_panic(|| {
+                tracing::warn!(
+                    target: TARGET, store = %self.location, lock = %name,
+                    "max_queue has no effect, because this store has no queue"
+                );
+            });
+        });
     }
 
     fn choose_keys(&self, name: Option<&Name>) -> Arc<Keys> {

@@ -17,6 +17,7 @@ pub(super) struct Throttles {
     pub(super) late_renewals: Throttle,
     pub(super) failed_releases: Throttle,
     pub(super) dropped_work: Throttle,
+    pub(super) abandoned_grants: Throttle,
 }
 
 /// The end of the current window, and the events in it so far.

@@ -83,6 +83,8 @@ pub struct Guarantees {
     pub persistence: Persistence,
     /// Whether waiters are served in the order of arrival.
     pub fifo: bool,
+    /// Whether waiters queue even though `fifo` is false.
+    pub(crate) has_unordered_queue: bool,
     /// Whether the store has readers and permits: every [`Mode`](crate::Mode), not only the exclusive one.
     pub all_modes: bool,
     /// Whether the locks of a killed process are freed before they expire.
@@ -138,6 +140,7 @@ impl Guarantees {
             fencing: Fencing::Strict,
             persistence: Persistence::Durable,
             fifo: false,
+            has_unordered_queue: false,
             all_modes: false,
             frees_at_process_death: false,
             slack: Duration::ZERO,
@@ -161,12 +164,19 @@ impl Guarantees {
         }
     }
 
+    /// Whether waiters queue in the store, so that [`max_queue`](crate::Mutex::max_queue) can limit them. Some stores,
+    /// such as a quorum, have a queue without promising [its order](Self::fifo).
+    pub fn has_queue(&self) -> bool {
+        self.fifo || self.has_unordered_queue
+    }
+
     /// The guarantees that both give. It keeps the description of the server in `self`.
     pub(crate) fn weaker(self, other: &Self) -> Self {
         Self {
             fencing: self.fencing.min(other.fencing),
             persistence: std::cmp::min_by_key(self.persistence, other.persistence, |it| it.rank()),
             fifo: self.fifo && other.fifo,
+            has_unordered_queue: self.has_queue() && other.has_queue() && !(self.fifo && other.fifo),
             all_modes: self.all_modes && other.all_modes,
             frees_at_process_death: self.frees_at_process_death && other.frees_at_process_death,
             slack: self.slack.max(other.slack),

@@ -14,7 +14,8 @@ use metrics::{
     SharedString, Unit,
 };
 
-use crate::common::{isolate, ms, spawn_lock, until_true};
+use crate::abandoned::{hand_to, hand_to_dropped_waiter};
+use crate::common::{in_time, isolate, ms, spawn_lock, started, until_true};
 use crate::gated::Gated;
 
 /// Everything recorded in this process.
@@ -427,4 +428,29 @@ async fn only_a_success_sets_the_time_of_the_last_one() {
         let _ = job.run_once(&daily, async |_| result).await.unwrap();
         assert_eq!(registry.value(observe::LAST_SUCCESS, &[("store", "memory")]) > 1e9, result.is_ok());
     }
+}
+
+#[tokio::test]
+async fn only_wasted_hand_offs_count_as_abandoned() {
+    isolate!();
+    let (registry, _, locks) = setup();
+    let mutex = locks.mutex("hot");
+    let abandoned = || registry.of(observe::ABANDONED_GRANTS, "hot", None);
+    let endless = async |_: &leasehold::Guard| std::future::pending::<()>().await;
+
+    drop(started(mutex.run(endless)));
+    let guard = in_time("the lock", mutex.lock()).await.unwrap();
+    drop(started(mutex.lock()));
+    in_time("the withdrawal", locks.clone().close()).await;
+    guard.unlock().await.unwrap();
+    assert!(hand_to(&locks, &mutex, mutex.lock()).await);
+    assert!(hand_to(&locks, &mutex, mutex.run(async |_| ())).await);
+    hand_to(&locks, &mutex, locks.election("hot").run(endless)).await;
+    assert_eq!(abandoned(), 0.0);
+
+    hand_to(&locks, &mutex, mutex.run(endless)).await;
+    assert_eq!(abandoned(), 1.0);
+    hand_to_dropped_waiter(&locks, &mutex).await;
+    assert_eq!(abandoned(), 2.0);
+    registry.assert_valid();
 }

@@ -15,10 +15,12 @@ pub(super) async fn read(shared: &StoreContext) -> Result<Guarantees> {
     let connection = shared.connector.connection(shared.deadline()).await?;
     let rows = connection.query(SETTINGS, &[], shared.deadline()).await?;
     let row = rows.first().ok_or_else(malformed)?;
+    let has_push = shared.waiters.has_push();
     Ok(Guarantees {
         fencing: Fencing::TimeFloor,
         persistence: if column(row, "fsync")? { Persistence::Durable } else { Persistence::None },
-        fifo: shared.waiters.has_push(),
+        fifo: has_push,
+        has_unordered_queue: !has_push,
         all_modes: true,
         slack: Duration::from_millis(1),
         lost_at_failover: column(row, "is_asynchronous")?,

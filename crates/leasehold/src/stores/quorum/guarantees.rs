@@ -19,6 +19,7 @@ pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
     });
     Guarantees {
         fifo: false,
+        has_unordered_queue: all.has_queue(),
         is_quorum: true,
         all_modes: false,
         slack: all.slack + drift(TYPICAL_TTL),
