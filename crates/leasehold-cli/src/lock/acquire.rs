@@ -152,6 +152,9 @@ async fn connect_and_lock(
         );
         return Err(Error::invalid(message).on_store(&locks.location()));
     }
+    if lock.max_queue.is_some() && !locks.guarantees().has_queue() {
+        reporter.note("warning: --max-queue has no effect, because this store has no queue");
+    }
     if let Some(warning) = long_ttl_warning(&locks, lock.ttl) {
         reporter.progress(&warning);
     }
@@ -197,6 +200,7 @@ async fn lock_all(
     let mutex =
         locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone()).mode(lock.mode);
     let mut tried = mutex.try_lock().await;
+    let mut is_queue_full = false;
     loop {
         let is_in_grace = tried.as_ref().is_err_and(|error| error.grace_left().is_some());
         let may_wait =
@@ -220,6 +224,10 @@ async fn lock_all(
             Ok(Some(guard)) => return Ok(Some(guard)),
             Ok(None) => break,
             Err(error) if error.kind() == ErrorKind::Busy => break,
+            Err(error) if error.kind() == ErrorKind::QueueFull => {
+                is_queue_full = true;
+                break;
+            }
             Err(error) if error.grace_left().is_some() => Err(error),
             // The deadline passed while a request was in flight.
             Err(error) if was_busy && error.kind() == ErrorKind::Unknown && clock::now() >= *deadline => {
@@ -231,6 +239,7 @@ async fn lock_all(
     let (name, view, description) = find_holder(locks, lock, reporter).await;
     let holder = view.and_then(|view| view.holder);
     let gave_up = match lock.wait_limit {
+        _ if is_queue_full => "; its queue is full (--max-queue)".to_owned(),
         WaitLimit::For(span) => format!("; gave up after {}", text::duration(span)),
         _ => String::new(),
     };

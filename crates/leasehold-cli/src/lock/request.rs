@@ -34,9 +34,16 @@ pub(crate) struct LockArgs {
     pub(crate) nonblock: bool,
 
     /// Give up after this long, or never with "forever". Also waits for a store that is down. The default is
-    /// to wait forever for the lock but not for the store
+    /// to wait forever for the lock but not for the store. A lock that is handed over at the last moment is accepted up
+    /// to 100 ms late (200 ms for several locks); a slower store needs --max-queue under overload
     #[arg(short, long, visible_alias = "timeout", value_name = "DURATION", value_parser = parse::wait_limit)]
     pub(crate) wait: Option<Duration>,
+
+    /// Give up at once if N others are already waiting, with the exit code of a busy lock. Stores without a queue, such
+    /// as Consul and Kubernetes, ignore this with a warning
+    #[arg(long, value_name = "N", value_parser = queue_limit, allow_negative_numbers = true)]
+    #[arg(conflicts_with = "nonblock")]
+    max_queue: Option<u32>,
 
     /// Exit code when the lock was not acquired in time
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::BUSY)]
@@ -128,6 +135,10 @@ fn permits(text: &str) -> Result<u32, String> {
     limit.ok_or_else(|| format!("expected the number of holders to allow at a time, from 1 to {MAX_PERMITS}"))
 }
 
+fn queue_limit(text: &str) -> Result<u32, String> {
+    text.parse().map_err(|_| format!("expected the number of waiters to allow, from 0 to {}", u32::MAX))
+}
+
 /// How long to wait for the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitLimit {
@@ -158,6 +169,7 @@ pub(crate) struct LockRequest {
     pub(crate) names: Vec<Name>,
     pub(crate) mode: Mode,
     pub(crate) wait_limit: WaitLimit,
+    pub(crate) max_queue: Option<u32>,
     /// Whether to wait for an unreachable store too.
     pub(crate) waits_for_store: bool,
     pub(crate) busy_code: u8,
@@ -224,6 +236,7 @@ impl LockRequest {
             names,
             mode: args.mode.mode()?,
             wait_limit,
+            max_queue: args.max_queue,
             waits_for_store,
             busy_code: if args.quiet_if_busy { 0 } else { args.conflict_exit_code },
             quiet: Quiet { progress: args.quiet, busy: args.quiet_if_busy, grant: !args.verbose },
@@ -284,6 +297,9 @@ fn options(
 ) -> LockOptions {
     let mut options =
         LockOptions::new().ttl(args.ttl).beyond_grace(args.beyond_grace).wait_for_store(waits_for_store);
+    if let Some(limit) = args.max_queue {
+        options = options.max_queue(limit);
+    }
     if let Some(label) = &args.label {
         options = options.label(label);
     }
@@ -325,6 +341,7 @@ mod tests {
         ("ttl", "ttl"),
         ("beyond_grace", "beyond-grace"),
         ("label", "label"),
+        ("max_queue", "max-queue"),
         ("metadata", "meta"),
         ("owner", "owner"),
         ("wait_for_store", "wait"),
@@ -340,7 +357,6 @@ mod tests {
         ("tell_after", "the command reports every wait as soon as it starts"),
         ("retry", "tunes polling; next to starting a process, the default is fast enough"),
         ("fairness", "the command always uses a `MutexSet`, which has no such method"),
-        ("max_queue", "scripts bound their wait with --nonblock or --wait"),
         ("deadlock_after", "--owner enables detection, and the default delay is short"),
         ("replicas", "only counts acknowledgements, for a caller that inspects the guard"),
         ("require_replicas", "specific to Redis, whereas every flag works on every store"),

@@ -33,6 +33,7 @@ mod large_listings;
 mod last_release;
 mod limits;
 mod listing;
+mod max_queue;
 mod metrics;
 mod modes;
 mod month;

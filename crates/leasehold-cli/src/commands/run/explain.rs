@@ -40,6 +40,9 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
         ("on loss", on_loss(policy)),
         ("crash", format!("others wait up to {}, plus the store's own delay", text::duration(lock.ttl))),
     ];
+    if let Some(limit) = lock.max_queue {
+        rows.push(("queue", format!("exit code {} if {limit} or more are waiting", lock.busy_code)));
+    }
     rows.extend((!lock.mode.is_exclusive()).then(|| ("mode", lock.mode.to_string())));
     if let Some(span) = args.hold_at_least.filter(|span| !span.is_zero()) {
         rows.push(("hold", format!("{} at least, even if the command ends sooner", text::duration(span))));
@@ -105,6 +108,7 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
             WaitLimit::For(span) => Some(millis(span)),
             WaitLimit::Forever => None,
         },
+        "max_queue": lock.max_queue,
         "busy_code": lock.busy_code,
         "ttl_ms": millis(lock.ttl),
         "renewed_every_ms": millis(lock.ttl / RENEWALS_PER_TTL),

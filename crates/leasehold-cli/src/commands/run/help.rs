@@ -25,7 +25,7 @@ const GROUPS: &[Group] = &[
             ("conflict-exit-code", "The exit code after giving up"),
             ("quiet-if-busy", "Exit 0 silently after giving up"),
         ],
-        &[],
+        &["max-queue"],
     ),
     (
         "Command",
