@@ -16,15 +16,17 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
-use leasehold::{Election, LockOptions, Locks};
+use leasehold::{Election, ErrorKind, LockOptions, Locks};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgPool};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// How long a request waits for its tenant's lock.
+/// How long a request waits for its tenant's lock: long enough to outlast the lease of a replica that has crashed.
 const MAX_WAIT: Duration = Duration::from_secs(20);
+/// Keeps the wait short under overload, so that the lock does not go to requests whose clients have given up.
+const MAX_QUEUE: u32 = 20;
 /// How long the leader's current step may take after a stop signal.
 const GRACE: Duration = Duration::from_secs(20);
 const POSTING_INTERVAL: Duration = Duration::from_millis(200);
@@ -127,9 +129,12 @@ async fn create_invoice(State(app): State<App>, Path(tenant): Path<i64>) -> (Sta
 }
 
 async fn bill(app: &App, tenant: i64) -> (StatusCode, String) {
-    let guard = match app.locks.mutex(format!("tenant:{tenant}")).lock_for(MAX_WAIT).await {
-        Ok(Some(guard)) => guard,
-        Ok(None) => return (StatusCode::TOO_MANY_REQUESTS, "this tenant is busy: try again\n".into()),
+    let mutex = app.locks.mutex(format!("tenant:{tenant}")).max_wait(MAX_WAIT).max_queue(MAX_QUEUE);
+    let guard = match mutex.lock().await {
+        Ok(guard) => guard,
+        Err(error) if matches!(error.kind(), ErrorKind::Busy | ErrorKind::QueueFull) => {
+            return (StatusCode::TOO_MANY_REQUESTS, "this tenant is busy: try again\n".into());
+        }
         Err(error) => return failure(&error),
     };
     match billing::create_invoice(&app.pool, &guard, tenant).await {

@@ -30,7 +30,8 @@ async fn ten_coupons_are_issued() -> leasehold::Result<()> {
     assert_eq!((coupons.issued(late)?, coupons.issued(next)?), (0, 0));
     assert!(coupons.issue(late).is_err());
     for _ in 0..12 {
-        let guard = locks.mutex("lock:coupon:spring").lock().await?;
+        let coupon = locks.mutex("lock:coupon:spring").max_wait(Duration::from_secs(1)).max_queue(20);
+        let guard = coupon.lock().await?;
         let token = guard.fencing_token();
         let first_ten = coupons.issued(token)? < 10; // raises the token, then reads
         if first_ten {
@@ -78,7 +79,7 @@ async fn ends_in_time(
     work: impl Future<Output = ()>,
 ) -> leasehold::Result<bool> {
     let deadline = locks.clock().now().plus(limit);
-    let stock = locks.mutex("lock:stock:7");
+    let stock = locks.mutex("lock:stock:7").max_wait(limit / 2).max_queue(20);
     let done = locks.clock().timeout_at(deadline, stock.run(async |_held| work.await)).await;
     let in_time = done.transpose()?.is_some(); // None if the deadline passed
     Ok(in_time)
@@ -91,9 +92,24 @@ async fn deadline_covers_waiting_and_working() -> leasehold::Result<()> {
     assert!(world.until(ends_in_time(&locks, limit, async {})).await?);
     assert!(!world.until(ends_in_time(&locks, limit, std::future::pending())).await?);
     let _other = world.until(locks.mutex("lock:stock:7").lock()).await?;
-    assert!(!world.until(ends_in_time(&locks, limit, async {})).await?);
-    assert_eq!(world.now().since(start), 2 * limit);
+    let busy = world.until(ends_in_time(&locks, limit, async {})).await.unwrap_err();
+    assert_eq!(busy.kind(), ErrorKind::Busy);
+    assert_eq!(world.now().since(start), limit + limit / 2);
     Ok(())
+}
+
+#[tokio::test]
+async fn deadline_cancels_no_work_under_overload() {
+    let world = leasehold::testing::World::new();
+    let locks = world.locks();
+    let sleep = async |millis| locks.clock().sleep(Duration::from_millis(millis)).await;
+    let request = async |number: u64| {
+        sleep(number * 50).await;
+        ends_in_time(&locks, Duration::from_secs(1), sleep(100)).await
+    };
+    let ends = world.until(futures_util::future::join_all((0..30).map(request))).await;
+    let begun: Vec<bool> = ends.into_iter().flatten().collect();
+    assert!(begun.len() >= 15 && !begun.contains(&false), "{begun:?}");
 }
 
 async fn try_six_times(locks: &Locks) -> leasehold::Result<()> {

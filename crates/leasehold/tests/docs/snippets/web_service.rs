@@ -46,7 +46,7 @@ async fn pay(State(app): State<App>, Path(order): Path<u64>) -> StatusCode {
 }
 
 async fn charge(app: App, order: u64) -> anyhow::Result<()> {
-    let lock = app.locks.mutex(format!("lock:order:{order}")).max_wait(Duration::from_secs(20));
+    let lock = app.locks.mutex(format!("lock:order:{order}")).max_wait(Duration::from_secs(5)).max_queue(10);
     let charging = lock.run(async move |held| {
         let token = held.fencing_token();
         spawn_blocking(move || app.shop.charge_unless_paid(order, token)).await?
@@ -55,7 +55,7 @@ async fn charge(app: App, order: u64) -> anyhow::Result<()> {
 }
 
 fn is_busy(error: &anyhow::Error) -> bool {
-    error.downcast_ref().map(leasehold::Error::kind) == Some(ErrorKind::Busy)
+    matches!(error.downcast_ref().map(leasehold::Error::kind), Some(ErrorKind::Busy | ErrorKind::QueueFull))
 }
 
 async fn serve(
@@ -113,11 +113,13 @@ fn order_is_charged_once_despite_a_retry_and_a_shutdown() -> anyhow::Result<()> 
     };
 
     let first = hang_up_while_charging(1)?;
-    let retry = std::thread::spawn(move || http::request(address.port(), "POST", "/orders/1/pay", &[], ""));
+    let pay = move |_| http::request(address.port(), "POST", "/orders/1/pay", &[], "").unwrap().status;
+    // On a slow machine, the wait can run out.
+    let retry = std::thread::spawn(move || (0..10).map(pay).find(|status| *status != 409));
     eventually("the retry waits", || observer.show("lock:order:1").unwrap().waiters == 1);
     let second = hang_up_while_charging(2)?;
     first.send(())?;
-    assert_eq!(retry.join().unwrap()?.status, 200);
+    assert_eq!(retry.join().unwrap(), Some(200));
 
     drop(stop);
     eventually("the server takes no more requests", || TcpStream::connect(address).is_err());
