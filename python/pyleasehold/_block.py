@@ -161,6 +161,7 @@ class Block:
 
     def _cancelled(self, hold: _native.Hold) -> None:
         global _next_warning
+        hold.record_cancelled_work()
         if (now := time.monotonic()) >= _next_warning:
             _next_warning = now + _WARNING_INTERVAL
             message = (

@@ -21,6 +21,10 @@ class Busy(LeaseholdError, TimeoutError):
     """The lock was still held when `wait` ran out."""
 
 
+class QueueFull(Busy):
+    """The call did not wait, because `max_queue` others were already waiting."""
+
+
 class LockLost(LeaseholdError):
     """The lock was lost, so another holder may have overlapped the work."""
 
@@ -54,6 +58,6 @@ class AlreadyRan(LeaseholdError):
     """Whether the tick was skipped for a pause instead. Nothing ran then."""
 
 
-for _class in (LeaseholdError, *LeaseholdError.__subclasses__()):
+for _class in (LeaseholdError, QueueFull, *LeaseholdError.__subclasses__()):
     # Tracebacks and pickles then use the public name.
     _class.__module__ = "pyleasehold"

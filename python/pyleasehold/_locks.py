@@ -64,10 +64,11 @@ class _Decorator(Scope):
     def skip_if_busy(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """A decorator whose function returns None, instead of running, while the lock is busy.
 
-        It does not wait, unless the lock was given a limit as `wait`. A job with a templated slot is skipped only
-        while that slot runs, and waits without a limit behind any other.
+        It does not wait, unless the lock was given a limit as `wait` or `max_queue`. A job with a templated slot is
+        skipped only while that slot runs or the queue is full, and waits without a time limit behind any other.
         """
-        changes = {"wait": 0} if self._recipe.arguments["wait"] is None else {}
+        arguments = self._recipe.arguments
+        changes = {"wait": 0} if arguments["wait"] is None and arguments["max_queue"] is None else {}
         return self._decorate(function, changes, Busy)
 
 
@@ -376,6 +377,10 @@ class Locks:
     beyond_grace: allow a lease above the store's `grace`. After a restart or failover, it can get a second holder.
     wait: how long to wait before raising `Busy`. Zero tries once, and None has no limit.
         A job also waits out a grace period, however short its `wait`.
+        A call may get the lock up to 100 ms after this limit, or 200 ms with `all`. A store with slower replies
+        needs `max_queue` under overload. Under an outer timeout, choose a `wait` that leaves time for the work.
+    max_queue: raise `QueueFull`, a kind of `Busy`, if this many are already waiting. A store without a queue, such
+        as Consul or Kubernetes, ignores it and logs a warning once.
     max_hold: the lock is lost after this time, even if its holder is stuck.
     label: shown to those who ask who holds the lock.
     owner: names one unit of work, such as a request. Owners that wait in a cycle get `Deadlock`.
@@ -413,6 +418,7 @@ class Locks:
         ttl: _Seconds | None = None,
         beyond_grace: bool = False,
         wait: _Seconds | None = None,
+        max_queue: int | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
         owner: str | None = None,
@@ -426,6 +432,7 @@ class Locks:
             "ttl": ttl,
             "beyond_grace": beyond_grace,
             "wait": wait,
+            "max_queue": max_queue,
             "max_hold": max_hold,
             "label": label,
             "owner": owner,
@@ -435,7 +442,7 @@ class Locks:
         return Lock(
             Recipe(self, "mutex", arguments),
             (name,),
-            Options(ttl, wait, max_hold, label, owner, renew, beyond_grace),
+            Options(ttl, wait, max_queue, max_hold, label, owner, renew, beyond_grace),
             reentrant,
         )
 
@@ -446,6 +453,7 @@ class Locks:
         ttl: _Seconds | None = None,
         beyond_grace: bool = False,
         wait: _Seconds | None = None,
+        max_queue: int | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
         owner: str | None = None,
@@ -459,7 +467,7 @@ class Locks:
         return Lock(
             Recipe.of("all", locals()),
             names,
-            Options(ttl, wait, max_hold, label, owner, renew, beyond_grace),
+            Options(ttl, wait, max_queue, max_hold, label, owner, renew, beyond_grace),
             reentrant,
         )
 
@@ -472,6 +480,7 @@ class Locks:
         ttl: _Seconds | None = None,
         beyond_grace: bool = False,
         wait: _Seconds | None = None,
+        max_queue: int | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
         owner: str | None = None,
@@ -481,7 +490,7 @@ class Locks:
         """A lock with this many `permits`, of which each acquisition takes `count`."""
         recipe, options = (
             Recipe.of("semaphore", locals()),
-            Options(ttl, wait, max_hold, label, owner, renew, beyond_grace),
+            Options(ttl, wait, max_queue, max_hold, label, owner, renew, beyond_grace),
         )
         return Lock(recipe, (name,), options.permits(count, permits), reentrant)
 
@@ -492,6 +501,7 @@ class Locks:
         ttl: _Seconds | None = None,
         beyond_grace: bool = False,
         wait: _Seconds | None = None,
+        max_queue: int | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
         owner: str | None = None,
@@ -501,7 +511,7 @@ class Locks:
         """A lock with the sides `read` and `write`."""
         recipe, options = (
             Recipe.of("rw_lock", locals()),
-            Options(ttl, wait, max_hold, label, owner, renew, beyond_grace),
+            Options(ttl, wait, max_queue, max_hold, label, owner, renew, beyond_grace),
         )
         read = Lock(recipe, (name,), options.shared(), reentrant, "read")
         return RwLock(read, Lock(recipe, (name,), options, reentrant, "write"))
@@ -513,6 +523,7 @@ class Locks:
         ttl: _Seconds | None = None,
         beyond_grace: bool = False,
         wait: _Seconds | None = None,
+        max_queue: int | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
     ) -> Election:
@@ -520,7 +531,7 @@ class Locks:
         return Election(
             Recipe.of("election", locals()),
             name,
-            Options(ttl, wait, max_hold, label, None, beyond_grace=beyond_grace).candidate(),
+            Options(ttl, wait, max_queue, max_hold, label, None, beyond_grace=beyond_grace).candidate(),
         )
 
     def once(
@@ -541,6 +552,7 @@ class Locks:
         ttl: _Seconds | None = None,
         beyond_grace: bool = False,
         wait: _Seconds | None = None,
+        max_queue: int | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
     ) -> Once:
@@ -576,7 +588,7 @@ class Locks:
             import warnings
 
             warnings.warn(f"M in per={per!r} means months; write '5min' or '5months'", stacklevel=2)
-        options = Options(ttl, wait, max_hold, label, None, beyond_grace=beyond_grace)
+        options = Options(ttl, wait, max_queue, max_hold, label, None, beyond_grace=beyond_grace)
         return Once(recipe, name, options.patient() if wait else options, schedule, slot)
 
     def recorded(
@@ -586,6 +598,7 @@ class Locks:
         ttl: _Seconds | None = None,
         beyond_grace: bool = False,
         wait: _Seconds | None = None,
+        max_queue: int | None = None,
         max_hold: _Seconds | None = None,
         label: str | None = None,
         overdue_after: _Seconds | None = None,
@@ -599,7 +612,7 @@ class Locks:
         return Recorded(
             Recipe.of("recorded", locals()),
             (name,),
-            Options(ttl, wait, max_hold, label, None, beyond_grace=beyond_grace),
+            Options(ttl, wait, max_queue, max_hold, label, None, beyond_grace=beyond_grace),
         )
 
     def jobs(self, *, scan: bool = False) -> JobList:

@@ -11,6 +11,8 @@ from asgiref.sync import sync_to_async
 from django.http import HttpRequest, HttpResponse
 
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
+# Well below the clients' timeout, so that a request that gets the lock still has time for its work.
+WAIT = float(os.environ.get("LOCK_WAIT_SECONDS", "5"))
 
 
 def book(account_id: int, held: pyleasehold.Held) -> None:
@@ -18,7 +20,7 @@ def book(account_id: int, held: pyleasehold.Held) -> None:
 
 
 @sync_to_async
-@locks.mutex("lock:account:{account_id}", wait=30)
+@locks.mutex("lock:account:{account_id}", wait=WAIT, max_queue=50)
 def book_alone(account_id: int) -> None:
     book(account_id, pyleasehold.current())
 

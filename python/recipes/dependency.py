@@ -12,12 +12,14 @@ from fastapi import Depends, FastAPI, HTTPException
 
 app = FastAPI()
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
+# Well below the clients' timeout, so that a request that gets the lock still has time for its work.
+WAIT = float(os.environ.get("LOCK_WAIT_SECONDS", "5"))
 
 
 # Async even for a `def` endpoint: waiters in a plain `def` would take all 40 threads, leaving the holder none.
 async def lock_account(account_id: int) -> AsyncIterator[pyleasehold.Held]:
     try:
-        async with locks.mutex(f"lock:account:{account_id}", wait=30) as held:
+        async with locks.mutex(f"lock:account:{account_id}", wait=WAIT, max_queue=50) as held:
             yield held
     except pyleasehold.Busy as error:
         raise HTTPException(409, "the account is busy") from error

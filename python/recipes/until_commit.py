@@ -16,6 +16,8 @@ import pyleasehold
 from django.db import transaction
 
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
+# Well below the clients' timeout, so that a request that gets the lock still has time for its work.
+WAIT = float(os.environ.get("LOCK_WAIT_SECONDS", "5"))
 _transaction: ContextVar[tuple[ExitStack, dict[str, pyleasehold.Held]]] = ContextVar("until_commit.atomic")
 
 
@@ -38,5 +40,5 @@ def lock_until_commit(name: str) -> pyleasehold.Held:
     stack, holds = _transaction.get()
     if name not in holds:
         # With a limit, because the database cannot see a deadlock between its row locks and this one.
-        holds[name] = stack.enter_context(locks.mutex(name, wait=30))
+        holds[name] = stack.enter_context(locks.mutex(name, wait=WAIT, max_queue=50))
     return holds[name]

@@ -1,5 +1,6 @@
 //! Arguments from Python, and errors to it.
 
+use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ pub(crate) fn raised(py: Python<'_>, error: &Error) -> PyErr {
         ErrorKind::Invalid => "InvalidArgument",
         ErrorKind::Unsupported => "Unsupported",
         ErrorKind::Lost => "LockLost",
-        ErrorKind::Busy | ErrorKind::QueueFull => "Busy",
+        ErrorKind::Busy => "Busy",
+        ErrorKind::QueueFull => "QueueFull",
         ErrorKind::Deadlock => "Deadlock",
         ErrorKind::Paused => "Paused",
         _ => "LeaseholdError",
@@ -72,13 +74,15 @@ pub(crate) fn name(value: &Bound<'_, PyAny>) -> PyResult<Name> {
     Name::new(bytes).map_err(|bad| invalid(value.py(), bad.to_string()))
 }
 
-/// A whole number from 1 to `max`.
-pub(crate) fn count(value: &Bound<'_, PyAny>, what: &str, max: u32) -> PyResult<u32> {
+/// A whole number in `range`.
+pub(crate) fn count(value: &Bound<'_, PyAny>, what: &str, range: RangeInclusive<u32>) -> PyResult<u32> {
     if !value.is_instance_of::<PyInt>() || value.is_instance_of::<PyBool>() {
         return Err(wrong_type(value, what, "an int"));
     }
-    let number = value.extract::<u32>().ok().filter(|number| (1..=max).contains(number));
-    number.ok_or_else(|| invalid(value.py(), format!("{what} must be from 1 to {max}")))
+    let number = value.extract::<u32>().ok().filter(|number| range.contains(number));
+    number.ok_or_else(|| {
+        invalid(value.py(), format!("{what} must be from {} to {}", range.start(), range.end()))
+    })
 }
 
 /// Seconds or a `timedelta`. Infinity becomes [`Duration::MAX`].

@@ -201,6 +201,11 @@ impl Hold {
         self.depth.load(Ordering::Relaxed)
     }
 
+    /// Makes the grant count as abandoned, if it had to wait.
+    fn record_cancelled_work(&self) {
+        self.read((), (), |active| active.guards().for_each(leasehold::internal::record_cancelled_work));
+    }
+
     /// Records no run, and does not wait.
     pub(crate) fn release_in_background(&self) {
         drop(self.take());

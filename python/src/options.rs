@@ -64,10 +64,12 @@ impl Options {
 #[pymethods]
 impl Options {
     #[new]
-    #[pyo3(signature = (ttl, wait, max_hold, label, owner, renew = true, beyond_grace = false))]
+    #[pyo3(signature = (ttl, wait, max_queue, max_hold, label, owner, renew = true, beyond_grace = false))]
+    #[expect(clippy::too_many_arguments, reason = "one for each option in Python")]
     fn new(
         ttl: Optional<'_, '_>,
         wait: Optional<'_, '_>,
+        max_queue: Optional<'_, '_>,
         max_hold: Optional<'_, '_>,
         label: Optional<'_, '_>,
         owner: Optional<'_, '_>,
@@ -82,6 +84,9 @@ impl Options {
         let wait = wait.filter(|wait| *wait != Duration::MAX);
         if let Some(wait) = wait {
             options = options.max_wait(wait);
+        }
+        if let Some(limit) = max_queue {
+            options = options.max_queue(convert::count(limit, "max_queue", 0..=u32::MAX)?);
         }
         if let Some(limit) = max_hold {
             options = options.max_hold(positive(limit, "max_hold")?);
@@ -103,8 +108,8 @@ impl Options {
 
     /// The same for `count` of a semaphore's permits.
     fn permits(&self, count: &Bound<'_, PyAny>, permits: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let of = convert::count(permits, "permits", MAX_PERMITS)?;
-        let mode = Mode::Permit { count: convert::count(count, "count", of)?, of };
+        let of = convert::count(permits, "permits", 1..=MAX_PERMITS)?;
+        let mode = Mode::Permit { count: convert::count(count, "count", 1..=of)?, of };
         Ok(Self { mode, ..self.clone() })
     }
 

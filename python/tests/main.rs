@@ -102,6 +102,11 @@ fn wrappers() {
 }
 
 #[test]
+fn overload() {
+    on_redis("overload");
+}
+
+#[test]
 fn green() {
     on_redis("green");
 }

@@ -25,6 +25,7 @@ RECIPES = Path(__file__).parents[1] / "recipes"
 def environment(monkeypatch, tmp_path, redis_url, name):
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([os.environ["PYTHONPATH"], str(RECIPES), str(tmp_path)]))
     monkeypatch.syspath_prepend(RECIPES)
+    monkeypatch.setenv("LOCK_WAIT_SECONDS", "30")
     options = os.environ.get("LEASEHOLD_TEST_OPTIONS", "")
     monkeypatch.setenv("LEASEHOLD_STORE", f"{redis_url}?prefix={name}:{options}")
 

@@ -1,0 +1,101 @@
+"""`max_queue`, the warning about abandoned grants, and the recipe for hot locks."""
+
+import asyncio
+import pickle
+import re
+import runpy
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pyleasehold
+import pytest
+from pyleasehold.testing import World
+from support import TIMEOUT, eventually, program, run, waiters
+
+KINDS = {
+    "mutex": lambda locks, name, **options: locks.mutex(name, **options),
+    "all": lambda locks, name, **options: locks.all([name, name + "2"], **options),
+    "semaphore": lambda locks, name, **options: locks.semaphore(name, 2, **options),
+    "read": lambda locks, name, **options: locks.rw_lock(name, **options).read,
+    "write": lambda locks, name, **options: locks.rw_lock(name, **options).write,
+    "election": lambda locks, name, **options: locks.election(name, **options),
+    "once": lambda locks, name, **options: locks.once(name, per="1day", **options),
+    "recorded": lambda locks, name, **options: locks.recorded(name, **options),
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_full_queue_is_a_kind_of_busy(locks, name, kind):
+    lock = KINDS[kind](locks, name, wait=TIMEOUT, max_queue=0)
+
+    async def enter():
+        async with lock:
+            pass
+
+    with locks.mutex(name):
+        with pytest.raises(pyleasehold.QueueFull, match="queue is full"), lock:
+            pass
+        with pytest.raises(pyleasehold.QueueFull):
+            asyncio.run(enter())
+        with pytest.raises(pyleasehold.Busy) as caught:
+            pickle.loads(pickle.dumps(lock))(lambda: None)()
+    assert repr(caught.type) == "<class 'pyleasehold.QueueFull'>"
+    asyncio.run(enter())
+
+
+def test_skip_if_busy_waits_while_the_queue_has_room(locks, redis_url, name):
+    work = locks.mutex(name, max_queue=1).skip_if_busy(lambda: "done")
+    with ThreadPoolExecutor(2) as pool:
+        with locks.mutex(name):
+            first = pool.submit(work)
+            eventually(lambda: waiters(redis_url, name) == 1)
+            assert pool.submit(work).result(TIMEOUT) is None
+        assert first.result(TIMEOUT) == "done"
+
+
+def test_bad_limit_is_rejected(locks, name):
+    for bad in (-1, 2**32):
+        with pytest.raises(pyleasehold.InvalidArgument, match="max_queue must be from 0 to"):
+            locks.mutex(name, max_queue=bad)
+    for bad in (True, 1.5, "3"):
+        with pytest.raises(TypeError, match="max_queue must be an int"):
+            locks.mutex(name, max_queue=bad)
+
+
+@pytest.mark.parametrize(
+    ("query", "limit", "warnings"), [("?line=no", 1, 1), ("?line=no", None, 0), ("", 1, 0)]
+)
+def test_store_without_a_queue_warns_once(redis_url, name, query, limit, warnings):
+    code = f"for end in 'abc': locks.mutex(name + end, max_queue={limit}).acquire().release()"
+    done = run(*program(redis_url + query, name, code))
+    assert (done.returncode, done.stderr.count("max_queue has no effect")) == (0, warnings), done
+
+
+@pytest.mark.parametrize(("kind", "warnings"), [("mutex", 1), ("election", 0)])
+def test_work_that_is_cancelled_after_its_wait_warns(name, kind, warnings):
+    code = f"""
+        import asyncio
+        async def work():
+            async with locks.{kind}(name):
+                asyncio.current_task().cancel()
+                await asyncio.Event().wait()
+        async def main():
+            async with locks.mutex(name):
+                all = asyncio.gather(*(work() for _ in range(12)), return_exceptions=True)
+                await asyncio.sleep(0)
+            await all
+        asyncio.run(main())
+    """
+    done = run(*program("memory:", name, code))
+    assert (done.returncode, done.stderr.count("were abandoned")) == (0, warnings), done
+
+
+def test_recipe_of_the_guide_sheds_load(locks, tmp_path):
+    page = (Path(__file__).parents[2] / "docs/guides/hot-locks.md").read_text()
+    [code] = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    (tmp_path / "recipe.py").write_text(code)
+    scope = runpy.run_path(tmp_path / "recipe.py", {"locks": locks, "pyleasehold": pyleasehold})
+    with World() as world:
+        assert asyncio.run(scope["redeem"](lambda: asyncio.sleep(0))) == 200
+        with world.busy("lock:coupon:spring"):
+            assert asyncio.run(scope["redeem"](pytest.fail)) == 429
