@@ -1,0 +1,72 @@
+//! Every way to limit a wait accepts a hand-off whose news comes just after the limit.
+
+use std::time::Duration;
+
+use futures_util::future::join;
+use leasehold::clock::{now, sleep};
+use leasehold::once::{DAY, Schedule};
+use leasehold::{Error, Locks, Retry};
+use leasehold_sim::network::Direction::Down;
+use leasehold_sim::network::connections;
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::stores::redis::Redis;
+
+use crate::claims::{claim, take};
+use crate::setup::on_one;
+
+const LIMIT: Duration = Duration::from_secs(1);
+
+/// `call` waits for the lock `a` until [`LIMIT`], and returns whether it has ended as expected.
+fn with_late_hand_off(call: impl AsyncFnOnce(&Locks) -> bool + 'static) {
+    on_one(Redis::start, async |_, process| {
+        let other = Process::start(process.layout.clone()).await;
+        let theirs = take(&*other.store, &claim("a", secs(30))).await;
+        let arrival = now().plus(LIMIT + ms(30));
+        let hand_off = async {
+            sleep(ms(900)).await;
+            let gates = connections(process.machine);
+            for gate in &gates {
+                gate.hold(Down);
+            }
+            other.store.release(&theirs).await.unwrap();
+            sleep(arrival.since(now())).await;
+            for gate in &gates {
+                gate.open(Down);
+            }
+        };
+        assert!(join(Box::pin(call(&process.locks)), hand_off).await.0);
+    });
+}
+
+#[test]
+fn single_lock_is_accepted() {
+    with_late_hand_off(async |locks| locks.mutex("a").max_wait(LIMIT).lock().await.is_ok());
+    with_late_hand_off(async |locks| locks.mutex("a").lock_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| {
+        locks.mutex("a").retry(Retry::constant(LIMIT).at_most(1)).lock().await.is_ok()
+    });
+    with_late_hand_off(async |locks| locks.semaphore("a", 2).acquire_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| locks.rw_lock("a").read_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| locks.election("a").campaign_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| locks.all(["a"]).lock_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| {
+        let daily = Schedule::every(DAY).unwrap();
+        locks.mutex("a").max_wait(LIMIT).run_once(&daily, async |_| Ok::<_, Error>(())).await.is_ok()
+    });
+}
+
+#[test]
+fn set_has_time_for_its_remaining_locks() {
+    with_late_hand_off(async |locks| locks.all(["a", "b"]).lock_for(LIMIT).await.unwrap().is_some());
+    with_late_hand_off(async |locks| locks.all(["a", "b"]).max_wait(LIMIT).lock().await.is_ok());
+}
+
+#[test]
+fn set_gives_up_soon_if_a_remaining_lock_is_busy() {
+    with_late_hand_off(async |locks| {
+        let latest = now().plus(LIMIT + ms(200));
+        let _busy = locks.mutex("b").lock().await.unwrap();
+        locks.all(["a", "b"]).lock_for(LIMIT).await.unwrap().is_none() && now() < latest
+    });
+}
