@@ -2,6 +2,7 @@
 //!
 //! `docs/reference/stores/sqlite.md` describes its guarantees.
 
+mod backlog;
 mod barrier;
 mod boot;
 mod cleanup;
@@ -44,6 +45,7 @@ use crate::types::{
     Acquired, Claim, Error, Fencing, Finding, Guarantees, Held, LockView, Page, Persistence, Query, Released,
     Renewal, Result, Revoked, Ticket, Withdrawal,
 };
+use backlog::Lane;
 pub use barrier::{Suspended, suspend_for_fork};
 pub(crate) use config::home;
 pub use config::{Options, default_path};
@@ -145,8 +147,8 @@ impl SqliteStore {
 
     async fn renew_batch(&self, held: Vec<Held>) -> Vec<Result<Renewal>> {
         let count = held.len();
-        match self.worker.transact(Database::take_gate_to_renew, move |database| database.renew(&held)).await
-        {
+        let renew = move |database: &mut Database| database.renew(&held);
+        match self.worker.transact(Lane::Renewals, Database::take_gate_to_renew, renew).await {
             Ok(renewals) => renewals.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error); count],
         }
@@ -172,9 +174,10 @@ impl Store for SqliteStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.check(claim)?;
         let call = self.ledger.acquire(claim).await?;
+        let lane = Lane::Lock(claim.name.clone());
         let (asked, sent) = (claim.clone(), clock::read());
         let acquire = move |database: &mut Database| database.acquire(&asked, sent);
-        call.answered(self.worker.transact(Database::take_gate_to_claim, acquire).await)
+        call.answered(self.worker.transact(lane, Database::take_gate_to_claim, acquire).await)
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -201,8 +204,9 @@ impl Store for SqliteStore {
     async fn release(&self, held: &Held) -> Result<Released> {
         let call = self.ledger.release(held);
         let held = call.held.clone();
+        let lane = Lane::Lock(held.name.clone());
         let release = move |database: &mut Database| database.release(&held);
-        call.answered(self.worker.transact(Database::take_existing_gate, release).await)
+        call.answered(self.worker.transact(lane, Database::take_existing_gate, release).await)
     }
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
@@ -210,20 +214,23 @@ impl Store for SqliteStore {
             return self.release(held).await.map(|_| Withdrawal::Left);
         };
         let held = held.clone();
+        let lane = Lane::Lock(held.name.clone());
         let withdraw = move |database: &mut Database| database.withdraw(&held);
-        call.answered(self.worker.transact(Database::take_existing_gate, withdraw).await)
+        call.answered(self.worker.transact(lane, Database::take_existing_gate, withdraw).await)
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         self.check(by)?;
         let (held, by) = (held.clone(), by.clone());
+        let lane = Lane::Lock(held.name.clone());
         let revoke = move |database: &mut Database| database.request(|it| it.revoke(&held, &by));
-        self.worker.transact(Database::take_existing_gate, revoke).await
+        self.worker.transact(lane, Database::take_existing_gate, revoke).await
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
+        let lane = if let Query::One(name) = query { Lane::Lock(name.clone()) } else { Lane::Other };
         let query = query.clone();
-        self.worker.read(IfMissing::Create, move |database| list::inspect(database, &query)).await
+        self.worker.read(lane, IfMissing::Create, move |database| list::inspect(database, &query)).await
     }
 
     fn guarantees(&self) -> Guarantees {
@@ -236,13 +243,13 @@ impl Store for SqliteStore {
 
     async fn diagnose(&self) -> Vec<Finding> {
         // Read first: a write that is stuck at the gate would block the reads behind it.
-        let mut findings = match self.worker.read(IfMissing::Fail, diagnose::diagnose).await {
+        let mut findings = match self.worker.read(Lane::Other, IfMissing::Fail, diagnose::diagnose).await {
             Ok(findings) => findings,
             Err(error) => return vec![diagnose::unreadable(error)],
         };
         let asked = clock::now();
         let write = |database: &mut Database| database.request(|it| it.try_write());
-        let written = self.worker.transact(Database::take_existing_gate, write).await;
+        let written = self.worker.transact(Lane::Other, Database::take_existing_gate, write).await;
         findings.push(diagnose::round_trip(written.map(|()| clock::now().since(asked))));
         findings
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::backlog::{Backlog, Lane};
 use super::barrier::{self, Alert};
 use super::connection::{Database, IfMissing};
 use super::per_process::PerProcess;
@@ -68,7 +69,7 @@ type Responder = Box<dyn FnOnce(Result<()>) + Send>;
 /// A handle to the thread. Once it is dropped, the thread finishes its pending jobs and exits.
 #[derive(Debug)]
 pub(super) struct Worker {
-    jobs: Option<Arc<Sender<Job>>>,
+    jobs: Option<Arc<Sender<(Lane, Job)>>>,
     ended: Mutex<Receiver<()>>,
     location: Arc<str>,
     /// The process that has the thread.
@@ -105,7 +106,8 @@ impl Worker {
             database.schedule.events = events;
             let seen = (read(&database), database.location.clone());
             if opened.send(Ok(seen)).is_ok() {
-                while catch_panic(|| serve(&mut database, &inbox)).is_none() {
+                let mut backlog = Backlog::new();
+                while catch_panic(|| serve(&mut database, &inbox, &mut backlog)).is_none() {
                     database.recover();
                 }
             }
@@ -130,17 +132,19 @@ impl Worker {
     /// Those of `work`, and `Unavailable` after five seconds: an earlier request may be stuck at the gate.
     pub(super) async fn read<T: Send + 'static>(
         &self,
+        lane: Lane,
         if_missing: IfMissing,
         work: impl FnOnce(&Database) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (reply, answer) = oneshot::channel();
-        self.send(Job::Standalone(Box::new(move |database| {
+        let job = Job::Standalone(Box::new(move |database| {
             if reply.is_closed() {
                 return None;
             }
             let found = database.open_to_read(if_missing).and_then(|()| database.read(|| work(database)));
             Some(responder(reply, found))
-        })))?;
+        }));
+        self.send(lane, job)?;
         match clock::timeout_at(clock::now().plus(TIMEOUT), answer).await {
             Some(answer) => answer.unwrap_or_else(|_| Err(ended_early())),
             None => Err(timed_out(ErrorKind::Unavailable, "reading", &self.location)),
@@ -156,6 +160,7 @@ impl Worker {
     /// Those of `work`. After five seconds, `Unknown` if it has started, or `Unavailable` if it never will.
     pub(super) async fn transact<T: Send + 'static>(
         &self,
+        lane: Lane,
         take_gate: fn(&mut Database) -> Result<()>,
         work: impl FnOnce(&mut Database) -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -163,7 +168,7 @@ impl Worker {
         // Set by the thread when it starts or by the caller when it times out, whichever is first.
         let decided = Arc::new(AtomicBool::new(false));
         let begun = decided.clone();
-        self.send(Job::Request(Box::new(move |database| {
+        let job = Job::Request(Box::new(move |database| {
             if reply.is_closed() {
                 return None;
             }
@@ -173,7 +178,8 @@ impl Worker {
                 return None;
             }
             Some(responder(reply, entered.and_then(|()| work(database))))
-        })))?;
+        }));
+        self.send(lane, job)?;
         if let Some(answer) = clock::timeout_at(clock::now().plus(TIMEOUT), answer).await {
             return answer.unwrap_or_else(|_| Err(ended_early()));
         }
@@ -182,34 +188,34 @@ impl Worker {
         Err(timed_out(kind, "writing to", &self.location))
     }
 
-    fn send(&self, job: Job) -> Result<()> {
+    fn send(&self, lane: Lane, job: Job) -> Result<()> {
         if self.process != clock::process() {
             let error = Error::rejected("this store belongs to the process that this one was forked from");
             return Err(error.advise("connect again after the fork").on_store(&self.location));
         }
-        match self.jobs.as_ref().map(|jobs| jobs.send(job)) {
+        match self.jobs.as_ref().map(|jobs| jobs.send((lane, job))) {
             Some(Ok(())) => Ok(()),
             _ => Err(Error::unavailable("the thread of the lock database has ended")),
         }
     }
 }
 
-fn events_to(jobs: Weak<Sender<Job>>) -> Events {
+fn events_to(jobs: Weak<Sender<(Lane, Job)>>) -> Events {
     Events(Arc::new(move |event| post(&jobs, move |database| database.handle(event))))
 }
 
 /// Every turn ends with a check for a fork.
-fn alert_to(jobs: Weak<Sender<Job>>) -> Arc<Alert> {
+fn alert_to(jobs: Weak<Sender<(Lane, Job)>>) -> Arc<Alert> {
     Arc::new(move || post(&jobs, Database::close_if_replaced))
 }
 
 /// Sends work that has no reply. A dropped store needs none: it has no waiters, and closes anyway.
-fn post(jobs: &Weak<Sender<Job>>, work: impl FnOnce(&mut Database) + Send + 'static) {
+fn post(jobs: &Weak<Sender<(Lane, Job)>>, work: impl FnOnce(&mut Database) + Send + 'static) {
     let job = Job::Standalone(Box::new(move |database| {
         work(database);
         None
     }));
-    let _ = jobs.upgrade().map(|jobs| jobs.send(job));
+    let _ = jobs.upgrade().map(|jobs| jobs.send((Lane::Other, job)));
 }
 
 fn timed_out(kind: ErrorKind, what: &str, location: &Arc<str>) -> Error {
@@ -235,10 +241,16 @@ fn responder<T: Send + 'static>(reply: oneshot::Sender<Result<T>>, outcome: Resu
 }
 
 /// Serves jobs in batches until the handle is dropped.
-fn serve(database: &mut Database, inbox: &Receiver<Job>) {
+fn serve(database: &mut Database, inbox: &Receiver<(Lane, Job)>, backlog: &mut Backlog<Job>) {
     let (mut ready, mut open) = (Vec::with_capacity(MAX_BATCH), Vec::with_capacity(MAX_BATCH));
-    while let Ok(first) = inbox.recv() {
-        let others = inbox.try_iter().take(MAX_BATCH - 1);
+    let mut next = || {
+        for (lane, job) in inbox.try_iter() {
+            backlog.push(lane, job);
+        }
+        backlog.pop()
+    };
+    while let Some(first) = next().or_else(|| Some(inbox.recv().ok()?.1)) {
+        let others = std::iter::from_fn(&mut next).take(MAX_BATCH - 1);
         for job in std::iter::once(first).chain(others) {
             match job {
                 Job::Request(work) => open.extend(work(database)),
@@ -281,10 +293,39 @@ impl Drop for Worker {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use pollster::block_on;
 
     use super::*;
     use crate::types::{Acquired, Claim, Held, Name, Renewal};
+
+    #[test]
+    fn renewal_and_other_lock_pass_the_backlog_of_one_lock() {
+        let directory = tempfile::tempdir().unwrap();
+        let (worker, ()) =
+            block_on(Worker::start(directory.path().join("db"), Options::default(), |_| ())).unwrap();
+        let lock = |name| Lane::Lock(Name::new(name).unwrap());
+        let served = Arc::new(Mutex::new(Vec::new()));
+        // The first job blocks until all are sent.
+        let blocked = locked(&served);
+        let lanes = std::iter::repeat_n(lock("hot"), 100).chain([Lane::Renewals, lock("other")]);
+        let send = |(number, lane)| {
+            let served = served.clone();
+            let record = move |_: &mut Database| {
+                locked(&served).push(number);
+                Ok(())
+            };
+            let mut call = Box::pin(worker.transact(lane, Database::take_existing_gate, record));
+            assert!((&mut call).now_or_never().is_none());
+            call
+        };
+        let calls: Vec<_> = lanes.enumerate().map(send).collect();
+        drop(blocked);
+        block_on(futures_util::future::try_join_all(calls)).unwrap();
+        let served = locked(&served);
+        assert!(served[..4].contains(&100) && served[..4].contains(&101), "{served:?}");
+        assert!(served.iter().filter(|number| **number < 100).is_sorted(), "{served:?}");
+    }
 
     #[test]
     fn panic_rolls_back_its_transaction_and_keeps_the_thread_and_the_holds() {
@@ -293,7 +334,7 @@ mod tests {
             block_on(Worker::start(directory.path().join("db"), Options::default(), |_| ())).unwrap();
         let acquire = |name: &str, panics: bool| {
             let claim = Claim::new(Name::new(name).unwrap(), clock::claim_id(), Duration::from_secs(3600));
-            block_on(worker.transact(Database::take_gate_to_claim, move |database| {
+            block_on(worker.transact(Lane::Other, Database::take_gate_to_claim, move |database| {
                 let reply = database.acquire(&claim, clock::read())?;
                 assert!(!panics, "on purpose");
                 Ok(if let Acquired::Granted(grant) = reply { Some(Held::new(&claim, &grant)) } else { None })
@@ -302,7 +343,8 @@ mod tests {
         let held = acquire("a", false).unwrap().unwrap();
         assert_eq!(acquire("b", true).unwrap_err().kind(), ErrorKind::Unknown);
         assert!(acquire("b", false).unwrap().is_some(), "the grant was rolled back");
-        let renewed = worker.transact(Database::take_gate_to_renew, move |database| database.renew(&[held]));
+        let renewed = worker
+            .transact(Lane::Other, Database::take_gate_to_renew, move |database| database.renew(&[held]));
         assert_ne!(block_on(renewed).unwrap(), [Renewal::Lost]);
     }
 }
