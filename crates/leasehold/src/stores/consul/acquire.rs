@@ -65,7 +65,8 @@ impl ConsulStore {
         let timeout = self.client.timeout_for(ttl);
         let key = self.keyspace.key(&claim.name);
         let mut attempt = self.begin_attempt(claim, timeout).await?;
-        let arrival = self.lock_key(&key, claim, &mut attempt, started, timeout).await;
+        let locking = self.lock_key(&key, claim, &mut attempt, started, timeout);
+        let arrival = self.arrivals.enter(&claim.name).in_turn(timeout, locking).await;
         if let Ok(Arrival::Granted(granted, lease)) = arrival {
             let grant = attempt.granted(granted, lease, started);
             self.waiting.granted(&claim.name, claim.id, grant.token.get());

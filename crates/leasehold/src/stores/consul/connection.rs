@@ -30,7 +30,7 @@ use crate::types::{Error, Escaped, Result};
 
 /// The limit on concurrent acquire and inspect requests. By default an agent accepts 200 connections per
 /// address, which several processes may share.
-const MAX_CONCURRENT_REQUESTS: usize = 24;
+pub(super) const MAX_CONCURRENT_REQUESTS: usize = 24;
 /// Renewals have a separate limit, so that acquire requests never delay them.
 pub(super) const MAX_CONCURRENT_RENEWALS: usize = 24;
 /// So do releases, which acquire requests are waiting for.

@@ -1,7 +1,7 @@
 //! The local state of locks that have a group or a queue, and the task that wakes their waiters.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -24,6 +24,9 @@ pub(super) const WAITER_TTL: Duration = Duration::from_secs(10);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After reading a large lock, a watcher pauses this many times as long as the read took.
 const LARGE_READ_PAUSES: u32 = 4;
+/// How long a lock counts as overloaded after the latest sign of it.
+const OVERLOAD_SPAN: Duration = Duration::from_secs(1);
+const LONG_WAIT_FOR_TURN: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
@@ -84,7 +87,20 @@ pub(super) struct Place {
     pub(super) session: Seat<Consul>,
     /// Whether a request that creates the key may still be in flight.
     pub(super) is_tainted: AtomicBool,
+    /// When the key was first known to exist. An earlier read may miss it.
+    pub(super) written_at: OnceLock<Instant>,
     pub(super) wake: Notify,
+}
+
+impl Place {
+    pub(super) fn record_written(&self) {
+        let _ = self.written_at.set(clock::now());
+    }
+
+    fn is_missing_from(&self, snapshot: &Snapshot) -> bool {
+        snapshot.entry(&self.key).is_none()
+            && self.written_at.get().is_some_and(|at| Some(*at) <= snapshot.read_at)
+    }
 }
 
 #[derive(Debug)]
@@ -104,12 +120,35 @@ struct Waiters {
     is_watched: bool,
     /// Whether the watcher's latest read failed.
     is_watch_failing: bool,
+    /// When a waiter last gave up, or a claim had waited too long for its turn.
+    overloaded_at: Option<Instant>,
 }
 
 impl Group {
     fn places(&self) -> usize {
         let waiters = locked(&self.waiters);
         waiters.active.len() + waiters.retired.len()
+    }
+
+    pub(super) fn has_waiters(&self) -> bool {
+        !locked(&self.waiters).active.is_empty()
+    }
+
+    /// Records that a claim has its turn, for which it has waited since `started`.
+    pub(super) fn record_turn(&self, started: Instant) {
+        if clock::now().since(started) > LONG_WAIT_FOR_TURN {
+            self.record_overload();
+        }
+    }
+
+    pub(super) fn record_overload(&self) {
+        locked(&self.waiters).overloaded_at = Some(clock::now());
+    }
+
+    /// If so, waiters write and delete their keys without a turn. At one round trip each, their turns would leave the
+    /// holders none.
+    pub(super) fn is_overloaded(&self) -> bool {
+        locked(&self.waiters).overloaded_at.is_some_and(|at| clock::now().since(at) < OVERLOAD_SPAN)
     }
 
     /// Whether a watcher keeps the snapshot up to date.
@@ -164,6 +203,8 @@ impl Group {
     /// Waits until the claim should try again.
     pub(super) async fn wait(self: &Arc<Self>, claim: ClaimId, client: &Arc<Client>, waiting: &Arc<Waiting>) {
         while let Some(place) = self.touch(claim) {
+            // The reply to the write may have been lost, and the key found by a read.
+            place.record_written();
             if !std::mem::replace(&mut locked(&self.waiters).is_watched, true) {
                 spawn_boxed(&client.runtime, self.clone().watch(client.clone(), waiting.clone()));
             }
@@ -231,7 +272,7 @@ impl Group {
         let took = clock::now().since(sent);
         editor.mark_queue().await?;
         let snapshot = &editor.snapshot;
-        self.wake_if(|place| snapshot.entry(&place.key).is_none() || snapshot.foreign_data().is_some());
+        self.wake_if(|place| place.is_missing_from(snapshot) || snapshot.foreign_data().is_some());
         // A late request can make a waiter a holder, whose own share may then keep it from being admitted.
         self.wake_if(|place| snapshot.is_held_by(place.claim));
         // No watched key changes when a lock-delay ends or a foreign holder dies.

@@ -25,20 +25,34 @@ struct Join<'a> {
     /// Begun only when the claim can enter, so that waiters need no sessions of their own.
     attempt: Option<Attempt<'a>>,
     extra: ExtraSessions<'a>,
+    /// Whether it joins an existing queue only after its turn.
+    is_rushed: bool,
 }
 
 impl ConsulStore {
     pub(super) async fn join(&self, claim: &Claim) -> Result<Acquired> {
         let group = self.groups.get(&self.keyspace, &claim.name, claim.ttl);
+        let mut acquired = self.join_in_turn(claim, &group, true).await?;
+        let needs_key = matches!(acquired, Acquired::Queued(_)) && group.touch(claim.id).is_none();
+        if needs_key && !self.enqueue_out_of_turn(&group, claim).await? {
+            acquired = self.join_in_turn(claim, &group, false).await?;
+        }
+        self.waiting.forget(&claim.name, claim.id);
+        Ok(acquired)
+    }
+
+    async fn join_in_turn(&self, claim: &Claim, group: &Group, may_rush: bool) -> Result<Acquired> {
         let was_queued = group.touch(claim.id).is_some();
         let mut editor = group.cache.edit(&self.client, self.client.timeout_for(claim.ttl)).await?;
+        group.record_turn(editor.started);
+        let is_rushed = may_rush && !was_queued && group.is_overloaded();
         // A member guesses that nothing has changed. Other claims have just found the key in use.
         if !is_member(claim.mode) && !was_queued {
             editor.refresh().await?;
         }
         let key = self.keyspace.holder_key(&claim.name, claim.id, claim.mode);
         let (attempt, extra) = (self.claims.resume(claim)?, ExtraSessions::new(&self.sessions));
-        let mut join = Join { store: self, claim, group: &group, editor, key, attempt, extra };
+        let mut join = Join { store: self, claim, group, editor, key, attempt, extra, is_rushed };
         let arrival = join.run().await;
         let acquired = match (arrival, join.attempt.take()) {
             (Ok(Some(Arrival::Granted(granted, lease))), Some(attempt)) => {
@@ -64,7 +78,6 @@ impl ConsulStore {
                 }
             }
         };
-        self.waiting.forget(&claim.name, claim.id);
         Ok(acquired)
     }
 }
@@ -78,14 +91,17 @@ impl Join<'_> {
             let place = group.touch(claim.id).filter(|place| snapshot.entry(&place.key).is_some());
             let holds = snapshot.holding(&self.key).and_then(Value::of).is_some_and(|it| it.id == claim.id);
             let checked = snapshot.check(claim.mode, place.is_some());
+            let stands_in = place.is_none() && claim.queue && snapshot.has_forfeited_turn(claim.mode);
             let can_enter = match &place {
                 Some(place) => snapshot.admitted().any(|waiter| waiter.key == place.key),
                 // A claim that keeps losing races queues, which makes the others leave room for it.
-                None => snapshot.admits(claim.mode) && !(claim.queue && self.editor.is_contended()),
+                None => {
+                    (stands_in || snapshot.admits(claim.mode)) && !(claim.queue && self.editor.is_contended())
+                }
             };
             let needs_read = if can_enter {
                 // Only the first waiter changes the lock's key, so no condition detects later ones.
-                place.is_none() && (snapshot.is_marked() || snapshot.queue().next().is_some())
+                place.is_none() && !stands_in && (snapshot.is_marked() || snapshot.queue().next().is_some())
             } else {
                 // If the claim waits needlessly, the watcher wakes it. An earlier attempt may have succeeded.
                 !(claim.queue && snapshot.is_large() && group.is_watched() && self.attempt.is_none())
@@ -102,6 +118,7 @@ impl Join<'_> {
                     self.enter(place.as_ref().map(|place| &*place.key)).await?
                 } else if !claim.queue
                     || place.is_some()
+                    || (self.is_rushed && snapshot.is_marked())
                     || self.store.enqueue(group, &mut self.editor, claim).await?
                 {
                     return Ok(None);
@@ -151,6 +168,7 @@ impl Join<'_> {
         let reply = attempt.write(editor.client, &change.ops(), editor.timeout).await?;
         let errors = editor.record(&change, reply)?;
         if errors.is_empty() {
+            editor.snapshot.use_forfeited_turn(claim.mode);
             let version = editor.snapshot.entry(&self.key).map(version_of).ok_or_else(missing_entry)?;
             // An exclusive holder must release to waiters that the transaction has only just revealed.
             let version = version.with_queue(editor.snapshot.queue().next().is_some());

@@ -45,11 +45,12 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 
 use crate::store::{Store, Woken};
+use crate::stores::limiter::LimitPerLock;
 use crate::stores::round_trip;
 use crate::stores::shared_lease::SecondLooks;
 use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
-    Result, Revoked, Ticket,
+    Result, Revoked, Ticket, Withdrawal,
 };
 use claims::Claims;
 use connection::Client;
@@ -81,6 +82,9 @@ pub struct ConsulStore {
     client: Arc<Client>,
     renew_client: Client,
     release_client: Client,
+    /// One lock may use all permits of `client` or `release_client`, but its further requests do not queue for them.
+    arrivals: LimitPerLock,
+    departures: LimitPerLock,
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
     sweeper: Arc<Sweeper>,
@@ -119,6 +123,8 @@ impl ConsulStore {
             second_looks: SecondLooks::default(),
             waiting: Arc::new(Waiting::new(client.clone())),
             groups: Groups::default(),
+            arrivals: LimitPerLock::new(connection::MAX_CONCURRENT_REQUESTS),
+            departures: LimitPerLock::new(connection::MAX_CONCURRENT_RELEASES),
             guarantees,
             has_warned_of_ttl: AtomicBool::new(false),
             renew_client,
@@ -203,6 +209,13 @@ impl Store for ConsulStore {
         let call = self.claims.ledger.release(held);
         let reply = self.release_claim(&call.held).await;
         call.answered(self.located(&held.name, reply))
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let Some(call) = self.claims.ledger.withdraw(held) else {
+            return self.release(held).await.map(|_| Withdrawal::Left);
+        };
+        call.answered(self.located(&held.name, self.withdraw_claim(held).await.map(|()| Withdrawal::Left)))
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {

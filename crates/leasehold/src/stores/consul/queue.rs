@@ -1,6 +1,7 @@
 //! Joining and leaving the queue that forms once a reader or permit is involved.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -12,10 +13,10 @@ use super::editor::Editor;
 use super::groups::{Group, Place, WAITER_TTL};
 use super::keys::{WAITER, encode_value, waiter_value};
 use super::leases::whole_millis;
-use super::messages::mentions;
+use super::messages::{Op, Txn, TxnError, mentions};
 use crate::clock;
 use crate::clock::host::{self, Branch};
-use crate::types::{Claim, ClaimId, ErrorKind, Result};
+use crate::types::{Claim, Error, ErrorKind, Held, Result};
 
 impl ConsulStore {
     /// Writes the claim's waiter key. Returns false if it must try again.
@@ -25,34 +26,8 @@ impl ConsulStore {
         editor: &mut Editor<'_>,
         claim: &Claim,
     ) -> Result<bool> {
-        let known = group.touch(claim.id);
-        let is_new = known.is_none();
-        let place = match known {
-            Some(place) => place,
-            None => group.add(claim.id, self.new_place(group, claim, editor.timeout).await?),
-        };
-        let session = place.session.lease();
-        let is_early = self.waiting.contains(&claim.name, claim.id);
-        let value = encode_value(claim.id, session.ttl(), true, None, &claim.record);
-        let value = waiter_value(claim.mode, is_early, &value);
-        let change =
-            Change::enqueue(&place.key, &session.id, value, &self.keyspace.tombstone(place.id, &session.id));
-        let was_tainted = place.is_tainted.swap(true, Ordering::Relaxed);
-        // A release that began before the place was added has not seen it.
-        self.claims.ledger.check_live(claim.id).inspect_err(|_| drop(group.retire(claim.id)))?;
-        let errors = editor.send(&change).await.inspect_err(|error| {
-            // The key was never written, and deleting it would be denied again and again.
-            if is_new && error.kind() == ErrorKind::Rejected {
-                group.retire(claim.id);
-                group.forget(&place);
-            }
-        })?;
-        place.is_tainted.store(was_tainted, Ordering::Relaxed);
-        if !errors.is_empty() {
-            if mentions(&errors, "invalid session") {
-                self.sessions.forget(session);
-            }
-            group.retire(claim.id);
+        let (place, change) = self.prepare_place(group, claim, editor.timeout).await?;
+        if !self.write_place(group, &place, editor.send(&change)).await? {
             editor.after_conflict().await?;
             return Ok(false);
         }
@@ -60,6 +35,74 @@ impl ConsulStore {
             tracing::debug!(lock = %claim.name, %error, "could not mark a lock, leaving that to its watcher");
         }
         Ok(true)
+    }
+
+    /// Like [`enqueue`](Self::enqueue), beside the lock's other operations. Only the watcher's next read adds the key to
+    /// the snapshot.
+    pub(super) async fn enqueue_out_of_turn(&self, group: &Group, claim: &Claim) -> Result<bool> {
+        let timeout = self.client.timeout_for(claim.ttl);
+        let (place, change) = self.prepare_place(group, claim, timeout).await?;
+        let write = async {
+            Ok(match self.client.write(&change.ops(), timeout).await? {
+                Txn::Done(_) => Vec::new(),
+                Txn::Conflict(errors) => errors,
+            })
+        };
+        self.arrivals.enter(&claim.name).in_turn(timeout, self.write_place(group, &place, write)).await
+    }
+
+    /// Returns the claim's place, and the change that writes its key.
+    async fn prepare_place(
+        &self,
+        group: &Group,
+        claim: &Claim,
+        timeout: Duration,
+    ) -> Result<(Arc<Place>, Change)> {
+        let place = match group.touch(claim.id) {
+            Some(place) => place,
+            None => group.add(claim.id, self.new_place(group, claim, timeout).await?),
+        };
+        let session = place.session.lease();
+        let is_early = self.waiting.contains(&claim.name, claim.id);
+        let value = encode_value(claim.id, session.ttl(), true, None, &claim.record);
+        let value = waiter_value(claim.mode, is_early, &value);
+        let change =
+            Change::enqueue(&place.key, &session.id, value, &self.keyspace.tombstone(place.id, &session.id));
+        Ok((place, change))
+    }
+
+    /// Awaits `write`, which returns its conflicts. If there are any, retires the place and returns false.
+    async fn write_place(
+        &self,
+        group: &Group,
+        place: &Place,
+        write: impl Future<Output = Result<Vec<TxnError>>>,
+    ) -> Result<bool> {
+        let was_tainted = place.is_tainted.swap(true, Ordering::Relaxed);
+        let is_new = !was_tainted && place.written_at.get().is_none();
+        // A release that began before the place was tainted leaves no tombstone for it.
+        self.claims.ledger.check_live(place.claim).inspect_err(|_| drop(group.retire(place.claim)))?;
+        // Nor does the reaper, if the claim has waited too long to be sent.
+        if group.touch(place.claim).is_none() {
+            return Ok(false);
+        }
+        let errors = write.await.inspect_err(|error| {
+            // The key was never written, and deleting it would be denied again and again.
+            if is_new && error.kind() == ErrorKind::Rejected {
+                group.retire(place.claim);
+                group.forget(place);
+            }
+        })?;
+        place.is_tainted.store(was_tainted, Ordering::Relaxed);
+        if errors.is_empty() {
+            place.record_written();
+            return Ok(true);
+        }
+        if mentions(&errors, "invalid session") {
+            self.sessions.forget(place.session.lease());
+        }
+        group.retire(place.claim);
+        Ok(false)
     }
 
     /// The session is short whatever the claim's TTL, so that a dead waiter leaves the queue soon.
@@ -81,15 +124,47 @@ impl ConsulStore {
             key,
             session,
             is_tainted: AtomicBool::new(false),
+            written_at: OnceLock::new(),
             wake: Notify::new(),
         })
     }
 
     /// Removes the claim from the queue, even if an earlier try failed.
-    pub(super) async fn leave_queue(&self, group: &Group, claim: ClaimId) -> Result<()> {
-        group.retire(claim);
-        for place in group.retired(|place| place.claim == claim) {
+    pub(super) async fn leave_queue(&self, group: &Group, held: &Held) -> Result<()> {
+        let is_rushed = group.is_overloaded();
+        if group.retire(held.id).is_some() {
+            group.record_overload();
+        }
+        for place in group.retired(|place| place.claim == held.id) {
+            if is_rushed && group.has_waiters() {
+                self.departures
+                    .enter(&held.name)
+                    .in_turn(self.client.timeout, self.delete_place(&place))
+                    .await?;
+                // If the others have left meanwhile, they may have seen this key, and kept the mark for it.
+                if group.has_waiters() {
+                    group.forget(&place);
+                    continue;
+                }
+            }
             self.dequeue(group, &place).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the key of a retired place, beside the lock's other operations. It leaves the mark to other waiters.
+    async fn delete_place(&self, place: &Place) -> Result<()> {
+        self.block_late_write(place).await?;
+        match self.release_client.write(&[Op::new("delete", &place.key)], self.client.timeout).await? {
+            Txn::Done(_) => Ok(()),
+            Txn::Conflict(_) => Err(Error::unavailable("could not delete the waiter's key")),
+        }
+    }
+
+    async fn block_late_write(&self, place: &Place) -> Result<()> {
+        if place.is_tainted.load(Ordering::Relaxed) {
+            self.write_tombstone(place.id, place.session.lease()).await?;
+            self.look_again(Leftover::Waiter(place.key.clone()));
         }
         Ok(())
     }
@@ -100,10 +175,7 @@ impl ConsulStore {
         if !group.is_retired(place) {
             return Ok(());
         }
-        if place.is_tainted.load(Ordering::Relaxed) {
-            self.write_tombstone(place.id, place.session.lease()).await?;
-            self.look_again(Leftover::Waiter(place.key.clone()));
-        }
+        self.block_late_write(place).await?;
         // The last waiter removes the mark.
         if editor.snapshot.queue().all(|waiter| waiter.key == place.key) {
             editor.refresh().await?;

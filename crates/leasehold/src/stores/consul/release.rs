@@ -21,7 +21,7 @@ pub(super) enum Scope {
 impl ConsulStore {
     pub(super) async fn release_claim(&self, held: &Held) -> Result<Released> {
         if let Some(group) = self.groups.find(&held.name) {
-            self.leave_queue(&group, held.id).await?;
+            self.leave_queue(&group, held).await?;
         }
         let view = self.claims.view(&held.name, held.id);
         // The fast path needs no read or tombstone: the key's version is known and no request is in flight.
@@ -38,6 +38,21 @@ impl ConsulStore {
         };
         self.waiting.forget(&held.name, held.id);
         Ok(released)
+    }
+
+    /// Removes a waiter whose requests have all been answered. Consul hands no lock over, so it cannot have a grant.
+    pub(super) async fn withdraw_claim(&self, held: &Held) -> Result<()> {
+        if self.claims.view(&held.name, held.id).is_some() {
+            return self.release_claim(held).await.map(drop);
+        }
+        self.waiting.forget(&held.name, held.id);
+        let Some(group) = self.groups.find(&held.name) else { return Ok(()) };
+        self.leave_queue(&group, held).await?;
+        if !group.has_waiters() {
+            // This reads the lock, and deletes a document that nobody needs.
+            self.release_claim(held).await?;
+        }
+        Ok(())
     }
 
     /// The condition keeps a late or duplicate request from affecting a later holder.

@@ -156,7 +156,7 @@ impl ConsulStore {
             // Another process may release the lock, and it does not know these sessions.
             self.block_late_requests(held, &confirmed.view).await?;
             if let Some(group) = self.groups.find(&held.name) {
-                self.leave_queue(&group, held.id).await?;
+                self.leave_queue(&group, held).await?;
             }
         }
         match (action(held, &confirmed.view.tenancy, started), renewed.get(&session.id)) {

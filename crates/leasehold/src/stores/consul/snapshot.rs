@@ -97,6 +97,8 @@ pub(super) struct Snapshot {
     pub(super) delayed: BTreeSet<String>,
     /// Whether the lock's own key is in a lock-delay.
     pub(super) is_delayed: bool,
+    /// The modes of the waiters that were admitted at the previous read, and have left without entering.
+    forfeited: Vec<Mode>,
     entries: HashMap<String, Entry>,
     bytes: usize,
     /// The sessions of each holder, by member key.
@@ -292,6 +294,31 @@ impl Snapshot {
             .chain([mode])
             .try_fold(self.usage(), Usage::with)
             .is_some()
+    }
+
+    /// Finds the turns that were forfeited since `earlier`. Nobody has entered if the lock's key is unchanged, except
+    /// for a reader beside others of its process.
+    pub(super) fn find_forfeited_turns(&mut self, earlier: &Self) {
+        let index = |snapshot: &Self| snapshot.lock().map(|entry| entry.modify_index);
+        if self.is_marked() && index(self) == index(earlier) {
+            let gone = earlier.admitted().filter(|waiter| self.entry(&waiter.key).is_none());
+            let modes = gone.map(|waiter| waiter.value.mode);
+            self.forfeited = modes.filter(|mode| *mode != Mode::Shared || self.members.is_empty()).collect();
+        }
+    }
+
+    /// Whether a claim that is not queued can enter in place of a waiter that has forfeited its turn.
+    ///
+    /// Entering takes several round trips, and under overload each waiter gives up sooner than that after it is admitted.
+    /// Only a new claim has the time. It delays the others no more than that waiter would have.
+    pub(super) fn has_forfeited_turn(&self, mode: Mode) -> bool {
+        self.forfeited.contains(&mode) && self.usage().with(mode).is_some()
+    }
+
+    pub(super) fn use_forfeited_turn(&mut self, mode: Mode) {
+        if let Some(at) = self.forfeited.iter().position(|other| *other == mode) {
+            self.forfeited.swap_remove(at);
+        }
     }
 
     /// Rejects a claim that can neither enter nor wait.

@@ -1,0 +1,83 @@
+//! A rush on one lock in Consul.
+
+use futures_util::future::{join, join_all};
+use leasehold::Mode;
+use leasehold::clock::{now, sleep};
+use leasehold::store::{Acquired, Claim, Held};
+use leasehold_sim::backend::Backend as _;
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::stores::consul::Consul;
+use leasehold_sim::{network, scripted};
+
+use crate::claims::{claim, take};
+use crate::goodput::{Clients, ONE_OF_THREE};
+use crate::setup::{enqueue, on_one};
+
+fn rush(processes: usize) {
+    scripted(async move {
+        let consul = Consul::with_query("");
+        let clients = Clients::start(consul.clone(), processes, ONE_OF_THREE).await;
+        let capacity = clients.capacity().await;
+        let goodput = clients.goodput(capacity * 10, ms(400)).await;
+        assert!(goodput * 2 >= capacity, "{goodput} of {capacity}");
+        sleep(secs(2)).await;
+        assert_eq!(consul.keys().into_iter().find(|key| key.contains(".lock")), None);
+    });
+}
+
+#[test]
+fn semaphore_keeps_granting_to_one_process() {
+    rush(1);
+}
+
+#[test]
+fn semaphore_keeps_granting_to_several_processes() {
+    rush(4);
+}
+
+fn waiter(mode: Mode) -> Claim {
+    claim("a", secs(60)).with_mode(mode).with_renewals(true).with_queue(true)
+}
+
+#[test]
+fn new_claim_passes_the_queue_only_in_place_of_an_admitted_waiter_that_has_left() {
+    on_one(Consul::start, async |_, process| {
+        let other = Process::start(process.layout.clone()).await;
+        let (ours, theirs) = (&*process.store, &*other.store);
+        let writer = take(theirs, &waiter(Mode::Exclusive)).await;
+        let queue = [ONE_OF_THREE; 5].map(waiter);
+        for claim in &queue {
+            enqueue(theirs, claim).await;
+        }
+        theirs.release(&writer).await.unwrap();
+        let passes =
+            async || matches!(ours.acquire(&waiter(ONE_OF_THREE)).await.unwrap(), Acquired::Granted(_));
+        assert!(!passes().await, "three waiters are admitted");
+        theirs.release(&Held::queued(&queue[4], 0)).await.unwrap();
+        assert!(!passes().await, "that waiter was not admitted");
+        theirs.release(&take(theirs, &queue[0]).await).await.unwrap();
+        assert!(!passes().await, "that waiter has used its turn");
+        theirs.release(&Held::queued(&queue[1], 0)).await.unwrap();
+        assert!(passes().await);
+        assert!(!passes().await, "only one turn was forfeited");
+    });
+}
+
+#[test]
+fn other_lock_does_not_wait_behind_a_rush() {
+    on_one(Consul::start, async |consul, process| {
+        network::set_distance(process.machine, consul.servers()[0], ms(5));
+        let store = &*process.store;
+        take(store, &waiter(Mode::Exclusive)).await;
+        let rush = join_all((0..400).map(async |_| enqueue(store, &waiter(Mode::Exclusive)).await));
+        let bystander = async {
+            sleep(ms(1)).await;
+            let began = now();
+            take(store, &claim("b", secs(60)).with_renewals(true)).await;
+            now().since(began)
+        };
+        let (_, took) = join(rush, bystander).await;
+        assert!(took < ms(40), "{took:?}");
+    });
+}
