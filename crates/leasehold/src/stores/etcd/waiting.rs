@@ -93,12 +93,20 @@ impl EtcdStore {
                     ahead
                 } else {
                     let cache = entry.queue(&self.queues);
-                    self.queue_at(&cache, created.max(read_from), deadline).await?.ahead_of(created)
+                    let ahead =
+                        self.queue_at(&cache, created.max(read_from), deadline).await?.ahead_of(created);
+                    if !ahead.is_complete() && ahead.direct().is_some() {
+                        // Far from the head, it is enough to read the keys once the watch is established.
+                        entry.progress().place.wait_behind(created, ahead);
+                        return Ok(None);
+                    }
+                    ahead
                 };
-                self.read_ahead(entry, own, ahead, deleted, deadline).await
+                self.read_ahead(entry, own, ahead, deleted, deadline).await.map(Some)
             };
             let seen = match seen.await {
-                Ok(seen) => seen,
+                Ok(Some(seen)) => seen,
+                Ok(None) => continue,
                 Err(error) if error.is_transient() => {
                     pause_before_retry().await;
                     continue;
@@ -161,6 +169,11 @@ impl EtcdStore {
                     // Find the key directly ahead. One snapshot serves all claims of this process.
                     None => entry.progress().place.forget_blockers(),
                 }
+            }
+            if watch.deleted().is_some() && ahead.direct().is_none() {
+                // All claims that have joined since a snapshot watch its last key. If they went on to its other keys,
+                // each of those would wake them all again.
+                entry.progress().place.forget_blockers();
             }
             if !watch.is_active() {
                 // Back off: a closed stream wakes many waiters at once, and the server may cancel the watch
