@@ -64,6 +64,24 @@ fn lock_passes_on(first: &Host<'_>, second: &Host<'_>) {
     assert!(finish(successor) > earlier);
 }
 
+/// Both versions wait in one queue, in which others time out.
+fn queue_is_shared(first: &Host<'_>, second: &Host<'_>) {
+    let holder = Running::start(first.job("q"));
+    let waiters = [second, first, second].map(|host| {
+        let mut waiter = host.job("--verbose q").spawn().unwrap();
+        read_until(&mut waiter, "waiting for q");
+        host.exits(124, "run --wait 2s q -- true");
+        waiter
+    });
+    eventually("only the waiters without a limit are left", || {
+        first.exits(0, "show --json q").contains(r#""waiters":3"#)
+    });
+    let mut tokens = vec![finish(holder)];
+    tokens.extend(waiters.map(|waiter| finish(Running::of(waiter))));
+    assert!(tokens.is_sorted(), "{tokens:?}");
+    second.exits(0, "run -n q -- true");
+}
+
 fn handle_passes_on(first: &Host<'_>, second: &Host<'_>) {
     let line = first.exits(0, "acquire --ttl 5m handed");
     let handle = line.rsplit('\t').next().unwrap();
@@ -157,25 +175,41 @@ fn share<Server>(start: fn() -> Server, url: fn(&Server) -> String, further: &[S
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_sqlite() {
-    share(TestEnv::new, TestEnv::url, &[modes_are_shared]);
+    share(TestEnv::new, TestEnv::url, &[modes_are_shared, queue_is_shared]);
 }
 
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_redis() {
-    share(RedisServer::start, RedisServer::url, &[modes_are_shared]);
+    share(RedisServer::start, RedisServer::url, &[modes_are_shared, queue_is_shared]);
 }
 
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_postgres() {
-    share(PostgresServer::start, PostgresServer::url, &[modes_are_shared]);
+    share(PostgresServer::start, PostgresServer::url, &[modes_are_shared, queue_is_shared]);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_a_postgres_schema_that_it_may_not_upgrade() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let server = PostgresServer::start();
+    server.sql("CREATE ROLE app LOGIN");
+    let env = TestEnv::with_store(server.url_as("app"));
+    let [old, new] = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
+    server.sql(&old.exits(0, "schema"));
+    let functions = || server.sql("SELECT pg_get_functiondef('leasehold.submit'::regproc)");
+    let before = functions();
+    queue_is_shared(&old, &new);
+    queue_is_shared(&new, &old);
+    assert_eq!(functions(), before);
 }
 
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_etcd() {
-    share(EtcdServer::start, EtcdServer::url, &[modes_are_shared]);
+    share(EtcdServer::start, EtcdServer::url, &[modes_are_shared, queue_is_shared]);
 }
 
 #[test]

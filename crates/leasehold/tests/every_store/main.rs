@@ -22,3 +22,4 @@ mod revoke_etcd_consul;
 mod revoke_redis;
 mod tls;
 mod traces;
+mod withdrawal;

@@ -1,0 +1,68 @@
+//! A waiter that withdraws leaves the queue, but keeps a lock that it has been handed.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::sync::Arc;
+
+use leasehold::store::{Store, Withdrawal};
+use leasehold::stores::memory::MemoryStore;
+use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
+use leasehold::stores::sqlite::{Options, SqliteStore};
+use leasehold::{Claim, Held, Mode, Name, Renewal, clock};
+use leasehold_chaos::postgres::PostgresServer;
+use tokio::runtime::Handle;
+
+use crate::support::faults::HOUR;
+use crate::support::store_calls::{busy, hold, queued, release, renew, view};
+
+async fn check(store: &Arc<impl Store>) {
+    let name = Name::new("a").unwrap();
+    let claim = |mode| Claim::new(name.clone(), clock::claim_id(), HOUR).with_mode(mode);
+    let enqueue = async |claim: &Claim| {
+        Held::queued(claim, queued(store, &claim.clone().with_queue(true)).await.session)
+    };
+    for mode in [Mode::Exclusive, Mode::Shared, Mode::Permit { count: 1, of: 2 }] {
+        let holder = hold(store, &claim(Mode::Exclusive)).await;
+        let leaver = enqueue(&claim(mode)).await;
+        let successor = claim(mode);
+        let waiter = enqueue(&successor).await;
+        assert_eq!(store.withdraw(&leaver).await.unwrap(), Withdrawal::Left);
+        assert_eq!(view(store, &name).await.waiters, 1);
+
+        release(store, &holder).await;
+        let Withdrawal::Granted(grant) = store.withdraw(&waiter).await.unwrap() else {
+            panic!("{mode} has left")
+        };
+        assert!(Some(grant.token) > holder.token);
+        let again = store.withdraw(&waiter).await.unwrap();
+        assert!(matches!(again, Withdrawal::Granted(again) if again.token == grant.token), "{again:?}");
+        assert_eq!(busy(store, &claim(Mode::Exclusive)).await.id, Some(successor.id));
+        let held = Held::new(&successor, &grant);
+        assert!(matches!(renew(store, &held).await, Renewal::Renewed(_)));
+        release(store, &held).await;
+    }
+
+    // A writer that leaves admits the readers behind it.
+    hold(store, &claim(Mode::Shared)).await;
+    let writer = enqueue(&claim(Mode::Exclusive)).await;
+    enqueue(&claim(Mode::Shared)).await;
+    assert_eq!(store.withdraw(&writer).await.unwrap(), Withdrawal::Left);
+    assert_eq!(view(store, &name).await.holders().count(), 2);
+}
+
+#[tokio::test]
+async fn memory() {
+    check(&Arc::new(MemoryStore::new())).await;
+}
+
+#[tokio::test]
+async fn sqlite() {
+    let folder = tempfile::tempdir().unwrap();
+    check(&Arc::new(SqliteStore::open(&folder.path().join("locks.db"), &Options::default()).unwrap())).await;
+}
+
+#[tokio::test]
+async fn postgres() {
+    let server = PostgresServer::start();
+    let config = PostgresConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
+    check(&PostgresStore::connect(config, Handle::current()).await.unwrap()).await;
+}
