@@ -120,6 +120,14 @@ impl Error {
         Self::new(ErrorKind::Invalid, what)
     }
 
+    /// What happened and why, without the lock, the store and the advice.
+    pub(crate) fn brief(&self) -> String {
+        match &self.0.source {
+            Some(source) => format!("{}: {source}", self.0.what),
+            None => self.0.what.to_string(),
+        }
+    }
+
     pub(crate) fn unavailable(what: impl Into<Cow<'static, str>>) -> Self {
         Self::new(ErrorKind::Unavailable, what)
     }
