@@ -1,9 +1,9 @@
 import argparse
 
-from . import behaviour, cost, expiry, shortcuts
+from . import behaviour, cost, expiry, shortcuts, withdrawals
 
 parser = argparse.ArgumentParser(prog="scripts/test lua")
-checks = ["behaviour", "shortcuts", "expiry", "coverage", "cost"]
+checks = ["behaviour", "shortcuts", "withdrawals", "expiry", "coverage", "cost"]
 parser.add_argument("check", nargs="?", choices=checks, default="behaviour")
 parser.add_argument("--seeds", type=int, default=300, help="how many, on each server")
 parser.add_argument("--from", dest="first", type=int, default=0, help="the first seed")
@@ -19,5 +19,7 @@ for program in options.server or servers:
         expiry.check(program)
     elif options.check == "shortcuts":
         shortcuts.compare(program, seeds)
+    elif options.check == "withdrawals":
+        withdrawals.compare(program, seeds)
     else:
         behaviour.compare(program, seeds, with_coverage=options.check == "coverage")

@@ -58,3 +58,14 @@ def release(claims: list[Claim], flags: list[str]) -> Call:
     names = [it.name for it in claims]
     fences = [key("fence", name) for name in names] if "{" in "".join(names) else []
     return Call("release", names + fences, [claim.prefix + it for claim, it in zip(claims, flags)])
+
+
+def withdraw(claims: list[Claim]) -> Call:
+    return release(claims, [""] * len(claims))._replace(script="withdraw")
+
+
+def as_release(call: Call) -> Call:
+    """Turns a withdrawal into the release of its waiters."""
+    if call.script != "withdraw":
+        return call
+    return Call("release", call.keys, [f"{it}{release_options(waiting=True)}" for it in call.arguments])

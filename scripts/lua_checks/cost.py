@@ -50,6 +50,22 @@ def in_turn(others: int, mode: str | None = None, waits: bool = True, size: int 
         yield step
 
 
+def giving_up(holders: int = 1, mode: str | None = None, size: int = 1) -> Rounds:
+    """Claims join a long queue, and its first waiters time out."""
+    waiters = 200
+    yield [calls.acquire([claim(n)], terms(n, True, mode)) for n in range(-holders, waiters)]
+    for n in itertools.count(step=size):
+        joining = [claim(waiters + n + i) for i in range(size)]
+        yield [
+            calls.acquire(joining, terms(n, True, mode)),
+            calls.withdraw([claim(n + i) for i in range(size)]),
+        ]
+
+
+def releasing(rounds: Rounds) -> Rounds:
+    return ([calls.as_release(call) for call in step] for step in rounds)
+
+
 def busy() -> Rounds:
     return ([calls.acquire([claim(n)], terms(n, False))] for n in itertools.count())
 
@@ -86,6 +102,10 @@ LOCK_AND_UNLOCK: dict[str, Callable[[], Rounds]] = {
     "4 permits, 16 waiters": lambda: in_turn(19, "p1-4"),
 }
 OTHERS: dict[str, Callable[[], Rounds]] = {
+    "wait and time out": giving_up,
+    "wait and time out, batch of 4": lambda: giving_up(size=4),
+    "wait and time out, 4 permits": lambda: giving_up(4, "p1-4"),
+    "wait and cancel": lambda: releasing(giving_up()),
     "try a busy lock": busy,
     "refresh the first waiter": lambda: refresh(1),
     "refresh another": lambda: refresh(2),
@@ -115,12 +135,14 @@ def compare(program: str) -> None:
     if not shutil.which("valgrind"):
         sys.exit("counting instructions needs valgrind")
     names, current = ["acquire", "release", "refresh", "renew"], texts.current()
-    sides = {it: texts.predecessor(it, "server") for it in names}, {it: current[it, "server"] for it in names}
+    before = {it: texts.predecessor(it, "server") for it in names}
+    now = {it: current[it, "server"] for it in [*names, "withdraw"]}
     too_dear = []
     with server.start(*CALLGRIND, program) as (client, directory), server.listening(client, PROCESSES):
         print(f"{'thousand instructions':32} {'before':>7} {'now':>7}")
         for name, case in (LOCK_AND_UNLOCK | OTHERS).items():
-            old, new = (count(client, directory, scripts, case()) / 1000 for scripts in sides)
+            old = count(client, directory, before, releasing(case())) / 1000
+            new = count(client, directory, now, case()) / 1000
             print(f"{name:32} {old:7.0f} {new:7.0f} {new / old - 1:+5.0%}", flush=True)
             if name in LOCK_AND_UNLOCK and new / old - 1 > MAX_GROWTH:
                 too_dear.append(name)

@@ -60,6 +60,7 @@ def cases() -> Iterator[Case]:
             "take-over again": Call("revoke", [NAME, fence], [THIRD.prefix, OURS.prefix, "{}", NEW_TTL, 1]),
             "replication": Call("replicate_member", [NAME], [OURS.prefix, NEW_TTL, fence]),
             "release": calls.release([OURS], [""]),
+            "withdrawal": calls.withdraw([OURS]),
         }.items():
             yield Case(f"{name}, with {len(holders)} in mode {mode}", holders, call)
 

@@ -22,6 +22,10 @@ AMENDMENTS = {
     " + tokens - 1": " + (tokens - 1)",
     # A batch of claims that would wait tries the shortcut too.
     "options == PLAIN or": """options == PLAIN or sub(ARGV[count + 3], 1, 19) == '{"tokens":1,"wait":' or""",
+    # The release of a waiter plans no hand-off of a mutex.
+    "local first, process, lease, record = only_entry(front)": """
+        if not is_mutex and not find(value, '^[:!]%d+:{"lh%-mode":"[^"]+"', 37) then return end
+        local first, process, lease, record = only_entry(front)""",
 }
 VARIANTS = {"server": "ON_SERVER", "cluster": "IN_CLUSTER", "grace": "WITH_GRACE"}
 

@@ -8,6 +8,7 @@ local Value = require 'format.value'
 local Free = {}
 
 -- Returns the token or an error, or nil if the lock is held.
+-- @deferred
 function Free.grant(claim, lock)
   -- A corrupt fence is reported even for a held lock, but that needs no clock key.
   local floor = Fencing.floor(lock.last_token, lock.now, claim.is_on_node or lock.value)

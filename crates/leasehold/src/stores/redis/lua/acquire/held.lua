@@ -71,6 +71,7 @@ local function answer_shared(claim, lock)
   return reply
 end
 
+-- @deferred
 function Held.answer(claim, lock)
   lock.value = lock.value or redis.pcall('GET', lock.key)
   -- On Kvrocks, time goes on during a script, so the lock may have expired just now. That is busy, without a holder.

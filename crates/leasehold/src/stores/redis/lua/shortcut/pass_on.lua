@@ -139,6 +139,8 @@ end
 -- the successor, and whether it has received the message.
 function PassOn.to_first_waiter(claim, value)
   local side, is_only_holder = Keys.beside(claim.fence_key), Value.claim(value) == claim.id
+  -- Another claim has the mutex, so this one has nothing to pass on.
+  if not is_only_holder and not Value.mode(value) then return nil end
   local front = side(Keys.FRONT)
   local first = Usual.first_waiter(front)
   -- Others might enter together with a reader or a permit.
