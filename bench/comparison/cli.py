@@ -15,17 +15,19 @@ from contextlib import ExitStack
 from pathlib import Path
 from subprocess import SubprocessError
 
-from . import install, plots, tables
+from . import install, overload, plots, tables
 from .clients import LIBRARIES, library_of
 from .processes import BenchError, output
 from .results import Results
-from .run import Run
+from .run import Grid, Run
 from .scenarios import COMMANDS, SCENARIOS
 
 CLIENTS = list(dict.fromkeys([*LIBRARIES, *COMMANDS]))
 FAILURES = (BenchError, SubprocessError, OSError)
 # The features of the Rust client that a scenario needs.
 FEATURES = {"sqlite": "sqlite", "grace": "postgres"}
+# These share one build of the Rust client, for all their stores.
+OPEN_LOOP = {"overload", "overload-postgres", "overload-etcd", "rush"}
 # These run a benchmark with clients of its own.
 POSTGRES = {"postgres", "delayed-postgres"}
 # These need requests that the clients of earlier commits lack.
@@ -49,6 +51,14 @@ def commits(revisions: str) -> list[str]:
     return list(dict.fromkeys(found))
 
 
+def counts(text: str) -> list[int]:
+    return [int(part) for part in text.split(",")]
+
+
+def factors(text: str) -> list[float]:
+    return [float(part) for part in text.split(",")]
+
+
 def parse() -> tuple[argparse.Namespace, Plan]:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
@@ -57,6 +67,9 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     add("--commits", type=commits, default=[], metavar="COMMIT,...", help="earlier versions, as more peers")
     add("--rounds", type=int, metavar="N", help="the default depends on the scenario")
     add("--seconds", type=float, metavar="S", help="per client and round; the TTL in held, holders, recovery")
+    add("--locks", default="mutex,semaphore", metavar="KIND,...", help="in overload (%(default)s)")
+    add("--processes", type=counts, default="1,8,64", metavar="N,...", help="in overload (%(default)s)")
+    add("--loads", type=factors, default="0.5,2,10", metavar="X,...", help="times the capacity (%(default)s)")
     add("--url-options", default="", metavar="A=B", help="appended to Leasehold's Redis URLs")
     add("--leasehold", type=Path, metavar="PATH", help="use this command instead of building it")
     add("--wheel", type=Path, metavar="PATH", help="use this Python package instead of building it")
@@ -65,11 +78,17 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     add("--plots", type=Path, metavar="FOLDER", help="draw SVG plots there")
     options = parser.parse_args()
     only = options.only.split(",")
-    for given, known in ((options.scenarios, list(SCENARIOS)), (only, CLIENTS)):
+    options.grid = Grid(options.locks.split(","), options.processes, options.loads)
+    for given, known in (
+        (options.scenarios, list(SCENARIOS)),
+        (only, CLIENTS),
+        (options.grid.locks, list(overload.PERMITS)),
+    ):
         if unknown := [name for name in given if name not in known]:
             parser.error(f"{unknown[0]!r} is not one of {', '.join(known)}")
-    if any(value is not None and not 0 < value < math.inf for value in (options.rounds, options.seconds)):
-        parser.error("--rounds and --seconds must be positive")
+    numbers = (options.rounds, options.seconds, *options.processes, *options.loads)
+    if any(value is not None and not 0 < value < math.inf for value in numbers):
+        parser.error("--rounds, --seconds, --processes and --loads must be positive")
     for path in (options.leasehold, options.wheel):
         if path and not path.is_file():
             parser.error(f"{path} is not a file")
@@ -98,9 +117,14 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         for client in plan[name]
     }
     needed.update(plan.get("command", []))
+    if "overload-etcd" in plan:
+        needed.add("etcdctl")
+    features = [FEATURES[name] for name in plan if name in FEATURES]
+    if OPEN_LOOP & set(plan):
+        features.append(install.OPEN_LOOP_FEATURES)
     install.HOME.mkdir(parents=True, exist_ok=True)
     if "rust" in needed or "delayed-postgres" in plan:
-        versions |= install.rust(",".join(FEATURES[name] for name in plan if name in FEATURES))
+        versions |= install.rust(",".join(features))
     if POSTGRES & set(plan):
         install.cargo_build("--profile", "bench", "-p", "leasehold-bench", "--bin", "postgres")
     if "leasehold" in needed and build_command:
@@ -136,7 +160,7 @@ def describe(versions: install.Versions) -> dict[str, str]:
 def run_all(options: argparse.Namespace, plan: Plan) -> Results:
     results = Results(describe(prepare(plan, build_command=not options.leasehold, wheel=options.wheel)))
     for commit in options.commits:
-        install.earlier(commit)
+        install.earlier(commit, is_open_loop=bool(OPEN_LOOP & set(plan)))
     leasehold = (options.leasehold or install.TARGET / "release/leasehold").resolve()
     for name, clients in plan.items():
         scenario, start = SCENARIOS[name], time.monotonic()
@@ -144,7 +168,16 @@ def run_all(options: argparse.Namespace, plan: Plan) -> Results:
         print(f"{name}: {rounds} x {seconds} s", end="", file=sys.stderr, flush=True)
         try:
             with tempfile.TemporaryDirectory(dir=install.HOME) as folder, ExitStack() as stack:
-                run = Run(clients, rounds, seconds, options.url_options, leasehold, Path(folder), stack)
+                run = Run(
+                    clients,
+                    rounds,
+                    seconds,
+                    options.grid,
+                    options.url_options,
+                    leasehold,
+                    Path(folder),
+                    stack,
+                )
                 scenario.run(run)
             results.scenarios[name] = run.cases
             print(f", took {time.monotonic() - start:.1f} s", file=sys.stderr)

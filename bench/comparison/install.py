@@ -18,6 +18,7 @@ SOURCES = ROOT / "bench/clients"
 TARGET = ROOT / "target"
 HOME = TARGET / "compare"
 JAVA_CLASSES = f"{HOME}/java:{HOME}/java/target/dependency/*"
+OPEN_LOOP_FEATURES = "leasehold/postgres-plain,leasehold/etcd-plain"
 
 Versions = dict[str, str]
 
@@ -58,19 +59,27 @@ def client_of(commit: str) -> Path:
     return HOME / "commits" / commit
 
 
-def earlier(commit: str) -> None:
-    """Builds the Rust client of another commit, once."""
+def earlier(commit: str, is_open_loop: bool) -> None:
+    """Builds the Rust client of another commit, once. An open loop needs today's client with that library."""
+    sources, stamp = SOURCES / "rust/src", client_of(commit).with_suffix(".sources")
+    text = "".join(file.read_text() for file in sorted(sources.rglob("*.rs")))
+    is_current = stamp.exists() and stamp.read_text() == text
+    if client_of(commit).exists() and (is_current or not is_open_loop):
+        return
     # Cargo tells checkouts apart only by the times of their files. So the commits keep out of this checkout's
     # folder, and `--touch` makes each newer than the last build.
     target = HOME / "commits/target"
-    if not client_of(commit).exists():
-        with tempfile.TemporaryDirectory(dir=HOME) as name:
-            folder = Path(name)
-            run("git", "archive", "--output", folder / "tree.tar", commit)
-            run("tar", "--extract", "--touch", "--file", "tree.tar", cwd=folder)
-            options = ["--locked", "--profile", "bench", "-p", "leasehold-bench-client"]
-            run("cargo", "build", *options, "--target-dir", target, cwd=folder)
-        shutil.copy(target / "release/leasehold-bench-client", client_of(commit))
+    with tempfile.TemporaryDirectory(dir=HOME) as name:
+        folder = Path(name)
+        run("git", "archive", "--output", folder / "tree.tar", commit)
+        run("tar", "--extract", "--touch", "--file", "tree.tar", cwd=folder)
+        options = ["--locked", "--profile", "bench", "-p", "leasehold-bench-client"]
+        if is_open_loop:
+            run("cp", "--recursive", sources, folder / sources.parent.relative_to(ROOT))
+            options += ["--features", OPEN_LOOP_FEATURES]
+        run("cargo", "build", *options, "--target-dir", target, cwd=folder)
+    shutil.copy(target / "release/leasehold-bench-client", client_of(commit))
+    stamp.write_text(text if is_open_loop else "")
 
 
 def go() -> Versions:

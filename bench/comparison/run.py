@@ -16,11 +16,21 @@ WARM_UP_SECONDS = 0.3
 Measurement = Callable[[float], Metrics]
 
 
+@dataclass(frozen=True)
+class Grid:
+    """The cases of the overload scenarios."""
+
+    locks: list[str]
+    processes: list[int]
+    loads: list[float]
+
+
 @dataclass
 class Run:
     names: list[str]
     rounds: int
     seconds: float
+    grid: Grid
     url_options: str
     leasehold: Path
     folder: Path

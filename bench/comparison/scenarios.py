@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from . import measure, modes
+from . import measure, modes, overload
 from .clients import LIBRARIES, Client, library_of
 from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
@@ -254,9 +254,11 @@ BLOCKING = ("leasehold", "raw", "raw-token")
 RUST = ("leasehold", "raw", "rslock")
 TOKENS = ("leasehold", "raw-token", "rslock")
 DROPPED = ("leasehold", "rslock")
+LIMITED = ("leasehold", "rslock")
 PYTHON = ("pyleasehold", "redis-py", "python-redis-lock")
 QUORUM = (*BLOCKING, "rslock", "redsync", "node-redlock")
 COMMANDS = ("leasehold", "flock", "consul", "etcdctl")
+LOADS = "lock, processes, load"
 
 SCENARIOS = {
     "free": Scenario("Free locks", "workers", partial(free, workers=(1, 64, 512)), FREE, 17, 0.15),
@@ -293,6 +295,12 @@ SCENARIOS = {
         "Hand-off, 1 ms away", "waiters", partial(hand_off, delay=DELAY), NOTIFYING, 9, 0.12
     ),
     "contention": Scenario("One contended lock", "processes x workers", contention, WAITING, 3, 1.2),
+    "overload": Scenario("Overload on Redis", LOADS, overload.on_redis, LIMITED, 1, 5),
+    "overload-postgres": Scenario(
+        "Overload on PostgreSQL", LOADS, overload.on_postgres, ("leasehold",), 1, 5
+    ),
+    "overload-etcd": Scenario("Overload on etcd", LOADS, overload.on_etcd, ("leasehold",), 1, 5),
+    "rush": Scenario("A rush on one lock, 1 ms away", "rate", overload.rush, LIMITED, 3, 2.5),
     "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),
     "frozen": Scenario("Quorum of 5, one node frozen", "workers", frozen, QUORUM, 5, 0.3),
     "held": Scenario("Held locks", "locks", held, RENEWING, 2, 4),

@@ -10,12 +10,14 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Self
+from urllib.parse import urlsplit
 
 from .install import TARGET, fetched
 from .processes import TIMEOUT, BenchError, Command, Process, output
 
 HOST = "127.0.0.1"
 NOBODY = 65534
+DELAY_PROXY = TARGET / "release/leasehold-bench-delay"
 
 
 def free_ports(count: int) -> list[int]:
@@ -86,13 +88,27 @@ class DelayedRedis(Redis):
         super().__init__(folder)
 
     def program(self, folder: Path) -> Command:
-        return [TARGET / "release/leasehold-bench-delay", self.port, *self.arguments]
+        return [DELAY_PROXY, self.port, *self.arguments]
+
+
+class Delay(Server):
+    """The same proxy for another kind of server."""
+
+    def __init__(self, server: Server, seconds: float) -> None:
+        [self.port], target = free_ports(1), urlsplit(server.url).port
+        self.url = server.url.replace(f":{target}", f":{self.port}")
+        super().__init__([DELAY_PROXY, str(self.port), str(target), str(seconds)])
+
+    def probe(self) -> None:
+        with socket.socket() as client:
+            if client.connect_ex((HOST, self.port)):
+                raise BenchError("the proxy is not listening")
 
 
 class Postgres(Server):
-    """Has the default settings, and its data in `TMPDIR`, where an ordinary user can reach it."""
+    """Has its data in `TMPDIR`, where an ordinary user can reach it."""
 
-    def __init__(self) -> None:
+    def __init__(self, *settings: str) -> None:
         port = str(free_ports(1)[0])
         self.url = f"postgres://bench@{HOST}:{port}/postgres"
         self.programs = Path(output("pg_config", "--bindir"))
@@ -103,7 +119,7 @@ class Postgres(Server):
             user = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
         output(*user, self.programs / "initdb", "-U", "bench", "-A", "trust", "-E", "UTF8", self.data.name)
         options = ["-D", self.data.name, "-h", HOST, "-p", port, "-k", ""]
-        super().__init__([*user, self.programs / "postgres", *options])
+        super().__init__([*user, self.programs / "postgres", *options, *settings])
 
     def probe(self) -> None:
         output(self.programs / "pg_isready", "-d", self.url)
@@ -132,7 +148,7 @@ class Consul(Server):
 
 
 class Etcd(Server):
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *settings: str) -> None:
         client, peer = (f"http://{HOST}:{port}" for port in free_ports(2))
         self.url = client.replace("http", "etcd")
         self.lock_command = [*fetched("etcdctl"), f"--endpoints={client}", "lock"]
@@ -144,7 +160,7 @@ class Etcd(Server):
             f"--initial-advertise-peer-urls={peer}",
             f"--initial-cluster=default={peer}",
         ]
-        super().__init__([*fetched("etcd-3.5"), *options])
+        super().__init__([*fetched("etcd-3.5"), *options, *settings])
 
     def probe(self) -> None:
         output(*self.lock_command, "probe", "true")

@@ -4,9 +4,11 @@ import statistics
 from collections.abc import Iterator
 from itertools import groupby
 
+from .overload import RUSH_RATE
 from .results import (
     BYTES_PER_NAME,
     CHANGES,
+    COMPLETED,
     CPU,
     CYCLES,
     GRANTS,
@@ -26,7 +28,7 @@ from .results import (
 )
 from .scenarios import NEW_NAMES, SCENARIOS
 
-COMPARED = (P50, CYCLES, CHANGES, GRANTS, PER_HAND_OFF, CPU, RECOVERY)
+COMPARED = (P50, CYCLES, CHANGES, GRANTS, COMPLETED, PER_HAND_OFF, CPU, RECOVERY)
 FITTED = {"waiters": (PER_HAND_OFF, SERVER_PER_HAND_OFF), "held": (CPU,)}
 # Label, scenario, case and metric.
 SUMMARY = (
@@ -40,6 +42,7 @@ SUMMARY = (
     ("hand-off: time", "handoff", "1", P50),
     ("contention: changes of holder", "contention", "8 x 16", CHANGES),
     ("contention: grants", "contention", "8 x 16", GRANTS),
+    ("rush: completed", "rush", f"{RUSH_RATE:,}", COMPLETED),
     ("quorum of 5: time", "quorum", "1", P50),
     ("quorum of 5, one node frozen: time", "frozen", "1", P50),
     ("1 ms away, 1 worker: time", "delayed", "1", P50),

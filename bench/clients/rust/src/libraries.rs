@@ -3,9 +3,26 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use leasehold::{Locks, Mode, Released, Status};
+use leasehold::{ErrorKind, Fairness, Locks, Mode, Released, Status};
 use rslock::LockManager;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+
+/// By default, rslock sleeps for a random time of up to this between attempts.
+const RSLOCK_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Why a caller with a time limit has no lock.
+pub(crate) enum Refusal {
+    Busy,
+    Error,
+}
+
+/// An option of Leasehold for an overloaded lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Remedy {
+    MaxQueue(u32),
+    LocalFirst(u32),
+}
 
 /// A connected library. Each worker has its own clone.
 pub(crate) trait Library: Clone + Send + 'static {
@@ -14,6 +31,22 @@ pub(crate) trait Library: Clone + Send + 'static {
     fn lock(&mut self, name: &str) -> impl Future<Output = Self::Guard> + Send;
 
     fn unlock(&mut self, name: &str, guard: Self::Guard) -> impl Future<Output = ()> + Send;
+
+    fn lock_within(
+        &mut self,
+        name: &str,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Self::Guard, Refusal>> + Send {
+        async move { panic!("this library cannot wait {limit:?} for {name}") }
+    }
+
+    /// Like `unlock`, but returns false after a failure, which an overloaded store may cause.
+    fn try_unlock(&mut self, name: &str, guard: Self::Guard) -> impl Future<Output = bool> + Send {
+        async move {
+            self.unlock(name, guard).await;
+            true
+        }
+    }
 
     /// Waits until the server has acknowledged the releases that `unlock` did not wait for.
     fn finish_releases(&mut self) -> impl Future<Output = ()> + Send {
@@ -33,6 +66,11 @@ pub(crate) trait Library: Clone + Send + 'static {
     fn set_mode(&mut self, mode: Mode) {
         panic!("this library has no mode {mode}")
     }
+
+    /// Applies to `lock_within`.
+    fn set_remedy(&mut self, remedy: Remedy) {
+        panic!("this library has no option {remedy:?}")
+    }
 }
 
 #[derive(Clone)]
@@ -40,6 +78,7 @@ pub(crate) struct Leasehold {
     locks: Locks,
     ttl: Duration,
     mode: Mode,
+    remedy: Option<Remedy>,
     /// Whether guards are dropped, instead of unlocked.
     drops: bool,
     kept: Arc<Mutex<Vec<leasehold::Guard>>>,
@@ -51,6 +90,7 @@ impl Leasehold {
             locks: leasehold::connect(url).await.unwrap(),
             ttl,
             mode: Mode::Exclusive,
+            remedy: None,
             drops,
             kept: Arc::default(),
         }
@@ -72,6 +112,23 @@ impl Library for Leasehold {
         }
     }
 
+    async fn lock_within(&mut self, name: &str, limit: Duration) -> Result<Self::Guard, Refusal> {
+        let mutex = self.locks.mutex(name).mode(self.mode).ttl(self.ttl).max_wait(limit);
+        let mutex = match self.remedy {
+            Some(Remedy::MaxQueue(waiters)) => mutex.max_queue(waiters),
+            Some(Remedy::LocalFirst(max)) => mutex.fairness(Fairness::LocalFirst { max }),
+            None => mutex,
+        };
+        mutex.lock().await.map_err(|error| match error.kind() {
+            ErrorKind::Busy | ErrorKind::QueueFull => Refusal::Busy,
+            _ => Refusal::Error,
+        })
+    }
+
+    async fn try_unlock(&mut self, _: &str, guard: Self::Guard) -> bool {
+        matches!(guard.unlock().await, Ok(Released::Released))
+    }
+
     async fn finish_releases(&mut self) {
         self.locks.clone().close().await;
     }
@@ -87,6 +144,10 @@ impl Library for Leasehold {
 
     fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
+    }
+
+    fn set_remedy(&mut self, remedy: Remedy) {
+        self.remedy = Some(remedy);
     }
 }
 
@@ -112,6 +173,20 @@ impl Library for Rslock {
 
     async fn unlock(&mut self, _: &str, guard: Self::Guard) {
         self.manager.unlock(&guard).await;
+    }
+
+    /// rslock has no time limit, and cancelling its own loop could leave the lock held.
+    async fn lock_within(&mut self, name: &str, limit: Duration) -> Result<Self::Guard, Refusal> {
+        let deadline = Instant::now() + limit;
+        let mut manager = self.manager.clone();
+        manager.set_retry(1, RSLOCK_RETRY_DELAY);
+        while Instant::now() < deadline {
+            if let Ok(guard) = manager.lock(name.as_bytes(), self.ttl).await {
+                return Ok(guard);
+            }
+            sleep_until(deadline.min(Instant::now() + RSLOCK_RETRY_DELAY.mul_f64(fastrand::f64()))).await;
+        }
+        Err(Refusal::Busy)
     }
 
     async fn keep(&mut self, name: String) {

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures with the monotonic clock")]
 #![expect(clippy::unwrap_used, reason = "benchmarks fail by panicking")]
 
+mod arrivals;
 mod blocking;
 mod cycles;
 mod libraries;
@@ -10,6 +11,7 @@ mod session;
 
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 use tokio::runtime::Builder;
 
@@ -45,6 +47,18 @@ fn main() {
 
 fn seconds(text: &str) -> Duration {
     Duration::from_secs_f64(text.parse().unwrap())
+}
+
+/// Seconds on the clock that all clients share.
+fn now() -> f64 {
+    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap().as_secs_f64()
+}
+
+/// Tokio's timer would round a millisecond up to as much as two.
+async fn sleep_exactly(span: Duration) {
+    if !span.is_zero() {
+        leasehold::clock::sleep(span).await;
+    }
 }
 
 /// Prints one reply for each line of input.

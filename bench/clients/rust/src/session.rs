@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use leasehold::Mode;
-use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::arrivals::{Caller, arrive};
 use crate::cycles::Round;
-use crate::libraries::Library;
+use crate::libraries::{Library, Remedy};
+use crate::{now, sleep_exactly};
 
 /// Keeps the reply to `release` from competing with the hand-off for a processor.
 const REPLY_DELAY: Duration = Duration::from_millis(2);
@@ -30,15 +31,10 @@ pub(crate) fn serve<L: Library>(runtime: &Runtime, connect: impl Future<Output =
     crate::reply_to_requests(|request| runtime.block_on(session.reply(request)));
 }
 
-/// Seconds on the clock that all clients share.
-fn now() -> f64 {
-    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap().as_secs_f64()
-}
-
 struct Session<L: Library> {
     library: L,
     mode: Mode,
-    /// How long a `cycle` holds each lock.
+    /// How long `cycle`, `contend` and `arrive` hold each lock.
     work: Duration,
     held: Option<(String, L::Guard)>,
     contenders: JoinSet<Vec<[f64; 2]>>,
@@ -75,7 +71,7 @@ impl<L: Library> Session<L> {
             }
             ["contend", name, workers] => {
                 self.stop.store(false, Ordering::Relaxed);
-                let worker = |_| contend(library.clone(), name.to_owned(), self.stop.clone());
+                let worker = |_| contend(library.clone(), name.to_owned(), self.work, self.stop.clone());
                 self.contenders = range(workers).map(worker).collect();
                 Value::Null
             }
@@ -83,6 +79,15 @@ impl<L: Library> Session<L> {
                 self.stop.store(true, Ordering::Relaxed);
                 json!(std::mem::take(&mut self.contenders).join_all().await)
             }
+            ["arrive", name, rate, seconds, limit] => {
+                let caller = Caller { name: name.to_owned(), limit: crate::seconds(limit), work: self.work };
+                let callers = arrive(library.clone(), caller, rate.parse().unwrap(), crate::seconds(seconds));
+                let reports = tokio::spawn(callers).await.unwrap();
+                library.finish_releases().await;
+                json!(reports)
+            }
+            ["max-queue", limit] => self.set_remedy(Remedy::MaxQueue(limit.parse().unwrap())),
+            ["local-first", max] => self.set_remedy(Remedy::LocalFirst(max.parse().unwrap())),
             ["keep", name, count] => {
                 let (name, numbers, is_exclusive) = (name.to_owned(), range(count), self.mode.is_exclusive());
                 let task = tokio::spawn(async move {
@@ -102,6 +107,11 @@ impl<L: Library> Session<L> {
         }
     }
 
+    fn set_remedy(&mut self, remedy: Remedy) -> Value {
+        self.library.set_remedy(remedy);
+        Value::Null
+    }
+
     fn set_mode(&mut self, mode: Mode) -> Value {
         self.mode = mode;
         self.library.set_mode(mode);
@@ -116,10 +126,7 @@ async fn cycle(mut library: impl Library, name: String, work: Duration, round: R
         let name = fresh.as_ref().unwrap_or(&name);
         let began = Instant::now();
         let guard = library.lock(name).await;
-        if !work.is_zero() {
-            // Tokio's timer would round a millisecond up to as much as two.
-            leasehold::clock::sleep(work).await;
-        }
+        sleep_exactly(work).await;
         library.unlock(name, guard).await;
         if round.record(&mut times, began) {
             return times;
@@ -135,12 +142,18 @@ async fn release<L: Library>(mut library: L, name: String, guard: L::Guard, dela
     called
 }
 
-async fn contend(mut library: impl Library, name: String, stop: Arc<AtomicBool>) -> Vec<[f64; 2]> {
+async fn contend(
+    mut library: impl Library,
+    name: String,
+    work: Duration,
+    stop: Arc<AtomicBool>,
+) -> Vec<[f64; 2]> {
     let mut waits = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let called = now();
         let guard = library.lock(&name).await;
         waits.push([called, now()]);
+        sleep_exactly(work).await;
         library.unlock(&name, guard).await;
     }
     waits

@@ -1,0 +1,131 @@
+"""The open-loop scenarios: callers of one lock arrive at random, and give up after a time limit."""
+
+import itertools
+import statistics
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import NamedTuple
+
+from . import measure
+from .clients import Client, library_of
+from .results import COMPLETED, OFFERED, Metrics, median, percentile
+from .run import Run
+from .servers import Delay, Etcd, Postgres, Server
+
+
+class Workload(NamedTuple):
+    """In seconds."""
+
+    round_trip: float
+    work: float
+    limit: float
+
+
+class Call(NamedTuple):
+    due: float
+    called: float
+    answered: float
+    outcome: str
+
+
+OVERLOAD = Workload(round_trip=0.01, work=0.02, limit=1)
+RUSH = Workload(round_trip=0.001, work=0.001, limit=0.5)
+RUSH_RATE = 2000
+RUSH_PROCESSES = 8
+# The request that sets up each further client of the rush.
+REMEDIES = {"leasehold, max_queue(32)": "max-queue 32", "leasehold, LocalFirst": "local-first 16"}
+PERMITS = {"mutex": 1, "semaphore": 3}
+# Enough for a closed loop to keep the queue from running empty.
+WORKERS_PER_PERMIT = 4
+CLOSED_LOOP_WARM_UP = 0.5
+
+
+@contextmanager
+def processes(name: str, urls: list[str], count: int, requests: list[str]) -> Iterator[list[Client]]:
+    """New processes for each turn, or the backlog of one client would slow the next."""
+    with ExitStack() as stack:
+        clients = [stack.enter_context(Client(name, urls)) for _ in range(count)]
+        measure.warm_up(clients)
+        for client, request in itertools.product(clients, requests):
+            client.ask(request)
+        yield clients
+
+
+def closed_loop(clients: list[Client], workers: int, seconds: float) -> Metrics:
+    name, used = next(measure.NAMES), clients[:workers]
+    for first, client in enumerate(used):
+        client.ask("contend", name, len(range(first, workers, len(used))))
+    start = time.monotonic() + CLOSED_LOOP_WARM_UP
+    time.sleep(CLOSED_LOOP_WARM_UP + seconds)
+    holders, _ = measure.stop(used, start, start + seconds)
+    return {COMPLETED: len(holders) / seconds}
+
+
+def open_loop(clients: list[Client], rate: float, limit: float, seconds: float) -> Metrics:
+    # At twice the capacity, it takes this long until the first caller times out.
+    warm_up = 2 * limit
+    name, start = next(measure.NAMES), time.monotonic() + warm_up
+    for client in clients:
+        client.send("arrive", name, rate / len(clients), warm_up + seconds, limit)
+    calls = [Call(*call) for client in clients for call in client.receive(warm_up + seconds)]
+    arrived = [call for call in calls if start <= call.due < start + seconds]
+    if not arrived:
+        raise clients[0].error("had no caller in a whole round; try more --seconds")
+    outcomes = [call.outcome for call in calls if start <= call.answered < start + seconds]
+    return {
+        OFFERED: len(arrived) / seconds,
+        COMPLETED: outcomes.count("completed") / seconds,
+        "errors": sum(call.outcome == "failed" for call in calls),
+        "wait p99 ms": percentile([call.answered - call.called for call in arrived], 99) * 1e3,
+        "arrival lag ms": statistics.mean(call.called - call.due for call in arrived) * 1e3,
+    }
+
+
+def overload(run: Run, urls: dict[str, list[str]]) -> None:
+    """All clients get the same loads: multiples of the capacity of the first, which is normally Leasehold."""
+    for lock, count in itertools.product(run.grid.locks, run.grid.processes):
+        names, requests = run.names, [f"work {OVERLOAD.work}"]
+        if lock == "semaphore":
+            names = [name for name in names if library_of(name) == "leasehold"]
+            requests.append(f"mode permits {PERMITS[lock]}")
+        closed, workers = f"{lock}, {count}, closed loop", WORKERS_PER_PERMIT * PERMITS[lock]
+        for name in run.turns(names):
+            with processes(name, urls[name], count, requests) as clients:
+                run.record(closed, name, closed_loop(clients, workers, run.seconds / 2))
+                capacity = median(run.cases[closed][names[0]], COMPLETED)
+                for load in run.grid.loads:
+                    metrics = open_loop(clients, load * capacity, OVERLOAD.limit, run.seconds)
+                    share = {"% of capacity": 100 * metrics[COMPLETED] / capacity}
+                    run.record(f"{lock}, {count}, {load:g} x", name, share | metrics)
+    # The capacities make a table of their own.
+    run.cases = dict(sorted(run.cases.items(), key=lambda case: not case[0].endswith("closed loop")))
+
+
+def on_redis(run: Run) -> None:
+    servers = run.redis(delay=OVERLOAD.round_trip)
+    overload(run, {name: run.urls(name, servers) for name in run.names})
+
+
+def on_server(run: Run, server: Server) -> None:
+    with server, Delay(server, OVERLOAD.round_trip) as proxy:
+        overload(run, {name: [proxy.url] for name in run.names})
+
+
+def on_postgres(run: Run) -> None:
+    on_server(run, Postgres("--fsync=off", f"--max-connections={100 + 4 * max(run.grid.processes)}"))
+
+
+def on_etcd(run: Run) -> None:
+    on_server(run, Etcd(run.folder, "--unsafe-no-fsync"))
+
+
+def rush(run: Run) -> None:
+    servers = run.redis(delay=RUSH.round_trip)
+    setups: dict[str, list[str]] = {name: [] for name in run.names}
+    if "leasehold" in run.names:
+        setups |= {label: [request] for label, request in REMEDIES.items()}
+    for label in run.turns(list(setups)):
+        name, requests = label.partition(",")[0], [f"work {RUSH.work}", *setups[label]]
+        with processes(name, run.urls(name, servers), RUSH_PROCESSES, requests) as clients:
+            run.record(f"{RUSH_RATE:,}", label, open_loop(clients, RUSH_RATE, RUSH.limit, run.seconds))
