@@ -13,3 +13,4 @@ mod rejections;
 mod store;
 mod versions;
 mod waiting;
+mod withdrawal;
