@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use leasehold::clock::{now, sleep};
 use leasehold::once::{DAY, Schedule};
-use leasehold::{Error, Locks, Retry};
+use leasehold::{Error, ErrorKind, Locks, Retry};
 use leasehold_sim::network::Direction::Down;
 use leasehold_sim::network::connections;
 use leasehold_sim::process::Process;
@@ -63,10 +63,14 @@ fn set_has_time_for_its_remaining_locks() {
 }
 
 #[test]
-fn set_gives_up_soon_if_a_remaining_lock_is_busy() {
+fn set_does_not_queue_after_its_limit() {
     with_late_hand_off(async |locks| {
-        let latest = now().plus(LIMIT + ms(200));
+        let latest = now().plus(LIMIT + ms(100));
         let _busy = locks.mutex("b").lock().await.unwrap();
-        locks.all(["a", "b"]).lock_for(LIMIT).await.unwrap().is_none() && now() < latest
+        let set = locks.all(["a", "b"]).on_wait(|ticket| assert_eq!(ticket.name.to_string(), "a"));
+        let error = set.max_wait(LIMIT).lock().await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Busy);
+        assert_eq!(error.name().unwrap().to_string(), "b");
+        now() < latest
     });
 }

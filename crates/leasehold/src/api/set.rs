@@ -32,7 +32,7 @@ use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, 
 const MAX_NAMES: usize = 65_536;
 /// How long to wait for surplus locks to be released before leaving that to the keeper.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a set that gets a lock at the end of its wait has for the remaining ones. Without that time:
+/// How long a set that gets a lock at the end of its wait has to try the remaining ones. Without that time:
 /// 1. under overload, the first waiter is always about to give up;
 /// 2. it is handed one lock, has no time to claim the next, and releases the first;
 /// 3. so does every waiter behind it, and no set is ever complete.
@@ -145,8 +145,8 @@ impl MutexSet {
     /// Waits up to `timeout` for all the locks, trying each at least once. Returns `None` on timeout: match
     /// on the `Some`, as with [`Mutex::lock_for`].
     ///
-    /// A set that gets one lock at the last moment has up to 100 ms more for the others. With the time to leave a
-    /// queue, it may therefore return its guards up to 200 ms after `timeout`.
+    /// A set that gets one lock at the last moment has up to 100 ms more to try the others, but does not queue for
+    /// them. With the time to leave a queue, it may therefore return its guards up to 200 ms after `timeout`.
     ///
     /// # Errors
     /// As [`lock`](Self::lock), but never `Busy`; `Unknown` if the store never replied before the timeout.
@@ -226,12 +226,13 @@ impl MutexSet {
         // The guards of a prefix of `mutexes`.
         let mut held: Vec<Guard> = Vec::with_capacity(mutexes.len());
         let (mut waited, mut was_busy, mut outage) = (false, false, None);
-        let (clock, mut postponed) = (self.template.clock(), deadline);
+        let (clock, mut postponed, mut overtime_end) = (self.template.clock(), deadline, deadline);
         let ended = loop {
-            let trying = try_all(&mutexes[held.len()..], postponed);
+            let trying = try_all(&mutexes[held.len()..], postponed.max(overtime_end));
             let tried = postponing(clock, &mut postponed, pin!(trying)).await;
             held.extend(tried.granted);
             was_busy |= tried.busy.is_some();
+            let is_too_late_to_queue = tried.failed.is_none() && clock.now() >= postponed;
             let busy = match (tried.failed, tried.busy) {
                 // An earlier lock may have been lost while the rest were being claimed.
                 (None, None) if waited && release_from_first_lost(&mut held).await => continue,
@@ -252,7 +253,7 @@ impl MutexSet {
                 }
             };
             // A successful try does not end an outage: a store may serve tries but fail all waiters.
-            let Some(retry) = retry else {
+            let Some(retry) = retry.filter(|_| !is_too_late_to_queue) else {
                 held.extend(tried.surplus);
                 break Ok(busy);
             };
@@ -266,7 +267,7 @@ impl MutexSet {
                 Ok(Ok(guard)) => {
                     outage = None;
                     held.push(guard);
-                    postponed = postponed.max(clock.now().min(deadline).plus(OVERTIME));
+                    overtime_end = clock.now().plus(OVERTIME);
                 }
                 Ok(Err(report)) => break Ok(Busy(name, report)),
                 Err(error) if is_outage(&error) && self.tolerates(&error, &mut outage, deadline) => {
