@@ -39,7 +39,7 @@ pub struct LockOptions {
     pub(super) retry: Retry,
     pub(crate) max_wait: Option<Duration>,
     pub(crate) wait_for_store: bool,
-    pub(super) max_queue: Option<u32>,
+    pub(crate) max_queue: Option<u32>,
     pub(super) on_wait: Option<Callback<Ticket>>,
     pub(super) on_outage: Option<Callback<Error>>,
     pub(super) owner: Option<Owner>,

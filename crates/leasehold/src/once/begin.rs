@@ -91,13 +91,18 @@ impl Mutex {
 }
 
 async fn lock(mutex: &Mutex, schedule: &Schedule) -> Result<Guard> {
+    let is_busy = |kind| matches!(kind, ErrorKind::Busy | ErrorKind::QueueFull);
     match (mutex.lock_for_job().await, &schedule.key) {
-        (Err(busy), Some(key)) if busy.kind() == ErrorKind::Busy && schedule.awaits_other_slots => {
+        (Err(busy), Some(key)) if is_busy(busy.kind()) && schedule.awaits_other_slots => {
             let record = mutex.show().await?.holder.and_then(|holder| holder.record);
             if record.is_some_and(|record| record.metadata.get(SLOT_METADATA) == Some(key)) {
                 return Err(busy);
             }
-            mutex.clone().configure(|options| options.max_wait = None).lock().await
+            let unlimited = mutex.clone().configure(|options| {
+                options.max_wait = None;
+                options.max_queue = None;
+            });
+            unlimited.lock().await
         }
         (locked, _) => locked,
     }

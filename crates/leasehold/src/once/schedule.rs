@@ -228,7 +228,7 @@ impl Schedule {
     }
 
     /// With a [slot](Self::slot): gives up on a busy lock only if its holder runs the same slot. Behind any other
-    /// holder, the call waits beyond its [`max_wait`](crate::Mutex::max_wait).
+    /// holder, the call waits beyond its [`max_wait`](crate::Mutex::max_wait) and [`max_queue`](crate::Mutex::max_queue).
     ///
     /// # Default
     /// False.
