@@ -10,7 +10,6 @@ use super::attempt::Attempt;
 use super::catalog::TARGET;
 use super::keys::{Keys, count};
 use super::observer::Observer;
-use super::throttle::warn_throttled;
 use crate::clock::task::{catch_panic, locked};
 use crate::types::{Held, Name, Released};
 
@@ -65,11 +64,11 @@ impl Observer {
     fn abandoned(&self, name: &Name, keys: Option<&Keys>) {
         self.with_keys(keys, |keys| count(&keys.abandoned));
         let is_overloaded = locked(&self.hand_offs).record_abandoned(name);
-        if is_overloaded {
+        if is_overloaded && self.throttles.abandoned_grants.admit(name, self.clock.now()) {
             catch_panic(|| {
-                warn_throttled!(
-                    self.abandoned_grants, lock = %name,
-                    "most recent hand-offs of the lock were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load"
+                tracing::warn!(
+                    target: TARGET, lock = %name,
+                    "most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load"
                 );
             });
         }

@@ -24,13 +24,13 @@
 //! | `renewal failed, trying again` | warn | `lock`, `token`, `margin_ms`, `error` |
 //! | `lock lost` | warn | `lock`, `token`, `loss` |
 //! | `work was dropped before it finished; whatever it has started goes on without the lock`: the future of a `run` was cancelled | warn | `lock`, `token` |
-//! | `most recent hand-offs of the lock were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load`: more than half of the last 16 | warn | `lock` |
+//! | `most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load`: more than half of the last 16; logged once per lock in 30 s | warn | `lock` |
 //! | `max_queue has no effect, because this store has no queue`: logged once | warn | `store`, `lock` |
 //! | `elected` | info | `lock`, `token` |
 //! | `resigned` | info | `lock`, `token` |
 //! | `the function for labels of locks panicked` (once; such locks are counted as `other`) | warn | `lock` |
 //!
-//! The warnings about renewals, claims, releases, dropped work and hand-offs are each limited to three in 30 s for one `Locks`.
+//! The warnings about renewals, claims, releases and dropped work are each limited to three in 30 s for one `Locks`.
 //! Further ones have the level debug, and the next warning counts them in its field `omitted`. `lock lost` is always a
 //! warning, also if only the release discovers the loss.
 //!

@@ -4,10 +4,14 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::clock::Instant;
+use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
+use crate::types::Name;
 
 const WINDOW: Duration = Duration::from_secs(30);
 const WARNINGS_PER_WINDOW: u64 = 3;
+/// Bounds the memory of a [`PerLockThrottle`].
+const LOCKS_PER_WINDOW: usize = 1_024;
 
 /// The throttles of one `Locks`, one for each message.
 #[derive(Debug, Default)]
@@ -17,7 +21,7 @@ pub(super) struct Throttles {
     pub(super) late_renewals: Throttle,
     pub(super) failed_releases: Throttle,
     pub(super) dropped_work: Throttle,
-    pub(super) abandoned_grants: Throttle,
+    pub(super) abandoned_grants: PerLockThrottle,
 }
 
 /// The end of the current window, and the events in it so far.
@@ -34,6 +38,23 @@ impl Throttle {
         }
         let last = window.replace((now.plus(WINDOW), 1));
         Some(last.map_or(0, |(_, events)| events.saturating_sub(WARNINGS_PER_WINDOW)))
+    }
+}
+
+/// The end of the window of each lock that was recently warned of.
+#[derive(Debug, Default)]
+pub(super) struct PerLockThrottle(Mutex<HashMap<Name, Instant>>);
+
+impl PerLockThrottle {
+    /// Returns whether to warn of this lock, which happens once in a window.
+    pub(super) fn admit(&self, name: &Name, now: Instant) -> bool {
+        let mut windows = locked(&self.0);
+        windows.retain(|_, end| now < *end);
+        if windows.contains_key(name) || windows.len() >= LOCKS_PER_WINDOW {
+            return false;
+        }
+        windows.insert(name.clone(), now.plus(WINDOW));
+        true
     }
 }
 

@@ -5,7 +5,7 @@ use std::future::pending;
 use futures_util::FutureExt as _;
 use leasehold::{Fairness, Locks, Mutex};
 
-use crate::common::{assert_one_line, in_time, isolate, memory, started, warnings};
+use crate::common::{assert_one_line, in_time, isolate, memory, secs, started, warnings};
 
 fn overload_warnings() -> impl Fn() -> Vec<String> {
     let all = warnings();
@@ -58,13 +58,19 @@ async fn set_warns_of_the_lock_that_it_waited_for() {
 }
 
 #[tokio::test]
-async fn dropped_waiters_warn_without_flooding_the_log() {
+async fn dropped_waiters_warn_once_per_lock_in_30_seconds() {
     isolate!();
-    let (log, locks) = (overload_warnings(), leasehold::testing::World::new().locks());
-    for _ in 0..90 {
-        hand_to_dropped_waiter(&locks, &locks.mutex("hot")).await;
+    let (log, world) = (overload_warnings(), leasehold::testing::World::new());
+    let locks = world.locks();
+    for _ in 0..2 {
+        for name in ["a", "b", "c", "d"] {
+            for _ in 0..27 {
+                hand_to_dropped_waiter(&locks, &locks.mutex(name)).await;
+            }
+            assert_one_line(&log(), &[&format!("lock={name}"), "most of the lock's recent hand-offs"]);
+        }
+        world.until(locks.clock().sleep(secs(30))).await;
     }
-    assert_eq!(log().len(), 3);
 }
 
 #[tokio::test]
