@@ -43,6 +43,7 @@ const SUBCOMMANDS: &[Guess] = &[
 const OPTIONS: &[Guess] = &[
     (&["--semaphore", "--concurrency", "--max-holders"], SEMAPHORE),
     (&["--leader", "--elect", "--election"], LEADER),
+    (&["--max-wait"], "to limit the wait for a lock: leasehold run --wait DURATION NAME -- COMMAND"),
     (&["-v"], "write --version, or --verbose for a command that locks"),
     (&["--read", "--reader"], "for a read lock: leasehold run --shared NAME -- COMMAND"),
     (

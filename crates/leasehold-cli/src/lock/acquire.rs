@@ -179,7 +179,7 @@ async fn lock_and_number(
         // Otherwise the permit was lost, and the run queues again.
         if clock::now() >= deadline {
             let name = text::names(&lock.names);
-            reporter.busy(None, format!("{name} has a free permit, but its numbers are still held"));
+            reporter.busy(None, false, format!("{name} has a free permit, but its numbers are still held"));
             return Ok(None);
         }
     };
@@ -200,7 +200,6 @@ async fn lock_all(
     let mutex =
         locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone()).mode(lock.mode);
     let mut tried = mutex.try_lock().await;
-    let mut is_queue_full = false;
     loop {
         let is_in_grace = tried.as_ref().is_err_and(|error| error.grace_left().is_some());
         let may_wait =
@@ -225,8 +224,8 @@ async fn lock_all(
             Ok(None) => break,
             Err(error) if error.kind() == ErrorKind::Busy => break,
             Err(error) if error.kind() == ErrorKind::QueueFull => {
-                is_queue_full = true;
-                break;
+                report_full_queue(locks, lock, &error, reporter).await;
+                return Ok(None);
             }
             Err(error) if error.grace_left().is_some() => Err(error),
             // The deadline passed while a request was in flight.
@@ -236,15 +235,23 @@ async fn lock_all(
             Err(error) => return Err(error),
         };
     }
-    let (name, view, description) = find_holder(locks, lock, reporter).await;
+    let (name, view, description) = find_holder(locks, &lock.names, lock.mode, reporter).await;
     let holder = view.and_then(|view| view.holder);
     let gave_up = match lock.wait_limit {
-        _ if is_queue_full => "; its queue is full (--max-queue)".to_owned(),
         WaitLimit::For(span) => format!("; gave up after {}", text::duration(span)),
         _ => String::new(),
     };
-    reporter.busy(holder.as_ref(), format!("{name} is held by {description}{gave_up}"));
+    reporter.busy(holder.as_ref(), false, format!("{name} is held by {description}{gave_up}"));
     Ok(None)
+}
+
+/// Reports the lock whose queue is full, which need not be the first busy one.
+async fn report_full_queue(locks: &Locks, lock: &LockRequest, error: &Error, reporter: &Reporter) {
+    let names = error.name().map_or(&lock.names[..], std::slice::from_ref);
+    let (name, view, description) = find_holder(locks, names, lock.mode, reporter).await;
+    let holder = view.and_then(|view| view.holder);
+    let message = format!("{name} is held by {description}; its queue is full (--max-queue)");
+    reporter.busy(holder.as_ref(), true, message);
 }
 
 /// Waits for the locks and reports each change of holder. `refusal` is the error of the first try.
@@ -257,13 +264,15 @@ async fn wait(
     reporter: &Reporter,
     refusal: Option<Error>,
 ) -> Result<Option<GuardSet>, Error> {
-    let (name, view, description) = find_holder(locks, lock, reporter).await;
+    let (name, view, description) = find_holder(locks, &lock.names, lock.mode, reporter).await;
     if let Some(view) = &view
         && let Some(warning) = check_parents(&view.name, view.holders(), lock)?
     {
         reporter.progress(&warning);
     }
     let holder = view.and_then(|view| view.holder);
+    let announce = || reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
+    let mut announces_when_queued = false;
     match refusal {
         // The next try reports the grace.
         Some(error) if error.grace_left().is_some() && holder.is_none() => {}
@@ -271,9 +280,11 @@ async fn wait(
         Some(error) if error.grace_left().is_none() && locks.guarantees().grace.is_some() => {
             reporter.waiting_for_store(&error);
         }
-        _ => reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}")),
+        // The queue may be full.
+        None if lock.max_queue.is_some() && locks.guarantees().has_queue() => announces_when_queued = true,
+        _ => announce(),
     }
-    let mut reported = holder.unwrap_or_default();
+    let mut reported = holder.clone().unwrap_or_default();
     let (stuck, options) = lock.stuck_holds();
     let (sender, mut tickets) = unbounded_channel();
     let mutex = mutex.options(options).on_wait(move |ticket| drop(sender.send(ticket.clone())));
@@ -300,6 +311,9 @@ async fn wait(
             }
             error = &mut deadlock => return Err(error),
         };
+        if std::mem::take(&mut announces_when_queued) {
+            announce();
+        }
         if let Some(holder) = ticket.holder().filter(|holder| is_change(&reported, holder)) {
             reported.clone_from(holder);
             if let Some(warning) = check_parents(&ticket.name, [holder].into_iter(), lock)? {
@@ -347,16 +361,17 @@ pub(crate) fn long_ttl_warning(locks: &Locks, ttl: Duration) -> Option<String> {
 /// goes on without them.
 async fn find_holder(
     locks: &Locks,
-    lock: &LockRequest,
+    names: &[Name],
+    mode: Mode,
     reporter: &Reporter,
 ) -> (String, Option<LockView>, String) {
     let (until, store) = (clock::now().plus(FIND_HOLDER_TIMEOUT), text::store(locks));
-    for name in &lock.names {
+    for name in names {
         let view = match clock::timeout_at(until, locks.show(name.as_bytes())).await {
             Some(Ok(view)) => view.without_values(),
             Some(Err(error)) if error.is_transient() => {
                 let description = format!("another process, as far as is known ({store} is unavailable)");
-                return (text::names(&lock.names), None, description);
+                return (text::names(names), None, description);
             }
             _ => break,
         };
@@ -366,11 +381,11 @@ async fn find_holder(
             reporter.met_data(name, warning);
             return (name.to_string(), Some(view), format!("another library or program ({store})"));
         }
-        if let Some(obstacle) = describe_obstacle(&view, lock.mode) {
+        if let Some(obstacle) = describe_obstacle(&view, mode) {
             return (name.to_string(), Some(view), format!("{obstacle} ({store})"));
         }
     }
-    (text::names(&lock.names), None, format!("another process ({store})"))
+    (text::names(names), None, format!("another process ({store})"))
 }
 
 /// Describes the holders, if a claim of this mode has to wait.

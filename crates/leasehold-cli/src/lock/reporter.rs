@@ -189,9 +189,10 @@ impl Reporter {
     }
 
     /// Reports giving up because of this holder.
-    pub(crate) fn busy(&self, holder: Option<&Holder>, message: String) {
+    pub(crate) fn busy(&self, holder: Option<&Holder>, is_queue_full: bool, message: String) {
         self.skip.set(Some(Skip::Busy));
-        self.write("busy", json!({ "holder": holder.map(json::holder) }), Some(message), !self.quiet.busy);
+        let details = json!({ "holder": holder.map(json::holder), "queue_full": is_queue_full });
+        self.write("busy", details, Some(message), !self.quiet.busy);
     }
 
     /// Reports that the job already ran.

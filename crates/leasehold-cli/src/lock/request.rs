@@ -35,12 +35,12 @@ pub(crate) struct LockArgs {
 
     /// Give up after this long, or never with "forever". Also waits for a store that is down. The default is
     /// to wait forever for the lock but not for the store. A lock that is handed over at the last moment is accepted up
-    /// to 100 ms late (200 ms for several locks); a slower store needs --max-queue under overload
+    /// to 100 ms late (200 ms for several locks); a store slower than 100 ms needs --max-queue under overload
     #[arg(short, long, visible_alias = "timeout", value_name = "DURATION", value_parser = parse::wait_limit)]
     pub(crate) wait: Option<Duration>,
 
     /// Give up at once if N others are already waiting, with the exit code of a busy lock. Stores without a queue, such
-    /// as Consul and Kubernetes, ignore this with a warning
+    /// as Consul and Kubernetes, ignore this with a warning. Conflicts with -n
     #[arg(long, value_name = "N", value_parser = queue_limit, allow_negative_numbers = true)]
     #[arg(conflicts_with = "nonblock")]
     max_queue: Option<u32>,

@@ -2,7 +2,7 @@
 
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{TestEnv, event_names, json_lines, parse_json, text};
+use crate::common::{TestEnv, event_names, eventually, json_lines, parse_json, text};
 
 #[test]
 fn full_queue_is_busy() {
@@ -21,9 +21,43 @@ fn full_queue_is_busy() {
     refused(9, "run -E 9 x -- false");
     assert_eq!(text(&refused(0, "run --quiet-if-busy x -- false").stderr), "");
     let events = json_lines(&refused(124, "run --json x -- false").stderr);
-    assert!(event_names(&events).contains(&"busy"), "{events:?}");
+    assert_eq!(event_names(&events), ["busy"]);
+    assert_eq!(events[0]["queue_full"], true);
+    refused(9, "run -E 9 --once-per 1day x -- false");
     holder.terminate();
     assert!(waiter.wait().unwrap().success());
+}
+
+#[test]
+fn refusal_names_the_lock_whose_queue_is_full() {
+    let env = TestEnv::new();
+    let holder = env.hold(&["a", "e"]);
+    let mut waiter = env.spawn(["run", "-w", "60s", "a", "--", "true"]);
+    eventually("a has a waiter", || env.show_lock("a")["waiters"] == 1);
+    let output = env.exits(124, "run --max-queue 1 -w 60s e a -- false".split(' '));
+    assert!(text(&output.stderr).starts_with("leasehold: a is held by"), "{output:?}");
+    holder.terminate();
+    assert!(waiter.wait().unwrap().success());
+}
+
+#[test]
+fn timeout_in_a_queue_with_room_is_reported_as_a_wait() {
+    let env = TestEnv::new();
+    let holder = env.hold(&["x"]);
+    // On a slow machine, the limit can pass before the caller has queued.
+    eventually("a caller queues", || {
+        let output = env.exits(124, "run --json --max-queue 100 -w 500ms x -- false".split(' '));
+        let events = json_lines(&output.stderr);
+        assert_eq!(events.last().unwrap()["queue_full"], false);
+        event_names(&events) == ["waiting", "busy"]
+    });
+    holder.terminate();
+}
+
+#[test]
+fn max_wait_leads_to_wait() {
+    let output = TestEnv::new().exits(64, "run --max-wait 1s x -- true".split(' '));
+    assert!(text(&output.stderr).contains("run --wait DURATION"), "{output:?}");
 }
 
 #[test]

@@ -41,7 +41,12 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
         ("crash", format!("others wait up to {}, plus the store's own delay", text::duration(lock.ttl))),
     ];
     if let Some(limit) = lock.max_queue {
-        rows.push(("queue", format!("exit code {} if {limit} or more are waiting", lock.busy_code)));
+        let full =
+            if limit == 0 { "it would have to wait".into() } else { format!("{limit} or more are waiting") };
+        rows.push((
+            "queue",
+            format!("exit code {} if {full}; ignored by a store without a queue", lock.busy_code),
+        ));
     }
     rows.extend((!lock.mode.is_exclusive()).then(|| ("mode", lock.mode.to_string())));
     if let Some(span) = args.hold_at_least.filter(|span| !span.is_zero()) {
