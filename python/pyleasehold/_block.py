@@ -165,8 +165,8 @@ class Block:
         if (now := time.monotonic()) >= _next_warning:
             _next_warning = now + _WARNING_INTERVAL
             message = (
-                f"work under the lock {hold.shown_name} was cancelled; a thread that it awaited goes on without the "
-                "lock, so lock inside that thread (logged at most once a minute)"
+                f"work under the lock {hold.shown_name} was cancelled; if it awaited a thread, that goes on without "
+                "the lock, so lock inside that thread (logged at most once a minute)"
             )
             log(WARNING, message, {"event": "work cancelled", "lock": hold.shown_name})
 

@@ -64,11 +64,10 @@ class _Decorator(Scope):
     def skip_if_busy(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """A decorator whose function returns None, instead of running, while the lock is busy.
 
-        It does not wait, unless the lock was given a limit as `wait` or `max_queue`. A job with a templated slot is
-        skipped only while that slot runs or the queue is full, and waits without a time limit behind any other.
+        It does not wait, unless the lock was given a limit as `wait`. A job with a templated slot is skipped only
+        while that slot runs, and waits without a limit behind any other.
         """
-        arguments = self._recipe.arguments
-        changes = {"wait": 0} if arguments["wait"] is None and arguments["max_queue"] is None else {}
+        changes = {"wait": 0} if self._recipe.arguments["wait"] is None else {}
         return self._decorate(function, changes, Busy)
 
 

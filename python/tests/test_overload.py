@@ -43,8 +43,25 @@ def test_full_queue_is_a_kind_of_busy(locks, name, kind):
     asyncio.run(enter())
 
 
-def test_skip_if_busy_waits_while_the_queue_has_room(locks, redis_url, name):
+def test_max_queue_does_not_make_skip_if_busy_wait(locks, name):
     work = locks.mutex(name, max_queue=1).skip_if_busy(lambda: "done")
+    with ThreadPoolExecutor(1) as pool, locks.mutex(name):
+        assert pool.submit(work).result(TIMEOUT) is None
+
+
+@pytest.mark.parametrize("wait", [None, TIMEOUT])
+def test_full_queue_skips_only_the_slot_that_is_running(locks, redis_url, name, wait):
+    job = locks.once(name, per="1day", slot="{key}", wait=wait, max_queue=0).skip_if_busy(lambda key: key)
+    with ThreadPoolExecutor(1) as pool:
+        with locks.once(name, per="1day", slot="a"):
+            assert pool.submit(job, "a").result(TIMEOUT) is None
+            other = pool.submit(job, "b")
+            eventually(lambda: other.done() or waiters(redis_url, name) == 1)
+        assert other.result(TIMEOUT) == "b"
+
+
+def test_skip_if_busy_with_a_wait_queues_while_there_is_room(locks, redis_url, name):
+    work = locks.mutex(name, wait=TIMEOUT, max_queue=1).skip_if_busy(lambda: "done")
     with ThreadPoolExecutor(2) as pool:
         with locks.mutex(name):
             first = pool.submit(work)
