@@ -218,6 +218,53 @@ fn shares_consul() {
     share(ConsulAgent::start, ConsulAgent::url, &[]);
 }
 
+fn three_nodes() -> [RedisServer; 3] {
+    [(); 3].map(|()| RedisServer::start())
+}
+
+fn quorum_url(nodes: &[RedisServer; 3]) -> String {
+    format!("quorum:?node={}", nodes.each_ref().map(RedisServer::url).join("&node="))
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_a_quorum() {
+    share(three_nodes, quorum_url, &[]);
+}
+
+/// Each job fails if another is running, or if it has to wait for two minutes.
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn waiters_of_both_versions_take_turns_on_a_quorum() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    for dead in [None, Some(0), Some(1), Some(2)] {
+        let (mut nodes, folder) = (three_nodes(), tempfile::tempdir().unwrap());
+        let env = TestEnv::with_store(quorum_url(&nodes));
+        let hosts = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
+        let holder = Running::start(hosts[0].job("x"));
+        eventually("all nodes have the lock", || nodes.iter().all(|node| node.cli(&["EXISTS", "x"]) == "1"));
+        let start = |host: &Host<'_>| {
+            let mut command = host.command("run --verbose --wait 2m x -c");
+            command.arg("mkdir inside && echo $LEASEHOLD_TOKEN >> tokens && rmdir inside");
+            let mut waiter = command.current_dir(&folder).spawn().unwrap();
+            read_until(&mut waiter, "waiting for x");
+            waiter
+        };
+        let waiters: Vec<_> = hosts.iter().cycle().take(12).map(start).collect();
+        if let Some(node) = dead {
+            nodes[node].kill9();
+        }
+        let mut tokens = vec![finish(holder)];
+        for waiter in waiters {
+            let output = waiter.wait_with_output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+        let written = std::fs::read_to_string(folder.path().join("tokens")).unwrap();
+        tokens.extend(written.lines().map(|token| token.parse::<u64>().unwrap()));
+        assert!(tokens.len() == 13 && tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+    }
+}
+
 /// Both versions on Consul, each with an agent of its own. The callback lets the first one's agent leave.
 fn share_jobs_on_consul(programs: [&str; 2], then: impl FnOnce(&Host<'_>, &Host<'_>, &dyn Fn())) {
     let server = ConsulAgent::start();

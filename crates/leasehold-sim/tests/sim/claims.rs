@@ -328,12 +328,17 @@ fn release_by_handle_leaves_the_queue_in_which_a_quorums_holder_still_waits() {
         on(quorum(0), async move |process| {
             assert!(matches!(process.store.acquire(&mine).await, Ok(Acquired::Queued(_))));
             let queued_at = nodes.iter().position(|node| !node.waiters(&mine.name).is_empty()).unwrap();
-            blockers.remove(queued_at);
-            for (held, store) in blockers {
-                store.release(&held).await.unwrap();
-            }
-            let held = take(&*process.store, &mine).await;
-            assert_eq!(nodes[queued_at].waiters(&mine.name).len(), 1);
+            // It is handed that node, asks to be next on both others, and gets one of them.
+            blockers.rotate_left(queued_at);
+            let release = async {
+                for (held, store) in &blockers[..2] {
+                    store.release(held).await.unwrap();
+                    sleep(ms(50)).await;
+                }
+            };
+            let collect = sleep(ms(10)).then(|()| take(&*process.store, &mine));
+            let ((), held) = futures_util::future::join(release, collect).await;
+            assert_eq!(nodes[(queued_at + 2) % 3].waiters(&mine.name).len(), 1);
             other.release(&held).await.unwrap();
             sleep(secs(4)).await;
             checks::nothing_is_left(|id| id == theirs.id);

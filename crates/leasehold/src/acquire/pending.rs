@@ -79,6 +79,7 @@ impl<'a> PendingClaim<'a> {
 
     /// Sends one request, and returns its reply. The outer error means that the id may no longer be used.
     pub(super) async fn send_once(&mut self, deadline: Instant) -> Result<Result<Answer>> {
+        self.claim.time_left = deadline.since(self.keeper.clock().now());
         // Recorded first. If the caller is cancelled during the request, `drop` must release what it may take.
         self.state.sending(self.claim)?;
         let (reply, sent) = self.order.send(self.keeper, self.claim, deadline).await;

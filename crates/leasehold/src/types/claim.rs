@@ -119,6 +119,8 @@ pub struct Claim {
     pub(crate) tenure: Option<Arc<Tenure>>,
     /// Whether its lease may be longer than the grace period.
     pub(crate) beyond_grace: bool,
+    /// For how long the caller awaits the reply. A store that takes several rounds tries to finish in that time.
+    pub(crate) time_left: Duration,
 }
 
 impl Claim {
@@ -139,6 +141,7 @@ impl Claim {
             record: Arc::from("{}"),
             tenure: None,
             beyond_grace: false,
+            time_left: Duration::MAX,
         }
     }
 

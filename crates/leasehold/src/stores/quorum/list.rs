@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::outcomes::grouped;
 use super::race::Call;
 use super::state::{NODE_TIMEOUT, Quorum};
 use super::tally::{most_common, nth_largest};
@@ -101,7 +102,7 @@ impl Quorum {
         for (index, reply) in replies {
             match reply {
                 Ok(page) => pages.push((index, page)),
-                Err(error) => failures.push(format!("{}: {error}", self.nodes[index].location())),
+                Err(error) => failures.push((self.nodes[index].location(), error.brief())),
             }
         }
         if pages.len() < self.majority {
@@ -110,7 +111,7 @@ impl Quorum {
                 pages.len(),
                 self.nodes.len(),
                 self.majority,
-                failures.join("; ")
+                grouped(failures)
             );
             return Err(Error::unavailable(message));
         }

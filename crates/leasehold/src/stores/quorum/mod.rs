@@ -5,12 +5,15 @@
 mod acquire;
 mod attempt;
 mod claims;
+mod contention;
+mod decision;
 mod diagnose;
 mod guarantees;
 mod hand_over;
 mod leftovers;
 mod list;
 mod node;
+mod outcomes;
 mod race;
 mod release;
 mod renew;
@@ -19,6 +22,7 @@ mod state;
 mod tally;
 mod top_up;
 mod turns;
+mod voting;
 mod waiting;
 
 use std::sync::Arc;
@@ -31,7 +35,7 @@ use tokio::runtime::Handle;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, FencingToken, Finding, Guarantees, Held, LockView, Name, Page, Query,
-    Released, Renewal, Result, Revoked, Ticket,
+    Released, Renewal, Result, Revoked, Ticket, Withdrawal,
 };
 use state::Quorum;
 
@@ -132,6 +136,15 @@ impl Store for QuorumStore {
         let call = self.0.ledger.release(held);
         let mine = call.held.clone();
         let reply = self.0.spawn_on(held.id, |quorum| async move { quorum.release(&mine).await });
+        call.answered(reply.await).map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
+    }
+
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        let Some(call) = self.0.ledger.withdraw(held) else {
+            return self.release(held).await.map(|_| Withdrawal::Left);
+        };
+        let mine = held.clone();
+        let reply = self.0.spawn_on(held.id, |quorum| async move { quorum.withdraw(&mine).await });
         call.answered(reply.await).map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 

@@ -18,6 +18,7 @@ use crate::clock::{self, Instant};
 use crate::store::Store;
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, Held, LockView, Name, Page, Query, Released, Renewal, Result, Revoked,
+    Withdrawal,
 };
 
 /// How often a node that is set aside is probed.
@@ -32,6 +33,10 @@ const FLUSH_BATCH: usize = 64;
 
 /// A future that opens a node's store.
 pub type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
+
+pub(super) fn timed_out() -> Error {
+    Error::unavailable("timed out")
+}
 
 /// The reason and advice, if `store` cannot be a node.
 fn unsuitable(store: &dyn Store) -> Option<(&'static str, &'static str)> {
@@ -96,7 +101,7 @@ pub(super) struct Node {
     called: AtomicU64,
     answered: AtomicU64,
     recovery: Mutex<Recovery>,
-    /// Notified when the node is set aside or returns to service.
+    /// Notified when the node is set aside, returns to service, or may have lost its connection.
     pub(super) changed: Notify,
     /// Shared by all nodes, and notified when held locks must be revalidated.
     revalidate: Arc<Notify>,
@@ -110,7 +115,7 @@ pub(super) struct CallNumber(u64);
 #[derive(Debug, Default)]
 struct Recovery {
     /// Why the node is set aside.
-    reason: String,
+    reason: Option<Error>,
     probing: bool,
     /// Deferred releases, each with the time after which it is no longer needed.
     backlog: VecDeque<(Held, Instant, Listing)>,
@@ -156,8 +161,8 @@ impl Node {
     }
 
     /// Why the node is set aside.
-    pub(super) fn reason(&self) -> String {
-        self.recovery().reason.clone()
+    pub(super) fn reason(&self) -> Error {
+        self.recovery().reason.clone().unwrap_or_else(timed_out)
     }
 
     /// The number of deferred releases.
@@ -195,7 +200,7 @@ impl Node {
 
     /// Forwards the store's revalidation signals until the store or the quorum is dropped.
     fn forward_revalidations(self: &Arc<Self>, store: &Arc<dyn Store>) {
-        let (store, revalidate) = (Arc::downgrade(store), Arc::downgrade(&self.revalidate));
+        let (store, node) = (Arc::downgrade(store), Arc::downgrade(self));
         spawn_boxed(&self.runtime, async move {
             loop {
                 let Some(strong) = store.upgrade() else { return };
@@ -203,9 +208,11 @@ impl Node {
                 let signal =
                     clock::timeout_at(clock::now().plus(PROBE_INTERVAL), strong.revalidation_needed()).await;
                 drop(strong);
-                let Some(revalidate) = revalidate.upgrade() else { return };
+                let Some(node) = node.upgrade() else { return };
                 if signal.is_some() {
-                    revalidate.notify_one();
+                    node.revalidate.notify_one();
+                    // The store would keep its waiters until it is back, but they have other nodes to go to.
+                    node.changed.notify_waiters();
                 }
             }
         });
@@ -217,6 +224,10 @@ impl Node {
 
     pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
         self.track_health(self.begin_call(), async { self.store().await?.release(held).await }.await)
+    }
+
+    pub(super) async fn withdraw(self: &Arc<Self>, held: &Held) -> Result<Withdrawal> {
+        self.track_health(self.begin_call(), async { self.store().await?.withdraw(held).await }.await)
     }
 
     pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
@@ -257,7 +268,7 @@ impl Node {
             Some(error)
                 if error.is_transient() && error.grace_left().is_none() || self.opened().is_none() =>
             {
-                self.record_failure(call, &error.to_string());
+                self.record_failure(call, error);
             }
             _ => self.record_answer(call),
         }
@@ -277,18 +288,18 @@ impl Node {
 
     /// Sets the node aside, unless it has answered a later call. A future that was not polled for a while
     /// reports the failure of an outage that is long over.
-    pub(super) fn record_failure(self: &Arc<Self>, call: CallNumber, reason: &str) {
+    pub(super) fn record_failure(self: &Arc<Self>, call: CallNumber, reason: &Error) {
         if self.answered.load(Ordering::Relaxed) < call.0 {
             self.set_aside(reason);
         }
     }
 
     /// Takes the node out of service until it responds again.
-    pub(super) fn set_aside(self: &Arc<Self>, reason: &str) {
+    pub(super) fn set_aside(self: &Arc<Self>, reason: &Error) {
         let was = self.in_service.swap(false, Ordering::AcqRel);
-        reason.clone_into(&mut self.recovery().reason);
+        self.recovery().reason = Some(reason.clone());
         if was {
-            tracing::warn!(node = %self.location(), why = reason, "set aside");
+            tracing::warn!(node = %self.location(), why = reason.to_string(), "set aside");
             self.changed.notify_waiters();
         }
         self.start_probing();
@@ -334,7 +345,7 @@ impl Node {
             }
             // A permanent error from an open store is still a response.
             Some(Err(error)) => {
-                self.recovery().reason = error.to_string();
+                self.recovery().reason = Some(error.clone());
                 !error.is_transient() && self.opened().is_some()
             }
             None => false,

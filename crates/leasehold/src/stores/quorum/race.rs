@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::node::{CallNumber, Node};
+use super::node::{CallNumber, Node, timed_out};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 
@@ -94,7 +94,7 @@ impl<T: Send + 'static> Drop for Race<T> {
         spawn_boxed(&self.runtime, async move {
             if clock::timeout_at(slow_at, finish(&mut calls)).await.is_none() {
                 for call in calls.iter().filter(|call| call.is_timed) {
-                    call.node.record_failure(call.number, "timed out");
+                    call.node.record_failure(call.number, &timed_out());
                 }
                 let end = clock::now().plus(BACKGROUND_TIMEOUT);
                 let _ = clock::timeout_at(end, finish(&mut calls)).await;

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use super::attempt::{Attempt, EXPIRY_MARGIN, attempt_id};
 use super::node::Node;
+use super::outcomes::grouped;
 use super::race::{Call, Race};
 use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use crate::clock::{self, Instant};
-use crate::types::{Binding, ClaimId, Error, Held, Released, Result};
+use crate::types::{Binding, Claim, ClaimId, Error, Held, Released, Result};
 
 /// Extra time to wait for releases on slower nodes, on top of the time the majority took, so that a process
 /// that exits right away leaves nothing behind.
@@ -80,8 +81,20 @@ impl Quorum {
         Some((attempt, involved))
     }
 
+    /// Ends an attempt and returns its releases, which continue in the background if dropped.
+    pub(super) fn abandon(self: &Arc<Self>, claim: &Claim, attempt: &Arc<Attempt>) -> Race<Result<Released>> {
+        self.claims.end_attempt(claim.id, attempt);
+        attempt.list_in(&self.leftovers);
+        let until = clock::now().plus(claim.ttl).plus(EXPIRY_MARGIN);
+        let calls = self.release_calls(claim.id, attempt, &attempt.end(), until);
+        if calls.is_empty() {
+            self.claims.forget(claim.id);
+        }
+        self.race(calls)
+    }
+
     /// The calls that release `attempt` on the `involved` nodes.
-    pub(super) fn release_calls(
+    fn release_calls(
         self: &Arc<Self>,
         id: ClaimId,
         attempt: &Arc<Attempt>,
@@ -107,7 +120,7 @@ fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Relea
         let reply = if node.is_in_service() {
             node.release(&held).await
         } else {
-            Err(Error::unavailable(format!("set aside ({})", node.reason())))
+            Err(Error::unavailable(format!("set aside ({})", node.reason().brief())))
         };
         if reply.is_err() {
             node.defer_release(Held { suspect: true, ..held }, until, Arc::default());
@@ -145,16 +158,13 @@ impl ReleaseTally {
         let nodes = quorum.nodes.len();
         let silent = nodes - self.known();
         if self.known() < quorum.majority {
-            let details: Vec<String> = self
-                .failed
-                .iter()
-                .map(|(index, error)| format!("{}: {error}", quorum.nodes[*index].location()))
-                .collect();
+            let failures =
+                self.failed.iter().map(|(index, error)| (quorum.nodes[*index].location(), error.brief()));
             let message = format!(
                 "{} of {nodes} nodes replied to the release, {} are needed; {}",
                 self.known(),
                 quorum.majority,
-                details.join("; ")
+                grouped(failures)
             );
             return Err(Error::unknown(message)
                 .advise("the release is retried on the other nodes until the lock expires"));

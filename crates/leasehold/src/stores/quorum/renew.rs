@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::attempt::{Attempt, Request, attempt_id};
 use super::node::Node;
+use super::outcomes::grouped;
 use super::race::{Call, Race};
 use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use super::tally::nth_largest;
@@ -39,7 +40,7 @@ impl RenewalTally {
                 self.missing += 1;
                 self.lost_at.push(index);
             }
-            Err(error) => self.failures.push((index, error.to_string())),
+            Err(error) => self.failures.push((index, error.brief())),
         }
         self.decide(majority, nodes);
     }
@@ -252,23 +253,20 @@ impl Quorum {
 
     /// The error for a renewal that a majority neither confirmed nor denied.
     fn not_renewed(&self, left: &[Duration], missing: usize, failures: &[(usize, String)]) -> Error {
-        let details = |node: &Arc<Node>| {
-            let failure = failures.iter().find(|(index, _)| *index == node.index);
-            match failure {
-                Some((_, failure)) => Some(format!("{}: {failure}", node.location())),
-                None if !node.is_in_service() => {
-                    Some(format!("{}: set aside ({})", node.location(), node.reason()))
-                }
-                None => None,
-            }
-        };
+        let details = grouped(self.nodes.iter().filter_map(|node| {
+            let outcome = match failures.iter().find(|(index, _)| *index == node.index) {
+                Some((_, failure)) => failure.clone(),
+                None if !node.is_in_service() => format!("set aside ({})", node.reason().brief()),
+                None => return None,
+            };
+            Some((node.location(), outcome))
+        }));
         let counts = format!(
             "{} of {} nodes renewed the lock, {missing} do not have it, {} are needed",
             left.len(),
             self.nodes.len(),
             self.majority
         );
-        let parts: Vec<String> = [counts].into_iter().chain(self.nodes.iter().filter_map(details)).collect();
-        Error::unknown(parts.join("; "))
+        Error::unknown(if details.is_empty() { counts } else { format!("{counts}; {details}") })
     }
 }

@@ -8,14 +8,16 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::claims::ClaimTable;
+use super::contention::Contention;
 use super::guarantees::weakest;
 use super::leftovers::Leftovers;
-use super::node::{Node, NodeSource, OPEN_TIMEOUT};
+use super::node::{Node, NodeSource, OPEN_TIMEOUT, timed_out};
+use super::outcomes::grouped;
 use super::race::{Call, Race};
 use super::turns::Turns;
 use crate::clock::{self, Instant, task::locked};
 use crate::store::ledger::Ledger;
-use crate::types::{BALLOT_AHEAD, ClaimId, Error, FencingToken, Guarantees, Result};
+use crate::types::{BALLOT_AHEAD, ClaimId, Error, FencingToken, Guarantees, Name, Result, stable_hash};
 
 /// How long to wait for a node's reply. A slower node is set aside and probed about once a second.
 pub const NODE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -34,6 +36,7 @@ pub(super) struct Quorum {
     pub(super) ledger: Ledger,
     pub(super) claims: ClaimTable,
     pub(super) leftovers: Leftovers,
+    pub(super) contention: Contention,
     pub(super) ballots: Ballots,
     pub(super) location: Arc<str>,
     /// The cached guarantees, and how many nodes were open when they were computed.
@@ -80,6 +83,7 @@ impl Quorum {
             ledger: Ledger::default(),
             claims: ClaimTable::default(),
             leftovers: Leftovers::default(),
+            contention: Contention::default(),
             ballots: Ballots::default(),
             location: format!("quorum:?{}", locations.join("&")).into(),
             guarantees: Mutex::new((0, weakest(&[]))),
@@ -100,19 +104,19 @@ impl Quorum {
         let mut deadline = clock::now().plus(OPEN_TIMEOUT);
         let slow_at = clock::now().plus(NODE_TIMEOUT);
         let mut race = Race::new(calls, &self.runtime, slow_at);
-        let mut failures = vec!["timed out".to_owned(); self.nodes.len()];
+        let mut failures = vec![Some(timed_out()); self.nodes.len()];
         let mut open = 0;
         while let Some((index, opened)) = race.next_before(deadline).await {
             match opened {
                 Ok(()) => {
-                    failures[index] = "open".into();
+                    failures[index] = None;
                     open += 1;
                 }
                 Err(error) => {
                     if self.nodes[index].unsupported().is_some() {
                         return Err(error);
                     }
-                    failures[index] = error.to_string();
+                    failures[index] = Some(error);
                 }
             }
             if open >= self.majority {
@@ -121,21 +125,44 @@ impl Quorum {
         }
         drop(race);
         if open < self.majority {
-            let status: Vec<String> = self
-                .nodes
-                .iter()
-                .zip(failures)
-                .map(|(node, status)| format!("{}: {status}", node.location()))
-                .collect();
-            let message = format!("cannot reach a majority of the nodes: {}", status.join("; "));
-            return Err(Error::unavailable(message).on_store(&self.location));
+            return Err(self.unreachable(&failures));
         }
         // After a short grace period, a node that is still opening stays in service. It receives all requests
         // once it is open.
         for node in self.nodes.iter().filter(|node| node.opened().is_none() && clock::now() >= slow_at) {
-            node.set_aside(&failures[node.index]);
+            node.set_aside(&failures[node.index].take().unwrap_or_else(timed_out));
         }
         Ok(())
+    }
+
+    /// The error if too few nodes open. It has the advice of the first failure that gives any.
+    fn unreachable(&self, failures: &[Option<Error>]) -> Error {
+        let outcome = |failure: &Option<Error>| failure.as_ref().map_or_else(|| "open".into(), Error::brief);
+        let message = format!(
+            "cannot reach a majority of the nodes: {} of {} answered, {} are needed; {}",
+            failures.iter().filter(|failure| failure.is_none()).count(),
+            self.nodes.len(),
+            self.majority,
+            grouped(self.nodes.iter().map(|node| node.location()).zip(failures.iter().map(outcome)))
+        );
+        let error = Error::unavailable(message).on_store(&self.location);
+        match failures.iter().flatten().find_map(Error::advice) {
+            Some(advice) => error.advise(advice.to_owned()),
+            None => error,
+        }
+    }
+
+    /// The order of the nodes for this name, on which all clients agree that spell them alike (rendezvous hashing).
+    /// A note has no queue to respect, and so no order.
+    pub(super) fn ranking(&self, name: &Name) -> Vec<usize> {
+        if name.is_note() {
+            return Vec::new();
+        }
+        let mut order: Vec<usize> = (0..self.nodes.len()).collect();
+        order.sort_by_cached_key(|index| {
+            stable_hash(self.nodes[*index].location().as_bytes(), name.as_bytes())
+        });
+        order
     }
 
     /// Runs a call for `claim` on the connections' runtime. Dropping the future cancels it.

@@ -1,9 +1,9 @@
 //! Counts the nodes' replies to a claim. No I/O.
 
 use std::collections::VecDeque;
-use std::fmt::Write as _;
 use std::sync::Arc;
 
+use super::outcomes::grouped;
 use crate::clock::Instant;
 use crate::types::{Acquired, ClaimId, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
@@ -26,12 +26,26 @@ pub(super) enum Vote {
     Pending,
     /// Granted with this token until this instant, before allowing for clock drift.
     Granted(FencingToken, Instant),
+    /// Granted to an attempt that has been given up since.
+    Free,
     Busy(Box<Holder>),
     Queued(Box<Ticket>),
     Failed(Error),
     TimedOut,
-    /// The round was decided before the reply arrived.
+    /// It has not been asked yet, or the round was decided before its reply arrived.
     NotAwaited,
+}
+
+impl Vote {
+    /// Whether it shows who has the node.
+    fn is_answer(&self) -> bool {
+        matches!(self, Self::Granted(..) | Self::Free | Self::Busy(_) | Self::Queued(_))
+    }
+
+    /// A node that was not awaited is assumed to be.
+    pub(super) fn is_responsive(&self) -> bool {
+        self.is_answer() || matches!(self, Self::NotAwaited)
+    }
 }
 
 /// The votes of all nodes, by index.
@@ -39,12 +53,14 @@ pub(super) enum Vote {
 pub(super) struct Tally {
     pub(super) votes: Vec<Vote>,
     majority: usize,
+    /// Attempts that this client has released, and that therefore cannot be the holder.
+    leftovers: Vec<ClaimId>,
 }
 
 impl Tally {
     pub(super) fn new(votes: Vec<Vote>) -> Self {
         let majority = votes.len() / 2 + 1;
-        Self { votes, majority }
+        Self { votes, majority, leftovers: Vec::new() }
     }
 
     /// Records the reply to a request sent at `sent`.
@@ -73,22 +89,40 @@ impl Tally {
         }
     }
 
-    /// Whether the only holders that were reported are known to be `released`, and a majority is lacking but
-    /// would be possible without them.
-    pub(super) fn is_blocked_by(&self, released: &VecDeque<ClaimId>) -> bool {
-        let is_possible = || self.responsive() + self.pending() >= self.majority;
-        self.has_only_holders_in(released) && !self.has_majority() && is_possible()
+    /// Makes sure that the grants of one attempt never count for another.
+    pub(super) fn mark_grants_as_free(&mut self) {
+        for vote in self.votes.iter_mut().filter(|vote| matches!(vote, Vote::Granted(..))) {
+            *vote = Vote::Free;
+        }
     }
 
-    /// Whether a holder was reported, and all of them are known to be `released`.
-    fn has_only_holders_in(&self, released: &VecDeque<ClaimId>) -> bool {
-        let mut holders = self.votes.iter().filter_map(Self::holder).peekable();
-        holders.peek().is_some() && holders.all(|holder| holder.id.is_some_and(|id| released.contains(&id)))
+    pub(super) fn add_leftovers(&mut self, mut released: VecDeque<ClaimId>) {
+        released.retain(|id| !self.leftovers.contains(id));
+        self.leftovers.extend(released);
     }
 
-    /// Counts the busy nodes as failed if their holders are all `released`, unless a grace explains the defeat anyway.
-    pub(super) fn blame_leftovers(&mut self, released: &VecDeque<ClaimId>) {
-        if !self.has_only_holders_in(released) || self.decisive_grace().is_some() {
+    fn is_leftover(&self, holder: &Holder) -> bool {
+        holder.id.is_some_and(|id| self.leftovers.contains(&id))
+    }
+
+    pub(super) fn nodes_with_leftovers(&self) -> Vec<usize> {
+        self.nodes_where(|vote| Self::holder(vote).is_some_and(|holder| self.is_leftover(holder)))
+    }
+
+    /// Whether the only holders that were reported are leftovers, and a majority is lacking but would be possible
+    /// without them.
+    pub(super) fn is_blocked_by_leftovers(&self) -> bool {
+        self.has_only_leftovers() && !self.has_majority() && self.may_be_responsive()
+    }
+
+    /// Whether a holder was reported, and all of them are leftovers.
+    fn has_only_leftovers(&self) -> bool {
+        self.votes.iter().any(|vote| Self::holder(vote).is_some()) && self.rivals().next().is_none()
+    }
+
+    /// Counts the busy nodes as failed if they have only leftovers, unless a grace explains the defeat anyway.
+    pub(super) fn blame_leftovers(&mut self) {
+        if !self.has_only_leftovers() || self.decisive_grace().is_some() {
             return;
         }
         for index in self.nodes_where(|vote| Self::holder(vote).is_some()) {
@@ -104,7 +138,7 @@ impl Tally {
         self.count(|vote| matches!(vote, Vote::Granted(..)))
     }
 
-    fn pending(&self) -> usize {
+    pub(super) fn pending(&self) -> usize {
         self.count(|vote| matches!(vote, Vote::Pending))
     }
 
@@ -121,9 +155,8 @@ impl Tally {
         matches!(self.votes[index], Vote::Granted(..))
     }
 
-    /// Whether the node is busy or was not awaited.
-    pub(super) fn should_retry(&self, index: usize) -> bool {
-        self.is_busy(index) || matches!(self.votes[index], Vote::NotAwaited)
+    pub(super) fn responsive_nodes(&self) -> Vec<usize> {
+        self.nodes_where(Vote::is_responsive)
     }
 
     pub(super) fn is_busy(&self, index: usize) -> bool {
@@ -134,8 +167,35 @@ impl Tally {
         self.granted() >= self.majority
     }
 
+    pub(super) fn has_majority_of(&self, is: impl Fn(&Vote) -> bool) -> bool {
+        self.count(is) >= self.majority
+    }
+
+    /// Whether a majority has granted, including the first node of `ranking` that responds.
+    pub(super) fn is_clear_win(&self, ranking: &[usize]) -> bool {
+        let first = ranking.iter().find(|node| self.votes[**node].is_responsive());
+        self.has_majority() && first.is_none_or(|node| self.has_granted(*node))
+    }
+
+    /// Whether the missing replies cannot change what follows. A winner and a claim that `waits` need that of the
+    /// queue node, which ranks no lower than the first node of whoever has the majority.
+    pub(super) fn is_complete(&self, ranking: &[usize], waits: bool) -> bool {
+        let knows_queue_node = |is_of_majority: &dyn Fn(&Vote) -> bool| {
+            let mut above =
+                ranking.iter().map(|node| &self.votes[*node]).take_while(|it| !is_of_majority(it));
+            above.all(|vote| !matches!(vote, Vote::Pending))
+        };
+        if self.has_majority() {
+            knows_queue_node(&|vote| matches!(vote, Vote::Granted(..)))
+        } else if let Some(holder) = self.majority_holder() {
+            !waits || knows_queue_node(&|vote| Self::names(vote, holder))
+        } else {
+            self.pending() == 0 || !self.may_be_responsive()
+        }
+    }
+
     /// Whether a majority has granted or is no longer possible.
-    pub(super) fn is_decided(&self) -> bool {
+    fn is_decided(&self) -> bool {
         self.has_majority() || self.granted() + self.pending() < self.majority
     }
 
@@ -185,26 +245,45 @@ impl Tally {
         }
     }
 
-    /// The holder that most nodes reported, and their number.
-    fn most_reported(&self) -> Option<(&Holder, usize)> {
-        let holders: Vec<&Holder> = self.votes.iter().filter_map(Self::holder).collect();
-        let named = |holder: &&Holder| {
-            let same = |other: &&&Holder| other.id == holder.id && other.foreign == holder.foreign;
-            holders.iter().filter(same).count()
-        };
-        holders.iter().map(|holder| (*holder, named(holder))).max_by_key(|(_, count)| *count)
+    /// The holder's id, if it may be a quorum's claim. Readers, permits and other libraries' locks never yield to a
+    /// leader, and all count as one rival.
+    pub(super) fn contender(holder: &Holder) -> Option<ClaimId> {
+        holder.id.filter(|_| holder.mode.is_exclusive())
     }
 
-    /// Whether a single other claim holds a majority.
-    pub(super) fn is_held_by_other(&self) -> bool {
-        self.most_reported().is_some_and(|(_, count)| count >= self.majority)
+    fn names(vote: &Vote, holder: &Holder) -> bool {
+        Self::holder(vote).is_some_and(|other| Self::contender(other) == Self::contender(holder))
     }
 
-    /// The number of responsive nodes. Those that were not awaited are assumed to be.
+    /// The busy nodes and their holders, except for leftovers.
+    pub(super) fn rivals(&self) -> impl Iterator<Item = (usize, &Holder)> {
+        let holders = self.votes.iter().enumerate().filter_map(|(node, it)| Some((node, Self::holder(it)?)));
+        holders.filter(|(_, holder)| !self.is_leftover(holder))
+    }
+
+    /// The rival that most nodes reported.
+    fn most_reported(&self) -> Option<&Holder> {
+        self.rivals()
+            .map(|(_, holder)| holder)
+            .max_by_key(|holder| self.count(|vote| Self::names(vote, holder)))
+    }
+
+    /// The rival that a majority reported.
+    pub(super) fn majority_holder(&self) -> Option<&Holder> {
+        self.most_reported().filter(|holder| self.has_majority_of(|vote| Self::names(vote, holder)))
+    }
+
+    /// Whether a rival would have a majority if it had all nodes that did not answer.
+    pub(super) fn may_have_majority(&self, holder: &Holder) -> bool {
+        self.has_majority_of(|vote| Self::names(vote, holder) || !vote.is_answer())
+    }
+
     fn responsive(&self) -> usize {
-        self.count(|vote| {
-            matches!(vote, Vote::Granted(..) | Vote::Busy(_) | Vote::Queued(_) | Vote::NotAwaited)
-        })
+        self.count(Vote::is_responsive)
+    }
+
+    fn may_be_responsive(&self) -> bool {
+        self.responsive() + self.pending() >= self.majority
     }
 
     /// Whether a majority is responsive.
@@ -223,7 +302,7 @@ impl Tally {
         // Two claims that split the other nodes must not both take the lock for busy.
         let grace = self.decisive_grace();
         if is_busy && self.is_responsive() && grace.is_none() {
-            let holder = self.most_reported().map(|(holder, _)| holder.clone()).unwrap_or_default();
+            let holder = self.most_reported().cloned().unwrap_or_default();
             return Ok(Acquired::Busy(holder));
         }
         // Nodes that were not awaited do not outweigh rejections.
@@ -266,27 +345,26 @@ impl Tally {
         });
         let is_decisive =
             !self.has_majority() && self.responsive() + refusals.clone().count() >= self.majority;
-        refusals.min_by_key(|error| error.grace_left()).filter(|_| is_decisive && !self.is_held_by_other())
+        refusals
+            .min_by_key(|error| error.grace_left())
+            .filter(|_| is_decisive && self.majority_holder().is_none())
     }
 
-    /// Lists each node with its vote.
+    /// Counts the answers, and lists the nodes by their votes.
     pub(super) fn describe(&self, nodes: &[Arc<str>]) -> String {
-        let mut text = String::new();
-        for (node, vote) in nodes.iter().zip(&self.votes) {
-            let separator = if text.is_empty() { "" } else { "; " };
-            // Writing into a string cannot fail.
-            let _ = write!(text, "{separator}{node}: ");
-            let _ = match vote {
-                Vote::SetAside(reason) => write!(text, "set aside ({reason})"),
-                Vote::NotAwaited => write!(text, "not waited for"),
-                Vote::Pending | Vote::TimedOut => write!(text, "timed out"),
-                Vote::Granted(token, _) => write!(text, "granted with token {token}"),
-                Vote::Busy(holder) => write!(text, "busy, held by {holder}"),
-                Vote::Queued(_) => write!(text, "busy, queued"),
-                Vote::Failed(error) => write!(text, "{error}"),
-            };
-        }
-        text
+        let outcomes = self.votes.iter().map(|vote| match vote {
+            Vote::SetAside(reason) => format!("set aside ({reason})"),
+            Vote::NotAwaited => "not waited for".into(),
+            Vote::Pending | Vote::TimedOut => "timed out".into(),
+            Vote::Granted(token, _) => format!("granted with token {token}"),
+            Vote::Free => "free".into(),
+            Vote::Busy(holder) => format!("busy, held by {holder}"),
+            Vote::Queued(_) => "busy, queued".into(),
+            Vote::Failed(error) => error.brief(),
+        });
+        let is_refusal = |vote: &Vote| matches!(vote, Vote::Failed(error) if !error.is_transient());
+        let answered = self.count(|vote| vote.is_answer() || is_refusal(vote));
+        format!("{answered} of {} answered; {}", nodes.len(), grouped(nodes.iter().zip(outcomes)))
     }
 }
 
@@ -349,7 +427,8 @@ mod tests {
     fn leftover_does_not_hide_a_grace() {
         let left = Duration::from_secs(3);
         let mut tally = Tally::new(vec![busy(1), Vote::TimedOut, Vote::Failed(Error::in_grace(left))]);
-        tally.blame_leftovers(&[ClaimId::from_bytes([1; 16])].into());
+        tally.add_leftovers([ClaimId::from_bytes([1; 16])].into());
+        tally.blame_leftovers();
         assert_eq!(tally.verdict(&nodes(3), false).unwrap_err().grace_left(), Some(left));
     }
 
@@ -373,6 +452,16 @@ mod tests {
         // Nodes that granted and then failed before agreeing on a token still have the grant.
         let earlier = Tally::new(vec![gone(), gone(), aside()]).verdict(&nodes(3), true);
         assert_eq!(earlier.map(|_| ()).map_err(|error| error.kind()), Err(ErrorKind::Unknown));
+    }
+
+    #[test]
+    fn error_names_a_shared_cause_once() {
+        let gone = || Vote::Failed(Error::unavailable("refused").advise("start the server"));
+        let described = Tally::new(vec![gone(), granted(5), gone()]).describe(&nodes(3));
+        assert_eq!(
+            described,
+            "1 of 3 answered; redis://0, redis://2: refused; redis://1: granted with token 5"
+        );
     }
 
     #[test]

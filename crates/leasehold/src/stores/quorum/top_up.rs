@@ -1,15 +1,21 @@
-//! Topping up: resubmits a lock that was renewed by handle to the nodes that lack it.
+//! Topping up: resubmits a lock that is new, or was renewed by handle, to the nodes that lack it.
 //!
 //! The acquiring process tracks those nodes itself, but a process with only a handle learns them from the
 //! renewal's replies. A top-up that arrives after a release by handle or a revocation has no effect, because
 //! both leave tombstones.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::attempt::Request;
 use super::race::Call;
 use super::state::{NODE_TIMEOUT, Quorum};
+use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
-use crate::types::{Claim, LockView, Page, Query, Record, Result};
+use crate::types::{Claim, ClaimId, LockView, Page, Query, Record, Result};
+
+/// The milliseconds before each of a new holder's requests to a busy node. Its renewals take over from there.
+const PAUSES: [u64; 5] = [1, 4, 16, 64, 256];
 
 /// A lock that a majority has just renewed but some nodes lack.
 #[derive(Debug)]
@@ -38,6 +44,26 @@ impl TopUp {
 }
 
 impl Quorum {
+    /// If the claim has just won without this node, takes it in the background once its rival has let go. Until
+    /// then, the failure of a single node could end the hold.
+    pub(super) fn take_when_free(self: &Arc<Self>, id: ClaimId, index: usize) {
+        let Some((attempt, _)) = self.claims.held(id).filter(|(it, _)| it.claim.renewed) else { return };
+        let quorum = self.clone();
+        spawn_boxed(&self.runtime, async move {
+            let node = &quorum.nodes[index];
+            for pause in PAUSES {
+                clock::sleep(Duration::from_millis(pause)).await;
+                let call = quorum.claims.while_valid(id, &attempt, |token| {
+                    let is_due = attempt.refused().contains(&index) && attempt.handed_over().is_none();
+                    (is_due && node.is_in_service())
+                        .then(|| Call::new(node, attempt.submit(node, Request::Propose(token))))
+                });
+                let Some(call) = call else { return };
+                quorum.race(vec![call]).next_before(clock::now().plus(NODE_TIMEOUT)).await;
+            }
+        });
+    }
+
     /// Sends the top-ups and waits for them, because a process that only renews exits right afterwards.
     pub(super) async fn top_up(self: &Arc<Self>, mut top_ups: Vec<TopUp>) {
         if top_ups.is_empty() {

@@ -208,12 +208,11 @@ fn invalid_or_unreachable_quorum_is_rejected() {
     assert!(error.kind() == ErrorKind::Invalid && !error.to_string().contains("hunter2"), "{error}");
     let unreachable = block_on(leasehold::connect(&url_of(&[server(1), server(2), server(3)]))).unwrap_err();
     assert_eq!(unreachable.kind(), ErrorKind::Unavailable);
-    for number in 1..=3 {
-        assert!(
-            unreachable.to_string().contains(&format!("{}: could not connect", server(number))),
-            "{unreachable}"
-        );
-    }
+    let message = unreachable.to_string();
+    let expected =
+        format!("0 of 3 answered, 2 are needed; {}: could not connect", [1, 2, 3].map(server).join(", "));
+    assert!(message.contains(&expected), "{message}");
+    assert_eq!(message.matches(unreachable.advice().unwrap()).count(), 1, "{message}");
 }
 
 #[test]

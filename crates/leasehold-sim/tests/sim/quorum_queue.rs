@@ -1,0 +1,277 @@
+//! A quorum's order and progress: its one queue, split votes, and faults that never end.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use leasehold::clock::sleep;
+use leasehold::store::{Held, Withdrawal};
+use leasehold::{ErrorKind, Guard, Result};
+use leasehold_sim::backend::{Backend as _, Layout};
+use leasehold_sim::machine::elapsed;
+use leasehold_sim::network::{cut, set_distance, take_down};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, pick, secs};
+
+use crate::claims::{claim, take};
+use crate::fleet::{Fleet, name, with_fleet};
+use crate::setup::enqueue;
+
+const FOREVER: Duration = secs(3600);
+/// The longest time between a waiter's polls, and the time to find that its node is of no use.
+const SLOW_POLL: Duration = secs(13);
+
+fn near() -> Duration {
+    ms(2).mul_f64(fastrand::f64())
+}
+
+fn unequal() -> Duration {
+    pick(&[ms(0), ms(2), ms(20), ms(60)])
+}
+
+fn try_lock(client: &Rc<Process>) -> impl Future<Output = Result<Option<Guard>>> + use<> {
+    client.run(async |it| it.locks.mutex("a").try_lock().await)
+}
+
+/// Gives one node to a claim that does nothing more.
+async fn occupy(node: usize, ttl: Duration) {
+    Process::start(Layout::Node(node))
+        .await
+        .run(async move |it| take(&*it.store, &claim("a", ttl)).await)
+        .await;
+}
+
+/// How long it takes to get a free lock.
+async fn time_to_lock(fleet: &Rc<Fleet>, client: &Rc<Process>) -> Duration {
+    let began = elapsed();
+    assert!(fleet.call(client, secs(5)).await);
+    fleet.grants.borrow().last().unwrap().1.saturating_sub(began)
+}
+
+#[test]
+fn hundred_waiters_are_served_in_order_and_looping_workers_overtake_none() {
+    with_fleet(3, async |fleet| {
+        let (clients, worker, trier) =
+            (fleet.clients(100, unequal).await, fleet.client().await, fleet.client().await);
+        // It hears from a majority long before it hears from the queue node.
+        set_distance(worker.machine, fleet.server(0), ms(30));
+        let (guard, mut calls) = (try_lock(&worker).await.unwrap().unwrap(), Vec::new());
+        for client in &clients {
+            calls.push(fleet.call(client, secs(300)));
+            while fleet.nodes.iter().map(|node| node.waiters(&name()).len()).sum::<usize>() < calls.len() {
+                sleep(ms(50)).await;
+            }
+        }
+        worker.run(async |_| guard.unlock().await.unwrap()).await;
+        calls.push(fleet.call(&worker, secs(300)));
+        while fleet.grants.borrow().len() < 20 {
+            assert!(try_lock(&trier).await.unwrap().is_none());
+            sleep(ms(20)).await;
+        }
+        join_all(calls).await;
+        let served: Vec<_> = fleet.grants.borrow().iter().map(|(client, _)| *client).collect();
+        assert_eq!(served, clients.iter().chain([&worker]).map(|it| it.machine).collect::<Vec<_>>());
+    });
+}
+
+#[test]
+fn waiters_are_served_promptly_when_a_minority_dies() {
+    for (nodes, dead) in [(3, &[0][..]), (3, &[1]), (3, &[2]), (5, &[0, 1])] {
+        with_fleet(nodes, async move |fleet| {
+            let kill = async |_| dead.iter().for_each(|node| take_down(fleet.server(*node), FOREVER));
+            assert!(fleet.serve(&fleet.clients(40, near).await, kill).await < secs(2));
+        });
+    }
+}
+
+#[test]
+fn waiters_are_served_when_a_node_freezes() {
+    for (frozen, limit) in [(0, SLOW_POLL), (1, secs(1))] {
+        with_fleet(3, async move |fleet| {
+            let freeze = async |_| fleet.server(frozen).pause(FOREVER);
+            assert!(fleet.serve(&fleet.clients(20, near).await, freeze).await < limit);
+        });
+    }
+}
+
+#[test]
+fn waiters_are_served_when_only_some_reach_the_queue_node() {
+    with_fleet(3, async |fleet| {
+        let clients = fleet.clients(20, near).await;
+        for client in &clients[..10] {
+            cut(client.machine, fleet.server(0), FOREVER);
+        }
+        assert!(fleet.serve(&clients, async |_| ()).await < secs(1));
+    });
+}
+
+#[test]
+fn release_that_the_queue_node_misses_blocks_nobody() {
+    with_fleet(3, async |fleet| {
+        let miss = async |holder| cut(holder, fleet.server(0), FOREVER);
+        assert!(fleet.serve(&fleet.clients(20, near).await, miss).await < SLOW_POLL);
+        assert_eq!(fleet.nodes[0].holds(&name()).len(), 1);
+        let newcomer = fleet.client().await;
+        assert!(time_to_lock(&fleet, &newcomer).await < secs(1));
+        assert!(time_to_lock(&fleet, &newcomer).await < ms(10), "a client finds that out only once");
+        assert!(try_lock(&fleet.client().await).await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn waiter_that_reaches_only_the_queue_node_blocks_nobody() {
+    with_fleet(3, async |fleet| {
+        let (clients, isolated) = (fleet.clients(10, unequal).await, fleet.client().await);
+        let wait_first = async {
+            while fleet.nodes.iter().any(|node| node.holds(&name()).is_empty()) {
+                sleep(ms(1)).await;
+            }
+            assert!(!fleet.call(&isolated, secs(10)).await);
+        };
+        let isolate = async |_| (1..3).for_each(|node| cut(isolated.machine, fleet.server(node), FOREVER));
+        assert!(join(fleet.serve(&clients, isolate), wait_first).await.0 < secs(2));
+    });
+}
+
+#[test]
+fn clients_that_rank_the_nodes_differently_are_all_served() {
+    for (rankings, waiters, dead) in [(2, 30, None), (3, 30, None), (2, 30, Some(2)), (2, 2, Some(2))] {
+        with_fleet(3, async move |fleet| {
+            let mut clients = Vec::new();
+            for number in 0..waiters {
+                clients.push(fleet.client_ranking(number % rankings).await);
+            }
+            let kill = async |_| dead.into_iter().for_each(|node| take_down(fleet.server(node), FOREVER));
+            assert!(fleet.serve(&clients, kill).await < secs(2));
+        });
+    }
+}
+
+#[test]
+fn exactly_one_of_simultaneous_tries_wins() {
+    for (nodes, dead) in [(3, None), (3, Some(0)), (4, None), (5, Some(1))] {
+        with_fleet(nodes, async move |fleet| {
+            let clients = fleet.clients(5, near).await;
+            dead.into_iter().for_each(|node| take_down(fleet.server(node), FOREVER));
+            for _ in 0..20 {
+                for client in &clients {
+                    (0..nodes).for_each(|node| set_distance(client.machine, fleet.server(node), near() * 3));
+                }
+                let began = elapsed();
+                let outcomes = join_all(clients.iter().map(try_lock)).await.into_iter().zip(&clients);
+                let mut winners: Vec<_> =
+                    outcomes.filter_map(|(it, client)| Some((it.unwrap()?, client))).collect();
+                assert_eq!(winners.len(), 1);
+                assert!(elapsed() < began + ms(250), "nobody waits for the holder");
+                let (guard, winner) = winners.remove(0);
+                winner.run(async |_| guard.unlock().await.unwrap()).await;
+                sleep(ms(100)).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn split_vote_with_rivals_that_never_yield_is_unknown() {
+    with_fleet(3, async |fleet| {
+        join(occupy(1, FOREVER), occupy(2, FOREVER)).await;
+        assert_eq!(try_lock(&fleet.client().await).await.unwrap_err().kind(), ErrorKind::Unknown);
+        assert!(elapsed() < secs(3));
+    });
+}
+
+#[test]
+fn set_with_a_short_limit_does_not_wait_out_a_stalled_leader() {
+    with_fleet(3, async |fleet| {
+        occupy(0, FOREVER).await;
+        let locking = fleet.client().await.run(async |it| it.locks.all(["a", "b"]).lock_for(ms(200)).await);
+        assert!(locking.await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn new_holder_takes_a_node_that_was_busy_without_waiting_for_a_renewal() {
+    // The node refuses before the grant, or after it.
+    for distant in [1, 2] {
+        with_fleet(3, async move |fleet| {
+            let client = fleet.client().await;
+            set_distance(client.machine, fleet.server(distant), ms(5));
+            occupy(2, ms(30)).await;
+            let guard = try_lock(&client).await.unwrap().unwrap();
+            sleep(ms(150)).await;
+            take_down(fleet.server(0), FOREVER);
+            client.run(async move |_| guard.extend(secs(30)).await.unwrap()).await;
+        });
+    }
+}
+
+#[test]
+fn free_lock_takes_one_round_trip_to_the_queue_node_until_that_is_set_aside() {
+    with_fleet(3, async |fleet| {
+        let client = fleet.client().await;
+        set_distance(client.machine, fleet.server(2), ms(40));
+        assert!(time_to_lock(&fleet, &client).await < ms(5));
+        set_distance(client.machine, fleet.server(2), ms(0));
+        set_distance(client.machine, fleet.server(0), ms(40));
+        sleep(secs(1)).await;
+        assert!(time_to_lock(&fleet, &client).await < ms(85));
+        sleep(secs(1)).await;
+        fleet.server(0).pause(FOREVER);
+        assert!(time_to_lock(&fleet, &client).await < ms(255));
+        assert!(time_to_lock(&fleet, &client).await < ms(5));
+    });
+}
+
+#[test]
+fn waiter_that_withdraws_after_its_hand_off_gets_a_majority() {
+    with_fleet(3, async |fleet| {
+        let client = fleet.client().await;
+        let script = client.run(async move |it| {
+            let held = take(&*it.store, &claim("a", secs(30))).await;
+            let mut waiters = Vec::new();
+            for _ in 0..2 {
+                let mine = claim("a", secs(30)).with_queue(true);
+                waiters.push(Held::queued(&mine, enqueue(&*it.store, &mine).await.session));
+            }
+            it.store.release(&held).await.unwrap();
+            sleep(ms(10)).await;
+            let before = fleet.requests();
+            assert_eq!(it.store.withdraw(&waiters[1]).await.unwrap(), Withdrawal::Left);
+            assert_eq!(fleet.requests(), before + 1);
+            assert!(matches!(it.store.withdraw(&waiters[0]).await, Ok(Withdrawal::Granted(_))));
+            sleep(ms(10)).await;
+            assert!(fleet.nodes.iter().all(|node| node.holds(&name()).len() == 1));
+        });
+        script.await;
+    });
+}
+
+#[test]
+fn contended_grants_are_cheap_and_go_on_at_ten_times_the_capacity() {
+    with_fleet(5, async |fleet| {
+        let clients = fleet.clients(8, || ms(4)).await;
+        let grants_in_second = |from: Duration| {
+            fleet.grants.borrow().iter().filter(|(_, at)| (from..from + secs(1)).contains(at)).count()
+        };
+        let (began, before) = (elapsed(), fleet.requests());
+        let repeat = async |client| {
+            while elapsed() < began + secs(3) {
+                assert!(fleet.call(client, secs(60)).await);
+            }
+        };
+        join_all(clients.iter().map(repeat)).await;
+        let capacity = grants_in_second(began + secs(1));
+        let cost = (fleet.requests() - before) / fleet.grants.borrow().len();
+
+        let (began, mut calls) = (elapsed(), Vec::new());
+        let mean_gap = ms(100) / u32::try_from(capacity).unwrap();
+        while elapsed() < began + secs(3) {
+            calls.push(fleet.call(&pick(&clients), secs(1)));
+            sleep(mean_gap.mul_f64(-(1.0 - fastrand::f64()).ln())).await;
+        }
+        join_all(calls).await;
+        let goodput = grants_in_second(began + secs(2));
+        println!("{capacity} grants a second with {cost} requests each, and {goodput} under overload");
+        assert!(cost <= 13 && goodput * 10 >= capacity * 6);
+    });
+}

@@ -1,0 +1,90 @@
+//! What a client remembers about contended names from one call to the next. No I/O.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use super::tally::Tally;
+use crate::clock::Instant;
+use crate::clock::collections::HashMap;
+use crate::clock::task::locked;
+use crate::store::swept::Swept;
+use crate::types::{ClaimId, FencingToken, Name};
+
+/// A claim without a majority has stalled if it keeps one token for this long. One that is collecting a majority
+/// raises its token in every round, and this is time for two rounds.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// For how long after a round has met a queue new waiters join it without a round of their own.
+const QUEUE_MEMORY: Duration = Duration::from_secs(1);
+/// The least time for which a name is remembered.
+const RETENTION: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct Contention(Mutex<Swept<HashMap<Name, Entry>>>);
+
+#[derive(Debug)]
+struct Entry {
+    /// The queue node, and when a round found it in use.
+    queue: Option<(usize, Instant)>,
+    /// The holds without a majority in the latest round, and when each was first seen.
+    partial: Vec<(Hold, Instant)>,
+    observed: Instant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Hold {
+    node: usize,
+    id: ClaimId,
+    token: Option<FencingToken>,
+}
+
+impl Entry {
+    fn has_stalled(&self, since: Instant) -> bool {
+        self.observed.since(since) >= STALL_TIMEOUT
+    }
+}
+
+impl Contention {
+    /// Records a round. Returns the busy nodes whose holders have no majority, and are not collecting one.
+    pub(super) fn observe(&self, name: &Name, tally: &Tally, now: Instant) -> Vec<usize> {
+        let mut entries = locked(&self.0);
+        entries.sweep(|all| all.retain(|_, entry| now.since(entry.observed) < RETENTION));
+        let entry =
+            entries.entry(name.clone()).or_insert(Entry { queue: None, partial: Vec::new(), observed: now });
+        entry.observed = now;
+        let earlier = std::mem::take(&mut entry.partial);
+        let mut stalled = tally.nodes_with_leftovers();
+        for (node, holder) in tally.rivals().filter(|(_, holder)| !tally.may_have_majority(holder)) {
+            let Some(id) = Tally::contender(holder) else {
+                stalled.push(node);
+                continue;
+            };
+            let hold = Hold { node, id, token: holder.token };
+            let since = earlier.iter().find(|(other, _)| *other == hold).map_or(now, |(_, since)| *since);
+            entry.partial.push((hold, since));
+            if entry.has_stalled(since) {
+                stalled.push(node);
+            }
+        }
+        stalled
+    }
+
+    /// Whether `holder` had no majority in the latest round, and it was too early to tell whether it has stalled.
+    pub(super) fn is_in_doubt(&self, name: &Name, holder: ClaimId) -> bool {
+        locked(&self.0).get(name).is_some_and(|entry| {
+            entry.partial.iter().any(|(hold, since)| hold.id == holder && !entry.has_stalled(*since))
+        })
+    }
+
+    /// Records where the latest round has met a queue, or that there is none.
+    pub(super) fn set_queue(&self, name: &Name, node: Option<usize>) {
+        if let Some(entry) = locked(&self.0).get_mut(name) {
+            entry.queue = node.map(|node| (node, entry.observed));
+        }
+    }
+
+    /// The queue node, if its queue was in use a moment ago.
+    pub(super) fn recent_queue(&self, name: &Name, now: Instant) -> Option<usize> {
+        let (node, seen) = locked(&self.0).get(name)?.queue?;
+        (now.since(seen) < QUEUE_MEMORY).then_some(node)
+    }
+}

@@ -1,0 +1,184 @@
+//! What a claim does after a round of votes. No I/O.
+//!
+//! The claim that has the queue node *leads*: it keeps its grants, and all others give theirs up. These rules decide
+//! only order and progress. Whatever they say, nothing is granted without a majority.
+
+use std::time::Duration;
+
+use super::contention::STALL_TIMEOUT;
+use super::state::NEEDED_NODE_TIMEOUT;
+use super::tally::{Tally, Vote};
+use crate::store::HAND_OFF_TTL;
+use crate::types::Claim;
+
+/// What a prompt rival needs to give up a node, besides its round trips.
+const REACTION_TIME: Duration = Duration::from_millis(50);
+
+/// How a claim has come to this round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Newcomer,
+    /// It waits in this node's queue. The other votes are those of its scout.
+    QueuedAt(usize),
+    /// It has waited in a queue, and was handed that node.
+    Successor,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Agree on a token with the majority.
+    Win,
+    /// Keep the grants, and ask to be next on the busy nodes.
+    Insist,
+    /// Keep the grants, and poll the nodes that this client's own releases have not reached yet.
+    AwaitReleases,
+    /// Release the grants, and ask again once the leader has had time to take them.
+    Yield,
+    /// Release everything, and wait in this node's queue.
+    Join(usize),
+    /// Go on waiting in this node's queue.
+    Stay(usize),
+    /// Release everything, and report the holder or the nodes' errors.
+    Lose,
+    /// Release everything, and report that nobody has a majority.
+    Draw,
+}
+
+/// All that the decision depends on.
+#[derive(Debug)]
+pub(super) struct Situation<'a> {
+    pub(super) claim: &'a Claim,
+    pub(super) role: Role,
+    /// Whether an earlier call has queued the claim.
+    pub(super) has_waited: bool,
+    pub(super) tally: &'a Tally,
+    /// The nodes, from the highest rank for this name to the lowest. Empty for a note.
+    pub(super) ranking: &'a [usize],
+    /// The busy nodes whose holders have no majority, and are not collecting one.
+    pub(super) stalled: Vec<usize>,
+    /// The nodes that have passed from one rival to another since the round before.
+    pub(super) changed_hands: Vec<usize>,
+    /// The time since the call began.
+    pub(super) elapsed: Duration,
+    /// The time since then, or since a node last changed hands.
+    pub(super) standstill: Duration,
+    pub(super) round_trip: Duration,
+}
+
+impl Situation<'_> {
+    pub(super) fn decide(&self) -> Step {
+        if !self.tally.is_responsive() {
+            return Step::Lose;
+        }
+        if let Role::QueuedAt(node) = self.role {
+            return self.stay_or_move(node);
+        }
+        let leads = self.queue_node().is_some_and(|node| self.tally.has_granted(node));
+        let has_time = self.elapsed < self.time_limit() && !self.is_caller_leaving();
+        if self.tally.has_majority() && (leads || self.ranking.is_empty()) {
+            return Step::Win;
+        }
+        if self.tally.is_blocked_by_leftovers() {
+            return if self.elapsed < self.time_limit() { Step::AwaitReleases } else { Step::Lose };
+        }
+        if leads && has_time && self.standstill < self.patience() {
+            return Step::Insist;
+        }
+        if self.claim.queue {
+            let node = self.contested().next().or_else(|| self.busy().next());
+            return node.map_or(Step::Lose, Step::Join);
+        }
+        if self.is_in_use() {
+            Step::Lose
+        } else if !leads && has_time {
+            // It is too early to say "busy": the leader may be the remains of a release that its node has missed.
+            Step::Yield
+        } else if self.tally.has_majority() {
+            Step::Win
+        } else if self.is_caller_leaving() {
+            Step::Lose
+        } else {
+            Step::Draw
+        }
+    }
+
+    /// The highest-ranked node that answers and is not stalled.
+    pub(super) fn queue_node(&self) -> Option<usize> {
+        let is_usable =
+            |node: &usize| self.tally.votes[*node].is_responsive() && !self.stalled.contains(node);
+        self.ranking.iter().copied().find(is_usable)
+    }
+
+    fn busy(&self) -> impl Iterator<Item = usize> {
+        self.ranking.iter().copied().filter(|node| self.tally.is_busy(*node))
+    }
+
+    /// The busy nodes that their holders can be expected to release.
+    fn contested(&self) -> impl Iterator<Item = usize> {
+        self.busy().filter(|node| !self.stalled.contains(node))
+    }
+
+    /// A waiter leaves only a stalled queue, and only if the other nodes are of more use.
+    fn stay_or_move(&self, node: usize) -> Step {
+        let is_free = self.tally.has_majority_of(|vote| matches!(vote, Vote::Free));
+        let has_prospects = is_free || self.contested().next().is_some();
+        match self.queue_node() {
+            Some(next) if self.stalled.contains(&node) && has_prospects => Step::Join(next),
+            _ => Step::Stay(node),
+        }
+    }
+
+    /// Whether "busy" is the truth: a rival may have a majority, the lock is being passed on, or no node is free.
+    fn is_in_use(&self) -> bool {
+        self.tally.rivals().any(|(_, holder)| self.tally.may_have_majority(holder))
+            || self.queue_node().is_none_or(|node| self.changed_hands.contains(&node))
+    }
+
+    /// The lease counts from the start of the call, and most of it must be left.
+    fn time_limit(&self) -> Duration {
+        let limit = self.claim.ttl.min(HAND_OFF_TTL) / 4;
+        if self.claim.queue { limit } else { limit.min(NEEDED_NODE_TIMEOUT) }
+    }
+
+    /// Whether a caller that has heard nothing yet needs its reply now. At its limit, silence would be an error.
+    fn is_caller_leaving(&self) -> bool {
+        !self.has_waited && self.elapsed >= self.claim.time_left / 2
+    }
+
+    /// For how long a leader insists while no node changes hands.
+    fn patience(&self) -> Duration {
+        let moment = (REACTION_TIME + self.round_trip * 4).min(STALL_TIMEOUT);
+        if self.contested().next().is_none() {
+            return Duration::ZERO;
+        }
+        if let Some(holder) = self.tally.majority_holder() {
+            // Usually that is a newcomer which is about to yield, or the last holder, whose release is on its way.
+            // But it may really hold the lock, without the queue node.
+            return match self.role {
+                Role::Successor => STALL_TIMEOUT,
+                _ if Tally::contender(holder).is_some() => moment,
+                _ => Duration::ZERO,
+            };
+        }
+        // Clients that rank the nodes differently have a leader each. With equal patience:
+        // 1. both give up, and each joins the queue at the other's node;
+        // 2. both nodes pass to their next waiters, which do the same.
+        // So the smaller id stays, while the other queue moves over to its node.
+        let mut rivals = self.contested().filter_map(|node| Tally::holder(&self.tally.votes[node])?.id);
+        let has_priority = rivals.all(|rival| self.claim.id < rival);
+        match (self.faces_another_queue(), has_priority) {
+            (true, false) => Duration::ZERO,
+            (true, true) => moment,
+            (false, false) => STALL_TIMEOUT,
+            (false, true) => STALL_TIMEOUT * 2,
+        }
+    }
+
+    /// Whether every majority needs a node on which others wait ahead of this claim.
+    fn faces_another_queue(&self) -> bool {
+        !self.tally.has_majority_of(|vote| match vote {
+            Vote::Queued(ticket) => ticket.ahead().is_none_or(|ahead| ahead == 0),
+            vote => vote.is_responsive(),
+        })
+    }
+}

@@ -1,0 +1,334 @@
+//! The rounds of votes in one call, and the ways in which it ends. Only [`Voting::win`] grants a lock.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::attempt::{Attempt, Request};
+use super::claims::{Place, Progress};
+use super::race::{Call, Race};
+use super::release::STRAGGLER_GRACE;
+use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
+use super::tally::{Tally, Vote};
+use crate::clock::{self, Instant};
+use crate::store::drift;
+use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Released, Result, Ticket};
+
+/// The maximum number of additional rounds for agreeing on a token.
+const MAX_RAISES: usize = 3;
+/// The longest wait for the releases of an attempt that has failed.
+const MAX_RELEASE_WAIT: Duration = Duration::from_millis(50);
+/// The longest lease of a scout, which matters only if its process dies.
+const SCOUT_TTL: Duration = Duration::from_secs(3);
+
+/// The state of one call to `acquire`.
+pub(super) struct Voting<'a> {
+    pub(super) quorum: &'a Arc<Quorum>,
+    pub(super) claim: &'a Claim,
+    attempt: Arc<Attempt>,
+    /// Each node's latest vote. A node that has failed is not asked again in this call.
+    pub(super) tally: Tally,
+    pub(super) ranking: Vec<usize>,
+    /// The lease counts from this instant.
+    pub(super) started: Instant,
+    /// The duration of the latest round.
+    pub(super) round_trip: Duration,
+    pub(super) has_insisted: bool,
+    ballot: FencingToken,
+}
+
+impl<'a> Voting<'a> {
+    pub(super) fn begin(quorum: &'a Arc<Quorum>, claim: &'a Claim) -> (Self, Progress) {
+        let started = clock::now();
+        let start = quorum.claims.begin(claim, quorum.nodes.len(), started);
+        if let Some(replaced) = &start.replaced {
+            drop(quorum.abandon(claim, replaced));
+        }
+        let targets = quorum.targets();
+        let votes = quorum.nodes.iter().map(|node| {
+            if targets.contains(&node.index) {
+                Vote::NotAwaited
+            } else {
+                Vote::SetAside(node.reason().brief())
+            }
+        });
+        let voting = Self {
+            quorum,
+            claim,
+            attempt: start.attempt,
+            tally: Tally::new(votes.collect()),
+            ranking: quorum.ranking(&claim.name),
+            started,
+            round_trip: Duration::ZERO,
+            has_insisted: false,
+            ballot: FencingToken::new(0),
+        };
+        (voting, start.progress)
+    }
+
+    /// The queue that a new waiter can join without a round.
+    pub(super) fn known_queue(&self) -> Option<usize> {
+        if !self.claim.queue {
+            return None;
+        }
+        let node = self.quorum.contention.recent_queue(&self.claim.name, self.started)?;
+        (self.quorum.nodes[node].is_in_service() && self.attempt.is_blank()).then_some(node)
+    }
+
+    /// Rivals raise the fences of the nodes that they take, so an earlier round's ballot would be too low.
+    fn next_ballot(&mut self) -> FencingToken {
+        self.ballot = self.claim.ballot.unwrap_or_else(|| self.quorum.ballots.next());
+        self.ballot
+    }
+
+    fn to_all(&self, request: Request) -> Vec<(usize, Request)> {
+        self.tally.responsive_nodes().into_iter().map(|node| (node, request)).collect()
+    }
+
+    fn is_complete(&self) -> bool {
+        self.tally.is_complete(&self.ranking, self.claim.queue)
+    }
+
+    /// Asks all nodes.
+    pub(super) async fn propose(&mut self) {
+        let request = Request::Propose(self.next_ballot());
+        self.ask(&self.to_all(request), Self::is_complete).await;
+    }
+
+    /// The same for a holder. It waits for the nodes that have its token, because another round would change it.
+    pub(super) async fn confirm(&mut self, token: FencingToken) {
+        self.ballot = self.claim.ballot.unwrap_or(token);
+        self.ask(&self.to_all(Request::Propose(self.ballot)), |this| this.tally.is_settled()).await;
+    }
+
+    /// Asks all nodes, and queues on the busy ones. Mere polling would starve the leader of a hot lock:
+    /// 1. a newcomer takes a free node, learns that it does not lead, and releases it;
+    /// 2. the next newcomer takes that node before the leader asks again.
+    pub(super) async fn insist(&mut self) {
+        let ballot = self.next_ballot();
+        let mut requests = self.to_all(Request::Propose(ballot));
+        for (_, request) in requests.iter_mut().filter(|(node, _)| self.tally.is_busy(*node)) {
+            *request = Request::Insist(ballot);
+        }
+        self.has_insisted = true;
+        self.ask(&requests, Self::is_complete).await;
+    }
+
+    /// Asks the nodes that have not granted.
+    pub(super) async fn poll_missing(&mut self) {
+        let mut requests = self.to_all(Request::Propose(self.ballot));
+        requests.retain(|(node, _)| !self.tally.has_granted(*node));
+        self.ask(&requests, Self::is_complete).await;
+    }
+
+    /// Joins one node's queue or keeps the place there, and returns that node's vote.
+    pub(super) async fn enqueue(&mut self, node: usize) -> Vote {
+        if self.tally.votes[node].is_responsive() {
+            let request = Request::Enqueue(self.claim.queue_limit);
+            self.ask(&[(node, request)], |this| this.tally.pending() == 0).await;
+        }
+        self.tally.votes[node].clone()
+    }
+
+    /// Asks the other nodes on behalf of a waiter, with a separate attempt that is released right away. The waiter's
+    /// own attempt could not give up a grant without giving up its place too.
+    pub(super) async fn scout(&mut self, queued_at: usize) {
+        let Self { quorum, claim, .. } = *self;
+        let ttl = claim.ttl.min(SCOUT_TTL.max(quorum.guarantees().least_ttl));
+        let attempt = Attempt::another(&Claim { ttl, ..claim.clone() }, quorum.nodes.len());
+        let scout = Scout { quorum, claim, attempt };
+        let request = Request::Propose(self.next_ballot());
+        let mut requests = self.to_all(request);
+        requests.retain(|(node, _)| *node != queued_at);
+        self.ask_for(&scout.attempt, &requests, Self::is_complete).await;
+        self.tally.mark_grants_as_free();
+    }
+
+    async fn ask(&mut self, requests: &[(usize, Request)], is_decided: impl Fn(&Self) -> bool) {
+        self.ask_for(&self.attempt.clone(), requests, is_decided).await;
+    }
+
+    /// Holds one round: sends the requests, and waits until `is_decided` holds or they time out.
+    async fn ask_for(
+        &mut self,
+        attempt: &Arc<Attempt>,
+        requests: &[(usize, Request)],
+        is_decided: impl Fn(&Self) -> bool,
+    ) {
+        let (quorum, asked) = (self.quorum, || requests.iter().map(|(node, _)| *node));
+        if self.attempt.has_ended() {
+            self.tally.votes.fill(Vote::Failed(Error::withdrawn_claim()));
+            return;
+        }
+        // A waiter just queues behind leftovers.
+        if !self.claim.queue {
+            self.tally.add_leftovers(quorum.leftovers.of(&self.claim.name));
+        }
+        let calls = requests.iter().map(|(node, request)| self.call(attempt, *node, *request)).collect();
+        for node in asked() {
+            self.tally.votes[node] = Vote::Pending;
+        }
+        // Joining a queue can take a node's client several round trips.
+        let may_queue = requests.iter().any(|(_, request)| !matches!(request, Request::Propose(_)));
+        let timeout = if may_queue { NEEDED_NODE_TIMEOUT } else { NODE_TIMEOUT };
+        let sent = clock::now();
+        let mut race = Race::new(calls, &quorum.runtime, sent.plus(timeout));
+        let soft_deadline = sent.plus(timeout.min(self.claim.ttl / 3));
+        let hard_deadline = sent.plus(NEEDED_NODE_TIMEOUT.min(self.claim.ttl / 3));
+        // Behind leftovers, a later reply may still name the real holder.
+        let is_done = |this: &Self| is_decided(this) && !this.tally.is_blocked_by_leftovers();
+        while !is_done(self) {
+            let deadline = if self.tally.is_responsive() { soft_deadline } else { hard_deadline };
+            let Some((node, reply)) = race.next_before(deadline).await else { break };
+            self.tally.record(node, reply, sent);
+            if let Some(token) = Tally::holder(&self.tally.votes[node]).and_then(|holder| holder.token) {
+                quorum.ballots.observe(token);
+            }
+        }
+        let in_time = is_done(self);
+        self.tally.close(in_time);
+        self.round_trip = clock::now().since(sent);
+        // A node that is set aside was only asked as a last resort, so assume that it would not have replied.
+        for node in asked().filter(|node| !quorum.nodes[*node].is_in_service()) {
+            self.tally.assume_timed_out(node);
+        }
+    }
+
+    /// One request of a round. Its reply matters even if it comes after the decision.
+    fn call(&self, attempt: &Arc<Attempt>, index: usize, request: Request) -> Call<Result<Acquired>> {
+        let node = &self.quorum.nodes[index];
+        let reply = attempt.submit(node, request);
+        let (quorum, id) = (self.quorum.clone(), self.claim.id);
+        Call::new(node, async move {
+            let reply = reply.await;
+            match &reply {
+                Ok(Acquired::Granted(grant)) => quorum.ballots.observe(grant.token),
+                Ok(Acquired::Busy(_) | Acquired::Queued(_)) => quorum.take_when_free(id, index),
+                Err(_) => {}
+            }
+            reply
+        })
+    }
+
+    /// After a majority has granted, raises the ballot until a majority stores the same token. Nodes that were not
+    /// awaited take part too, since one of the first majority may be faulty.
+    pub(super) async fn win(&mut self) -> Result<Acquired> {
+        for round in 0..=MAX_RAISES {
+            if let Some((token, until)) = self.tally.agreed() {
+                return self.grant(token, until);
+            }
+            let asked = self.tally.grantors();
+            if round == MAX_RAISES || asked.len() < self.quorum.majority {
+                break;
+            }
+            // A node with a badly skewed clock may never accept a token that suits the others. From the
+            // second raise on, ignore the largest tokens as long as a majority remains.
+            let spare =
+                if round == 0 { 0 } else { self.tally.granted().saturating_sub(self.quorum.majority) };
+            self.quorum.raises.fetch_add(1, Ordering::Relaxed);
+            // Skip the whole block if the claim reserves several tokens.
+            let beyond = self.tally.largest_but(spare) + u64::from(self.claim.tokens.max(1));
+            let ballot = FencingToken::new(beyond.min(FencingToken::MAX));
+            let requests: Vec<_> = asked.into_iter().map(|node| (node, Request::Propose(ballot))).collect();
+            self.ask(&requests, |this| this.tally.is_agreed_or_split(ballot)).await;
+        }
+        self.lose().await
+    }
+
+    /// Turns an agreement into a grant, unless the lease has expired or the claim was released meanwhile.
+    fn grant(&self, token: FencingToken, until: Instant) -> Result<Acquired> {
+        let ttl = until.since(self.started).min(self.claim.ttl);
+        let valid_until = self.started.plus(ttl.saturating_sub(drift(ttl)));
+        if valid_until <= clock::now() {
+            self.abandon();
+            let message =
+                format!("a majority granted the lock, but too slowly for the TTL of {:?}", self.claim.ttl);
+            return Err(Error::unknown(message).advise("use a longer TTL"));
+        }
+        if !self.quorum.claims.mark_held(self.claim.id, &self.attempt, token, valid_until) {
+            self.abandon();
+            return Err(Error::withdrawn_claim());
+        }
+        for node in self.attempt.refused() {
+            self.quorum.take_when_free(self.claim.id, node);
+        }
+        Ok(Acquired::Granted(Grant { token, ttl, session: self.attempt.number }))
+    }
+
+    /// Ends the call of a claim that `node` has queued.
+    pub(super) fn wait_at(&self, node: usize) -> Acquired {
+        let Vote::Queued(ticket) = self.tally.votes[node].clone() else {
+            unreachable!("the node has queued it")
+        };
+        let outer = Ticket::new(self.claim).with_session(self.attempt.number).updated_from(&ticket);
+        let place = Place { node, check_at: self.quorum.next_check(&ticket), ticket };
+        if !self.quorum.claims.mark_queued(self.claim.id, &self.attempt, place) {
+            self.abandon();
+        }
+        Acquired::Queued(outer)
+    }
+
+    /// Releases all grants, and reports the holder or why the claim failed.
+    pub(super) async fn lose(&mut self) -> Result<Acquired> {
+        if self.attempt.has_ended() {
+            return Err(Error::withdrawn_claim());
+        }
+        self.tally.blame_leftovers();
+        // Grants from earlier rounds remain, even on nodes that have since become unreachable.
+        let may_hold = !self.attempt.involved().is_empty();
+        self.await_briefly(self.quorum.abandon(self.claim, &self.attempt)).await;
+        self.tally.verdict(&self.quorum.locations(), may_hold)
+    }
+
+    /// Like [`lose`](Self::lose), when no rival has a majority either.
+    pub(super) async fn draw(&mut self) -> Result<Acquired> {
+        let _busy = self.lose().await?;
+        let votes = self.tally.describe(&self.quorum.locations());
+        Err(Error::unknown(format!("the nodes are split between claims, and none has a majority: {votes}"))
+            .advise("try again; claims whose processes have died expire within their TTL"))
+    }
+
+    /// Ends the attempt, and releases it in the background.
+    pub(super) fn abandon(&self) {
+        drop(self.quorum.abandon(self.claim, &self.attempt));
+    }
+
+    /// Goes on with a new attempt if the current one left anything on a node, and returns the releases of that. A
+    /// claim that was released keeps its attempt, so that nothing more is sent.
+    pub(super) fn restart(&mut self) -> Option<Race<Result<Released>>> {
+        self.tally.mark_grants_as_free();
+        self.has_insisted = false;
+        if self.attempt.is_blank() || self.attempt.has_ended() {
+            return None;
+        }
+        let next = self.quorum.claims.begin_again(self.claim, self.quorum.nodes.len());
+        Some(self.quorum.abandon(self.claim, &std::mem::replace(&mut self.attempt, next)))
+    }
+
+    /// Like [`restart`](Self::restart), and waits briefly for the releases.
+    pub(super) async fn release_grants(&mut self) {
+        if let Some(releases) = self.restart() {
+            self.await_briefly(releases).await;
+        }
+    }
+
+    /// Waits for about as long as the call has taken, so that a process that exits right away leaves nothing behind.
+    async fn await_briefly(&self, mut releases: Race<Result<Released>>) {
+        let now = clock::now();
+        let deadline = now.plus(now.since(self.started).min(MAX_RELEASE_WAIT) + STRAGGLER_GRACE);
+        while releases.next_before(deadline).await.is_some() {}
+    }
+}
+
+/// An attempt that the claim table does not know, and that must be released even if the call is cancelled.
+struct Scout<'a> {
+    quorum: &'a Arc<Quorum>,
+    claim: &'a Claim,
+    attempt: Arc<Attempt>,
+}
+
+impl Drop for Scout<'_> {
+    fn drop(&mut self) {
+        drop(self.quorum.abandon(self.claim, &self.attempt));
+    }
+}
