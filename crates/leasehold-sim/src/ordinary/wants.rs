@@ -17,6 +17,8 @@ struct Want {
     rivals: Vec<Call>,
     /// Once it has ended: until when other processes may still meet it. Its own must not.
     released_by: Option<Duration>,
+    /// Whether it has ended as busy, and so never had the lock. A set may have had a part of its names.
+    was_refused: bool,
 }
 
 #[derive(Default)]
@@ -37,7 +39,7 @@ impl Wants {
                 other.rivals.push(call);
             }
         }
-        wants.push(Want { machine, names, mode, rivals, released_by: None });
+        wants.push(Want { machine, names, mode, rivals, released_by: None, was_refused: false });
         call
     }
 
@@ -46,9 +48,23 @@ impl Wants {
         self.0.borrow_mut()[call.0].released_by = Some(elapsed() + releasing);
     }
 
+    /// Records a refusal. Fails if calls have only refused each other: one of them, its rivals, and theirs.
+    fn check_somebody_won(&self, refused: Call) {
+        let mut wants = self.0.borrow_mut();
+        wants[refused.0].was_refused = wants[refused.0].names.len() == 1;
+        let met_no_winner =
+            |want: &Want| want.was_refused && want.rivals.iter().all(|it| wants[it.0].was_refused);
+        for want in wants.iter().filter(|want| met_no_winner(want)) {
+            if want.rivals.iter().all(|rival| met_no_winner(&wants[rival.0])) {
+                fail(Violation::FalseBusy, format!("{:?} is busy for all of {:?}", want.names, want.rivals));
+            }
+        }
+    }
+
     /// Fails if the call would have fitted beside all its rivals, and none of them had a reason to wait. A newcomer
     /// may be refused in favour of a waiter.
     pub(super) fn check_busy(&self, call: Call) {
+        self.check_somebody_won(call);
         let wants = self.0.borrow();
         let fits =
             |call: &Call| wants[call.0].mode.can_join(wants[call.0].rivals.iter().map(|it| wants[it.0].mode));

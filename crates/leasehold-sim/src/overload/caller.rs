@@ -24,6 +24,8 @@ pub(super) struct Call {
     pub(super) style: Style,
     pub(super) limit: Duration,
     pub(super) work: Duration,
+    /// Whether the store may take longer than the limit to answer.
+    pub(super) may_get_no_reply: bool,
 }
 
 impl Call {
@@ -41,9 +43,14 @@ impl Call {
         match outcome {
             Ok(Some(guard)) => self.hold(guard, process, progress).await,
             Ok(None) if took < self.limit => {
-                fail(Violation::WrongTimeout, format!("{self:?} gives up after {took:?}"))
+                fail(Violation::WrongTimeout, format!("{self:?} gives up after {took:?}"));
             }
             Ok(None) => trace!("times out"),
+            Err(error)
+                if self.may_get_no_reply && error.kind() == ErrorKind::Unknown && took >= self.limit =>
+            {
+                trace!("gets no reply in time");
+            }
             Err(error) => fail(Violation::NeedlessError, format!("{self:?}: {error:?}")),
         }
     }

@@ -1,6 +1,7 @@
 //! A rush: callers with timeouts arrive at random, often faster than their lock can serve them.
 
 mod caller;
+mod fault;
 mod progress;
 
 use std::rc::Rc;
@@ -9,7 +10,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leasehold::Mode;
 use leasehold::clock::sleep;
+use leasehold::store::Guarantees;
 
+use self::fault::Fault;
 use self::progress::Progress;
 use crate::backend::{Layout, backends};
 use crate::machine::elapsed;
@@ -81,8 +84,14 @@ pub fn simulate_overload(store: &StoreKind, seed: u64) -> Report {
         modes: pick(&[MUTEX, MUTEX, SEMAPHORE, READ_WRITE]),
         style: pick(&[Style::Timeout, Style::Timeout, Style::Retries, Style::LocalFirst]),
     };
+    let fault = match store.name {
+        "quorum" | "redis-quorum" => {
+            pick(&[None, Some(Fault::Dead), Some(Fault::Frozen), Some(Fault::Partitioned)])
+        }
+        _ => None,
+    };
     let store = *store;
-    run(plan, async move { rush.on(&store).await })
+    run(plan, async move { rush.despite(fault, &store).await })
 }
 
 /// The greatest distance between a client and a server.
@@ -106,33 +115,49 @@ fn turn() -> Duration {
 
 /// For how many round trips a wanted lock may be idle, on average for each grant. It is about twice what a hand-off
 /// takes, since all callers may be far from the servers.
-fn allowed_idle(store: &StoreKind) -> u32 {
+fn allowed_idle(store: &StoreKind, guarantees: &Guarantees) -> u32 {
     match store.name {
+        // Each grant may wait for the replicas.
+        "sentinel" if plan().grace.is_some() => 6,
+        // Behind a pooler, the first waiter polls every 50 ms, which is up to 20 round trips.
+        "postgres" if !guarantees.fifo => 40,
         "memory" | "redis" | "sentinel" | "cluster" => 2,
         "postgres" | "etcd" => 5,
-        "ring" | "redis-ring" => 8,
+        "ring" | "redis-ring" | "quorum" | "redis-quorum" => 8,
         // These have no hand-off, so the waiters race and back off.
         "consul" | "kubernetes" => 12,
-        _ => 1000,
+        // Rings of quorums, and quorums of rings.
+        _ => 20,
     }
 }
 
 impl Rush {
     /// Runs the rush within a run or a script, and checks it.
-    pub async fn on(mut self, store: &StoreKind) {
+    pub async fn on(self, store: &StoreKind) {
+        self.despite(None, store).await;
+    }
+
+    async fn despite(mut self, fault: Option<Fault>, store: &StoreKind) {
         let layout = (store.start)();
-        if layout.has_quorum() {
-            // A quorum does not keep granting under overload.
-            self.load = 0.5;
-        }
-        let allowed_idle = allowed_idle(store);
         let processes = join_all((0..self.processes).map(|_| connect(layout.clone()))).await;
         let guarantees = processes[0].store.guarantees();
         if !guarantees.all_modes {
             self.modes = MUTEX;
         }
+        let allowed_idle = allowed_idle(store, &guarantees);
+        // On these stores, readers and permit holders compete for each write, and start over if they lose.
+        let may_get_no_reply =
+            self.modes != MUTEX && matches!(store.name, "consul" | "kubernetes" | "ring" | "redis-ring");
         trace!("{self:?}, {:?}", plan());
         sleep(STORM_START).await;
+        if let Some(fault) = fault {
+            // The nodes' graces end at different times.
+            sleep(plan().grace.unwrap_or_default()).await;
+            fault.strike(&processes);
+            // Noticing a silent node takes longer than a whole rush.
+            join_all(processes.iter().map(lock_once)).await;
+            sleep(secs(2)).await;
+        }
         let progress = Rc::new(Progress::default());
         let permits = if let Mode::Permit { of, .. } = self.modes[0] { of } else { 1 };
         let mean_gap = turn().div_f64(self.load * f64::from(permits));
@@ -144,6 +169,7 @@ impl Rush {
                 style: self.style,
                 limit: turn() * LIMIT,
                 work: work(),
+                may_get_no_reply,
             };
             let progress = progress.clone();
             callers
@@ -163,6 +189,10 @@ async fn connect(layout: Layout) -> Rc<Process> {
     for server in backends().iter().flat_map(|backend| backend.servers()) {
         network::set_distance(process.machine, server, max_distance().mul_f64(fastrand::f64()));
     }
-    process.run(async |it| drop(it.locks.mutex(NAME).ttl(plan().ttl).lock().await)).await;
+    lock_once(&process).await;
     process
+}
+
+async fn lock_once(process: &Rc<Process>) {
+    process.run(async |it| drop(it.locks.mutex(NAME).ttl(plan().ttl).lock().await)).await;
 }
