@@ -14,11 +14,12 @@ use leasehold_sim::network::{script, set_distance};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::STORES;
+use leasehold_sim::stores::kubernetes::Kubernetes;
 use leasehold_sim::stores::memory::Memory;
 use leasehold_sim::{checks, scripted};
 
 use crate::claims::{claim, on, take};
-use crate::setup::{enqueue, holders, on_memory};
+use crate::setup::{enqueue, holders, on_memory, on_one};
 
 /// Shorter than the time after which the stand-in makes a waiter ask again.
 const LIMIT: Duration = ms(15);
@@ -103,6 +104,22 @@ fn full_queue_is_reported_within_a_few_round_trips() {
         };
         let slowest = join_all((0..100).map(refusal)).await.into_iter().max();
         assert!(slowest < Some(ms(60)), "{slowest:?}");
+    });
+}
+
+#[test]
+fn release_on_kubernetes_does_not_wait_behind_claims() {
+    on_one(Kubernetes::start, async |_, process| {
+        let lock = process.locks.rw_lock("a");
+        let guard = lock.read().await.unwrap();
+        let unlock = async {
+            sleep(ms(2)).await;
+            let asked = now();
+            guard.unlock().await.unwrap();
+            now().since(asked)
+        };
+        let (_readers, took) = join(join_all((0..40).map(|_| lock.try_read())), unlock).await;
+        assert!(took < ms(15), "{took:?}");
     });
 }
 

@@ -202,7 +202,7 @@ impl Drop for Releasing<'_> {
     }
 }
 
-/// A withdrawal in flight, during which only its reply can grant the claim. Dropping it forbids the id.
+/// A withdrawal in flight, during which only its own result can grant the claim. Dropping it forbids the id.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Withdrawing<'a> {

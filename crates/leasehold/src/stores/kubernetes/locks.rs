@@ -46,6 +46,8 @@ pub(super) struct Lock {
     pub(super) object: String,
     /// Lets the tasks of this process take turns, instead of undoing each other's requests.
     pub(super) turn: tokio::sync::Mutex<()>,
+    /// All but holders wait here first, so that a release waits for one of them at most.
+    pub(super) lobby: tokio::sync::Mutex<()>,
     pub(super) changed: Notify,
     pub(super) watch: Mutex<Watch>,
     latest: Mutex<Option<Arc<Reading>>>,
@@ -122,6 +124,7 @@ impl LockTable {
             name: name.clone(),
             object: object_name(name),
             turn: tokio::sync::Mutex::default(),
+            lobby: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             watch: Mutex::default(),
             latest: Mutex::default(),

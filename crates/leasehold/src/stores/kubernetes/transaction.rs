@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use reqwest::Method;
 use serde_json::Value as Json;
+use tokio::sync::MutexGuard;
 
 use super::connection::{Client, Lane, Outcome, Reply, Request};
 use super::locks::{Lock, Reading, Source};
@@ -45,7 +46,7 @@ impl Transaction {
         let _turn = match self.lane() {
             Lane::Renewals => None,
             Lane::Claims | Lane::Others => {
-                clock::timeout_at(since.plus(MAX_TURN_WAIT), self.lock.turn.lock()).await
+                clock::timeout_at(since.plus(MAX_TURN_WAIT), self.take_turn()).await
             }
         };
         let deadline = clock::now().plus(self.timeout);
@@ -81,6 +82,12 @@ impl Transaction {
             }
             backoff = (backoff * 2).min(BACKOFF[1]).min(self.timeout / 8);
         }
+    }
+
+    async fn take_turn(&self) -> (MutexGuard<'_, ()>, Option<MutexGuard<'_, ()>>) {
+        let is_holder = self.lock.latest().is_some_and(|reading| self.is_good_guess(&reading));
+        let lobby = if is_holder { None } else { Some(self.lock.lobby.lock().await) };
+        (self.lock.turn.lock().await, lobby)
     }
 
     fn lane(&self) -> Lane {

@@ -167,8 +167,13 @@ impl Store for PostgresStore {
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
         let call = if self.shared.has_withdrawal() { self.ledger.withdraw(held) } else { None };
         let Some(call) = call else { return self.release(held).await.map(|_| Withdrawal::Left) };
+        let reply = tokio::select! {
+            biased;
+            Some(grant) = self.shared.waiters.pushed_grant(held) => Ok(Reply::Granted(grant)),
+            reply = self.batcher.submit(Request::withdraw(held)) => reply,
+        };
         self.shared.waiters.forget(held.id);
-        call.answered(match self.batcher.submit(Request::withdraw(held)).await {
+        call.answered(match reply {
             Ok(Reply::Granted(grant)) => Ok(Withdrawal::Granted(grant)),
             Ok(Reply::NotHeld | Reply::HeldByOther) => Ok(Withdrawal::Left),
             other => Err(self.failure(other, &held.name)),

@@ -11,8 +11,8 @@ use super::rows::{HandOff, Reply, attempt};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, refresh_interval};
-use crate::stores::waiters::{Call, HasTable, News, Phase, SharedTable, Table, Waiter};
-use crate::types::{Claim, ClaimId, Holder, Name, Ticket};
+use crate::stores::waiters::{Call, HasTable, News, Phase, SharedTable, Table, Waiter, next_hand_off};
+use crate::types::{Claim, ClaimId, Grant, Held, Holder, Name, Ticket};
 
 /// How often the first waiter polls if no message would announce its turn. Later ones poll less often.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -98,6 +98,12 @@ impl Waiters {
 
     pub(super) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         self.book.wait_for_grant(ticket).await
+    }
+
+    /// For a waiter that is withdrawing.
+    pub(super) async fn pushed_grant(&self, held: &Held) -> Option<Grant> {
+        let ticket = self.book.lock().table.find(&held.name, held.id)?.ticket.clone();
+        next_hand_off(|| self.wait_for_grant(&ticket)).await
     }
 
     pub(super) fn handed_off(&self, message: &str) {

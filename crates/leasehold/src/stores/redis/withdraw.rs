@@ -13,15 +13,12 @@ use super::keys::{Keys, value_prefix};
 use super::limits::MAX_TTL;
 use super::release::{HELD_BY_OTHER, LEFT_UNFINISHED, NOT_HELD, end_recent_release};
 use super::waiting::HANDED_OFF;
-use crate::clock::{self, Now};
-use crate::store::{Woken, drift};
+use crate::stores::waiters::next_hand_off;
 use crate::types::{Error, Grant, Held, Holder, Result, Withdrawal};
 
 /// After an error or a cancellation, the waiter stays registered until its release.
 pub(super) async fn withdraw(client: &Client, held: &Held, asking: bool) -> Result<Withdrawal> {
     let term = client.context.can_fail_over().then(|| client.connector.term());
-    // The message of a hand-off precedes the reply by up to a round trip, in which the lock would be idle. It is
-    // safe to go on without the reply, because the request cannot end the hold.
     let withdrawal = tokio::select! {
         biased;
         Some(grant) = pushed_grant(client, held) => Withdrawal::Granted(grant),
@@ -36,24 +33,9 @@ pub(super) async fn withdraw(client: &Client, held: &Held, asking: bool) -> Resu
     Ok(withdrawal)
 }
 
-/// Waits for a hand-off, whose lease then counts from this call. Returns `None` if only the server can tell.
 async fn pushed_grant(client: &Client, held: &Held) -> Option<Grant> {
-    let called = clock::read();
     let ticket = client.context.waiting.ticket(&held.name, held.id)?;
-    loop {
-        match client.context.waiting.wait_for_grant(&ticket).await {
-            Woken::Granted { grant, sent } => return rest_of(grant, sent, called),
-            Woken::Waiting(_) => {}
-            Woken::Look => return None,
-        }
-    }
-}
-
-/// What is left at `now` of a lease that counts from `sent`, unless half of it has passed.
-fn rest_of(grant: Grant, sent: Now, now: Now) -> Option<Grant> {
-    // Only the wall clock may show that the machine was paused.
-    let age = now.boot.since(sent.boot).max(now.wall.saturating_sub(sent.wall));
-    (age < grant.ttl / 2).then(|| Grant { ttl: grant.ttl.saturating_sub(age + drift(age)), ..grant })
+    next_hand_off(|| client.context.waiting.wait_for_grant(&ticket)).await
 }
 
 async fn send_withdrawal(client: &Client, held: &Held, asking: bool) -> Result<Withdrawal> {

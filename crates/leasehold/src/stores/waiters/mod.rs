@@ -3,6 +3,7 @@
 //! The [`Table`] knows the [`Phase`] of each waiter, and whether its caller still wants it. A store adds how it
 //! keeps them queued, and which messages prove a grant. [`SharedTable`] lets callers wait on it.
 
+mod hand_off;
 mod table;
 mod waiter;
 
@@ -15,6 +16,7 @@ use crate::clock::task::{locked, shielded};
 use crate::clock::{self, Instant};
 use crate::store::Woken;
 use crate::types::{ClaimId, Ticket};
+pub(crate) use hand_off::next_hand_off;
 pub(crate) use table::Table;
 pub(crate) use waiter::{News, Phase, Waiter};
 
