@@ -73,6 +73,36 @@ pub fn can_start_second_round<const C: usize, const N: usize>(
         && trusted(state, client).count() >= setting.majority()
 }
 
+/// A leader resubmits its claim to all nodes with a new ballot, and queues on those that it lacks. A hand-off is like
+/// a request without a ballot that arrives at any later time.
+pub fn insist<const C: usize, const N: usize>(state: &mut State<C, N>, client: usize) {
+    let ballot = state
+        .sites
+        .iter()
+        .filter_map(|site| site.records[client])
+        .fold(state.clients[client].ballot, |largest, record| largest.max(record.token))
+        + 1;
+    let me = &mut state.clients[client];
+    me.second_rounds += 1;
+    (me.ballot, me.seen) = (ballot, me.seen.max(ballot));
+    submit(state, client, |_| true);
+    let claim = claim(state, client);
+    for site in state.sites.iter_mut().filter(|site| site.records[client].is_none()) {
+        site.network.push(Message::Acquire { claim, ballot: 0, age: 0 });
+    }
+}
+
+/// Clients may disagree about the queue node, so any grant can make a leader.
+pub fn can_insist<const C: usize, const N: usize>(
+    setting: &Setting<C, N>,
+    state: &State<C, N>,
+    client: usize,
+) -> bool {
+    setting.insists[client]
+        && state.clients[client].second_rounds < setting.second_rounds
+        && (1..setting.majority()).contains(&trusted(state, client).count())
+}
+
 fn submit<const C: usize, const N: usize>(
     state: &mut State<C, N>,
     client: usize,

@@ -13,6 +13,8 @@ pub enum Step {
     Begin(usize),
     /// A client resubmits its claim with a higher ballot.
     SecondRound(usize),
+    /// A client without a majority keeps its grants, and asks all nodes again.
+    Insist(usize),
     /// A client renews its lease.
     Renew(usize),
     /// `(client, node)`: the client resubmits its claim to a node without a valid grant.
@@ -45,8 +47,11 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
     /// If a client is configured to make more than [`MAX_CLAIMS`] claims.
     pub fn new(setting: Setting<CLIENTS, NODES>) -> Self {
         assert!(setting.claims.iter().all(|&claims| usize::from(claims) <= MAX_CLAIMS), "too many claims");
-        let alike =
-            |a: usize, b: usize| setting.claims[a] == setting.claims[b] && setting.wall[a] == setting.wall[b];
+        let alike = |a: usize, b: usize| {
+            setting.claims[a] == setting.claims[b]
+                && setting.wall[a] == setting.wall[b]
+                && setting.insists[a] == setting.insists[b]
+        };
         let mut permutations = Vec::new();
         collect_permutations(
             std::array::from_fn(|index| u8::try_from(index).unwrap_or(u8::MAX)),
@@ -72,6 +77,7 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
         match step {
             Step::Begin(client) => client::begin(setting, state, client),
             Step::SecondRound(client) => client::second_round(state, client),
+            Step::Insist(client) => client::insist(state, client),
             Step::Renew(client) => client::renew(state, client),
             Step::TopUp(client, site) => client::top_up(state, client, site),
             Step::End(client) => client::end(setting, state, client),
@@ -185,6 +191,9 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
                 steps.push(Step::End(at));
                 if client::can_start_second_round(setting, state, at) {
                     steps.push(Step::SecondRound(at));
+                }
+                if client::can_insist(setting, state, at) {
+                    steps.push(Step::Insist(at));
                 }
                 if setting.retry_missing {
                     self.top_ups(state, at, steps);

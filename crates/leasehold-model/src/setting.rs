@@ -55,6 +55,8 @@ pub struct Setting<const CLIENTS: usize, const NODES: usize> {
     /// Whether top-ups are also allowed before winning: the client keeps its grants and retries missing
     /// nodes.
     pub retry_missing: bool,
+    /// Which clients may also hold a second round without a majority, and then queue on the missing nodes.
+    pub insists: [bool; CLIENTS],
     /// The total number of restarts with data loss.
     pub restarts: u8,
     /// How long a restarted node stays offline.
@@ -90,6 +92,7 @@ impl<const CLIENTS: usize, const NODES: usize> Setting<CLIENTS, NODES> {
             renewals: 0,
             top_ups: 0,
             retry_missing: false,
+            insists: [false; CLIENTS],
             restarts: 0,
             restart_delay: 0,
             wall: [0; CLIENTS],

@@ -106,6 +106,13 @@ fn keeping_grants_while_retrying_missing_nodes_is_safe() {
 
 #[test]
 #[ignore = "millions of states: scripts/test long"]
+fn leader_that_queues_on_the_missing_nodes_is_safe() {
+    let setting = Setting { insists: [true, false], ttl: 2, drift: 0, message_life: Some(0), ..plain() };
+    holds("insisting", setting, &[SECOND_ROUND, FAILED]);
+}
+
+#[test]
+#[ignore = "millions of states: scripts/test long"]
 fn tokens_grow_over_several_claims() {
     holds("three claims of two clients", in_sequence(), &[ONE_ROUND, SECOND_ROUND, FAILED, LATE_KEPT]);
 }
