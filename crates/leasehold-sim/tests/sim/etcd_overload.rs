@@ -208,3 +208,17 @@ fn replies_to_cancelled_calls_do_not_close_the_connection() {
         assert_eq!(network::connections(process.machine), [gate]);
     });
 }
+
+#[test]
+fn cancelled_claim_keeps_its_turn_until_the_server_has_answered() {
+    on_one(start, async |etcd, process| {
+        let store = &*process.store;
+        let first = take(store, &waiter(ONE_OF_THREE)).await;
+        network::connections(process.machine)[0].hold(Down);
+        let give_up = async |number: u64| {
+            timeout_at(now().plus(ms(10 + number * 5)), store.acquire(&waiter(ONE_OF_THREE))).await;
+        };
+        join_all((0..60).map(give_up)).await;
+        assert_eq!(etcd.keys(&first.name).len(), 1 + 2 * 16);
+    });
+}

@@ -93,6 +93,7 @@ pub struct EtcdStore {
     queues: Queues,
     poller: Poller,
     arrivals: LimitPerLock,
+    readers: LimitPerLock,
     departures: LimitPerLock,
     guarantees: Guarantees,
     /// How long expired claims are tracked.
@@ -142,6 +143,7 @@ impl EtcdStore {
             queues: Queues::default(),
             poller: Poller::default(),
             arrivals: LimitPerLock::new(rush::MAX_CALLS_PER_LOCK),
+            readers: LimitPerLock::new(rush::MAX_READERS_PER_LOCK),
             departures: LimitPerLock::new(rush::MAX_CALLS_PER_LOCK),
             guarantees,
             retention: config.retention,

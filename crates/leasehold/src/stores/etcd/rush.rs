@@ -5,18 +5,23 @@
 
 use std::sync::Arc;
 
+use tokio::sync::oneshot;
+
 use super::EtcdStore;
-use crate::clock::task::spawn_on;
+use crate::clock::task::spawn_boxed;
 use crate::store::flight::runtime_shut_down;
 use crate::stores::limiter::LimitedCall;
-use crate::types::{Acquired, Claim, Error, Held, Released, Result, Withdrawal};
+use crate::types::{Acquired, Claim, Error, Held, Mode, Released, Result, Withdrawal};
 
 /// So many calls of one kind and lock are sent by their callers, and as many again by the store's runtime.
-pub(super) const MAX_CALLS_PER_LOCK: usize = 64;
+pub(super) const MAX_CALLS_PER_LOCK: usize = 16;
+/// The same for readers, which cost the server little however many there are.
+pub(super) const MAX_READERS_PER_LOCK: usize = 64;
 
 impl EtcdStore {
     pub(super) async fn acquire_in_turn(&self, claim: &Claim) -> Result<Acquired> {
-        let call = self.arrivals.enter(&claim.name);
+        let limit = if claim.mode == Mode::Shared { &self.readers } else { &self.arrivals };
+        let call = limit.enter(&claim.name);
         if !call.is_over_limit {
             return self.acquire_now(claim).await;
         }
@@ -50,13 +55,25 @@ impl EtcdStore {
     }
 
     /// Runs a call in its turn. It is spawned because a caller that is no longer polled would keep that turn.
+    ///
+    /// Once begun, it is not cancelled. Under overload each turn comes just before its caller gives up, so the turns would
+    /// pass on at once, while the server still has all their requests.
     async fn defer<T, F>(&self, call: &LimitedCall<'_>, work: impl FnOnce(Arc<Self>) -> F) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let store = self.this.upgrade().ok_or_else(runtime_shut_down)?;
-        let task = spawn_on(&self.client.runtime, call.in_turn(self.client.timeout, work(store)));
-        task.await.map_err(|_| Error::unknown("the store's runtime has shut down"))?
+        let (work, caller) = (work(store), Arc::new(()));
+        let waiting = Arc::downgrade(&caller);
+        let turn = call.in_turn(self.client.timeout, async move {
+            if waiting.strong_count() == 0 {
+                return Err(Error::unavailable("the call was cancelled"));
+            }
+            work.await
+        });
+        let (sender, reply) = oneshot::channel();
+        spawn_boxed(&self.client.runtime, async move { drop(sender.send(turn.await)) });
+        reply.await.map_err(|_| Error::unknown("the store's runtime has shut down"))?
     }
 }
