@@ -107,7 +107,13 @@ pub(super) async fn hold(day: &Day, process: &Process, guard: Guard) -> bool {
 
 /// May poll `work` late or cancel it.
 async fn carelessly<T>(day: &Day, what: &str, work: impl Future<Output = Result<T>>) -> Option<T> {
-    succeeded(what, cancellable(polled_late(day, work)).await?)
+    let outcome = cancellable(polled_late(day, work)).await?;
+    // Waiters that are not polled keep the nodes of a quorum that they were handed, so that nobody has a majority.
+    let is_split = outcome.as_ref().is_err_and(|error| error.to_string().contains("the nodes are split"));
+    if is_split && day.lateness > 0.0 {
+        return None;
+    }
+    succeeded(what, outcome)
 }
 
 /// Fails on any error.

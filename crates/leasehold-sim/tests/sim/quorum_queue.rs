@@ -119,6 +119,26 @@ fn release_that_the_queue_node_misses_blocks_nobody() {
 }
 
 #[test]
+fn short_wait_gets_a_free_lock_whose_queue_node_has_missed_a_release() {
+    with_fleet(3, async |fleet| {
+        let miss = async |holder| cut(holder, fleet.server(0), FOREVER);
+        fleet.serve(&fleet.clients(1, near).await, miss).await;
+        for limit in [ms(50), ms(400)] {
+            assert!(fleet.call(&fleet.client().await, limit).await, "{limit:?}");
+        }
+    });
+}
+
+#[test]
+fn short_wait_gets_a_free_lock_whose_queue_node_is_silent() {
+    with_fleet(3, async |fleet| {
+        let client = fleet.client().await;
+        cut(client.machine, fleet.server(0), FOREVER);
+        assert!(fleet.call(&client, ms(100)).await);
+    });
+}
+
+#[test]
 fn waiter_that_reaches_only_the_queue_node_blocks_nobody() {
     with_fleet(3, async |fleet| {
         let (clients, isolated) = (fleet.clients(10, unequal).await, fleet.client().await);

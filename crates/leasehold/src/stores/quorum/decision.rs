@@ -84,7 +84,12 @@ impl Situation<'_> {
         if leads && has_time && self.standstill < self.patience() {
             return Step::Insist;
         }
-        if self.claim.queue {
+        // A waiter does not queue for a lock that may be free. Otherwise:
+        // 1. the queue node misses a release;
+        // 2. a waiter wins the other nodes, gives them up, and queues;
+        // 3. its limit passes before it has found the queue stalled, so it reports a busy lock.
+        let may_be_free = self.tally.has_majority() && !self.is_in_use();
+        if self.claim.queue && !may_be_free {
             let node = self.contested().next().or_else(|| self.busy().next());
             return node.map_or(Step::Lose, Step::Join);
         }
@@ -159,6 +164,10 @@ impl Situation<'_> {
                 _ if Tally::contender(holder).is_some() => moment,
                 _ => Duration::ZERO,
             };
+        }
+        if !self.claim.queue && self.is_in_use() {
+            // The rival may hold the lock with a node that has not answered, and `try_lock` waits for no holder.
+            return moment;
         }
         // Clients that rank the nodes differently have a leader each. With equal patience:
         // 1. both give up, and each joins the queue at the other's node;

@@ -178,7 +178,11 @@ impl<'a> Voting<'a> {
         // Behind leftovers, a later reply may still name the real holder.
         let is_done = |this: &Self| is_decided(this) && !this.tally.is_blocked_by_leftovers();
         while !is_done(self) {
-            let deadline = if self.tally.is_responsive() { soft_deadline } else { hard_deadline };
+            let mut deadline = if self.tally.is_responsive() { soft_deadline } else { hard_deadline };
+            if self.tally.agreed().is_some() {
+                // Only the order depends on the queue node's reply, so it must not use up the caller's limit.
+                deadline = deadline.min(self.started.plus(self.claim.time_left / 2));
+            }
             let Some((node, reply)) = race.next_before(deadline).await else { break };
             self.tally.record(node, reply, sent);
             if let Some(token) = Tally::holder(&self.tally.votes[node]).and_then(|holder| holder.token) {

@@ -30,10 +30,16 @@ impl<T> Backlog<T> {
 
     pub(super) fn push(&mut self, lane: Lane, job: T) {
         let jobs = self.lanes.entry(lane.clone()).or_default();
-        if jobs.is_empty() {
-            self.turns.push_back(lane);
-        }
         jobs.push_back(job);
+        if jobs.len() == 1 {
+            self.schedule(lane);
+        }
+    }
+
+    /// Renewals get every other turn, however many locks are in use.
+    fn schedule(&mut self, lane: Lane) {
+        let ahead = if lane == Lane::Renewals { self.turns.len().min(1) } else { self.turns.len() };
+        self.turns.insert(ahead, lane);
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
@@ -43,8 +49,24 @@ impl<T> Backlog<T> {
         if jobs.is_empty() {
             self.lanes.remove(&lane);
         } else {
-            self.turns.push_back(lane);
+            self.schedule(lane);
         }
         job
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewals_pass_the_jobs_of_many_locks() {
+        let mut backlog = Backlog::new();
+        for name in ["a", "b", "c", "d"] {
+            backlog.push(Lane::Lock(Name::new(name).unwrap()), name);
+        }
+        backlog.push(Lane::Renewals, "1");
+        backlog.push(Lane::Renewals, "2");
+        assert_eq!(std::iter::from_fn(|| backlog.pop()).collect::<String>(), "a1b2cd");
     }
 }
