@@ -280,18 +280,19 @@ impl MutexSet {
         release_all(held).await;
         match ended {
             // A lock was busy earlier, and the deadline passed during a try or an outage.
-            Err(error)
-                if waited
-                    && was_busy
-                    && error.is_transient()
-                    && error.grace_left().is_none()
-                    && !self.template.options.wait_for_store
-                    && clock.now() >= deadline =>
-            {
+            Err(error) if waited && was_busy && self.is_timeout(&error, deadline) => {
                 Ok(Err(Busy(None, BusyReport::default())))
             }
             ended => ended.map(Err),
         }
+    }
+
+    /// Whether `error` only shows that the wait has ended without a reply.
+    fn is_timeout(&self, error: &Error, deadline: Instant) -> bool {
+        error.is_transient()
+            && error.grace_left().is_none()
+            && !self.template.options.wait_for_store
+            && self.template.clock().now() >= deadline
     }
 
     /// Whether a waiting set retries during an outage. It does for as long as a single waiter
