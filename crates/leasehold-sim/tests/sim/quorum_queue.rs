@@ -172,7 +172,9 @@ fn exactly_one_of_simultaneous_tries_wins() {
     for (nodes, dead) in [(3, None), (3, Some(0)), (4, None), (5, Some(1))] {
         with_fleet(nodes, async move |fleet| {
             let clients = fleet.clients(5, near).await;
-            dead.into_iter().for_each(|node| take_down(fleet.server(node), FOREVER));
+            if let Some(node) = dead {
+                take_down(fleet.server(node), FOREVER);
+            }
             for _ in 0..20 {
                 for client in &clients {
                     (0..nodes).for_each(|node| set_distance(client.machine, fleet.server(node), near() * 3));

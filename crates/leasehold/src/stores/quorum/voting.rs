@@ -259,13 +259,13 @@ impl<'a> Voting<'a> {
         Ok(Acquired::Granted(Grant { token, ttl, session: self.attempt.number }))
     }
 
-    /// Ends the call of a claim that `node` has queued.
-    pub(super) fn wait_at(&self, node: usize) -> Acquired {
+    /// Ends the call of a claim that `node` has queued. It checks the queue again no later than `check_by`.
+    pub(super) fn wait_at(&self, node: usize, check_by: Instant) -> Acquired {
         let Vote::Queued(ticket) = self.tally.votes[node].clone() else {
             unreachable!("the node has queued it")
         };
         let outer = Ticket::new(self.claim).with_session(self.attempt.number).updated_from(&ticket);
-        let place = Place { node, check_at: self.quorum.next_check(&ticket), ticket };
+        let place = Place { node, check_at: self.quorum.next_check(&ticket).min(check_by), ticket };
         if !self.quorum.claims.mark_queued(self.claim.id, &self.attempt, place) {
             self.abandon();
         }
