@@ -124,6 +124,21 @@ fn release_on_kubernetes_does_not_wait_behind_claims() {
 }
 
 #[test]
+fn timeout_reads_only_a_short_queue() {
+    for (ahead, is_read) in [(5, true), (100, false)] {
+        on_memory(async move |_, process| {
+            let _guard = process.locks.mutex("a").lock().await.unwrap();
+            for _ in 0..ahead {
+                enqueue(&*process.store, &claim("a", secs(30)).with_queue(true)).await;
+            }
+            let error = process.locks.mutex("a").max_wait(LIMIT).lock().await.unwrap_err().to_string();
+            assert!(error.contains("held by") && error.contains(&format!("{ahead} ahead")), "{error}");
+            assert_eq!(error.contains(&format!("{ahead} waiting")), is_read, "{error}");
+        });
+    }
+}
+
+#[test]
 fn local_waiters_that_time_out_leave_no_tombstones() {
     scripted(async {
         let node = Memory::start();

@@ -30,6 +30,8 @@ use crate::types::{
 const LOG_TARGET: &str = "leasehold::mutex";
 /// How long a waiter that timed out spends reading the lock.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// A queue this long is not read to explain a timeout. Every process of a crowd would do so, and overload the store.
+const LONG_QUEUE: u64 = 100;
 /// The limit on local hand-offs per claim. The claim reserves one token more than this.
 const MAX_PASSES: u32 = 999_999;
 
@@ -157,7 +159,7 @@ impl Mutex {
     ///
     /// # Round trips
     /// One if the lock is free. Giving up after a wait takes one more (at most 250 ms), to name the holder in
-    /// the error. Waiters that give up together share it.
+    /// the error. Waiters that give up together share it, and one that had 100 others ahead of it omits it.
     pub fn lock(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
         let mutex = self.owned();
         async move {
@@ -174,6 +176,7 @@ impl Mutex {
     /// The report as text. After a wait it includes the lock's current state, if that can be read.
     async fn explain(&self, report: BusyReport) -> String {
         if let Some(started) = report.started
+            && report.most_ahead < LONG_QUEUE
             && let Some(Ok(view)) = self.read_briefly(started).await
         {
             return report.with_view(&view, self.clock().read().wall);

@@ -21,6 +21,7 @@ pub(super) struct WaitHistory {
     /// How often the lock changed hands.
     changes: u32,
     position: Option<u64>,
+    most_ahead: u64,
     /// When the store last replied.
     pub(super) replied: Instant,
     /// When the current outage began, and its latest error.
@@ -45,6 +46,7 @@ impl WaitHistory {
             holder: None,
             changes: 0,
             position: None,
+            most_ahead: 0,
             replied: started,
             outage: None,
             longest_outage: Duration::ZERO,
@@ -59,6 +61,7 @@ impl WaitHistory {
             self.longest_outage = self.longest_outage.max(now.since(since));
         }
         self.position = ahead.or(self.position);
+        self.most_ahead = self.most_ahead.max(ahead.unwrap_or(0));
         self.observe(holder, now)
     }
 
@@ -139,6 +142,8 @@ pub(crate) struct BusyReport {
     pub(crate) holder: Option<Holder>,
     /// When the wait began, if there was one.
     pub(crate) started: Option<Instant>,
+    /// The largest number of waiters that were seen ahead.
+    pub(crate) most_ahead: u64,
     pub(super) waited: Duration,
     pub(super) summary: Option<String>,
 }
@@ -150,6 +155,7 @@ impl BusyReport {
         Self {
             holder: holder.or_else(seen),
             started: Some(history.started),
+            most_ahead: history.most_ahead,
             waited: now.since(history.started),
             summary: Some(history.summary(now)),
         }

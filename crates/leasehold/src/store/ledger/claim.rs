@@ -1,6 +1,8 @@
 //! What a client knows about one claim at one store. No I/O.
 
-use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Released, Result, Withdrawal};
+use crate::types::{
+    Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Released, Result, Withdrawal,
+};
 
 /// What the store's replies have shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
