@@ -588,8 +588,12 @@ async fn lock_with_two_tokens(process: &Process) -> Guard {
     let part = rival.run(async |rival| lock(&rival).await).await;
     let guard = lock(process).await;
     let hold_again = async |rival: Rc<Process>| {
-        part.unlock().await.unwrap();
-        mutex(&rival).lock().await.unwrap().unlock().await.unwrap();
+        // It queues first, because the new holder takes the node as soon as that is free.
+        let unlock = async {
+            sleep(ms(50)).await;
+            part.unlock().await.unwrap();
+        };
+        join(mutex(&rival).lock(), unlock).await.0.unwrap().unlock().await.unwrap();
     };
     rival.run(hold_again).await;
     sleep(GRACE / 2).await;

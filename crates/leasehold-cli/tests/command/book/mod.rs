@@ -26,6 +26,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("README.md", "console,example", 1),
     ("docs/guides/examples.md", "console,example", 4),
     // Run by the tests of the Python package.
+    ("docs/guides/hot-locks.md", "python", 1),
     ("docs/guides/python.md", "python", 2),
     ("docs/reference/python.md", "python", 4),
     // Run by `other_languages`.

@@ -64,6 +64,11 @@ use watches::Watches;
 
 pub use config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};
 
+/// So many calls of one kind and lock are sent by their callers, and as many again by the store's runtime.
+const MAX_CALLS_PER_LOCK: usize = 16;
+/// The same for readers, which cost the server little however many there are.
+const MAX_READERS_PER_LOCK: usize = 64;
+
 /// How late a lease may expire: etcd counts whole seconds, checks twice a second and rate-limits expiry.
 const SLACK: Duration = Duration::from_secs(2);
 
@@ -142,9 +147,9 @@ impl EtcdStore {
             second_looks: SecondLooks::default(),
             queues: Queues::default(),
             poller: Poller::default(),
-            arrivals: LimitPerLock::new(rush::MAX_CALLS_PER_LOCK),
-            readers: LimitPerLock::new(rush::MAX_READERS_PER_LOCK),
-            departures: LimitPerLock::new(rush::MAX_CALLS_PER_LOCK),
+            arrivals: LimitPerLock::new(MAX_CALLS_PER_LOCK),
+            readers: LimitPerLock::new(MAX_READERS_PER_LOCK),
+            departures: LimitPerLock::new(MAX_CALLS_PER_LOCK),
             guarantees,
             retention: config.retention,
             new_waiter: Arc::default(),

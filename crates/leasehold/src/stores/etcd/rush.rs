@@ -13,11 +13,6 @@ use crate::store::flight::runtime_shut_down;
 use crate::stores::limiter::LimitedCall;
 use crate::types::{Acquired, Claim, Error, Held, Mode, Released, Result, Withdrawal};
 
-/// So many calls of one kind and lock are sent by their callers, and as many again by the store's runtime.
-pub(super) const MAX_CALLS_PER_LOCK: usize = 16;
-/// The same for readers, which cost the server little however many there are.
-pub(super) const MAX_READERS_PER_LOCK: usize = 64;
-
 impl EtcdStore {
     pub(super) async fn acquire_in_turn(&self, claim: &Claim) -> Result<Acquired> {
         let limit = if claim.mode == Mode::Shared { &self.readers } else { &self.arrivals };
