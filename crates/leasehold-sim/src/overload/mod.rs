@@ -116,12 +116,14 @@ fn turn() -> Duration {
 
 /// For how many round trips a wanted lock may be idle, on average for each grant. It is about twice what a hand-off
 /// takes, since all callers may be far from the servers.
-fn allowed_idle(store: &StoreKind, guarantees: &Guarantees) -> u32 {
+fn allowed_idle(store: &StoreKind, guarantees: &Guarantees, load: f64) -> u32 {
     match store.name {
         // Each grant may wait for the replicas.
         "sentinel" if plan().grace.is_some() => 6,
-        // Behind a pooler, the first waiter polls every 50 ms, which is up to 20 round trips.
-        "postgres" if !guarantees.fifo => 40,
+        // Behind a pooler, the first waiter polls every 50 ms, which is up to 20 round trips. At the highest load,
+        // it finds the grant sooner, by withdrawing.
+        "postgres" if !guarantees.fifo && load < 10.0 => 40,
+        "postgres" if !guarantees.fifo => 8,
         "memory" | "redis" | "sentinel" | "cluster" => 2,
         "postgres" | "etcd" => 5,
         "ring" | "redis-ring" | "quorum" | "redis-quorum" => 8,
@@ -145,7 +147,7 @@ impl Rush {
         if !guarantees.all_modes {
             self.modes = MUTEX;
         }
-        let allowed_idle = allowed_idle(store, &guarantees);
+        let allowed_idle = allowed_idle(store, &guarantees, self.load);
         // On these stores, readers and permit holders compete for each write, and start over if they lose.
         let may_get_no_reply =
             self.modes != MUTEX && matches!(store.name, "consul" | "kubernetes" | "ring" | "redis-ring");
