@@ -374,8 +374,8 @@ fn durable_jobs_honours_the_last_release_and_can_be_rolled_back() {
     old.exits(0, "jobs pause sync --for 12h");
     assert_eq!(all(&upgraded), [""; 3]);
 
-    // A host that was left out of the upgrade cannot join in unnoticed.
-    Host { program: &released, env: &with_option }.exits(64, &jobs[0]);
+    // The last release has the option too.
+    assert_eq!(all(&Host { program: &released, env: &with_option }), [""; 3]);
 
     // The steps back of `docs/reference/upgrading.md`.
     upgraded.exits(0, "jobs pause sync --for 30days");
