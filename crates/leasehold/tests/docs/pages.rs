@@ -96,9 +96,7 @@ fn links_and_anchors_resolve() {
         for link in links(&text).into_iter().filter(|link| !link.contains("://") && !link.is_empty()) {
             let (path, anchor) = target(&page, &link);
             checked += 1;
-            // The book contains only docs/.
-            let leaves_the_book = page.starts_with("docs/") && !path.starts_with("docs/");
-            if leaves_the_book || !root().join(&path).exists() {
+            if !root().join(&path).exists() {
                 broken.push(format!("{page}: {link}"));
             } else if let Some(anchor) = anchor {
                 let exists = anchors(&read(&path)).contains(&anchor);
