@@ -148,6 +148,14 @@ fn guide_adds_no_crypto_provider() {
     assert!(built.contains_key("redis") && !built.contains_key("aws-lc-sys") && !built.contains_key("ring"));
 }
 
+/// Other tests give the guide's line to Cargo.
+#[test]
+fn readme_has_the_dependency_line_of_the_guide() {
+    let [readme, guide] = ["README.md", "docs/guides/rust.md"]
+        .map(|page| read(page).lines().find(|line| line.starts_with("leasehold = ")).unwrap().to_owned());
+    assert_eq!(readme, guide);
+}
+
 #[test]
 fn rust_versions_are_parsed() {
     let mut found = mentioned_versions("needs Rust 1.89 or later; badge/rust-1.88%2B; msrv = \"1.7\"");

@@ -22,6 +22,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Run by the README tests, or by contributors.
     ("CONTRIBUTING.md", "sh", 2),
     ("README.md", "sh", 2),
+    // Checked by `docs::manifest`.
+    ("README.md", "toml", 1),
     // Run by `docs::examples` and the test program `examples`.
     ("README.md", "console,example", 1),
     ("docs/guides/examples.md", "console,example", 4),
