@@ -102,8 +102,8 @@ fn ring() {
 #[ignore = "takes minutes: scripts/test grace"]
 fn quorum() {
     let (mut servers, url) = nodes("quorum");
-    let quoted = "Restart one node at a time. Before each, run `leasehold run test -- true` with the URL of each \
-                  node alone, which waits out its grace, and then wait one TTL.";
+    let quoted = "Restart one node at a time. Before each restart, run `leasehold run test -- true` against \
+                  every node separately, which waits until that node's grace period is over. Then wait one TTL.";
     under_a_job(&url, quoted, || {
         for next in 0..servers.len() {
             for server in &servers {
