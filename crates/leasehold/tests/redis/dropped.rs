@@ -1,5 +1,6 @@
 //! The release of a dropped guard: `drop` sends it, and the next claim follows it without waiting.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Waker};
 
 use futures_util::future::join_all;
@@ -10,6 +11,7 @@ use leasehold_chaos::servers::RedisServer;
 
 use crate::direct::{cycle, service, were_direct};
 use crate::support::faults::{ms, proxied_to};
+use crate::support::own_process::{is_isolated, test_path};
 use crate::support::redis::{current_thread, has_key, multi_thread};
 use crate::support::requests::redis::{acquires, releases, subscribes};
 
@@ -117,5 +119,24 @@ fn guard_that_a_runtime_drops_as_it_shuts_down_is_released() {
     });
     drop(runtime);
     pollster::block_on(locks.close());
+    assert!(!has_key(&server, "a"));
+}
+
+#[test]
+fn drop_on_a_runtime_without_io_runs_no_panic_hook() {
+    static PANICS: AtomicUsize = AtomicUsize::new(0);
+    if !is_isolated(test_path!("drop_on_a_runtime_without_io_runs_no_panic_hook")) {
+        return;
+    }
+    let (server, _proxy, locks, runtime) = service("?timeout=10m");
+    let pool = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+    std::panic::set_hook(Box::new(|_| _ = PANICS.fetch_add(1, Ordering::Relaxed)));
+    for _ in 0..20 {
+        let guard = runtime.block_on(locks.mutex("a").lock()).unwrap();
+        pool.block_on(async { drop(guard) });
+    }
+    runtime.block_on(locks.close());
+    drop(std::panic::take_hook());
+    assert_eq!(PANICS.load(Ordering::Relaxed), 0);
     assert!(!has_key(&server, "a"));
 }

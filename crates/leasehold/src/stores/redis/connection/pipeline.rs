@@ -132,9 +132,12 @@ impl Pipeline {
     ) -> Result<CallId, Box<Job>> {
         let can_take = self.can_take(job.size(), reactor);
         let Some(socket) = self.socket.as_mut().filter(|_| can_take) else { return Err(job) };
+        // A guard may be dropped on a runtime without I/O, where registering the socket would run the panic hook.
+        // `drop` only writes, so it leaves that to the next caller, which may join its pending release.
+        let is_watched = job.is_unattended || socket.readiness.attach(reactor);
         if self.calls.iter().any(Call::is_pending) {
             host::reached(Branch::SharedSocket);
-        } else if socket.is_quiet() && socket.readiness.attach(reactor) {
+        } else if is_watched && socket.is_quiet() {
             self.runtime = reactor.runtime();
         } else {
             self.retire(deferred);
