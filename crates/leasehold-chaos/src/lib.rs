@@ -1,6 +1,6 @@
 //! Real servers, fault-injecting proxies and history checkers for Leasehold's tests.
 //!
-//! - Redis: [`servers`], [`sentinel`], [`cluster`] and [`twemproxy`].
+//! - Redis: [`servers`], [`sentinel`], [`cluster`], [`sharding`] and [`twemproxy`].
 //! - Other servers: [`etcd`], [`consul`], [`kubernetes`] and [`postgres`].
 //! - Faults: [`proxy`] for Redis, PostgreSQL and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
 //! - [`relay`] imitates distance, and silent addresses and connections. [`tls`] makes certificates.
@@ -32,6 +32,7 @@ pub mod relay;
 pub mod resp;
 pub mod sentinel;
 pub mod servers;
+pub mod sharding;
 pub mod tls;
 pub mod twemproxy;
 pub mod wall_clock;

@@ -6,6 +6,7 @@ use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::sharding::{Options, ShardingProxy};
 use serde_json::Value;
 
 use crate::common::{TestEnv, json_lines, read_until, text};
@@ -81,6 +82,31 @@ mod redis {
         assert_has(&env.expect("$L run y -- echo ran", 125, ""), "does not renew locks: the user lacks");
         assert_eq!(server.cli(&["EXISTS", "y"]), "0");
     }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn jobs_check_finds_the_jobs_of_every_shard_behind_a_proxy() {
+    let proxy = ShardingProxy::start(3, Options::ENVOY);
+    let env = TestEnv::with_store(proxy.url());
+    for number in 0..8 {
+        env.exits(1, ["run", "--record", &format!("job{number}"), "--", "false"]);
+    }
+    let jobs = json_lines(&env.exits(1, ["jobs", "check", "--json"]).stdout);
+    assert_eq!(jobs.iter().filter(|job| job["state"] == "failed").count(), 8);
+    assert_eq!(finding(&env, 0, "proxy")["severity"], "warning");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn scan_behind_a_proxy_says_that_it_may_be_incomplete() {
+    let proxy = ShardingProxy::start(1, Options::ENVOY);
+    let env = TestEnv::with_store(proxy.url());
+    env.exits(0, ["run", "--once-per", "daily", "job", "--", "true"]);
+    for command in ["ls --scan", "records", "clear job"] {
+        assert_has(&env.expect(&format!("$L jobs {command} >/dev/null"), 0, ""), "may be incomplete");
+    }
+    assert_eq!(env.expect("$L jobs ls >/dev/null", 0, ""), "");
 }
 
 #[test]

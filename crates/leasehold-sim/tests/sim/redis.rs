@@ -3,7 +3,7 @@
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::store::{Acquired, Claim, Renewal, Woken, refresh_interval};
+use leasehold::store::{Acquired, Claim, Held, Renewal, Woken, refresh_interval};
 use leasehold::{Broken, Error};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network::Direction::{Down, Up};
@@ -152,4 +152,31 @@ fn unlock_removes_what_a_late_request_has_queued() {
         guard.unlock().await.unwrap();
         assert_eq!(redis.waiters(&late.name), []);
     });
+}
+
+#[test]
+fn locks_share_a_script_only_on_an_identified_server() {
+    for product in ["redis", "envoy-redis-proxy"] {
+        on_one(Redis::start, async move |redis, first| {
+            redis.0.product.set(product);
+            let process = Process::start(first.layout.clone()).await;
+            let store = &*process.store;
+            let claims = || (0..30).map(|number| claim(&format!("n{number}"), secs(30)));
+            let held = join_all(claims().map(async |claim| take(store, &claim).await)).await;
+            // This precedes the waiters, whose channel would count as a second claim.
+            assert_eq!(redis.0.largest_batch("acquire") > 1, product == "redis", "{product}");
+            let mut waiters = Vec::new();
+            for claim in claims().map(|claim| claim.with_queue(true)) {
+                waiters.push(Held::queued(&claim, enqueue(store, &claim).await.session));
+            }
+            join_all(waiters.iter().map(|waiter| store.withdraw(waiter))).await;
+            store.renew(&held).await;
+            join_all(held.iter().map(|held| store.release(held))).await;
+            for script in ["withdraw", "renew", "release"] {
+                let largest = redis.0.largest_batch(script);
+                assert!(largest > 0, "{script} has not run");
+                assert_eq!(largest > 1, product == "redis", "{script} on {product}");
+            }
+        });
+    }
 }

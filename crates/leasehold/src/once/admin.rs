@@ -105,6 +105,9 @@ impl Locks {
             Persistence::Snapshot => Some(
                 "a server of this store saves only now and then, so its crash can end the pause; `leasehold doctor` says what to set",
             ),
+            Persistence::Unknown if store.is_log_off => Some(
+                "a server of this store has no append-only file, so its crash can end the pause; `leasehold doctor` says what to set",
+            ),
             Persistence::Log | Persistence::Durable | Persistence::Unknown => None,
         }
     }

@@ -138,7 +138,7 @@ impl Locks {
         let lacks_history =
             found.values().any(|it| it.card.as_ref().is_some_and(Card::has_run) && it.history.is_none());
         let has_session = found.values().any(|notes| notes.ends_with_session);
-        let doubt = self.doubt(lacks_history).or(has_session.then_some(WRITTEN_WITH_SESSION));
+        let doubt = self.doubt(lacks_history, scan).or(has_session.then_some(WRITTEN_WITH_SESSION));
         let incomplete = doubt.map(String::from);
         let mut list = JobList { jobs: Vec::with_capacity(found.len()), damaged: Vec::new(), incomplete };
         let mut found = found.into_iter();
@@ -176,10 +176,12 @@ impl Locks {
         status.map_err(|damaged| Error::rejected(damaged.problem).for_name(&damaged.name))
     }
 
-    fn doubt(&self, lacks_history: bool) -> Option<&'static str> {
+    fn doubt(&self, lacks_history: bool, is_scan: bool) -> Option<&'static str> {
         let store = self.guarantees();
         if store.is_replica {
             Some("the server is a replica, which can be far behind; connect to the primary")
+        } else if is_scan && !store.lists_all_notes {
+            Some("a scan through a proxy may not reach every shard")
         } else if store.may_evict_any {
             Some("the store may evict any key; set maxmemory-policy noeviction")
         } else if store.may_evict && lacks_history {

@@ -81,6 +81,8 @@ pub struct Guarantees {
     pub fencing: Fencing,
     /// What survives a restart of the store.
     pub persistence: Persistence,
+    /// Whether a Redis server is known to have no append-only file, even if its `persistence` is unknown.
+    pub(crate) is_log_off: bool,
     /// Whether waiters are served in the order of arrival.
     pub fifo: bool,
     /// Whether waiters queue even though `fifo` is false.
@@ -129,6 +131,9 @@ pub struct Guarantees {
     /// Whether a lock is listed as soon as it is granted. If not, it appears at its first renewal, about a
     /// second later, or through its waiters.
     pub lists_immediately: bool,
+    /// Whether [`Locks::notes`](crate::Locks::notes) is known to find every note. Behind a Redis proxy, it may miss
+    /// those on other shards.
+    pub lists_all_notes: bool,
     /// The server's name and version, for display.
     pub server: Arc<str>,
 }
@@ -139,6 +144,7 @@ impl Guarantees {
         Self {
             fencing: Fencing::Strict,
             persistence: Persistence::Durable,
+            is_log_off: false,
             fifo: false,
             has_unordered_queue: false,
             all_modes: false,
@@ -160,6 +166,7 @@ impl Guarantees {
             takes_ballots: true,
             knows_waiters: true,
             lists_immediately: true,
+            lists_all_notes: true,
             server: server.into(),
         }
     }
@@ -175,6 +182,7 @@ impl Guarantees {
         Self {
             fencing: self.fencing.min(other.fencing),
             persistence: std::cmp::min_by_key(self.persistence, other.persistence, |it| it.rank()),
+            is_log_off: self.is_log_off || other.is_log_off,
             fifo: self.fifo && other.fifo,
             has_unordered_queue: self.has_queue() && other.has_queue() && !(self.fifo && other.fifo),
             all_modes: self.all_modes && other.all_modes,
@@ -200,6 +208,7 @@ impl Guarantees {
             takes_ballots: self.takes_ballots && other.takes_ballots,
             knows_waiters: self.knows_waiters && other.knows_waiters,
             lists_immediately: self.lists_immediately && other.lists_immediately,
+            lists_all_notes: self.lists_all_notes && other.lists_all_notes,
             server: self.server,
         }
     }

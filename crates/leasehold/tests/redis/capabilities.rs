@@ -132,3 +132,38 @@ async fn doctor_probes_for_optional_commands() {
     let silent = RedisServer::builder().user("app on >secret ~* &* +@all -command");
     assert_eq!(extras(silent, "app:secret@").await, "not reported by the server");
 }
+
+#[test]
+fn time_may_consist_of_integers_as_on_dragonfly() {
+    let server = RedisServer::start();
+    for micros in [0, 42, 999_999] {
+        let imitation = format!(
+            "local real = redis
+             local function call(name, ...)
+               if name == 'TIME' then return {{4000000000, {micros}}} end
+               return real.call(name, ...)
+             end
+             local redis = setmetatable({{call = call}}, {{__index = real}})"
+        );
+        let script = format!("{imitation}\n{}", leasehold::stores::redis::acquire_script());
+        let holder = format!("lh1:{:032}:", 1);
+        let token = server.cli(&["EVAL", &script, "2", "a", "leasehold:{a}:fence:a", &holder, "{}", "60000"]);
+        assert_eq!(token, format!("4000000000{micros:06}"));
+        server.cli(&["FLUSHALL"]);
+    }
+}
+
+#[tokio::test]
+async fn persistence_is_judged_by_info_where_config_is_blocked() {
+    for (appendonly, is_off) in [("yes", false), ("no", true)] {
+        let arguments = ["--rename-command", "CONFIG", "", "--appendonly", appendonly];
+        let server = RedisServer::builder().args(arguments).start();
+        let locks = connect(&server, "").await;
+        assert_eq!(locks.pause_warning().is_some(), is_off);
+        assert_eq!(locks.guarantees().persistence, leasehold::store::Persistence::Unknown);
+        let findings = locks.diagnose().await;
+        let finding = findings.iter().find(|finding| finding.check == "persistence").unwrap();
+        assert_eq!(finding.severity == Severity::Warning, is_off, "{finding:?}");
+        assert_eq!(finding.meaning.contains("set appendonly yes"), is_off, "{finding:?}");
+    }
+}

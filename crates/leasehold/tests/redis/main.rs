@@ -19,6 +19,7 @@ mod release_1;
 mod release_2;
 mod replicas;
 mod retention;
+mod sharding;
 mod shared_sockets;
 mod store;
 mod waiting;

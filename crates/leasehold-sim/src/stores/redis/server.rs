@@ -58,6 +58,8 @@ pub struct Server {
     pub(super) keyspace: RefCell<Keyspace>,
     /// Whether it has reached its limit of memory.
     pub is_full: Cell<bool>,
+    /// The name that it gives in its reply to `HELLO`.
+    pub product: Cell<&'static str>,
     pub(super) duty: Cell<Duty>,
     /// Present on the nodes of a cluster.
     pub(super) view: RefCell<Option<View>>,
@@ -98,6 +100,7 @@ impl Server {
                 address,
                 keyspace,
                 is_full,
+                product: "redis".into(),
                 duty,
                 view,
                 peers,
@@ -122,6 +125,17 @@ impl Server {
             replica.history.borrow_mut().follow(&self.history.borrow());
         }
         drop((self.cached.take(), self.subscribers.take()));
+    }
+
+    /// The most claims that one call of this script has named, among the calls that changed keys.
+    pub fn largest_batch(&self, script: &str) -> usize {
+        let writes = self.writes.borrow();
+        writes
+            .iter()
+            .filter(|write| write.script == script)
+            .map(|write| write.claims.len())
+            .max()
+            .unwrap_or(0)
     }
 
     /// Its wall clock.
@@ -236,7 +250,8 @@ impl Server {
             b"SUNSUBSCRIBE" => return subscribe(Kind::Sharded, false),
             b"HELLO" => {
                 client.protocol = 3;
-                Reply::Map(vec![Reply::text("proto"), Reply::Int(3)])
+                let mode = if self.view.borrow().is_some() { "cluster" } else { "standalone" };
+                Reply::Map(["server", self.product.get(), "mode", mode].map(Reply::text).into())
             }
             b"CLIENT" | b"ASKING" => Reply::ok(),
             b"PING" => Reply::Status("PONG".into()),

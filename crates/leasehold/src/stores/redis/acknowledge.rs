@@ -78,9 +78,11 @@ impl RedisStore {
     async fn replicated_leases(&self, held: &[&Held], ttl: Option<Duration>) -> Result<Vec<Result<Renewal>>> {
         let (client, wanted) = (&*self.client, self.client.context.config.replicas);
         let timeout = client.context.timeout().min(ttl.unwrap_or(Duration::MAX) / 4);
+        let can_batch = client.connector.current().is_some_and(|connection| connection.can_batch);
+        let size = if can_batch { RENEW_BATCH } else { 1 };
         let mut replies = Vec::new();
         for by in [ScriptRef::Digest, ScriptRef::Text] {
-            let calls = held.chunks(RENEW_BATCH).map(|batch| confirm_call(&client.keyspace, batch, by));
+            let calls = held.chunks(size).map(|batch| confirm_call(&client.keyspace, batch, can_batch, by));
             let mut calls = calls.collect::<Result<Vec<_>>>()?;
             // WAIT covers what precedes its own connection's last write.
             calls.push(redis::cmd("SET").arg(&["leasehold:ack", "", "PX", "1000"]).to_owned());
@@ -97,7 +99,7 @@ impl RedisStore {
             return Err(Error::unavailable(format!("only {count} of {wanted} replied within {timeout:?}"))
                 .advise("are they running and connected to their master?"));
         }
-        let batches = held.chunks(RENEW_BATCH).zip(replies);
+        let batches = held.chunks(size).zip(replies);
         Ok(batches.flat_map(|(batch, reply)| parse_renewals(client, batch.len(), reply)).collect())
     }
 }

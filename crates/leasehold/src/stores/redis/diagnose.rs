@@ -36,6 +36,7 @@ async fn check_server(client: &Client) -> Result<(Vec<Finding>, Arc<Connection>,
     findings.extend(storage(&info, client.context.config.grace.is_some()));
     findings.extend(super::grace::findings(client, &info).await);
     findings.extend(slots(client, &connection, &info).await?);
+    findings.extend(proxy(&info));
     findings.push(clock_skew(client, &connection).await?);
     let ping = redis::cmd("PING");
     findings.push(round_trip::check(|| connection.send(&ping, client.deadline(None))).await?);
@@ -62,6 +63,20 @@ async fn slots(client: &Client, connection: &Arc<Connection>, info: &ServerInfo)
         let meaning = "most names cannot be locked here: connect to the cluster with redis+cluster://";
         Check("slots").failure("this cluster node serves only some of them", meaning)
     }))
+}
+
+fn proxy(info: &ServerInfo) -> Option<Finding> {
+    if !info.may_be_proxy {
+        return None;
+    }
+    let found = "the endpoint does not identify itself as a Redis server, so each lock gets its own command";
+    let meaning = "if it is a sharding proxy, listings that scan (`jobs records`, `jobs ls --scan`) may be incomplete, \
+                   and a client of 0.1.4 or earlier can give a lock two holders: upgrade every client";
+    Some(match info.field("cluster_enabled") {
+        // Probably a server on which HELLO is disabled.
+        Some("0") => Check("proxy").note(found, meaning),
+        _ => Check("proxy").warning(found, meaning),
+    })
 }
 
 async fn login(client: &Client, connection: &Arc<Connection>) -> Result<Finding> {
@@ -156,7 +171,7 @@ pub(super) async fn permissions(
             let found = format!("missing permission: {permission}");
             findings.push(Check("rights").note(found, *meaning));
         } else if rejection.is_missing_permission() {
-            findings.push(Check("rights").failure(format!("missing permission: {permission}"), "it is needed to acquire, renew or show locks: grant what docs/reference/stores/redis.md lists with ACL SETUSER"));
+            findings.push(Check("rights").failure(format!("missing permission: {permission}"), "it is needed to acquire, renew or show locks: grant it with ACL SETUSER; see \"Redis and Valkey\" in the manual"));
         } else if rejection.is_unknown_command() {
             findings.push(Check("rights").failure(
                 format!("the server lacks the command: {permission}"),
@@ -289,13 +304,25 @@ fn persistence(info: &ServerInfo, has_grace: bool) -> Finding {
         Persistence::Durable => check.good("append-only file, fsync always", "locks survive a restart"),
         Persistence::Log => check
             .good("append-only file, fsync every second", "a crash can lose the locks of the last second"),
+        Persistence::Snapshot if info.has_log() == Some(true) => check.warning(
+            "append-only file, appendfsync no",
+            format!("a crash forgets recent {lost}: set appendfsync everysec"),
+        ),
         Persistence::Snapshot => check.warning(
-            "snapshots only, or appendfsync no",
+            "snapshots only",
             format!("a crash forgets recent {lost}: set appendonly yes and appendfsync everysec"),
         ),
         Persistence::None => {
             check.warning("none", format!("a restart forgets all {lost}: set appendonly yes"))
         }
+        Persistence::Unknown if info.has_log() == Some(true) => check.note(
+            "append-only file, fsync policy not reported",
+            "locks survive a restart; check that appendfsync is everysec or always to limit what a crash loses",
+        ),
+        Persistence::Unknown if info.has_log() == Some(false) => check.warning(
+            "no append-only file, snapshots not reported",
+            format!("a crash forgets recent or all {lost}: set appendonly yes"),
+        ),
         Persistence::Unknown => check
             .note("not reported by the server", "grant INFO and CONFIG GET to see what survives a restart"),
     };

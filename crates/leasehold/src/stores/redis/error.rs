@@ -100,7 +100,7 @@ impl Rejection {
             }
             _ if self.is_missing_permission() => rejected("the user lacks a permission that a lock needs")
                 .advise(format!(
-                    "user {}: grant what docs/reference/stores/redis.md lists with ACL SETUSER",
+                    "user {}: grant it with ACL SETUSER; `leasehold doctor` lists what is missing",
                     shown_user(user)
                 )),
             _ if self.is_unknown_command() => rejected("the server lacks a command that a lock needs")
@@ -163,10 +163,12 @@ fn shown_user(user: Option<&str>) -> String {
 
 pub(super) fn grace_on_cluster() -> Error {
     Error::new(ErrorKind::Unsupported, "a cluster cannot keep a grace period unless all locks share a slot")
-        .advise(
-            "use redis+cluster:// with a hash tag in the prefix, as in prefix={locks}; \
-         see docs/reference/stores/cluster.md",
-        )
+        .advise("use redis+cluster:// with a hash tag in the prefix, as in prefix={locks}")
+}
+
+pub(super) fn sharded_scan() -> Error {
+    Error::new(ErrorKind::Unsupported, "a scan through this sharding proxy would be incomplete")
+        .advise("connect to each shard directly for this operation")
 }
 
 /// Whether the error was caused by a `MOVED` redirect.

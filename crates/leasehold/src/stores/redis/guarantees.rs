@@ -23,6 +23,8 @@ pub(super) struct ServerInfo {
     settings: HashMap<String, String>,
     /// Whether the user lacks permission for `PUBLISH`.
     lacks_publish: bool,
+    /// Whether the handshake has not identified a Redis server.
+    pub(super) may_be_proxy: bool,
     /// The error reply to `CONFIG GET`, if any.
     pub(super) config_error: Option<String>,
 }
@@ -46,7 +48,7 @@ impl ServerInfo {
         let published = if tries_publish { replies.pop() } else { None };
         let lacks_publish =
             published.is_some_and(|reply| Rejection::matches(&reply, Rejection::is_missing_permission));
-        Ok(Self { lacks_publish, ..Self::parse(&replies) })
+        Ok(Self { lacks_publish, may_be_proxy: connection.may_be_proxy(), ..Self::parse(&replies) })
     }
 
     /// Parses the reply to `INFO`, followed by those to `CONFIG GET`.
@@ -98,15 +100,18 @@ impl ServerInfo {
         parts.is_ok_and(|parts| parts[..] < [6, 2, 7][..])
     }
 
+    /// Whether the append-only file is on. `INFO` reports that even where `CONFIG` is blocked.
+    pub(super) fn has_log(&self) -> Option<bool> {
+        self.field("aof_enabled").or(self.setting("appendonly")).map(|value| matches!(value, "1" | "yes"))
+    }
+
     pub(super) fn persistence(&self) -> Persistence {
-        let log = self.field("aof_enabled").or(self.setting("appendonly"));
-        match (log, self.setting("appendfsync"), self.setting("save")) {
-            (Some("1" | "yes"), Some("always"), _) => Persistence::Durable,
-            (Some("1" | "yes"), Some("everysec"), _) => Persistence::Log,
-            // Flushing is left to the OS, which can take 30 s; or the policy is unknown, so assume the worst.
-            (Some("1" | "yes"), _, _) => Persistence::Snapshot,
-            (Some(_), _, Some("")) => Persistence::None,
-            (Some(_), _, Some(_)) => Persistence::Snapshot,
+        match (self.has_log(), self.setting("appendfsync"), self.setting("save")) {
+            (Some(true), Some("always"), _) => Persistence::Durable,
+            (Some(true), Some("everysec"), _) => Persistence::Log,
+            (Some(false), _, Some("")) => Persistence::None,
+            // With `appendfsync no`, flushing is left to the OS, which can take 30 s.
+            (Some(true), Some(_), _) | (Some(false), _, Some(_)) => Persistence::Snapshot,
             _ => Persistence::Unknown,
         }
     }
@@ -151,12 +156,14 @@ pub(super) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> 
     let mut guarantees = Guarantees::strict(info.server());
     guarantees.fencing = Fencing::TimeFloor;
     guarantees.persistence = info.persistence();
+    guarantees.is_log_off = info.has_log() == Some(false);
     // Redis expires a key on the first access after its deadline, with millisecond resolution.
     guarantees.slack = Duration::from_millis(50);
     guarantees.least_ttl = MIN_TTL;
     guarantees.most_ttl = MAX_TTL;
     guarantees.all_modes = true;
     guarantees.lists_immediately = false;
+    guarantees.lists_all_notes = !info.may_be_proxy;
     guarantees.may_evict = info.may_evict();
     guarantees.may_evict_any = info.may_evict()
         && info.field("maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys"));

@@ -161,7 +161,7 @@ fn tag_of(lock: &[u8]) -> Tag {
 }
 
 /// What a cluster hashes instead of the whole key, if anything.
-fn effective_tag(key: &[u8]) -> Option<&[u8]> {
+pub(super) fn effective_tag(key: &[u8]) -> Option<&[u8]> {
     let open = key.iter().position(|byte| *byte == b'{')? + 1;
     let length = key[open..].iter().position(|byte| *byte == b'}')?;
     (length > 0).then(|| &key[open..open + length])

@@ -141,6 +141,10 @@ async fn scan_notes(client: &Client) -> Result<Vec<Vec<u8>>> {
         let mut scan = redis::cmd("SCAN");
         scan.arg(cursor).arg("MATCH").arg(&pattern).arg("COUNT").arg(MAX_PAGE);
         let reply = client.check_reply(connection.send(&scan, client.deadline(None)).await?)?;
+        // Envoy returns a cursor and keys for each shard, but accepts only one cursor for all of them.
+        if reply.as_sequence().is_some_and(|parts| parts.len() > 2) {
+            return Err(error::sharded_scan());
+        }
         let (next, keys): (u64, Vec<Vec<u8>>) =
             redis::from_redis_value_ref(&reply).map_err(|_| error::unexpected(&reply))?;
         names.extend(keys.iter().filter_map(|key| Some(key.strip_prefix(prefix)?.to_vec())));
@@ -219,9 +223,10 @@ pub(super) async fn views(
         locks.push(Inspected { name, slot: client.keyspace.slot_of(&keys), keys });
     }
     locks.sort_by_key(|lock| lock.slot);
-    let batches = batches_by_slot(&locks, INSPECT_BATCH, |lock| lock.slot);
     let deadline = client.deadline(None);
     let connection = client.connector.connection(deadline).await?;
+    let size = if connection.can_batch { INSPECT_BATCH } else { 1 };
+    let batches = batches_by_slot(&locks, size, |lock| lock.slot);
     let (connection, batches) = (&connection, &batches);
     let read = |is_read_only| async move {
         let call = |batch: &&[Inspected<'_>], by| inspect_call(batch, filter, is_read_only, by);

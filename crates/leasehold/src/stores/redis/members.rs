@@ -69,6 +69,8 @@ mod tests {
             };
             let (scores, now) = (Value::Array(scores), now.cast_unsigned());
             let exact = time(now / 1_000, now % 1_000 * 1_000);
+            let of_envoy = time(now / 1_000, now * 1_000);
+            assert_eq!(parse_leases(&[scores.clone(), of_envoy]).as_ref(), Some(&expected));
             assert_eq!(parse_leases(&[scores.clone(), exact.clone()]), Some(expected));
             for replies in [
                 [mutated_reply(random, scores.clone()), exact.clone()],

@@ -31,13 +31,15 @@ struct Renewable<'a> {
 
 /// Renews locks on a single endpoint, which may turn out to enforce slots.
 pub(super) async fn renew_and_index(client: &Client, held: &[Held]) -> Vec<Result<Renewal>> {
-    if !client.keyspace.has_slots() {
-        let renewals = renew_locks(client, held, false, false).await;
-        if !client.keyspace.has_slots() {
-            return renewals;
-        }
+    let had_slots = client.keyspace.has_slots();
+    let mut renewals = renew_locks(client, held, false, false).await;
+    if had_slots != client.keyspace.has_slots() {
+        renewals = renew_locks(client, held, false, false).await;
     }
-    let renewals = renew_locks(client, held, false, false).await;
+    let can_batch = client.connector.current().is_none_or(|connection| connection.can_batch);
+    if writes_index(&client.keyspace, can_batch) {
+        return renewals;
+    }
     let renewed = index_entries(renewals.iter().zip(held).filter_map(|(renewal, held)| match renewal {
         Ok(Renewal::Renewed(left)) => Some((*left, held)),
         _ => None,
@@ -69,8 +71,7 @@ pub(super) async fn renew_locks(
     }
     if !items.is_empty() {
         items.sort_by_key(|item| item.slot);
-        let batches = batches_by_slot(&items, if singly { 1 } else { RENEW_BATCH }, |item| item.slot);
-        let renewed = renew_all(client, &batches, asking).await;
+        let renewed = renew_all(client, &items, singly, asking).await;
         let renewed = renewed.unwrap_or_else(|error| vec![Err(error); items.len()]);
         for (item, result) in items.iter().zip(renewed) {
             results[item.index] = Some(result);
@@ -80,20 +81,22 @@ pub(super) async fn renew_locks(
     results.zip(held).map(|(result, held)| client.annotate(&held.name, result)).collect()
 }
 
-/// Renews validated locks with one command per batch. Results are in input order.
+/// Renews validated locks, which are sorted by slot, in one pipeline. Results are in input order.
 async fn renew_all(
     client: &Client,
-    batches: &[&[Renewable<'_>]],
+    items: &[Renewable<'_>],
+    singly: bool,
     asking: bool,
 ) -> Result<Vec<Result<Renewal>>> {
-    let items = || batches.iter().copied().flatten();
     // A lock near its maximum hold time asks for a short TTL, which must not time out the others.
-    let longest = items().filter(|item| item.ttl > 0).map(|item| Duration::from_millis(item.ttl)).max();
+    let longest = items.iter().filter(|item| item.ttl > 0).map(|item| Duration::from_millis(item.ttl)).max();
     let deadline = client.deadline(longest);
     let connection = client.connector.connection(deadline).await?;
-    let call = |batch: &&[Renewable<'_>], by| renew_call(&client.keyspace, batch, by);
-    let replies = connection.eval_all(batches, asking, deadline, call).await?;
-    let mut renewals = Vec::with_capacity(items().count());
+    let size = if connection.can_batch && !singly { RENEW_BATCH } else { 1 };
+    let batches = batches_by_slot(items, size, |item| item.slot);
+    let call = |batch: &&[Renewable<'_>], by| renew_call(&client.keyspace, batch, connection.can_batch, by);
+    let replies = connection.eval_all(&batches, asking, deadline, call).await?;
+    let mut renewals = Vec::with_capacity(items.len());
     for (batch, reply) in batches.iter().zip(replies) {
         if batch.len() > 1 && Rejection::matches(&reply, Rejection::is_missing_permission) {
             // One forbidden key fails the whole command; it must not cost the other locks their leases.
@@ -127,17 +130,26 @@ fn parse_renewal(client: &Client, reply: Value) -> Result<Renewal> {
 }
 
 /// The command that reads the leases of a batch, on a server without slots.
-pub(super) fn confirm_call(keyspace: &Keyspace, batch: &[&Held], by: ScriptRef) -> Result<Cmd> {
+pub(super) fn confirm_call(
+    keyspace: &Keyspace,
+    batch: &[&Held],
+    can_batch: bool,
+    by: ScriptRef,
+) -> Result<Cmd> {
     let items = batch
         .iter()
         .map(|held| Ok(Renewable { index: 0, slot: 0, held, keys: keyspace.keys(&held.name)?, ttl: 0 }));
-    Ok(renew_call(keyspace, &items.collect::<Result<Vec<_>>>()?, by))
+    Ok(renew_call(keyspace, &items.collect::<Result<Vec<_>>>()?, can_batch, by))
 }
 
-fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], by: ScriptRef) -> Cmd {
+/// Whether a renewal updates the index itself. If that may be in another slot or shard, a separate command does.
+fn writes_index(keyspace: &Keyspace, can_batch: bool) -> bool {
+    can_batch && !keyspace.has_slots()
+}
+
+fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], can_batch: bool, by: ScriptRef) -> Cmd {
     let bytes = batch.iter().map(|item| item.keys.max_len() + 64).sum();
-    // If there are slots, the index is in another one, so a separate command writes it.
-    let index = (!keyspace.has_slots()).then(|| keyspace.index());
+    let index = writes_index(keyspace, can_batch).then(|| keyspace.index());
     let script = if keyspace.grace.is_some() { &script::RENEW_WITH_GRACE } else { &script::RENEW };
     let mut call = script.call(by, batch.len() + usize::from(index.is_some()), 1 + 2 * batch.len(), bytes);
     for item in batch {

@@ -50,5 +50,7 @@ pub(super) fn fields(reply: &Value) -> HashMap<String, String> {
 pub(super) fn server_time(reply: &Value) -> Option<Duration> {
     let Value::Array(parts) = reply else { return None };
     let mut parts = parts.iter().map(|part| text(part)?.parse::<u64>().ok());
-    Duration::from_secs(parts.next()??).checked_add(Duration::from_micros(parts.next()??))
+    let seconds = Duration::from_secs(parts.next()??);
+    // Envoy's microseconds count from the epoch, so they include the seconds.
+    seconds.checked_add(Duration::from_micros(parts.next()?? % 1_000_000))
 }

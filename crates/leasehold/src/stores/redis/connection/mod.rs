@@ -4,6 +4,7 @@ pub(super) mod connector;
 pub(super) mod context;
 pub(super) mod dial;
 mod direct;
+mod greeting;
 mod listener;
 mod pipeline;
 mod proxy;
@@ -26,6 +27,7 @@ use tokio::sync::Notify;
 use super::address::{Address, Endpoint};
 use super::batch::{CommandBatcher, Job, NoReply, SendOptions, command, single_reply};
 use super::error::{self, Rejection};
+use super::keys::effective_tag;
 use super::script::ScriptRef;
 use super::sentinel::tracker::Master;
 use super::unattended::{Path, Unattended};
@@ -37,6 +39,7 @@ use crate::types::{Error, ErrorKind, Name, Result};
 use context::ServerContext;
 use dial::{OwnedConnection, PushHandler};
 use direct::DirectSockets;
+use greeting::Identity;
 use pipeline::Outcome;
 use routes::Routes;
 
@@ -61,6 +64,8 @@ pub(super) struct Connection {
     probing: AtomicBool,
     /// Whether the server speaks RESP3, which push messages need.
     pub(super) can_push: bool,
+    /// Whether one script may have the keys of several locks.
+    pub(super) can_batch: bool,
     routes: Mutex<Routes>,
     /// Held during the requests that change the routes.
     subscribing: tokio::sync::Mutex<()>,
@@ -137,7 +142,8 @@ impl Connection {
         });
         let dialled = server.connect(pushes).await?;
         Ok(dialled.map(|inner| {
-            let batcher = CommandBatcher::open((*inner).clone(), closed.clone());
+            let can_batch = can_batch(context, inner.identity);
+            let batcher = CommandBatcher::open((*inner).clone(), closed.clone(), can_batch);
             Arc::new(Self {
                 context: context.clone(),
                 direct: DirectSockets::new(context.clone(), server, inner.clone()),
@@ -150,6 +156,7 @@ impl Connection {
                 closed,
                 probing: AtomicBool::new(false),
                 can_push: protocol == ProtocolVersion::RESP3,
+                can_batch,
                 routes: Mutex::default(),
                 subscribing: tokio::sync::Mutex::new(()),
                 address: address.clone(),
@@ -161,6 +168,11 @@ impl Connection {
 
     pub(super) fn is_open(&self) -> bool {
         !self.closed.load(Ordering::Acquire)
+    }
+
+    /// Whether the other end has not identified itself as a Redis server.
+    pub(super) fn may_be_proxy(&self) -> bool {
+        self.inner.identity == Identity::Unknown
     }
 
     /// Awaits `work`, unless the connection is abandoned first. Free of overhead without Sentinel.
@@ -196,7 +208,8 @@ impl Connection {
     /// See `Store::keeps_order`. The request has `size` bytes.
     pub(super) fn keeps_order(&self, name: &Name, size: usize) -> bool {
         // A server without the script refuses the release. The next claim would arrive before it is sent again.
-        if !self.has_release_script.load(Ordering::Relaxed) {
+        // Behind a proxy, that can happen once for each shard.
+        if !self.has_release_script.load(Ordering::Relaxed) || self.may_be_proxy() {
             return false;
         }
         // Each batch is a task. Only one thread starts them in the order in which they were spawned.
@@ -457,6 +470,7 @@ impl Connection {
         if error.is_some() {
             self.closed.store(true, Ordering::Release);
         } else if clock::now().since(sent) >= self.min_silence() {
+            self.context.dialler.health.timed_out(sent);
             self.abandon();
         } else {
             self.probe();
@@ -494,6 +508,21 @@ impl Connection {
             }
             connection.probing.store(false, Ordering::Release);
         });
+    }
+}
+
+/// Whether a script with several locks is known to run where each of them is stored. Otherwise:
+/// 1. a proxy sends the claims for `a` and `b` to the shard of the first key, which grants both;
+/// 2. another client claims only `b`, and reaches that lock's own shard;
+/// 3. `b` is free there, so it gets a second holder.
+fn can_batch(context: &ServerContext, identity: Identity) -> bool {
+    match identity {
+        // A cluster's batches have one slot each, and go straight to its node.
+        _ if context.shared.is_cluster => true,
+        Identity::Standalone => true,
+        Identity::ClusterNode => effective_tag(&context.config.prefix).is_some(),
+        // Even a common hash tag is not enough, because Envoy ignores tags by default.
+        Identity::Unknown => false,
     }
 }
 

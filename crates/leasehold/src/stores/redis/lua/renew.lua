@@ -1,6 +1,6 @@
 -- Extends or confirms a batch of leases. It never shortens one, and never brings one back.
 --
--- KEYS: the locks, then the index (omitted in a cluster).
+-- KEYS: the locks, then the index (omitted in a cluster, and behind a proxy).
 -- ARGV: the length of the key prefix; then for each lock its grant (or prefix, if the token is unknown) and the TTL in
 -- ms, where 0 only confirms. For a reader or permit holder whose key has braces, a space and the fence follow the TTL.
 --

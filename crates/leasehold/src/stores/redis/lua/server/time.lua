@@ -3,7 +3,9 @@ local Time = {}
 
 function Time.read_text()
   local time = redis.call('TIME')
-  return time[1] .. (#time[2] == 6 and time[2] or string.sub('00000' .. time[2], -6))
+  -- Redis returns two strings, and Dragonfly two integers.
+  local micros = time[2] .. ''
+  return time[1] .. (#micros == 6 and micros or string.sub('00000' .. micros, -6))
 end
 
 function Time.read_ms()
