@@ -464,6 +464,8 @@ impl Locks {
     /// Dropped guards are released in the background, which stops when the process exits. So await this at
     /// the end of a program that keeps its locks in a `static` or calls `std::process::exit`.
     ///
+    /// During an outage, a release is retried until its lease has expired. Use a timeout if you must exit sooner.
+    ///
     /// A spawned task keeps its guard until it ends. So first stop your tasks, then await them, and close last;
     /// `docs/guides/web-service.md` has an example.
     ///
@@ -503,5 +505,5 @@ pub(crate) fn check_fencing(store: &dyn Store, min: Fencing) -> Result<()> {
     let message = format!("fencing {min:?} is required, but this store provides {actual:?}");
     Err(Error::new(ErrorKind::Unsupported, message)
         .on_store(&store.location())
-        .advise("etcd and Consul provide Strict; see docs/reference/limits.md"))
+        .advise("use etcd or Consul, which provide Strict"))
 }

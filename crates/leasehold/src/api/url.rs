@@ -463,9 +463,9 @@ fn ring(rest: &str, depth: usize) -> Result<Vec<(StoreUrl, Membership)>> {
 async fn open_ring(members: Vec<(StoreUrl, Membership)>, runtime: &Handle) -> Result<Arc<dyn Store>> {
     let opening = members.into_iter().map(|(parsed, membership)| async move {
         let store = parsed.open(runtime).await.map_err(|error| match error.kind() {
-            ErrorKind::Unavailable => {
-                error.advise("a ring needs all of its nodes to connect: see docs/reference/stores/ring.md")
-            }
+            ErrorKind::Unavailable => error.advise(
+                "a ring needs all of its nodes to connect: start this one, or see \"Ring\" in the manual",
+            ),
             _ => error,
         });
         store.map(|store| membership(Node::new(store)))

@@ -70,6 +70,20 @@ fn pages_cited_by_comments_and_messages_exist() {
 }
 
 #[test]
+fn messages_cite_pages_by_their_titles() {
+    let title = |page: &String| Some(read(page).lines().next()?.strip_prefix("# ")?.replace('`', ""));
+    let titles: Vec<_> = files("docs", ".md").iter().filter_map(title).collect();
+    let code = source_code("crates/leasehold/src") + &source_code("python/src");
+    for line in code.lines().filter(|line| !line.contains("// ") && !line.contains("//!")) {
+        assert!(!line.replace("../docs/", "").contains("docs/"), "packages lack this file: {line}");
+        if let Some((before, _)) = line.split_once("\\\" in the manual") {
+            let cited = before.rsplit('"').next().unwrap();
+            assert!(titles.iter().any(|title| title == cited), "no page has the title {cited}");
+        }
+    }
+}
+
+#[test]
 fn cited_examples_and_benchmarks_exist() {
     for (page, prefix, folder, least) in [
         ("docs/guides/examples.md", "| `", "crates/leasehold/examples", 8),

@@ -27,7 +27,7 @@ pub(crate) fn other_length(length: Duration, stored: Option<Duration>) -> Option
     let stored = stored.filter(|stored| *stored != length)?;
     Some(Check("length of the grace").warning(
         format!("this client has grace={length:?}, but others have declared grace={stored:?}"),
-        "only the shortest in use is guaranteed: see docs/reference/grace.md on changing it",
+        "only the shortest in use is guaranteed: to change it, see \"The grace option\" in the manual",
     ))
 }
 
@@ -61,8 +61,8 @@ pub(crate) fn without_option(reading: &Reading, may_forget: bool, ttl: Option<Du
         _ => check.note(
             "off",
             format!(
-                "add grace={}s to every client's URL, so that held locks survive a restart or failover: see \
-                 docs/concepts/grace.md",
+                "add grace={}s to every client's URL, so that held locks survive a restart or failover: \
+                 see \"The grace period\" in the manual",
                 length.as_millis().div_ceil(1000)
             ),
         ),

@@ -60,8 +60,7 @@ pub(super) fn is_unknown_token(text: &str) -> bool {
 /// The error for a missing ACL permission on the resource type `resource`.
 pub(super) fn permission_denied(text: &str, resource: &str) -> Error {
     let advice = if is_unknown_token(text) {
-        "the ACL token is unknown: see docs/reference/stores/consul.md for the required permissions"
-            .to_owned()
+        "the ACL token is unknown: for the required permissions, see \"Consul\" in the manual".to_owned()
     } else {
         format!(
             "the ACL token lacks {resource} permissions: it needs session write on the agent's node, and \

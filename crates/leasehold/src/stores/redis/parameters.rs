@@ -137,7 +137,7 @@ fn unknown(key: &str, follows_password: bool) -> Error {
         );
     }
     FORM.bad(format!(
-        "unknown parameter {}: docs/reference/stores/redis.md lists the known ones",
+        "unknown parameter {}: for the known ones, see \"Redis and Valkey\" in the manual",
         FORM.shown(key)
     ))
 }

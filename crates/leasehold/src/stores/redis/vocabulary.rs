@@ -34,7 +34,7 @@ pub(super) const VOCABULARY: Vocabulary = Vocabulary(&[
     (
         "ssl_ca_data ssl_ca_path ssl_ciphers ssl_include_verify_flags ssl_exclude_verify_flags \
          ssl_ocsp_expected_cert ssl[] tls[]",
-        Refused("use ca=FILE or fingerprint=SHA256: see docs/reference/tls.md"),
+        Refused("use ca=FILE or fingerprint=SHA256"),
     ),
     ("ssl_password ssl[passphrase]", Refused("use cert and key with unencrypted PEM files")),
     ("credential_provider auth[]", Refused("write redis://user:password@host, or use password_file")),

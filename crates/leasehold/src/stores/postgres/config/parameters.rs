@@ -11,7 +11,7 @@ use crate::types::{Error, Result};
 pub(super) const FORM: UrlSyntax = UrlSyntax {
     example: "postgres://[user[:password]@]host[:port][,host[:port]...]/database\
               [?sslmode=verify-full&lock_schema=NAME&timeout=2s]; \
-              see docs/reference/stores/postgres-connecting.md",
+              see \"Connecting to PostgreSQL\" in the manual",
     secret: "password",
 };
 

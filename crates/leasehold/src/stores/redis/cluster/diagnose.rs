@@ -124,7 +124,7 @@ impl ClusterStore {
         let findings = missing.map(|(permission, _)| {
             Check("rights").failure(
                 format!("missing permission: {permission}"),
-                "grant what docs/reference/stores/cluster.md lists with ACL SETUSER, on every node",
+                "grant it with ACL SETUSER, on every node; see \"Redis Cluster\" in the manual",
             )
         });
         Ok(findings.collect())

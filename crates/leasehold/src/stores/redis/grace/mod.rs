@@ -92,8 +92,8 @@ fn replicas(awaited: u64, info: &ServerInfo) -> Option<Finding> {
     let (check, connected) =
         (Check("awaited replicas"), info.replicas().filter(|count| count + awaited > 0)?);
     let found = format!("{awaited}, and {connected} are connected");
-    let risk = "a master that is replaced while it runs can keep its holders: see replicas=N in \
-                docs/reference/grace.md";
+    let risk = "a master that is replaced while it runs can keep its holders: for replicas=N, \
+                see \"The grace option\" in the manual";
     Some(match awaited {
         0 => check.note(found, risk),
         _ if awaited < connected => check.warning(found, risk),
