@@ -27,13 +27,23 @@ FAILURES = (BenchError, SubprocessError, OSError)
 # The features of the Rust client that a scenario needs.
 FEATURES = {"sqlite": "sqlite", "grace": "postgres"}
 # These share one build of the Rust client, for all their stores.
-OPEN_LOOP = {"overload", "overload-postgres", "overload-etcd", "rush"}
+OPEN_LOOP = {
+    "overload",
+    "overload-postgres",
+    "overload-etcd",
+    "overload-quorum",
+    "rush",
+    "quorum-contention",
+    "quorum-faults",
+}
+# These add Consul to that build.
+CONSUL = {"overload-consul", "consul-loop", "peers"}
 # These run a benchmark with clients of its own.
 POSTGRES = {"postgres", "delayed-postgres"}
 # These need requests that the clients of earlier commits lack.
 DROPPING = {"dropped", "delayed-dropped", "service"}
 # These need more than the Rust client with mutexes on Redis.
-WITHOUT_COMMITS = {"command", "python", "modes", "holders", *FEATURES, *POSTGRES, *DROPPING}
+WITHOUT_COMMITS = {"command", "python", "modes", "holders", *FEATURES, *CONSUL, *POSTGRES, *DROPPING}
 
 # The clients of each chosen scenario.
 Plan = dict[str, list[str]]
@@ -98,11 +108,10 @@ def parse() -> tuple[argparse.Namespace, Plan]:
             plan[name] = clients
         elif options.scenarios:
             parser.error(f"{name} needs one of {', '.join(SCENARIOS[name].clients)}")
-    for name, clients in plan.items():
-        if name not in WITHOUT_COMMITS:
-            clients += [f"leasehold@{commit}" for commit in options.commits]
-        elif options.scenarios and options.commits:
-            parser.error(f"{name} cannot run with --commits")
+    if options.commits and set(plan) <= WITHOUT_COMMITS:
+        parser.error(f"{', '.join(plan)} cannot run with --commits")
+    for name in set(plan) - WITHOUT_COMMITS:
+        plan[name] += [f"leasehold@{commit}" for commit in options.commits]
     return options, plan
 
 
@@ -117,11 +126,14 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         for client in plan[name]
     }
     needed.update(plan.get("command", []))
-    if "overload-etcd" in plan:
+    if {"overload-etcd", "peers"} & set(plan):
         needed.add("etcdctl")
     features = [FEATURES[name] for name in plan if name in FEATURES]
-    if OPEN_LOOP & set(plan):
+    if (OPEN_LOOP | CONSUL) & set(plan):
         features.append(install.OPEN_LOOP_FEATURES)
+    if CONSUL & set(plan):
+        features.append("leasehold/consul")
+        needed.add("consul")
     install.HOME.mkdir(parents=True, exist_ok=True)
     if "rust" in needed or "delayed-postgres" in plan:
         versions |= install.rust(",".join(features))

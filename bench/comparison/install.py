@@ -85,7 +85,9 @@ def earlier(commit: str, is_open_loop: bool) -> None:
 def go() -> Versions:
     run("go", "build", "-o", HOME / "go-client", ".", cwd=SOURCES / "go")
     built = output("go", "version", "-m", HOME / "go-client")
-    modules = re.findall(r"/(redislock|redsync|go-redis|rueidis)(?:/v\d+)?\tv(\S+)", built)
+    modules = re.findall(
+        r"/(redislock|redsync|go-redis|rueidis|etcd/client|consul/api|pgx)(?:/v\d+)?\tv(\S+)", built
+    )
     return {"Go": built.splitlines()[0].rpartition(" go")[2], **dict(modules)}
 
 

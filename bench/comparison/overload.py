@@ -11,7 +11,7 @@ from . import measure
 from .clients import Client, library_of
 from .results import COMPLETED, OFFERED, Metrics, median, percentile
 from .run import Run
-from .servers import Delay, Etcd, Postgres, Server
+from .servers import Consul, Delay, Etcd, Postgres, Server
 
 
 class Workload(NamedTuple):
@@ -82,9 +82,9 @@ def open_loop(clients: list[Client], rate: float, limit: float, seconds: float) 
     }
 
 
-def overload(run: Run, urls: dict[str, list[str]]) -> None:
+def overload(run: Run, urls: dict[str, list[str]], locks: list[str] | None = None) -> None:
     """All clients get the same loads: multiples of the capacity of the first, which is normally Leasehold."""
-    for lock, count in itertools.product(run.grid.locks, run.grid.processes):
+    for lock, count in itertools.product(locks or run.grid.locks, run.grid.processes):
         names, requests = run.names, [f"work {OVERLOAD.work}"]
         if lock == "semaphore":
             names = [name for name in names if library_of(name) == "leasehold"]
@@ -118,6 +118,10 @@ def on_postgres(run: Run) -> None:
 
 def on_etcd(run: Run) -> None:
     on_server(run, Etcd(run.folder, "--unsafe-no-fsync"))
+
+
+def on_consul(run: Run) -> None:
+    on_server(run, Consul(run.folder))
 
 
 def rush(run: Run) -> None:

@@ -57,12 +57,16 @@ class Process:
             self.child.send_signal(signal.SIGCONT)
 
     def cpu_seconds(self) -> float:
-        # The result of clock_getcpuclockid(3) on Linux. /proc only counts in steps of 10 ms.
-        return time.clock_gettime(~self.child.pid << 3 | 2)
+        return cpu_seconds(self.child.pid)
 
     def resident_mib(self) -> float:
         pages = int(Path(f"/proc/{self.child.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def cpu_seconds(pid: int) -> float:
+    # The result of clock_getcpuclockid(3) on Linux. /proc only counts in steps of 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def wait_until_idle(*processes: Process) -> None:

@@ -1,6 +1,6 @@
 """The run of one scenario: its settings, its processes and the order of its rounds."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from .clients import Client, library_of
 from .results import Case, Metrics
-from .servers import DelayedRedis, Redis
+from .servers import DelayedRedis, Redis, Server
 
 WARM_UP_SECONDS = 0.3
 
@@ -49,7 +49,7 @@ class Run:
         urls = self.urls(name, servers)
         return [self.stack.enter_context(Client(name, urls, variant=variant)) for _ in range(count)]
 
-    def urls(self, name: str, servers: list[Redis]) -> list[str]:
+    def urls(self, name: str, servers: Sequence[Server]) -> list[str]:
         if library_of(name) != "leasehold":
             return [server.url for server in servers]
         urls = [f"{server.url}?{self.url_options}".removesuffix("?") for server in servers]

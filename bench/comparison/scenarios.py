@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from . import measure, modes, overload
+from . import consul, measure, modes, overload, peers, quorum
 from .clients import LIBRARIES, Client, library_of
 from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
@@ -169,20 +169,20 @@ def command(run: Run) -> None:
         )
 
     flock, servers = ["flock", str(run.folder / "file"), "true"], run.redis(5)
-    [single], [quorum] = run.urls("leasehold", servers[:1]), run.urls("leasehold", servers)
+    [single], [five] = run.urls("leasehold", servers[:1]), run.urls("leasehold", servers)
     compare("SQLite", f"sqlite:{run.folder / 'locks.db'}", "flock", flock)
     compare("Redis", single, "flock", flock)
-    compare("quorum of 5", quorum, "flock", flock)
+    compare("quorum of 5", five, "flock", flock)
     with servers[0].frozen():
-        compare("quorum of 5, one frozen", quorum, "flock", flock)
+        compare("quorum of 5, one frozen", five, "flock", flock)
     with Postgres() as database:
         for case, store in (("hold, Redis", single), ("hold, PostgreSQL", database.url)):
             hold = [str(run.leasehold), "--store", store, "hold", "--stdin", "ours"]
             peer = partial(measure.command, flock)
             run.interleave(case, {"leasehold": partial(measure.hold, hold), "flock": peer})
     if "consul" in run.names:
-        with Consul(run.folder) as consul:
-            compare("Consul", consul.url, "consul", [*consul.lock_command, "theirs", "true"])
+        with Consul(run.folder) as agent:
+            compare("Consul", agent.url, "consul", [*agent.lock_command, "theirs", "true"])
     if "etcdctl" in run.names:
         with Etcd(run.folder) as etcd:
             compare("etcd", etcd.url, "etcdctl", [*etcd.lock_command, "theirs", "true"])
@@ -242,10 +242,12 @@ class Scenario:
     seconds: float
 
 
+OURS = ("leasehold",)
+ON_REDIS = tuple(name for name in LIBRARIES if name not in ("etcd-concurrency", "consul-api", "advisory"))
 MODES = ("leasehold", "redisson")
 # Redisson only takes part in the scenarios for modes, because a JVM needs a long warm-up.
-ALL = tuple(name for name in LIBRARIES if name not in ("redisson", "raw-token", "pyleasehold"))
-FREE = tuple(name for name in LIBRARIES if name not in ("redisson", "pyleasehold"))
+FREE = tuple(name for name in ON_REDIS if name not in ("redisson", "pyleasehold"))
+ALL = tuple(name for name in FREE if name != "raw-token")
 WAITING = tuple(name for name in ALL if name != "raw")
 NOTIFIED = tuple(name for name in WAITING if not LIBRARIES[name].polls)
 NOTIFYING = ("raw", *NOTIFIED)
@@ -296,13 +298,20 @@ SCENARIOS = {
     ),
     "contention": Scenario("One contended lock", "processes x workers", contention, WAITING, 3, 1.2),
     "overload": Scenario("Overload on Redis", LOADS, overload.on_redis, LIMITED, 1, 5),
-    "overload-postgres": Scenario(
-        "Overload on PostgreSQL", LOADS, overload.on_postgres, ("leasehold",), 1, 5
-    ),
-    "overload-etcd": Scenario("Overload on etcd", LOADS, overload.on_etcd, ("leasehold",), 1, 5),
+    "overload-postgres": Scenario("Overload on PostgreSQL", LOADS, overload.on_postgres, OURS, 1, 5),
+    "overload-etcd": Scenario("Overload on etcd", LOADS, overload.on_etcd, OURS, 1, 5),
+    "overload-consul": Scenario("Overload on Consul", LOADS, overload.on_consul, OURS, 1, 5),
+    "overload-quorum": Scenario("Overload on a quorum of 5", LOADS, quorum.overloaded, OURS, 1, 5),
     "rush": Scenario("A rush on one lock, 1 ms away", "rate", overload.rush, LIMITED, 3, 2.5),
     "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),
     "frozen": Scenario("Quorum of 5, one node frozen", "workers", frozen, QUORUM, 5, 0.3),
+    "quorum-free": Scenario("Quorum of 5, new names", "nodes", quorum.free, OURS, 5, 0.4),
+    "quorum-contention": Scenario("Quorum of 5, one lock", "processes", quorum.contention, OURS, 3, 2),
+    "quorum-faults": Scenario("Quorum of 5, waiters and a fault", "queue node", quorum.faults, OURS, 1, 20),
+    "consul-loop": Scenario("A looping worker on Consul", "waiter", consul.looping, OURS, 1, 10),
+    "peers": Scenario(
+        "Other stores, for each grant", "store, case", peers.compare, (*OURS, *peers.PEERS.values()), 3, 0.5
+    ),
     "held": Scenario("Held locks", "locks", held, RENEWING, 2, 4),
     # A round covers one interval in which Leasehold refreshes all its waiters.
     "waiters": Scenario("Waiters for one lock", "waiters", waiters, NOTIFIED, 2, 3),
@@ -311,10 +320,10 @@ SCENARIOS = {
     "holders": Scenario("Renewing many holders", f"{modes.HOLDERS:,}", modes.holders, MODES, 2, 4),
     "python": Scenario("Python", "case", python, PYTHON, 21, 0.12),
     "command": Scenario("Running `true` under a lock", "Leasehold's store", command, COMMANDS, 15, 0.02),
-    "sqlite": Scenario("SQLite", "case", sqlite, ("leasehold",), 5, 0.25),
-    "grace": Scenario("Free locks with a grace period", "store, workers", grace, ("leasehold",), 21, 0.15),
-    "postgres": Scenario("PostgreSQL", "tasks", postgres, ("leasehold",), 3, 1),
+    "sqlite": Scenario("SQLite", "case", sqlite, OURS, 5, 0.25),
+    "grace": Scenario("Free locks with a grace period", "store, workers", grace, OURS, 21, 0.15),
+    "postgres": Scenario("PostgreSQL", "tasks", postgres, OURS, 3, 1),
     "delayed-postgres": Scenario(
-        "PostgreSQL, 1 ms away", "tasks", partial(postgres, delay=DELAY), ("leasehold",), 1, 1
+        "PostgreSQL, 1 ms away", "tasks", partial(postgres, delay=DELAY), OURS, 1, 1
     ),
 }

@@ -7,13 +7,14 @@ import signal
 import socket
 import tempfile
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Self
 from urllib.parse import urlsplit
 
 from .install import TARGET, fetched
-from .processes import TIMEOUT, BenchError, Command, Process, output
+from .processes import TIMEOUT, BenchError, Command, Process, cpu_seconds, output
 
 HOST = "127.0.0.1"
 NOBODY = 65534
@@ -32,6 +33,17 @@ class Server(Process):
 
     def probe(self) -> None:
         raise NotImplementedError
+
+    def requests(self) -> float:
+        """How many requests it has had from locks."""
+        raise NotImplementedError
+
+    def metric(self, path: str, pattern: str) -> float:
+        """The sum of the Prometheus metrics whose names match."""
+        with closing(HTTPConnection(HOST, urlsplit(self.url).port, TIMEOUT)) as connection:
+            connection.request("GET", path)
+            text = connection.getresponse().read().decode()
+        return sum(map(float, re.findall(rf"^{pattern}\S* (\S+)$", text, re.MULTILINE)))
 
     def __enter__(self) -> Self:
         deadline = time.monotonic() + TIMEOUT
@@ -64,6 +76,19 @@ class Redis(Server):
 
     def script_calls(self) -> int:
         return sum(map(int, re.findall(r"cmdstat_eval\w*:calls=(\d+)", self.call("INFO", "commandstats"))))
+
+    def requests(self) -> float:
+        # Redis counts the commands in scripts too. Only a client that reads no TIME sends SET by itself.
+        calls = dict(re.findall(r"cmdstat_(\w+):calls=(\d+)", self.call("INFO", "commandstats")))
+        return self.script_calls() + (0 if "time" in calls else int(calls.get("set", 0)))
+
+    def bytes_of(self, name: str) -> int:
+        """The size of all keys of a lock, including its queue."""
+        script = (
+            "local sum = 0 for _, key in ipairs(redis.call('KEYS', ARGV[1])) do "
+            "sum = sum + redis.call('MEMORY', 'USAGE', key) end return sum"
+        )
+        return int(self.call("EVAL", script, "0", f"*{name}*"))
 
     def used_bytes(self) -> int:
         """The memory in use, without the buffers of connections."""
@@ -108,11 +133,14 @@ class Delay(Server):
 class Postgres(Server):
     """Has its data in `TMPDIR`, where an ordinary user can reach it."""
 
+    COUNT_REQUESTS = "--shared-preload-libraries=pg_stat_statements"
+
     def __init__(self, *settings: str) -> None:
         port = str(free_ports(1)[0])
         self.url = f"postgres://bench@{HOST}:{port}/postgres"
         self.programs = Path(output("pg_config", "--bindir"))
         self.data = tempfile.TemporaryDirectory()
+        self.backends: dict[int, float] = {}
         user = []
         if os.geteuid() == 0:
             os.chown(self.data.name, NOBODY, NOBODY)
@@ -123,6 +151,20 @@ class Postgres(Server):
 
     def probe(self) -> None:
         output(self.programs / "pg_isready", "-d", self.url)
+
+    def requests(self) -> float:
+        query = (
+            "CREATE EXTENSION IF NOT EXISTS pg_stat_statements; "
+            "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query !~ 'pg_stat_statements'"
+        )
+        return int(output(self.programs / "psql", "-XAtq", "-d", self.url, "-c", query))
+
+    def cpu_seconds(self) -> float:
+        """Includes the processes of all connections, as last seen."""
+        for pid in map(int, output("pgrep", "-P", str(self.child.pid)).split()):
+            with suppress(OSError):
+                self.backends[pid] = cpu_seconds(pid)
+        return super().cpu_seconds() + sum(self.backends.values())
 
     def __exit__(self, *_: object) -> None:
         # A killed server would leak its shared memory.
@@ -137,6 +179,9 @@ class Consul(Server):
         http, serf, server = free_ports(3)
         ports = {"http": http, "serf_lan": serf, "server": server, "dns": -1, "grpc": -1, "serf_wan": -1}
         settings = {"bind_addr": HOST, "client_addr": HOST, "ports": ports, "disable_update_check": True}
+        # Each waiter of Consul's own client has a connection.
+        settings["limits"] = {"http_max_conns_per_client": 5000}
+        settings["telemetry"] = {"prometheus_retention_time": "1h", "disable_hostname": True}
         config = folder / "consul.json"
         config.write_text(json.dumps(settings))
         self.url = f"consul://{HOST}:{http}"
@@ -145,6 +190,9 @@ class Consul(Server):
 
     def probe(self) -> None:
         output(*self.lock_command, "probe", "true")
+
+    def requests(self) -> float:
+        return self.metric("/v1/agent/metrics?format=prometheus", r"consul_http_\w+_v1_(?!agent)\w+_count")
 
 
 class Etcd(Server):
@@ -164,3 +212,6 @@ class Etcd(Server):
 
     def probe(self) -> None:
         output(*self.lock_command, "probe", "true")
+
+    def requests(self) -> float:
+        return self.metric("/metrics", "grpc_server_msg_received_total")

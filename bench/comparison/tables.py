@@ -13,6 +13,7 @@ from .results import (
     CYCLES,
     GRANTS,
     P50,
+    PER_GRANT,
     PER_HAND_OFF,
     RECOVERY,
     RELATIVE_TIME,
@@ -28,7 +29,7 @@ from .results import (
 )
 from .scenarios import NEW_NAMES, SCENARIOS
 
-COMPARED = (P50, CYCLES, CHANGES, GRANTS, COMPLETED, PER_HAND_OFF, CPU, RECOVERY)
+COMPARED = (P50, CYCLES, CHANGES, GRANTS, COMPLETED, PER_GRANT, PER_HAND_OFF, CPU, RECOVERY)
 FITTED = {"waiters": (PER_HAND_OFF, SERVER_PER_HAND_OFF), "held": (CPU,)}
 # Label, scenario, case and metric.
 SUMMARY = (

@@ -22,9 +22,13 @@ import (
 type locker func(name string) (unlock func())
 
 var libraries = map[string]func(urls []string, ttl time.Duration) locker{
-	"redislock":   newRedislock,
-	"redsync":     newRedsync,
-	"rueidislock": newRueidislock,
+	"redislock":        newRedislock,
+	"redsync":          func(urls []string, ttl time.Duration) locker { return newRedsync(urls, ttl, len(urls) > 1) },
+	"redsync:default":  func(urls []string, ttl time.Duration) locker { return newRedsync(urls, ttl, false) },
+	"rueidislock":      newRueidislock,
+	"etcd-concurrency": newEtcdConcurrency,
+	"consul-api":       newConsulAPI,
+	"advisory":         newAdvisory,
 }
 
 func newRedislock(urls []string, ttl time.Duration) locker {
@@ -39,18 +43,18 @@ func newRedislock(urls []string, ttl time.Duration) locker {
 	}
 }
 
-func newRedsync(urls []string, ttl time.Duration) locker {
+func newRedsync(urls []string, ttl time.Duration, failsFast bool) locker {
 	var pools []redsyncredis.Pool
 	for _, url := range urls {
 		pools = append(pools, goredis.NewPool(redis.NewClient(must(redis.ParseURL(url)))))
 	}
-	client, isQuorum := redsync.New(pools...), len(pools) > 1
+	client := redsync.New(pools...)
 	options := []redsync.Option{
-		redsync.WithExpiry(ttl), redsync.WithTries(math.MaxInt), redsync.WithFailFast(isQuorum),
+		redsync.WithExpiry(ttl), redsync.WithTries(math.MaxInt), redsync.WithFailFast(failsFast),
 	}
 	var serial atomic.Int64
 	return func(name string) func() {
-		if isQuorum {
+		if failsFast {
 			// With fail-fast, a release can overtake its SET, which then blocks the name on that node.
 			name += "/" + strconv.FormatInt(serial.Add(1), 10)
 		}

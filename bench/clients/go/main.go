@@ -56,6 +56,7 @@ type session struct {
 	lock       locker
 	unlock     func()
 	stop       atomic.Bool
+	grants     atomic.Int64
 	contenders func() [][][2]float64
 }
 
@@ -82,9 +83,23 @@ func (s *session) contend(name string) [][2]float64 {
 		called := now()
 		unlock := s.lock(name)
 		waits = append(waits, [2]float64{called, now()})
+		s.grants.Add(1)
 		unlock()
 	}
 	return waits
+}
+
+// drain stops the workers, and counts their grants until all have ended or the limit has passed.
+func (s *session) drain(limit time.Duration) int64 {
+	s.grants.Store(0)
+	s.stop.Store(true)
+	ended := make(chan any, 1)
+	go func() { ended <- s.contenders() }()
+	select {
+	case <-ended:
+	case <-time.After(limit):
+	}
+	return s.grants.Load()
 }
 
 func (s *session) reply(request []string) any {
@@ -106,6 +121,8 @@ func (s *session) reply(request []string) any {
 	case "stop":
 		s.stop.Store(true)
 		return s.contenders()
+	case "drain":
+		return s.drain(seconds(request[1]))
 	case "keep":
 		for number := range must(strconv.Atoi(request[2])) {
 			s.lock(request[1] + "/" + strconv.Itoa(number))
