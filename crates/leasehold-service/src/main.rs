@@ -64,7 +64,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let serve = axum::serve(listener, routes).with_graceful_shutdown(stopped(stop.clone()));
     tokio::try_join!(async { Ok::<_, Box<dyn Error>>(serve.await?) }, async { Ok(lead(&app, stop).await?) })?;
     app.tasks.closed().await;
-    app.locks.close().await;
+    // During an outage, releases are retried for a whole TTL.
+    let _ = tokio::time::timeout(Duration::from_secs(5), app.locks.close()).await;
     Ok(())
 }
 

@@ -229,7 +229,7 @@ async fn lock_all(
             }
             Err(error) if error.grace_left().is_some() => Err(error),
             // The deadline passed while a request was in flight.
-            Err(error) if was_busy && error.kind() == ErrorKind::Unknown && clock::now() >= *deadline => {
+            Err(error) if was_busy && error.is_cut_short() && clock::now() >= *deadline => {
                 break;
             }
             Err(error) => return Err(error),
@@ -368,7 +368,7 @@ async fn find_holder(
     let (until, store) = (clock::now().plus(FIND_HOLDER_TIMEOUT), text::store(locks));
     for name in names {
         let view = match clock::timeout_at(until, locks.show(name.as_bytes())).await {
-            Some(Ok(view)) => view.without_values(),
+            Some(Ok(view)) => view,
             Some(Err(error)) if error.is_transient() => {
                 let description = format!("another process, as far as is known ({store} is unavailable)");
                 return (text::names(names), None, description);
@@ -381,7 +381,7 @@ async fn find_holder(
             reporter.met_data(name, warning);
             return (name.to_string(), Some(view), format!("another library or program ({store})"));
         }
-        if let Some(obstacle) = describe_obstacle(&view, mode) {
+        if let Some(obstacle) = describe_obstacle(&view.without_values(), mode) {
             return (name.to_string(), Some(view), format!("{obstacle} ({store})"));
         }
     }

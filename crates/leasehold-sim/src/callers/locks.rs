@@ -97,7 +97,8 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
                 check_busy(name, began);
             }
         }
-        Some(Err(error)) if error.kind() == ErrorKind::Unknown && style == Style::Limited => {}
+        Some(Err(error))
+            if (error.kind() == ErrorKind::Unknown || error.is_cut_short()) && style == Style::Limited => {}
         Some(Err(error)) => {
             check_claim_error(&error, began, &process.layout);
             // A quorum does not take what its own failed attempts left behind for a holder.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use leasehold::admin::{Finding, LockView, Page, Query};
 use leasehold::store::{
-    Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Replication, Revoked, Store, Ticket,
-    Withdrawal, Woken,
+    Acquired, Claim, ClaimId, Guarantees, Held, Name, Reachability, Renewal, Replication, Revoked, Store,
+    Ticket, Withdrawal, Woken,
 };
 use leasehold::{Error, FencingToken, Released, Result};
 
@@ -163,6 +163,15 @@ impl Store for Watched {
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         self.store.announce(ticket, owner).await
+    }
+
+    fn reachability(&self, name: &Name) -> Reachability {
+        self.store.reachability(name)
+    }
+
+    async fn reconnect(&self, name: &Name) -> Result<()> {
+        let sent = elapsed();
+        self.store.reconnect(name).await.inspect_err(|error| self.failed(name, sent, error))
     }
 
     fn needs_prompt_polls(&self, name: &Name) -> bool {

@@ -27,4 +27,5 @@ pub(crate) mod reply_timeout;
 mod resend;
 pub(crate) mod retry;
 pub(crate) mod self_wait;
+mod unsent;
 pub(crate) mod waiting;

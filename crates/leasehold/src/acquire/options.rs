@@ -19,6 +19,13 @@ impl<T> fmt::Debug for Callback<T> {
     }
 }
 
+/// Whether a call has waited before, as a set has when it takes its next lock. Only a new one fails fast.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Caller {
+    New,
+    Waiting,
+}
+
 /// How one acquisition waits.
 #[derive(Debug)]
 pub(crate) struct WaitOptions<'a> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::acquire::unsent::Unsent;
 use crate::clock::task::spawn_on;
 use crate::clock::{Clock, Instant, Now};
 use crate::keeper::Keeper;
@@ -30,13 +31,15 @@ pub(super) struct ProgramOrder {
     /// Set if it had to wait there.
     rivals: Option<Rivals>,
     pub(super) earlier: Earlier,
+    /// Set if the latest request could not leave at once.
+    unsent: Option<Unsent>,
 }
 
 impl ProgramOrder {
     pub(super) fn enter(keeper: &Keeper, claim: &Claim) -> Self {
         let place = claim.queue.then(|| keeper.lanes().enter(&claim.name, claim.mode, claim.queue_limit));
         let earlier = keeper.releases().of(&claim.name).map_or(Earlier::None, Earlier::Pending);
-        Self { place, rivals: None, earlier }
+        Self { place, rivals: None, earlier, unsent: None }
     }
 
     /// Sends the claim once, in its turn. Also returns when that was.
@@ -49,10 +52,18 @@ impl ProgramOrder {
         let store = keeper.store();
         let called = keeper.clock().read();
         let place = self.place.take();
-        let turn = place.as_ref().and_then(|place| self.turn_to_await(place, &**store, claim));
+        let turn = place.as_ref().and_then(|place| self.turn_to_await(place, &**store, claim, deadline));
+        self.unsent = None;
         if turn.is_none() && !store.needs_prompt_polls(&claim.name) {
+            if !store.reachability(&claim.name).is_connected() {
+                let unsent = self.unsent.insert(Unsent::default()).clone();
+                if let Err(error) = Box::pin(unsent.prepare(&**store, claim)).await {
+                    return (Err(error), called);
+                }
+            }
             return (acquire_and_leave(&**store, claim, place).await, called);
         }
+        let unsent = self.unsent.insert(Unsent::default()).clone();
         let limit = called.boot.plus(MAX_WAIT.min(deadline.since(called.boot) / 2));
         let (store, clock, claim) = (store.clone(), keeper.clock().clone(), claim.clone());
         // The claim must wait, or the store needs several steps for it. So the keeper sends it. Otherwise:
@@ -65,6 +76,9 @@ impl ProgramOrder {
                 Some((turn, place)) => turn.wait(place, &clock, limit).await,
                 None => false,
             };
+            if let Err(error) = unsent.prepare(&*store, &claim).await {
+                return (Err(error), called, are_released);
+            }
             let sent = clock.read();
             (acquire_and_leave(&*store, &claim, place).await, sent, are_released)
         });
@@ -77,13 +91,26 @@ impl ProgramOrder {
         (reply, sent)
     }
 
+    /// Keeps the latest request from being sent. Returns false if it is too late for that.
+    pub(super) fn recall(&mut self) -> bool {
+        self.unsent.take().is_some_and(Unsent::recall)
+    }
+
     /// Returns `None` if the first request of a waiting claim can be sent at once.
-    fn turn_to_await(&mut self, place: &Place, store: &dyn Store, claim: &Claim) -> Option<Turn> {
+    fn turn_to_await(
+        &mut self,
+        place: &Place,
+        store: &dyn Store,
+        claim: &Claim,
+        deadline: Instant,
+    ) -> Option<Turn> {
         // Overtaking these releases would be safe, but slow:
         // 1. a task drops its guard, and at once asks for the same lock;
         // 2. that claim arrives before the release, and joins the queue;
         // 3. the release hands the lock over, which costs the store more than twice as much as a free lock.
         let releases = match &self.earlier {
+            // A caller with a limit may have time for only one round trip.
+            _ if deadline != Instant::FAR => None,
             Earlier::Pending(releases) if releases.can_block(claim.mode) => Some(releases),
             _ => None,
         };

@@ -34,18 +34,15 @@ pub(crate) fn is_outage(keeper: &Keeper, error: &Error, retry: Option<&Retry>, d
 pub(super) struct Outage {
     since: Instant,
     latest: Error,
-    /// Whether a grace period was part of it.
-    has_met_grace: bool,
 }
 
 impl Outage {
     /// Continues or begins an outage. The time of a grace period counts separately.
     pub(super) fn after(before: Option<Self>, error: Error, clock: &Clock) -> Self {
         let is_grace = error.grace_left().is_some();
-        let has_met_grace = is_grace || before.as_ref().is_some_and(|before| before.has_met_grace);
         let alike = before.filter(|before| before.grace_left().is_some() == is_grace);
         let since = alike.map_or_else(|| clock.now(), |before| before.since);
-        Self { since, latest: error, has_met_grace }
+        Self { since, latest: error }
     }
 
     /// Whether the waiter tries again. Without `wait_for_store`, it fails fast if the store is down at first.
@@ -78,8 +75,7 @@ impl Outage {
         half + clock.random_fraction(half)
     }
 
-    /// The error of a wait that ends in this outage, if it has waited for the store and not for a holder.
-    pub(super) fn into_error(self, options: &WaitOptions<'_>) -> Option<Error> {
-        (options.wait_for_store || self.has_met_grace).then(|| self.latest.after_waiting())
+    pub(super) fn into_error(self) -> Error {
+        self.latest
     }
 }

@@ -131,7 +131,15 @@ impl<'a> PendingClaim<'a> {
         }
     }
 
+    /// Takes back a request that has not left yet.
+    pub(super) fn recall(&mut self) {
+        if self.order.recall() {
+            self.state.recalled();
+        }
+    }
+
     fn release_in_background(&mut self) {
+        self.recall();
         if let Some(held) = std::mem::take(&mut self.state).to_release(self.claim) {
             let until = self.keeper.clock().now().plus(self.claim.ttl).plus(Duration::from_secs(1));
             self.keeper.post_release(held, until, self.keys.cloned());
@@ -164,10 +172,19 @@ impl<'a> PendingClaim<'a> {
 
     /// The error if the deadline passes before the store's first usable reply.
     pub(super) fn unanswered(&self) -> Error {
-        Error::new(ErrorKind::Unknown, "the store did not reply before the deadline")
-            .for_name(&self.claim.name)
-            .on_store(&self.keeper.store().location())
-            .advise(RELEASE_ADVICE)
+        let store = self.keeper.store();
+        let error = if self.state.is_clear() && !store.reachability(&self.claim.name).is_connected() {
+            Error::unavailable("could not connect before the deadline")
+        } else {
+            Error::unknown("the store did not reply before the deadline").advise(RELEASE_ADVICE)
+        };
+        error.cut_short().for_name(&self.claim.name).on_store(&store.location())
+    }
+
+    /// Fails if the store is known to be down, for a wait that has ended. Its holder may be long gone.
+    pub(super) fn check_outage(&self) -> Result<()> {
+        let outage = self.keeper.store().reachability(&self.claim.name).into_outage();
+        outage.map_or(Ok(()), |error| Err(self.qualify(error).after_waiting()))
     }
 
     /// Fails if the lock may be busy only because a release that preceded the call is still unfinished.

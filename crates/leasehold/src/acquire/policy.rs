@@ -19,7 +19,7 @@ const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 pub(super) struct Policy {
     waits: Waits,
     is_endless: bool,
-    /// The time up to which `waits` has been read ahead. Set once the claim has been queued.
+    /// The time up to which `waits` has been read ahead. Set once the claim has been queued or has timed out.
     read_until: Option<Instant>,
     step: Duration,
 }
@@ -44,6 +44,18 @@ impl Policy {
         self.read_until = Some(time_after(&mut self.waits, self.step, clock)?);
         self.step = (self.step * 2).min(MAX_STEP);
         self.read_until
+    }
+
+    /// Counts the time of an attempt that has timed out as waiting time. Returns false if the policy has run out.
+    pub(super) fn skip_time_since(&mut self, asked: Instant, clock: &Clock) -> bool {
+        let from = self.read_until.map_or(asked, |until| until.max(asked));
+        let spent = clock.now().since(from);
+        if self.is_endless || spent < FALLBACK_DELAY {
+            return true;
+        }
+        let Some(sum) = sum_delays(&mut self.waits, spent).filter(|sum| *sum >= spent) else { return false };
+        self.read_until = Some(from.plus(sum));
+        true
     }
 
     /// The delay before the next poll, which aims at `min` or more. Returns `None` if the policy has run out.

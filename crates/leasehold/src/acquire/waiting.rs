@@ -46,7 +46,7 @@ pub(crate) async fn acquire(
             }
         };
         let Some(retry) = options.retry else { return Ok(WaitEnd::Busy(holder)) };
-        if !waiter.sleep(retry, holder.as_deref()).await {
+        if !waiter.sleep(retry, holder.as_deref(), asked).await {
             return waiter.give_up(holder);
         }
     }
@@ -88,7 +88,7 @@ impl<'a> Waiter<'a> {
             // 1. the turn comes to the first waiter, whose limit is about to pass;
             // 2. it asks for the lock, gives up before the reply, and releases whatever it was granted;
             // 3. the turn comes to the next waiter, which does the same.
-            None if has_queued => clock.timeout_at(self.deadline.overtime(clock), asking).await?,
+            None if has_queued => clock.timeout_at(self.deadline.overtime(keeper), asking).await?,
             None => return None,
         };
         self.deadline.attempt_ended(asked);
@@ -106,10 +106,14 @@ impl<'a> Waiter<'a> {
         let policy = policy.get_or_insert_with(|| Policy::start(retry, pending.keeper.clock()));
         let outcome = Queued { pending, options, policy, deadline, reported }.wait(ticket).await?;
         if matches!(outcome, Some(WaitEnd::Busy(_))) {
-            pending.check_earlier_releases()?;
+            if let Err(unreleased) = pending.check_earlier_releases() {
+                pending.check_outage()?;
+                return Err(unreleased);
+            }
             if let Some(granted) = self.leave_queue().await {
                 return Ok(Some(WaitEnd::Granted(granted)));
             }
+            self.pending.check_outage()?;
         }
         Ok(outcome)
     }
@@ -119,7 +123,7 @@ impl<'a> Waiter<'a> {
     /// 2. the store hands it the lock, and then that release passes the lock on;
     /// 3. the next waiter's limit has just passed too, so nobody ever uses the lock.
     async fn leave_queue(&mut self) -> Option<ReceivedGrant> {
-        let until = self.deadline.overtime(self.pending.keeper.clock());
+        let until = self.deadline.overtime(self.pending.keeper);
         let (grant, sent) = self.pending.withdraw(until).await?;
         if is_nearly_over(&self.pending, &grant, sent) {
             // There is no time left to renew it first.
@@ -148,11 +152,14 @@ impl<'a> Waiter<'a> {
     }
 
     /// Sleeps until the next attempt, after an error or because `holder` has the lock. Returns false if the policy
-    /// has run out or the deadline has passed.
-    async fn sleep(&mut self, retry: &Retry, holder: Option<&Holder>) -> bool {
+    /// has run out or the deadline has passed. The last attempt began at `asked`.
+    async fn sleep(&mut self, retry: &Retry, holder: Option<&Holder>, asked: Instant) -> bool {
         let clock = self.pending.keeper.clock();
         let policy = self.policy.get_or_insert_with(|| Policy::start(retry, clock));
         let pause = self.outage.as_ref().map_or(Duration::ZERO, |outage| outage.pause(clock));
+        if self.outage.is_some() && !policy.skip_time_since(asked, clock) {
+            return false;
+        }
         let Some(delay) = policy.next_delay(pause, clock) else { return false };
         if holder.is_some() {
             // The next attempt needs a new id. Otherwise:
@@ -174,10 +181,14 @@ impl<'a> Waiter<'a> {
         !self.deadline.has_passed(clock)
     }
 
-    /// Ends a wait as busy, unless it was a wait for the store, or for this process's own release.
+    /// Ends a wait as busy, unless the store is down, or the wait was for this process's own release.
     fn give_up(&mut self, holder: Option<Box<Holder>>) -> Result<Outcome> {
-        if let Some(error) = self.outage.take().and_then(|outage| outage.into_error(self.options)) {
-            return Err(error);
+        self.pending.recall();
+        match self.outage.take().map(Outage::into_error) {
+            Some(error) if error.grace_left().is_some() => return Err(error.after_waiting()),
+            // A later attempt may be unanswered.
+            Some(error) => return Err(self.pending.qualify(error).after_waiting()),
+            None => self.pending.check_outage()?,
         }
         self.pending.check_earlier_releases()?;
         Ok(WaitEnd::Busy(holder))

@@ -8,7 +8,7 @@ use leasehold_macros::owned_future;
 
 use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, QueueKey, QueueTurn};
 use crate::acquire::lock_ref::LockRef;
-use crate::acquire::options::{WaitEnd, WaitOptions};
+use crate::acquire::options::{Caller, WaitEnd, WaitOptions};
 use crate::acquire::outage::{self, OUTAGE_RETRY_DELAY};
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
@@ -163,7 +163,7 @@ impl Mutex {
     pub fn lock(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
         let mutex = self.owned();
         async move {
-            match mutex.acquire(Some(&mutex.options.retry), Instant::FAR).await? {
+            match mutex.acquire(Some(&mutex.options.retry), Instant::FAR, Caller::New).await? {
                 Ok(guard) => Ok(guard),
                 Err(report) => {
                     let why = shielded(mutex.explain(report)).await;
@@ -217,19 +217,21 @@ impl Mutex {
     /// ```
     pub fn try_lock(&self) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
         let mutex = self.owned();
-        async move { Ok(mutex.acquire(None, Instant::FAR).await?.ok()) }
+        async move { Ok(mutex.acquire(None, Instant::FAR, Caller::New).await?.ok()) }
     }
 
     /// Waits up to `timeout` for the lock, and returns `None` if it stayed busy. Makes at least one attempt.
     ///
     /// Leaving the queue takes one more round trip. If the lock is handed over meanwhile, the call returns the guard, up
-    /// to 100 ms after `timeout`. A store with slower replies needs [`max_queue`](Self::max_queue) under overload.
+    /// to 100 ms after `timeout`, or 350 ms on a quorum. A store with slower replies needs
+    /// [`max_queue`](Self::max_queue) under overload.
     ///
     /// Match on the `Some`: `let Some(_guard) = bill.lock_for(limit).await? else { return .. };`. To treat a
     /// busy lock as an error, write `bill.max_wait(limit).lock().await?`.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock), but never `Busy`; `Unknown` if the store never replied before the timeout.
+    /// As [`lock`](Self::lock), but never `Busy`; `Unavailable` or `Unknown` if the wait ends during an outage,
+    /// or before the store has replied.
     ///
     /// # Cancel safety
     /// As [`lock`](Self::lock).
@@ -243,7 +245,7 @@ impl Mutex {
                 return mutex.try_lock().await;
             }
             let deadline = mutex.clock().now().plus(timeout);
-            Ok(mutex.acquire(Some(&mutex.options.retry), deadline).await?.ok())
+            Ok(mutex.acquire(Some(&mutex.options.retry), deadline, Caller::New).await?.ok())
         }
     }
 
@@ -340,11 +342,17 @@ impl Mutex {
         &self,
         retry: Option<&Retry>,
         deadline: Instant,
+        caller: Caller,
     ) -> Result<std::result::Result<Guard, BusyReport>> {
         let (name, options) = (self.name.as_ref().ok(), &*self.options);
         let (retry, deadline) = self.limit_wait(retry, deadline);
         let mut attempt =
             self.keeper.observer().attempt(name, options.ttl, retry.is_some(), options.tell_after);
+        let waits_for_store = caller == Caller::Waiting || options.wait_for_store && retry.is_some();
+        if !waits_for_store && let Some(Err(error)) = name.map(|name| self.keeper.fail_fast(name)) {
+            attempt.end_failed(&error);
+            return Err(error);
+        }
         let wait = WaitOptions {
             retry,
             deadline,
@@ -411,6 +419,9 @@ impl Mutex {
                 if let Some(left) = self.keeper.grace_left() {
                     return Err(self.with_context(Error::in_grace(left)).after_waiting());
                 }
+                if let Some(outage) = self.keeper.store().reachability(&self.name.clone()?).into_outage() {
+                    return Err(self.with_context(outage).after_waiting());
+                }
                 if let Some(started) = started {
                     self.check_reachable(started).await?;
                 }
@@ -421,6 +432,7 @@ impl Mutex {
                 Err(error)
                     if self.is_outage(&error, wait.retry, wait.deadline)
                         && self.clock().now() < wait.deadline
+                        && !error.has_ended_wait()
                         && !wait.wait_for_store =>
                 {
                     turn.fail(&error);
@@ -454,11 +466,11 @@ impl Mutex {
         };
         loop {
             match self.claim(turn.tokens(), wait).await {
-                Err(error) if tolerates(&error) && clock.now() < until => {
+                Err(error) if tolerates(&error) && !error.has_ended_wait() && clock.now() < until => {
                     clock.sleep_until(clock.now().plus(OUTAGE_RETRY_DELAY).min(until)).await;
                 }
                 // Local holders used up the time, and the store did not reply in what was left.
-                Err(error) if tolerates(&error) && clock.now() >= wait.deadline => {
+                Err(error) if tolerates(&error) && error.is_cut_short() && clock.now() >= wait.deadline => {
                     return self.keeper.grace_left().map_or(Ok(WaitEnd::Busy(None)), |_| Err(error));
                 }
                 other => return other,

@@ -191,7 +191,8 @@ macro_rules! option_methods {
         ///
         /// A call may return a guard up to 100 ms after the limit, if the lock is handed over while it leaves the
         /// queue. This keeps an overloaded lock in use. A store with slower replies also needs
-        /// [`max_queue`](Self::max_queue). A set of locks has [another 100 ms](crate::MutexSet::lock_for).
+        /// [`max_queue`](Self::max_queue). A set of locks has [another 100 ms](crate::MutexSet::lock_for),
+        /// and a quorum another 250 ms.
         ///
         /// # Default
         /// No limit other than the [`retry`](Self::retry) policy.
@@ -213,7 +214,7 @@ macro_rules! option_methods {
         ///
         /// # Default
         /// False: locking fails immediately with [`Unavailable`](crate::ErrorKind::Unavailable). A waiter
-        /// that has found the lock busy tolerates an outage of 30 s or one TTL, whichever is longer.
+        /// that has found the lock busy tolerates an outage of at least 30 s or one TTL, whichever is longer.
         /// True for an [`Election`](crate::Election).
         #[must_use = "this returns the changed value"]
         pub fn wait_for_store(self, wait: bool) -> Self {

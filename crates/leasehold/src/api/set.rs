@@ -15,7 +15,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use leasehold_macros::owned_future;
 use tokio::task::unconstrained;
 
-use crate::acquire::options::Callback;
+use crate::acquire::options::{Callback, Caller};
 use crate::acquire::outage::{OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
@@ -29,7 +29,8 @@ use crate::observe::BusyReport;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, Name, Released, Result};
 
-const MAX_NAMES: usize = 65_536;
+/// The most names that a set can have.
+pub const MAX_NAMES: usize = 65_536;
 /// How long to wait for surplus locks to be released before leaving that to the keeper.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a set that gets a lock at the end of its wait has to try the remaining ones. Without that time:
@@ -149,7 +150,8 @@ impl MutexSet {
     /// them. With the time to leave a queue, it may therefore return its guards up to 200 ms after `timeout`.
     ///
     /// # Errors
-    /// As [`lock`](Self::lock), but never `Busy`; `Unknown` if the store never replied before the timeout.
+    /// As [`lock`](Self::lock), but never `Busy`; `Unavailable` or `Unknown` if the wait ends during an outage,
+    /// or before the store has replied.
     ///
     /// # Cancel safety
     /// As [`lock`](Self::lock).
@@ -228,7 +230,8 @@ impl MutexSet {
         let (mut waited, mut was_busy, mut outage) = (false, false, None);
         let (clock, mut postponed, mut overtime_end) = (self.template.clock(), deadline, deadline);
         let ended = loop {
-            let trying = try_all(&mutexes[held.len()..], postponed.max(overtime_end));
+            let caller = if waited { Caller::Waiting } else { Caller::New };
+            let trying = try_all(&mutexes[held.len()..], postponed.max(overtime_end), caller);
             let tried = postponing(clock, &mut postponed, pin!(trying)).await;
             held.extend(tried.granted);
             was_busy |= tried.busy.is_some();
@@ -260,7 +263,10 @@ impl MutexSet {
             // The surplus must be released before the next try, which would otherwise find it busy.
             let next = &mutexes[held.len()];
             let name = next.name().ok().cloned();
-            let mut next = Box::pin(join(next.acquire(Some(retry), postponed), release_all(tried.surplus)));
+            let mut next = Box::pin(join(
+                next.acquire(Some(retry), postponed, Caller::Waiting),
+                release_all(tried.surplus),
+            ));
             waited = true;
             let (reply, ()) = postponing(clock, &mut postponed, next.as_mut()).await;
             match reply {
@@ -270,6 +276,8 @@ impl MutexSet {
                     overtime_end = clock.now().plus(OVERTIME);
                 }
                 Ok(Err(report)) => break Ok(Busy(name, report)),
+                // Another wait would start the policy over.
+                Err(error) if error.has_ended_wait() => break Err(error),
                 Err(error) if is_outage(&error) && self.tolerates(&error, &mut outage, deadline) => {
                     self.outage_delay(deadline).await;
                 }
@@ -279,7 +287,7 @@ impl MutexSet {
         };
         release_all(held).await;
         match ended {
-            // A lock was busy earlier, and the deadline passed during a try or an outage.
+            // A lock was busy earlier, and the deadline passed during a try.
             Err(error) if waited && was_busy && self.is_timeout(&error, deadline) => {
                 Ok(Err(Busy(None, BusyReport::default())))
             }
@@ -289,8 +297,7 @@ impl MutexSet {
 
     /// Whether `error` only shows that the wait has ended without a reply.
     fn is_timeout(&self, error: &Error, deadline: Instant) -> bool {
-        error.is_transient()
-            && error.grace_left().is_none()
+        error.is_cut_short()
             && !self.template.options.wait_for_store
             && self.template.clock().now() >= deadline
     }
@@ -357,9 +364,9 @@ struct TryResult {
 }
 
 /// Claims all the locks concurrently, without waiting.
-async fn try_all(mutexes: &[Mutex], deadline: Instant) -> TryResult {
+async fn try_all(mutexes: &[Mutex], deadline: Instant, caller: Caller) -> TryResult {
     let mut tried = TryResult::default();
-    let replies = join_unconstrained(mutexes.iter().map(|mutex| mutex.acquire(None, deadline))).await;
+    let replies = join_unconstrained(mutexes.iter().map(|mutex| mutex.acquire(None, deadline, caller))).await;
     for (mutex, reply) in mutexes.iter().zip(replies) {
         match reply {
             Ok(Ok(guard)) if tried.busy.is_none() && tried.failed.is_none() => tried.granted.push(guard),

@@ -216,7 +216,7 @@ impl EarlierReleases {
     pub(crate) fn check_finished(&self) -> Result<()> {
         let Some(progress) = self.latest() else { return Ok(()) };
         let has_failed = matches!(*locked(&progress.state), State::Failed(_));
-        Err(if has_failed { self.outage() } else { self.outage().into_unknown() })
+        Err(if has_failed { self.outage() } else { self.outage().into_unknown().cut_short() })
     }
 
     fn latest(&self) -> Option<Arc<Progress>> {

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::clock::net::{self, TcpStream};
 use crate::clock::{self, Instant};
+use crate::store::health::Health;
 use crate::types::Result;
 
 /// How long a host or an address may take before the next one is tried as well.
@@ -26,24 +28,23 @@ const MAX_ATTEMPTS: usize = 4;
 pub(crate) struct Dialler {
     timeout: Duration,
     connect_timeout: Option<Duration>,
+    /// How long a dial may take.
+    limit: Duration,
     latest_millis: AtomicU64,
+    pub(crate) health: Arc<Health>,
 }
 
 impl Dialler {
     /// `timeout` is that of a request.
-    pub(crate) fn new(timeout: Duration, connect_timeout: Option<Duration>) -> Self {
-        Self { timeout, connect_timeout, latest_millis: AtomicU64::new(0) }
-    }
-
-    /// How long a dial may take.
-    fn limit(&self) -> Duration {
-        let default = DEFAULT_CONNECT_TIMEOUT.min(self.timeout * 3);
-        self.connect_timeout.unwrap_or(default).max(self.timeout)
+    pub(crate) fn new(location: Arc<str>, timeout: Duration, connect_timeout: Option<Duration>) -> Self {
+        let limit = connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT.min(timeout * 3)).max(timeout);
+        let health = Health::new(location, timeout, limit);
+        Self { timeout, connect_timeout, limit, latest_millis: AtomicU64::new(0), health }
     }
 
     /// How long fetching credentials may take: less than a dial, so that its error precedes the general one.
     pub(crate) fn credentials_limit(&self) -> Duration {
-        self.limit() * 9 / 10
+        self.limit * 9 / 10
     }
 
     /// How long the latest successful attempt took.
@@ -65,7 +66,8 @@ impl Dialler {
         &self,
         attempt: impl Fn(Instant) -> BoxFuture<'a, Result<T>>,
     ) -> Result<T> {
-        let deadline = clock::now().plus(self.limit());
+        let deadline = clock::now().plus(self.limit);
+        let connecting = self.health.connecting(deadline);
         let mut attempts = Vec::new();
         loop {
             if attempts.len() == MAX_ATTEMPTS {
@@ -86,9 +88,10 @@ impl Dialler {
             if let Some((started, outcome)) = clock::timeout_at(next.unwrap_or(Instant::FAR), finished).await
             {
                 if outcome.is_ok() {
-                    let took = clock::now().since(started).min(self.limit());
+                    let took = clock::now().since(started).min(self.limit);
                     self.latest_millis.store(took.as_millis().try_into().unwrap_or(0), Ordering::Relaxed);
                 }
+                connecting.ended(outcome.as_ref().err());
                 return outcome;
             }
         }

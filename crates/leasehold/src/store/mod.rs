@@ -29,6 +29,11 @@ pub(crate) mod fuzz;
     allow(dead_code, unused_imports, reason = "only these stores have a grace period")
 )]
 pub(crate) mod grace;
+#[cfg_attr(
+    not(all(feature = "consul", feature = "redis-plain")),
+    allow(dead_code, reason = "each store uses only part of it")
+)]
+pub(crate) mod health;
 pub(crate) mod lease;
 pub(crate) mod ledger;
 #[cfg_attr(
@@ -65,7 +70,7 @@ use crate::clock::Now;
 pub use crate::types::{
     Acquired, BALLOT_AHEAD, Binding, Claim, ClaimId, Escaped, Fencing, FencingToken, Grant, Guarantees, Held,
     InvalidName, InvalidOwner, MAX_NAME_BYTES, MAX_OWNER_BYTES, MAX_PERMITS, Mode, Name, Persistence,
-    RESERVED_PREFIX, Renewal, Replication, Revoked, Ticket, Withdrawal, ballot_over,
+    RESERVED_PREFIX, Reachability, Renewal, Replication, Revoked, Ticket, Withdrawal, ballot_over,
 };
 use crate::types::{Error, ErrorKind, Finding, LockView, Page, Query, Released, Result};
 
@@ -171,6 +176,23 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     /// See [`acquire`](Self::acquire).
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         let _ = (ticket, owner);
+        Ok(())
+    }
+
+    /// What is known about the server that has `name`. No I/O. The default never reports an outage, so callers learn of
+    /// one only from their own requests. A wrapper should forward both this and [`reconnect`](Self::reconnect).
+    fn reachability(&self, name: &Name) -> Reachability {
+        let _ = name;
+        Reachability::Connected
+    }
+
+    /// Connects to the server that has `name`, and changes no lock. Unless the store is
+    /// [`Connected`](Reachability::Connected), this precedes a claim, which needs no release if it ends here.
+    ///
+    /// # Errors
+    /// Those of connecting.
+    async fn reconnect(&self, name: &Name) -> Result<()> {
+        let _ = name;
         Ok(())
     }
 

@@ -5,17 +5,26 @@ use std::fs::File;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use crate::clock;
 use crate::store::flight::{Flight, SingleFlight};
+use crate::store::health::Health;
 use crate::store::{Store, Withdrawal, Woken};
 use crate::types::{
     Acquired, Check, Claim, ClaimId, Fencing, FencingToken, Finding, Guarantees, Held, LockView, Name, Page,
-    Persistence, Query, Released, Renewal, Replication, Result, Revoked, Ticket,
+    Persistence, Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket,
 };
+
+/// The usual limits of a request and of connecting. The store's own are unknown until it is open.
+const TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// An attempt to open that takes longer shows that this process was frozen.
+const MAX_OPENING: Duration = Duration::from_secs(30);
 
 type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
 
@@ -28,6 +37,7 @@ pub(crate) struct LazyStore {
     runtime: Handle,
     opening: SingleFlight<Arc<dyn Store>>,
     opened: Notify,
+    health: Arc<Health>,
 }
 
 impl LazyStore {
@@ -38,6 +48,7 @@ impl LazyStore {
         open: impl Fn() -> Opening + Send + Sync + 'static,
     ) -> Self {
         Self {
+            health: Health::new(location.clone(), TIMEOUT, CONNECT_TIMEOUT),
             location,
             open: Box::new(open),
             store: OnceLock::new(),
@@ -55,8 +66,18 @@ impl LazyStore {
         Box::pin(self.connect()).await
     }
 
+    fn start_opening(&self) -> Flight<Arc<dyn Store>> {
+        let connecting = self.health.connecting(clock::now().plus(MAX_OPENING));
+        let opening = (self.open)();
+        Flight::start(&self.runtime, async move {
+            let opened = opening.await;
+            connecting.ended(opened.as_ref().err());
+            opened
+        })
+    }
+
     async fn connect(&self) -> Result<&Arc<dyn Store>> {
-        let opening = self.opening.join(Result::is_ok, || Flight::start(&self.runtime, (self.open)()));
+        let opening = self.opening.join(Result::is_ok, || self.start_opening());
         let opened = opening.outcome().await.map_err(|error| match error.store() {
             Some(_) => error,
             None => error.on_store(&self.location),
@@ -103,6 +124,20 @@ impl Store for LazyStore {
 
     fn renewal_group(&self, name: &Name) -> u64 {
         self.store.get().map_or(0, |store| store.renewal_group(name))
+    }
+
+    fn reachability(&self, name: &Name) -> Reachability {
+        match self.store.get() {
+            Some(store) => store.reachability(name),
+            None => self.health.reachability(false),
+        }
+    }
+
+    async fn reconnect(&self, name: &Name) -> Result<()> {
+        match self.store.get() {
+            Some(store) => store.reconnect(name).await,
+            None => self.store().await.map(drop),
+        }
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

@@ -10,8 +10,8 @@ use crate::clock::SimulatedClock;
 use crate::store::{Store, Woken};
 use crate::stores::memory::MemoryStore;
 use crate::types::{
-    Acquired, Claim, Error, ErrorKind, Finding, Guarantees, Held, LockView, Page, Query, Released, Renewal,
-    Result, Revoked, Ticket, Withdrawal,
+    Acquired, Claim, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability,
+    Released, Renewal, Result, Revoked, Ticket, Withdrawal,
 };
 
 #[derive(Debug)]
@@ -33,10 +33,13 @@ impl Connection {
     async fn ready(&self) -> Result<()> {
         self.clock.until_running_or_stuck().await;
         if self.is_cut() {
-            let what = "the store is unreachable (simulated)";
-            return Err(Error::new(ErrorKind::Unavailable, what).on_store(&self.location()));
+            return Err(self.outage());
         }
         Ok(())
+    }
+
+    fn outage(&self) -> Error {
+        Error::new(ErrorKind::Unavailable, "the store is unreachable (simulated)").on_store(&self.location())
     }
 }
 
@@ -53,6 +56,10 @@ impl Store for Connection {
         // A paused process reads the message when it resumes.
         self.clock.until_running().await;
         if self.is_cut() { Woken::Look } else { woken }
+    }
+
+    fn reachability(&self, _name: &Name) -> Reachability {
+        if self.is_cut() { Reachability::Down(self.outage()) } else { Reachability::Connected }
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

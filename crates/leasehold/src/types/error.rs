@@ -95,7 +95,15 @@ struct Inner {
     needs_new_claim: bool,
     has_passing_cause: bool,
     is_unanswered: bool,
+    limit: Option<Limit>,
     grace_left: Option<Duration>,
+}
+
+/// When the caller's limit passed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Limit {
+    BeforeReply,
+    InOutage,
 }
 
 impl Error {
@@ -111,6 +119,7 @@ impl Error {
             needs_new_claim: false,
             has_passing_cause: false,
             is_unanswered: false,
+            limit: None,
             grace_left: None,
         }))
     }
@@ -177,6 +186,28 @@ impl Error {
     pub(crate) fn into_unknown(mut self) -> Self {
         self.0.kind = ErrorKind::Unknown;
         self
+    }
+
+    /// The same failure, for a caller that has sent nothing.
+    pub(crate) fn into_unavailable(mut self) -> Self {
+        self.0.kind = ErrorKind::Unavailable;
+        self.0.is_unanswered = false;
+        self
+    }
+
+    pub(crate) fn cut_short(mut self) -> Self {
+        self.0.limit = Some(Limit::BeforeReply);
+        self
+    }
+
+    /// Whether the caller's own limit passed before the store replied, with no outage known. The store may only be slow.
+    pub fn is_cut_short(&self) -> bool {
+        self.0.limit == Some(Limit::BeforeReply)
+    }
+
+    /// Whether a waiter has outlasted this error until its limit.
+    pub(crate) fn has_ended_wait(&self) -> bool {
+        self.0.limit == Some(Limit::InOutage)
     }
 
     pub(crate) fn only_exclusive() -> Self {
@@ -295,6 +326,7 @@ impl Error {
         let what = &self.0.what;
         let and = if self.grace_left().is_some() { "" } else { " and the store could not be reached" };
         self.0.what = format!("the wait timed out{and}: {what}").into();
+        self.0.limit = Some(Limit::InOutage);
         self
     }
 

@@ -18,6 +18,7 @@ mod owner;
 pub(crate) mod percent;
 #[cfg(test)]
 mod property_tests;
+mod reachability;
 mod record;
 mod replication;
 mod reply;
@@ -48,6 +49,7 @@ pub(crate) use note::{
 };
 pub use note::{MAX_NOTE_KIND_BYTES, Note};
 pub use owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};
+pub use reachability::Reachability;
 pub use record::{MAX_RECORD_BYTES, Record};
 pub use replication::Replication;
 pub use reply::{Acquired, Grant, Released, Renewal, Revoked, Withdrawal};

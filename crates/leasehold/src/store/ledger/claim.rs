@@ -151,6 +151,11 @@ impl ClaimState {
         self.requests = if is_doubtful { Requests::Doubtful } else { Requests::Answered };
     }
 
+    /// Undoes [`sending`](Self::sending), for a request that has never reached the store and never will.
+    pub(crate) fn recalled(&mut self) {
+        self.requests = if self.is_doubtful() { Requests::Doubtful } else { Requests::Answered };
+    }
+
     /// Records that the request in flight, if any, will get no reply.
     pub(crate) fn cancelled(&mut self) {
         if self.is_in_flight() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use super::throttle::Throttle;
 use crate::clock::host::{self, HttpReply};
 use crate::clock::{self, Instant, task};
 use crate::store::address::authority;
+use crate::store::health::Health;
 use crate::store::tls;
 use crate::stores::http::{Connections, Pool, Token};
 use crate::stores::limiter::Limiter;
@@ -44,7 +46,7 @@ pub(super) const MAX_TXN_OPS: usize = 64;
 /// A client for one agent.
 #[derive(Clone, Debug)]
 pub(super) struct Client {
-    pool: Arc<Pool>,
+    pub(super) pool: Arc<Pool>,
     token: Arc<Token>,
     base: String,
     datacenter: Option<String>,
@@ -127,7 +129,9 @@ impl Client {
         let scheme = if config.is_tls { "https" } else { "http" };
         let base = format!("{scheme}://{}/v1/", authority(&config.host, config.port));
         let api = base.clone();
-        let pool = Pool::new(move || builder().dns_resolver(Resolver::new(&api, timeout, builder.clone())))?;
+        let health = Health::new(config.location(), timeout, timeout);
+        let pool =
+            Pool::new(health, move || builder().dns_resolver(Resolver::new(&api, timeout, builder.clone())))?;
         Ok(Self {
             pool: Arc::new(pool),
             token,
@@ -212,7 +216,16 @@ impl Client {
         let (pool, token, sent) = (self.pool.clone(), self.token.clone(), clock::now());
         let (sender, work) = tokio::sync::oneshot::channel();
         task::spawn_boxed(&self.runtime, async move {
-            let reply = exchange(pool.connections(), token, request, effect).await;
+            let ended = pool.observe(sent.plus(timeout));
+            let mut exchanging = pin!(exchange(pool.connections(), token, request, effect));
+            let reply = if let Some(reply) = clock::timeout_at(sent.plus(timeout), exchanging.as_mut()).await
+            {
+                ended(reply.as_ref().err());
+                reply
+            } else {
+                ended(Some(&Error::unknown("the request timed out")));
+                exchanging.await
+            };
             if reply.as_ref().is_err_and(Error::is_unanswered) {
                 pool.give_up(sent);
             }
@@ -244,6 +257,9 @@ impl Client {
         let work =
             async move { pool.watch(exchange(pool.connections(), token, request, Effect::Reads)).await };
         let reply = self.within(sent, timeout, task::spawn_on(&self.runtime, work)).await;
+        if let Some(Ok(Ok(_))) = &reply {
+            self.pool.health.answered();
+        }
         self.classify(has_key_path, Effect::Reads, reply)
     }
 

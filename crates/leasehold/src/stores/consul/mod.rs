@@ -33,6 +33,7 @@ mod release;
 mod renew;
 mod revoke;
 mod snapshot;
+mod streaks;
 mod sweep;
 mod throttle;
 mod waiting;
@@ -49,14 +50,15 @@ use crate::stores::limiter::LimitPerLock;
 use crate::stores::round_trip;
 use crate::stores::shared_lease::SecondLooks;
 use crate::types::{
-    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
-    Result, Revoked, Ticket, Withdrawal,
+    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released,
+    Renewal, Result, Revoked, Ticket, Withdrawal,
 };
 use claims::Claims;
 use connection::Client;
 use groups::Groups;
 use keys::Keyspace;
 use leases::Sessions;
+use streaks::Streaks;
 use sweep::Sweeper;
 use waiting::Waiting;
 
@@ -90,6 +92,7 @@ pub struct ConsulStore {
     sweeper: Arc<Sweeper>,
     claims: Claims,
     second_looks: SecondLooks<claims::Leftover>,
+    streaks: Streaks,
     waiting: Arc<Waiting>,
     groups: Groups,
     guarantees: Guarantees,
@@ -121,6 +124,7 @@ impl ConsulStore {
             sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
             claims: Claims::default(),
             second_looks: SecondLooks::default(),
+            streaks: Streaks::default(),
             waiting: Arc::new(Waiting::new(client.clone())),
             groups: Groups::default(),
             arrivals: LimitPerLock::new(connection::MAX_CONCURRENT_REQUESTS),
@@ -192,6 +196,14 @@ impl Store for ConsulStore {
         Woken::Look
     }
 
+    fn reachability(&self, _name: &Name) -> Reachability {
+        self.client.pool.reachability()
+    }
+
+    async fn reconnect(&self, _name: &Name) -> Result<()> {
+        self.client.get(&["status", "leader"], &[]).await.map(drop)
+    }
+
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         self.warn_of_long_ttl(held.iter().filter_map(|held| held.extend).max().unwrap_or_default());
         let replies = self.renew_all(held).await.into_iter().zip(held);
@@ -212,6 +224,9 @@ impl Store for ConsulStore {
     }
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        if let Some(grant) = self.located(&held.name, self.join_while_leaving(held).await)? {
+            return Ok(Withdrawal::Granted(grant));
+        }
         let Some(call) = self.claims.ledger.withdraw(held) else {
             return self.release(held).await.map(|_| Withdrawal::Left);
         };

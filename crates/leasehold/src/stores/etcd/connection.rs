@@ -31,7 +31,7 @@ use crate::store::dial::{self, Dialler, Staggered};
 use crate::store::flight::{Flight, SingleFlight};
 use crate::store::login::{LatestAccount, Login};
 use crate::store::tls;
-use crate::types::{Error, ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Reachability, Result};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -100,7 +100,7 @@ impl Client {
         };
         Ok(Arc::new(Self {
             connector: Connector::new(config).map_err(|error| error.on_store(&location))?,
-            dialler: Dialler::new(config.timeout, config.connect_timeout),
+            dialler: Dialler::new(config.location(), config.timeout, config.connect_timeout),
             endpoints: config.endpoints.iter().map(endpoint).collect::<Result<_>>()?,
             names: config.endpoints.clone(),
             login: config.login.clone(),
@@ -135,11 +135,18 @@ impl Client {
         Ok(())
     }
 
+    fn is_up(&self) -> bool {
+        self.current.value().is_some_and(|current| !current.transport.is_closed())
+    }
+
+    pub(super) fn reachability(&self) -> Reachability {
+        self.dialler.health.reachability(self.is_up())
+    }
+
     /// The deadline of a call, with the allowance for connecting if that comes first. One that concerns a
     /// lease gets at most a third of its TTL.
     pub(super) fn deadline(&self, ttl: Option<Duration>) -> Instant {
-        let is_up = self.current.value().is_some_and(|current| !current.transport.is_closed());
-        let timeout = if is_up { self.timeout } else { self.timeout + self.dialler.allowance() };
+        let timeout = if self.is_up() { self.timeout } else { self.timeout + self.dialler.allowance() };
         clock::now().plus(ttl.map_or(timeout, |ttl| timeout.min(ttl / 3)))
     }
 
@@ -398,6 +405,9 @@ impl Client {
                     error
                 }
                 Failure::Unknown(error) => {
+                    if clock::now() >= deadline && self.suggests_outage(started) {
+                        self.dialler.health.timed_out(started);
+                    }
                     if clock::now() < deadline || self.suggests_outage(started) {
                         self.abandon(&connection);
                     }

@@ -51,8 +51,8 @@ use crate::store::{Store, Woken};
 use crate::stores::limiter::LimitPerLock;
 use crate::stores::shared_lease::SecondLooks;
 use crate::types::{
-    Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal, Result,
-    Revoked, Ticket, Withdrawal,
+    Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released, Renewal,
+    Result, Revoked, Ticket, Withdrawal,
 };
 use claims::Claims;
 use connection::Client;
@@ -189,6 +189,14 @@ impl Store for EtcdStore {
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
         self.located(&ticket.name, self.announce_wait(ticket, owner).await)
+    }
+
+    fn reachability(&self, _name: &Name) -> Reachability {
+        self.client.reachability()
+    }
+
+    async fn reconnect(&self, _name: &Name) -> Result<()> {
+        self.client.connection(self.client.deadline(None)).await.map(drop)
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

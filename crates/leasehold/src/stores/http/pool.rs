@@ -4,12 +4,14 @@
 //! usually silences the idle ones too. Finding that out would cost a timeout each.
 
 use std::fmt;
+use std::sync::Arc;
 
 use reqwest::{Client, ClientBuilder};
 use tokio::sync::watch;
 
 use crate::clock::{self, Instant};
-use crate::types::{Error, Result};
+use crate::store::health::Health;
+use crate::types::{Error, Reachability, Result};
 
 /// One generation of a pool.
 #[derive(Clone)]
@@ -22,21 +24,47 @@ pub(crate) struct Connections {
 pub(crate) struct Pool {
     builder: Box<dyn Fn() -> ClientBuilder + Send + Sync>,
     current: watch::Sender<Connections>,
+    pub(crate) health: Arc<Health>,
 }
 
 impl Pool {
-    pub(crate) fn new(builder: impl Fn() -> ClientBuilder + Send + Sync + 'static) -> Result<Self> {
+    pub(crate) fn new(
+        health: Arc<Health>,
+        builder: impl Fn() -> ClientBuilder + Send + Sync + 'static,
+    ) -> Result<Self> {
         let client = builder().build();
         let client =
             client.map_err(|error| Error::invalid("the HTTP client cannot be set up").caused_by(error))?;
         Ok(Self {
             builder: Box::new(builder),
+            health,
             current: watch::Sender::new(Connections { client, since: clock::now() }),
         })
     }
 
     pub(crate) fn connections(&self) -> Connections {
         self.current.borrow().clone()
+    }
+
+    /// The HTTP client does not tell whether it has a connection.
+    pub(crate) fn reachability(&self) -> Reachability {
+        self.health.outage().unwrap_or(Reachability::Connected)
+    }
+
+    /// Begins a request that gives up at `deadline`. Call the result with its error, if it got no response.
+    pub(crate) fn observe(&self, deadline: Instant) -> impl FnOnce(Option<&Error>) + use<> {
+        let since = self.current.borrow().since;
+        let may_reuse = self.health.has_answered_since(since);
+        let (health, sent) = (self.health.clone(), clock::now());
+        let connecting = health.connecting(deadline);
+        move |error| {
+            if !may_reuse || !error.is_some_and(Error::is_unanswered) {
+                connecting.ended(error);
+            } else if health.is_timeout(clock::now().since(sent)) {
+                health.timed_out(sent);
+            }
+            // Otherwise an old connection broke, which is no outage.
+        }
     }
 
     /// Makes later requests use new connections, because one that was sent at `sent` got no reply. Does nothing

@@ -16,6 +16,7 @@ use super::spares::{IDLE_TIMEOUT, Spares};
 use super::time::ServerTime;
 use crate::clock::task::{Cancelled, locked, spawn_on};
 use crate::clock::{self, Instant, host};
+use crate::store::health::Health;
 use crate::store::tls;
 use crate::stores::http::{Connections, Pool, Token};
 use crate::types::{Error, ErrorKind, Escaped, Result};
@@ -149,7 +150,7 @@ impl Client {
         // Needed even without TLS, or reqwest loads the system certificates and fails if there are none.
         let tls = if config.is_tls { tls::config(&config.tls, &[b"http/1.1"]) } else { tls::unused() }?;
         // A proxy from the environment or a redirect could leak the token.
-        let pool = Pool::new(move || {
+        let pool = Pool::new(Health::new(config.location(), timeout, connect_timeout), move || {
             clock::net::http_client(connect_timeout.max(timeout.saturating_mul(2)))
                 .no_proxy()
                 .redirect(redirect::Policy::none())
@@ -257,9 +258,8 @@ impl Client {
         loop {
             let resume_at = *locked(throttled_until);
             if resume_at >= deadline {
-                return Err(Error::unavailable("the API server is throttling requests (429)").advise(
-                    "give this service account a FlowSchema: see docs/reference/stores/kubernetes.md",
-                ));
+                return Err(Error::unavailable("the API server is throttling requests (429)")
+                    .advise("give this service account a FlowSchema: see \"Kubernetes\" in the manual"));
             }
             if resume_at > clock::now() {
                 clock::sleep_until(resume_at).await;
@@ -317,8 +317,11 @@ impl Client {
         deadline: Instant,
     ) -> Result<Response> {
         let sent = clock::now();
+        let ended = self.pool.observe(deadline);
         let reply = clock::timeout_at(deadline, self.transmit(request, token)).await;
-        self.unless_dead(sent, reply.unwrap_or_else(|| Err(timed_out(request.unanswered()))))
+        let reply = reply.unwrap_or_else(|| Err(timed_out(request.unanswered())));
+        ended(reply.as_ref().err());
+        self.unless_dead(sent, reply)
     }
 
     /// Gives up the connections if a request got no reply.

@@ -1,6 +1,6 @@
 //! What this process knows about each Lease that it uses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::time::ServerTime;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::swept::Swept;
-use crate::types::{Name, Result};
+use crate::types::{ClaimId, Name, Result};
 
 /// How long the last reading of a held Lease is kept. It saves its release a request.
 const RETENTION: Duration = Duration::from_secs(3600);
@@ -48,6 +48,8 @@ pub(super) struct Lock {
     pub(super) turn: tokio::sync::Mutex<()>,
     /// All but holders wait here first, so that a release waits for one of them at most.
     pub(super) lobby: tokio::sync::Mutex<()>,
+    /// The unfinished claims of this process that have only read the Lease.
+    pub(super) unwritten: Mutex<BTreeSet<ClaimId>>,
     pub(super) changed: Notify,
     pub(super) watch: Mutex<Watch>,
     latest: Mutex<Option<Arc<Reading>>>,
@@ -125,6 +127,7 @@ impl LockTable {
             object: object_name(name),
             turn: tokio::sync::Mutex::default(),
             lobby: tokio::sync::Mutex::default(),
+            unwritten: Mutex::default(),
             changed: Notify::new(),
             watch: Mutex::default(),
             latest: Mutex::default(),

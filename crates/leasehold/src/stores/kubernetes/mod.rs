@@ -27,17 +27,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
-use crate::clock::task::join_all;
+use crate::clock::task::{join_all, locked};
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
 use crate::stores::round_trip;
 use crate::types::{
-    Acquired, Claim, Error, Fencing, Finding, Guarantees, Held, LockView, Mode, Name, Page, Query, Released,
-    Renewal, Result, Revoked, Ticket, stable_hash,
+    Acquired, Claim, Error, Fencing, Finding, Guarantees, Held, LockView, Mode, Name, Page, Query,
+    Reachability, Released, Renewal, Result, Revoked, Ticket, stable_hash,
 };
 use census::Census;
 use connection::Client;
-use locks::{LockTable, Source};
+use locks::{Lock, LockTable, Source};
 use rules::{Edit, FEWER_HOLDERS, max_holders};
 use transaction::{Purpose, Transaction};
 
@@ -109,17 +109,24 @@ impl KubernetesStore {
     }
 
     /// Applies a claim, unless that would create a Lease for which there is no room.
-    async fn submit(&self, claim: &Claim) -> Result<Acquired> {
+    async fn submit(&self, claim: &Claim, lock: &Arc<Lock>) -> Result<Acquired> {
         loop {
             let (ledger, census, own) = (self.ledger.clone(), self.census.clone(), claim.clone());
+            let lock = lock.clone();
             let rule = move |edit: &mut Edit| {
+                // Held across the check, so that a release either fails it or learns of the write.
+                let mut unwritten = locked(&lock.unwritten);
                 // A release that begins after this check writes a later version than the one that the claim is
                 // based on.
                 ledger.check_live(own.id)?;
                 let has_room = edit.lease.exists() || census.admit();
                 // A note records what has already happened. Refusing it could make a job run twice.
                 let is_admitted = has_room || own.name.is_note();
-                Ok((is_admitted.then(|| edit.acquire(&own)).transpose()?, has_room))
+                let reply = is_admitted.then(|| edit.acquire(&own)).transpose()?;
+                if edit.is_changed {
+                    unwritten.remove(&own.id);
+                }
+                Ok((reply, has_room))
             };
             match self.change(&claim.name, (Purpose::Claim, self.client.timeout), rule).await? {
                 (Some(reply), true) => return Ok(reply),
@@ -183,8 +190,17 @@ impl KubernetesStore {
 impl Store for KubernetesStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.check(claim)?;
+        let is_new = self.ledger.state(claim.id).is_blank();
         let call = self.ledger.acquire(claim).await?;
-        call.answered(self.submit(claim).await)
+        let lock = self.locks.get(&claim.name);
+        if is_new {
+            locked(&lock.unwritten).insert(claim.id);
+        }
+        let reply = self.submit(claim, &lock).await;
+        if !matches!(reply, Ok(Acquired::Queued(_))) {
+            locked(&lock.unwritten).remove(&claim.id);
+        }
+        call.answered(reply)
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -198,6 +214,14 @@ impl Store for KubernetesStore {
 
     fn renewal_group(&self, name: &Name) -> u64 {
         stable_hash(b"", name.as_bytes())
+    }
+
+    fn reachability(&self, _name: &Name) -> Reachability {
+        self.client.pool.reachability()
+    }
+
+    async fn reconnect(&self, _name: &Name) -> Result<()> {
+        self.client.run(diagnose::server(self.client.clone())).await.map(drop)
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
@@ -217,7 +241,11 @@ impl Store for KubernetesStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let call = self.ledger.release(held);
+        let mut call = self.ledger.release(held);
+        // Only a write can arrive late. In a rush, needless tombstones would compete with the holders' writes.
+        if locked(&self.locks.get(&held.name).unwritten).remove(&held.id) {
+            call.held.suspect = false;
+        }
         let (own, how) = (call.held.clone(), (Purpose::Release(held.id), self.client.timeout));
         call.answered(self.change(&held.name, how, move |edit| edit.release(&own)).await)
     }

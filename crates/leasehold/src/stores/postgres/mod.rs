@@ -37,8 +37,8 @@ use crate::store::grace::{after_inspect, after_release, after_renewals, outsider
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl_of};
 use crate::types::{
-    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
-    Result, Revoked, Ticket, Withdrawal,
+    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released,
+    Renewal, Result, Revoked, Ticket, Withdrawal,
 };
 use batch::Batcher;
 pub use config::{DEFAULT_TIMEOUT, PASSWORD_VARIABLE, PostgresConfig, USERNAME_VARIABLE};
@@ -142,6 +142,14 @@ impl Store for PostgresStore {
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         self.shared.waiters.wait_for_grant(ticket).await.checked(&self.ledger, ticket)
+    }
+
+    fn reachability(&self, _name: &Name) -> Reachability {
+        self.shared.connector.reachability()
+    }
+
+    async fn reconnect(&self, _name: &Name) -> Result<()> {
+        self.shared.connector.connection(self.shared.deadline()).await.map(drop)
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

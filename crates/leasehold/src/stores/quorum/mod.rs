@@ -13,6 +13,7 @@ mod hand_over;
 mod leftovers;
 mod list;
 mod node;
+mod outage;
 mod outcomes;
 mod race;
 mod release;
@@ -32,10 +33,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
+use crate::clock::task::spawn_on;
+use crate::store::flight::runtime_shut_down;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, FencingToken, Finding, Guarantees, Held, LockView, Name, Page, Query,
-    Released, Renewal, Result, Revoked, Ticket, Withdrawal,
+    Reachability, Released, Renewal, Result, Revoked, Ticket, Withdrawal,
 };
 use state::Quorum;
 
@@ -123,6 +126,16 @@ impl Store for QuorumStore {
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         self.0.wait_for_grant(ticket).await
+    }
+
+    fn reachability(&self, name: &Name) -> Reachability {
+        self.0.reachability(name)
+    }
+
+    async fn reconnect(&self, name: &Name) -> Result<()> {
+        let (quorum, name) = (self.0.clone(), name.clone());
+        let connecting = spawn_on(&self.0.runtime, async move { quorum.reconnect(&name).await });
+        connecting.await.map_err(|_| runtime_shut_down())?
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

@@ -136,7 +136,7 @@ impl Quorum {
     }
 
     /// The error if too few nodes open. It has the advice of the first failure that gives any.
-    fn unreachable(&self, failures: &[Option<Error>]) -> Error {
+    pub(super) fn unreachable(&self, failures: &[Option<Error>]) -> Error {
         let outcome = |failure: &Option<Error>| failure.as_ref().map_or_else(|| "open".into(), Error::brief);
         let message = format!(
             "cannot reach a majority of the nodes: {} of {} answered, {} are needed; {}",

@@ -56,8 +56,8 @@ use crate::clock::Instant;
 use crate::store::grace::{after_inspect, after_release, after_renewals, outsiders};
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal, Replication,
-    Result, Revoked, Ticket, Withdrawal,
+    Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released, Renewal,
+    Replication, Result, Revoked, Ticket, Withdrawal,
 };
 use acquire::Routing;
 
@@ -141,6 +141,14 @@ impl Store for RedisStore {
         let connection = self.client.connector.current();
         connection
             .is_some_and(|connection| connection.keeps_order(name, acquire::max_size(&keys, record_bytes)))
+    }
+
+    fn reachability(&self, _name: &Name) -> Reachability {
+        self.client.context.dialler.health.reachability(self.client.connector.is_up())
+    }
+
+    async fn reconnect(&self, _name: &Name) -> Result<()> {
+        self.client.connector.connection(self.client.deadline(None)).await.map(drop)
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

@@ -22,7 +22,8 @@ use crate::clock::task::join_all;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Finding, Guarantees, Held, LockView, Name,
-    Page, Query, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal, stable_hash,
+    Page, Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
+    stable_hash,
 };
 use migration::{Legs, Migrations, Pair};
 
@@ -174,6 +175,20 @@ impl RingStore {
         }
     }
 
+    /// The node whose outage stops a claim. A name that moves needs its new node only once it has the old one, so that
+    /// counts only while it is silent: any other failure may be long over.
+    fn first_obstacle(&self, name: &Name) -> &dyn Store {
+        let store = |node: usize| &*self.nodes[node].store;
+        match self.placement(name) {
+            Placement::Migrating(_, to)
+                if matches!(store(to).reachability(name), Reachability::Silent(_)) =>
+            {
+                store(to)
+            }
+            Placement::At(node) | Placement::Migrating(node, _) => store(node),
+        }
+    }
+
     fn pair(&self, from: usize, to: usize) -> Pair<'_> {
         Pair { old: &*self.nodes[from].store, new: &*self.nodes[to].store }
     }
@@ -279,6 +294,14 @@ impl Store for RingStore {
             Placement::At(node) => node as u64,
             Placement::Migrating(from, to) => (from as u64 + 1) << 32 | to as u64,
         }
+    }
+
+    fn reachability(&self, name: &Name) -> Reachability {
+        self.first_obstacle(name).reachability(name)
+    }
+
+    async fn reconnect(&self, name: &Name) -> Result<()> {
+        self.first_obstacle(name).reconnect(name).await
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

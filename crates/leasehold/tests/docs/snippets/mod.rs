@@ -7,6 +7,7 @@ mod cookbook;
 mod credentials;
 mod elections;
 mod hot_locks;
+mod outages;
 mod read_write_locks;
 mod readme;
 mod rust;

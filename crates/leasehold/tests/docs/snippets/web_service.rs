@@ -70,7 +70,7 @@ async fn serve(
 
     axum::serve(listener, routes).with_graceful_shutdown(shutdown).await?; // 1. take no more requests
     app.tasks.closed().await; // 2. await the tasks, also those whose clients have gone
-    app.locks.close().await; // 3. finish the releases
+    let _ = tokio::time::timeout(Duration::from_secs(5), app.locks.close()).await; // 3. finish the releases
     Ok(())
 }
 

@@ -4,6 +4,7 @@
 
 mod files;
 mod front;
+mod outages;
 mod silence;
 mod sites;
 
@@ -20,6 +21,9 @@ macro_rules! suite {
             waiter_gets_the_lock_when_its_connections_go_silent
             acquire_and_release_move_on_from_silent_connections
         }
+    };
+    (@outages $store:ident) => {
+        suite! { @each $store outages; each_caller_sees_the_outage_and_the_recovery }
     };
     (@files $store:ident) => {
         suite! { @each $store files;
@@ -42,13 +46,13 @@ macro_rules! suite {
     };
 }
 
-suite!(redis: silence files);
-suite!(postgres: silence files);
-suite!(etcd: silence files);
-suite!(consul: silence files);
-suite!(kubernetes: silence files);
-suite!(quorum: silence files);
-suite!(ring: silence files);
-// Their servers name each other, so nothing else can speak TLS for them.
+suite!(redis: silence files outages);
+suite!(postgres: silence files outages);
+suite!(etcd: silence files outages);
+suite!(consul: silence files outages);
+suite!(kubernetes: silence files outages);
+suite!(quorum: silence files outages);
+suite!(ring: silence files outages);
+// Their servers name each other, so no relay can stand in for them.
 suite!(sentinel: silence);
 suite!(cluster: silence);

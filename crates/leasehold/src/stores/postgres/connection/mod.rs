@@ -24,7 +24,7 @@ use crate::store::dial::Dialler;
 use crate::store::flight::{Flight, SingleFlight};
 use crate::store::login::LatestAccount;
 use crate::store::tls;
-use crate::types::Result;
+use crate::types::{Reachability, Result};
 
 /// Opens the connections of one store.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl Connector {
         }
         let (events, receiver) = unbounded_channel();
         Ok(Arc::new(Self {
-            dialler: Arc::new(Dialler::new(config.timeout, config.connect_timeout)),
+            dialler: Arc::new(Dialler::new(config.location(), config.timeout, config.connect_timeout)),
             config,
             runtime,
             location,
@@ -67,6 +67,12 @@ impl Connector {
     /// The events of the shared connection and its successors. Only the first caller receives any.
     pub(super) fn take_events(&self) -> UnboundedReceiver<Event> {
         locked(&self.event_receiver).take().unwrap_or_else(|| unbounded_channel().1)
+    }
+
+    pub(super) fn reachability(&self) -> Reachability {
+        self.dialler
+            .health
+            .reachability(self.shared.value().is_some_and(|connection| !connection.is_closed()))
     }
 
     /// Returns the shared connection. Concurrent callers share one attempt to open it, which continues if
@@ -99,7 +105,7 @@ impl Connector {
                 .await;
             session.map(|(session, host)| {
                 let cancel = Box::pin(cancel::send(config, host, tls, session.cancel_request.clone()));
-                Connection::start(session, cancel, generation, location, events)
+                Connection::start(session, cancel, generation, location, dialler.health.clone(), events)
             })
         })
     }

@@ -21,6 +21,7 @@ use super::statements::{Statements, run_unnamed};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
+use crate::store::health::Health;
 use crate::stores::postgres::error;
 use crate::types::{Error, Result};
 
@@ -46,6 +47,7 @@ pub(crate) struct Connection {
     /// Larger for each later connection of the store.
     pub(crate) generation: u64,
     location: Arc<str>,
+    health: Arc<Health>,
     client: Arc<Client>,
     statements: Arc<Statements>,
     pub(crate) is_pooled: bool,
@@ -60,6 +62,7 @@ impl Connection {
         cancel: BoxFuture<'static, ()>,
         generation: u64,
         location: Arc<str>,
+        health: Arc<Health>,
         events: Option<UnboundedSender<Event>>,
     ) -> Arc<Self> {
         let Session { client, driver, is_pooled, .. } = session;
@@ -73,7 +76,7 @@ impl Connection {
             }
         });
         let (client, statements) = (Arc::new(client), Arc::default());
-        Arc::new(Self { generation, location, client, statements, is_pooled, requests, is_closed })
+        Arc::new(Self { generation, location, health, client, statements, is_pooled, requests, is_closed })
     }
 
     /// Runs one statement as a READ COMMITTED transaction, in one round trip.
@@ -141,11 +144,14 @@ impl Connection {
         }
         let (reply, replied) = oneshot::channel();
         let (is_closed, is_pooled) = (self.is_closed.clone(), self.is_pooled);
-        let no_reply =
-            move || if is_pooled { error::no_reply().advise(error::FULL_POOL) } else { error::no_reply() };
+        let (health, sent) = (self.health.clone(), clock::now());
+        let timed_out = move |health: &Health| {
+            health.timed_out(sent);
+            if is_pooled { error::no_reply().advise(error::FULL_POOL) } else { error::no_reply() }
+        };
         let request = Box::pin(async move {
             // This timer detects a silent server even if the caller is gone.
-            let result = clock::timeout_at(deadline, work).await.unwrap_or_else(|| Err(no_reply()));
+            let result = clock::timeout_at(deadline, work).await.unwrap_or_else(|| Err(timed_out(&health)));
             if result.as_ref().is_err_and(error::ends_connection) {
                 is_closed.send_replace(true);
             }
@@ -159,7 +165,7 @@ impl Connection {
             Some(Err(_)) => Err(error::connection_lost()),
             None => {
                 self.close();
-                Err(no_reply())
+                Err(timed_out(&self.health))
             }
         }
         .map_err(|error| error.on_store(&self.location))

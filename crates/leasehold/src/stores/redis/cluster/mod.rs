@@ -34,7 +34,7 @@ use crate::store::grace::{after_inspect, after_release, after_renewals, outsider
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
-    Query, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
+    Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
 };
 use map::{Redirect, not_routed};
 use nodes::Nodes;
@@ -300,6 +300,15 @@ impl Store for ClusterStore {
         };
         let result = self.routed(slot, self.deadline(None), work).await;
         result.map_err(|error| self.annotate(error, &ticket.name))
+    }
+
+    fn reachability(&self, name: &Name) -> Reachability {
+        let owner = self.slot(name).and_then(|slot| self.nodes.owner(slot));
+        owner.map_or(Reachability::Disconnected, |node| node.store.reachability(name))
+    }
+
+    async fn reconnect(&self, name: &Name) -> Result<()> {
+        self.at_lock(name, self.deadline(None), |store, _| async move { store.reconnect(name).await }).await
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {

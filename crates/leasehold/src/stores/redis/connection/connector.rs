@@ -169,6 +169,8 @@ impl Connector {
             connection.abandon();
         }
         if stale.is_some() || has_changed {
+            // The failures were those of the old master.
+            self.context.dialler.health.answered();
             self.begin_term();
             let this = self.clone();
             spawn_boxed(&self.context.runtime, async move {

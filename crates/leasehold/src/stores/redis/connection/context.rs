@@ -39,7 +39,7 @@ impl ServerContext {
             Arc::new(Waiters::new(if shared.is_cluster { "node" } else { "push" }, shared.ledger.clone()));
         Arc::new(Self {
             location: config.location(),
-            dialler: Dialler::new(config.timeout, config.connect_timeout),
+            dialler: Dialler::new(config.location(), config.timeout, config.connect_timeout),
             config,
             runtime,
             waiting,

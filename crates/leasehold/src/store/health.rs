@@ -1,0 +1,134 @@
+//! What a client has learnt about one server from its failures. See `docs/adr/0032-outages.md`.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::clock::task::locked;
+use crate::clock::{self, Instant};
+use crate::types::{Error, Reachability};
+
+/// How long a server still counts as silent once nobody is connecting to it. The next call must then really try.
+const MAX_IDLE: Duration = Duration::from_secs(1);
+
+/// The failures of one server since it last answered.
+#[derive(Debug)]
+pub(crate) struct Health {
+    location: Arc<str>,
+    /// That of a request.
+    timeout: Duration,
+    /// How long an attempt to connect may take.
+    connect_timeout: Duration,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    answered_at: Option<Instant>,
+    /// The latest failure since then.
+    failure: Option<Error>,
+    /// The start and the end of an unbroken series of attempts to connect that have timed out.
+    silence: Option<(Instant, Instant)>,
+    /// The attempts that are running, and the latest of their deadlines.
+    attempts: usize,
+    attempts_end: Instant,
+}
+
+impl Health {
+    pub(crate) fn new(location: Arc<str>, timeout: Duration, connect_timeout: Duration) -> Arc<Self> {
+        let attempts_end = Instant::since_boot(Duration::ZERO);
+        let state = State { answered_at: None, failure: None, silence: None, attempts: 0, attempts_end };
+        Arc::new(Self { location, timeout, connect_timeout, state: Mutex::new(state) })
+    }
+
+    /// `Down` or `Silent`, if an outage is known.
+    pub(crate) fn outage(&self) -> Option<Reachability> {
+        let state = locked(&self.state);
+        let failure = state.failure.clone()?;
+        // Some stores give up a little early, to name the cause.
+        let is_long = |(start, end): (Instant, Instant)| end.since(start) >= self.connect_timeout * 9 / 10;
+        if self.current_silence(&state).is_some_and(is_long) {
+            return Some(Reachability::Silent(failure));
+        }
+        Some(Reachability::Down(failure))
+    }
+
+    /// For a store that has one connection.
+    pub(crate) fn reachability(&self, is_connected: bool) -> Reachability {
+        if is_connected {
+            return Reachability::Connected;
+        }
+        self.outage().unwrap_or(Reachability::Disconnected)
+    }
+
+    fn current_silence(&self, state: &State) -> Option<(Instant, Instant)> {
+        let (_, end) = state.silence?;
+        let busy_until = if state.attempts > 0 { state.attempts_end } else { end };
+        state.silence.filter(|_| clock::now().since(busy_until) <= self.timeout.min(MAX_IDLE))
+    }
+
+    /// Forgets all failures, because the server has answered or has been replaced.
+    pub(crate) fn answered(&self) {
+        let mut state = locked(&self.state);
+        state.answered_at = Some(clock::now());
+        state.failure = None;
+        state.silence = None;
+    }
+
+    pub(crate) fn has_answered_since(&self, time: Instant) -> bool {
+        locked(&self.state).answered_at > Some(time)
+    }
+
+    /// Records that a request which was sent at `sent` has used up its timeout.
+    pub(crate) fn timed_out(&self, sent: Instant) {
+        let mut state = locked(&self.state);
+        if state.answered_at <= Some(sent) {
+            state.failure =
+                Some(Error::unavailable("the server has stopped answering").on_store(&self.location));
+        }
+    }
+
+    /// Begins an attempt to connect, which gives up at `deadline`.
+    pub(crate) fn connecting(self: &Arc<Self>, deadline: Instant) -> Connecting {
+        let mut state = locked(&self.state);
+        state.silence = self.current_silence(&state);
+        state.attempts += 1;
+        state.attempts_end = state.attempts_end.max(deadline);
+        Connecting { health: self.clone(), began: clock::now(), deadline }
+    }
+
+    /// Whether something that failed after this long has timed out. A short TTL shortens a request's timeout.
+    pub(crate) fn is_timeout(&self, took: Duration) -> bool {
+        took >= self.timeout / 4
+    }
+}
+
+/// An attempt to connect. One that is dropped says nothing about the server.
+#[derive(Debug)]
+pub(crate) struct Connecting {
+    health: Arc<Health>,
+    began: Instant,
+    deadline: Instant,
+}
+
+impl Connecting {
+    /// Records its outcome. A rejection is an answer too.
+    pub(crate) fn ended(self, error: Option<&Error>) {
+        let health = &self.health;
+        let Some(error) = error.filter(|error| error.is_transient()) else { return health.answered() };
+        // A process that was frozen has learnt nothing since the deadline.
+        let end = clock::now().min(self.deadline);
+        let mut state = locked(&health.state);
+        if state.answered_at > Some(self.began) {
+            return;
+        }
+        let start = state.silence.map_or(self.began, |(start, _)| start);
+        state.silence = health.is_timeout(end.since(self.began)).then_some((start, end));
+        state.failure = Some(error.clone().into_unavailable().on_store(&health.location));
+    }
+}
+
+impl Drop for Connecting {
+    fn drop(&mut self) {
+        locked(&self.health.state).attempts -= 1;
+    }
+}

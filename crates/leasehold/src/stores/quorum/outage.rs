@@ -1,0 +1,47 @@
+//! A quorum is down when a majority of its nodes are.
+
+use std::sync::Arc;
+
+use super::node::{Node, timed_out};
+use super::race::Call;
+use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
+use crate::clock;
+use crate::types::{Error, Name, Reachability, Result};
+
+impl Quorum {
+    /// `Down` without a majority. Never `Silent`, because the return of any one node may end the outage.
+    pub(super) fn reachability(&self, name: &Name) -> Reachability {
+        if self.nodes.iter().filter(|node| node.is_in_service()).count() >= self.majority {
+            return Reachability::Connected;
+        }
+        // A node is also set aside if it is merely slow.
+        let outage = |node: &Arc<Node>| match node.opened() {
+            Some(store) => store.reachability(name).into_outage(),
+            None => Some(node.reason()),
+        };
+        let failures: Vec<_> = self.nodes.iter().map(outage).collect();
+        if failures.iter().filter(|failure| failure.is_none()).count() >= self.majority {
+            return Reachability::Connected;
+        }
+        Reachability::Down(self.unreachable(&failures))
+    }
+
+    /// Waits until a majority is connected, for as long as three rounds of votes could take.
+    pub(super) async fn reconnect(&self, name: &Name) -> Result<()> {
+        let connect = |node: &Arc<Node>| {
+            let name = name.clone();
+            Call::with(node, |node| async move { node.store().await?.reconnect(&name).await })
+        };
+        let mut race = self.race(self.nodes.iter().map(connect).collect());
+        let deadline = clock::now().plus(NEEDED_NODE_TIMEOUT * 3);
+        let mut failures = vec![Some(timed_out()); self.nodes.len()];
+        while let Some((index, reply)) = race.next_before(deadline).await {
+            // The vote reports a rejection.
+            failures[index] = reply.err().filter(Error::is_transient);
+            if failures.iter().filter(|failure| failure.is_none()).count() >= self.majority {
+                return Ok(());
+            }
+        }
+        Err(self.unreachable(&failures))
+    }
+}

@@ -1,0 +1,60 @@
+//! The code of `docs/guides/outages.md`.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures_util::future::join3;
+use leasehold::testing::World;
+use leasehold::{ErrorKind, Locks};
+
+async fn refund(locks: &Locks, pay_out: impl Future<Output = ()>) -> leasehold::Result<StatusCode> {
+    let order = locks.mutex("lock:order:7").max_wait(Duration::from_secs(1));
+    match order.run(async |_held| pay_out.await).await {
+        Ok(()) => Ok(StatusCode::OK),
+        Err(error) if error.kind() == ErrorKind::Busy => Ok(StatusCode::CONFLICT),
+        Err(error) if error.is_transient() => Ok(StatusCode::SERVICE_UNAVAILABLE),
+        Err(error) => Err(error),
+    }
+}
+
+async fn refresh(locks: &Locks, rebuild: impl Future<Output = ()>) -> leasehold::Result<()> {
+    let guard = match locks.mutex("lock:front-page").lock_for(Duration::from_millis(200)).await {
+        Ok(Some(guard)) => Some(guard),
+        Ok(None) => return Ok(()), // another replica is rebuilding it
+        Err(error) if error.is_transient() => {
+            tracing::warn!(%error, "rebuilding the page without its lock");
+            None
+        }
+        Err(error) => return Err(error),
+    };
+    rebuild.await;
+    drop(guard);
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_the_second_recipe_works_without_the_store() -> leasehold::Result<()> {
+    // The status of the refund, and whether the page is rebuilt.
+    for (is_held, goes_down, expected) in
+        [(false, false, (200, true)), (true, false, (409, false)), (true, true, (503, true))]
+    {
+        let world = World::new();
+        let (locks, is_paid, is_rebuilt) = (world.locks(), Cell::new(false), Cell::new(false));
+        let _guards =
+            if is_held { Some(locks.all(["lock:order:7", "lock:front-page"]).lock().await?) } else { None };
+        let outage = async {
+            locks.clock().sleep(Duration::from_millis(100)).await;
+            if goes_down {
+                world.unavailable(true);
+            }
+        };
+        let refunding = refund(&locks, async { is_paid.set(true) });
+        let refreshing = refresh(&locks, async { is_rebuilt.set(true) });
+        let (status, refreshed, ()) = world.until(Box::pin(join3(refunding, refreshing, outage))).await;
+        refreshed?;
+        assert_eq!((status?.as_u16(), is_rebuilt.get()), expected);
+        assert_eq!(is_paid.get(), !is_held);
+    }
+    Ok(())
+}
