@@ -376,7 +376,8 @@ class Locks:
     beyond_grace: allow a lease above the store's `grace`. After a restart or failover, it can get a second holder.
     wait: how long to wait before raising `Busy`. Zero tries once, and None has no limit.
         A job also waits out a grace period, however short its `wait`.
-        A call may get the lock up to 100 ms after this limit, or 200 ms with `all`. A store with slower replies
+        A call may get the lock up to 100 ms after this limit, or 200 ms with `all`. A quorum adds 250 ms.
+        A store with slower replies
         needs `max_queue` under overload. Under an outer timeout, choose a `wait` that leaves time for the work.
     max_queue: raise `QueueFull`, a kind of `Busy`, if this many are already waiting. A store without a queue, such
         as Consul or Kubernetes, ignores it and logs a warning once.

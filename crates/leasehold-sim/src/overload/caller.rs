@@ -17,6 +17,8 @@ use crate::trace;
 
 /// The manual lets a call return 100 ms after its limit. The rest is for preemptions.
 const MAX_OVERTIME: Duration = ms(110);
+/// What it adds on a quorum.
+const VOTING_ROUND: Duration = ms(250);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
@@ -36,8 +38,9 @@ impl Call {
         let outcome = self.lock(process.locks.mutex(name).mode(self.mode).ttl(plan().ttl)).await;
         progress.stops_waiting();
         let took = elapsed().saturating_sub(began);
+        let overtime = if process.layout.has_quorum() { MAX_OVERTIME + VOTING_ROUND } else { MAX_OVERTIME };
         // A policy limits the pauses, and not the requests between them.
-        if self.style != Style::Retries && took > self.limit + MAX_OVERTIME {
+        if self.style != Style::Retries && took > self.limit + overtime {
             fail(Violation::WrongTimeout, format!("{self:?} returns after {took:?}"));
         }
         match outcome {

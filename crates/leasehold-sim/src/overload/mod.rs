@@ -66,8 +66,7 @@ pub struct Rush {
 pub fn simulate_overload(store: &StoreKind, seed: u64) -> Report {
     let Plan { preempt, epoch, skew, oldest_first, grace, .. } = plan_of(store, seed);
     let mut plan = Plan {
-        // A leaving waiter must get its reply within 100 ms, and a store of stores needs many round trips for that.
-        latency: if store.name.contains("-of-") { ms(1) } else { pick(&[ms(1), ms(2), ms(4)]) },
+        latency: pick(&[ms(1), ms(2), ms(4)]),
         grace: grace.and(Some(LONG_TTL)),
         // Threads are preempted only in a storm. This one has nothing else.
         storm: secs(24 * 3600),

@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use crate::acquire::reply_timeout::reply_by;
 use crate::clock::{Clock, Instant};
+use crate::keeper::Keeper;
 
 /// How long after its limit a waiter still awaits the store's replies, which may bring it the lock.
 const OVERTIME: Duration = Duration::from_millis(100);
+/// What a quorum gets on top of that. A hand-off gives the waiter only one node, and it must still ask the others.
+const VOTING_ROUND: Duration = Duration::from_millis(250);
 
 pub(super) struct Deadline {
     /// The caller's limit. It ends the wait for a busy lock.
@@ -37,8 +40,9 @@ impl Deadline {
     }
 
     /// Begins the overtime unless it has begun, and returns its end.
-    pub(super) fn overtime(&mut self, clock: &Clock) -> Instant {
-        *self.overtime_end.get_or_insert_with(|| clock.now().plus(OVERTIME))
+    pub(super) fn overtime(&mut self, keeper: &Keeper) -> Instant {
+        let length = if keeper.store().guarantees().is_quorum { OVERTIME + VOTING_ROUND } else { OVERTIME };
+        *self.overtime_end.get_or_insert_with(|| keeper.clock().now().plus(length))
     }
 
     /// Whether the caller has polled so late that the lock may have become free without its knowledge.
