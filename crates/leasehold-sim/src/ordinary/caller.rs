@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::{Guard, GuardSet, Mode, Released, Result, Status};
+use leasehold::{Error, ErrorKind, Guard, GuardSet, Mode, Released, Result, Status};
 
 use super::late::polled_late;
 use super::{Day, settling_time};
@@ -39,7 +39,16 @@ async fn call(day: &Day, process: &Process, names: &'static [&'static str]) {
     let (call, mut releasing) = (day.wants.begin(names, mode), settling_time());
     trace!("{call:?} locks {names:?}: {style:?}, {mode:?}");
     report::update(|report| report.calls += 1);
-    match carelessly(day, "lock", Box::pin(lock(process, names, mode, style))).await {
+    let on_late = |span| {
+        if style != Style::Try {
+            day.wants.neglect(call, span);
+        }
+    };
+    let outcome = cancellable(polled_late(day, Box::pin(lock(process, names, mode, style)), on_late)).await;
+    // A waiter that is not polled keeps the node of a quorum that it was handed. It takes two to block a majority.
+    let may_be_split = (style == Style::Try || names.len() > 1) && day.wants.neglected_rivals(call) >= 2;
+    let outcome = outcome.filter(|it| !(may_be_split && it.as_ref().is_err_and(is_split_vote)));
+    match outcome.and_then(|it| succeeded("lock", it)) {
         Some(Some(guards)) => {
             let confirmed = join_all(guards.into_iter().map(|guard| hold(day, process, guard))).await;
             // A quorum confirms before its slowest node has answered, and a local hand-off asks no node.
@@ -107,13 +116,11 @@ pub(super) async fn hold(day: &Day, process: &Process, guard: Guard) -> bool {
 
 /// May poll `work` late or cancel it.
 async fn carelessly<T>(day: &Day, what: &str, work: impl Future<Output = Result<T>>) -> Option<T> {
-    let outcome = cancellable(polled_late(day, work)).await?;
-    // Waiters that are not polled keep the nodes of a quorum that they were handed, so that nobody has a majority.
-    let is_split = outcome.as_ref().is_err_and(|error| error.to_string().contains("the nodes are split"));
-    if is_split && day.lateness > 0.0 {
-        return None;
-    }
-    succeeded(what, outcome)
+    succeeded(what, cancellable(polled_late(day, work, drop)).await?)
+}
+
+fn is_split_vote(error: &Error) -> bool {
+    error.kind() == ErrorKind::Unknown && error.to_string().contains("the nodes are split")
 }
 
 /// Fails on any error.

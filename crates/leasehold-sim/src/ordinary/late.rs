@@ -12,8 +12,12 @@ use crate::trace;
 /// Longer than the timeout of a request, and shorter than a waiter counts as alive.
 const MAX_LATENESS: Duration = secs(6);
 
-/// Sometimes leaves `work` alone after one of its first polls, for up to half of a lease.
-pub(super) async fn polled_late<T>(day: &Day, work: impl Future<Output = T>) -> T {
+/// Sometimes leaves `work` alone after one of its first polls, for up to half of a lease. Tells `on_late` for how long.
+pub(super) async fn polled_late<T>(
+    day: &Day,
+    work: impl Future<Output = T>,
+    on_late: impl FnOnce(Duration),
+) -> T {
     let mut work = Box::pin(work);
     if !chance(day.lateness) {
         return work.await;
@@ -32,6 +36,7 @@ pub(super) async fn polled_late<T>(day: &Day, work: impl Future<Output = T>) -> 
     let longest = MAX_LATENESS.min(plan().ttl / 2);
     let delay = span(if fastrand::bool() { plan().latency } else { longest / 4 }, longest);
     trace!("does not poll a call for {delay:?}");
+    on_late(delay);
     day.spend(delay).await;
     work.await
 }

@@ -19,6 +19,9 @@ struct Want {
     released_by: Option<Duration>,
     /// Whether it has ended as busy, and so never had the lock. A set may have had a part of its names.
     was_refused: bool,
+    began: Duration,
+    /// Until when it is a waiter that is not polled.
+    neglected_until: Duration,
 }
 
 #[derive(Default)]
@@ -39,13 +42,34 @@ impl Wants {
                 other.rivals.push(call);
             }
         }
-        wants.push(Want { machine, names, mode, rivals, released_by: None, was_refused: false });
+        wants.push(Want {
+            machine,
+            names,
+            mode,
+            rivals,
+            released_by: None,
+            was_refused: false,
+            began: elapsed(),
+            neglected_until: Duration::ZERO,
+        });
         call
     }
 
     /// Ends a call, whose process may go on `releasing` in the background.
     pub(super) fn end(&self, call: Call, releasing: Duration) {
         self.0.borrow_mut()[call.0].released_by = Some(elapsed() + releasing);
+    }
+
+    /// Records that a waiter is not polled for `span`.
+    pub(super) fn neglect(&self, call: Call, span: Duration) {
+        self.0.borrow_mut()[call.0].neglected_until = elapsed() + span;
+    }
+
+    /// The number of other waiters for its names that were not polled at some time during the call.
+    pub(super) fn neglected_rivals(&self, call: Call) -> usize {
+        let wants = self.0.borrow();
+        let Want { rivals, began, .. } = &wants[call.0];
+        rivals.iter().filter(|rival| wants[rival.0].neglected_until > *began).count()
     }
 
     /// Records a refusal. Fails if calls have only refused each other: one of them, its rivals, and theirs.

@@ -9,11 +9,13 @@ use leasehold::store::{Held, Withdrawal};
 use leasehold::{ErrorKind, Guard, Result};
 use leasehold_sim::backend::{Backend as _, Layout};
 use leasehold_sim::machine::elapsed;
-use leasehold_sim::network::{cut, set_distance, take_down};
+use leasehold_sim::network::Fate::{Delivered, Refused};
+use leasehold_sim::network::{cut, script, set_distance, take_down};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, pick, secs};
+use leasehold_sim::scripted;
 
-use crate::claims::{claim, take};
+use crate::claims::{claim, nodes, on, quorum, take};
 use crate::fleet::{Fleet, name, with_fleet};
 use crate::setup::enqueue;
 
@@ -39,6 +41,25 @@ async fn occupy(node: usize, ttl: Duration) {
         .await
         .run(async move |it| take(&*it.store, &claim("a", ttl)).await)
         .await;
+}
+
+/// A client that is this many milliseconds away from each node.
+async fn client_at(fleet: &Rc<Fleet>, distances: [u64; 3]) -> Rc<Process> {
+    let client = fleet.client().await;
+    for (node, distance) in distances.into_iter().enumerate() {
+        set_distance(client.machine, fleet.server(node), ms(distance));
+    }
+    client
+}
+
+/// Lets all clients try at once, and returns who has got the lock, after it has unlocked.
+async fn only_winner(clients: &[Rc<Process>]) -> usize {
+    let outcomes = join_all(clients.iter().map(try_lock)).await.into_iter().enumerate();
+    let mut winners: Vec<_> = outcomes.filter_map(|(at, it)| Some((at, it.unwrap()?))).collect();
+    assert_eq!(winners.len(), 1);
+    let (winner, guard) = winners.remove(0);
+    clients[winner].run(async |_| guard.unlock().await.unwrap()).await;
+    winner
 }
 
 /// How long it takes to get a free lock.
@@ -118,6 +139,22 @@ fn release_that_the_queue_node_misses_blocks_nobody() {
     });
 }
 
+/// A process that exits while its claim is on the way to a distant node leaves such a hold.
+#[test]
+fn hold_that_is_left_on_another_node_delays_no_waiter() {
+    for node in [1, 2] {
+        with_fleet(3, async move |fleet| {
+            let mut clients = Vec::new();
+            for distances in [[20, 0, 0], [0, 20, 0], [0, 0, 20]].repeat(7) {
+                clients.push(client_at(&fleet, distances).await);
+            }
+            let leave = async |holder| cut(holder, fleet.server(node), FOREVER);
+            assert!(fleet.serve(&clients, leave).await < ms(500));
+            assert_eq!(fleet.nodes[node].holds(&name()).len(), 1);
+        });
+    }
+}
+
 #[test]
 fn short_wait_gets_a_free_lock_whose_queue_node_has_missed_a_release() {
     with_fleet(3, async |fleet| {
@@ -135,6 +172,21 @@ fn short_wait_gets_a_free_lock_whose_queue_node_is_silent() {
         let client = fleet.client().await;
         cut(client.machine, fleet.server(0), FOREVER);
         assert!(fleet.call(&client, ms(100)).await);
+    });
+}
+
+#[test]
+fn try_finds_a_lock_busy_although_its_queue_node_is_silent() {
+    with_fleet(3, async |fleet| {
+        let (holder, client) = (fleet.client().await, fleet.client().await);
+        let _guard = try_lock(&holder).await.unwrap().unwrap();
+        cut(client.machine, fleet.server(0), FOREVER);
+        for limit in [ms(320), ms(20)] {
+            sleep(ms(10)).await;
+            let began = elapsed();
+            assert!(try_lock(&client).await.unwrap().is_none());
+            assert!(elapsed() < began + limit);
+        }
     });
 }
 
@@ -180,17 +232,143 @@ fn exactly_one_of_simultaneous_tries_wins() {
                     (0..nodes).for_each(|node| set_distance(client.machine, fleet.server(node), near() * 3));
                 }
                 let began = elapsed();
-                let outcomes = join_all(clients.iter().map(try_lock)).await.into_iter().zip(&clients);
-                let mut winners: Vec<_> =
-                    outcomes.filter_map(|(it, client)| Some((it.unwrap()?, client))).collect();
-                assert_eq!(winners.len(), 1);
+                only_winner(&clients).await;
                 assert!(elapsed() < began + ms(250), "nobody waits for the holder");
-                let (guard, winner) = winners.remove(0);
-                winner.run(async |_| guard.unlock().await.unwrap()).await;
                 sleep(ms(100)).await;
             }
         });
     }
+}
+
+#[test]
+fn exactly_one_of_simultaneous_tries_wins_at_any_distances() {
+    for (nodes, dead) in [(3, None), (3, Some(2)), (5, None), (5, Some(0))] {
+        with_fleet(nodes, async move |fleet| {
+            let clients = fleet.clients(5, near).await;
+            if let Some(node) = dead {
+                take_down(fleet.server(node), FOREVER);
+            }
+            for _ in 0..20 {
+                for client in &clients {
+                    (0..nodes)
+                        .for_each(|node| set_distance(client.machine, fleet.server(node), unequal() * 2));
+                }
+                only_winner(&clients[..fastrand::usize(2..=5)]).await;
+                sleep(secs(2)).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn leader_outlasts_a_distant_rival_that_looks_like_a_holder() {
+    with_fleet(3, async |fleet| {
+        let clients = [client_at(&fleet, [0, 3, 0]).await, client_at(&fleet, [3, 0, 0]).await];
+        take_down(fleet.server(2), FOREVER);
+        let delay_reply = async {
+            sleep(ms(2)).await;
+            set_distance(clients[1].machine, fleet.server(0), ms(200));
+        };
+        assert_eq!(join(only_winner(&clients), delay_reply).await.0, 0);
+    });
+}
+
+#[test]
+fn try_that_reaches_the_queue_node_first_wins_although_it_hears_of_a_rival_sooner() {
+    with_fleet(3, async |fleet| {
+        let clients = [client_at(&fleet, [20, 5, 5]).await, client_at(&fleet, [30, 0, 0]).await];
+        assert_eq!(only_winner(&clients).await, 0);
+    });
+}
+
+#[test]
+fn try_that_is_granted_a_majority_does_not_report_a_holder() {
+    with_fleet(3, async |fleet| {
+        let client = client_at(&fleet, [20; 3]).await;
+        let rivals = Process::start(Layout::Node(0)).await.run(async |it| {
+            let held = take(&*it.store, &claim("a", FOREVER)).await;
+            enqueue(&*it.store, &claim("a", secs(30)).with_queue(true)).await;
+            sleep(ms(50)).await;
+            it.store.release(&held).await.unwrap();
+            sleep(secs(2)).await;
+        });
+        assert!(join(try_lock(&client), rivals).await.0.unwrap().is_some());
+    });
+}
+
+#[test]
+fn try_soon_reports_a_holder_that_lacks_the_queue_node() {
+    with_fleet(3, async |fleet| {
+        let (holder, client) = (fleet.client().await, fleet.client().await);
+        cut(holder.machine, fleet.server(0), FOREVER);
+        let (_guard, began) = (try_lock(&holder).await.unwrap().unwrap(), elapsed());
+        assert!(try_lock(&client).await.unwrap().is_none());
+        assert!(elapsed() < began + ms(400));
+    });
+}
+
+#[test]
+fn split_vote_is_unknown_within_a_short_limit() {
+    with_fleet(3, async |fleet| {
+        join(occupy(1, FOREVER), occupy(2, FOREVER)).await;
+        let locking = fleet.client().await.run(async |it| it.locks.all(["a", "b"]).lock_for(ms(200)).await);
+        assert_eq!(locking.await.unwrap_err().kind(), ErrorKind::Unknown);
+    });
+}
+
+#[test]
+fn place_of_a_winner_that_is_never_renewed_blocks_nobody_and_expires() {
+    const TTL: Duration = secs(3);
+    // The third node is handed to it early, just before its lease ends, or never.
+    for rival_ttl in [secs(1), ms(2800), secs(4), FOREVER] {
+        with_fleet(3, async move |fleet| {
+            let (winner, next) = (fleet.client().await, fleet.client().await);
+            join(occupy(1, ms(50)), occupy(2, rival_ttl)).await;
+            let id = winner.run(async |it| take(&*it.store, &claim("a", TTL)).await.id).await;
+            assert_eq!(fleet.nodes[2].waiters(&name()), [id]);
+            sleep(TTL).await;
+            assert!(time_to_lock(&fleet, &next).await < ms(10));
+            sleep(TTL * 2).await;
+            assert!(fleet.nodes[2].holds(&name()).iter().all(|hold| hold.id != id));
+            if rival_ttl < FOREVER {
+                // Whatever is left of its entry is passed over.
+                occupy(2, TTL).await;
+            }
+            sleep(secs(300)).await;
+            assert_eq!(fleet.nodes[2].waiters(&name()), [], "{rival_ttl:?}");
+        });
+    }
+}
+
+#[test]
+fn waiter_that_is_woken_early_sends_no_scout_while_its_queue_moves() {
+    with_fleet(3, async |fleet| {
+        let script = fleet.client().await.run(async move |it| {
+            let held = take(&*it.store, &claim("a", secs(30))).await;
+            let waiters = [(); 2].map(|()| claim("a", secs(30)).with_queue(true));
+            for waiter in &waiters {
+                enqueue(&*it.store, waiter).await;
+            }
+            it.store.release(&held).await.unwrap();
+            sleep(ms(10)).await;
+            let before = fleet.requests();
+            enqueue(&*it.store, &waiters[1]).await;
+            assert_eq!(fleet.requests(), before + 1);
+        });
+        script.await;
+    });
+}
+
+#[test]
+fn distant_waiter_that_is_handed_its_node_at_its_limit_has_time_for_a_round() {
+    with_fleet(3, async |fleet| {
+        let (holder, waiter) = (fleet.client().await, client_at(&fleet, [40; 3]).await);
+        let guard = try_lock(&holder).await.unwrap().unwrap();
+        let call = fleet.call(&waiter, secs(1));
+        sleep(ms(1020)).await;
+        holder.run(async |_| guard.unlock().await.unwrap()).await;
+        assert!(call.await);
+    });
 }
 
 #[test]
@@ -295,5 +473,23 @@ fn contended_grants_are_cheap_and_go_on_at_ten_times_the_capacity() {
         let goodput = grants_in_second(began + secs(2));
         println!("{capacity} grants a second with {cost} requests each, and {goodput} under overload");
         assert!(cost <= 13 && goodput * 10 >= capacity * 6);
+    });
+}
+
+#[test]
+fn failed_revocation_names_a_shared_cause_once() {
+    scripted(async {
+        let nodes = nodes::<3>();
+        on(quorum(0), async move |process| {
+            let held = take(&*process.store, &claim("a", secs(30))).await;
+            sleep(ms(10)).await;
+            for node in &nodes {
+                script(node.machine, [Delivered, Refused]);
+            }
+            let error = process.store.revoke(&held, &claim("a", secs(30))).await.unwrap_err().to_string();
+            assert!(error.contains("revoked on 0 of 3 nodes"), "{error}");
+            assert_eq!(error.matches("refused").count(), 1, "{error}");
+        })
+        .await;
     });
 }

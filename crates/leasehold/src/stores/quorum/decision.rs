@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::contention::STALL_TIMEOUT;
-use super::state::NEEDED_NODE_TIMEOUT;
+use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT};
 use super::tally::{Tally, Vote};
 use crate::store::HAND_OFF_TTL;
 use crate::types::Claim;
@@ -100,8 +100,6 @@ impl Situation<'_> {
             Step::Yield
         } else if self.tally.has_majority() {
             Step::Win
-        } else if self.is_caller_leaving() {
-            Step::Lose
         } else {
             Step::Draw
         }
@@ -135,8 +133,18 @@ impl Situation<'_> {
 
     /// Whether "busy" is the truth: a rival may have a majority, the lock is being passed on, or no node is free.
     fn is_in_use(&self) -> bool {
+        self.may_have_holder() || self.is_being_passed_on() || self.queue_node().is_none()
+    }
+
+    fn may_have_holder(&self) -> bool {
         self.tally.rivals().any(|(_, holder)| self.tally.may_have_majority(holder))
-            || self.queue_node().is_none_or(|node| self.changed_hands.contains(&node))
+    }
+
+    /// On a hot lock, each node may have another holder by the time that a distant client's request arrives.
+    fn is_being_passed_on(&self) -> bool {
+        // A claim with a majority knows that nobody holds the lock. It may queue, but must not say "busy".
+        let knows_better = self.tally.has_majority() && !self.claim.queue;
+        !knows_better && self.queue_node().is_some_and(|node| self.changed_hands.contains(&node))
     }
 
     /// The lease counts from the start of the call, and most of it must be left.
@@ -153,6 +161,11 @@ impl Situation<'_> {
     /// For how long a leader insists while no node changes hands.
     fn patience(&self) -> Duration {
         let moment = (REACTION_TIME + self.round_trip * 4).min(STALL_TIMEOUT);
+        // A rival yields when its round ends, however near this claim is to the nodes. If `try_lock` gave up sooner:
+        // 1. a distant rival takes the other nodes, sees the leader, and reports a busy lock;
+        // 2. the leader takes that rival for a holder, and reports a busy lock too.
+        // A waiter can give up, because it goes on to queue behind the rival.
+        let time_to_yield = if self.claim.queue { moment } else { NODE_TIMEOUT + moment };
         if self.contested().next().is_none() {
             return Duration::ZERO;
         }
@@ -161,13 +174,13 @@ impl Situation<'_> {
             // But it may really hold the lock, without the queue node.
             return match self.role {
                 Role::Successor => STALL_TIMEOUT,
-                _ if Tally::contender(holder).is_some() => moment,
+                _ if Tally::contender(holder).is_some() => time_to_yield,
                 _ => Duration::ZERO,
             };
         }
         if !self.claim.queue && self.is_in_use() {
             // The rival may hold the lock with a node that has not answered, and `try_lock` waits for no holder.
-            return moment;
+            return time_to_yield;
         }
         // Clients that rank the nodes differently have a leader each. With equal patience:
         // 1. both give up, and each joins the queue at the other's node;

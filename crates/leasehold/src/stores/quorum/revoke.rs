@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::attempt::attempt_id;
 use super::guarantees::require_exclusive;
 use super::node::Node;
+use super::outcomes::grouped;
 use super::race::Call;
 use super::state::Quorum;
 use super::tally::{most_common, nth_largest};
@@ -121,7 +122,8 @@ struct RevokeTally {
     left: Vec<Duration>,
     not_held: usize,
     by_other: usize,
-    failed: Vec<String>,
+    /// The location of each node that has failed, and why.
+    failed: Vec<(Arc<str>, String)>,
     /// The refusals of the nodes that are in a grace period.
     in_grace: Vec<Error>,
 }
@@ -133,7 +135,7 @@ impl RevokeTally {
             Ok(Revoked::NotHeld) => self.not_held += 1,
             Ok(Revoked::HeldByOther) => self.by_other += 1,
             Err(error) if error.grace_left().is_some() => self.in_grace.push(error),
-            Err(error) => self.failed.push(format!("{}: {error}", node.location())),
+            Err(error) => self.failed.push((node.location().clone(), error.brief())),
         }
     }
 
@@ -152,11 +154,10 @@ impl RevokeTally {
         if let Some(error) = self.in_grace.first().filter(|_| is_unchanged) {
             return Err(error.clone());
         }
-        let message = format!(
-            "the lock was revoked on {} of {asked} nodes, {majority} are needed; {}",
-            self.left.len(),
-            self.failed.join("; ")
-        );
+        let counts =
+            format!("the lock was revoked on {} of {asked} nodes, {majority} are needed", self.left.len());
+        let causes = grouped(self.failed.iter().map(|(node, cause)| (node, cause.clone())));
+        let message = if causes.is_empty() { counts } else { format!("{counts}; {causes}") };
         Err(Error::unknown(message).advise("check the current holder and try again"))
     }
 }
@@ -327,7 +328,7 @@ mod tests {
         let verdict = |left: &[u64], not_held, by_other, failed: usize| {
             let left: Vec<Duration> = left.iter().map(|seconds| Duration::from_secs(*seconds)).collect();
             let asked = left.len() + not_held + by_other + failed;
-            let failed = vec![String::from("timed out"); failed];
+            let failed = vec![(Arc::from("a"), String::from("timed out")); failed];
             let tally = RevokeTally { left, not_held, by_other, failed, in_grace: Vec::new() };
             tally.verdict(asked, 3, 10 * second, second)
         };

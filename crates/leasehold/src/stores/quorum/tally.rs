@@ -177,9 +177,11 @@ impl Tally {
         self.has_majority() && first.is_none_or(|node| self.has_granted(*node))
     }
 
-    /// Whether the missing replies cannot change what follows. A winner and a claim that `waits` need that of the
-    /// queue node, which ranks no lower than the first node of whoever has the majority.
-    pub(super) fn is_complete(&self, ranking: &[usize], waits: bool) -> bool {
+    /// Whether the missing replies cannot change what follows. Every claim needs that of the queue node, which
+    /// ranks no lower than the first node of whoever has the majority. Otherwise:
+    /// 1. a claim hears that a rival has a majority, and reports a busy lock;
+    /// 2. it was granted the queue node, so that rival yields to a leader that has left.
+    pub(super) fn is_complete(&self, ranking: &[usize]) -> bool {
         let knows_queue_node = |is_of_majority: &dyn Fn(&Vote) -> bool| {
             let mut above =
                 ranking.iter().map(|node| &self.votes[*node]).take_while(|it| !is_of_majority(it));
@@ -188,7 +190,7 @@ impl Tally {
         if self.has_majority() {
             knows_queue_node(&|vote| matches!(vote, Vote::Granted(..)))
         } else if let Some(holder) = self.majority_holder() {
-            !waits || knows_queue_node(&|vote| Self::names(vote, holder))
+            knows_queue_node(&|vote| Self::names(vote, holder))
         } else {
             self.pending() == 0 || !self.may_be_responsive()
         }

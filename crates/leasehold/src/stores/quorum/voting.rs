@@ -86,7 +86,12 @@ impl<'a> Voting<'a> {
     }
 
     fn is_complete(&self) -> bool {
-        self.tally.is_complete(&self.ranking, self.claim.queue)
+        self.tally.is_complete(&self.ranking)
+    }
+
+    /// Whether the call could end with a grant or a holder, even if no other node replied.
+    fn has_reply_for_caller(&self) -> bool {
+        self.tally.agreed().is_some() || !self.claim.queue && self.tally.majority_holder().is_some()
     }
 
     /// Asks all nodes.
@@ -179,7 +184,7 @@ impl<'a> Voting<'a> {
         let is_done = |this: &Self| is_decided(this) && !this.tally.is_blocked_by_leftovers();
         while !is_done(self) {
             let mut deadline = if self.tally.is_responsive() { soft_deadline } else { hard_deadline };
-            if self.tally.agreed().is_some() {
+            if self.has_reply_for_caller() {
                 // Only the order depends on the queue node's reply, so it must not use up the caller's limit.
                 deadline = deadline.min(self.started.plus(self.claim.time_left / 2));
             }
