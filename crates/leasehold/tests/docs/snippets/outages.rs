@@ -19,17 +19,15 @@ async fn refund(locks: &Locks, pay_out: impl Future<Output = ()>) -> leasehold::
 }
 
 async fn refresh(locks: &Locks, rebuild: impl Future<Output = ()>) -> leasehold::Result<()> {
-    let guard = match locks.mutex("lock:front-page").lock_for(Duration::from_millis(200)).await {
-        Ok(Some(guard)) => Some(guard),
-        Ok(None) => return Ok(()), // another replica is rebuilding it
+    match locks.mutex("lock:front-page").lock_for(Duration::from_millis(200)).await {
+        Ok(Some(_guard)) => rebuild.await,
+        Ok(None) => {} // another replica is rebuilding it
         Err(error) if error.is_transient() => {
             tracing::warn!(%error, "rebuilding the page without its lock");
-            None
+            rebuild.await;
         }
         Err(error) => return Err(error),
-    };
-    rebuild.await;
-    drop(guard);
+    }
     Ok(())
 }
 

@@ -112,7 +112,7 @@ async fn callers_during(fault: Link, site: &Site) {
     }
     guard.extend(LIMIT * 6).await.unwrap();
     drop(guard);
-    unlimited.await.unwrap().unwrap();
+    drop(unlimited.await.unwrap().unwrap());
 }
 
 pub(super) fn each_caller_sees_the_outage_and_the_recovery(site: &Site) {
