@@ -3,7 +3,7 @@
 use futures_util::future::{join, join_all};
 use leasehold::Mode;
 use leasehold::clock::{now, sleep};
-use leasehold::store::{Acquired, Claim, Held};
+use leasehold::store::{Acquired, Claim, Held, Withdrawal};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
@@ -41,7 +41,7 @@ fn waiter(mode: Mode) -> Claim {
 }
 
 #[test]
-fn new_claim_passes_the_queue_only_in_place_of_an_admitted_waiter_that_has_left() {
+fn new_claim_never_passes_the_queue() {
     on_one(Consul::start, async |_, process| {
         let other = Process::start(process.layout.clone()).await;
         let (ours, theirs) = (&*process.store, &*other.store);
@@ -59,8 +59,43 @@ fn new_claim_passes_the_queue_only_in_place_of_an_admitted_waiter_that_has_left(
         theirs.release(&take(theirs, &queue[0]).await).await.unwrap();
         assert!(!passes().await, "that waiter has used its turn");
         theirs.release(&Held::queued(&queue[1], 0)).await.unwrap();
-        assert!(passes().await);
-        assert!(!passes().await, "only one turn was forfeited");
+        assert!(!passes().await, "that waiter's turn goes to the next");
+    });
+}
+
+#[test]
+fn leaving_waiter_enters_only_if_that_delays_nobody_ahead() {
+    on_one(Consul::start, async |_, process| {
+        let store = &*process.store;
+        let writer = take(store, &waiter(Mode::Exclusive)).await;
+        let queue = [ONE_OF_THREE; 5].map(waiter);
+        for claim in &queue {
+            enqueue(store, claim).await;
+        }
+        store.release(&writer).await.unwrap();
+        let withdraw = async |at: usize| store.withdraw(&Held::queued(&queue[at], 0)).await.unwrap();
+        assert!(matches!(withdraw(3).await, Withdrawal::Left));
+        assert!(matches!(withdraw(2).await, Withdrawal::Granted(_)));
+        assert!(matches!(withdraw(4).await, Withdrawal::Left));
+    });
+}
+
+#[test]
+fn release_at_any_moment_of_a_withdrawal_leaves_nothing() {
+    on_one(Consul::start, async |consul, process| {
+        let store = &*process.store;
+        for step in 0..40 {
+            let (writer, claim) = (take(store, &waiter(Mode::Exclusive)).await, waiter(ONE_OF_THREE));
+            enqueue(store, &claim).await;
+            store.release(&writer).await.unwrap();
+            let held = Held::queued(&claim, 0);
+            let release = async {
+                sleep(ms(step) / 5).await;
+                store.release(&held).await
+            };
+            join(store.withdraw(&held), release).await.1.unwrap();
+            assert_eq!(consul.keys().into_iter().find(|key| key.contains(".lock")), None, "{step}");
+        }
     });
 }
 

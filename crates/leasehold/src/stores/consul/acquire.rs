@@ -61,6 +61,7 @@ impl ConsulStore {
         {
             return self.join(claim).await;
         }
+        self.streaks.pause(claim).await;
         let started = clock::now();
         let timeout = self.client.timeout_for(ttl);
         let key = self.keyspace.key(&claim.name);
@@ -69,6 +70,7 @@ impl ConsulStore {
         let arrival = self.arrivals.enter(&claim.name).in_turn(timeout, locking).await;
         if let Ok(Arrival::Granted(granted, lease)) = arrival {
             let grant = attempt.granted(granted, lease, started);
+            self.streaks.granted(&claim.name, claim.id, started);
             self.waiting.granted(&claim.name, claim.id, grant.token.get());
             return Ok(Acquired::Granted(grant));
         }
@@ -177,6 +179,7 @@ impl ConsulStore {
                 return Ok(arrival);
             }
             unlocked = entry.map(|entry| entry.modify_index);
+            self.streaks.pause(claim).await;
             if mentions(&errors, "invalid session") {
                 if std::mem::replace(&mut is_replaced, true) {
                     return Err(Error::unavailable(

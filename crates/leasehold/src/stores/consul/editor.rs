@@ -133,7 +133,6 @@ impl Editor<'_> {
         self.cache.record_reply();
         self.find_lock_delays(&mut snapshot).await?;
         self.delete_vacant_keys(&mut snapshot).await?;
-        snapshot.find_forfeited_turns(&self.snapshot);
         self.snapshot = snapshot;
         Ok(())
     }

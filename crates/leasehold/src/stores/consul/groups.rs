@@ -10,13 +10,14 @@ use super::connection::Client;
 use super::editor::SnapshotCache;
 use super::keys::Keyspace;
 use super::leases::Consul;
-use super::snapshot::Snapshot;
+use super::messages::Entry;
+use super::snapshot::{Position, Snapshot};
 use super::waiting::{MAX_BACKOFF, MIN_BACKOFF, Waiting};
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::shared_lease::Seat;
-use crate::types::{ClaimId, Held, Name, Result};
+use crate::types::{Claim, ClaimId, Held, Name, Result};
 
 /// How long a waiter keeps its place while nothing polls it, and the longest TTL of its session.
 pub(super) const WAITER_TTL: Duration = Duration::from_secs(10);
@@ -24,9 +25,6 @@ pub(super) const WAITER_TTL: Duration = Duration::from_secs(10);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After reading a large lock, a watcher pauses this many times as long as the read took.
 const LARGE_READ_PAUSES: u32 = 4;
-/// How long a lock counts as overloaded after the latest sign of it.
-const OVERLOAD_SPAN: Duration = Duration::from_secs(1);
-const LONG_WAIT_FOR_TURN: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
@@ -82,19 +80,29 @@ impl Groups {
 #[derive(Debug)]
 pub(super) struct Place {
     pub(super) id: ClaimId,
-    pub(super) claim: ClaimId,
+    pub(super) claim: Claim,
+    /// Whether the claim was waiting before the queue formed.
+    pub(super) is_early: bool,
     pub(super) key: String,
     pub(super) session: Seat<Consul>,
     /// Whether a request that creates the key may still be in flight.
     pub(super) is_tainted: AtomicBool,
     /// When the key was first known to exist. An earlier read may miss it.
     pub(super) written_at: OnceLock<Instant>,
+    /// Known from the reply to the key's write.
+    pub(super) position: OnceLock<Position>,
     pub(super) wake: Notify,
 }
 
 impl Place {
     pub(super) fn record_written(&self) {
         let _ = self.written_at.set(clock::now());
+    }
+
+    pub(super) fn record_position(&self, written: Option<&Entry>) {
+        if let Some(entry) = written {
+            let _ = self.position.set((!self.is_early, entry.create_index));
+        }
     }
 
     fn is_missing_from(&self, snapshot: &Snapshot) -> bool {
@@ -120,8 +128,6 @@ struct Waiters {
     is_watched: bool,
     /// Whether the watcher's latest read failed.
     is_watch_failing: bool,
-    /// When a waiter last gave up, or a claim had waited too long for its turn.
-    overloaded_at: Option<Instant>,
 }
 
 impl Group {
@@ -132,23 +138,6 @@ impl Group {
 
     pub(super) fn has_waiters(&self) -> bool {
         !locked(&self.waiters).active.is_empty()
-    }
-
-    /// Records that a claim has its turn, for which it has waited since `started`.
-    pub(super) fn record_turn(&self, started: Instant) {
-        if clock::now().since(started) > LONG_WAIT_FOR_TURN {
-            self.record_overload();
-        }
-    }
-
-    pub(super) fn record_overload(&self) {
-        locked(&self.waiters).overloaded_at = Some(clock::now());
-    }
-
-    /// If so, waiters write and delete their keys without a turn. At one round trip each, their turns would leave the
-    /// holders none.
-    pub(super) fn is_overloaded(&self) -> bool {
-        locked(&self.waiters).overloaded_at.is_some_and(|at| clock::now().since(at) < OVERLOAD_SPAN)
     }
 
     /// Whether a watcher keeps the snapshot up to date.
@@ -274,7 +263,7 @@ impl Group {
         let snapshot = &editor.snapshot;
         self.wake_if(|place| place.is_missing_from(snapshot) || snapshot.foreign_data().is_some());
         // A late request can make a waiter a holder, whose own share may then keep it from being admitted.
-        self.wake_if(|place| snapshot.is_held_by(place.claim));
+        self.wake_if(|place| snapshot.is_held_by(place.claim.id));
         // No watched key changes when a lock-delay ends or a foreign holder dies.
         let is_delayed = snapshot.is_delayed || !snapshot.delayed.is_empty();
         let must_poll = self.wake_admitted(snapshot) || is_delayed || !snapshot.foreign.is_empty();

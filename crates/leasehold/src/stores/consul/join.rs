@@ -12,7 +12,8 @@ use super::extra_sessions::ExtraSessions;
 use super::groups::Group;
 use super::keys::{Value, is_member, session_key, version_of};
 use super::messages::mentions;
-use crate::types::{Acquired, Claim, Error, FencingToken, Result, Ticket};
+use super::snapshot::Position;
+use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Held, Result, Ticket};
 
 /// One submission of a claim.
 struct Join<'a> {
@@ -25,35 +26,73 @@ struct Join<'a> {
     /// Begun only when the claim can enter, so that waiters need no sessions of their own.
     attempt: Option<Attempt<'a>>,
     extra: ExtraSessions<'a>,
-    /// Whether it joins an existing queue only after its turn.
-    is_rushed: bool,
+    queueing: Queueing,
+}
+
+/// How a claim without a waiter key relates to the queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Queueing {
+    /// If it must wait, it writes its key in this turn.
+    InTurn,
+    /// The same, unless the lock is already marked. The caller then writes the key.
+    AfterTurn,
+    /// It is leaving this position, and does not wait again.
+    Leaving(Position),
 }
 
 impl ConsulStore {
     pub(super) async fn join(&self, claim: &Claim) -> Result<Acquired> {
         let group = self.groups.get(&self.keyspace, &claim.name, claim.ttl);
-        let mut acquired = self.join_in_turn(claim, &group, true).await?;
+        let queueing = if group.touch(claim.id).is_some() { Queueing::InTurn } else { Queueing::AfterTurn };
+        let mut acquired = self.join_in_turn(claim, &group, queueing).await?;
         let needs_key = matches!(acquired, Acquired::Queued(_)) && group.touch(claim.id).is_none();
         if needs_key && !self.enqueue_out_of_turn(&group, claim).await? {
-            acquired = self.join_in_turn(claim, &group, false).await?;
+            acquired = self.join_in_turn(claim, &group, Queueing::InTurn).await?;
         }
         self.waiting.forget(&claim.name, claim.id);
         Ok(acquired)
     }
 
-    async fn join_in_turn(&self, claim: &Claim, group: &Group, may_rush: bool) -> Result<Acquired> {
+    /// Deletes a waiter's key, and takes the lock if that delays none of the waiters that were ahead of it.
+    /// Otherwise, under overload:
+    /// 1. a permit becomes free, and the first waiter gives up before it hears of that;
+    /// 2. the next waiter hears that it is first only after its own limit;
+    /// 3. so does each later one, and nobody ever enters.
+    pub(super) async fn join_while_leaving(&self, held: &Held) -> Result<Option<Grant>> {
+        let Some(group) = self.groups.find(&held.name) else { return Ok(None) };
+        let Some(place) = group.touch(held.id) else { return Ok(None) };
+        let Some(position) = place.position.get().copied() else { return Ok(None) };
+        if held.suspect || !self.claims.ledger.state(held.id).can_withdraw() {
+            return Ok(None);
+        }
+        let call = self.claims.ledger.acquire(&place.claim).await?;
+        // A release that has ended since the check above would not cover this attempt.
+        if group.retire(held.id).is_none() {
+            return call.answered(Err(Error::withdrawn_claim())).map(|_| None);
+        }
+        let entering = self.join_in_turn(&place.claim, &group, Queueing::Leaving(position));
+        let (left, acquired) = tokio::join!(biased; self.leave_queue(&group, held), entering);
+        match call.answered(acquired)? {
+            // If the key is still there, the reaper deletes it.
+            Acquired::Granted(grant) => Ok(Some(grant)),
+            Acquired::Queued(_) | Acquired::Busy(_) => left.map(|()| None),
+        }
+    }
+
+    async fn join_in_turn(&self, claim: &Claim, group: &Group, queueing: Queueing) -> Result<Acquired> {
         let was_queued = group.touch(claim.id).is_some();
         let mut editor = group.cache.edit(&self.client, self.client.timeout_for(claim.ttl)).await?;
-        group.record_turn(editor.started);
-        let is_rushed = may_rush && !was_queued && group.is_overloaded();
         // A member guesses that nothing has changed. Other claims have just found the key in use.
         if !is_member(claim.mode) && !was_queued {
             editor.refresh().await?;
         }
         let key = self.keyspace.holder_key(&claim.name, claim.id, claim.mode);
         let (attempt, extra) = (self.claims.resume(claim)?, ExtraSessions::new(&self.sessions));
-        let mut join = Join { store: self, claim, group, editor, key, attempt, extra, is_rushed };
-        let arrival = join.run().await;
+        let mut join = Join { store: self, claim, group, editor, key, attempt, extra, queueing };
+        let arrival = match queueing {
+            Queueing::Leaving(position) => join.run_from(position).await,
+            Queueing::InTurn | Queueing::AfterTurn => join.run().await,
+        };
         let acquired = match (arrival, join.attempt.take()) {
             (Ok(Some(Arrival::Granted(granted, lease))), Some(attempt)) => {
                 let grant = attempt.granted(granted, lease, join.editor.started);
@@ -91,17 +130,15 @@ impl Join<'_> {
             let place = group.touch(claim.id).filter(|place| snapshot.entry(&place.key).is_some());
             let holds = snapshot.holding(&self.key).and_then(Value::of).is_some_and(|it| it.id == claim.id);
             let checked = snapshot.check(claim.mode, place.is_some());
-            let stands_in = place.is_none() && claim.queue && snapshot.has_forfeited_turn(claim.mode);
             let can_enter = match &place {
                 Some(place) => snapshot.admitted().any(|waiter| waiter.key == place.key),
                 // A claim that keeps losing races queues, which makes the others leave room for it.
-                None => {
-                    (stands_in || snapshot.admits(claim.mode)) && !(claim.queue && self.editor.is_contended())
-                }
+                None => snapshot.admits(claim.mode, ..) && !(claim.queue && self.editor.is_contended()),
             };
             let needs_read = if can_enter {
                 // Only the first waiter changes the lock's key, so no condition detects later ones.
-                place.is_none() && !stands_in && (snapshot.is_marked() || snapshot.queue().next().is_some())
+                place.is_none()
+                    && (snapshot.is_marked() || group.has_waiters() || snapshot.queue().next().is_some())
             } else {
                 // If the claim waits needlessly, the watcher wakes it. An earlier attempt may have succeeded.
                 !(claim.queue && snapshot.is_large() && group.is_watched() && self.attempt.is_none())
@@ -118,7 +155,7 @@ impl Join<'_> {
                     self.enter(place.as_ref().map(|place| &*place.key)).await?
                 } else if !claim.queue
                     || place.is_some()
-                    || (self.is_rushed && snapshot.is_marked())
+                    || (self.queueing == Queueing::AfterTurn && snapshot.is_marked())
                     || self.store.enqueue(group, &mut self.editor, claim).await?
                 {
                     return Ok(None);
@@ -130,6 +167,22 @@ impl Join<'_> {
                 return Ok(granted);
             }
         }
+    }
+
+    /// Like [`run`](Self::run), for a claim that is leaving `position`.
+    async fn run_from(&mut self, position: Position) -> Result<Option<Arrival>> {
+        self.editor.refresh().await?;
+        while !self.editor.is_contended()
+            && self.editor.snapshot.check(self.claim.mode, true).is_ok()
+            && self.editor.snapshot.admits(self.claim.mode, ..position)
+        {
+            let own = self.editor.snapshot.queue().find(|waiter| waiter.value.id == self.claim.id);
+            let key = own.map(|waiter| waiter.key.clone());
+            if let Some(granted) = self.enter(key.as_deref()).await? {
+                return Ok(Some(granted));
+            }
+        }
+        Ok(None)
     }
 
     /// Repeats the grant of a claim that already holds the lock. Returns `None` if it has just lost it.
@@ -168,7 +221,6 @@ impl Join<'_> {
         let reply = attempt.write(editor.client, &change.ops(), editor.timeout).await?;
         let errors = editor.record(&change, reply)?;
         if errors.is_empty() {
-            editor.snapshot.use_forfeited_turn(claim.mode);
             let version = editor.snapshot.entry(&self.key).map(version_of).ok_or_else(missing_entry)?;
             // An exclusive holder must release to waiters that the transaction has only just revealed.
             let version = version.with_queue(editor.snapshot.queue().next().is_some());

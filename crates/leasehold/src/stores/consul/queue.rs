@@ -1,4 +1,7 @@
 //! Joining and leaving the queue that forms once a reader or permit is involved.
+//!
+//! A waiter needs a turn for its key only if it may have to mark the lock, or to remove that mark. At one round trip
+//! each, the turns of a crowd would leave the holders none.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -31,6 +34,7 @@ impl ConsulStore {
             editor.after_conflict().await?;
             return Ok(false);
         }
+        place.record_position(editor.snapshot.entry(&place.key));
         if let Err(error) = editor.mark_queue().await {
             tracing::debug!(lock = %claim.name, %error, "could not mark a lock, leaving that to its watcher");
         }
@@ -44,7 +48,10 @@ impl ConsulStore {
         let (place, change) = self.prepare_place(group, claim, timeout).await?;
         let write = async {
             Ok(match self.client.write(&change.ops(), timeout).await? {
-                Txn::Done(_) => Vec::new(),
+                Txn::Done(entries) => {
+                    place.record_position(entries.first());
+                    Vec::new()
+                }
                 Txn::Conflict(errors) => errors,
             })
         };
@@ -63,9 +70,8 @@ impl ConsulStore {
             None => group.add(claim.id, self.new_place(group, claim, timeout).await?),
         };
         let session = place.session.lease();
-        let is_early = self.waiting.contains(&claim.name, claim.id);
         let value = encode_value(claim.id, session.ttl(), true, None, &claim.record);
-        let value = waiter_value(claim.mode, is_early, &value);
+        let value = waiter_value(claim.mode, place.is_early, &value);
         let change =
             Change::enqueue(&place.key, &session.id, value, &self.keyspace.tombstone(place.id, &session.id));
         Ok((place, change))
@@ -81,15 +87,15 @@ impl ConsulStore {
         let was_tainted = place.is_tainted.swap(true, Ordering::Relaxed);
         let is_new = !was_tainted && place.written_at.get().is_none();
         // A release that began before the place was tainted leaves no tombstone for it.
-        self.claims.ledger.check_live(place.claim).inspect_err(|_| drop(group.retire(place.claim)))?;
+        self.claims.ledger.check_live(place.claim.id).inspect_err(|_| drop(group.retire(place.claim.id)))?;
         // Nor does the reaper, if the claim has waited too long to be sent.
-        if group.touch(place.claim).is_none() {
+        if group.touch(place.claim.id).is_none() {
             return Ok(false);
         }
         let errors = write.await.inspect_err(|error| {
             // The key was never written, and deleting it would be denied again and again.
             if is_new && error.kind() == ErrorKind::Rejected {
-                group.retire(place.claim);
+                group.retire(place.claim.id);
                 group.forget(place);
             }
         })?;
@@ -101,7 +107,7 @@ impl ConsulStore {
         if mentions(&errors, "invalid session") {
             self.sessions.forget(place.session.lease());
         }
-        group.retire(place.claim);
+        group.retire(place.claim.id);
         Ok(false)
     }
 
@@ -120,23 +126,22 @@ impl ConsulStore {
         let key = format!("{}{WAITER}{id}", group.cache.key);
         Ok(Place {
             id,
-            claim: claim.id,
+            claim: claim.clone(),
+            is_early: self.waiting.contains(&claim.name, claim.id),
             key,
             session,
             is_tainted: AtomicBool::new(false),
             written_at: OnceLock::new(),
+            position: OnceLock::new(),
             wake: Notify::new(),
         })
     }
 
     /// Removes the claim from the queue, even if an earlier try failed.
     pub(super) async fn leave_queue(&self, group: &Group, held: &Held) -> Result<()> {
-        let is_rushed = group.is_overloaded();
-        if group.retire(held.id).is_some() {
-            group.record_overload();
-        }
-        for place in group.retired(|place| place.claim == held.id) {
-            if is_rushed && group.has_waiters() {
+        group.retire(held.id);
+        for place in group.retired(|place| place.claim.id == held.id) {
+            if group.has_waiters() {
                 self.departures
                     .enter(&held.name)
                     .in_turn(self.client.timeout, self.delete_place(&place))

@@ -20,6 +20,7 @@ pub(super) enum Scope {
 
 impl ConsulStore {
     pub(super) async fn release_claim(&self, held: &Held) -> Result<Released> {
+        self.streaks.releasing(&held.name, held.id);
         if let Some(group) = self.groups.find(&held.name) {
             self.leave_queue(&group, held).await?;
         }

@@ -1,6 +1,7 @@
 //! The keys of one lock as last seen, and which claims they admit. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeBounds;
 
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,9 @@ pub(super) fn limit_of(mode: Mode) -> u32 {
     }
 }
 
+/// Orders the queue: whether a waiter came only after the queue had formed, and the create index of its key.
+pub(super) type Position = (bool, u64);
+
 #[derive(Debug)]
 pub(super) struct QueueEntry {
     pub(super) key: String,
@@ -97,15 +101,13 @@ pub(super) struct Snapshot {
     pub(super) delayed: BTreeSet<String>,
     /// Whether the lock's own key is in a lock-delay.
     pub(super) is_delayed: bool,
-    /// The modes of the waiters that were admitted at the previous read, and have left without entering.
-    forfeited: Vec<Mode>,
     entries: HashMap<String, Entry>,
     bytes: usize,
     /// The sessions of each holder, by member key.
     members: BTreeMap<String, Vec<String>>,
     /// The number of holders on each session.
     uses: BTreeMap<String, usize>,
-    queue: BTreeMap<(bool, u64), QueueEntry>,
+    queue: BTreeMap<Position, QueueEntry>,
 }
 
 impl Snapshot {
@@ -287,38 +289,10 @@ impl Snapshot {
         })
     }
 
-    /// Whether a claim that is not queued can enter without delaying any waiter.
-    pub(super) fn admits(&self, mode: Mode) -> bool {
-        self.queue()
-            .map(|waiter| waiter.value.mode)
-            .chain([mode])
-            .try_fold(self.usage(), Usage::with)
-            .is_some()
-    }
-
-    /// Finds the turns that were forfeited since `earlier`. Nobody has entered if the lock's key is unchanged, except
-    /// for a reader beside others of its process.
-    pub(super) fn find_forfeited_turns(&mut self, earlier: &Self) {
-        let index = |snapshot: &Self| snapshot.lock().map(|entry| entry.modify_index);
-        if self.is_marked() && index(self) == index(earlier) {
-            let gone = earlier.admitted().filter(|waiter| self.entry(&waiter.key).is_none());
-            let modes = gone.map(|waiter| waiter.value.mode);
-            self.forfeited = modes.filter(|mode| *mode != Mode::Shared || self.members.is_empty()).collect();
-        }
-    }
-
-    /// Whether a claim that is not queued can enter in place of a waiter that has forfeited its turn.
-    ///
-    /// Entering takes several round trips, and under overload each waiter gives up sooner than that after it is admitted.
-    /// Only a new claim has the time. It delays the others no more than that waiter would have.
-    pub(super) fn has_forfeited_turn(&self, mode: Mode) -> bool {
-        self.forfeited.contains(&mode) && self.usage().with(mode).is_some()
-    }
-
-    pub(super) fn use_forfeited_turn(&mut self, mode: Mode) {
-        if let Some(at) = self.forfeited.iter().position(|other| *other == mode) {
-            self.forfeited.swap_remove(at);
-        }
+    /// Whether a claim can enter without delaying any of the waiters `ahead` of it.
+    pub(super) fn admits(&self, mode: Mode, ahead: impl RangeBounds<Position>) -> bool {
+        let ahead = self.queue.range(ahead).map(|(_, waiter)| waiter.value.mode);
+        ahead.chain([mode]).try_fold(self.usage(), Usage::with).is_some()
     }
 
     /// Rejects a claim that can neither enter nor wait.

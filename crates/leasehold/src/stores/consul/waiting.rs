@@ -1,8 +1,8 @@
 //! Waiting for a lock. All local waiters for a lock share one blocking query. When it reports the lock free,
 //! one waiter is woken to try it.
 //!
-//! There is no queue across processes: their first waiters race. A process that loses a race backs off
-//! slightly longer before the next. Waiters that meet a group or its queue move to `groups`.
+//! There is no queue across processes: their first waiters race. `streaks` gives a distant one its chance.
+//! Waiters that meet a group or its queue move to `groups`.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -34,9 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const NO_CHANGE_PAUSE: Duration = Duration::from_millis(100);
 /// When to wake the next waiter if the previous one has neither taken the lock nor reported back.
 const WAKE_NEXT_AFTER: Duration = Duration::from_secs(1);
-/// The additional back-off for each lost race.
-const RACE_BACKOFF: Duration = Duration::from_millis(2);
-const MAX_LOST_RACES: u32 = 8;
 /// The retry interval during a lock-delay whose start is unknown.
 const LOCK_DELAY_RETRY: Duration = Duration::from_secs(1);
 /// If the start is known, the interval doubles up to this many times. Retrying is still necessary, because
@@ -66,7 +63,6 @@ struct Watch {
     has_watcher: bool,
     /// The latest index at which the lock was seen held.
     seen: u64,
-    lost_races: u32,
     /// Set when a waiter hits a lock-delay, to that waiter's own lock-delay.
     delayed: Option<Duration>,
     /// A waiter that holds the lock, and has not been told since it last tried.
@@ -133,10 +129,7 @@ impl Waiting {
         let mut watches = locked(&self.watches);
         let watch = watches.entry(name.clone()).or_default();
         watch.seen = watch.seen.max(index);
-        let was_woken = watch.waiter(id).finish_attempt();
-        if was_woken {
-            watch.lost_races = (watch.lost_races + 1).min(MAX_LOST_RACES);
-        }
+        watch.waiter(id).finish_attempt();
     }
 
     /// Records that a waiter hit a lock-delay, estimated to last for `delay`.
@@ -152,7 +145,6 @@ impl Waiting {
     pub(super) fn granted(&self, name: &Name, id: ClaimId, index: u64) {
         let mut watches = locked(&self.watches);
         if let Some(watch) = watches.get_mut(name) {
-            watch.lost_races = 0;
             watch.seen = watch.seen.max(index);
             watch.leave(id);
         }
@@ -244,12 +236,6 @@ impl Waiting {
         let is_listening = watch.waiters.iter().any(|waiter| waiter.listeners > 0);
         if is_stale || is_trying || !is_listening { Status::None } else { Status::Wakeable }
     }
-
-    /// How long this process waits before trying a lock that has just become free.
-    fn race_back_off(&self, name: &Name) -> Duration {
-        let lost_races = locked(&self.watches).get(name).map_or(0, |watch| watch.lost_races);
-        if lost_races == 0 { Duration::ZERO } else { clock::jitter(RACE_BACKOFF * lost_races) }
-    }
 }
 
 impl Watch {
@@ -277,11 +263,11 @@ impl Watch {
 }
 
 impl Waiter {
-    /// Resets the waiter after it has tried the lock. Returns whether it had been woken.
-    fn finish_attempt(&mut self) -> bool {
+    /// Resets the waiter after it has tried the lock.
+    fn finish_attempt(&mut self) {
         self.last_active = clock::now();
         self.notify = Arc::default();
-        std::mem::take(&mut self.is_woken)
+        self.is_woken = false;
     }
 }
 
@@ -372,20 +358,21 @@ impl Watcher {
                             self.waiting.wake_holder(&self.name, holder.id);
                         }
                         let previous = seen;
+                        let is_rewritten = entry.as_ref().is_some_and(|it| index > 0 && it.modify_index > index);
                         // If there is a queue, the waiters must wake to join it.
                         let is_held = entry.is_some_and(|it| it.session().is_some() && !has_queue(&it));
                         seen = seen.updated(is_held);
                         if seen == LastSeen::Held {
                             (wake_at, is_delayed, doublings) = (Instant::FAR, false, 0);
                         } else if seen != previous && !is_delayed {
-                            wake_at = clock::now().plus(self.waiting.race_back_off(&self.name));
+                            wake_at = clock::now();
                         }
                         // An index that goes backwards has been reset, so start over.
                         index = if new_index < index { 0 } else { new_index };
                         (backoff, errors) = (MIN_BACKOFF, 0);
                         // A woken waiter may have taken and released the lock between two reads that show it
                         // free.
-                        let has_changed = seen != previous || std::mem::take(&mut has_woken);
+                        let has_changed = seen != previous || is_rewritten || std::mem::take(&mut has_woken);
                         let pause = if has_changed { Duration::ZERO } else { NO_CHANGE_PAUSE };
                         reading = self.read(index, pause);
                     }
