@@ -1,6 +1,7 @@
 //! Waiters that give up on etcd, and what a rush costs.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
@@ -110,7 +111,7 @@ fn waiter_behind_others_leaves_in_one_round_trip_although_the_holders_have_chang
 }
 
 /// The requests and watch messages for each grant, if `length` claims queue one by one.
-fn cost_of_a_grant(length: usize) -> usize {
+fn cost_of_a_grant(length: usize, work: Duration) -> usize {
     let run = || {
         on_one(start, async move |_, process| {
             report::set_tracing(false);
@@ -123,7 +124,9 @@ fn cost_of_a_grant(length: usize) -> usize {
                     let Woken::Granted { grant, .. } = process.store.wait_for_grant(&ticket).await else {
                         panic!()
                     };
-                    sleep(ms(5)).await;
+                    if !work.is_zero() {
+                        sleep(work).await;
+                    }
                     process.store.release(&Held::new(&claim, &grant)).await.unwrap();
                 }));
             }
@@ -166,8 +169,14 @@ fn waiters_that_leave_do_not_each_wake_the_queue_behind_them() {
 
 #[test]
 fn grant_costs_no_more_in_a_long_queue() {
-    let (short, long) = (cost_of_a_grant(50), cost_of_a_grant(150));
+    let (short, long) = (cost_of_a_grant(50, ms(5)), cost_of_a_grant(150, ms(5)));
     assert!(long <= short + 2, "{short} and {long}");
+}
+
+#[test]
+fn grant_costs_no_more_if_the_release_overtakes_the_holder_hint() {
+    let (brief, slow) = (cost_of_a_grant(50, Duration::ZERO), cost_of_a_grant(50, ms(5)));
+    assert!(brief <= slow, "{brief} and {slow}");
 }
 
 #[test]

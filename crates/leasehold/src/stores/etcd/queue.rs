@@ -146,6 +146,14 @@ impl Ahead {
         self.is_complete
     }
 
+    /// Takes into account that `head` was once the first key, so that none is older.
+    pub(super) fn start_at(&mut self, head: Position) {
+        if let Some(at) = self.near.iter().position(|position| *position == head) {
+            self.near.truncate(at + 1);
+            (self.first, self.is_complete) = (None, self.is_direct);
+        }
+    }
+
     pub(super) fn retain(&mut self, exists: impl Fn(Position) -> bool) {
         self.near.retain(|position| exists(*position));
         self.first = self.first.filter(|position| exists(*position));
@@ -178,6 +186,8 @@ pub(super) struct QueueCache {
     queues: Weak<Table>,
     /// The latest snapshot, and when its holder was last confirmed.
     last: Mutex<Option<(Arc<Queue>, Instant)>>,
+    /// The key of this process that was last handed the lock exclusively.
+    pub(super) head: Mutex<Option<Position>>,
     /// Held while the queue is being read.
     pub(super) reading: tokio::sync::Mutex<()>,
     /// The inbox of the task that watches the queue while members wait.
@@ -196,6 +206,7 @@ impl Queues {
             name: name.clone(),
             queues: Arc::downgrade(&self.0),
             last: Mutex::default(),
+            head: Mutex::default(),
             reading: tokio::sync::Mutex::default(),
             watcher: Mutex::default(),
             live: Mutex::default(),
@@ -289,11 +300,14 @@ mod tests {
                 (own, queue(1..=revision, revision).ahead_of(own))
             };
             let mut waiting: HashMap<i64, Ahead> = queued.iter().map(|own| read(*own)).collect();
-            while !queued.is_empty() {
+            while let Some(head) = queue(queued.first().copied(), count).first() {
                 let is_in_order = random.bool();
                 let left = queued.remove(if is_in_order { 0 } else { random.usize(..queued.len()) });
                 waiting.remove(&left);
                 for (own, ahead) in &mut waiting {
+                    if random.bool() {
+                        ahead.start_at(head);
+                    }
                     ahead.retain(|position| queued.contains(&position.created));
                     let is_first = queued[0] == *own;
                     assert!(is_first || !ahead.is_known_empty(), "round {round}: {own} among {queued:?}");

@@ -13,7 +13,7 @@ use super::keys::{Position, token};
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
 use super::queue::Ahead;
 use super::watches::Watch;
-use crate::clock::task::spawn_boxed;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::Woken;
 use crate::stores::shared_lease::Term;
@@ -202,7 +202,11 @@ impl EtcdStore {
         deleted: Option<(Vec<u8>, i64)>,
         deadline: Instant,
     ) -> Result<Observation> {
-        let name = &entry.name;
+        let (name, cache) = (&entry.name, entry.queue(&self.queues));
+        // After a brief hold, the release overtakes the holder hint. This then saves reading the whole queue.
+        if let Some(head) = *locked(&cache.head) {
+            ahead.start_at(head);
+        }
         let known: Vec<Position> = ahead.known().collect();
         let read = |position| RangeRequest::one(&self.keyspace.key_at(name, position));
         let others = known.iter().map(|position| read(*position).without_values());
@@ -217,7 +221,7 @@ impl EtcdStore {
         let reply = self.read_with_holder(reads, holder, deadline).await?;
         let revision = reply.revision();
         let mut found = reply.into_reads();
-        let own = found.next().flatten();
+        let own_key = found.next().flatten();
         let existing: Vec<Position> = known
             .into_iter()
             .zip(found.by_ref())
@@ -229,7 +233,10 @@ impl EtcdStore {
         if departed.is_some_and(|(direct, _)| held == Some(direct) && !existing.contains(&direct)) {
             ahead = Ahead::empty();
         }
-        Ok(Observation { own, ahead, revision })
+        if ahead.is_known_empty() {
+            *locked(&cache.head) = Some(own);
+        }
+        Ok(Observation { own: own_key, ahead, revision })
     }
 
     /// After a long queue, writes the holder hint in the background, so that the next waiter and deadlock
