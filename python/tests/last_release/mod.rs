@@ -18,8 +18,6 @@ fn its_tests_pass() {
     let (postgres, etcd, consul) = (PostgresServer::start(), EtcdServer::start(), ConsulAgent::start());
     files.retain(|file| {
         let redis = RedisServer::start();
-        // Otherwise `jobs pause` warns, and the tests expect no output.
-        redis.command(&["CONFIG", "SET", "appendonly", "yes"]);
         let urls = [redis.url(), postgres.url(), etcd.url(), consul.url()].join(" ");
         let stores = format!("memory: sqlite:locks.db {urls}");
         let servers = [("REDIS", redis.url()), ("POSTGRES", postgres.url()), ("STORES", stores)];
