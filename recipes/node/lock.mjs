@@ -25,16 +25,18 @@ export async function withLock(name, work, { signal, flags = [] } = {}) {
   const held = new AbortController();
   const cancel = () => held.abort(signal.reason);
   signal?.addEventListener("abort", cancel);
-  let token, result, code;
+  let token, result, code, lost;
   try {
     signal?.throwIfAborted();
     token = (await Promise.race([lines.next(), once(held.signal, "abort")])).value?.split("\t")[1];
     held.signal.throwIfAborted();
-    lines.next().then(() => held.abort(new Error("the lock was lost")));
+    lines.next().then(() => held.abort((lost = new Error("the lock was lost"))));
     result = token ? await work(held.signal, token) : skipped;
     code = "0";
   } catch (error) {
-    if (token && !held.signal.aborted) code = "1"; // without an exit code, another replica repeats the job
+    // Without an exit code, another replica repeats the job. After a loss the code is not recorded, but tells
+    // `jobs stop` that the work has ended.
+    if (token && (lost || !held.signal.aborted)) code = "1";
     throw error;
   } finally {
     signal?.removeEventListener("abort", cancel);

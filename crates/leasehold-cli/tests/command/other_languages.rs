@@ -183,6 +183,14 @@ fn crash_is_repeated_and_loss_is_reported(env: &TestEnv, program: &str) {
     end(failing);
     assert!(end(start(job)).contains("and failed (exit 1)"));
 
+    // Work that fails because it was stopped has reported its end.
+    let mut stopped = start("--ttl=10s --record");
+    let stop = env.spawn(["jobs", "stop", "x"]);
+    assert_eq!(line(&mut stopped), "cancelled");
+    assert_eq!(order(&mut stopped, "fail"), "fail");
+    assert_eq!(stop.wait_with_output().unwrap().status.code(), Some(0));
+    end(stopped);
+
     let loses = |mut losing: Running| {
         assert_eq!(line(&mut losing), "cancelled");
         assert_eq!(order(&mut losing, ""), "the lock was lost or not released: exit status 123");
