@@ -15,6 +15,8 @@ kind: Deployment
 metadata: { name: cron }
 spec:
   replicas: 3
+  # A pod with a bad crontab exits at once. Without this delay, it could count as available and replace a healthy one.
+  minReadySeconds: 30
   selector: { matchLabels: { app: cron } }
   template:
     metadata: { labels: { app: cron } }

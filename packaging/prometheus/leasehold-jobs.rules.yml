@@ -29,7 +29,15 @@ groups:
           severity: info
         annotations:
           summary: "The job {{ $labels.lock }} is called off schedule"
-          description: "Calls that fit no tick are skipped. Compare the scheduler's line and zone with the job's, then `leasehold jobs declare` it."
+          description: "Calls that match no scheduled time are skipped. Make --cron and --time-zone match your scheduler, then declare the job again with `leasehold jobs declare`."
+      - alert: LeaseholdJobBackgroundKilled
+        expr: max without (instance) (leasehold_job_background_killed) > 0
+        # No delay, because a job that runs every minute may start background work only now and then.
+        labels:
+          severity: info
+        annotations:
+          summary: "Background processes of the job {{ $labels.lock }} were killed"
+          description: "Add --wait-for-children to let them finish under the lock, or --leave-running for a service."
       - alert: LeaseholdJobDamaged
         expr: max without (instance, state) (leasehold_job_state{state="damaged"})
         for: 2m
@@ -55,7 +63,7 @@ groups:
           severity: warning
         annotations:
           summary: "Most jobs on {{ $labels.store }} are gone"
-          description: "Unless they were retired, the store has lost its data. A job is watched again after its next run."
+          description: "Unless they were retired, the store has lost its data. A job is monitored again once it runs or is declared."
       - alert: LeaseholdStoreUnreadable
         expr: max without (instance) (leasehold_store_up) == 0
         for: 2m

@@ -237,9 +237,7 @@ def test_cron_job_is_listed_and_honours_a_pause(locks, redis_url, name):
     assert (job.state, job.failures, job.schedule) == ("failed", 1, f"{expression} (UTC)")
     assert job.overdue_at == job.next_tick + 600
     # This server has no persistence, of which the command warns.
-    assert (
-        run(*command(redis_url, "jobs", "pause", name, "--for", "1h", "--reason", "repairs")).returncode == 0
-    )
+    printed(*command(redis_url, "jobs", "pause", "-q", name, "--for", "1h", "--reason", "repairs"))
     assert (status().state, status().pause_reason, once(lambda: "ran")()) == ("paused", "repairs", None)
     with pytest.raises(AlreadyRan, match="repairs") as raised, once:
         pytest.fail("the body ran")

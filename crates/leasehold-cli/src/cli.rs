@@ -95,8 +95,8 @@ Examples:
   leasehold run -n backup -- ./backup.sh            exit 124 if it is already running
   leasehold run --permits 4 resize -- ./resize.sh   a semaphore: at most four at a time
   leasehold run --campaign worker -- ./worker       one leader, while the others stand by
-  leasehold cron ./crontab                          on every host: each line runs on one of them
-  leasehold run --cron @daily report -- ./report    in a crontab: once per tick, on any host
+  leasehold cron ./crontab                          on every host: each job runs on one of them
+  leasehold run --cron @daily report -- ./report    in a crontab: once a day across all hosts
   leasehold ls                                      who holds what
   leasehold doctor                                  check the store";
 
@@ -135,7 +135,7 @@ pub(crate) enum Command {
     /// Prints the SQL that creates or upgrades the schema of a PostgreSQL store
     #[command(after_help = schema::HELP)]
     Schema,
-    /// Runs a crontab: start it on several hosts, and each line runs on one of them
+    /// Runs a crontab on several hosts, so that each job runs on only one of them
     Cron(CronArgs),
     /// Lists, checks, declares, pauses and stops scheduled jobs
     Jobs(JobsArgs),

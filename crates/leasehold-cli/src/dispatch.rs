@@ -55,10 +55,14 @@ fn dispatch(
     let store = cli.store.as_deref().unwrap_or(DEFAULT_STORE);
     let uses_store = cli.command.uses_store();
     if cli.local_store == LocalStore::Deny
-        && uses_store
         && let Some(why) = local_store_error(cli.store.as_deref())
     {
-        return Err(Failure::Flags(why));
+        if uses_store {
+            return Err(Failure::Flags(why));
+        }
+        if matches!(cli.command, Command::Cron(_)) {
+            log(&format!("warning: the cron runner will not start: {why}"));
+        }
     }
     if uses_store && context.is_none() && starter.is_none() {
         let missing = cli.store.is_none().then(|| config::missing_store_warning(cli.config.as_deref()));
@@ -68,6 +72,7 @@ fn dispatch(
         }
     }
     if let Some(lock) = cli.command.lock_args() {
+        lock.check_count().map_err(Failure::Flags)?;
         lock.warnings.extend(habits::count_after_nonblock(argv, &lock.names));
         if cli.store.is_none() {
             lock.warnings.extend(habits::lock_file(lock));

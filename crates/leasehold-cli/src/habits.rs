@@ -23,7 +23,14 @@ pub(crate) fn count_after_nonblock(argv: &[OsString], names: &[OsString]) -> Opt
 
 /// A warning for a name like the file of `flock`, which excludes all users, whereas the default store has one.
 pub(crate) fn lock_file(lock: &LockArgs) -> Option<String> {
-    let is_file = |name: &&[u8]| name.starts_with(b"/") || name.ends_with(b".lock");
+    let is_file = |name: &&[u8]| {
+        if lock.quiet {
+            // Cron mails any output, so only the directories that users share are worth a warning.
+            name.starts_with(b"/var/lock/") || name.starts_with(b"/run/lock/")
+        } else {
+            name.starts_with(b"/") || name.ends_with(b".lock")
+        }
+    };
     let name = lock.names.iter().chain(&lock.and).map(|name| name.as_encoded_bytes()).find(is_file)?;
     Some(format!(
         "warning: {} is only a name in this user's own store, so it excludes no other user, and not flock\n  \

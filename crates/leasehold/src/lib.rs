@@ -215,6 +215,9 @@ pub mod admin {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::guard::record_cancelled_work;
+    pub use crate::api::set::MAX_NAMES;
+    #[cfg(feature = "once")]
+    pub use crate::once::internal::{declare_if_missing, failures, has_gap_beyond, overdue_warning};
 }
 
 // These items are documented in their modules, and also exported here for compatibility. They are listed by

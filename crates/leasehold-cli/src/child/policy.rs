@@ -33,6 +33,9 @@ pub(crate) struct StopPolicy {
     pub(crate) margin: Duration,
     /// How long descendants may keep running after the command exits.
     pub(crate) linger: Duration,
+    /// Whether the descendants count as the command's work instead, and may take as long as they need.
+    #[serde(default)]
+    pub(crate) waits_for_children: bool,
 }
 
 impl StopPolicy {
@@ -60,6 +63,7 @@ impl StopPolicy {
                 text::duration(max)
             ));
         }
-        Ok(Self { on_lost, kill_after, margin, linger: kill_after.min(Duration::from_secs(1)) })
+        let linger = kill_after.min(Duration::from_secs(1));
+        Ok(Self { on_lost, kill_after, margin, linger, waits_for_children: false })
     }
 }

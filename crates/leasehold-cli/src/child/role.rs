@@ -76,8 +76,6 @@ pub(crate) struct CallContext {
     pub(crate) order: String,
     /// Where `cron` reads the events of the run.
     pub(crate) events: File,
-    /// For standard output and standard error: the pipe that has replaced it, and the original.
-    pub(crate) output: [(io::PipeReader, File); 2],
     /// Set once `cron` has sent [`WITHDRAW`].
     pub(crate) is_withdrawn: Arc<AtomicBool>,
     /// Its front is `cron`.

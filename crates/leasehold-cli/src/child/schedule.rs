@@ -3,6 +3,7 @@
 use leasehold::clock::Instant;
 
 use crate::child::policy::{OnLost, StopPolicy};
+use crate::exit::ExitStatus;
 
 /// What to do to the command's process tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,6 +17,8 @@ pub(crate) enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Running,
+    /// The command has exited, and its descendants continue its work.
+    AwaitingChildren,
     /// The command has exited, and its descendants have until then to follow.
     Lingering {
         until: Instant,
@@ -34,12 +37,21 @@ pub(crate) struct StopSchedule {
     phase: Phase,
     cut_short: bool,
     timed_out: bool,
+    /// The signal that ended the wait for the descendants.
+    wait_ended_by: Option<i32>,
 }
 
 impl StopSchedule {
     /// For a command that has just started, under a lease valid until `deadline`.
     pub(crate) fn new(policy: StopPolicy, deadline: Instant) -> Self {
-        Self { policy, deadline, phase: Phase::Running, cut_short: false, timed_out: false }
+        Self {
+            policy,
+            deadline,
+            phase: Phase::Running,
+            cut_short: false,
+            timed_out: false,
+            wait_ended_by: None,
+        }
     }
 
     /// Whether the command was stopped because the lock or the runner was lost.
@@ -52,9 +64,41 @@ impl StopSchedule {
         self.timed_out
     }
 
+    /// Whether the command, or the descendants that are waited for, may keep working.
+    pub(crate) fn is_working(&self) -> bool {
+        matches!(self.phase, Phase::Running | Phase::AwaitingChildren)
+    }
+
+    /// The status to report. The command's success does not count if the wait for its descendants was cut short.
+    pub(crate) fn result(&self, command: ExitStatus) -> ExitStatus {
+        match (command, self.wait_ended_by) {
+            (ExitStatus::Code(0), Some(signal)) => {
+                ExitStatus::Signal(u8::try_from(signal).unwrap_or(u8::MAX))
+            }
+            _ => command,
+        }
+    }
+
+    /// Handles a termination signal. It cancels the wait for descendants, because it does not reach a daemon, and a
+    /// shell's background jobs ignore ^C.
+    pub(crate) fn interrupt(&mut self, signal: i32, now: Instant) {
+        self.policy.waits_for_children = false;
+        if self.phase == Phase::AwaitingChildren {
+            self.end_wait(signal);
+            self.phase = Phase::Lingering { until: now.plus(self.policy.linger) };
+        }
+    }
+
+    fn end_wait(&mut self, signal: i32) {
+        if self.phase == Phase::AwaitingChildren {
+            self.wait_ended_by = Some(signal);
+        }
+    }
+
     /// Handles the end of `--max-time`.
     pub(crate) fn time_up(&mut self, now: Instant) -> Option<Action> {
-        (self.phase == Phase::Running).then(|| {
+        self.is_working().then(|| {
+            self.end_wait(OnLost::TERM);
             self.timed_out = true;
             self.terminate(now)
         })
@@ -80,7 +124,7 @@ impl StopSchedule {
         if self.is_stopping() && self.policy.on_lost != OnLost::Kill {
             return None;
         }
-        let running = self.phase == Phase::Running;
+        let running = self.is_working();
         let action = match self.policy.on_lost {
             OnLost::Ignore if running => return None,
             OnLost::Ignore => Action::Signal(OnLost::TERM),
@@ -88,6 +132,10 @@ impl StopSchedule {
             OnLost::Signal(number) => Action::Signal(number),
         };
         self.cut_short |= running;
+        self.end_wait(match action {
+            Action::Signal(number) => number,
+            Action::Kill => OnLost::KILL,
+        });
         let kill_at = now.plus(self.policy.kill_after).min(self.kill_time());
         let too_late = action == Action::Kill || kill_at <= now;
         self.phase = if too_late { Phase::Killing } else { Phase::Stopping { kill_at } };
@@ -95,15 +143,19 @@ impl StopSchedule {
     }
 
     pub(crate) fn command_ended(&mut self, now: Instant) {
-        if self.phase == Phase::Running {
-            self.phase = Phase::Lingering { until: now.plus(self.policy.linger) };
-        }
+        self.phase = match self.phase {
+            Phase::Running if self.policy.waits_for_children => Phase::AwaitingChildren,
+            Phase::Running => Phase::Lingering { until: now.plus(self.policy.linger) },
+            other => other,
+        };
     }
 
     /// Advances to `now` and returns the action that is due.
     pub(crate) fn due(&mut self, now: Instant) -> Option<Action> {
         match self.phase {
-            Phase::Running | Phase::Lingering { .. } if now >= self.stop_time() => self.stop(now),
+            Phase::Running | Phase::AwaitingChildren | Phase::Lingering { .. } if now >= self.stop_time() => {
+                self.stop(now)
+            }
             Phase::Lingering { until } if now >= until => Some(self.terminate(now)),
             Phase::Stopping { kill_at } if now >= kill_at => {
                 self.phase = Phase::Killing;
@@ -117,7 +169,7 @@ impl StopSchedule {
     /// When `due` must next be called.
     pub(crate) fn next(&self, now: Instant) -> Instant {
         match self.phase {
-            Phase::Running => self.stop_time(),
+            Phase::Running | Phase::AwaitingChildren => self.stop_time(),
             Phase::Lingering { until } => until.min(self.stop_time()),
             Phase::Stopping { kill_at } => kill_at,
             Phase::Killing => now.plus(StopPolicy::KILL_INTERVAL),
@@ -164,6 +216,7 @@ mod tests {
             kill_after: Duration::from_secs(5),
             margin: Duration::from_secs(1),
             linger: Duration::from_secs(2),
+            waits_for_children: false,
         };
         StopSchedule::new(policy, at(130))
     }
@@ -206,6 +259,19 @@ mod tests {
         let mut schedule = self::schedule(TERM);
         schedule.command_ended(at(99));
         assert_eq!((schedule.time_up(at(100)), schedule.timed_out()), (None, false));
+    }
+
+    #[test]
+    fn awaited_children_are_stopped_before_the_lease_expires() {
+        let mut schedule = schedule(TERM);
+        schedule.policy.waits_for_children = true;
+        schedule.command_ended(at(100));
+        assert_eq!((schedule.due(at(123)), schedule.next(at(123))), (None, at(124)));
+        assert_eq!(schedule.result(ExitStatus::Code(0)), ExitStatus::Code(0));
+        assert_eq!(schedule.due(at(124)), Some(Action::Signal(15)));
+        assert_eq!(schedule.due(at(129)), Some(Action::Kill));
+        assert!(schedule.cut_short());
+        assert_eq!(schedule.result(ExitStatus::Code(0)), ExitStatus::Signal(15));
     }
 
     #[test]

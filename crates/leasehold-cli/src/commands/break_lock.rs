@@ -74,7 +74,7 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     let name = Name::new(args.name.as_encoded_bytes())?;
     stray::warn(std::slice::from_ref(&name));
     let locks = crate::inspect::connect(store).await?;
-    let view = show_reclaimed(&locks, &name).await?.without_values();
+    let view = show_reclaimed(&locks, &name).await?;
     let matches: Vec<_> = view.holders().filter(|holder| is_expected(args, holder)).collect();
     if matches.len() > 1 {
         return Ok((print_ambiguity(args, &name, &matches), exit::MISMATCH));
@@ -92,21 +92,23 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
         (None, Some(other)) => Broken::HolderChanged(other),
         (None, None) => Broken::NotHeld,
     };
-    let mut broken = match reply {
+    let broken = match reply {
         Broken::Broken(broken) => broken,
         Broken::NotHeld => {
             let text = format!("nothing was done: nobody holds {name}");
             return Ok((print_result(args, &name, None, &text, json!({})), exit::MISMATCH));
         }
         Broken::HolderChanged(holder) => {
-            let holder = holder.without_value();
             let is_other_group = expected.is_none() && group::holds(&view);
-            let who = if is_other_group { group::describe(&view) } else { text::holder_with_token(&holder) };
+            let who = if is_other_group {
+                group::describe(&view.without_values())
+            } else {
+                text::holder_with_token(&holder.without_value())
+            };
             let text = format!("nothing was done: {name} is held by {who}");
             return Ok((print_result(args, &name, Some(&holder), &text, json!({})), exit::MISMATCH));
         }
     };
-    broken.holder = broken.holder.without_value();
     if let Some(error) = &broken.unwritten {
         log(&format!("could not record that {name} was broken: {error}"));
     }
@@ -117,7 +119,7 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
         "free_in_ms": millis(free_in),
         "written_down": broken.unwritten.is_none(),
     });
-    let text = format!("{name} was taken from {}", text::holder_with_token(&broken.holder));
+    let text = format!("{name} was taken from {}", text::holder_with_token(&broken.holder.without_value()));
     let written = print_result(args, &name, Some(&broken.holder), &text, more);
     if view.waiters > 0 {
         log(&format!(

@@ -18,7 +18,7 @@ pub(crate) struct DoctorArgs {
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// The TTL of your locks, which the advice goes by [default: that of run]
+    /// The TTL of your locks, on which the advice is based [default: the same as for run]
     #[arg(long, value_name = "DURATION", value_parser = crate::parse::duration)]
     ttl: Option<Duration>,
 }

@@ -12,7 +12,7 @@ use crate::inspect::pattern::Pattern;
 use crate::once::{self, history};
 use crate::output::style::table;
 use crate::output::text::{self, escaped};
-use crate::output::{json, stray};
+use crate::output::{json, log, stray};
 use crate::{exit, parse};
 
 #[derive(Debug, Subcommand)]
@@ -97,15 +97,31 @@ pub(super) async fn open(store: &str, name: &OsString) -> Result<(Name, Locks)> 
 
 pub(super) async fn show_history(locks: &Locks, name: &Name, json: bool) -> Result<String> {
     let found = locks.history(name.as_bytes()).await?;
+    if found.runs().is_empty() {
+        let message = explain_empty_history(locks, name).await;
+        if !json {
+            return Ok(message + "\n");
+        }
+        log(&message);
+    }
     Ok(if json {
         json::lines(
             found.runs().iter().map(|run| json::merged(json::named(name, "name"), serde_json::json!(run))),
         )
-    } else if found.runs().is_empty() {
-        history::missing(name, &text::store(locks)) + "\n"
     } else {
         history::table(&found)
     })
+}
+
+async fn explain_empty_history(locks: &Locks, name: &Name) -> String {
+    let why = match locks.job(name.as_bytes()).await {
+        Ok(Some(_)) => "the job is known, but has no recorded run".into(),
+        Ok(None) => "no job has this name. `leasehold jobs` lists the jobs, and `run` with \
+                     --cron, --once-per or --record adds one"
+            .into(),
+        Err(error) => text::cause(&error),
+    };
+    format!("{name} has no history in {}: {why}", text::store(locks))
 }
 
 async fn check(locks: &Locks, name: &Name, within: Duration, json: bool) -> Result<(String, u8)> {
@@ -113,7 +129,8 @@ async fn check(locks: &Locks, name: &Name, within: Duration, json: bool) -> Resu
     let is_ok = found.succeeded_within(within);
     let text = if json {
         let (last, success) = (found.runs().first(), found.last_success());
-        let fields = serde_json::json!({ "ok": is_ok, "last_run": last, "last_success": success });
+        let failures = leasehold::internal::failures(&found);
+        let fields = serde_json::json!({ "ok": is_ok, "last_run": last, "last_success": success, "failures": failures });
         json::line(&json::merged(json::named(name, "name"), fields))
     } else {
         history::verdict(name, &found, within, &text::store(locks)) + "\n"
@@ -121,9 +138,16 @@ async fn check(locks: &Locks, name: &Name, within: Duration, json: bool) -> Resu
     Ok((text, if is_ok { 0 } else { exit::MISMATCH }))
 }
 
+fn warn_of_partial_scan(locks: &Locks) {
+    if !locks.guarantees().lists_all_notes {
+        log("warning: the result may be incomplete: a scan through a proxy may not reach every shard");
+    }
+}
+
 pub(super) async fn list_records(store: &str, pattern: &OsString, json: bool) -> Result<String> {
     let (locks, pattern) = (&crate::inspect::connect(store).await?, Pattern::new(pattern));
     let mut runs = locks.recorded_runs().await?;
+    warn_of_partial_scan(locks);
     runs.retain(|run| pattern.is_match(run.name()));
     Ok(if json {
         json::lines(runs.iter().map(to_json))
@@ -144,6 +168,9 @@ pub(super) async fn clear(
     let (name, locks) = open(store, name).await?;
     let store = text::store(&locks);
     let count = locks.clear_runs(name.as_bytes(), slot).await?;
+    if slot.is_none() {
+        warn_of_partial_scan(&locks);
+    }
     let text = match count {
         count if json => {
             json::line(&json::merged(json::named(&name, "name"), serde_json::json!({ "cleared": count })))

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use leasehold::clock::Instant;
+use leasehold::internal::MAX_NAMES;
 use leasehold::store::MAX_PERMITS;
 use leasehold::{Error, LockOptions, MAX_RECORD_BYTES, Mode, Name, Owner, Record};
 
@@ -53,7 +54,8 @@ pub(crate) struct LockArgs {
     #[arg(long, conflicts_with = "conflict_exit_code")]
     pub(crate) quiet_if_busy: bool,
 
-    /// Print nothing while waiting, or if the job already succeeded (--once-per); errors are still printed
+    /// Print only errors and warnings: nothing while waiting, or when a scheduled job is skipped because it is paused
+    /// or already succeeded
     #[arg(short, long)]
     pub(crate) quiet: bool,
 
@@ -62,11 +64,11 @@ pub(crate) struct LockArgs {
     verbose: bool,
 
     /// The length of the lease, and so the longest that others wait after a crash. The lease is renewed ten
-    /// times per TTL. For run and hold, the default is at most the store's grace
+    /// times per TTL. For run and hold, the default is at most the store's grace period
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
     pub(crate) ttl: Duration,
 
-    /// Allow a --ttl above the store's grace. After a restart or failover, the lock can then get a second holder
+    /// Allow a --ttl above the store's grace period. After a restart or failover, the lock can then get a second holder
     #[arg(long)]
     beyond_grace: bool,
 
@@ -90,6 +92,19 @@ pub(crate) struct LockArgs {
     /// The time for a person to read them and interrupt.
     #[arg(skip)]
     pub(crate) pause: Duration,
+}
+
+impl LockArgs {
+    /// Refuses too many names. Call it before any costly work for each name.
+    pub(crate) fn check_count(&self) -> Result<(), String> {
+        let distinct: HashSet<_> = self.names.iter().chain(&self.and).collect();
+        if distinct.len() > MAX_NAMES {
+            return Err(format!(
+                "too many names; the limit is {MAX_NAMES}, so let several items share a lock"
+            ));
+        }
+        Ok(())
+    }
 }
 
 #[derive(Args, Debug)]

@@ -16,23 +16,24 @@ use crate::parse;
     group = ArgGroup::new("job").args(["cron", "once_per", "record"]).multiple(true)
 )]
 pub(crate) struct OnceArgs {
-    /// Run the command once per tick of this cron line, on whichever host starts it first. Later runs return its
-    /// exit code. Give the line that starts it: Leasehold starts nothing by itself
+    /// Run the command once for each scheduled time (tick) of this cron expression, on whichever host starts it first.
+    /// Later calls skip it and return its exit code. This does not schedule anything: use the same expression as your
+    /// scheduler, or see `leasehold cron --help`
     #[arg(long, value_name = "EXPRESSION", value_parser = cron, conflicts_with_all = ["slot", "period_start"])]
     cron: Option<String>,
 
-    /// Run the command once per period, on whichever host starts it first. Later runs return its exit code.
+    /// Run the command once per period, on whichever host starts it first. Later calls return its exit code.
     /// Days start at midnight UTC, and months and years follow the calendar
     #[arg(long, value_name = "DURATION", value_parser = period)]
     pub(crate) once_per: Option<Period>,
 
-    /// The zone of the schedule, such as Europe/Berlin, UTC or local [default: local for --cron, UTC for
+    /// The time zone of the schedule, such as Europe/Berlin, UTC or local [default: local for --cron, UTC for
     /// --once-per]
     #[arg(long, value_name = "ZONE", value_parser = zone, requires = "schedule", conflicts_with = "slot")]
     pub(crate) time_zone: Option<String>,
 
     /// With --once-per: when a period starts, such as 12:00, 'sun 06:00' for weeks or '15 06:00' for months.
-    /// Choose a time well before the job's
+    /// Choose a time well before the job runs
     #[arg(long, value_name = "WHEN", requires = "once_per", conflicts_with = "slot")]
     pub(crate) period_start: Option<String>,
 
@@ -45,22 +46,22 @@ pub(crate) struct OnceArgs {
     #[arg(long, requires = "schedule")]
     pub(crate) retry_failed: bool,
 
-    /// With --cron: a call this close before a tick waits for it. With --once-per: calls this close together are
-    /// one tick, even across the start of a period. 0 turns that off
-    /// [default: 5s, and at most a quarter of the period]
+    /// How much the hosts' clocks may differ. With --cron, a call up to this early waits for the scheduled time. With
+    /// --once-per, calls this close together run the job once, even if a new period starts between them. 0 turns this
+    /// off [default: 5s, and at most a quarter of the period]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "schedule", conflicts_with = "slot")]
     tick_window: Option<Duration>,
 
-    /// With --cron or --once-per: do not warn of a Redis that may evict the record, so that the job runs again
+    /// With --cron or --once-per: do not warn if Redis can evict the record of a run, which would let the job run again
     #[arg(long, requires = "schedule")]
     allow_eviction: bool,
 
-    /// When `leasehold jobs` calls the job overdue: with --cron, this long after a tick without a start; otherwise
-    /// this long after its last start
+    /// Report the job as overdue if no run has started this long after a scheduled time (with --cron), or this long
+    /// after its last start (otherwise)
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "job")]
     pub(crate) overdue_after: Option<Duration>,
 
-    /// With --cron: this call may come long after its tick on purpose, as after a boot, so it is never off schedule
+    /// With --cron: do not report this call as off schedule, because it is late on purpose, for example after a boot
     #[arg(long, requires = "cron")]
     may_be_late: bool,
 
@@ -160,7 +161,9 @@ fn zone(text: &str) -> Result<String, String> {
 fn period(text: &str) -> Result<Period, String> {
     let span = match named_period(text) {
         Some(span) => span,
-        None if text.contains(['*', '@']) => return Err("this looks like a cron line: use --cron".into()),
+        None if text.contains(['*', '@']) => {
+            return Err("this looks like a cron expression: use --cron".into());
+        }
         None if text.starts_with(char::is_alphabetic) => {
             return Err("expected a length such as 15min, or hourly, daily, weekly, monthly or yearly".into());
         }

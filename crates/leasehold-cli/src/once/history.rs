@@ -5,8 +5,12 @@ use std::time::{Duration, SystemTime};
 use leasehold::Name;
 use leasehold::once::{Entry, History, JobStatus, State};
 
-use crate::output::style;
 use crate::output::text::{self, escaped};
+use crate::output::{shell, style};
+
+/// The cause of a run that exited 0 while its background processes were still running. It is stored, so it must
+/// not change.
+pub(crate) const BACKGROUND_STOPPED: &str = "its background processes were stopped";
 
 pub(crate) fn table(history: &History) -> String {
     let row = |run: &Entry| {
@@ -65,26 +69,36 @@ pub(crate) fn describe(history: &History, run: &Entry) -> String {
 /// Why a job is shown as off schedule, if it is.
 pub(crate) fn off_schedule(job: &JobStatus) -> Option<String> {
     Some(format!(
-        "a call {} fitted no tick, and was skipped; compare the scheduler's line and zone with the job's, then \
-         `leasehold jobs declare` it",
-        ago(&job.history, job.off_schedule?)
+        "a call {} matched no scheduled time, and was skipped; make --cron and --time-zone match your scheduler, then \
+         clear this warning by running `leasehold jobs declare {}` with the job's schedule options",
+        ago(&job.history, job.off_schedule?),
+        shell::quoted(job.name.as_bytes())
     ))
 }
 
-pub(crate) fn missing(name: &Name, store: &str) -> String {
+fn missing(name: &Name, store: &str) -> String {
     format!("{name} has no history in {store}; `run` with --cron, --once-per or --record keeps one")
 }
 
 /// The line that `once check` prints.
 pub(crate) fn verdict(name: &Name, history: &History, within: Duration, store: &str) -> String {
     let Some(last) = history.runs().first() else { return missing(name, store) };
+    let failures = match leasehold::internal::failures(history) {
+        0 => String::new(),
+        1 => "; 1 failure".into(),
+        count => format!("; {count} failures in a row"),
+    };
     let success = match history.last_success() {
+        Some(run) if history.succeeded_within(within) && !failures.is_empty() => {
+            let (success, last) = (describe(history, run), describe(history, last));
+            return format!("{name} {success}{failures} since then; its last run {last}");
+        }
         Some(run) if history.succeeded_within(within) => return format!("{name} {}", describe(history, run)),
         Some(run) => format!("it last {}", describe(history, run)),
         None => "no success is known".into(),
     };
     match last.state {
         State::Succeeded => format!("{name} is overdue: {success}, and has not started since"),
-        _ => format!("{name} is overdue: {success}; its last run {}", describe(history, last)),
+        _ => format!("{name} is overdue: {success}; its last run {}{failures}", describe(history, last)),
     }
 }

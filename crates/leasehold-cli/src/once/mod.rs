@@ -7,9 +7,10 @@ pub(crate) mod recording;
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use leasehold::clock;
 use leasehold::once::{PastRun, Schedule};
+use leasehold::{Name, clock};
 
+use crate::output::shell::{argument, quoted};
 use crate::output::text::{self, escaped};
 
 /// For `--explain`.
@@ -44,31 +45,46 @@ pub(crate) fn needs_attention(past: &PastRun) -> bool {
     past.run.code() != 0 || past.is_in_future()
 }
 
-pub(crate) fn message(past: &PastRun, schedule: &Schedule) -> String {
+/// The command that lets a job run again. Without `--slot`, it would clear the job's other slots too.
+pub(crate) fn clear_command(name: &Name, slot: Option<&str>) -> String {
+    let slot = slot.map(|key| format!("--slot={} ", quoted(key.as_bytes()))).unwrap_or_default();
+    format!("leasehold jobs clear {slot}{}", argument(name))
+}
+
+/// When and where the job ran, and how that ended.
+pub(crate) fn summary(past: &PastRun, schedule: &Schedule) -> String {
     let (name, host, code) = (past.run.name(), escaped(past.run.host()), past.run.code());
     let failed = if code == 0 { String::new() } else { format!(" and failed (exit {code})") };
     if let Some(started) = past.run.started().filter(|_| past.is_in_future()) {
         return format!(
-            "{name} already ran on {host}{failed}, dated {} ({}), which is in the future; check the clocks, \
-             then use `leasehold jobs clear`",
+            "{name} already ran on {host}{failed}, dated {} ({}), which is in the future",
             schedule.local_time(started),
             schedule.zone_name()
         );
     }
-    let when = past.when(schedule);
-    if past.run.was_stopped() {
-        return format!(
-            "{name} already ran {when} on {host} and was stopped; `leasehold jobs clear` lets it run again"
-        );
+    let ending = if past.run.was_stopped() { " and was stopped" } else { &failed };
+    format!("{name} already ran {} on {host}{ending}", past.when(schedule))
+}
+
+/// The summary, and how to run the job again.
+pub(crate) fn message(past: &PastRun, schedule: &Schedule) -> String {
+    let summary = summary(past, schedule);
+    let clear = clear_command(past.run.name(), schedule.slot_key());
+    if past.is_in_future() {
+        format!("{summary}; check the clocks, then use `{clear}`")
+    } else if past.run.was_stopped() {
+        format!("{summary}; `{clear}` lets it run again")
+    } else if past.run.code() != 0 {
+        format!("{summary}; --retry-failed runs it again")
+    } else {
+        summary
     }
-    let advice = if code == 0 { "" } else { "; --retry-failed runs it again" };
-    format!("{name} already ran {when} on {host}{failed}{advice}")
 }
 
 #[cfg(test)]
 mod tests {
+    use leasehold::Record;
     use leasehold::once::{DAY, Run};
-    use leasehold::{Name, Record};
 
     use super::*;
 

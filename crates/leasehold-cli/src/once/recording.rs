@@ -98,6 +98,10 @@ impl Recording {
                 log => self.log = Some(log?),
             }
         }
+        // The change may be intended, so `--quiet` hides it.
+        if let Some(warning) = self.log.as_ref().and_then(leasehold::internal::overdue_warning) {
+            reporter.progress(&format!("warning: {warning}"));
+        }
         reporter.last_success.set(self.log.as_ref().and_then(RunLog::last_success));
         Ok(None)
     }

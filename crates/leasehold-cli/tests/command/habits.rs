@@ -171,14 +171,24 @@ fn and_adds_a_lock() {
 fn lock_file_gets_a_warning_on_the_default_store() {
     let env = TestEnv::new();
     let with = |rest| format!("unset LEASEHOLD_STORE; export HOME=$PWD; $L {rest} >/dev/null");
-    for line in ["run -q /var/lock/job -- true", "run a --and job.lock -- true", "acquire /var/lock/a.lock"] {
+    for line in [
+        "run -q /var/lock/job -- true",
+        "run -q /run/lock/job -- true",
+        "run a --and job.lock -- true",
+        "acquire /var/lock/a.lock",
+    ] {
         let errors = env.expect(&with(line), 0, "");
         assert!(
             errors.contains("excludes no other user") && errors.contains("--store sqlite:/var/lib/"),
             "{errors}"
         );
     }
-    for intended in ["run service/job -- true", "--store sqlite: run /var/lock/job.lock -- true"] {
+    for intended in [
+        "run service/job -- true",
+        "run -q backup.lock -- true",
+        "run -q /srv/data -- true",
+        "--store sqlite: run /var/lock/job.lock -- true",
+    ] {
         assert_eq!(env.expect(&with(intended), 0, ""), "", "{intended}");
     }
 }

@@ -12,7 +12,7 @@ use crate::jobs::quiet_line;
 
 /// A store whose clock the test sets, in minutes after Thursday, 2084-12-28, 00:00 UTC.
 pub(crate) struct Calendar {
-    server: RedisServer,
+    pub(crate) server: RedisServer,
     pub(crate) env: TestEnv,
 }
 

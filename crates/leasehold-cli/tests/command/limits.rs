@@ -98,3 +98,12 @@ fn huge_duration_works_or_is_a_usage_error() {
     holding.terminate();
     assert_eq!(waiter.wait().unwrap().code(), Some(0));
 }
+
+#[test]
+fn too_many_names_are_refused_before_any_is_looked_up() {
+    let env = TestEnv::new();
+    // A search of the PATH would find the last name, and warn of it.
+    let errors = env.expect("$L run $(seq 70000) sh -- true", 64, "");
+    assert!(errors.contains("the limit is 65536") && errors.lines().count() == 1, "{errors}");
+    assert!(!env.path("locks.db").exists());
+}

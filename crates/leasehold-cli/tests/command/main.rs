@@ -2,7 +2,9 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod advice;
 mod ask;
+mod background;
 mod book;
 mod breaking;
 mod campaign;

@@ -178,6 +178,6 @@ impl Card {
             Some(host) => format!("{} has declared", host.escape_debug()),
             None => format!("the last run, on {}, had", self.host.escape_debug()),
         };
-        Some(format!("the schedule here is {ours}, but {source} {theirs}; give all hosts the same"))
+        Some(format!("the schedule here is {ours}, but {source} {theirs}; give all hosts the same schedule"))
     }
 }

@@ -14,6 +14,13 @@ use crate::types::{CARD_KIND, Error, ErrorKind, HISTORY_KIND, KEPT_UNTIL, Name, 
 /// Bounds the attempts while runs and other declarations keep replacing the card.
 const MAX_SWAPS: usize = 20;
 
+/// What a declaration does to a schedule that is already stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Existing {
+    Replace,
+    Keep,
+}
+
 impl Locks {
     /// Stores the schedule of the job `name` without running it, so that the job is listed and watched from now on.
     /// Returns whether that changes its schedule, or its [`overdue_after`](Schedule::overdue_after).
@@ -40,12 +47,19 @@ impl Locks {
     /// # Round trips
     /// Three, or four if the job has run. It takes no lock.
     pub async fn declare_job(&self, name: impl AsRef<[u8]>, schedule: &Schedule) -> Result<bool> {
-        let name = Name::new(name)?;
+        self.declare(Name::new(name)?, schedule, Existing::Replace).await
+    }
+
+    pub(super) async fn declare(&self, name: Name, schedule: &Schedule, existing: Existing) -> Result<bool> {
         if schedule.key.is_some() {
             return Err(Error::invalid("a slot has no ticks, so it cannot be declared").for_name(&name));
         }
         for _ in 0..MAX_SWAPS {
             let reading = self.reading(CARD_KIND, &name).await?;
+            let earlier = reading.record().and_then(Card::decode).unwrap_or_default();
+            if existing == Existing::Keep && earlier.schedule.is_some() {
+                return Ok(false);
+            }
             // Only now does a store that connects on first use know its limits.
             schedule.check_fits(&self.guarantees()).map_err(|error| error.for_name(&name))?;
             self.check_stays_durable(&name, &reading)?;
@@ -53,7 +67,6 @@ impl Locks {
             let keep = retention(schedule.two_periods(now), schedule.overdue_after);
             let keep = keep.min(self.guarantees().most_note_ttl());
 
-            let earlier = reading.record().and_then(Card::decode).unwrap_or_default();
             let is_new =
                 !earlier.has_schedule(schedule, now) || earlier.overdue_after != schedule.overdue_after;
             let record = earlier.declared(schedule, now).encode(now + keep);

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use super::card::Card;
 use super::history::{Attempt, Entry, History, State};
 use super::job::{Job, LOG_TARGET};
-use super::period::DAY;
+use super::period::{DAY, length_text};
 use super::record::{Run, Target, millis};
 use super::schedule::Schedule;
 use super::situation::Situation;
@@ -65,6 +65,8 @@ pub(super) struct Scheduled {
     pub(super) target: Option<Target>,
     /// The new card, and the claim of the one that it replaces.
     pub(super) card: Option<(Card, Option<ClaimId>)>,
+    /// That of the card which it replaces.
+    pub(super) former_overdue_after: Option<Duration>,
     pub(super) guest: Option<Box<Guest>>,
     pub(super) record_kind: Option<String>,
     /// The records that the run has found.
@@ -72,6 +74,17 @@ pub(super) struct Scheduled {
 }
 
 impl Scheduled {
+    fn overdue_warning(&self) -> Option<String> {
+        let (card, _) = self.card.as_ref().filter(|_| self.guest.is_none())?;
+        let former = self.former_overdue_after.filter(|former| card.overdue_after != Some(*former))?;
+        Some(format!(
+            "this run changes the job's overdue_after (--overdue-after) from {} to {}; if that is not intended, declare \
+             the job again, and give every run the same value",
+            length_text(former),
+            card.overdue_after.map_or("the default".into(), length_text)
+        ))
+    }
+
     fn retention(&self) -> Duration {
         let overdue_after = self.card.as_ref().and_then(|(card, _)| card.overdue_after);
         let own =
@@ -168,6 +181,7 @@ impl RunLog {
         if let Some(pause) = orders.against(time.at(called), now) {
             return Err(job.located(pause.error()));
         }
+        let former_overdue_after = card.as_ref().and_then(|card| card.overdue_after);
         // Without a limit the card stays, because this may be a scheduled job that is run by hand.
         let card = overdue_after.map(|limit| {
             let mut card = Card::of_run(card, job.token, now);
@@ -175,10 +189,18 @@ impl RunLog {
             (card, card_id)
         });
         let runs = Vec::from_iter(orders.stopped(job.name()));
-        Ok(Self::open(guard, Scheduled { label, card, runs, ..Scheduled::default() }, history).await)
+        let scheduled = Scheduled { label, card, former_overdue_after, runs, ..Scheduled::default() };
+        Ok(Self::open(guard, scheduled, history).await)
+    }
+
+    pub(super) fn overdue_warning(&self) -> Option<String> {
+        self.0.scheduled.overdue_warning()
     }
 
     pub(super) async fn open(guard: &Guard, scheduled: Scheduled, known: Option<ReadAhead>) -> Self {
+        if let Some(warning) = scheduled.overdue_warning() {
+            tracing::warn!(target: LOG_TARGET, lock = %guard.name(), "{warning}");
+        }
         let began = guard.clock().now();
         let started = known.as_ref().map(|((history, _), at)| history.read_at + began.since(*at));
         let log = Self(AssertUnwindSafe(Arc::new(Writer {

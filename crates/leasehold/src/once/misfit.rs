@@ -51,19 +51,20 @@ impl Misfit {
         let name = run.name();
         match self {
             Self::UnknownResult => format!(
-                "{name} was skipped for a record that does not say whether its run succeeded; `leasehold jobs clear` \
-                 lets it run again"
+                "{name} was skipped for a record that does not say whether its run succeeded; `leasehold jobs clear NAME` \
+                 (with its --slot, if it has one) lets it run again"
             ),
             Self::OtherSchedule(theirs) => format!(
                 "{name} was skipped for a run with another schedule: the one here is {schedule}, but the run on {} had \
-                 {theirs}. A name has one schedule, so give all hosts the same. Two jobs that must not overlap get a \
-                 name each, and take a lock inside: leasehold run --cron .. prune -- leasehold run repo -- ..",
+                 {theirs}. A name has one schedule, so use the same one on all hosts. If these are two jobs that must not \
+                 overlap, give each its own name and nest a common lock: \
+                 leasehold run --cron .. prune -- leasehold run repo -- ..",
                 run.host().escape_debug()
             ),
             Self::OffSchedule { tick } => format!(
-                "{name} was called off schedule, and skipped: {schedule} has no tick at {}, and that of {} has had its \
-                 run. Give it the scheduler's own line and zone. A random delay needs overdue_after (--overdue-after), \
-                 and a call that is late on purpose may_be_late (--may-be-late)",
+                "{name} was called off schedule, and skipped: {schedule} has no tick at {}, and the job already ran for \
+                 {}. Use the same cron expression and time zone as your scheduler. If it adds a random delay, set \
+                 overdue_after (--overdue-after) to cover it; if the call is late on purpose, set may_be_late (--may-be-late)",
                 schedule.local_time(call.made),
                 schedule.local_time(*tick)
             ),

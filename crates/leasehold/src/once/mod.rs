@@ -18,7 +18,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Something has to make that call. `docs/guides/rust.md` in the repository has a loop that does so at each tick of a
+//! Something has to make that call. The manual's guide to Rust has a loop that does so at each tick of a
 //! cron line.
 
 mod admin;
@@ -32,6 +32,7 @@ mod declare;
 mod findings;
 mod fleet;
 mod history;
+pub(crate) mod internal;
 mod job;
 mod limits;
 mod log;

@@ -34,7 +34,7 @@ const DEFAULT_WINDOW: Duration = Duration::from_secs(5);
 pub struct Schedule {
     /// With a cron line, a day.
     pub(super) per: Duration,
-    cron: Option<Arc<Cron>>,
+    pub(super) cron: Option<Arc<Cron>>,
     pub(super) overdue_after: Option<Duration>,
     zone: Option<TimeZone>,
     start: Option<String>,

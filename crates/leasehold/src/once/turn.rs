@@ -160,6 +160,7 @@ async fn start(
     let keep =
         if schedule.key.is_some() { schedule.per } else { schedule.two_periods(started).max(least_keep) };
 
+    let former_overdue_after = situation.card.as_ref().and_then(|card| card.overdue_after);
     let is_unchanged =
         |card: &&Card| card.has_schedule(schedule, started) && card.overdue_after == schedule.overdue_after;
     let off_schedule = situation.card.as_ref().filter(is_unchanged).and_then(|card| card.off_schedule);
@@ -177,6 +178,7 @@ async fn start(
         slot: schedule.key.clone(),
         target: Some(Target { kind, tick, keep }),
         card: can_be_overdue.then_some((card, situation.card_id)),
+        former_overdue_after,
         guest: guest.map(Box::new),
         record_kind: Some(latest.clone()),
         runs,

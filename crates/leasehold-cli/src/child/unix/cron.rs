@@ -4,12 +4,13 @@
 //! it passes on. The call writes the events of its run. Each learns of the other's death from the end of file.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, PipeReader, Read};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{WaitOptions, wait};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -28,6 +29,10 @@ pub(crate) struct Requests {
     hangup: Signal,
     interrupt: Signal,
     terminate: Signal,
+    /// The stop signal of the php-fpm and nginx images.
+    quit: Signal,
+    /// The reload signal of supercronic.
+    user2: Signal,
     child: Signal,
 }
 
@@ -37,6 +42,8 @@ impl Requests {
             hangup: signal(SignalKind::hangup())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
+            quit: signal(SignalKind::quit())?,
+            user2: signal(SignalKind::user_defined2())?,
             child: signal(SignalKind::child())?,
         })
     }
@@ -47,12 +54,19 @@ impl Requests {
             tokio::select! {
                 biased;
                 _ = self.terminate.recv() => return Request::Stop(TERM),
+                _ = self.quit.recv() => return Request::Stop(TERM),
                 _ = self.interrupt.recv() => return Request::Stop(INT),
                 _ = self.hangup.recv() => return Request::Reload,
-                _ = self.child.recv() => while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {},
+                _ = self.user2.recv() => return Request::Reload,
+                _ = self.child.recv() => reap_children(),
             }
         }
     }
+}
+
+/// Reaps the children that have exited.
+pub(crate) fn reap_children() {
+    while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
 }
 
 /// The end of the socket that `cron` has. Dropping it stops the job.
@@ -124,20 +138,25 @@ pub(super) fn become_call() -> io::Result<CallContext> {
     let flag = is_withdrawn.clone();
     std::thread::Builder::new().spawn(move || relay_signals(from_cron, &to_runner, &flag))?;
     let runner = RunnerContext { stdin: File::open("/dev/null")?.into(), group: None, front: Some(front) };
+    Ok(CallContext { order, events, is_withdrawn, runner })
+}
 
+/// Replaces standard output and standard error with pipes. Returns each pipe with the file that it has replaced.
+pub(crate) fn capture_output() -> io::Result<[(PipeReader, File); 2]> {
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let (from_stdout, new_stdout) = io::pipe()?;
     let (from_stderr, new_stderr) = io::pipe()?;
     rustix::stdio::dup2_stdout(new_stdout)?;
     rustix::stdio::dup2_stderr(new_stderr)?;
-    Ok(CallContext {
-        order,
-        events,
-        output: [(from_stdout, stdout), (from_stderr, stderr)],
-        is_withdrawn,
-        runner,
-    })
+    Ok([(from_stdout, stdout), (from_stderr, stderr)])
+}
+
+/// Whether any process still has the other end of the pipe open.
+pub(crate) fn has_writer(pipe: &PipeReader) -> bool {
+    let mut fds = [PollFd::new(pipe, PollFlags::IN)];
+    let _ = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
+    !fds[0].revents().contains(PollFlags::HUP)
 }
 
 /// Speaks for `cron` as a front would. When this returns, the runner finds its front gone, and stops the job.

@@ -178,8 +178,9 @@ impl Guardian {
                 Received::Message(Message::Stop) => self.stop(),
                 Received::Message(Message::TimeUp) => {
                     // The command may have ended in time without having been reaped yet.
-                    self.reap();
-                    if let Some(action) = self.schedule.time_up(clock::now()) {
+                    if !self.reap()
+                        && let Some(action) = self.schedule.time_up(clock::now())
+                    {
                         self.act(action);
                     }
                 }
@@ -203,7 +204,7 @@ impl Guardian {
     /// Starts the next hook, unless one is running or the command is finishing. A hook that fails to start is
     /// skipped.
     fn run_next_hook(&mut self) {
-        if self.hook.is_some() || self.status.is_some() || self.schedule.is_stopping() {
+        if self.hook.is_some() || !self.schedule.is_working() {
             return;
         }
         let Some(Hook { script, variables }) = self.hooks.pop_front() else { return };
@@ -257,6 +258,10 @@ impl Guardian {
         let Some(signal) = Signal::from_named_raw(number) else { return };
         let is_fatal = is_termination(number);
         self.leaves_running &= !is_fatal;
+        // The command may have exited without having been reaped yet.
+        if is_fatal && !self.reap() {
+            self.schedule.interrupt(number, clock::now());
+        }
         self.tree.keeping_track(is_fatal, self.schedule.next(clock::now()), || {
             self.send(signal, from_terminal);
             if is_fatal {
@@ -308,7 +313,7 @@ impl Guardian {
 
     fn report(&self) {
         let report = Report {
-            status: self.status.unwrap_or(ExitStatus::Signal(9)),
+            status: self.schedule.result(self.status.unwrap_or(ExitStatus::Signal(9))),
             executed: self.executed,
             cut_short: self.schedule.cut_short(),
             timed_out: self.schedule.timed_out(),

@@ -35,7 +35,7 @@ use crate::exit;
 use crate::output::log;
 
 pub(crate) use self::{
-    cron::{CallHandle, Requests},
+    cron::{CallHandle, Requests, capture_output, has_writer, reap_children},
     detach::{close_output, start_holder},
     files::{is_world_readable, make_world_readable, release_stdio},
     guardian_handle::{GuardianHandle, start_error},

@@ -1,7 +1,8 @@
 //! `leasehold cron` refuses to start on Windows. Its `--check` works.
 
+use std::fs::File;
 use std::future::{Ready, ready};
-use std::io;
+use std::io::{self, PipeReader};
 
 use crate::child::role::Request;
 
@@ -40,6 +41,16 @@ impl CallHandle {
         match *self {}
     }
 }
+
+pub(crate) fn capture_output() -> io::Result<[(PipeReader, File); 2]> {
+    Err(unsupported())
+}
+
+pub(crate) fn has_writer(_: &PipeReader) -> bool {
+    false
+}
+
+pub(crate) fn reap_children() {}
 
 /// A crontab is meant for other hosts, whose users are unknown here.
 pub(crate) fn is_user(_: &str) -> bool {

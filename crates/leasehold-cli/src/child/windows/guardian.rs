@@ -174,6 +174,9 @@ impl<'a> Guardian<'a> {
         self.runner_is_gone = message.is_none();
         // The command may have ended in time.
         self.reap()?;
+        if let Some(Message::Signal { number, .. }) = &message {
+            self.schedule.interrupt(*number, clock::now());
+        }
         let is_stopped = match message.unwrap_or(Message::Stop) {
             Message::Stop => self.schedule.stop(clock::now()).is_some(),
             Message::TimeUp => self.schedule.time_up(clock::now()).is_some(),
@@ -242,7 +245,7 @@ impl<'a> Guardian<'a> {
     /// Starts the next hook, unless one is running or the command is finishing. A hook that fails to start is
     /// skipped.
     fn run_next_hook(&mut self) {
-        if self.hook.is_some() || self.status.is_some() || self.fate == Fate::Killed {
+        if self.hook.is_some() || !self.schedule.is_working() || self.fate == Fate::Killed {
             return;
         }
         let Some(Hook { script, variables }) = self.hooks.pop_front() else { return };
@@ -258,5 +261,6 @@ impl<'a> Guardian<'a> {
 
 fn report(schedule: &StopSchedule, status: ExitStatus, leftovers: u32) -> Report {
     let (cut_short, timed_out) = (schedule.cut_short(), schedule.timed_out());
+    let status = schedule.result(status);
     Report { status, executed: true, cut_short, timed_out, leftovers, reaped_at: clock::now() }
 }

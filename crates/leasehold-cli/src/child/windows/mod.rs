@@ -22,7 +22,7 @@ pub(crate) use self::{
         release_stdio, run_front, signal_name, signal_number, start_holder, survive_file_size_limit,
         suspend_job,
     },
-    cron::{CallHandle, Requests, is_user},
+    cron::{CallHandle, Requests, capture_output, has_writer, is_user, reap_children},
     guardian_handle::{GuardianHandle, start_error},
     job::check_system_calls,
     processes::{enclosing_runners, watch_process},

@@ -32,11 +32,19 @@ pub(super) struct Order {
     flags: Vec<String>,
     command: String,
     variables: Vec<(String, String)>,
+    /// Whether the job writes directly to the output of the runner.
+    passthrough_logs: bool,
 }
 
 impl Order {
     /// The job gets `inner_store` as `LEASEHOLD_STORE`, unless the file sets that.
-    pub(super) fn new(store: &str, inner_store: &str, job: &Job, tick: SystemTime) -> Self {
+    pub(super) fn new(
+        store: &str,
+        inner_store: &str,
+        job: &Job,
+        tick: SystemTime,
+        passthrough_logs: bool,
+    ) -> Self {
         let inherited = [("LEASEHOLD_STORE".into(), inner_store.into())];
         Self {
             store: store.into(),
@@ -45,6 +53,7 @@ impl Order {
             flags: job.flags.clone(),
             command: job.command.clone(),
             variables: [&inherited, job.variables()].concat(),
+            passthrough_logs,
         }
     }
 
@@ -73,10 +82,12 @@ impl Order {
 
 /// The `main` of a call.
 pub(crate) fn make(context: CallContext) -> ExitStatus {
-    let CallContext { order, mut events, output, is_withdrawn, runner } = context;
+    let CallContext { order, mut events, is_withdrawn, runner } = context;
     // Only a runner that has died sends half an order.
     let Ok(order) = serde_json::from_str::<Order>(&order) else { return exit::FAILURE.into() };
-    let Ok(forwarding) = Forwarding::start(&order.name, output) else { return exit::FAILURE.into() };
+    let forwarding = (!order.passthrough_logs).then(|| Forwarding::start(&order.name));
+    let Ok(forwarding) = forwarding.transpose() else { return exit::FAILURE.into() };
+    let leaves_running = order.flags.iter().any(|flag| flag == "--leave-running");
     let status = order.carry_out(&events, is_withdrawn, runner).unwrap_or_else(|failure| {
         match failure {
             Failure::Flags(message) | Failure::Exit(_, message) => log(&message),
@@ -85,6 +96,11 @@ pub(crate) fn make(context: CallContext) -> ExitStatus {
         exit::FAILURE.into()
     });
     let _ = events.write_all(b"{\"event\":\"over\"}\n");
+    let Some(forwarding) = forwarding else { return status };
+    let _ = child::close_output();
+    if leaves_running {
+        forwarding.outlast_writers(|| drop(events.write_all(b"{\"event\":\"left-running\"}\n")));
+    }
     if !forwarding.finish() {
         let _ = events.write_all(b"{\"event\":\"output-dropped\"}\n");
     }
@@ -109,6 +125,8 @@ enum Event {
     Withdrawn,
     /// Only the rest of the output is still to be passed on.
     Over,
+    /// The call stays only to pass on the output of background processes.
+    LeftRunning,
     OutputDropped,
 }
 
@@ -140,6 +158,7 @@ pub(super) async fn attend(
             Ok(Event::Recorded { code }) => ending = Ending::Exited { code, is_recorded: true },
             // Otherwise a stalled reader would keep other jobs from their attempts.
             Ok(Event::Over) if matches!(ending, Ending::Busy | Ending::Skipped) => return Ok(ending),
+            Ok(Event::LeftRunning) => return Ok(ending),
             Ok(Event::OutputDropped) => {
                 let name = escaped(&order.name);
                 log.line(&format!("warning: the last output of {name} was dropped, because nobody read it"));

@@ -14,13 +14,14 @@ use crate::output::text::{self, escaped};
 use crate::parse;
 
 const MARK: &str = "leasehold:";
-const OPTIONS: &str =
-    "--max-time, --kill-after, --ttl, --label, --retry-failed, --overdue-after and --allow-eviction";
+const OPTIONS: &str = "--max-time, --kill-after, --ttl, --label, --retry-failed, --overdue-after, --allow-eviction, \
+                       --wait-for-children and --leave-running";
 /// Leaves room in the lock's record for the rest.
 const MAX_LABEL_BYTES: usize = MAX_RECORD_BYTES / 4;
 
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct Comment {
     names: Vec<String>,
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
@@ -37,6 +38,10 @@ pub(super) struct Comment {
     overdue_after: Option<Duration>,
     #[arg(long)]
     allow_eviction: bool,
+    #[arg(long, conflicts_with = "leave_running")]
+    wait_for_children: bool,
+    #[arg(short = 'o', long)]
+    leave_running: bool,
 }
 
 /// What follows the mark, if this line is such a comment.
@@ -57,12 +62,17 @@ impl Comment {
             [name] => Name::new(name).map_err(|error| error.to_string()),
             [] => Err("the comment lacks the job's name: write # leasehold: NAME".into()),
             [first, second, ..] => Err(format!(
-                "a job has one name, but here are \"{}\" and \"{}\": quote words that belong together, and give \
-                 a remark a line of its own",
+                "a job has one name, but here are \"{}\" and \"{}\": quote a name that contains spaces, and move \
+                 any other text to a comment above this one",
                 escaped(first),
                 escaped(second)
             )),
         }
+    }
+
+    /// Whether background processes may outlive the shell.
+    pub(super) fn allows_background(&self) -> bool {
+        self.wait_for_children || self.leave_running
     }
 
     /// The schedule with the options that the runner itself needs.
@@ -103,6 +113,8 @@ impl Comment {
         flags.extend(label.map(|label| format!("--label={label}")));
         flags.extend(self.retry_failed.then(|| "--retry-failed".into()));
         flags.extend(self.allow_eviction.then(|| "--allow-eviction".into()));
+        flags.extend(self.wait_for_children.then(|| "--wait-for-children".into()));
+        flags.extend(self.leave_running.then(|| "--leave-running".into()));
         Ok(flags)
     }
 }
@@ -110,8 +122,12 @@ impl Comment {
 fn explain(error: &clap::Error) -> String {
     let unknown = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument);
     if let Some(flag) = unknown.map(ToString::to_string) {
-        let cure = if flag == "--time-zone" { "; for a zone, write CRON_TZ=ZONE above it" } else { "" };
-        return format!("the comment takes no {}, but only {OPTIONS}{cure}", escaped(&flag));
+        let cure = if flag == "--time-zone" {
+            "; write CRON_TZ=ZONE above the comment, which sets the time zone of all jobs below it"
+        } else {
+            ""
+        };
+        return format!("the comment does not accept {}, only {OPTIONS}{cure}", escaped(&flag));
     }
     let message = error.to_string();
     escaped(message.lines().next().unwrap_or_default().trim_start_matches("error: "))

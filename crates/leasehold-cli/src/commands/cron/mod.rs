@@ -3,7 +3,9 @@
 //! `docs/adr/0029-cron-runner.md` has the reasons for its design.
 
 mod agenda;
+mod audit;
 mod call;
+mod check;
 mod comment;
 mod crontab;
 mod job;
@@ -12,18 +14,16 @@ mod output;
 mod runner;
 mod store;
 
-use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 
 pub(crate) use self::call::make as make_call;
-use self::crontab::{Crontab, Source};
+use self::crontab::Source;
 use self::job::Defaults;
 use crate::config::settings::Settings;
 use crate::exit::{self, ExitStatus, Failure};
-use crate::once::next_ticks;
 use crate::output::{finish, log, print};
 use crate::runtime::block_on;
 use crate::{child, parse};
@@ -31,21 +31,26 @@ use crate::{child, parse};
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
 pub(crate) struct CronArgs {
-    /// The crontab, without a column for the user
+    /// The crontab, without a user column
     file: PathBuf,
 
-    /// Read the file, print each job's next ticks, and exit. No store is needed
+    /// Check the file for errors, print each job's next run times, and exit. Does not connect to the store
     #[arg(long)]
     pub(crate) check: bool,
 
-    /// At the start, run a job's latest tick if nobody has started it and it is younger than this; 0 means never
+    /// At startup, catch up on a job's most recent run if it was missed less than this long ago; 0 means never
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse::duration)]
     catch_up: Duration,
+
+    /// Pass the output of jobs through unchanged, without the job's name before each line. Use this for JSON logs
+    #[arg(long)]
+    passthrough_logs: bool,
 }
 
 const HELP: &str = "\
-The comment directly above a line names its job. It may also have these options of `run`: --max-time, \
---kill-after, --ttl, --label, --retry-failed, --overdue-after and --allow-eviction.
+Every job needs a name, in a comment directly above it. The comment also accepts these options of `run`: --max-time, \
+--kill-after, --ttl, --label, --retry-failed, --overdue-after, --allow-eviction, --wait-for-children and \
+--leave-running. Without one of the last two, a job's background processes are stopped when its shell exits.
 
   CRON_TZ=Europe/Berlin
   SHELL=/bin/bash
@@ -53,13 +58,14 @@ The comment directly above a line names its job. It may also have these options 
   0 3 * * *  set -o pipefail; pg_dump app | gzip > /backups/app.gz
 
 Signals:
-  HUP         read the file again
-  TERM, INT   start nothing more, and exit once the running jobs have ended; they get a second signal
+  SIGHUP, SIGUSR2            reload the file
+  SIGTERM, SIGINT, SIGQUIT   stop starting jobs, and exit once the running ones have finished;
+                             a second signal is forwarded to them
 
 Exit codes:
-  0     it was told to stop, or --check found no mistake
-  64    invalid arguments, or a mistake in the file
-  125   Leasehold failed; a store that is down is waited for
+  0     it was stopped by a signal, or --check found no errors
+  64    invalid arguments, or an error in the file
+  125   Leasehold failed (if the store is only down, it waits instead)
 
 Examples:
   leasehold cron --check /etc/leasehold/crontab
@@ -78,21 +84,13 @@ pub(crate) fn run(store: &str, args: &CronArgs, settings: &Settings) -> Result<E
     };
     crontab.warnings.iter().for_each(|warning| log(warning));
     if args.check {
-        return finish(print(&preview(&crontab)), 0);
+        for refusal in check::refusals(store, &crontab) {
+            log(&format!("warning: {refusal}"));
+        }
+        return finish(print(&check::preview(&crontab)), 0);
     }
     child::check_system_calls().map_err(|why| Failure::Exit(exit::FAILURE, why))?;
-    block_on(Box::pin(runner::run(store, source, crontab.jobs, args.catch_up)))??;
+    let options = runner::Options { catch_up: args.catch_up, passthrough_logs: args.passthrough_logs };
+    block_on(Box::pin(runner::run(store, source, crontab.jobs, options)))??;
     Ok(0.into())
-}
-
-fn preview(crontab: &Crontab) -> String {
-    const SHOWN: usize = 3;
-    let mut text = String::new();
-    for job in &crontab.jobs {
-        let _ = writeln!(text, "{}: {}", job.name, job.schedule);
-        for tick in next_ticks(&job.schedule).into_iter().take(SHOWN) {
-            let _ = writeln!(text, "  {}", job.schedule.local_time(tick));
-        }
-    }
-    text
 }

@@ -21,6 +21,8 @@ pub(super) enum Note {
     /// The clock has gone back to before this tick.
     SetBack(SystemTime),
     Removed,
+    /// The store had lost the schedule.
+    DeclaredAgain,
     /// With the reason.
     StandingBy(SystemTime, String),
     /// With the store's error.
@@ -47,9 +49,8 @@ impl Note {
         let after = |tick: &SystemTime| time(&job.period_at(*tick).end);
         match self {
             Self::Undeclared(tick) => format!(
-                "{name} begins with the tick of {}: its schedule was stored after that of {}",
-                after(tick),
-                time(tick)
+                "{name} begins on {} (new job or schedule, so earlier runs are not caught up)",
+                after(tick)
             ),
             Self::Missed(tick) => format!(
                 "{name} has {} the tick of {}, which is too old for --catch-up; the next is {}",
@@ -76,9 +77,13 @@ impl Note {
                 )
             }
             Self::Removed => format!(
-                "{name} is no longer in the file, and will become overdue; once no host has it, use: leasehold jobs \
-                 forget {}",
+                "{name} is no longer in the file, and will become overdue; once you have removed it on every host, \
+                 run: leasehold jobs forget {}",
                 shell::argument(name)
+            ),
+            Self::DeclaredAgain => format!(
+                "warning: {name} had no schedule in the store, and was declared again; if the store has lost its data, \
+                 any pause of the job is gone too"
             ),
             Self::StandingBy(tick, why) => {
                 format!("{name} stands by for the tick of {}: {why}", time(tick))
@@ -94,7 +99,8 @@ impl Note {
                     (_, true) => format!("has failed (exit {code})"),
                     (_, false) => format!("has exited with {code}"),
                 };
-                let doubt = if *is_recorded { "" } else { "; that is not recorded" };
+                let doubt =
+                    if *is_recorded { "" } else { "; the result is not recorded, so it may run again" };
                 format!("{name} {result} for the tick of {}, after {}{doubt}", time(tick), text::rough(*took))
             }
             Self::Unfinished(tick) => format!("{name} has no result for the tick of {}", time(tick)),

@@ -1,11 +1,12 @@
 //! The runner's log, and the output of its jobs. Threads write both, so that a slow reader delays no tick.
 
-use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, PipeReader, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
+
+use leasehold::clock;
 
 use crate::child;
 use crate::output::log;
@@ -19,6 +20,8 @@ const MIN_TEXT_BYTES: usize = 1024;
 const MAX_BACKLOG: usize = 50_000;
 /// How long an exit waits for such a reader.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a call checks on the processes that its job has left running.
+const LEFT_RUNNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The runner's messages, on standard error.
 #[derive(Clone, Debug)]
@@ -77,37 +80,61 @@ impl Log {
 pub(super) struct Forwarding {
     /// Disconnected when the threads have ended.
     ended: Receiver<()>,
+    pipes: Vec<PipeReader>,
 }
 
 impl Forwarding {
-    pub(super) fn start(name: &str, output: [(PipeReader, File); 2]) -> io::Result<Self> {
+    pub(super) fn start(name: &str) -> io::Result<Self> {
         let (alive, ended) = channel();
-        for (from, to) in output {
+        let mut pipes = Vec::new();
+        for (from, to) in child::capture_output()? {
+            pipes.push(from.try_clone()?);
             let (prefix, alive) = (format!("[{}] ", escaped(name)), alive.clone());
             std::thread::Builder::new().spawn(move || {
                 forward(&prefix, from, to);
                 drop(alive);
             })?;
         }
-        Ok(Self { ended })
+        Ok(Self { ended, pipes })
     }
 
-    /// Passes on the rest. Returns whether that was read in time.
+    /// Waits while processes that the job has left running can still print. Without a reader, they would die of
+    /// SIGPIPE. If there are any, it calls `on_wait` first.
+    pub(super) fn outlast_writers(&self, on_wait: impl FnOnce()) {
+        let has_writers = || self.pipes.iter().any(child::has_writer);
+        if has_writers() {
+            on_wait();
+        }
+        while has_writers() {
+            pollster::block_on(clock::sleep(LEFT_RUNNING_INTERVAL));
+            child::reap_children();
+        }
+    }
+
+    /// Passes on the rest, once this process has closed its output. Returns whether that was read in time.
     pub(super) fn finish(self) -> bool {
-        let _ = child::close_output();
         self.ended.recv_timeout(EXIT_TIMEOUT) != Err(RecvTimeoutError::Timeout)
     }
 }
 
-/// Copies lines up to the end of file, each in one write. A long line becomes several.
+/// Copies lines up to the end of file, each in one write. A long line is split between UTF-8 characters.
 fn forward(prefix: &str, from: impl Read, mut to: impl Write) {
     let room = MAX_LINE_BYTES.saturating_sub(prefix.len() + 1).max(MIN_TEXT_BYTES);
     let mut from = BufReader::new(from);
-    let mut line = Vec::from(prefix);
+    let mut text = Vec::new();
     let mut was_cut = false;
-    while from.by_ref().take(room as u64).read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
-        let is_end_of_cut_line = was_cut && line[prefix.len()..] == *b"\n";
-        was_cut = !line.ends_with(b"\n");
+    loop {
+        let read = from.by_ref().take((room - text.len()) as u64).read_until(b'\n', &mut text);
+        if read.is_err() || text.is_empty() {
+            return;
+        }
+        let is_end_of_cut_line = was_cut && text == b"\n";
+        was_cut = !text.ends_with(b"\n");
+        // Up to three bytes at the end may be the start of a character.
+        let partial = text.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
+        let length = if text.len() == room { room - partial } else { text.len() };
+        let mut line = Vec::from(prefix);
+        line.extend(text.drain(..length));
         if was_cut {
             line.push(b'\n');
         }
@@ -115,7 +142,6 @@ fn forward(prefix: &str, from: impl Read, mut to: impl Write) {
             // A job does not fail because the runner's reader has gone.
             let _ = to.write_all(&line);
         }
-        line.truncate(prefix.len());
     }
 }
 
@@ -133,6 +159,18 @@ mod tests {
     fn every_line_gets_the_name_and_an_end() {
         assert_eq!(forwarded(b"one\n\n\xff two"), b"[a] one\n[a] \n[a] \xff two\n");
         assert_eq!(forwarded(b""), b"");
+    }
+
+    #[test]
+    fn split_keeps_characters_whole_and_loses_no_byte() {
+        for padding in 0..4 {
+            let text = "x".repeat(padding) + &"\u{1f600}".repeat(3000);
+            let written = String::from_utf8(forwarded(text.as_bytes())).unwrap();
+            assert_eq!(written.replace("[a] ", "").replace('\n', ""), text);
+        }
+        let mut written = forwarded(&[0xf0; 4091]);
+        written.retain(|byte| !byte.is_ascii());
+        assert_eq!(written, [0xf0; 4091]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use tokio::sync::broadcast;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::agenda::{Action, Agenda, Ending, Fault, Reply, Step};
+use super::audit::Audit;
 use super::call::{self, Order};
 use super::crontab::Source;
 use super::job::Job;
@@ -26,16 +27,22 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(20);
 /// Of more signals at once, the jobs miss the oldest.
 const MAX_PENDING_SIGNALS: usize = 16;
 
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Options {
+    pub(super) catch_up: Duration,
+    pub(super) passthrough_logs: bool,
+}
+
 /// Returns when it has been told to stop, and no job is running.
 pub(super) async fn run(
     url: &str,
     source: Source,
     jobs: Vec<Arc<Job>>,
-    catch_up: Duration,
+    options: Options,
 ) -> Result<(), Failure> {
     let requests = Requests::listen()?;
     let log = Log::start()?;
-    let served = serve(url, source, jobs, catch_up, requests, &log).await;
+    let served = serve(url, source, jobs, options, requests, &log).await;
     log.flush();
     served
 }
@@ -44,7 +51,7 @@ async fn serve(
     url: &str,
     source: Source,
     jobs: Vec<Arc<Job>>,
-    catch_up: Duration,
+    options: Options,
     mut requests: Requests,
     log: &Log,
 ) -> Result<(), Failure> {
@@ -76,7 +83,8 @@ async fn serve(
         url: url.into(),
         inner_url: inner_url(url)?,
         source,
-        agenda: Agenda::new(catch_up),
+        passthrough_logs: options.passthrough_logs,
+        agenda: Agenda::new(options.catch_up),
         store,
         replies: sender,
         signals: broadcast::Sender::new(MAX_PENDING_SIGNALS),
@@ -88,14 +96,12 @@ async fn serve(
     for (read_at, jobs) in loads {
         runner.agenda.load(&jobs, runner.store.now() - clock::now().since(read_at));
     }
-    let mut timekeeping = pin!(keep_time(runner.store.clone(), clock_lock.clone()));
+    let mut upkeep = pin!(runner.upkeep(Audit::default(), clock_lock.clone()));
     while let Some(wake_at) = runner.act() {
         tokio::select! {
             biased;
             request = requests.next() => runner.obey(request),
-            () = &mut timekeeping => {
-                timekeeping.set(keep_time(runner.store.clone(), clock_lock.clone()));
-            }
+            audit = &mut upkeep => upkeep.set(runner.upkeep(audit, clock_lock.clone())),
             Some((name, reply)) = replies.recv() => {
                 runner.agenda.on_reply(&name, reply, runner.store.now());
                 while let Ok((name, reply)) = replies.try_recv() {
@@ -111,10 +117,11 @@ async fn serve(
 fn announce(url: &str, source: &Source, jobs: usize, log: &Log) -> leasehold::Result<()> {
     let connector = Connector::new(url);
     let location = escaped(&connector.location()?);
-    log.line(&format!("running {} of {}, with the store {location}", count(jobs), source.name()));
+    log.line(&format!("running {} from {}, with the store {location}", count(jobs), source.name()));
     if connector.is_embedded()? {
         log.line(
-            "warning: other hosts cannot see this store, so each would run every job; set LEASEHOLD_STORE",
+            "warning: other hosts cannot see this store, so each would run every job; start `leasehold cron` with \
+             a shared store in --store or LEASEHOLD_STORE",
         );
     }
     Ok(())
@@ -138,7 +145,10 @@ fn reload(source: &Source, log: &Log) -> Option<Vec<Arc<Job>>> {
             for mistake in mistakes {
                 log.line(&mistake);
             }
-            log.line(&format!("warning: {} was not reloaded, and the old jobs go on", source.name()));
+            log.line(&format!(
+                "warning: {} was not reloaded, so its previous version stays in effect",
+                source.name()
+            ));
             None
         }
     }
@@ -148,17 +158,12 @@ fn count(jobs: usize) -> String {
     if jobs == 1 { "1 job".into() } else { format!("{jobs} jobs") }
 }
 
-/// Reads the store's clock after a while. An outage is reported by the jobs that it delays.
-async fn keep_time(store: Store, name: Name) {
-    clock::sleep(CLOCK_INTERVAL).await;
-    let _ = store.show(&name).await;
-}
-
 struct Runner {
     url: String,
     /// For a `leasehold` inside a job.
     inner_url: String,
     source: Source,
+    passthrough_logs: bool,
     agenda: Agenda,
     store: Store,
     replies: UnboundedSender<(Name, Reply)>,
@@ -168,6 +173,18 @@ struct Runner {
 }
 
 impl Runner {
+    /// Restores lost schedules, and reads the store's clock after a while. An outage is reported by the jobs that it
+    /// delays.
+    fn upkeep(&self, mut audit: Audit, clock_lock: Name) -> impl Future<Output = Audit> + use<> {
+        let (store, jobs, log) = (self.store.clone(), self.agenda.declared(), self.log.clone());
+        async move {
+            audit.round(&store, &jobs, &log).await;
+            clock::sleep(CLOCK_INTERVAL).await;
+            let _ = store.show(&clock_lock).await;
+            audit
+        }
+    }
+
     /// Does what is due. Returns when to act again, or `None` if it is time to exit.
     fn act(&mut self) -> Option<Instant> {
         for action in self.agenda.poll(self.store.now()) {
@@ -200,7 +217,7 @@ impl Runner {
                 reply(Reply::Looked(Box::pin(store.look(&job, tick)).await.map_err(cause)));
             }),
             Step::Call(tick) => {
-                let order = Order::new(&self.url, &self.inner_url, &job, tick);
+                let order = Order::new(&self.url, &self.inner_url, &job, tick, self.passthrough_logs);
                 let (signals, log) = (self.signals.subscribe(), self.log.clone());
                 spawn(async move {
                     let ending = call::attend(order, signals, &log, || reply(Reply::Started)).await;
@@ -223,7 +240,7 @@ impl Runner {
             }
             Request::Stop(number) if self.agenda.is_stopping() => {
                 self.log.line(&format!(
-                    "passing {} on to {}",
+                    "forwarding {} to {}",
                     child::signal_name(number.into()),
                     self.running()
                 ));
@@ -234,7 +251,7 @@ impl Runner {
                 let _ = self.signals.send(child::WITHDRAW);
                 self.log.line(&match self.running().as_str() {
                     "" => "stopping".into(),
-                    names => format!("stopping after the end of {names}; a second signal is passed on"),
+                    names => format!("stopping after the end of {names}; signal again to interrupt them"),
                 });
             }
         }

@@ -63,7 +63,7 @@ impl Store {
         if skew >= NOTABLE_SKEW {
             let skew = text::brief(skew);
             log.line(&format!(
-                "warning: this host's clock is {skew} {side} the store's, which the ticks follow"
+                "warning: this host's clock is {skew} {side} the store's; jobs are scheduled by the store's clock"
             ));
         }
     }
@@ -95,6 +95,11 @@ impl Store {
         self.locks.declare_job(job.name.as_bytes(), &job.schedule).await.map(drop)
     }
 
+    /// Stores the job's schedule unless it has one, and returns whether it did.
+    pub(super) async fn declare_if_missing(&self, job: &Job) -> Result<bool> {
+        leasehold::internal::declare_if_missing(&self.locks, &job.name, &job.schedule).await
+    }
+
     /// Tells how far `tick` has got.
     pub(super) async fn survey(&self, job: &Job, tick: SystemTime) -> Result<Progress> {
         Ok(match self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?.state {
@@ -109,7 +114,7 @@ impl Store {
         // The lock comes first: a run that has released it has left its record.
         let view = self.show(&job.name).await?;
         if let Some(holder) = &view.holder {
-            return Ok(Sight::Held(text::holder_with_label(holder)));
+            return Ok(Sight::Held(text::holder_with_label(&holder.without_value())));
         }
         if view.grace_left.is_some() {
             self.locks.start_grace(&job.name).await?;
@@ -127,6 +132,11 @@ impl Store {
                 "{} already ran {} and was stopped; this runner waits for the next tick, even after `leasehold jobs clear`",
                 job.name,
                 past.when(&job.schedule)
+            ),
+            // Unlike with `run`, adding the option does not repeat this tick.
+            None if past.run.code() != 0 && !past.is_in_future() => format!(
+                "{}; to let other hosts retry future failures, add --retry-failed to its \"# leasehold:\" comment",
+                once::summary(&past, &job.schedule)
             ),
             None => once::message(&past, &job.schedule),
         };

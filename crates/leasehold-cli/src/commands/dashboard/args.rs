@@ -19,11 +19,11 @@ pub(crate) struct DashboardArgs {
     #[arg(long, value_name = "FILE")]
     pub(super) password_file: Option<PathBuf>,
 
-    /// Admit everybody who can reach the address
+    /// Allow anyone who can reach the address, without a password
     #[arg(long, conflicts_with = "password_file")]
     pub(super) no_password: bool,
 
-    /// The pause between two reads of the store, from 100ms to 5m
+    /// The time between reads of the store, from 100ms to 5m
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = interval)]
     pub(super) interval: Duration,
 }

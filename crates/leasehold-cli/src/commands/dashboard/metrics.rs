@@ -6,14 +6,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use hyper::body::Bytes;
 use leasehold::Name;
-use leasehold::once::{JobList, JobStatus};
+use leasehold::once::{JobList, JobStatus, State};
 
 use super::snapshot::Snapshot;
+use crate::once::history::BACKGROUND_STOPPED;
 use crate::output::{json, text};
 
 type JobValue = fn(&JobStatus) -> Option<f64>;
 
-const OF_EACH_JOB: [(&str, &str, JobValue); 5] = [
+const OF_EACH_JOB: [(&str, &str, JobValue); 6] = [
     ("leasehold_job_failures", "Runs that have ended since the last success.", |job| {
         Some(job.failures.into())
     }),
@@ -28,6 +29,10 @@ const OF_EACH_JOB: [(&str, &str, JobValue); 5] = [
     }),
     ("leasehold_job_off_schedule", "Whether a call in the last eight days fitted no tick.", |job| {
         Some(job.off_schedule.is_some().into())
+    }),
+    ("leasehold_job_background_killed", "Whether the last run's background work was killed.", |job| {
+        let last = job.history.runs().iter().find(|run| run.state != State::Running);
+        Some(last.is_some_and(|run| run.cause.as_deref() == Some(BACKGROUND_STOPPED)).into())
     }),
 ];
 

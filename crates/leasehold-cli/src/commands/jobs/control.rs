@@ -14,7 +14,7 @@ use crate::output::{json, log, text};
 
 #[derive(Clone, Copy)]
 pub(super) enum Change<'a> {
-    Pause(Duration, &'a str),
+    Pause { span: Duration, reason: &'a str, is_quiet: bool },
     Resume,
     Forget,
 }
@@ -45,13 +45,16 @@ pub(super) async fn change_all(
             }
         }
     }
-    let has_paused = matches!(change, Change::Pause(..)) && !output.is_empty();
-    if let Some(warning) = locks.pause_warning().filter(|_| has_paused) {
+    let warns = matches!(change, Change::Pause { is_quiet: false, .. }) && !output.is_empty();
+    if let Some(warning) = locks.pause_warning().filter(|_| warns) {
         log(&format!("warning: {warning}"));
     }
     if output.is_empty() && code == 0 {
         log(&format!("nothing was done: no job matches {name} in {}", text::store(&locks)));
         code = exit::MISMATCH;
+    }
+    if matches!(change, Change::Pause { is_quiet: true, .. }) && !json {
+        output.clear();
     }
     Ok((output, code))
 }
@@ -79,7 +82,7 @@ async fn select(locks: &Locks, name: &Name, pattern: &Pattern) -> Result<Vec<Nam
 async fn apply(locks: &Locks, name: &Name, change: Change<'_>) -> Result<Option<(String, Value)>> {
     let name = name.as_bytes();
     Ok(match change {
-        Change::Pause(span, reason) => {
+        Change::Pause { span, reason, .. } => {
             let pause = locks.pause_job(name, span, reason).await?;
             Some((format!("is {pause}"), json!({ "pause": pause })))
         }

@@ -22,9 +22,9 @@ pub(super) struct DeclareArgs {
 }
 
 pub(super) const HELP: &str = "\
-Declare a job when you add or change its line in the scheduler. It can then become overdue only for a later tick, \
-and is no longer shown as off schedule. Declaring the same schedule again moves no deadline. The next run stores its \
-own schedule, so give both the same options.
+Declare a job when you add it to your scheduler or change its schedule. Only future runs can then make it overdue, and \
+its \"off schedule\" warning is cleared. Declaring the same schedule again does not postpone the overdue deadline. The \
+next run replaces the declared schedule and --overdue-after with its own, so give both the same options.
 
 Example:
   leasehold jobs declare report --cron '0 3 * * *' --time-zone Europe/Berlin";
@@ -32,7 +32,7 @@ Example:
 /// The options of a job can be copied from its `run`, but the help lists only those that are stored.
 fn arrange(argument: Arg) -> Arg {
     match argument.get_long().unwrap_or_default() {
-        "cron" => argument.help("The job's cron line"),
+        "cron" => argument.help("The job's cron expression"),
         "once-per" => argument.help("The length of the job's periods"),
         "slot" | "record" | "retry-failed" | "tick-window" | "allow-eviction" | "may-be-late" => {
             argument.hide(true)

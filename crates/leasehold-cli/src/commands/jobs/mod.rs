@@ -31,10 +31,10 @@ pub(crate) struct JobsArgs {
 
 #[derive(Debug, Subcommand)]
 enum JobsCommand {
-    /// Lists the jobs with their states, trouble first. This is the default
+    /// Lists the jobs and their states, failed and overdue ones first. This is the default
     #[command(after_help = "Example:\n  leasehold jobs ls 'nightly-*'")]
     Ls(ListArgs),
-    /// Names the jobs that are overdue, or have failed and not succeeded since, and exits 0 only if there are none
+    /// Reports the jobs that are overdue, or have failed and not succeeded since, and exits 0 only if there are none
     #[command(after_help = CHECK_HELP)]
     Check(ListArgs),
     /// Shows the last 20 runs of a job, newest first
@@ -43,47 +43,52 @@ enum JobsCommand {
         /// The job
         name: OsString,
     },
-    /// Stores a job's schedule without running it, so that it is watched from its next tick on
+    /// Stores a job's schedule without running it, so that it is monitored before its first run
     #[command(after_help = declare::HELP)]
     Declare(Box<DeclareArgs>),
-    /// Skips the ticks of jobs for a while. A run that has started goes on
+    /// Pauses jobs on all hosts. A run that has already started continues
     #[command(after_help = "Example:\n  leasehold jobs pause 'billing-*' --for 2h --reason 'wrong prices'")]
     Pause {
-        /// A job's whole name, or a pattern with * or ?
+        /// A job's exact name, or a pattern with * or ?
         pattern: OsString,
 
-        /// How long from now
+        /// How long the pause lasts
         #[arg(long = "for", value_name = "DURATION", value_parser = parse::duration)]
         span: Duration,
 
-        /// Why, shown in the list and by each skipped run
+        /// The reason, shown in the list and by each skipped run
         #[arg(long, value_name = "TEXT", value_parser = parse::reason)]
         reason: Option<String>,
+
+        /// Print neither the confirmation nor the warning that the store may lose the pause. --json still
+        /// prints its result
+        #[arg(short, long)]
+        quiet: bool,
     },
-    /// Ends a pause. The ticks of --cron that fell into it stay skipped
+    /// Ends a pause. Runs of a --cron job that were skipped during the pause are not caught up
     #[command(after_help = "Example:\n  leasehold jobs resume 'billing-*'")]
     Resume {
-        /// A job's whole name, or a pattern with * or ?
+        /// A job's exact name, or a pattern with * or ?
         pattern: OsString,
     },
-    /// Stops a running job, so that no host repeats its tick
+    /// Stops the current run of a job, and prevents other hosts from restarting it
     #[command(after_help = stop::HELP)]
     Stop {
         /// The job
         name: OsString,
 
-        /// Why, shown to the run
+        /// The reason, shown to the run
         #[arg(long, value_name = "TEXT", value_parser = parse::reason, default_value = "leasehold jobs stop")]
         reason: String,
     },
-    /// Lists the records that keep ticks and slots from running again. On Redis this scans all keys
+    /// Lists the records that prevent finished runs from being repeated. On Redis this scans all keys
     #[command(after_help = "Example:\n  leasehold jobs records 'nightly-*'")]
     Records {
         /// A name prefix, or a pattern with * or ?
         #[arg(default_value = "")]
         pattern: OsString,
     },
-    /// Deletes the records of a job, so that its tick or slot runs again
+    /// Deletes the records of a job, so that a finished run can be repeated
     #[command(after_help = "Example:\n  leasehold jobs clear migrate --slot v8")]
     Clear {
         /// The job
@@ -96,15 +101,15 @@ enum JobsCommand {
     /// Retires jobs: deletes their history, schedule and pause
     #[command(after_help = "Example:\n  leasehold jobs forget old-report")]
     Forget {
-        /// A job's whole name, or a pattern with * or ?
+        /// A job's exact name, or a pattern with * or ?
         pattern: OsString,
     },
 }
 
 const CHECK_HELP: &str = "\
 Exit codes:
-  0     no matching job is in trouble; a job that is off schedule is only named
-  1     one is failed, overdue, damaged, or running after a failure; or none matches
+  0     all matching jobs are healthy; one that is off schedule is reported, but passes
+  1     a job is failed, overdue, damaged, or running after a failure; or none matches
   125   the store could not be read
 
 Example:
@@ -120,8 +125,9 @@ pub(crate) async fn run(store: &str, args: &JobsArgs) -> Result<(String, u8)> {
             let (name, locks) = open(store, name).await?;
             Ok((show_history(&locks, &name, json).await?, 0))
         }
-        Some(JobsCommand::Pause { pattern, span, reason }) => {
-            let change = control::Change::Pause(*span, reason.as_deref().unwrap_or_default());
+        Some(JobsCommand::Pause { pattern, span, reason, quiet }) => {
+            let reason = reason.as_deref().unwrap_or_default();
+            let change = control::Change::Pause { span: *span, reason, is_quiet: *quiet };
             control::change_all(store, pattern, change, json).await
         }
         Some(JobsCommand::Resume { pattern }) => {

@@ -15,13 +15,13 @@ use crate::output::shell::argument;
 use crate::output::text::escaped;
 
 pub(super) const HELP: &str = "\
-The run loses its lock, and stops as its --on-lost says. This waits until it has reported its end, or its lease has \
-ended. Later ticks run as usual: pause the job first to prevent that.
+The run loses its lock, and stops according to its --on-lost option. This command waits until the run has reported \
+its exit code, or its lease has expired. Later runs start as usual: pause the job first to prevent that.
 
 Exit codes:
-  0     the run has reported its end
+  0     the run has stopped
   1     no run holds the lock
-  124   the run has lost its lock, but its work may go on
+  124   the run has lost its lock, but its work may still be running
   125   Leasehold failed
 
 Example:
@@ -69,7 +69,13 @@ fn was_stopped(run: &Entry) -> bool {
 /// A holder may record nothing, or the store may have lost its history. And work can go on without its lock.
 async fn without_a_run(locks: &Locks, name: &Name) -> Result<(String, u8)> {
     if let Some(holder) = show_reclaimed(locks, name).await?.holder {
-        let text = format!("has no recorded run, but is held by {holder}; `leasehold break` can end that");
+        let fix = holder.token.map(|token| {
+            format!(
+                "; to take the lock away: leasehold break --expect-token {token} --reason stuck {}",
+                argument(name)
+            )
+        });
+        let text = format!("has no recorded run, but is held by {holder}{}", fix.unwrap_or_default());
         return Ok((text, exit::MISMATCH));
     }
     let history = locks.history(name.as_bytes()).await?;
@@ -88,5 +94,5 @@ async fn without_a_run(locks: &Locks, name: &Name) -> Result<(String, u8)> {
 }
 
 fn advice(name: &Name) -> String {
-    format!("to keep later ticks from running beside it: leasehold jobs pause --for 1h {}", argument(name))
+    format!("to keep later runs from overlapping with it: leasehold jobs pause --for 1h {}", argument(name))
 }

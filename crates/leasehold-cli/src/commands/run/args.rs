@@ -30,13 +30,19 @@ pub(crate) struct RunArgs {
     #[arg(short, long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) kill_after: Option<Duration>,
 
-    /// Stop the command after this long (TERM, then KILL after --kill-after) and exit 122; 0 means no limit
+    /// Stop the command after this long (SIGTERM, then SIGKILL after --kill-after) and exit 122; 0 means no limit
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) max_time: Option<Duration>,
 
-    /// When the command exits, release the lock and leave the services that it started running, like flock -o
+    /// When the command exits, release the lock and let its background processes keep running without the lock, like
+    /// flock -o. By default they are stopped
     #[arg(short = 'o', long, alias = "close")]
     pub(crate) leave_running: bool,
+
+    /// Hold the lock until the command's background processes have exited too, up to --max-time. Their exit codes are
+    /// ignored. On macOS, this covers only the command's process group
+    #[arg(long, conflicts_with_all = ["leave_running", "reentrant"])]
+    pub(crate) wait_for_children: bool,
 
     /// If enclosing runs already hold all the locks, exclusively or in the same mode, run the command under
     /// them. They must use this version of Leasehold, without --leave-running
@@ -62,8 +68,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "ACTION", default_value = "term", value_parser = on_lost)]
     pub(crate) on_lost: OnLost,
 
-    /// Who gets the signals that are passed on, such as TERM. A lost lock and --max-time stop all processes
-    /// either way
+    /// Which processes receive forwarded signals such as SIGTERM. A lost lock and --max-time always stop all of them
     #[arg(long, value_name = "WHOM", default_value = "group")]
     pub(crate) signal_to: SignalTarget,
 
@@ -102,7 +107,7 @@ pub(crate) struct RunArgs {
 const RUN_HELP: &str = "\
 Exit codes:
   the command's own, or 128+N if signal N ended it
-  (with --cron or --once-per: that of the earlier run, or 0 in a pause)
+  (with --cron or --once-per: the code of the earlier run, or 0 if the job is paused)
   0     it succeeded, and the lock was held throughout
   64    invalid arguments
   122   the command was stopped at its --max-time
@@ -115,14 +120,14 @@ Exit codes:
 Environment:
   LEASEHOLD_NAME      the lock
   LEASEHOLD_TOKEN     its fencing token
-  LEASEHOLD_OWNER     the id of the claim
+  LEASEHOLD_OWNER     the unique id of this acquisition
   LEASEHOLD_NAMES, LEASEHOLD_TOKENS, LEASEHOLD_OWNERS
                       one line per lock; with several locks only these are set
   LEASEHOLD_TTL_MS    the TTL
-  LEASEHOLD_TICK      with --cron or --once-per: the tick or the start of the period, in RFC 3339
+  LEASEHOLD_TICK      with --cron or --once-per: the scheduled time or period start, in RFC 3339
   LEASEHOLD_PERMIT_NUMBER
                       with --numbered: the number; with --take, several with commas
-  LEASEHOLD_ENCLOSING for inner runs: the owner and the locks around them
+  LEASEHOLD_ENCLOSING for nested runs: the owner and the locks of the outer runs
   LEASEHOLD_LOST_FD   a descriptor that becomes readable when the lock is lost
   LEASEHOLD_ASK_BY, LEASEHOLD_ASK_WHY
                       for --on-ask exec: the requester and the reason

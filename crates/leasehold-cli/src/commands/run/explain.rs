@@ -56,6 +56,7 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
         args.max_time.map(|span| ("max time", format!("{}, then TERM; exit code 122", text::duration(span)))),
     );
     rows.extend(args.leave_running.then(|| ("services", "left running when the command exits".into())));
+    rows.extend(args.wait_for_children.then(|| ("children", "the lock is held until they exit".into())));
     rows.extend(args.reentrant.then(|| ("nested", "runs under the locks of an enclosing run".into())));
     rows.extend(args.numbered.then(|| ("numbers", "one for each permit, in LEASEHOLD_PERMIT_NUMBER".into())));
     rows.extend(
@@ -128,6 +129,7 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
         "time_zone": plan.once.as_ref().map(Schedule::zone_name),
         "max_time_ms": args.max_time.map(millis),
         "leave_running": args.leave_running,
+        "wait_for_children": args.wait_for_children,
         "reentrant": args.reentrant,
         "numbered": args.numbered,
         "campaign": args.campaign,

@@ -1,5 +1,6 @@
 //! `leasehold run`: runs a command while holding locks.
 
+mod advice;
 pub(crate) mod args;
 mod explain;
 mod help;

@@ -60,7 +60,8 @@ impl RunPlan {
             lock.is_numbered = true;
         }
         let once = args.once.apply(&mut lock)?;
-        let policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;
+        let mut policy = StopPolicy::fit(args.on_lost, args.kill_after, lock.ttl)?;
+        policy.waits_for_children = args.wait_for_children;
         let command = match &args.shell_command {
             Some(text) => child::shell(text),
             None => args.command.clone(),

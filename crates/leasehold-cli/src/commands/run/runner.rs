@@ -14,7 +14,7 @@ use super::args::OnAsk;
 use super::job_end::JobEnd;
 use super::late::LateRecord;
 use super::plan::{Call, RunPlan};
-use super::unstartable;
+use super::{advice, unstartable};
 use crate::child::{
     self, Descriptor, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext,
     SignalEvent, Signals,
@@ -28,6 +28,7 @@ use crate::lock::held::{BreakLookup, Removal, break_lookup, find_removal, reject
 use crate::lock::numbers;
 use crate::lock::release::{Answer, Effort, describe_release, release_locks};
 use crate::lock::reporter::Reporter;
+use crate::once::history::BACKGROUND_STOPPED;
 use crate::once::recording::{Recording, retry_check};
 use crate::output::json::{millis, with_mode};
 use crate::output::text;
@@ -367,11 +368,7 @@ impl<'a> Run<'a> {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
-            let advice = match self.plan.call {
-                Some(_) => "; if that was work, end the command with wait",
-                None if self.plan.args.leave_running => "",
-                None => "; --leave-running lets services survive",
-            };
+            let advice = advice::for_leftovers(self.plan);
             self.reporter.note(&format!(
                 "stopped {}{more}, left running by the command{advice}",
                 self.leftovers.join(", ")
@@ -387,10 +384,7 @@ impl<'a> Run<'a> {
         let mut code = if outcome.timed_out { exit::TIMED_OUT.into() } else { outcome.status };
         let own_code = code.code();
         if own_code == 0 && self.was_told_to_stop && !outcome.lost && self.plan.once.is_some() {
-            self.reporter.note(
-                "warning: the command exited 0 after it was told to stop, so no host repeats it; if its work is not \
-                 done, use `leasehold jobs clear`, and let it exit with another code",
-            );
+            self.reporter.note(&advice::for_doubtful_success(self.plan));
         }
         if outcome.executed && !outcome.lost {
             let first = &guard.guards()[0];
@@ -474,7 +468,7 @@ impl<'a> Run<'a> {
     async fn report_end(&mut self, outcome: &JobEnd, code: u8) {
         // The code of the command does not cover the work that was cut off.
         let has_leftovers = code == 0 && !self.leftovers.is_empty();
-        let cause = outcome.cause().or(has_leftovers.then(|| "its background processes were stopped".into()));
+        let cause = outcome.cause().or(has_leftovers.then(|| BACKGROUND_STOPPED.into()));
         if let Some(cause) = cause {
             self.recording.set_cause(&cause);
         }

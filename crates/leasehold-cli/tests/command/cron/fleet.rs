@@ -71,7 +71,7 @@ impl Fleet {
         let env = server.env();
         write_crontab(&env, crontab);
         let runners: Vec<_> = (0..3).map(|host| start(&env, host)).collect();
-        eventually("the jobs are declared", || runners.iter().any(|it| it.log().contains("begins with")));
+        eventually("the jobs are declared", || runners.iter().any(|it| it.log().contains("begins on")));
         Self { runners, env, first_tick: next_minute() }
     }
 
@@ -228,8 +228,8 @@ fn reloads(server: &Server) {
     fleet.release();
     let second = run.tick.as_second() + 60;
     fleet.watch("the edited line runs", || fleet.successes("b") == [second]);
-    reload("# leasehold: a\n* * * * * date +%F", "the old jobs go on");
-    fleet.watch("the old jobs go on", || fleet.successes("b") == [second, second + 60]);
+    reload("# leasehold: a\n* * * * * date +%F", "previous version stays");
+    fleet.watch("previous version stays", || fleet.successes("b") == [second, second + 60]);
     fleet.finish();
 }
 

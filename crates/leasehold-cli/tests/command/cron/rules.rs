@@ -18,12 +18,12 @@ use crate::common::{
 };
 use crate::job_answers::Calendar;
 
-fn declare(env: &TestEnv, name: &str, line: &str) {
+pub(super) fn declare(env: &TestEnv, name: &str, line: &str) {
     env.exits(0, ["jobs", "declare", name, "--cron", line, "--time-zone", "UTC"]);
 }
 
 /// A store in which these hourly jobs owe the tick of 01:00, a minute ago.
-fn owing(names: &[&str], crontab: &str) -> Calendar {
+pub(super) fn owing(names: &[&str], crontab: &str) -> Calendar {
     let calendar = Calendar::new();
     calendar.go_to(1);
     for name in names {
@@ -34,7 +34,7 @@ fn owing(names: &[&str], crontab: &str) -> Calendar {
     calendar
 }
 
-fn job(env: &TestEnv, name: &str) -> serde_json::Value {
+pub(super) fn job(env: &TestEnv, name: &str) -> serde_json::Value {
     parse_json(&env.run(["jobs", "ls", "--json", name]).stdout)
 }
 
@@ -102,13 +102,13 @@ fn start_catches_up_only_on_a_recent_tick_of_a_stored_line_or_on_a_run_that_has_
     let mut runner = Runner::of(env.leasehold(["cron", "--catch-up", "20m", "crontab"]), env, 0);
     runner.awaits("recent has missed the tick of Thu 2084-12-28 10:00:00");
     runner.awaits("vanished has succeeded for the tick of Thu 2084-12-28 00:00:00");
-    runner.awaits("new begins with the tick of Thu 2084-12-28 11:00:00");
-    runner.awaits("edited begins with");
+    runner.awaits("new begins on Thu 2084-12-28 11:00:00");
+    runner.awaits("edited begins on");
     runner.stop();
     let mut runner = Runner::start(env, 1);
     runner.awaits("recent has succeeded for the tick of Thu 2084-12-28 10:00:00");
     runner.awaits("old has missed");
-    runner.awaits("new begins with");
+    runner.awaits("new begins on");
     runner.stop();
     assert_eq!(marks(env, "start").iter().map(|run| &run.name).collect::<Vec<_>>(), ["vanished", "recent"]);
 }
@@ -161,7 +161,7 @@ TZ=Asia/Tokyo
 @hourly env > own; tr '\0' '\n' < /proc/$PPID/environ > guardian; sh -c 'sleep 600 &'";
     let calendar = owing(&["a"], crontab);
     let mut runner = Runner::start(&calendar.env, 0);
-    runner.awaits("left running by the command; if that was work, end the command with wait");
+    runner.awaits("comment of a, add --wait-for-children");
     runner.stop();
     let history = calendar.env.exits(0, ["jobs", "history", "a"]).stdout;
     assert!(text(&history).contains("succeeded (its background processes were stopped)"));
@@ -193,7 +193,7 @@ fn tick_that_a_host_with_a_more_frequent_line_has_run_stays_done_for_the_stored_
     write_crontab(env, "# leasehold: a\n*/5 * * * * sh job");
     calendar.go_to(56);
     let mut old = Runner::start(env, 0);
-    old.awaits("a begins with");
+    old.awaits("a begins on");
     declare(env, "a", "@hourly");
     calendar.go_to(61);
     // It reads the store's clock only now and then.
@@ -258,7 +258,7 @@ fn such_a_run_is_recorded_even_if_its_job_is_paused() {
 fn runner_that_is_stopped_in_such_an_outage_says_that_its_run_is_not_recorded() {
     let (_server, _env, mut runners) = after_run_that_ends_in_an_outage(|_| {});
     runners[0].stop();
-    assert!(runners[0].log().contains("that is not recorded"));
+    assert!(runners[0].log().contains("the result is not recorded"));
 }
 
 #[test]
@@ -268,13 +268,13 @@ fn declaration_that_the_store_rejects_is_an_error_and_is_made_once_it_can_be() {
     let env = TestEnv::with_store(server.url());
     write_crontab(&env, "# leasehold: a\n@yearly true");
     let mut runner = Runner::start(&env, 0);
-    runner.awaits("a begins with");
+    runner.awaits("a begins on");
     server.ask(&["CONFIG", "SET", "maxmemory", "1"]);
     write_crontab(&env, "# leasehold: b\n@yearly true");
     runner.signal(Signal::HUP);
     runner.awaits("error: b cannot be scheduled: ");
     server.ask(&["CONFIG", "SET", "maxmemory", "0"]);
-    runner.awaits("b begins with");
+    runner.awaits("b begins on");
     runner.stop();
     assert!(runner.log().contains("memory") && !runner.log().contains("waits for the store"));
 }
@@ -418,7 +418,7 @@ fn running_job_outlasts_reloads_and_gets_only_a_second_signal() {
     write_crontab(env, "@hourly nameless");
     runner.signal(Signal::HUP);
     runner.awaits("crontab:2: the job has no name");
-    runner.awaits("the old jobs go on");
+    runner.awaits("previous version stays");
     write_crontab(env, &stubborn.replace("@hourly", "@daily"));
     runner.signal(Signal::HUP);
     runner.awaits("leasehold jobs forget a");
@@ -501,7 +501,7 @@ fn store_that_other_hosts_cannot_see_gets_a_warning() {
     let env = TestEnv::new();
     write_crontab(&env, "# leasehold: a\n@yearly sh job");
     let mut runner = Runner::start(&env, 0);
-    runner.awaits("a begins with");
+    runner.awaits("a begins on");
     runner.signal(Signal::INT);
     runner.exits(0);
     assert!(runner.log().contains("locks.db\nleasehold: warning: other hosts cannot see this store"));

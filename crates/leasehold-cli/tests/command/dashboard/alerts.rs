@@ -94,6 +94,20 @@ fn call_off_schedule_alerts() {
 
 #[test]
 #[ignore = "needs promtool"]
+fn killed_background_work_alerts_until_a_run_leaves_none() {
+    let env = TestEnv::new();
+    let dashboard = Dashboard::start(&env);
+    let scrape =
+        |value| dashboard.awaits("/metrics", &[&format!(r#"killed{{store="sqlite",lock="x"}} {value}"#)]);
+    env.expect("$L run --record x -c 'sleep 120 &'", 0, "");
+    let killed = scrape(1);
+    assert_firing(&[(&killed, 1)], &["JobBackgroundKilled x"]);
+    env.expect("$L run --record --wait-for-children x -c 'true &'", 0, "");
+    assert_firing(&[(&killed, 1), (&scrape(0), 1)], &[]);
+}
+
+#[test]
+#[ignore = "needs promtool"]
 fn failure_alerts_through_the_next_attempt_until_a_success() {
     let env = TestEnv::new();
     let dashboard = Dashboard::start(&env);
@@ -157,7 +171,7 @@ fn configuration_of_the_manual_is_valid() {
     fs::write(env.path("config"), page.split("```yaml").nth(1).unwrap().split("```").next().unwrap())
         .unwrap();
     let report = run_promtool(promtool(&["check", "config", env.path("config").to_str().unwrap()]), "");
-    assert!(report.contains("9 rules found"), "{report}");
+    assert!(report.contains("10 rules found"), "{report}");
 }
 
 #[test]

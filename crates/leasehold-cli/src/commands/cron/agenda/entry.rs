@@ -332,6 +332,11 @@ impl Entry {
         matches!(self.declaration, Declaration::Sent | Declaration::Outdated)
     }
 
+    /// The job, if it is in the file and its declaration is complete.
+    pub(super) fn declared_job(&self) -> Option<Arc<Job>> {
+        (self.declaration == Declaration::Done && !self.is_removed).then(|| self.job.clone())
+    }
+
     pub(super) fn is_over(&self) -> bool {
         self.is_removed && matches!(self.activity, Activity::Idle) && !self.is_declaring()
     }

@@ -82,6 +82,15 @@ impl Agenda {
         self.entries.iter().filter(|(_, entry)| entry.called_tick().is_some()).map(|(name, _)| name)
     }
 
+    /// The jobs whose schedules the store should have. A runner that is stopping may have an outdated file, so it
+    /// vouches for none.
+    pub(super) fn declared(&self) -> Vec<Arc<Job>> {
+        if self.is_stopping {
+            return Vec::new();
+        }
+        self.entries.values().filter_map(Entry::declared_job).collect()
+    }
+
     /// Notes that the store has been down until now.
     pub(super) fn on_outage(&mut self, now: SystemTime) {
         self.last_outage = Some(now);

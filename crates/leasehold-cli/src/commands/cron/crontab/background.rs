@@ -5,29 +5,45 @@
 /// The operators in which `&` starts nothing in the background.
 const OTHER_OPERATORS: [&str; 5] = ["&&", ">&", "<&", "|&", ";&"];
 
-/// `shell` is the value of `SHELL`, if the file has set it.
-pub(super) fn check(command: &str, shell: Option<&str>) -> Result<(), &'static str> {
+const FIX: &str = "add --wait-for-children to the job's \"# leasehold:\" comment, or --leave-running for a service that \
+                   needs no lock";
+
+/// Returns a warning if the shell waits for only some of the work. `shell` is the value of `SHELL`, if the file has set
+/// it. `is_allowed` is whether the job's options let background processes outlive the shell.
+pub(super) fn check(command: &str, shell: Option<&str>, is_allowed: bool) -> Result<Option<String>, String> {
     let Some(bare) = unquoted(command) else {
-        return Err(r"a crontab has no continuation lines: remove the \, and write the command on one line");
+        return Err(
+            r"a crontab has no continuation lines: remove the \, and write the command on one line".into()
+        );
     };
     let bare = OTHER_OPERATORS.iter().fold(bare, |bare, operator| bare.replace(operator, ";"));
     // On Debian and Ubuntu, `sh` is dash, which reads `&>` as `&` and then `>`.
     let program = shell.and_then(|path| path.rsplit('/').next()).unwrap_or_default();
     if bare.contains("&>") && ["", "sh", "dash"].contains(&program) {
-        return Err("sh may take &> for a start in the background: write >FILE 2>&1, or set SHELL=/bin/bash");
+        return Err("sh may read &> as & and then >, and run the command in the background: write >FILE 2>&1 instead, \
+                    or >>FILE 2>&1 for &>>".into());
     }
     let bare = bare.replace("&>", ">");
-    let Some((_, rest)) = bare.rsplit_once('&') else { return Ok(()) };
-    let mut programs =
-        rest.split([';', '(', ')', '{', '|']).filter_map(|part| part.split_whitespace().next());
+    let Some((_, rest)) = bare.rsplit_once('&').filter(|_| !is_allowed) else { return Ok(None) };
+    let mut commands = rest.split([';', '(', ')', '{', '|']).map(str::trim);
+    let waits = commands.clone().any(|command| command.split_whitespace().next() == Some("wait"));
     // A line that asks for the process's id looks after that process itself.
-    if programs.any(|program| program == "wait") || !rest.trim().is_empty() && command.contains("$!") {
-        return Ok(());
+    let tracked = if rest.trim().is_empty() { 0 } else { command.matches("$!").count() };
+    if !waits && tracked == 0 {
+        // Removing any other & would join two commands into one.
+        let remove = if rest.trim().is_empty() { "remove the & at the end, or " } else { "" };
+        return Err(format!(
+            "& starts a background process, which is killed when the shell exits: {remove}{FIX}. If the & is part of \
+             an argument such as a URL, quote it instead"
+        ));
     }
-    Err(
-        "a job ends with its shell, which would stop the work in the background: remove the &, quote it, or end the \
-         command with wait $!",
-    )
+    let waits_for_all = commands.any(|command| command == "wait");
+    let misses_some = !waits_for_all && (1..bare.matches('&').count()).contains(&tracked);
+    Ok(misses_some.then(|| {
+        format!(
+            "$! is only the last background process, and the others are killed when the shell exits: {FIX}"
+        )
+    }))
 }
 
 /// The command without its remark, and with `_` for all that is in quotes, `$( )` or `(( ))`. `None` if it ends in an

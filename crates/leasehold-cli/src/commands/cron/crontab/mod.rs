@@ -1,6 +1,8 @@
 //! Reads a crontab. Every mistake is reported with its line and its cure.
 
 mod background;
+mod extra_fields;
+mod first_word;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -66,7 +68,7 @@ impl Source {
     pub(super) fn read_again(&self) -> Result<Crontab, Vec<String>> {
         if self.path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
             return Err(vec![format!(
-                "{} is no regular file, so only a restart reads it again",
+                "{} is not a regular file, so it cannot be reloaded: restart the cron runner",
                 self.name()
             )]);
         }
@@ -102,6 +104,10 @@ struct Reader<'a> {
     source: &'a Source,
     /// That of `CRON_TZ`.
     zone: Option<String>,
+    /// The line of a `CRON_TZ` that has no job below it yet.
+    unused_zone: Option<usize>,
+    /// The line of a `HOME` that has caused no warning yet.
+    home: Option<usize>,
     assignments: Vec<(String, String)>,
     /// The number and the text of the last line, if it names a job.
     comment: Option<(usize, String)>,
@@ -117,6 +123,8 @@ impl<'a> Reader<'a> {
         Self {
             source,
             zone: None,
+            unused_zone: None,
+            home: None,
             assignments: Vec::new(),
             comment: None,
             names: BTreeMap::new(),
@@ -130,6 +138,13 @@ impl<'a> Reader<'a> {
         self.drop_comment();
         if !self.mistakes.is_empty() {
             return Err(self.mistakes);
+        }
+        if let Some(number) = self.unused_zone {
+            self.warn(
+                number,
+                "CRON_TZ applies only to the jobs below it, and there are none: move it above the \
+                 jobs and their comments",
+            );
         }
         if self.jobs.is_empty() {
             self.warnings.push(format!("warning: {} has no jobs", self.source.name()));
@@ -182,14 +197,14 @@ impl<'a> Reader<'a> {
         let (name, value) = line.split_once('=').ok_or(expected)?;
         let name = unquoted(name)?;
         if name.split(BLANKS).next() == Some("export") && name.contains(BLANKS) {
-            return Err("a crontab has no export: write NAME=VALUE".into());
+            return Err("a crontab does not use export: write NAME=VALUE".into());
         }
         if name.is_empty() || name.contains(BLANKS) {
             return Err(expected.into());
         }
         if !name.starts_with(starts_name) || !name.chars().all(|it| starts_name(it) || it.is_ascii_digit()) {
             return Err(
-                "a variable's name has only letters, digits and _, and is directly before a plain =".into()
+                "a variable's name may contain only letters, digits and _, and must be followed by =".into(),
             );
         }
         let value = unquoted(value)?;
@@ -198,7 +213,11 @@ impl<'a> Reader<'a> {
             if !value.is_empty() {
                 check_zone(value).map_err(|error| format!("CRON_TZ: {error}"))?;
                 self.zone = Some(value.into());
+                self.unused_zone = Some(number);
             }
+        }
+        if name == "HOME" {
+            self.home = Some(number);
         }
         if let Some(warning) = self.surprise(name, value) {
             self.warn(number, warning);
@@ -211,21 +230,28 @@ impl<'a> Reader<'a> {
     fn surprise(&self, name: &str, value: &str) -> Option<&'static str> {
         match name {
             "MAILTO" if !value.is_empty() => {
-                Some("no mail is sent; the output of a job goes to the runner's")
+                Some("no mail is sent; jobs print to the cron runner's standard output and standard error")
             }
-            "TZ" if self.zone.is_none() => {
-                Some("TZ reaches only the jobs; for their ticks, set CRON_TZ above it")
+            "TZ" if self.zone.is_none() => Some(
+                "TZ does not change when jobs run; to schedule them in this time zone, also set CRON_TZ above it",
+            ),
+            "LEASEHOLD_STORE" | "LEASEHOLD_CONFIG" => Some(
+                "this affects only the jobs; to choose the store, set it in the environment of `leasehold cron`",
+            ),
+            "RANDOM_DELAY" => {
+                Some("RANDOM_DELAY is ignored; to spread the load, schedule the jobs at different minutes")
             }
-            "LEASEHOLD_STORE" | "LEASEHOLD_CONFIG" => {
-                Some("this reaches only the jobs; the runner takes its store from its own environment")
-            }
-            "RANDOM_DELAY" => Some("no job is delayed; start its command with sleep instead"),
+            "SHELL" if value.starts_with('/') && child::find_program(value.as_ref()).is_err() => Some(
+                "this shell cannot be run on this host, so the jobs below it will fail: install it, or fix the path",
+            ),
             _ if value
                 .split('$')
                 .skip(1)
                 .any(|it| it.starts_with(starts_name) || it.starts_with(['{', '('])) =>
             {
-                Some("a crontab expands no variables; write the value out")
+                Some(
+                    "variables are not expanded here; write out the full value, or export it in the job's command",
+                )
             }
             _ => None,
         }
@@ -244,37 +270,37 @@ impl<'a> Reader<'a> {
         if times.contains(NO_BREAK_SPACE) || split_word(command).0.contains(NO_BREAK_SPACE) {
             return Err(here("the line has a no-break space (U+00A0): type a plain space instead".into()));
         }
+        extra_fields::check(line).map_err(here)?;
         let schedule = schedule(times, &zone).map_err(here)?;
-        self.check_start(command).map_err(here)?;
-        background::check(command, self.value_of("SHELL")).map_err(|why| here(why.into()))?;
-        if let Some(user) = self.likely_user(command) {
-            self.warn(
-                number,
-                &format!("if {user} is meant as a user, remove it: all jobs run as the runner's"),
-            );
-        }
+        let comment = comment.map(|(above, text)| (above, Comment::parse(&text)));
+        // A comment with a mistake may have the option too, and is reported below.
+        let allows_background =
+            comment.as_ref().is_some_and(|(_, it)| it.as_ref().map_or(true, Comment::allows_background));
+        self.check_command(number, command, allows_background).map_err(here)?;
         let command = without_escapes(command).map_err(here)?;
 
         let unnamed = "the job has no name: write # leasehold: NAME directly above it";
         let (above, comment) = comment.ok_or_else(|| here(unnamed.into()))?;
         let there = |why| (above, why);
-        let comment = Comment::parse(&comment).map_err(there)?;
+        let comment = comment.map_err(there)?;
         let name = comment.name().map_err(there)?;
         if let Some(first) = self.names.get(&name) {
             return Err(there(format!(
-                "the name {name} is taken by line {first}: give each job its own; two jobs that must not overlap \
-                 start their commands with leasehold run SHARED --"
+                "the name {name} is taken by line {first}: give each job its own name. If they must not overlap, \
+                 write both commands as leasehold run SHARED -c 'COMMAND'"
             )));
         }
         if takes_lock(&command, &name) {
             self.warn(
                 number,
-                "the job already has this lock, so that run fails: keep only the command after its --",
+                "the job already has this lock, so this `leasehold run` cannot get it: keep only the command that it \
+                 runs, and move options such as --max-time to the comment above",
             );
         }
         let mut flags = comment.flags(&self.source.defaults).map_err(there)?;
         flags.extend([format!("--cron={times}"), format!("--time-zone={zone}")]);
 
+        self.unused_zone = None;
         self.names.insert(name.clone(), above);
         let schedule = comment.apply_to(schedule);
         let assigned = self.assignments.len();
@@ -282,63 +308,33 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Refuses a command that is missing, or that starts with the sixth column of another kind of crontab.
-    fn check_start(&self, command: &str) -> Result<(), String> {
+    /// Refuses a command that cannot work, and warns if it may not do what it did under another cron.
+    fn check_command(&mut self, number: usize, command: &str, allows_background: bool) -> Result<(), String> {
         let (first, rest) = split_word(command);
-        if first.is_empty() || first.starts_with('#') {
-            return Err("the job has no command: write it after the schedule".into());
+        let warnings = [
+            first_word::check(first, split_word(rest).0, self.value_of("PATH"))?,
+            background::check(command, self.value_of("SHELL"), allows_background)?,
+        ];
+        for warning in warnings.iter().flatten() {
+            self.warn(number, warning);
         }
-        if is_field(first) {
-            return Err("a schedule has five fields, without seconds or a year: remove the sixth".into());
-        }
-        if !rest.is_empty() && !first.contains('/') && child::is_user(first) && !self.is_program(first) {
-            return Err(format!(
-                "{} is a user, but all jobs run as the runner's: remove that column, or give the path of a program \
-                 with this name",
-                escaped(first)
-            ));
+        if let Some(home) = self.home.take_if(|_| first != "cd") {
+            self.warn(
+                home,
+                "jobs start in the cron runner's working directory, not in HOME; to start them in \
+                 HOME, begin each command with: cd \"$HOME\" || exit;",
+            );
         }
         Ok(())
-    }
-
-    /// The first word, if a command follows it and it is not plainly a program that starts others, as `nice` is.
-    fn likely_user<'c>(&self, command: &'c str) -> Option<&'c str> {
-        const SHELL_WORDS: [&str; 9] =
-            ["builtin", "command", "eval", "exec", "if", "source", "time", "until", "while"];
-        let (first, rest) = split_word(command);
-        let second = split_word(rest).0;
-        let is_name = first.starts_with(starts_name)
-            && first.chars().all(|it| it.is_ascii_alphanumeric() || "_-".contains(it))
-            && !SHELL_WORDS.contains(&first);
-        let starts_command =
-            second == "cd" || second.contains('/') && child::find_program(second.as_ref()).is_ok();
-        (is_name && starts_command && (!self.is_program(first) || child::is_user(first))).then_some(first)
     }
 
     fn value_of(&self, variable: &str) -> Option<&str> {
         self.assignments.iter().rfind(|(name, _)| name == variable).map(|(_, value)| value.as_str())
     }
-
-    /// On Debian, `backup` and `sync` are users too.
-    fn is_program(&self, word: &str) -> bool {
-        let path =
-            self.value_of("PATH").map(Into::into).or_else(|| std::env::var_os("PATH")).unwrap_or_default();
-        std::env::split_paths(&path).any(|folder| folder.join(word).is_file())
-    }
 }
 
 fn is_job(line: &[u8]) -> bool {
     line.first().is_some_and(|first| first.is_ascii_digit() || b"*@".contains(first))
-}
-
-fn is_field(word: &str) -> bool {
-    const WORDS: [&str; 9] = ["*", "?", "sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-    let is_value =
-        |part: &str| part.parse::<u16>().is_ok() || WORDS.iter().any(|it| it.eq_ignore_ascii_case(part));
-    // Quartz also has `L`, `LW`, `5L`, `15W` and `6#3`. In lower case, `w` is a program.
-    let is_special =
-        |part: &str| matches!(part, "L" | "LW") || part.strip_suffix(['L', 'W']).is_some_and(is_value);
-    word.split([',', '-', '/', '#']).all(|part| is_value(part) || is_special(part))
 }
 
 /// Whether the command is a line for another cron, which still has its `leasehold run NAME`.
@@ -369,14 +365,16 @@ fn split_job(line: &str) -> (&str, &str) {
 
 fn schedule(times: &str, zone: &str) -> Result<Schedule, String> {
     if times.eq_ignore_ascii_case("@reboot") {
-        return Err("@reboot has no tick that hosts could share: start that command as a service".into());
+        return Err("@reboot is not supported, because hosts boot at different times: start that \
+                    command as a service"
+            .into());
     }
     let parsed = Schedule::cron_in(times, zone);
     // The error quotes the wrong field. If a field is missing, that is the start of the command, as in `PASSWORD=..`.
     let is_whole = times.split_whitespace().count() == 5
         && times.chars().all(|it| it.is_ascii_alphanumeric() || "*,-/?# \t".contains(it));
     parsed.map_err(|error| match check_zone(zone) {
-        Err(unknown) => format!("{unknown}, with CRON_TZ=ZONE above this line"),
+        Err(unknown) => format!("{unknown}, with CRON_TZ=ZONE at the top of the file"),
         Ok(()) if is_whole => error.to_string(),
         Ok(()) => "expected five fields (minute, hour, day of the month, month, day of the week), or @hourly, @daily, \
                    @weekly, @monthly or @yearly, and then a command"
@@ -396,7 +394,7 @@ fn unquoted(text: &str) -> Result<&str, String> {
     };
     text[1..].strip_suffix(quote).ok_or_else(|| {
         format!(
-            "what starts with {quote} must end with it: close the quote, and give a remark a line of its own"
+            "what starts with {quote} must end with it: close the quote, and move any comment to its own line"
         )
     })
 }
@@ -408,7 +406,10 @@ fn without_escapes(command: &str) -> Result<String, String> {
     for character in command.chars() {
         if character == '%' {
             if !is_escaped {
-                return Err(r"crons read a bare % in two ways: write \% for a percent sign".into());
+                return Err(
+                    r"a bare % is not supported: write \% for a percent sign, or use a pipe to supply input"
+                        .into(),
+                );
             }
             plain.pop();
         }

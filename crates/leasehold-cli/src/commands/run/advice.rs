@@ -1,0 +1,37 @@
+//! What to do about unfinished work. The fix differs between a command line and a crontab.
+
+use leasehold::once::Schedule;
+
+use super::plan::RunPlan;
+use crate::once::clear_command;
+use crate::output::shell::quoted;
+
+/// The end of the message about background processes that were stopped.
+pub(super) fn for_leftovers(plan: &RunPlan) -> String {
+    if plan.args.leave_running || plan.args.wait_for_children {
+        return String::new();
+    }
+    let place = match plan.call {
+        Some(_) => format!("in the \"# leasehold:\" comment of {}, ", plan.lock.names[0]),
+        None => String::new(),
+    };
+    format!(
+        "; {place}add --wait-for-children to let background work finish under the lock, or --leave-running for a service"
+    )
+}
+
+/// The warning for a job that exited 0 after a termination signal.
+pub(super) fn for_doubtful_success(plan: &RunPlan) -> String {
+    let name = &plan.lock.names[0];
+    let repeat = if plan.call.is_some() {
+        // A cron runner does not go back to a tick that was cleared.
+        format!("repeat it with `leasehold run --record {} -c 'COMMAND'`", quoted(name.as_bytes()))
+    } else {
+        let slot = plan.once.as_ref().and_then(Schedule::slot_key);
+        format!("run `{}` and start it again", clear_command(name, slot))
+    };
+    format!(
+        "warning: the command exited 0 after it was told to stop, so no host repeats it; if its work is not done, \
+         {repeat}. Make it exit with a nonzero code when it is interrupted"
+    )
+}

@@ -1,0 +1,36 @@
+//! What the command needs of jobs, beyond the public API.
+
+use std::time::Duration;
+
+use super::declare::Existing;
+use super::history::History;
+use super::log::RunLog;
+use super::schedule::Schedule;
+use crate::api::locks::Locks;
+use crate::types::{Name, Result};
+
+/// Declares the job unless it has a stored schedule, and returns whether it did.
+///
+/// # Errors
+/// As [`Locks::declare_job`].
+///
+/// # Cancel safety
+/// The schedule may or may not be stored.
+pub async fn declare_if_missing(locks: &Locks, name: &Name, schedule: &Schedule) -> Result<bool> {
+    locks.declare(name.clone(), schedule, Existing::Keep).await
+}
+
+/// The number of runs that have ended since the last success.
+pub fn failures(history: &History) -> u32 {
+    history.failures()
+}
+
+/// Whether two consecutive ticks of a cron expression can be more than `limit` apart.
+pub fn has_gap_beyond(schedule: &Schedule, limit: Duration) -> bool {
+    schedule.cron.as_ref().is_some_and(|cron| cron.gap_beyond(limit).is_some())
+}
+
+/// A warning if the run replaces the job's stored `overdue_after`.
+pub fn overdue_warning(log: &RunLog) -> Option<String> {
+    log.overdue_warning()
+}
