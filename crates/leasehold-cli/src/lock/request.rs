@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::Args;
 use leasehold::clock::Instant;
-use leasehold::internal::MAX_NAMES;
 use leasehold::store::MAX_PERMITS;
 use leasehold::{Error, LockOptions, MAX_RECORD_BYTES, Mode, Name, Owner, Record};
 
@@ -36,7 +35,7 @@ pub(crate) struct LockArgs {
 
     /// Give up after this long, or never with "forever". Also waits for a store that is down. The default is
     /// to wait forever for the lock but not for the store. A lock that is handed over at the last moment is accepted up
-    /// to 100 ms late (200 ms for several locks); a store slower than 100 ms needs --max-queue under overload
+    /// to 100 ms late (longer for several locks or a quorum); a store slower than 100 ms needs --max-queue under overload
     #[arg(short, long, visible_alias = "timeout", value_name = "DURATION", value_parser = parse::wait_limit)]
     pub(crate) wait: Option<Duration>,
 
@@ -92,19 +91,6 @@ pub(crate) struct LockArgs {
     /// The time for a person to read them and interrupt.
     #[arg(skip)]
     pub(crate) pause: Duration,
-}
-
-impl LockArgs {
-    /// Refuses too many names. Call it before any costly work for each name.
-    pub(crate) fn check_count(&self) -> Result<(), String> {
-        let distinct: HashSet<_> = self.names.iter().chain(&self.and).collect();
-        if distinct.len() > MAX_NAMES {
-            return Err(format!(
-                "too many names; the limit is {MAX_NAMES}, so let several items share a lock"
-            ));
-        }
-        Ok(())
-    }
 }
 
 #[derive(Args, Debug)]

@@ -346,6 +346,43 @@ fn cancelled_claim_that_has_only_read_writes_nothing_on_kubernetes() {
 }
 
 #[test]
+fn refused_withdrawal_is_an_outage_although_the_store_reports_none() {
+    behind_holder(kind("memory"), async |process| {
+        let strike = || network::script(servers()[0], [network::Fate::Refused]);
+        let error = end_of(Waiter::Limited, &process, LIMIT.saturating_sub(ms(10)), strike).await;
+        assert_eq!(error.kind(), ErrorKind::Unavailable);
+    });
+}
+
+#[test]
+fn set_whose_last_try_has_no_time_reports_the_outage_before_it() {
+    behind_holder(kind("memory"), async |process| {
+        let guard = process.locks.mutex("b").lock().await.unwrap();
+        let waiting =
+            process.run(async |it| it.locks.all(["b", "c"]).lock_for(secs(2)).await.map(|it| it.is_some()));
+        sleep(secs(1)).await;
+        // The release, and two tries for the second lock.
+        network::script(
+            servers()[0],
+            [network::Fate::Delivered, network::Fate::Refused, network::Fate::Slow(secs(5))],
+        );
+        drop(guard);
+        assert!(!waiting.await.unwrap_err().is_cut_short());
+    });
+}
+
+#[test]
+fn timeout_of_a_short_ttl_is_no_outage_for_other_locks() {
+    behind_holder(kind("redis"), async |process| {
+        let stall = || {
+            Fault::Silent.strike(process.machine, &servers(), ms(1500));
+            drop(process.run(async |it| it.locks.mutex("b").ttl(secs(2)).try_lock().await));
+        };
+        assert_eq!(end_of(Waiter::Limited, &process, secs(24), stall).await.kind(), ErrorKind::Busy);
+    });
+}
+
+#[test]
 fn dropped_permit_does_not_use_up_the_limit_of_the_next_call() {
     behind_holder(kind("etcd"), async |process| {
         let permits = process.locks.semaphore("b", 100);

@@ -43,11 +43,13 @@ impl ProgramOrder {
     }
 
     /// Sends the claim once, in its turn. Also returns when that was.
+    /// A request that `is_repeated` at once leaves the connecting to the store, since it needs a release anyway.
     pub(super) async fn send(
         &mut self,
         keeper: &Keeper,
         claim: &Claim,
         deadline: Instant,
+        is_repeated: bool,
     ) -> (Result<Acquired>, Now) {
         let store = keeper.store();
         let called = keeper.clock().read();
@@ -55,7 +57,7 @@ impl ProgramOrder {
         let turn = place.as_ref().and_then(|place| self.turn_to_await(place, &**store, claim, deadline));
         self.unsent = None;
         if turn.is_none() && !store.needs_prompt_polls(&claim.name) {
-            if !store.reachability(&claim.name).is_connected() {
+            if !is_repeated && !store.reachability(&claim.name).is_connected() {
                 let unsent = self.unsent.insert(Unsent::default()).clone();
                 if let Err(error) = Box::pin(unsent.prepare(&**store, claim)).await {
                     return (Err(error), called);
@@ -63,7 +65,7 @@ impl ProgramOrder {
             }
             return (acquire_and_leave(&**store, claim, place).await, called);
         }
-        let unsent = self.unsent.insert(Unsent::default()).clone();
+        let unsent = (!is_repeated).then(|| self.unsent.insert(Unsent::default()).clone());
         let limit = called.boot.plus(MAX_WAIT.min(deadline.since(called.boot) / 2));
         let (store, clock, claim) = (store.clone(), keeper.clock().clone(), claim.clone());
         // The claim must wait, or the store needs several steps for it. So the keeper sends it. Otherwise:
@@ -76,7 +78,9 @@ impl ProgramOrder {
                 Some((turn, place)) => turn.wait(place, &clock, limit).await,
                 None => false,
             };
-            if let Err(error) = unsent.prepare(&*store, &claim).await {
+            if let Some(unsent) = unsent
+                && let Err(error) = unsent.prepare(&*store, &claim).await
+            {
                 return (Err(error), called, are_released);
             }
             let sent = clock.read();

@@ -78,11 +78,11 @@ impl<'a> PendingClaim<'a> {
     }
 
     /// Sends one request, and returns its reply. The outer error means that the id may no longer be used.
-    pub(super) async fn send_once(&mut self, deadline: Instant) -> Result<Result<Answer>> {
+    pub(super) async fn send_once(&mut self, deadline: Instant, is_repeated: bool) -> Result<Result<Answer>> {
         self.claim.time_left = deadline.since(self.keeper.clock().now());
         // Recorded first. If the caller is cancelled during the request, `drop` must release what it may take.
         self.state.sending(self.claim)?;
-        let (reply, sent) = self.order.send(self.keeper, self.claim, deadline).await;
+        let (reply, sent) = self.order.send(self.keeper, self.claim, deadline, is_repeated).await;
         self.state.answered(&reply);
         Ok(reply.map(|reply| match reply {
             Acquired::Granted(grant) => Answer::Granted(grant, sent),
@@ -118,17 +118,22 @@ impl<'a> PendingClaim<'a> {
 
     /// Leaves the queue, or returns the grant that has come first and when its lease began. The id must not be sent
     /// again. Without a reply by `until`, or if this is cancelled, `drop` releases the claim.
-    pub(super) async fn withdraw(&mut self, until: Instant) -> Option<(Grant, Now)> {
-        let held = self.state.to_release(self.claim).filter(|held| !held.suspect)?;
+    pub(super) async fn withdraw(&mut self, until: Instant) -> Result<Option<(Grant, Now)>> {
+        let Some(held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else {
+            return Ok(None);
+        };
         let clock = self.keeper.clock();
         let sent = clock.read();
-        match clock.timeout_at(until, self.keeper.withdraw(&held)).await?.ok()? {
-            Withdrawal::Granted(grant) => Some((grant, sent)),
-            Withdrawal::Left => {
-                self.state.forget();
-                None
+        match clock.timeout_at(until, self.keeper.withdraw(&held)).await {
+            Some(Ok(Withdrawal::Granted(grant))) => return Ok(Some((grant, sent))),
+            Some(Ok(Withdrawal::Left)) => self.state.forget(),
+            // A server can accept connections and still be down, for example while it loads its data.
+            Some(Err(error)) if error.kind() == ErrorKind::Unavailable => {
+                return Err(self.qualify(error).after_waiting());
             }
+            Some(Err(_)) | None => {}
         }
+        Ok(None)
     }
 
     /// Takes back a request that has not left yet.

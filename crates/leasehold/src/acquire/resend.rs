@@ -15,7 +15,7 @@ pub(super) async fn until_usable(pending: &mut PendingClaim<'_>, deadline: Insta
     let mut tries = 0;
     loop {
         tries += 1;
-        let reply = pending.send_once(deadline).await?;
+        let reply = pending.send_once(deadline, tries > 1).await?;
         // Each branch returns, or gives the error to report if sending again does not help.
         let error = match reply {
             // The reply took longer than the lease, so another claim may have the lock by now. The next reply

@@ -110,7 +110,7 @@ impl<'a> Waiter<'a> {
                 pending.check_outage()?;
                 return Err(unreleased);
             }
-            if let Some(granted) = self.leave_queue().await {
+            if let Some(granted) = self.leave_queue().await? {
                 return Ok(Some(WaitEnd::Granted(granted)));
             }
             self.pending.check_outage()?;
@@ -122,14 +122,14 @@ impl<'a> Waiter<'a> {
     /// 1. the first waiter's limit passes, and it sends a release;
     /// 2. the store hands it the lock, and then that release passes the lock on;
     /// 3. the next waiter's limit has just passed too, so nobody ever uses the lock.
-    async fn leave_queue(&mut self) -> Option<ReceivedGrant> {
+    async fn leave_queue(&mut self) -> Result<Option<ReceivedGrant>> {
         let until = self.deadline.overtime(self.pending.keeper);
-        let (grant, sent) = self.pending.withdraw(until).await?;
+        let Some((grant, sent)) = self.pending.withdraw(until).await? else { return Ok(None) };
         if is_nearly_over(&self.pending, &grant, sent) {
             // There is no time left to renew it first.
-            return None;
+            return Ok(None);
         }
-        Some(self.pending.accept(grant, sent))
+        Ok(Some(self.pending.accept(grant, sent)))
     }
 
     /// Notes the error of the attempt that began at `asked`, or returns it if the waiter gives up.

@@ -464,13 +464,18 @@ impl Mutex {
         let tolerates = |error: &Error| {
             turn.was_awaited() && self.is_outage(error, wait.retry, wait.deadline) && !wait.wait_for_store
         };
+        let mut outage: Option<Error> = None;
         loop {
             match self.claim(turn.tokens(), wait).await {
                 Err(error) if tolerates(&error) && !error.has_ended_wait() && clock.now() < until => {
                     clock.sleep_until(clock.now().plus(OUTAGE_RETRY_DELAY).min(until)).await;
+                    outage = Some(error);
                 }
                 // Local holders used up the time, and the store did not reply in what was left.
                 Err(error) if tolerates(&error) && error.is_cut_short() && clock.now() >= wait.deadline => {
+                    if let Some(outage) = outage {
+                        return Err(outage.after_waiting());
+                    }
                     return self.keeper.grace_left().map_or(Ok(WaitEnd::Busy(None)), |_| Err(error));
                 }
                 other => return other,

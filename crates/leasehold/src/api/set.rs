@@ -286,29 +286,39 @@ impl MutexSet {
             release_from_first_lost(&mut held).await;
         };
         release_all(held).await;
-        match ended {
-            // A lock was busy earlier, and the deadline passed during a try.
-            Err(error) if waited && was_busy && self.is_timeout(&error, deadline) => {
-                Ok(Err(Busy(None, BusyReport::default())))
-            }
-            ended => ended.map(Err),
-        }
+        ended.or_else(|error| self.explain(error, outage, waited && was_busy, deadline)).map(Err)
     }
 
-    /// Whether `error` only shows that the wait has ended without a reply.
-    fn is_timeout(&self, error: &Error, deadline: Instant) -> bool {
-        error.is_cut_short()
-            && !self.template.options.wait_for_store
-            && self.template.clock().now() >= deadline
+    /// Replaces an error that only shows that the wait has ended during a try, by what the set had seen before.
+    fn explain(
+        &self,
+        error: Error,
+        outage: Option<(Instant, Error)>,
+        was_busy: bool,
+        deadline: Instant,
+    ) -> Result<Busy> {
+        if !error.is_cut_short() || self.template.clock().now() < deadline {
+            return Err(error);
+        }
+        match outage {
+            Some((_, earlier)) => Err(earlier.after_waiting()),
+            None if was_busy && !self.template.options.wait_for_store => {
+                Ok(Busy(None, BusyReport::default()))
+            }
+            None => Err(error),
+        }
     }
 
     /// Whether a waiting set retries during an outage. It does for as long as a single waiter
     /// does. With `wait_for_store`, the wait that failed has already used all the time there is.
-    fn tolerates(&self, error: &Error, outage: &mut Option<Instant>, deadline: Instant) -> bool {
+    fn tolerates(&self, error: &Error, outage: &mut Option<(Instant, Error)>, deadline: Instant) -> bool {
         let (now, options, is_new) = (self.template.clock().now(), &self.template.options, outage.is_none());
-        let since = *outage.get_or_insert(now);
+        let since = outage.as_ref().map_or(now, |(since, _)| *since);
         let is_out_of_time = now >= deadline || now.since(since) > tolerated_outage(options.ttl);
         let tolerates = !is_out_of_time && !options.wait_for_store;
+        if tolerates {
+            *outage = Some((since, error.clone()));
+        }
         if tolerates && is_new {
             if let Some(name) = error.name().or_else(|| self.names.iter().flatten().next()) {
                 self.template.keeper.observer().failed_claim(name, error);

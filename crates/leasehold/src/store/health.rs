@@ -78,10 +78,10 @@ impl Health {
         locked(&self.state).answered_at > Some(time)
     }
 
-    /// Records that a request which was sent at `sent` has used up its timeout.
+    /// Records that a request which was sent at `sent` has timed out. That is no outage if a short TTL left it little time.
     pub(crate) fn timed_out(&self, sent: Instant) {
         let mut state = locked(&self.state);
-        if state.answered_at <= Some(sent) {
+        if state.answered_at <= Some(sent) && clock::now().since(sent) >= self.timeout * 9 / 10 {
             state.failure =
                 Some(Error::unavailable("the server has stopped answering").on_store(&self.location));
         }
@@ -94,11 +94,6 @@ impl Health {
         state.attempts += 1;
         state.attempts_end = state.attempts_end.max(deadline);
         Connecting { health: self.clone(), began: clock::now(), deadline }
-    }
-
-    /// Whether something that failed after this long has timed out. A short TTL shortens a request's timeout.
-    pub(crate) fn is_timeout(&self, took: Duration) -> bool {
-        took >= self.timeout / 4
     }
 }
 
@@ -122,7 +117,9 @@ impl Connecting {
             return;
         }
         let start = state.silence.map_or(self.began, |(start, _)| start);
-        state.silence = health.is_timeout(end.since(self.began)).then_some((start, end));
+        // A refusal needs no remedy, because it is quick.
+        let was_slow = end.since(self.began) >= health.timeout / 4;
+        state.silence = was_slow.then_some((start, end));
         state.failure = Some(error.clone().into_unavailable().on_store(&health.location));
     }
 }

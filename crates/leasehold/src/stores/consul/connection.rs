@@ -224,7 +224,7 @@ impl Client {
                 reply
             } else {
                 ended(Some(&Error::unknown("the request timed out")));
-                exchanging.await
+                exchanging.await.inspect(|_| pool.health.answered())
             };
             if reply.as_ref().is_err_and(Error::is_unanswered) {
                 pool.give_up(sent);

@@ -405,9 +405,7 @@ impl Client {
                     error
                 }
                 Failure::Unknown(error) => {
-                    if clock::now() >= deadline && self.suggests_outage(started) {
-                        self.dialler.health.timed_out(started);
-                    }
+                    self.dialler.health.timed_out(started);
                     if clock::now() < deadline || self.suggests_outage(started) {
                         self.abandon(&connection);
                     }

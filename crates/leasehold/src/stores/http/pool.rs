@@ -60,10 +60,10 @@ impl Pool {
         move |error| {
             if !may_reuse || !error.is_some_and(Error::is_unanswered) {
                 connecting.ended(error);
-            } else if health.is_timeout(clock::now().since(sent)) {
+            } else {
+                // This ignores an old connection that merely broke.
                 health.timed_out(sent);
             }
-            // Otherwise an old connection broke, which is no outage.
         }
     }
 
