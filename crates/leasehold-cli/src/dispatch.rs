@@ -72,7 +72,6 @@ fn dispatch(
         }
     }
     if let Some(lock) = cli.command.lock_args() {
-        lock.check_count().map_err(Failure::Flags)?;
         lock.warnings.extend(habits::count_after_nonblock(argv, &lock.names));
         if cli.store.is_none() {
             lock.warnings.extend(habits::lock_file(lock));

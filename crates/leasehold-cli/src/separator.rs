@@ -4,6 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
+use leasehold::internal::MAX_NAMES;
+
 use crate::child;
 use crate::cli::Cli;
 use crate::commands::run::args::RunArgs;
@@ -18,6 +20,10 @@ const MAX_PLACES: usize = 32;
 
 /// Adds a warning if a name after the first is a program. On a terminal, the run then pauses before it locks.
 pub(crate) fn check(argv: &[OsString], args: &mut RunArgs) {
+    // Searching the PATH for each name would delay the refusal by seconds.
+    if args.lock.names.len() + args.lock.and.len() > MAX_NAMES {
+        return;
+    }
     let Some(program) = args.lock.names.iter().skip(1).find(|name| is_program(name)) else { return };
     let program = quoted(program.as_encoded_bytes());
     let mut lines =

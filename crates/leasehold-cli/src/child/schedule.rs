@@ -82,9 +82,12 @@ impl StopSchedule {
     /// Handles a termination signal. It cancels the wait for descendants, because it does not reach a daemon, and a
     /// shell's background jobs ignore ^C.
     pub(crate) fn interrupt(&mut self, signal: i32, now: Instant) {
+        // Even a command that handles the signal and exits 0 cannot vouch for its background work.
+        if self.policy.waits_for_children && self.is_working() {
+            self.wait_ended_by = Some(signal);
+        }
         self.policy.waits_for_children = false;
         if self.phase == Phase::AwaitingChildren {
-            self.end_wait(signal);
             self.phase = Phase::Lingering { until: now.plus(self.policy.linger) };
         }
     }

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
+use leasehold::internal::MAX_NAMES;
 use leasehold::{Connector, Error, ErrorKind, GuardSet, Holder, LockView, Locks, Mode, MutexSet, Name};
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -67,6 +68,12 @@ pub(crate) async fn acquire_locks(
     reporter: &Reporter,
     front: Option<Descriptor>,
 ) -> Result<(Signals, Locks, GuardSet), ExitStatus> {
+    if lock.names.len() > MAX_NAMES {
+        let why = format!(
+            "a set of locks has too many names; the limit is {MAX_NAMES} (let several keys share a lock)"
+        );
+        return Err(reporter.failed(&why, exit::USAGE));
+    }
     let mut signals = Signals::listen(front)
         .map_err(|error| reporter.failed(&format!("cannot listen for signals: {error}"), exit::FAILURE))?;
     signals.set_standby(lock.is_candidate);

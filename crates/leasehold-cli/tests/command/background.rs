@@ -55,6 +55,28 @@ fn jobs_stop_stops_the_descendants() {
 }
 
 #[test]
+fn command_that_handles_a_signal_does_not_make_its_killed_work_a_success() {
+    for (signal, code) in [(Signal::TERM, 143), (Signal::HUP, 129)] {
+        let env = TestEnv::new();
+        let script = "trap 'exit 0' TERM HUP; sleep 120 & echo; wait";
+        let run = env.start(&["--wait-for-children", "--record"], script);
+        run.signal(signal);
+        run.exits(code);
+        assert_eq!(last_state(&env), "interrupted");
+    }
+}
+
+/// As when a signal goes to all processes, and the runner is the last to react.
+#[test]
+#[cfg(not(leasehold_posix))]
+fn signal_that_has_not_been_forwarded_yet_interrupts_the_run_unless_it_is_ignored() {
+    for (setup, code) in [("", 129), ("trap '' HUP;", 0)] {
+        let script = format!("{setup} $L run --wait-for-children x -c 'kill -HUP $PPID &'");
+        TestEnv::new().expect(&script, code, "");
+    }
+}
+
+#[test]
 fn signal_stops_the_descendants_and_the_run_is_no_success() {
     for (signal, code) in [(Signal::TERM, Some(143)), (Signal::KILL, None)] {
         let env = TestEnv::new();

@@ -2,7 +2,7 @@
 
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{TestEnv, is_alive, parse_pid, text};
+use crate::common::{TestEnv, is_alive, json_lines, parse_pid, text};
 
 #[test]
 fn max_time_stops_all_processes_and_has_its_own_exit_code() {
@@ -100,10 +100,19 @@ fn huge_duration_works_or_is_a_usage_error() {
 }
 
 #[test]
+fn too_many_names_cause_a_failed_event() {
+    for (verb, command) in [("run", "-- true"), ("hold", ""), ("acquire", "")] {
+        let errors = TestEnv::new().expect(&format!("$L {verb} --json $(seq 65537) {command}"), 64, "");
+        let last = json_lines(errors.as_bytes()).pop().unwrap();
+        assert!(last["event"] == "failed" && last["code"] == 64, "{verb}");
+    }
+}
+
+#[test]
 fn too_many_names_are_refused_before_any_is_looked_up() {
     let env = TestEnv::new();
     // A search of the PATH would find the last name, and warn of it.
-    let errors = env.expect("$L run $(seq 70000) sh -- true", 64, "");
+    let errors = env.expect("$L run -q $(seq 70000) sh -- true", 64, "");
     assert!(errors.contains("the limit is 65536") && errors.lines().count() == 1, "{errors}");
     assert!(!env.path("locks.db").exists());
 }

@@ -22,7 +22,7 @@ use super::launcher::{self, Launcher};
 use super::program::shell;
 use super::signals::is_termination;
 use super::socket::{self, Received};
-use super::system::{ProcessTree, Wakeups, is_pending};
+use super::system::{ProcessTree, Wakeups, ignored_among, is_pending};
 use super::wait::{NoChildren, exit_status};
 use crate::child::policy::OnLost;
 use crate::child::protocol::{GuardianConfig, Hook, Message, Report, SignalTarget};
@@ -93,7 +93,8 @@ impl Guardian {
         tree.report_to(&control)?;
         let mut user_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
         user_mask.remove(nix::sys::signal::SIGTTOU);
-        if let Some(group) = config.group.filter(|_| config.leaves_running) {
+        let allows_background = config.leaves_running || config.policy.waits_for_children;
+        if let Some(group) = config.group.filter(|_| allows_background) {
             // The command may exit on ^C before the front forwards it. In the same group, the signal is
             // already pending here by then.
             rustix::process::setpgid(None, Pid::from_raw(group))?;
@@ -140,6 +141,7 @@ impl Guardian {
                 self.launcher.read_messages();
             }
             if self.reap() || self.may_leave() {
+                self.notice_interruption();
                 self.report();
                 return Ok(());
             }
@@ -148,6 +150,20 @@ impl Guardian {
             }
             let control = (!self.runner_is_gone).then(|| self.control.as_fd());
             self.wakeups.wait(self.schedule.next(clock::now()), [control, self.launcher.awaited()])?;
+        }
+    }
+
+    /// Keeps awaited descendants that were killed from passing for finished ones:
+    /// 1. a terminal or a service manager signals all processes at once;
+    /// 2. the descendants die, and are reaped here;
+    /// 3. only then does the runner forward the signal.
+    fn notice_interruption(&mut self) {
+        if !self.schedule.is_working() {
+            return;
+        }
+        // A blocked signal becomes pending even if it is ignored, as under `nohup`.
+        if let Some(signal) = pending_terminations().find(|&it| !ignored_among(&[it]).contains(it)) {
+            self.schedule.interrupt(signal as i32, clock::now());
         }
     }
 
@@ -160,9 +176,7 @@ impl Guardian {
         {
             return false;
         }
-        if nix::sys::signal::Signal::iterator()
-            .any(|signal| is_termination(signal as i32) && is_pending(signal))
-        {
+        if pending_terminations().next().is_some() {
             return false;
         }
         if let Some(hook) = self.hook.and_then(Pid::from_raw) {
@@ -258,8 +272,7 @@ impl Guardian {
         let Some(signal) = Signal::from_named_raw(number) else { return };
         let is_fatal = is_termination(number);
         self.leaves_running &= !is_fatal;
-        // The command may have exited without having been reaped yet.
-        if is_fatal && !self.reap() {
+        if is_fatal {
             self.schedule.interrupt(number, clock::now());
         }
         self.tree.keeping_track(is_fatal, self.schedule.next(clock::now()), || {
@@ -322,6 +335,11 @@ impl Guardian {
         };
         socket::send(&self.control, &Message::Done(report));
     }
+}
+
+/// The termination signals that were sent to the guardian itself, which blocks them.
+fn pending_terminations() -> impl Iterator<Item = nix::sys::signal::Signal> {
+    nix::sys::signal::Signal::iterator().filter(|&signal| is_termination(signal as i32) && is_pending(signal))
 }
 
 /// Reads the messages queued before the start, and returns the signals that the command missed. Fails if the

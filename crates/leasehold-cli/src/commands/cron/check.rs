@@ -28,7 +28,7 @@ pub(super) fn refusals(store: &str, crontab: &Crontab) -> Vec<String> {
     if let Err(error) = Connector::new(store).location() {
         refusals.push(format!("the cron runner will not start: {error}"));
     }
-    let forgets_after_a_day = store.starts_with("consul") && !store.contains("durable_jobs=");
+    let forgets_after_a_day = store.starts_with("consul") && !store.contains("durable_jobs=yes");
     for job in &crontab.jobs {
         let why = if has_gap_beyond(&job.schedule, MAX_TTL) {
             "366 days apart; schedule it at least once a year, and test the date in its command"

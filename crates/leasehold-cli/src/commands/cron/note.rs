@@ -77,7 +77,7 @@ impl Note {
                 )
             }
             Self::Removed => format!(
-                "{name} is no longer in the file, and will become overdue; once you have removed it on every host, \
+                "{name} is no longer in the file, and will become overdue; once every host has reloaded without it, \
                  run: leasehold jobs forget {}",
                 shell::argument(name)
             ),
