@@ -81,6 +81,19 @@ fn leaving_waiter_enters_only_if_that_delays_nobody_ahead() {
 }
 
 #[test]
+fn leaving_waiter_does_not_try_to_enter_after_a_slow_read() {
+    on_one(Consul::start, async |consul, process| {
+        let store = &*process.store;
+        let (writer, claim) = (take(store, &waiter(Mode::Exclusive)).await, waiter(ONE_OF_THREE));
+        enqueue(store, &claim).await;
+        enqueue(store, &waiter(ONE_OF_THREE)).await;
+        store.release(&writer).await.unwrap();
+        network::set_distance(process.machine, consul.servers()[0], ms(35));
+        assert_eq!(store.withdraw(&Held::queued(&claim, 0)).await.unwrap(), Withdrawal::Left);
+    });
+}
+
+#[test]
 fn release_at_any_moment_of_a_withdrawal_leaves_nothing() {
     on_one(Consul::start, async |consul, process| {
         let store = &*process.store;

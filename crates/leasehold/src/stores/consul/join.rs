@@ -1,6 +1,7 @@
 //! Acquiring as a reader or permit holder, or exclusively behind a group or a queue.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::ConsulStore;
 use super::acquire::Arrival;
@@ -13,7 +14,13 @@ use super::groups::Group;
 use super::keys::{Value, is_member, session_key, version_of};
 use super::messages::mentions;
 use super::snapshot::Position;
+use crate::clock;
 use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Held, Result, Ticket};
+
+/// For how long a leaving waiter starts requests. It is half of the time that its caller allows. Otherwise:
+/// 1. after one slow reply, a leaving waiter gets its turn just before its caller cancels it;
+/// 2. its request is wasted, and the turn passes to the next, which has waited almost as long.
+const LAST_TRY: Duration = Duration::from_millis(50);
 
 /// One submission of a claim.
 struct Join<'a> {
@@ -171,8 +178,12 @@ impl Join<'_> {
 
     /// Like [`run`](Self::run), for a claim that is leaving `position`.
     async fn run_from(&mut self, position: Position) -> Result<Option<Arrival>> {
-        self.editor.refresh().await?;
-        while !self.editor.is_contended()
+        let until = self.editor.started.plus(LAST_TRY);
+        let has_time = || clock::now() < until;
+        if has_time() {
+            self.editor.refresh().await?;
+        }
+        while has_time()
             && self.editor.snapshot.check(self.claim.mode, true).is_ok()
             && self.editor.snapshot.admits(self.claim.mode, ..position)
         {
