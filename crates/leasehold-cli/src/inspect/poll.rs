@@ -53,6 +53,7 @@ pub(crate) async fn show_reclaimed(locks: &Locks, name: &Name) -> Result<LockVie
 
 /// Polls at least once, until the condition holds or the deadline passes. Returns the last view and whether
 /// the condition held. The time does not count while a grace period leaves the holder unknown.
+/// If the deadline passes during an outage, the last view is out of date, and the outage is returned instead.
 pub(crate) async fn poll_until(
     locks: &Locks,
     name: &Name,
@@ -60,7 +61,7 @@ pub(crate) async fn poll_until(
     is_met: impl Fn(&LockView) -> bool,
 ) -> Result<(LockView, bool)> {
     let mut view = locks.show(name.as_bytes()).await?;
-    let (mut pause, mut is_down, mut grace) = (MIN_INTERVAL, false, None);
+    let (mut pause, mut outage, mut grace) = (MIN_INTERVAL, None, None);
     let mut in_grace = Duration::ZERO;
     while !is_met(&view) {
         let mut deadline = deadline.plus(in_grace);
@@ -74,7 +75,7 @@ pub(crate) async fn poll_until(
             deadline = deadline.max(grace.met.plus(grace.left + GRACE_MARGIN));
         }
         if clock::now() >= deadline {
-            return Ok((view, false));
+            return outage.map_or(Ok((view, false)), Err);
         }
         // Poll no later than when a lease would expire.
         let ends = view.holders().filter_map(|holder| holder.remaining).min().unwrap_or(MAX_INTERVAL);
@@ -82,10 +83,10 @@ pub(crate) async fn poll_until(
         clock::sleep_until(again.min(deadline)).await;
         pause = (pause * 2).min(MAX_INTERVAL);
         match locks.show(name.as_bytes()).await {
-            Ok(now) => (view, is_down) = (now, false),
+            Ok(now) => (view, outage) = (now, None),
             // Tolerate outages until the deadline.
             Err(error) if error.is_transient() => {
-                if !std::mem::replace(&mut is_down, true) {
+                if outage.replace(error.clone()).is_none() {
                     log(&format!("still waiting: {}", text::cause(&error)));
                 }
             }

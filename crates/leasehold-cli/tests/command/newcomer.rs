@@ -89,6 +89,25 @@ fn outage_under_a_lock_names_it_once_a_line() {
 
 #[test]
 #[ignore = "needs redis"]
+fn wait_that_ends_in_an_outage_fails() {
+    let server = RedisServer::start();
+    let proxy = leasehold_chaos::proxy::Proxy::start(server.port());
+    TestEnv::with_store(server.url()).exits(0, ["acquire", "--ttl", "5m", "x"]);
+    let env = TestEnv::with_store(proxy.url());
+    let polling = env.spawn(["wait", "x", "--free", "-w", "12s"]);
+    leasehold_chaos::eventually("it polls", || proxy.count(|command| command.contains("EVALSHA")) >= 4);
+    let mut queued = env.spawn(["run", "-w", "12s", "x", "--", "true"]);
+    read_until(&mut queued, "waiting for x");
+    proxy.refuse(true);
+    proxy.cut_all();
+    for waiter in [polling, queued] {
+        let output = waiter.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(125), "{output:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn outage_that_lasts_is_reported_neither_as_a_recovery_nor_as_a_known_holder() {
     let mut server = RedisServer::start();
     let env = TestEnv::with_store(server.url());

@@ -17,6 +17,7 @@ mod guards;
 mod jobs;
 mod kubernetes;
 mod kubernetes_model;
+mod kubernetes_overload;
 mod last_moment;
 mod late_polls;
 mod limits;

@@ -87,12 +87,12 @@ impl Waiter {
     }
 }
 
-fn servers() -> Vec<Machine> {
+pub(crate) fn servers() -> Vec<Machine> {
     backends().iter().flat_map(|backend| backend.servers()).collect()
 }
 
 /// Runs `script` in a new process. Another process holds the lock `a`, without renewals.
-fn behind_holder(store: &'static StoreKind, script: impl AsyncFnOnce(Rc<Process>) + 'static) {
+pub(crate) fn behind_holder(store: &'static StoreKind, script: impl AsyncFnOnce(Rc<Process>) + 'static) {
     scripted(async move {
         let layout = (store.start)();
         let holder = Process::start(layout.clone()).await;
@@ -274,7 +274,7 @@ fn state_does_not_grow(store: &'static StoreKind) {
     });
 }
 
-fn kind(name: &str) -> &'static StoreKind {
+pub(crate) fn kind(name: &str) -> &'static StoreKind {
     STORES.iter().find(|store| store.name == name.replace('_', "-")).unwrap()
 }
 
@@ -316,6 +316,20 @@ fn failed_minority_of_a_quorum_is_no_outage() {
 }
 
 #[test]
+fn dead_majority_of_a_quorum_is_an_outage_even_if_the_queue_node_survives() {
+    for survivor in 0..3 {
+        behind_holder(kind(QUORUM), async move |process| {
+            let waiting = process.run(async |it| it.locks.mutex("a").lock_for(secs(4)).await);
+            sleep(secs(3)).await;
+            let mut dead = servers();
+            dead.remove(survivor);
+            Fault::Refused.strike(process.machine, &dead, secs(100));
+            assert!(waiting.await.unwrap_err().is_transient());
+        });
+    }
+}
+
+#[test]
 fn silent_node_of_a_cluster_fails_only_its_own_names() {
     behind_holder(kind("cluster"), async |process| {
         Fault::Silent.strike(process.machine, &servers()[..1], secs(100));
@@ -330,18 +344,6 @@ fn silent_node_of_a_cluster_fails_only_its_own_names() {
             (1..12).contains(&failures[0]) && failures.iter().all(|it| *it == failures[0]),
             "{failures:?}"
         );
-    });
-}
-
-#[test]
-fn cancelled_claim_that_has_only_read_writes_nothing_on_kubernetes() {
-    behind_holder(kind("kubernetes"), async |process| {
-        servers().into_iter().for_each(|server| network::set_distance(process.machine, server, ms(50)));
-        let mutex = process.locks.mutex("a");
-        assert!(join_all([(); 20].map(|()| mutex.lock_for(ms(10)))).await.iter().all(Result::is_err));
-        let closing = elapsed();
-        process.locks.clone().close().await;
-        assert!(elapsed() < closing + ms(400), "the releases took from {closing:?} to {:?}", elapsed());
     });
 }
 

@@ -81,7 +81,9 @@ fn check_entries(entries: Vec<Entry>) {
         assert_valid_error(&not_a_lock(entry));
     }
     if snapshot.locked().is_some() {
-        assert!(snapshot.is_held() && snapshot.admitted().next().is_none() && !snapshot.admits(Mode::Shared));
+        assert!(
+            snapshot.is_held() && snapshot.admitted().next().is_none() && !snapshot.admits(Mode::Shared, ..)
+        );
     }
     assert!(snapshot.admitted().filter(|waiter| waiter.value.mode.is_exclusive()).count() <= 1);
     for key in &keys {

@@ -27,6 +27,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
+use crate::clock;
 use crate::clock::task::{join_all, locked};
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
@@ -110,6 +111,10 @@ impl KubernetesStore {
 
     /// Applies a claim, unless that would create a Lease for which there is no room.
     async fn submit(&self, claim: &Claim, lock: &Arc<Lock>) -> Result<Acquired> {
+        let purpose = Purpose::Claim {
+            is_exclusive: claim.mode.is_exclusive(),
+            wanted_until: clock::now().plus(claim.time_left),
+        };
         loop {
             let (ledger, census, own) = (self.ledger.clone(), self.census.clone(), claim.clone());
             let lock = lock.clone();
@@ -128,7 +133,7 @@ impl KubernetesStore {
                 }
                 Ok((reply, has_room))
             };
-            match self.change(&claim.name, (Purpose::Claim, self.client.timeout), rule).await? {
+            match self.change(&claim.name, (purpose, self.client.timeout), rule).await? {
                 (Some(reply), true) => return Ok(reply),
                 (Some(reply), false) => {
                     // Only now, so that the note is safe if the process dies meanwhile.
@@ -253,7 +258,7 @@ impl Store for KubernetesStore {
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         self.check(by)?;
         let (own, by) = (held.clone(), by.clone());
-        self.change(&held.name, (Purpose::Claim, self.client.timeout), move |edit| edit.revoke(&own, &by))
+        self.change(&held.name, (Purpose::Other, self.client.timeout), move |edit| edit.revoke(&own, &by))
             .await
     }
 
@@ -261,7 +266,7 @@ impl Store for KubernetesStore {
         let items = match query {
             Query::One(name) => {
                 let view = |edit: &mut Edit| Ok(edit.lease.view(edit.now));
-                vec![self.change(name, (Purpose::Claim, self.client.timeout), view).await?]
+                vec![self.change(name, (Purpose::Other, self.client.timeout), view).await?]
             }
             Query::Prefix { prefix, after, limit } => {
                 return self

@@ -10,8 +10,8 @@ use tokio::sync::MutexGuard;
 use super::connection::{Client, Lane, Outcome, Reply, Request};
 use super::locks::{Lock, Reading, Source};
 use super::rules::Edit;
-use crate::clock;
 use crate::clock::host::{self, Branch};
+use crate::clock::{self, Instant};
 use crate::types::{ClaimId, Error, Result};
 
 /// How long a task waits for the others of its process that use the same Lease.
@@ -23,8 +23,12 @@ const MAX_CLOCK_AGE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Purpose {
-    /// Starts with a read.
-    Claim,
+    /// These start with a read.
+    Claim {
+        is_exclusive: bool,
+        wanted_until: Instant,
+    },
+    Other,
     /// These start from the latest reading, if it shows that the claim holds the lock.
     Renewal(ClaimId),
     Release(ClaimId),
@@ -78,7 +82,12 @@ impl Transaction {
                     return Err(Error::unavailable("other processes keep changing the Lease")
                         .advise("a lock that is taken this often needs Redis, PostgreSQL or etcd"));
                 }
-                clock::sleep(clock::jitter(backoff)).await;
+                // The loser of a race for a mutex reads at once, and so finds the winner. Otherwise:
+                // 1. it pauses until the winner has finished, finds the lock free, and loses again;
+                // 2. it keeps its turn meanwhile, so no claim of this process gets an answer.
+                if !matches!(self.purpose, Purpose::Claim { is_exclusive: true, .. }) {
+                    clock::sleep(clock::jitter(backoff)).await;
+                }
             }
             backoff = (backoff * 2).min(BACKOFF[1]).min(self.timeout / 8);
         }
@@ -86,8 +95,24 @@ impl Transaction {
 
     async fn take_turn(&self) -> (MutexGuard<'_, ()>, Option<MutexGuard<'_, ()>>) {
         let is_holder = self.lock.latest().is_some_and(|reading| self.is_good_guess(&reading));
-        let lobby = if is_holder { None } else { Some(self.lock.lobby.lock().await) };
-        (self.lock.turn.lock().await, lobby)
+        loop {
+            let entered = clock::now();
+            let lobby = if is_holder { None } else { Some(self.lock.lobby.lock().await) };
+            let turn = self.lock.turn.lock().await;
+            // A claim that has little time left goes to the back. Otherwise, under overload:
+            // 1. the turn comes to the oldest claim, whose caller gives up during its write;
+            // 2. the next turn comes to the next oldest, and nobody uses a grant.
+            if !self.has_waited_too_long(entered) {
+                return (turn, lobby);
+            }
+        }
+    }
+
+    /// Whether the requests of others have kept a claim waiting for longer than it has left.
+    fn has_waited_too_long(&self, entered: Instant) -> bool {
+        let Purpose::Claim { wanted_until, .. } = self.purpose else { return false };
+        let has_waited = self.lock.latest().is_some_and(|reading| reading.time.sent > entered);
+        has_waited && clock::now().since(entered) > wanted_until.since(clock::now())
     }
 
     fn lane(&self) -> Lane {
@@ -99,7 +124,7 @@ impl Transaction {
         let holds =
             |claim| reading.lease.find(claim).is_some_and(|it| it.until > reading.time.at(now).earliest);
         match self.purpose {
-            Purpose::Claim => false,
+            Purpose::Claim { .. } | Purpose::Other => false,
             Purpose::Renewal(claim) => holds(claim) && now.since(reading.time.sent) < MAX_CLOCK_AGE,
             Purpose::Release(claim) => holds(claim),
         }

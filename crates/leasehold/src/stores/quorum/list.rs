@@ -98,7 +98,9 @@ impl Quorum {
 
     /// Returns the successful replies to an inspection, or an error if they are not a majority.
     pub(super) fn require_majority<T>(&self, replies: Vec<(usize, Result<T>)>) -> Result<Vec<(usize, T)>> {
-        let (mut pages, mut failures) = (Vec::new(), Vec::new());
+        let missing = self.nodes.iter().filter(|node| replies.iter().all(|(index, _)| *index != node.index));
+        let mut failures: Vec<_> = missing.map(|node| (node.location(), node.reason().brief())).collect();
+        let mut pages = Vec::new();
         for (index, reply) in replies {
             match reply {
                 Ok(page) => pages.push((index, page)),

@@ -157,7 +157,13 @@ impl Store for QuorumStore {
             return self.release(held).await.map(|_| Withdrawal::Left);
         };
         let mine = held.clone();
-        let reply = self.0.spawn_on(held.id, |quorum| async move { quorum.withdraw(&mine).await });
+        let reply = self.0.spawn_on(held.id, |quorum| async move {
+            let withdrawal = quorum.withdraw(&mine).await?;
+            if withdrawal == Withdrawal::Left {
+                quorum.check_connections(&mine.name).await;
+            }
+            Ok(withdrawal)
+        });
         call.answered(reply.await).map_err(|error| error.for_name(&held.name).on_store(&self.0.location))
     }
 

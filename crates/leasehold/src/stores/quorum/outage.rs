@@ -26,18 +26,30 @@ impl Quorum {
         Reachability::Down(self.unreachable(&failures))
     }
 
+    /// Learns whether lost connections mean an outage. A waiter hears only from its queue node, which may be the last one alive.
+    pub(super) async fn check_connections(&self, name: &Name) {
+        let stores = self.nodes.iter().filter_map(|node| node.opened());
+        if stores.filter(|store| store.reachability(name).is_connected()).count() < self.majority {
+            let _recorded = self.reconnect(name).await;
+        }
+    }
+
     /// Waits until a majority is connected, for as long as three rounds of votes could take.
     pub(super) async fn reconnect(&self, name: &Name) -> Result<()> {
         let connect = |node: &Arc<Node>| {
             let name = name.clone();
-            Call::with(node, |node| async move { node.store().await?.reconnect(&name).await })
+            Call::with(node, |node| async move {
+                let call = node.begin_call();
+                let reply = async { node.store().await?.reconnect(&name).await }.await;
+                // The vote reports a rejection.
+                reply.err().filter(Error::is_transient).inspect(|error| node.record_failure(call, error))
+            })
         };
         let mut race = self.race(self.nodes.iter().map(connect).collect());
         let deadline = clock::now().plus(NEEDED_NODE_TIMEOUT * 3);
         let mut failures = vec![Some(timed_out()); self.nodes.len()];
-        while let Some((index, reply)) = race.next_before(deadline).await {
-            // The vote reports a rejection.
-            failures[index] = reply.err().filter(Error::is_transient);
+        while let Some((index, failure)) = race.next_before(deadline).await {
+            failures[index] = failure;
             if failures.iter().filter(|failure| failure.is_none()).count() >= self.majority {
                 return Ok(());
             }
