@@ -102,6 +102,11 @@ fn wrappers() {
 }
 
 #[test]
+fn outages() {
+    on_redis("outages");
+}
+
+#[test]
 fn overload() {
     on_redis("overload");
 }
