@@ -125,7 +125,7 @@ fn sentinel() {
         assert_eq!(sentinel.cli(&[&["SENTINEL", "SET", MASTER], &defaults[..]].concat()), "OK");
     }
     let quoted = "Restart the replicas one at a time, and let each catch up, until `SENTINEL REPLICAS` shows it \
-                  with the flag `slave` alone. Then stop the master, and run `SENTINEL FAILOVER` at once. Start \
+                  with no flag but `slave`. Then stop the master, and run `SENTINEL FAILOVER` at once. Start \
                   the old master when every sentinel names the new one.";
     under_a_job(&(site.url() + GRACE), quoted, || {
         let old = site.master();
