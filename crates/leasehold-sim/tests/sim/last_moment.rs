@@ -5,15 +5,18 @@ use std::time::Duration;
 use futures_util::future::join;
 use leasehold::clock::{now, sleep};
 use leasehold::once::{DAY, Schedule};
-use leasehold::{Error, ErrorKind, Locks, Retry};
+use leasehold::store::{Held, Renewal, Withdrawal};
+use leasehold::{DEFAULT_TTL, Error, ErrorKind, Locks, Mode, Retry};
 use leasehold_sim::network::Direction::Down;
 use leasehold_sim::network::connections;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scripted;
+use leasehold_sim::stores::STORES;
 use leasehold_sim::stores::redis::Redis;
 
-use crate::claims::{claim, take};
-use crate::setup::on_one;
+use crate::claims::{claim, on, take};
+use crate::setup::{enqueue, on_one};
 
 const LIMIT: Duration = Duration::from_secs(1);
 
@@ -73,4 +76,30 @@ fn set_does_not_queue_after_its_limit() {
         assert_eq!(error.name().unwrap().to_string(), "b");
         now() < latest
     });
+}
+
+#[test]
+fn repeated_withdrawal_keeps_the_hold_on_every_store() {
+    // Kubernetes hands nothing over.
+    for store in STORES.iter().filter(|store| store.name != "kubernetes") {
+        scripted(async {
+            on((store.start)(), async |process| {
+                let mode =
+                    if store.name == "consul" { Mode::Permit { count: 2, of: 2 } } else { Mode::Exclusive };
+                let guard = process.locks.mutex("a").mode(mode).lock().await.unwrap();
+                let claim = claim("a", DEFAULT_TTL).with_mode(mode).with_queue(true).with_renewals(true);
+                let waiter = Held::queued(&claim, enqueue(&*process.store, &claim).await.session);
+                guard.unlock().await.unwrap();
+                sleep(ms(100)).await;
+                let Ok(Withdrawal::Granted(grant)) = process.store.withdraw(&waiter).await else {
+                    panic!("{}", store.name)
+                };
+                let _ = process.store.withdraw(&waiter).await;
+                sleep(ms(100)).await;
+                let renewal = process.store.renew(&[Held::new(&claim, &grant)]).await;
+                assert!(matches!(renewal[0], Ok(Renewal::Renewed(_))), "{}: {renewal:?}", store.name);
+            })
+            .await;
+        });
+    }
 }

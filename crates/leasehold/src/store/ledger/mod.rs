@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::clock;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{locked, wake};
-use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Released, Result, Withdrawal};
+use crate::types::{Acquired, Claim, ClaimId, Error, Grant, Held, Released, Result, Withdrawal};
 pub(crate) use claim::{ClaimState, Standing};
 use table::Table;
 
@@ -88,6 +88,16 @@ impl Ledger {
         }
         book.table.begin(held.id).release(false);
         Some(Withdrawing { ledger: self, id: held.id })
+    }
+
+    /// Refuses a repeated withdrawal, for a store that cannot repeat the grant. It must not fall back to a release.
+    pub(crate) fn check_not_granted(&self, id: ClaimId) -> Result<()> {
+        match self.state(id).standing() {
+            Standing::Granted(..) => {
+                Err(Error::invalid("the claim is not waiting, because it has been granted the lock"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Records a grant that was pushed to a waiter. Returns false if the waiter must resubmit instead: the claim

@@ -1,5 +1,6 @@
 //! Acquiring as a reader or permit holder, or exclusively behind a group or a queue.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -77,12 +78,19 @@ impl ConsulStore {
         if group.retire(held.id).is_none() {
             return call.answered(Err(Error::withdrawn_claim())).map(|_| None);
         }
-        let entering = self.join_in_turn(&place.claim, &group, Queueing::Leaving(position));
-        let (left, acquired) = tokio::join!(biased; self.leave_queue(&group, held), entering);
-        match call.answered(acquired)? {
+        let mut entering = pin!(self.join_in_turn(&place.claim, &group, Queueing::Leaving(position)));
+        let mut leaving = pin!(self.leave_queue(&group, held));
+        // The last waiter of a process needs the turn to leave, so it tries to enter first.
+        let (acquired, left) = tokio::select! {
+            biased;
+            left = &mut leaving, if group.has_waiters() => (entering.await, Some(left)),
+            acquired = &mut entering => (acquired, None),
+        };
+        match (call.answered(acquired)?, left) {
             // If the key is still there, the reaper deletes it.
-            Acquired::Granted(grant) => Ok(Some(grant)),
-            Acquired::Queued(_) | Acquired::Busy(_) => left.map(|()| None),
+            (Acquired::Granted(grant), _) => Ok(Some(grant)),
+            (_, Some(left)) => left.map(|()| None),
+            (_, None) => leaving.await.map(|()| None),
         }
     }
 

@@ -224,6 +224,7 @@ impl Store for ConsulStore {
     }
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.claims.ledger.check_not_granted(held.id)?;
         if let Some(grant) = self.located(&held.name, self.join_while_leaving(held).await)? {
             return Ok(Withdrawal::Granted(grant));
         }

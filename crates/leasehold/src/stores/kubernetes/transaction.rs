@@ -111,7 +111,11 @@ impl Transaction {
     /// Whether the requests of others have kept a claim waiting for longer than it has left.
     fn has_waited_too_long(&self, entered: Instant) -> bool {
         let Purpose::Claim { wanted_until, .. } = self.purpose else { return false };
-        let has_waited = self.lock.latest().is_some_and(|reading| reading.time.sent > entered);
+        // A claim that finds the lock closed has its answer at once.
+        let has_waited = self
+            .lock
+            .latest()
+            .is_some_and(|reading| reading.time.sent > entered && !reading.lease.is_closed());
         has_waited && clock::now().since(entered) > wanted_until.since(clock::now())
     }
 

@@ -153,6 +153,7 @@ impl Store for QuorumStore {
     }
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.0.ledger.check_not_granted(held.id)?;
         let Some(call) = self.0.ledger.withdraw(held) else {
             return self.release(held).await.map(|_| Withdrawal::Left);
         };
