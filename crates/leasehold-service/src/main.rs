@@ -65,6 +65,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tokio::try_join!(async { Ok::<_, Box<dyn Error>>(serve.await?) }, async { Ok(lead(&app, stop).await?) })?;
     app.tasks.closed().await;
     // During an outage, releases are retried for a whole TTL.
+    #[expect(clippy::disallowed_methods, reason = "an application may use tokio's timer")]
     let _ = tokio::time::timeout(Duration::from_secs(5), app.locks.close()).await;
     Ok(())
 }

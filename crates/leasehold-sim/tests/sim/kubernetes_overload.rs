@@ -12,7 +12,9 @@ use crate::outage_table::{behind_holder, kind, servers};
 #[test]
 fn cancelled_claim_that_has_only_read_writes_nothing() {
     behind_holder(kind("kubernetes"), async |process| {
-        servers().into_iter().for_each(|server| network::set_distance(process.machine, server, ms(50)));
+        for server in servers() {
+            network::set_distance(process.machine, server, ms(50));
+        }
         let mutex = process.locks.mutex("a");
         assert!(join_all([(); 20].map(|()| mutex.lock_for(ms(10)))).await.iter().all(Result::is_err));
         let closing = elapsed();

@@ -34,7 +34,9 @@ async fn cross_a_hand_off(node: &Memory, process: &Process, fate: Fate) -> Optio
         sleep(LIMIT / 2 + ms(1) / 10).await;
         guard.unlock().await.unwrap();
     };
-    join(mutex.lock_for(LIMIT), holder).await.0.unwrap()
+    let end = join(mutex.lock_for(LIMIT), holder).await.0;
+    assert_eq!(end.is_err(), fate == Fate::Refused);
+    end.ok().flatten()
 }
 
 #[test]

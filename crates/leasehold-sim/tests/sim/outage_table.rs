@@ -121,7 +121,7 @@ fn wait_ends_with_the_outage(store: &'static StoreKind) {
             behind_holder(store, async move |process| {
                 let began = elapsed();
                 let error = end_of(waiter, &process, secs(1), || {
-                    fault.strike(process.machine, &servers(), secs(100))
+                    fault.strike(process.machine, &servers(), secs(100));
                 })
                 .await;
                 assert!(error.is_transient() && !error.is_cut_short(), "{fault:?}, {waiter:?}: {error:?}");
@@ -139,12 +139,16 @@ fn wait_stays_busy_after_a_passing_fault(store: &'static StoreKind) {
     type Strike = fn(Machine);
     let cases: [(&str, u64, Strike); 6] = [
         ("distant", 1, |client| {
-            servers().into_iter().for_each(|it| network::set_distance(client, it, ms(200)))
+            for it in servers() {
+                network::set_distance(client, it, ms(200));
+            }
         }),
         ("stalled at the end", 24, |client| Fault::Silent.strike(client, &servers(), ms(1500))),
         ("reset", 23, |client| Fault::Refused.strike(client, &servers(), Duration::ZERO)),
         ("forgotten by a firewall", 1, |client| {
-            servers().into_iter().for_each(|it| network::silence(client, it))
+            for it in servers() {
+                network::silence(client, it);
+            }
         }),
         ("refused for a while", 1, |client| Fault::Refused.strike(client, &servers(), secs(15))),
         ("cut for a while", 1, |client| Fault::Cut.strike(client, &servers(), secs(15))),
@@ -389,7 +393,9 @@ fn dropped_permit_does_not_use_up_the_limit_of_the_next_call() {
     behind_holder(kind("etcd"), async |process| {
         let permits = process.locks.semaphore("b", 100);
         let _keeps_the_lease = permits.acquire().await.unwrap();
-        servers().into_iter().for_each(|server| network::set_distance(process.machine, server, ms(200)));
+        for server in servers() {
+            network::set_distance(process.machine, server, ms(200));
+        }
         let asked = elapsed();
         drop(permits.acquire().await.unwrap());
         let limit = elapsed().saturating_sub(asked) + ms(100);

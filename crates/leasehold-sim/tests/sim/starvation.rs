@@ -57,6 +57,7 @@ impl Workers {
         let waits = waiter.run(async move |process| {
             let mut waits = Vec::new();
             for _ in 0..count {
+                #[expect(clippy::disallowed_methods, reason = "the simulator seeds it")]
                 sleep(ms(fastrand::u64(100..400))).await;
                 let began = now();
                 let is_granted = matches!(process.locks.mutex("a").lock_for(LIMIT).await, Ok(Some(_)));

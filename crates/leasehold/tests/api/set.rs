@@ -458,7 +458,7 @@ async fn set_gives_up_after_thirty_seconds_if_only_queueing_fails() {
 }
 
 #[tokio::test]
-async fn waiting_set_that_times_out_during_an_outage_is_busy() {
+async fn waiting_set_that_times_out_during_an_outage_reports_it() {
     let (store, locks) = memory();
     let first = locks.mutex("a").lock().await.unwrap();
     let set = locks.all(["a", "b"]);
@@ -466,7 +466,7 @@ async fn waiting_set_that_times_out_during_an_outage_is_busy() {
     until("the set is queued", || async { waiters(&*store, "a").await == 1 }).await;
     store.inject(Verb::Acquire, std::iter::repeat_n(Fault::Refuse, 100_000));
     first.unlock().await.unwrap();
-    assert!(!acquiring.await.unwrap().unwrap());
+    assert_eq!(acquiring.await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     until("all are released", || async { held(&*store).await.is_empty() }).await;
 }
 

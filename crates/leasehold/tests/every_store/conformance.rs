@@ -234,8 +234,8 @@ fn every_clause_of_the_contract_has_a_check() {
     let contract = include_str!("../../src/store/contract.md");
     let written: Vec<u8> =
         contract.lines().filter_map(|line| line.split_once(". ")?.0.parse().ok()).collect();
-    // The tests in `recovery` check clause 27, and the modules `grace` of the stores the last two.
-    let checked: Vec<u8> = CLAUSES.iter().map(|clause| clause.number).chain(27..=29).collect();
+    // The tests in `recovery` check clauses 27 and 30, and the modules `grace` of the stores 28 and 29.
+    let checked: Vec<u8> = CLAUSES.iter().map(|clause| clause.number).chain(27..=30).collect();
     assert_eq!(written, checked);
     assert!(checked.iter().zip(1..).all(|(number, expected)| *number == expected), "{checked:?}");
 }
@@ -250,7 +250,7 @@ fn no_store_is_forgotten() {
         assert!(suites.contains(&format!("\nsuite!({store}, ")), "the contract is not run on {store}");
         let has_connections = !["memory", "sqlite"].contains(&store);
         let is_tested =
-            include_str!("recovery/mod.rs").contains(&format!("\nsuite!({store}: silence files)"));
+            include_str!("recovery/mod.rs").contains(&format!("\nsuite!({store}: silence files outages)"));
         assert_eq!(is_tested, has_connections, "recovery on {store}");
     }
     assert!(seen >= 1);

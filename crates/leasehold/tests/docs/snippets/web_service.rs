@@ -58,6 +58,7 @@ fn is_busy(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref().map(leasehold::Error::kind), Some(ErrorKind::Busy | ErrorKind::QueueFull))
 }
 
+#[expect(clippy::disallowed_methods, reason = "an application may use tokio's timer")]
 async fn serve(
     url: String,
     shop: Arc<Shop>,

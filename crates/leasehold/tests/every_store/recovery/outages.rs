@@ -82,6 +82,7 @@ async fn callers_during(fault: Link, site: &Site) {
     let locks = leasehold::connect(&url).await.unwrap();
     let mutex = locks.mutex(&name).ttl(LIMIT * 6);
     let guard = mutex.lock().await.unwrap();
+    #[expect(clippy::async_yields_async, reason = "the waiter is awaited later")]
     let start = async |mutex: leasehold::Mutex| {
         let (sender, mut queued) = mpsc::unbounded_channel();
         let waiter = tokio::spawn(mutex.on_wait(move |_| _ = sender.send(())).lock());
