@@ -2,7 +2,7 @@
 
 use futures_util::future::{join, join_all};
 use leasehold::Status;
-use leasehold::clock::{now, sleep};
+use leasehold::clock::{now, sleep, timeout_at};
 use leasehold_sim::checks;
 use leasehold_sim::network::Fate::{Late, Refused, Slow, SlowReply};
 use leasehold_sim::network::script;
@@ -78,6 +78,17 @@ fn call_that_timed_out_does_not_use_up_the_time_of_the_next() {
         assert!(mutex.lock_for(ms(150)).await.is_err());
         sleep(ms(5)).await;
         assert!(mutex.lock_for(ms(150)).await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn call_that_was_cancelled_does_not_use_up_the_time_of_the_next() {
+    on_memory(async |node, process| {
+        let mutex = process.locks.mutex("a");
+        script(node.machine, [SlowReply(ms(200)), SlowReply(ms(100)), SlowReply(ms(100))]);
+        assert!(timeout_at(now().plus(ms(150)), mutex.lock()).await.is_none());
+        sleep(ms(5)).await;
+        assert!(timeout_at(now().plus(ms(150)), mutex.lock()).await.unwrap().is_ok());
     });
 }
 

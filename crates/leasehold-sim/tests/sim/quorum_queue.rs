@@ -384,7 +384,9 @@ fn split_vote_with_rivals_that_never_yield_is_unknown() {
 fn set_with_a_short_limit_does_not_wait_out_a_stalled_leader() {
     with_fleet(3, async |fleet| {
         occupy(0, FOREVER).await;
-        let locking = fleet.client().await.run(async |it| it.locks.all(["a", "b"]).lock_for(ms(200)).await);
+        // The queue node answers first, so that no round ends without its reply.
+        let client = client_at(&fleet, [0, 5, 5]).await;
+        let locking = client.run(async |it| it.locks.all(["a", "b"]).lock_for(ms(200)).await);
         assert!(locking.await.unwrap().is_some());
     });
 }
