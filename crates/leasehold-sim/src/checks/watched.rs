@@ -150,7 +150,7 @@ impl Store for Watched {
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
         let (before, sent) = (self.requests(held), elapsed());
-        let reply = self.store.withdraw(held).await?;
+        let reply = self.store.withdraw(held).await.inspect_err(|it| self.failed(&held.name, sent, it))?;
         if reply == Withdrawal::Left {
             self.ended(held, before, sent);
         }

@@ -153,19 +153,22 @@ impl Store for Memory {
             if plan().weather == Weather::Calm { refresh_interval(plan().ttl) } else { Duration::MAX };
         let give_up = now().plus(span(ms(20), ms(800)).min(limit));
         while now() < give_up {
+            let next_poll = now().plus(ms(1));
             let woken = polled_on(self.machine, self.engine.wait_for_grant(ticket)).await;
+            let Woken::Granted { grant, sent } = woken else {
+                // The engine returns at once if it has forgotten the waiter.
+                sleep(next_poll.since(now())).await;
+                continue;
+            };
             sleep(plan().delay() + network::added_delay(Machine::current(), self.machine)).await;
-            if let Woken::Granted { grant, mut sent } = woken {
-                trace!("<- {:?} hand-off to {}", self.machine, short(ticket.id));
-                // The engine read that time on the server's clock.
-                let age = elapsed().saturating_sub(self.machine.true_time(sent.boot)).mul_f64(1.01);
-                sent = Machine::current().now();
-                return Woken::Granted {
-                    grant,
-                    sent: Now { boot: sent.boot.minus(age), wall: sent.wall.saturating_sub(age) },
-                };
-            }
-            sleep(ms(5)).await;
+            trace!("<- {:?} hand-off to {}", self.machine, short(ticket.id));
+            // The engine read that time on the server's clock.
+            let age = elapsed().saturating_sub(self.machine.true_time(sent.boot)).mul_f64(1.01);
+            let Now { boot, wall } = Machine::current().now();
+            return Woken::Granted {
+                grant,
+                sent: Now { boot: boot.minus(age), wall: wall.saturating_sub(age) },
+            };
         }
         Woken::Look
     }
