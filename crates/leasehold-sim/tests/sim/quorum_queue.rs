@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use leasehold::clock::sleep;
-use leasehold::store::{Held, Withdrawal};
+use leasehold::store::{Acquired, Held, Withdrawal};
 use leasehold::{ErrorKind, Guard, Result};
 use leasehold_sim::backend::{Backend as _, Layout};
 use leasehold_sim::machine::elapsed;
-use leasehold_sim::network::Fate::{Delivered, Refused};
+use leasehold_sim::network::Fate::{Delivered, Refused, Slow, SlowReply};
 use leasehold_sim::network::{cut, script, set_distance, take_down};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, pick, secs};
@@ -219,45 +219,87 @@ fn clients_that_rank_the_nodes_differently_are_all_served() {
     }
 }
 
+/// Runs `round` twenty times on five clients, each time with a new `distance` to each node.
+fn at_random_distances(
+    nodes: usize,
+    dead: Option<usize>,
+    distance: fn() -> Duration,
+    round: impl AsyncFn(&[Rc<Process>]) + 'static,
+) {
+    with_fleet(nodes, async move |fleet| {
+        let clients = fleet.clients(5, near).await;
+        if let Some(node) = dead {
+            take_down(fleet.server(node), FOREVER);
+        }
+        for _ in 0..20 {
+            for client in &clients {
+                (0..nodes).for_each(|node| set_distance(client.machine, fleet.server(node), distance()));
+            }
+            round(&clients).await;
+        }
+    });
+}
+
 #[test]
 fn exactly_one_of_simultaneous_tries_wins() {
     for (nodes, dead) in [(3, None), (3, Some(0)), (4, None), (5, Some(1))] {
-        with_fleet(nodes, async move |fleet| {
-            let clients = fleet.clients(5, near).await;
-            if let Some(node) = dead {
-                take_down(fleet.server(node), FOREVER);
-            }
-            for _ in 0..20 {
-                for client in &clients {
-                    (0..nodes).for_each(|node| set_distance(client.machine, fleet.server(node), near() * 3));
-                }
+        at_random_distances(
+            nodes,
+            dead,
+            || near() * 3,
+            async |clients| {
                 let began = elapsed();
-                only_winner(&clients).await;
+                only_winner(clients).await;
                 assert!(elapsed() < began + ms(250), "nobody waits for the holder");
                 sleep(ms(100)).await;
-            }
-        });
+            },
+        );
     }
 }
 
 #[test]
 fn exactly_one_of_simultaneous_tries_wins_at_any_distances() {
     for (nodes, dead) in [(3, None), (3, Some(2)), (5, None), (5, Some(0))] {
-        with_fleet(nodes, async move |fleet| {
-            let clients = fleet.clients(5, near).await;
-            if let Some(node) = dead {
-                take_down(fleet.server(node), FOREVER);
-            }
-            for _ in 0..20 {
-                for client in &clients {
-                    (0..nodes)
-                        .for_each(|node| set_distance(client.machine, fleet.server(node), unequal() * 2));
-                }
+        at_random_distances(
+            nodes,
+            dead,
+            || unequal() * 2,
+            async |clients| {
                 only_winner(&clients[..fastrand::usize(2..=5)]).await;
                 sleep(secs(2)).await;
-            }
-        });
+            },
+        );
     }
+}
+
+#[test]
+fn lock_that_another_task_takes_and_releases_during_a_try_is_no_error() {
+    scripted(async {
+        let nodes = nodes::<3>();
+        on(quorum(0), async move |it| {
+            let decide = |fate| nodes.iter().for_each(|node| script(node.machine, [fate]));
+            // The try's first round meets an earlier release, and its replies are slow.
+            let earlier = take(&*it.store, &claim("a", secs(30))).await;
+            sleep(ms(10)).await;
+            decide(Slow(ms(10)));
+            decide(SlowReply(ms(100)));
+            let trying = async {
+                sleep(ms(2)).await;
+                it.store.acquire(&claim("a", ms(600))).await
+            };
+            let other_task = async {
+                it.store.release(&earlier).await.unwrap();
+                sleep(ms(10)).await;
+                let held = take(&*it.store, &claim("a", secs(30))).await;
+                sleep(ms(50)).await;
+                decide(Slow(ms(200)));
+                it.store.release(&held).await.unwrap();
+            };
+            let reply = join(trying, other_task).await.0;
+            assert!(matches!(reply, Ok(Acquired::Busy(_))), "{reply:?}");
+        })
+        .await;
+    });
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Counts the nodes' replies to a claim. No I/O.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::outcomes::grouped;
@@ -53,7 +52,7 @@ impl Vote {
 pub(super) struct Tally {
     pub(super) votes: Vec<Vote>,
     majority: usize,
-    /// Attempts that this client has released, and that therefore cannot be the holder.
+    /// What this client had released before the call, and the call's own earlier attempts. None can be the holder.
     leftovers: Vec<ClaimId>,
 }
 
@@ -96,8 +95,7 @@ impl Tally {
         }
     }
 
-    pub(super) fn add_leftovers(&mut self, mut released: VecDeque<ClaimId>) {
-        released.retain(|id| !self.leftovers.contains(id));
+    pub(super) fn add_leftovers(&mut self, released: impl IntoIterator<Item = ClaimId>) {
         self.leftovers.extend(released);
     }
 
@@ -429,7 +427,7 @@ mod tests {
     fn leftover_does_not_hide_a_grace() {
         let left = Duration::from_secs(3);
         let mut tally = Tally::new(vec![busy(1), Vote::TimedOut, Vote::Failed(Error::in_grace(left))]);
-        tally.add_leftovers([ClaimId::from_bytes([1; 16])].into());
+        tally.add_leftovers([ClaimId::from_bytes([1; 16])]);
         tally.blame_leftovers();
         assert_eq!(tally.verdict(&nodes(3), false).unwrap_err().grace_left(), Some(left));
     }

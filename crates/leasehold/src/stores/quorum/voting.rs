@@ -52,11 +52,19 @@ impl<'a> Voting<'a> {
                 Vote::SetAside(node.reason().brief())
             }
         });
+        let mut tally = Tally::new(votes.collect());
+        // A waiter just queues behind leftovers.
+        if !claim.queue {
+            // A lock that another task releases later is no leftover for this call. Otherwise, on a hot lock:
+            // 1. the call yields to one holder after another, until its time is up;
+            // 2. its last round meets a release that is on its way, and blames the nodes for being slow.
+            tally.add_leftovers(quorum.leftovers.of(&claim.name));
+        }
         let voting = Self {
             quorum,
             claim,
             attempt: start.attempt,
-            tally: Tally::new(votes.collect()),
+            tally,
             ranking: quorum.ranking(&claim.name),
             started,
             round_trip: Duration::ZERO,
@@ -164,10 +172,6 @@ impl<'a> Voting<'a> {
         if self.attempt.has_ended() {
             self.tally.votes.fill(Vote::Failed(Error::withdrawn_claim()));
             return;
-        }
-        // A waiter just queues behind leftovers.
-        if !self.claim.queue {
-            self.tally.add_leftovers(quorum.leftovers.of(&self.claim.name));
         }
         let calls = requests.iter().map(|(node, request)| self.call(attempt, *node, *request)).collect();
         for node in asked() {
@@ -309,6 +313,9 @@ impl<'a> Voting<'a> {
         self.has_insisted = false;
         if self.attempt.is_blank() || self.attempt.has_ended() {
             return None;
+        }
+        if !self.claim.queue {
+            self.tally.add_leftovers([self.attempt.claim.id]);
         }
         let next = self.quorum.claims.begin_again(self.claim, self.quorum.nodes.len());
         Some(self.quorum.abandon(self.claim, &std::mem::replace(&mut self.attempt, next)))
