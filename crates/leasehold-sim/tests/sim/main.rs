@@ -32,6 +32,7 @@ mod redis;
 mod redis_replay;
 mod redis_replies;
 mod redis_withdrawals;
+mod rings;
 mod rounds;
 mod seeds;
 mod setup;

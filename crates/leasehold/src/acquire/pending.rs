@@ -129,7 +129,7 @@ impl<'a> PendingClaim<'a> {
             Some(Ok(Withdrawal::Left)) => self.state.forget(),
             // A server can accept connections and still be down, for example while it loads its data.
             Some(Err(error)) if error.kind() == ErrorKind::Unavailable => {
-                return Err(self.qualify(error).after_waiting());
+                return Err(self.qualify(error.for_new_claim()).after_waiting());
             }
             Some(Err(_)) | None => {}
         }

@@ -61,7 +61,7 @@ impl RingStore {
                     {
                         // This view comes from the waiter's node only, whose token may be outdated.
                         let pair = self.pair(from, to);
-                        migration::correct_token(&[pair.old, pair.new], &view.name, holder).await;
+                        super::holder::correct_token(&[pair.old, pair.new], &view.name, holder).await;
                     }
                 }
                 Ok(Page { items, next: None })

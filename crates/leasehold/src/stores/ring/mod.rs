@@ -6,6 +6,7 @@
 
 mod ballots;
 mod diagnose;
+mod holder;
 mod list;
 mod merge;
 mod migration;

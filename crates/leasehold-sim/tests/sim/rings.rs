@@ -1,0 +1,78 @@
+//! Rings: who is reported as the holder, and what an outage of one node means.
+
+use std::sync::Arc;
+
+use futures_util::future::join;
+use leasehold::clock::sleep;
+use leasehold::store::Name;
+use leasehold::stores::ring::{Node, RingStore};
+use leasehold::{ErrorKind, Locks};
+use leasehold_sim::backend::{Backend as _, Layout, add};
+use leasehold_sim::network::{set_distance, take_down};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scheduler::Executor;
+use leasehold_sim::scripted;
+use leasehold_sim::stores::redis::Redis;
+
+use crate::claims::{claim, nodes, on, ring, take};
+use crate::setup::enqueue;
+
+#[test]
+fn waiters_that_have_only_the_old_nodes_split_no_vote() {
+    scripted(async {
+        nodes::<6>();
+        let after_the_change = Layout::Quorum([1, 3, 5].map(Layout::Node).into());
+        on(after_the_change, async |it| drop(take(&*it.store, &claim("a", secs(60))).await)).await;
+        for old in [0, 2] {
+            on(ring(old), async |it| drop(enqueue(&*it.store, &claim("a", secs(60)).with_queue(true)).await))
+                .await;
+        }
+        on(Layout::Quorum([0, 2, 4].map(ring).into()), async |it| {
+            assert!(it.locks.mutex("a").try_lock().await.unwrap().is_none());
+        })
+        .await;
+    });
+}
+
+#[test]
+fn waiter_that_is_handed_the_old_node_at_its_limit_reports_that_the_new_one_is_down() {
+    scripted(async {
+        let [old, new] = nodes();
+        let (holder, waiter) = (Process::start(Layout::Node(0)).await, Process::start(ring(0)).await);
+        let guard = holder.run(async |it| it.locks.mutex("a").lock().await.unwrap()).await;
+        let waiting = waiter.run(async |it| it.locks.mutex("a").lock_for(ms(15)).await);
+        let hand_over = async {
+            sleep(ms(10)).await;
+            take_down(new.machine, secs(10));
+            set_distance(waiter.machine, old.machine, ms(10));
+            holder.run(async |_| guard.unlock().await.unwrap()).await;
+        };
+        let error = join(waiting, hand_over).await.0.unwrap_err();
+        assert_eq!((error.kind(), error.needs_new_claim()), (ErrorKind::Unavailable, false));
+    });
+}
+
+#[test]
+fn dead_node_fails_only_its_own_names() {
+    scripted(async {
+        let (living, dead) = (Redis::start(), Redis::start());
+        add(dead.clone());
+        on(add(living.clone()), async move |it| {
+            let doomed = dead.open(Executor::Keeper.runtime()).await.unwrap();
+            let nodes = vec![Node::new(it.store.clone()).named("living"), Node::new(doomed).named("dead")];
+            let ring = Arc::new(RingStore::new(nodes).unwrap());
+            let locks = Locks::over(ring.clone()).unwrap();
+            take_down(dead.servers()[0], secs(1000));
+            let mut failures = 0;
+            for name in (0..40).map(|number| format!("n{number}")) {
+                sleep(ms(200)).await;
+                let has_failed = locks.mutex(&name).try_lock().await.is_err();
+                assert_eq!(has_failed, ring.node_of(&Name::new(&name).unwrap()) == "dead", "{name}");
+                failures += u32::from(has_failed);
+            }
+            assert!((1..40).contains(&failures));
+        })
+        .await;
+    });
+}
