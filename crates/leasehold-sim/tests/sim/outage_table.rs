@@ -1,17 +1,23 @@
 //! The manual's table of outages, on every network store, and the faults that must not be reported as one.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::clock::sleep;
-use leasehold::{ErrorKind, Fairness, Locks, Mode, Result, Retry, Status};
-use leasehold_sim::backend::backends;
+use leasehold::store::Store;
+use leasehold::stores::quorum::{NodeSource, Opening, QuorumStore};
+use leasehold::{Error, ErrorKind, Fairness, Locks, Mode, Result, Retry, Status};
+use leasehold_sim::backend::{Layout, backends};
 use leasehold_sim::machine::{Machine, elapsed};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scheduler::Executor;
 use leasehold_sim::stores::{STORES, StoreKind};
 use leasehold_sim::{network, scripted};
+
+use crate::claims::{nodes, on};
 
 /// Long enough for every store to notice silence without any extra request.
 const LIMIT: Duration = secs(25);
@@ -103,12 +109,7 @@ pub(crate) fn behind_holder(store: &'static StoreKind, script: impl AsyncFnOnce(
 }
 
 /// The error of `waiter`, if `fault` comes after `delay`.
-async fn end_of(
-    waiter: Waiter,
-    process: &Rc<Process>,
-    delay: Duration,
-    fault: impl FnOnce(),
-) -> leasehold::Error {
+async fn end_of(waiter: Waiter, process: &Rc<Process>, delay: Duration, fault: impl FnOnce()) -> Error {
     let waiting = process.run(async move |it| Box::pin(waiter.wait(&it.locks)).await);
     sleep(delay).await;
     fault();
@@ -357,6 +358,50 @@ fn refused_withdrawal_is_an_outage_although_the_store_reports_none() {
         let strike = || network::script(servers()[0], [network::Fate::Refused]);
         let error = end_of(Waiter::Limited, &process, LIMIT.saturating_sub(ms(10)), strike).await;
         assert_eq!(error.kind(), ErrorKind::Unavailable);
+    });
+}
+
+#[test]
+fn connection_that_breaks_during_a_withdrawal_is_no_outage() {
+    for store in ["consul", "kubernetes", "etcd"] {
+        for waiter in [Waiter::Limited, Waiter::Reader] {
+            behind_holder(kind(store), async move |process| {
+                let strike = || network::script(servers()[0], [network::Fate::Lost]);
+                let error = end_of(waiter, &process, LIMIT.saturating_sub(ms(10)), strike).await;
+                assert_eq!(error.kind(), ErrorKind::Busy, "{store}, {waiter:?}: {error}");
+            });
+        }
+    }
+}
+
+#[test]
+fn busy_client_opens_a_quorums_node_that_has_hung_from_the_start() {
+    scripted(async {
+        let [living, dying, late] = nodes();
+        on(Layout::Node(0), async move |_| {
+            let (back_at, dying_server) = (elapsed() + secs(40), dying.machine);
+            let [living, dying, late] =
+                [living, dying, late].map(|it| Arc::new((*it).clone()) as Arc<dyn Store>);
+            let open = move || -> Opening {
+                let (late, is_back) = (late.clone(), elapsed() >= back_at);
+                Box::pin(async move {
+                    sleep(if is_back { ms(500) } else { secs(5) }).await;
+                    is_back.then_some(late).ok_or_else(|| Error::new(ErrorKind::Unavailable, "timed out"))
+                })
+            };
+            let sources =
+                vec![NodeSource::over("a", living), NodeSource::over("b", dying), NodeSource::new("c", open)];
+            let store = QuorumStore::connect(sources, Executor::Keeper.runtime()).await.unwrap();
+            let locks = Locks::over(store).unwrap();
+            network::take_down(dying_server, secs(1000));
+            let call = async |number: u32| {
+                sleep(ms(100) * number).await;
+                locks.mutex(format!("n{number}")).try_lock().await.is_ok()
+            };
+            let successes = join_all((0..500).map(call)).await;
+            assert!(!successes[..350].contains(&true) && !successes[470..].contains(&false));
+        })
+        .await;
     });
 }
 

@@ -350,6 +350,32 @@ fn try_soon_reports_a_holder_that_lacks_the_queue_node() {
 }
 
 #[test]
+fn holder_gets_the_queue_node_back_although_others_keep_trying() {
+    with_fleet(3, async |fleet| {
+        let (holder, client) = (fleet.client().await, fleet.client().await);
+        occupy(0, secs(2)).await;
+        let (guard, began) = (try_lock(&holder).await.unwrap().unwrap(), elapsed());
+        let mut tries = Vec::new();
+        while elapsed() < began + secs(10) {
+            tries.push(try_lock(&client));
+            sleep(ms(20)).await;
+        }
+        assert!(join_all(tries).await.into_iter().all(|tried| tried.unwrap().is_none()));
+        take_down(fleet.server(1), FOREVER);
+        holder.run(async move |_| guard.extend(secs(30)).await.unwrap()).await;
+    });
+}
+
+#[test]
+fn queue_limit_does_not_stop_the_winner_of_a_split_vote() {
+    with_fleet(3, async |fleet| {
+        let client = fleet.client().await;
+        join(occupy(1, ms(100)), occupy(2, ms(100))).await;
+        client.run(async |it| it.locks.mutex("a").max_queue(0).lock().await.map(drop)).await.unwrap();
+    });
+}
+
+#[test]
 fn split_vote_is_unknown_within_a_short_limit() {
     with_fleet(3, async |fleet| {
         join(occupy(1, FOREVER), occupy(2, FOREVER)).await;

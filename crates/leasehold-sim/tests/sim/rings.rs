@@ -20,19 +20,22 @@ use crate::setup::enqueue;
 
 #[test]
 fn waiters_that_have_only_the_old_nodes_split_no_vote() {
-    scripted(async {
-        nodes::<6>();
-        let after_the_change = Layout::Quorum([1, 3, 5].map(Layout::Node).into());
-        on(after_the_change, async |it| drop(take(&*it.store, &claim("a", secs(60))).await)).await;
-        for old in [0, 2] {
-            on(ring(old), async |it| drop(enqueue(&*it.store, &claim("a", secs(60)).with_queue(true)).await))
-                .await;
-        }
-        on(Layout::Quorum([0, 2, 4].map(ring).into()), async |it| {
-            assert!(it.locks.mutex("a").try_lock().await.unwrap().is_none());
-        })
-        .await;
-    });
+    // In one of the runs, the holder lacks the queue node.
+    for held in [[0, 2], [0, 4], [2, 4]] {
+        scripted(async move {
+            nodes::<6>();
+            let holder = claim("a", secs(60));
+            for old in held {
+                let (holder, waiter) = (holder.clone(), claim("a", secs(60)).with_queue(true));
+                on(Layout::Node(old + 1), async move |it| drop(take(&*it.store, &holder).await)).await;
+                on(ring(old), async move |it| drop(enqueue(&*it.store, &waiter).await)).await;
+            }
+            on(Layout::Quorum([0, 2, 4].map(ring).into()), async |it| {
+                assert!(it.locks.mutex("a").try_lock().await.unwrap().is_none());
+            })
+            .await;
+        });
+    }
 }
 
 #[test]

@@ -128,7 +128,8 @@ impl<'a> PendingClaim<'a> {
             Some(Ok(Withdrawal::Granted(grant))) => return Ok(Some((grant, sent))),
             Some(Ok(Withdrawal::Left)) => self.state.forget(),
             // A server can accept connections and still be down, for example while it loads its data.
-            Some(Err(error)) if error.kind() == ErrorKind::Unavailable => {
+            // A single broken connection shows nothing.
+            Some(Err(error)) if error.kind() == ErrorKind::Unavailable && !error.is_unanswered() => {
                 return Err(self.qualify(error.for_new_claim()).after_waiting());
             }
             Some(Err(_)) | None => {}

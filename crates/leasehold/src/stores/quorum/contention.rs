@@ -27,6 +27,8 @@ struct Entry {
     queue: Option<(usize, Instant)>,
     /// The holds without a majority in the latest round, and when each was first seen.
     partial: Vec<(Hold, Instant)>,
+    /// The rival that had a majority but not the queue node in the latest round, and when that was first seen.
+    outsider: Option<(ClaimId, Instant)>,
     observed: Instant,
 }
 
@@ -48,8 +50,12 @@ impl Contention {
     pub(super) fn observe(&self, name: &Name, tally: &Tally, now: Instant) -> Vec<usize> {
         let mut entries = locked(&self.0);
         entries.sweep(|all| all.retain(|_, entry| now.since(entry.observed) < RETENTION));
-        let entry =
-            entries.entry(name.clone()).or_insert(Entry { queue: None, partial: Vec::new(), observed: now });
+        let entry = entries.entry(name.clone()).or_insert(Entry {
+            queue: None,
+            partial: Vec::new(),
+            outsider: None,
+            observed: now,
+        });
         entry.observed = now;
         let earlier = std::mem::take(&mut entry.partial);
         let mut stalled = tally.nodes_with_leftovers();
@@ -66,6 +72,16 @@ impl Contention {
             }
         }
         stalled
+    }
+
+    /// Records the latest round's [outsider](Tally::outsider), and returns for how long it has been one.
+    pub(super) fn observe_outsider(&self, name: &Name, outsider: Option<ClaimId>) -> Duration {
+        let mut entries = locked(&self.0);
+        let Some(entry) = entries.get_mut(name) else { return Duration::ZERO };
+        if entry.outsider.map(|(id, _)| id) != outsider {
+            entry.outsider = outsider.map(|id| (id, entry.observed));
+        }
+        entry.outsider.map_or(Duration::ZERO, |(_, since)| entry.observed.since(since))
     }
 
     /// Whether `holder` had no majority in the latest round, and it was too early to tell whether it has stalled.

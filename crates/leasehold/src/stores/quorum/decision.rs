@@ -60,7 +60,8 @@ pub(super) struct Situation<'a> {
     pub(super) changed_hands: Vec<usize>,
     /// The time since the call began.
     pub(super) elapsed: Duration,
-    /// The time since then, or since a node last changed hands.
+    /// The time since then, or since a node last changed hands. Earlier calls count if they met the same holder
+    /// without the queue node.
     pub(super) standstill: Duration,
     pub(super) round_trip: Duration,
 }

@@ -16,6 +16,7 @@ use crate::clock::host::{self, Branch};
 use crate::clock::task::{join_all, locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::Store;
+use crate::store::flight::{Flight, SingleFlight};
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, Held, LockView, Name, Page, Query, Released, Renewal, Result, Revoked,
     Withdrawal,
@@ -95,7 +96,7 @@ pub(super) struct Node {
     store: OnceLock<Arc<dyn Store>>,
     /// Set if the store turns out to be unsuitable as a node.
     unsupported: OnceLock<Error>,
-    opening: tokio::sync::Mutex<()>,
+    opening: SingleFlight<Arc<dyn Store>>,
     in_service: AtomicBool,
     /// The numbers of the latest call, and of the latest one that the node has answered.
     called: AtomicU64,
@@ -134,7 +135,7 @@ impl Node {
             runtime,
             store: OnceLock::new(),
             unsupported: OnceLock::new(),
-            opening: tokio::sync::Mutex::new(()),
+            opening: SingleFlight::default(),
             in_service: AtomicBool::new(true),
             called: AtomicU64::new(0),
             answered: AtomicU64::new(0),
@@ -174,21 +175,23 @@ impl Node {
         self.unsupported.get()
     }
 
-    /// Returns the store, opening it if necessary, one attempt at a time. A store that ties locks to the life
-    /// of the process is rejected permanently: killing a runner would free its majority before its command
-    /// exits.
+    /// Returns the store, opening it if necessary.
     pub(super) async fn store(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
         if let Some(store) = self.store.get() {
             return Ok(store.clone());
         }
-        let _turn = self.opening.lock().await;
-        if let Some(store) = self.store.get() {
-            return Ok(store.clone());
-        }
-        if let Some(error) = self.unsupported() {
-            return Err(error.clone());
-        }
-        let store = (self.source.open)().await?;
+        // All callers share one attempt. If they took turns:
+        // 1. calls pile up while the node hangs, so the first in line is always about to time out;
+        // 2. the node recovers, but each call is cancelled before it has finished opening it.
+        let is_final = |outcome: &Result<_>| outcome.is_ok() || self.unsupported().is_some();
+        self.opening.join(is_final, || Flight::start(&self.runtime, self.clone().open())).outcome().await
+    }
+
+    /// A store that ties locks to the life of the process is rejected permanently: killing a runner would free its
+    /// majority before its command exits.
+    async fn open(self: Arc<Self>) -> Result<Arc<dyn Store>> {
+        let opening = clock::timeout_at(clock::now().plus(OPEN_TIMEOUT), (self.source.open)());
+        let store = opening.await.ok_or_else(timed_out)??;
         if let Some((message, advice)) = unsuitable(&*store) {
             let error = Error::new(ErrorKind::Unsupported, message).on_store(self.location()).advise(advice);
             return Err(self.unsupported.get_or_init(|| error).clone());

@@ -273,6 +273,12 @@ impl Tally {
         self.most_reported().filter(|holder| self.has_majority_of(|vote| Self::names(vote, holder)))
     }
 
+    /// The rival that has a majority, if it lacks the first node of `ranking` that has answered.
+    pub(super) fn outsider(&self, ranking: &[usize]) -> Option<ClaimId> {
+        let first = ranking.iter().map(|node| &self.votes[*node]).find(|vote| vote.is_answer())?;
+        self.majority_holder().filter(|holder| !Self::names(first, holder))?.id
+    }
+
     /// Whether a rival would have a majority if it had all nodes that did not answer.
     pub(super) fn may_have_majority(&self, holder: &Holder) -> bool {
         self.has_majority_of(|vote| Self::names(vote, holder) || !vote.is_answer())
