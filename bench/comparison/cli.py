@@ -25,7 +25,7 @@ from .scenarios import COMMANDS, SCENARIOS
 CLIENTS = list(dict.fromkeys([*LIBRARIES, *COMMANDS]))
 FAILURES = (BenchError, SubprocessError, OSError)
 # The features of the Rust client that a scenario needs.
-FEATURES = {"sqlite": "sqlite", "grace": "postgres"}
+FEATURES = {"sqlite": "sqlite", "overload-sqlite": "sqlite", "grace": "postgres"}
 # These share one build of the Rust client, for all their stores.
 OPEN_LOOP = {
     "overload",
@@ -117,7 +117,7 @@ def parse() -> tuple[argparse.Namespace, Plan]:
 
 def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Versions:
     versions = {}
-    if set(plan) - {"sqlite", *POSTGRES}:
+    if set(plan) - {"sqlite", "overload-sqlite", *POSTGRES}:
         versions["Redis"] = re.findall(r"v=(\S+)", output("redis-server", "--version"))[0]
     needed = {
         LIBRARIES[library_of(client)].language

@@ -124,6 +124,10 @@ def on_consul(run: Run) -> None:
     on_server(run, Consul(run.folder))
 
 
+def on_sqlite(run: Run) -> None:
+    overload(run, {name: [f"sqlite:{run.folder / 'locks.db'}"] for name in run.names})
+
+
 def rush(run: Run) -> None:
     servers = run.redis(delay=RUSH.round_trip)
     setups: dict[str, list[str]] = {name: [] for name in run.names}

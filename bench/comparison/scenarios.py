@@ -301,6 +301,7 @@ SCENARIOS = {
     "overload-postgres": Scenario("Overload on PostgreSQL", LOADS, overload.on_postgres, OURS, 1, 5),
     "overload-etcd": Scenario("Overload on etcd", LOADS, overload.on_etcd, OURS, 1, 5),
     "overload-consul": Scenario("Overload on Consul", LOADS, overload.on_consul, OURS, 1, 5),
+    "overload-sqlite": Scenario("Overload on SQLite", LOADS, overload.on_sqlite, OURS, 1, 5),
     "overload-quorum": Scenario("Overload on a quorum of 5", LOADS, quorum.overloaded, OURS, 1, 5),
     "rush": Scenario("A rush on one lock, 1 ms away", "rate", overload.rush, LIMITED, 3, 2.5),
     "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),

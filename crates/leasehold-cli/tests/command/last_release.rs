@@ -2,9 +2,11 @@
 
 use std::process::{Command, Stdio};
 
+use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 
 use crate::common::{
@@ -64,13 +66,21 @@ fn lock_passes_on(first: &Host<'_>, second: &Host<'_>) {
     assert!(finish(successor) > earlier);
 }
 
-/// Both versions wait in one queue, in which others time out.
 fn queue_is_shared(first: &Host<'_>, second: &Host<'_>) {
-    let holder = Running::start(first.job("q"));
+    wait_together(first, second, "");
+}
+
+fn queue_for_permits_is_shared(first: &Host<'_>, second: &Host<'_>) {
+    wait_together(first, second, "--permits 1");
+}
+
+/// Both versions wait in one queue, in which others time out.
+fn wait_together(first: &Host<'_>, second: &Host<'_>, mode: &str) {
+    let holder = Running::start(first.job(&format!("{mode} q")));
     let waiters = [second, first, second].map(|host| {
-        let mut waiter = host.job("--verbose q").spawn().unwrap();
+        let mut waiter = host.job(&format!("--verbose {mode} q")).spawn().unwrap();
         read_until(&mut waiter, "waiting for q");
-        host.exits(124, "run --wait 2s q -- true");
+        host.exits(124, &format!("run --wait 2s {mode} q -- true"));
         waiter
     });
     eventually("only the waiters without a limit are left", || {
@@ -215,7 +225,29 @@ fn shares_etcd() {
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_consul() {
-    share(ConsulAgent::start, ConsulAgent::url, &[]);
+    share(ConsulAgent::start, ConsulAgent::url, &[queue_for_permits_is_shared]);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_sentinel() {
+    share(Deployment::start, Deployment::url, &[modes_are_shared, queue_is_shared]);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_a_cluster() {
+    share(Cluster::start, Cluster::url, &[modes_are_shared, queue_is_shared]);
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn shares_a_ring() {
+    share(
+        three_nodes,
+        |nodes| quorum_url(nodes).replace("quorum:", "ring:"),
+        &[modes_are_shared, queue_is_shared],
+    );
 }
 
 fn three_nodes() -> [RedisServer; 3] {
