@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use leasehold::admin::{Finding, LockView, Page, Query};
-use leasehold::clock::{Now, now, sleep, timeout_at};
+use leasehold::clock::{Now, now, sleep, timeout_at, wall};
 use leasehold::store::{
     Acquired, Claim, ClaimId, Guarantees, Held, Name, Renewal, Revoked, Store, Ticket, Withdrawal, Woken,
     refresh_interval,
@@ -208,7 +208,15 @@ impl Store for Memory {
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         let query = query.clone();
-        self.call(|| "inspect".into(), move |engine| ready(engine.inspect(&query)), |_| "..".into()).await?
+        let inspect = move |engine: &MemoryStore| {
+            let mut page = ready(engine.inspect(&query))?;
+            // Like Redis and PostgreSQL, it shows the clock that its tokens follow.
+            for view in &mut page.items {
+                view.now_unix_micros = wall().as_micros().try_into().ok();
+            }
+            Ok(page)
+        };
+        self.call(|| "inspect".into(), inspect, |_| "..".into()).await?
     }
 
     fn guarantees(&self) -> Guarantees {
