@@ -145,7 +145,7 @@ fn connect(path: &Path) -> Result<Connection> {
     let connection = Connection::open_with_flags(path, flags).map_err(|e| failure("open", e))?;
     connection.busy_timeout(BUSY_TIMEOUT).map_err(|e| failure("open", e))?;
     connection.set_prepared_statement_cache_capacity(64);
-    // Without stable plans, SQLite compiles a cached query again whenever the bounds of its index search change.
+    // Without stable plans, SQLite compiles some cached queries again whenever their parameters are bound.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(|e| failure("open", e))?;
     Ok(connection)
 }
@@ -163,10 +163,10 @@ mod tests {
         fs::write(&path, "").unwrap();
         let connection = connect(&path).unwrap();
         prepare(&connection).unwrap();
-        let sql = "SELECT claim FROM members WHERE name = ?1 AND expires <= ?2";
-        let mut statement = connection.prepare(sql).unwrap();
-        for now in 0..3 {
-            assert!(!statement.exists((b"a", now)).unwrap());
+        let sql = "SELECT name FROM locks WHERE name > ?1 ORDER BY name LIMIT ?2";
+        let mut statement = connection.prepare_cached(sql).unwrap();
+        for limit in 1..=3 {
+            assert!(!statement.exists((b"a", limit)).unwrap());
         }
         assert_eq!(statement.get_status(StatementStatus::RePrepare), 0);
     }
