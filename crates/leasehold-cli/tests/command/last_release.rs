@@ -71,7 +71,7 @@ fn queue_is_shared(first: &Host<'_>, second: &Host<'_>) {
 }
 
 fn queue_for_permits_is_shared(first: &Host<'_>, second: &Host<'_>) {
-    wait_together(first, second, "--permits 1");
+    wait_together(first, second, "--permits 2 --take 2");
 }
 
 /// Both versions wait in one queue, in which others time out.
@@ -84,7 +84,7 @@ fn wait_together(first: &Host<'_>, second: &Host<'_>, mode: &str) {
         waiter
     });
     eventually("only the waiters without a limit are left", || {
-        first.exits(0, "show --json q").contains(r#""waiters":3"#)
+        parse_json(first.exits(0, "show --json q").as_bytes())["queue"].as_array().unwrap().len() == 3
     });
     let mut tokens = vec![finish(holder)];
     tokens.extend(waiters.map(|waiter| finish(Running::of(waiter))));
