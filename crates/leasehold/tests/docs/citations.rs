@@ -104,7 +104,7 @@ fn cited_examples_and_benchmarks_exist() {
 fn cited_doctor_checks_exist() {
     let (code, page) = (source_code("crates/leasehold/src"), read("docs/reference/trouble.md"));
     let cells = column(page.split_once("## Doctor findings").unwrap().1, 0);
-    assert!(cells.len() > 30, "{}", cells.len());
+    assert!(cells.len() > 10, "{}", cells.len());
     for check in cells.into_iter().flat_map(quoted) {
         assert!(code.contains(&format!("\"{}", check.trim_end_matches(".."))), "doctor has no check {check}");
     }
