@@ -111,7 +111,7 @@ fn links_and_anchors_resolve() {
 }
 
 #[test]
-fn summary_lists_every_page() {
+fn summary_lists_every_page_but_the_adrs() {
     let summary = read("docs/SUMMARY.md");
     let listed: Vec<String> = links(&summary)
         .iter()
@@ -121,8 +121,8 @@ fn summary_lists_every_page() {
     for page in files("docs", ".md").into_iter().filter(|page| page != "docs/SUMMARY.md") {
         assert_eq!(
             listed.iter().filter(|listed| **listed == page).count(),
-            1,
-            "{page} must appear exactly once in docs/SUMMARY.md"
+            usize::from(!page.starts_with("docs/adr/")),
+            "entries for {page} in docs/SUMMARY.md"
         );
     }
 }
