@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::eventually;
+use crate::network::Host;
 use crate::proxy::Proxy;
 use crate::resp::Reply;
 use crate::servers::{RedisServer, free_port};
@@ -44,6 +45,16 @@ impl Cluster {
     #[track_caller]
     pub fn without_replicas(arguments: &[&str]) -> Self {
         Self::build(false, false, arguments, None, false)
+    }
+
+    /// Starts a node on each of three or six hosts, with default settings apart from `arguments`.
+    #[must_use]
+    #[track_caller]
+    pub fn start_on(hosts: &[Host], arguments: &[&str]) -> Self {
+        let builder =
+            RedisServer::builder().args(["--cluster-enabled", "yes"]).args(arguments.iter().copied());
+        let nodes = hosts.iter().map(|host| (builder.clone().on(host).start(), "16379".to_owned()));
+        Self::form(nodes.collect(), Vec::new())
     }
 
     /// Keeps a stalled node from being marked as failed, for tests that expect no failover.
@@ -116,6 +127,19 @@ impl Cluster {
         for ((node, _), proxy) in nodes.iter().zip(&proxies) {
             ok(node, &["CONFIG", "SET", "cluster-announce-port", &proxy.port().to_string()]);
         }
+        let cluster = Self::form(nodes, proxies);
+        if !replicas {
+            // Without replicas, marking a briefly stalled node as failed would take the cluster down.
+            for node in &cluster.nodes {
+                ok(node, &["CONFIG", "SET", "cluster-node-timeout", "3000"]);
+            }
+        }
+        cluster
+    }
+
+    /// Forms a cluster of these nodes, each with the port of its bus.
+    fn form(nodes: Vec<(RedisServer, String)>, proxies: Vec<Proxy>) -> Self {
+        let replicas = nodes.len() > usize::from(MASTERS);
         for (number, (node, _)) in (0_u16..).zip(&nodes) {
             ok(node, &["CLUSTER", "SET-CONFIG-EPOCH", &(number + 1).to_string()]);
             if number < MASTERS {
@@ -127,12 +151,6 @@ impl Cluster {
         let ids = nodes.iter().map(|node| node.cli(&["CLUSTER", "MYID"])).collect();
         let cluster = Self { nodes, proxies, ids, replicas, authority: None };
         cluster.settle(&buses);
-        if !replicas {
-            // Without replicas, marking a briefly stalled node as failed would take the cluster down.
-            for node in &cluster.nodes {
-                ok(node, &["CONFIG", "SET", "cluster-node-timeout", "3000"]);
-            }
-        }
         cluster
     }
 
@@ -145,7 +163,7 @@ impl Cluster {
             if started.is_none_or(|started: Instant| started.elapsed() > Duration::from_secs(1)) {
                 started = Some(Instant::now());
                 for (node, bus) in self.nodes.iter().zip(buses).skip(1) {
-                    ok(&self.nodes[0], &["CLUSTER", "MEET", "127.0.0.1", &node.port().to_string(), bus]);
+                    ok(&self.nodes[0], &["CLUSTER", "MEET", &node.ip(), &node.port().to_string(), bus]);
                 }
             }
             self.nodes.iter().all(|node| {
@@ -198,8 +216,8 @@ impl Cluster {
         let ports = self.nodes[..usize::from(MASTERS)]
             .iter()
             .enumerate()
-            .map(|(number, node)| self.proxies.get(number).map_or(node.port(), Proxy::port));
-        let hosts: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
+            .map(|(number, node)| (node.ip(), self.proxies.get(number).map_or(node.port(), Proxy::port)));
+        let hosts: Vec<_> = ports.map(|(ip, port)| format!("{ip}:{port}")).collect();
         format!("redis+cluster://{}", hosts.join(","))
     }
 
@@ -248,7 +266,7 @@ impl Cluster {
         let keys: Vec<_> = keys.iter().map(ToString::to_string).filter(|key| which(key)).collect();
         let port = self.nodes[to].port().to_string();
         for key in &keys {
-            let reply = self.nodes[from].cli(&["MIGRATE", "127.0.0.1", &port, key, "0", "5000"]);
+            let reply = self.nodes[from].cli(&["MIGRATE", &self.nodes[to].ip(), &port, key, "0", "5000"]);
             // A key may have expired since it was listed.
             assert!(reply == "OK" || reply == "NOKEY", "MIGRATE {key}: {reply}");
         }

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::disk::SlowDisk;
+use crate::network::{Host, Place};
 use crate::process::{self, Process, tool};
-use crate::servers::free_port;
 use crate::{WAIT_TIMEOUT, eventually, tls};
 
 /// The etcd version to start.
@@ -23,6 +24,8 @@ pub enum Version {
     /// etcd 3.5, or the program that `LEASEHOLD_TEST_ETCD_SERVER` names.
     #[default]
     V3_5,
+    /// etcd 3.7, which `scripts/test clusters` builds.
+    V3_7,
 }
 
 /// Options for etcd. The defaults are version 3.5 with its standard timeouts, without TLS or authentication.
@@ -67,22 +70,35 @@ impl Builder {
     #[must_use]
     #[track_caller]
     pub fn start(self) -> EtcdServer {
-        self.start_members(1).remove(0)
+        self.start_members(&[Place::Loopback]).remove(0)
     }
 
     /// Starts three members and waits until each serves linearizable reads.
     #[must_use]
     #[track_caller]
     pub fn start_cluster(self) -> EtcdCluster {
-        EtcdCluster { members: self.start_members(3) }
+        EtcdCluster { members: self.start_members(&vec![Place::Loopback; 3]) }
+    }
+
+    /// Starts a member on each host, with etcd's defaults for elections and syncing.
+    #[must_use]
+    #[track_caller]
+    pub fn start_on(self, hosts: &[Host]) -> EtcdCluster {
+        EtcdCluster { members: self.start_members(&Place::all(hosts)) }
     }
 
     #[track_caller]
-    fn start_members(self, count: usize) -> Vec<EtcdServer> {
+    fn start_members(self, places: &[Place]) -> Vec<EtcdServer> {
         let program = match self.version {
             Version::V3_4 => tool("etcd-3.4"),
             Version::V3_5 => {
                 std::env::var_os("LEASEHOLD_TEST_ETCD_SERVER").map_or_else(|| tool("etcd-3.5"), PathBuf::from)
+            }
+            Version::V3_7 => {
+                let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+                    .join("../../target/test-servers/etcd-3.7.5/bin/etcd");
+                assert!(path.exists(), "etcd-3.7 is missing: run scripts/test clusters");
+                path
             }
         };
         assert!(process::is_installed("setpriv"), "setpriv is not installed: apt-get install -y util-linux");
@@ -92,14 +108,18 @@ impl Builder {
             Arc::new(folder)
         });
         process::retry_port_conflicts("etcd", || {
-            let ports: Vec<_> = (0..count).map(|_| (free_port(), free_port(), free_port())).collect();
+            let ports: Vec<_> =
+                places.iter().map(|at| (at.port(2379), at.port(2380), at.port(2381))).collect();
             let all: Vec<_> = (0..)
                 .zip(&ports)
-                .map(|(number, (_, peer, _)): (usize, _)| format!("m{number}=http://127.0.0.1:{peer}"))
+                .map(|(number, (_, peer, _)): (usize, _)| {
+                    format!("m{number}=http://{}:{peer}", places[number].ip())
+                })
                 .collect();
             let mut members: Vec<_> = (0..)
                 .zip(&ports)
-                .map(|(number, (client, peer, metrics))| EtcdServer {
+                .map(|(number, (client, peer, metrics)): (usize, _)| EtcdServer {
+                    place: places[number].clone(),
                     builder: self.clone(),
                     program: program.clone(),
                     number,
@@ -129,6 +149,7 @@ type Lines = Arc<Mutex<VecDeque<String>>>;
 /// A running member, killed on drop.
 #[derive(Debug)]
 pub struct EtcdServer {
+    place: Place,
     builder: Builder,
     program: PathBuf,
     number: usize,
@@ -156,8 +177,10 @@ impl EtcdServer {
     }
 
     fn launch(&mut self) {
-        let mut process = Process::start(&self.program.to_string_lossy(), |command| self.configure(command))
-            .expect("a process can be started");
+        let mut process = Process::start_at(&self.place, &self.program.to_string_lossy(), |command| {
+            self.configure(command)
+        })
+        .expect("a process can be started");
         let lines = Lines::default();
         if let Some(printed) = process.stderr() {
             let lines = Arc::clone(&lines);
@@ -177,19 +200,24 @@ impl EtcdServer {
     }
 
     fn configure(&self, command: &mut Command) {
-        let peer = format!("http://127.0.0.1:{}", self.ports.peer);
+        let (Ports { client, peer, metrics }, scheme) = (self.ports, self.scheme());
+        let (listen, ip) = (self.place.listen_ip(), self.place.ip());
         command.args(["--name", &format!("m{}", self.number)]).arg("--data-dir").arg(self.folder.path());
-        command.args(["--listen-client-urls", &self.endpoint(), "--advertise-client-urls", &self.endpoint()]);
-        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.arg(format!("--listen-client-urls={scheme}://{listen}:{client}"));
+        command.arg(format!("--advertise-client-urls={scheme}://{ip}:{client}"));
+        command.arg(format!("--listen-peer-urls=http://{listen}:{peer}"));
+        command.arg(format!("--initial-advertise-peer-urls=http://{ip}:{peer}"));
         command.args(["--initial-cluster", &self.all, "--initial-cluster-state", "new"]);
         // A separate plaintext port keeps the test's queries apart from client traffic.
-        command.args(["--listen-metrics-urls", &format!("http://127.0.0.1:{}", self.ports.metrics)]);
+        command.args(["--listen-metrics-urls", &format!("http://{listen}:{metrics}")]);
         command.args(["--logger", "zap", "--log-level", "warn"]);
-        // A member that was paused must not depose the leader when it returns.
-        command.arg("--pre-vote=true");
+        if self.place.is_loopback() {
+            // A member that was paused must not depose the leader when it returns.
+            command.arg("--pre-vote=true");
+        }
         // At the default cost, password hashing dominates some tests.
         command.args(["--bcrypt-cost", "4"]);
-        if !self.program.ends_with("etcd-3.4") {
+        if self.place.is_loopback() && !self.program.ends_with("etcd-3.4") {
             command.arg("--unsafe-no-fsync");
         }
         if let Some(authority) = &self.authority {
@@ -230,7 +258,7 @@ impl EtcdServer {
 
     /// Sends a GET request to the metrics port.
     fn http(&self, path: &str) -> std::io::Result<String> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.ports.metrics))?;
+        let mut stream = TcpStream::connect(self.place.control(self.ports.metrics))?;
         // Longer than etcd's own timeout when there is no leader.
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
@@ -268,10 +296,26 @@ impl EtcdServer {
         self.ports.client
     }
 
-    /// The HTTP or HTTPS endpoint for etcd's own tools.
+    /// Its address for clients, as `IP:PORT`.
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.place.ip(), self.ports.client)
+    }
+
+    /// The host that it was started on.
+    #[track_caller]
+    pub fn host(&self) -> &Host {
+        self.place.host()
+    }
+
+    fn scheme(&self) -> &'static str {
+        if self.builder.tls { "https" } else { "http" }
+    }
+
+    /// The HTTP or HTTPS endpoint for etcd's own tools. Without TLS, it bypasses a network's faults.
     pub fn endpoint(&self) -> String {
-        let scheme = if self.builder.tls { "https" } else { "http" };
-        format!("{scheme}://127.0.0.1:{}", self.ports.client)
+        let address =
+            if self.builder.tls { self.address() } else { self.place.control(self.port()).to_string() };
+        format!("{}://{address}", self.scheme())
     }
 
     /// The store URL, without a user. With TLS it includes the CA certificate.
@@ -281,7 +325,7 @@ impl EtcdServer {
 
     /// The store URL for [`APP`] and the prefix `app`. Requires authentication, and no TLS.
     pub fn app_url(&self) -> String {
-        format!("etcd://{APP}:{APP_PASSWORD}@127.0.0.1:{}/app", self.ports.client)
+        format!("etcd://{APP}:{APP_PASSWORD}@{}/app", self.address())
     }
 
     /// The CA certificate. Requires TLS.
@@ -339,6 +383,12 @@ impl EtcdServer {
     /// Sends SIGSTOP and waits until all threads have stopped.
     pub fn pause(&self) {
         self.running().pause();
+    }
+
+    /// Delays each of its writes to disk.
+    #[track_caller]
+    pub fn slow_disk(&self, delay: Duration) -> SlowDisk {
+        SlowDisk::start(self.running(), delay)
     }
 
     /// Sends SIGCONT.
@@ -435,7 +485,7 @@ fn etcdctl_for(members: &[EtcdServer]) -> Command {
 }
 
 fn url_of(members: &[EtcdServer]) -> String {
-    let hosts: Vec<_> = members.iter().map(|member| format!("127.0.0.1:{}", member.port())).collect();
+    let hosts: Vec<_> = members.iter().map(EtcdServer::address).collect();
     let hosts = hosts.join(",");
     match &members[0].authority {
         Some(_) => format!("etcds://{hosts}?ca={}", members[0].ca_certificate().display()),
@@ -443,7 +493,7 @@ fn url_of(members: &[EtcdServer]) -> String {
     }
 }
 
-/// Three members, killed on drop.
+/// The members of a cluster, killed on drop.
 #[derive(Debug)]
 pub struct EtcdCluster {
     /// The members.

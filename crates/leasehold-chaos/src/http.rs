@@ -1,7 +1,7 @@
 //! Minimal HTTP/1.1: message framing, and a client that uses one connection per request.
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::WAIT_TIMEOUT;
@@ -88,25 +88,25 @@ pub fn request(
     headers: &[(&str, &str)],
     body: &str,
 ) -> io::Result<Response> {
-    request_within(WAIT_TIMEOUT, port, method, path, headers, body)
+    request_within(WAIT_TIMEOUT, ([127, 0, 0, 1], port).into(), method, path, headers, body)
 }
 
-/// Like [`request`], with a custom read timeout.
+/// Like [`request`], to any address and with a custom timeout.
 pub fn request_within(
     timeout: Duration,
-    port: u16,
+    address: SocketAddr,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: &str,
 ) -> io::Result<Response> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     let fields = headers.iter().fold(String::new(), |all, (name, value)| all + name + ": " + value + "\r\n");
     let length = body.len();
     stream.write_all(
         format!(
-            "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n{fields}\
+            "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{fields}\
              Content-Length: {length}\r\n\r\n{body}"
         )
         .as_bytes(),

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::etcd::EtcdServer;
+use crate::etcd::{EtcdCluster, EtcdServer};
+use crate::network::{Host, Place};
 use crate::process::{self, Process};
-use crate::servers::free_port;
 use crate::{tls, within};
 
 /// `scripts/test kubernetes` fetches this version.
@@ -32,7 +32,10 @@ fn program(package: &str, name: &str) -> String {
 #[derive(Debug)]
 pub struct ApiServer {
     process: Option<Process>,
-    etcd: EtcdServer,
+    place: Place,
+    etcd_address: String,
+    /// Absent in a [`ControlPlane`].
+    own_etcd: Option<EtcdServer>,
     folder: TempDir,
     port: u16,
 }
@@ -42,9 +45,24 @@ impl ApiServer {
     #[must_use]
     #[track_caller]
     pub fn start() -> Self {
-        let mut server =
-            Self { process: None, etcd: EtcdServer::start(), folder: process::temp_dir("kube"), port: 0 };
-        tls::make_certificates(server.folder.path());
+        let etcd = EtcdServer::start();
+        let mut server = Self::start_at(Place::Loopback, &etcd, None);
+        server.own_etcd = Some(etcd);
+        server
+    }
+
+    /// Further servers share the certificates and roles of the `first`.
+    #[track_caller]
+    fn start_at(place: Place, etcd: &EtcdServer, first: Option<&Self>) -> Self {
+        let (folder, etcd_address) = (process::temp_dir("kube"), etcd.address());
+        let mut server = Self { process: None, place, etcd_address, own_etcd: None, folder, port: 0 };
+        if let Some(first) = first {
+            for file in ["ca.crt", "server.crt", "server.key"] {
+                fs::copy(first.path(file), server.path(file)).expect("the temporary directory is writable");
+            }
+        } else {
+            tls::make_certificates(server.folder.path());
+        }
         let groups = |user| if user == "admin" { ",system:masters" } else { "" };
         let tokens = USERS.map(|user| format!("{user}-token,{user},{user}{}\n", groups(user)));
         server.write("tokens.csv", &tokens.concat());
@@ -52,17 +70,12 @@ impl ApiServer {
             server.write(&format!("{user}.token"), &format!("{user}-token"));
         }
         process::retry_port_conflicts("kube-apiserver", || {
-            server.port = free_port();
+            server.port = server.place.port(6443);
             server.launch()
         });
-        let role = fs::read_to_string(
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/kubernetes/rbac.yaml"),
-        );
-        server.apply(&role.expect("the manifest"));
-        // No controller creates it.
-        server.kubectl(&["create", "serviceaccount", "default"]);
-        let subjects = ["--user=app", "--user=throttled", "--serviceaccount=default:default"];
-        server.kubectl(&[&["create", "rolebinding", "tests", "--role=leasehold"][..], &subjects].concat());
+        if first.is_none() {
+            server.grant_role();
+        }
         within(START_TIMEOUT, "the role applies", || {
             server.try_kubectl(&["get", "leases", "--as=app"], "").is_ok()
         });
@@ -70,6 +83,17 @@ impl ApiServer {
         let watch = "/apis/coordination.k8s.io/v1/namespaces/default/leases?watch=true&timeoutSeconds=1";
         within(START_TIMEOUT, "a watch starts", || server.try_kubectl(&["get", "--raw", watch], "").is_ok());
         server
+    }
+
+    fn grant_role(&self) {
+        let role = fs::read_to_string(
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/kubernetes/rbac.yaml"),
+        );
+        self.apply(&role.expect("the manifest"));
+        // No controller creates it.
+        self.kubectl(&["create", "serviceaccount", "default"]);
+        let subjects = ["--user=app", "--user=throttled", "--serviceaccount=default:default"];
+        self.kubectl(&[&["create", "rolebinding", "tests", "--role=leasehold"][..], &subjects].concat());
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -85,21 +109,24 @@ impl ApiServer {
         for user in ["admin", "app"] {
             let config = format!(
                 "apiVersion: v1\nkind: Config\ncurrent-context: test\n\
-                 clusters: [{{name: test, cluster: {{server: 'https://127.0.0.1:{}', certificate-authority: ca.crt}}}}]\n\
+                 clusters: [{{name: test, cluster: {{server: 'https://{}', tls-server-name: localhost, \
+                 certificate-authority: ca.crt}}}}]\n\
                  users: [{{name: test, user: {{token: {user}-token}}}}]\n\
                  contexts: [{{name: test, context: {{cluster: test, user: test, namespace: default}}}}]\n",
-                self.port
+                self.place.control(self.port)
             );
             self.write(&format!("{user}.kubeconfig"), &config);
         }
         let arguments = format!(
-            "--etcd-servers={} --bind-address=127.0.0.1 --secure-port={} --advertise-address=127.0.0.1 \
+            "--etcd-servers=http://{} --bind-address={} --secure-port={} --advertise-address={} \
              --endpoint-reconciler-type=none --service-cluster-ip-range=10.96.0.0/24 --profiling=false \
              --tls-cert-file=server.crt --tls-private-key-file=server.key --token-auth-file=tokens.csv \
              --authorization-mode=RBAC --service-account-issuer=https://127.0.0.1 \
              --service-account-key-file=server.crt --service-account-signing-key-file=server.key",
-            self.etcd.endpoint(),
-            self.port
+            self.etcd_address,
+            self.place.listen_ip(),
+            self.port,
+            self.place.ip()
         );
         let mut process = self.start_logged("kube-apiserver", &arguments, "apiserver.log");
         let log = || fs::read_to_string(self.path("apiserver.log")).unwrap_or_default();
@@ -120,7 +147,7 @@ impl ApiServer {
 
     fn start_logged(&self, name: &str, arguments: &str, log: &str) -> Process {
         let log = File::create(self.path(log)).expect("the temporary directory is writable");
-        let process = Process::start(&program("server", name), |command| {
+        let process = Process::start_at(&self.place, &program("server", name), |command| {
             command.args(arguments.split_whitespace()).current_dir(self.folder.path());
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         });
@@ -130,6 +157,17 @@ impl ApiServer {
     /// Its port.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Its address for clients, as `IP:PORT`.
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.place.ip(), self.port)
+    }
+
+    /// The host that it was started on.
+    #[track_caller]
+    pub fn host(&self) -> &Host {
+        self.place.host()
     }
 
     /// The authority that has signed its certificate.
@@ -149,8 +187,8 @@ impl ApiServer {
 
     /// The same for the token in a file.
     pub fn url_with(&self, token: &Path) -> String {
-        let (port, ca, token) = (self.port, self.ca_certificate(), token.display());
-        format!("kubernetes://127.0.0.1:{port}/default?timeout=30s&ca={}&token_file={token}", ca.display())
+        let (address, ca, token) = (self.address(), self.ca_certificate(), token.display());
+        format!("kubernetes://{address}/default?timeout=30s&ca={}&token_file={token}", ca.display())
     }
 
     fn configure_kubectl(&self, command: &mut Command, user: &str) {
@@ -247,6 +285,35 @@ impl ApiServer {
 impl Drop for ApiServer {
     fn drop(&mut self) {
         drop(Running(self.process.take()));
+    }
+}
+
+/// API servers and their etcd on hosts. As with kubeadm, each server uses one member.
+#[derive(Debug)]
+pub struct ControlPlane {
+    /// The API servers, in the order of their members.
+    pub servers: Vec<ApiServer>,
+    /// Their etcd.
+    pub etcd: EtcdCluster,
+}
+
+impl ControlPlane {
+    /// Starts them, and waits until each serves Leases.
+    #[must_use]
+    #[track_caller]
+    pub fn start(etcd_hosts: &[Host], api_hosts: &[Host]) -> Self {
+        let (etcd, mut servers) = (EtcdServer::builder().start_on(etcd_hosts), Vec::new());
+        for (place, member) in Place::all(api_hosts).into_iter().zip(etcd.members.iter().cycle()) {
+            servers.push(ApiServer::start_at(place, member, servers.first()));
+        }
+        Self { servers, etcd }
+    }
+
+    /// The store URL for the user `app` with default options, through an IP address or a full name.
+    pub fn url_via(&self, host: impl std::fmt::Display) -> String {
+        let first = &self.servers[0];
+        let (port, ca, token) = (first.port, first.ca_certificate(), first.path("app.token"));
+        format!("kubernetes://{host}:{port}/default?ca={}&token_file={}", ca.display(), token.display())
     }
 }
 

@@ -3,12 +3,14 @@
 //! - Redis: [`servers`], [`sentinel`], [`cluster`], [`sharding`] and [`twemproxy`].
 //! - Other servers: [`etcd`], [`consul`], [`kubernetes`] and [`postgres`].
 //! - Faults: [`proxy`] for Redis, PostgreSQL and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
+//! - [`network`] gives servers hosts of their own, with partitions, DNS and Services. [`disk`] stalls their writes.
 //! - [`relay`] imitates distance, and silent addresses and connections. [`tls`] makes certificates.
 //! - [`checker`] finds overlapping holds and tokens that do not grow. [`history`] also knows modes, leases,
 //!   admitted exceptions and progress.
 //! - [`resp`] and [`http`] are minimal protocol implementations.
 //!
-//! Every server uses free loopback ports and a temporary directory, and dies with the test that started it.
+//! A server uses free loopback ports, or its standard ports on a host. It has a temporary directory, and dies with
+//! the test that started it.
 //!
 //! # Panics
 //! Functions that return no `Result` panic on failure. If a program is missing, the message says how to
@@ -19,11 +21,13 @@
 pub mod checker;
 pub mod cluster;
 pub mod consul;
+pub mod disk;
 pub mod etcd;
 pub mod grpc;
 pub mod history;
 pub mod http;
 pub mod kubernetes;
+pub mod network;
 mod pgwire;
 pub mod postgres;
 mod process;

@@ -9,6 +9,8 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::network::Place;
+
 type Request = (Command, Sender<io::Result<Child>>);
 
 /// A server's process.
@@ -19,6 +21,15 @@ impl Process {
     /// Starts `program` so that the kernel kills it when this process exits.
     pub(crate) fn start(program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Self> {
         spawn(program, configure).map(Self)
+    }
+
+    /// The same on a server's host.
+    pub(crate) fn start_at(
+        place: &Place,
+        program: &str,
+        configure: impl FnOnce(&mut Command),
+    ) -> io::Result<Self> {
+        spawn_at(place, program, configure).map(Self)
     }
 
     /// Starts `program` with its errors in `log`, and waits for `ready` there. Returns the log if it exits.
@@ -56,7 +67,7 @@ impl Process {
         !matches!(self.0.try_wait(), Ok(None))
     }
 
-    fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.0), signal).expect("the child can be signalled");
     }
 
@@ -123,6 +134,10 @@ fn is_stopped(thread: &Path) -> bool {
 /// Spawns `program` with a parent-death signal. The kernel sends it when the spawning *thread* exits, and a
 /// shared server must outlive a test's thread, so one long-lived thread spawns all servers.
 pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Child> {
+    spawn_at(&Place::Loopback, program, configure)
+}
+
+fn spawn_at(place: &Place, program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Child> {
     static SPAWNER: OnceLock<Mutex<Sender<Request>>> = OnceLock::new();
     crate::assert_needs_are_declared();
     let spawner = SPAWNER.get_or_init(|| {
@@ -138,8 +153,9 @@ pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::
         Mutex::new(sender)
     });
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL", "--", program]);
-    configure(&mut command);
+    command.args(["--pdeathsig", "KILL", "--"]);
+    place.enter(&mut command);
+    configure(command.arg(program));
     let (reply, child) = channel();
     spawner
         .lock()
@@ -147,6 +163,14 @@ pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::
         .send((command, reply))
         .map_err(|_| io::Error::other("the spawner is gone"))?;
     child.recv().map_err(|_| io::Error::other("the spawner is gone"))?
+}
+
+/// Returns the output of a command that must succeed.
+#[track_caller]
+pub(crate) fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 fn on_path(program: &str) -> Option<PathBuf> {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::network::Host;
 use crate::servers::{Builder, RedisServer};
 use crate::within;
 
@@ -69,6 +70,13 @@ impl Layout {
         self
     }
 
+    /// Sets how long a master must be silent to count as down.
+    #[must_use]
+    pub fn down_after_ms(mut self, millis: u32) -> Self {
+        self.down_after_ms = millis;
+        self
+    }
+
     /// Sets the number of sentinels.
     #[must_use]
     pub fn sentinels(mut self, count: usize) -> Self {
@@ -80,8 +88,12 @@ impl Layout {
     #[track_caller]
     #[must_use]
     pub fn watching(&self, master: u16) -> RedisServer {
+        self.sentinel("127.0.0.1", master).start()
+    }
+
+    fn sentinel(&self, ip: &str, port: u16) -> Builder {
         let mut conf = format!(
-            "sentinel monitor {MASTER} 127.0.0.1 {master} {}\n\
+            "sentinel monitor {MASTER} {ip} {port} {}\n\
              sentinel down-after-milliseconds {MASTER} {}\n\
              sentinel failover-timeout {MASTER} 3000\n\
              sentinel parallel-syncs {MASTER} 5\n",
@@ -102,7 +114,7 @@ impl Layout {
         if let Some(password) = &self.sentinel_password {
             builder = builder.client_password(password);
         }
-        builder.start()
+        builder
     }
 
     fn server(&self) -> Builder {
@@ -120,6 +132,21 @@ impl Layout {
             (0..self.replicas).map(|_| self.server().replica_of(master.port()).start()).collect();
         servers.insert(0, master);
         let sentinels: Vec<_> = (0..self.sentinels).map(|_| self.watching(servers[0].port())).collect();
+        let deployment = Deployment { servers, sentinels };
+        deployment.settle();
+        deployment
+    }
+
+    /// The same with a server and a sentinel on each host. The first server is the master.
+    #[track_caller]
+    #[must_use]
+    pub fn start_on(self, hosts: &[Host]) -> Deployment {
+        let layout = self.sentinels(hosts.len());
+        let mut servers = vec![layout.server().on(&hosts[0]).start()];
+        let (ip, port) = (servers[0].ip(), servers[0].port());
+        let replica = layout.server().args(["--replicaof", &ip, &port.to_string()]);
+        servers.extend(hosts[1..].iter().map(|host| replica.clone().on(host).start()));
+        let sentinels = hosts.iter().map(|host| layout.sentinel(&ip, port).on(host).start()).collect();
         let deployment = Deployment { servers, sentinels };
         deployment.settle();
         deployment
@@ -155,16 +182,16 @@ impl Deployment {
 
     /// The store URL with all sentinels.
     pub fn url(&self) -> String {
-        let ports: Vec<_> = self.sentinels.iter().map(RedisServer::port).collect();
-        url_via(&ports)
+        let hosts: Vec<_> = self.sentinels.iter().map(RedisServer::address).collect();
+        format!("redis+sentinel://{}/{MASTER}", hosts.join(","))
     }
 
     /// The index of the master according to this sentinel.
     #[track_caller]
     pub fn master_according_to(&self, sentinel: usize) -> usize {
         let reply = self.sentinels[sentinel].cli(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER]);
-        let port = reply.lines().nth(1).unwrap_or_default().to_owned();
-        let known = self.servers.iter().position(|server| server.port().to_string() == port);
+        let address = reply.replace('\n', ":");
+        let known = self.servers.iter().position(|server| server.address() == address);
         known.unwrap_or_else(|| panic!("sentinel {sentinel} names {reply}"))
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::network::{Host, Place};
 use crate::process::{self, Process};
 use crate::resp::{Client, Reply};
 use crate::wall_clock::WallClock;
@@ -48,6 +49,7 @@ fn install_hint(program: &str) -> &'static str {
 /// Options for a server. By default it has no password or persistence and listens only on a TCP port.
 #[derive(Clone, Debug)]
 pub struct Builder {
+    place: Place,
     program: String,
     args: Vec<String>,
     password: Option<String>,
@@ -63,6 +65,13 @@ impl Builder {
     #[must_use]
     pub fn args<A: Into<String>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
         self.args.extend(args.into_iter().map(Into::into));
+        self
+    }
+
+    /// Runs the server on this host, with its standard port.
+    #[must_use]
+    pub fn on(mut self, host: &Host) -> Self {
+        self.place = Place::On(host.clone());
         self
     }
 
@@ -198,6 +207,7 @@ impl RedisServer {
     #[must_use]
     pub fn builder() -> Builder {
         Builder {
+            place: Place::Loopback,
             program: default_program(),
             args: Vec::new(),
             password: None,
@@ -243,7 +253,9 @@ impl RedisServer {
         let wall_clock = builder.own_clock.then(|| WallClock::new(folder.path()));
         let mut server = Self { builder, folder, wall_clock, port: 0, tls_port: 0, process: None };
         process::retry_port_conflicts(&server.builder.program.clone(), || {
-            (server.port, server.tls_port) = (free_port(), free_port());
+            let Builder { place, sentinel, .. } = &server.builder;
+            server.port = place.port(if sentinel.is_some() { 26379 } else { 6379 });
+            server.tls_port = place.port(6380);
             server.launch()
         });
         server
@@ -263,7 +275,8 @@ impl RedisServer {
     }
 
     fn launch_without_waiting(&mut self) -> Result<Arc<Output>, String> {
-        let process = Process::start(&self.builder.program, |command| self.configure(command));
+        let process =
+            Process::start_at(&self.builder.place, &self.builder.program, |command| self.configure(command));
         let mut process = process.map_err(|error| error.to_string())?;
         let output = Arc::new(Output::default());
         if let Some(stdout) = process.stdout() {
@@ -275,14 +288,18 @@ impl RedisServer {
 
     fn configure(&self, command: &mut Command) {
         let path = |file: &str| self.folder.path().join(file).to_string_lossy().into_owned();
+        let mut listen = vec!["--bind", self.builder.place.listen_ip()];
+        if !self.builder.place.is_loopback() {
+            listen.extend(["--protected-mode", "no"]);
+        }
         if let Some(conf) = &self.builder.sentinel {
             let conf = write_conf(self.folder.path(), conf);
-            command.arg(conf).args(["--sentinel", "--bind", "127.0.0.1"]);
+            command.arg(conf).arg("--sentinel").args(listen);
             command.args(["--port", &self.port.to_string(), "--dir", &path("")]);
             command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
             return;
         }
-        command.args(["--port", &self.port.to_string(), "--dir", &path(""), "--bind", "127.0.0.1"]);
+        command.args(["--port", &self.port.to_string(), "--dir", &path("")]).args(listen);
         if self.builder.program.ends_with("kvrocks") {
             command.args(["--log-dir", "stdout", "--workers", "2"]);
         } else {
@@ -308,6 +325,21 @@ impl RedisServer {
         self.port
     }
 
+    /// Its address for clients, as `IP:PORT`.
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.builder.place.ip(), self.port)
+    }
+
+    /// The host that it was started on.
+    #[track_caller]
+    pub fn host(&self) -> &Host {
+        self.builder.place.host()
+    }
+
+    pub(crate) fn ip(&self) -> String {
+        self.builder.place.ip().to_string()
+    }
+
     /// The TLS port, if TLS is enabled.
     pub fn tls_port(&self) -> u16 {
         self.tls_port
@@ -330,7 +362,7 @@ impl RedisServer {
 
     /// The store URL, without a password.
     pub fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}", self.port)
+        format!("redis://{}", self.address())
     }
 
     /// The ID of the running process.
@@ -383,7 +415,7 @@ impl RedisServer {
             panic!("the server did not start again: {printed}");
         }
         crate::eventually("the server accepts connections", || {
-            TcpStream::connect(("127.0.0.1", self.port)).is_ok()
+            TcpStream::connect(self.builder.place.control(self.port)).is_ok()
         });
     }
 
@@ -423,7 +455,8 @@ impl RedisServer {
     /// Opens a connection as the default user.
     #[track_caller]
     pub fn connect(&self) -> Client {
-        let mut client = Client::connect(("127.0.0.1", self.port)).expect("the server accepts connections");
+        let mut client =
+            Client::connect(self.builder.place.control(self.port)).expect("the server accepts connections");
         if let Some(password) = &self.builder.password {
             let reply = client.call(&["AUTH", password]).expect("the server replies");
             assert_eq!(reply, Reply::Simple("OK".into()), "AUTH");
@@ -440,7 +473,8 @@ impl RedisServer {
     /// Like [`cli`](Self::cli), but returns an empty string if the connection fails. Sentinels disconnect a
     /// server's clients when they change its role.
     pub fn ask(&self, args: &[&str]) -> String {
-        let reply = Client::connect(("127.0.0.1", self.port)).and_then(|mut client| client.call(args));
+        let reply =
+            Client::connect(self.builder.place.control(self.port)).and_then(|mut client| client.call(args));
         reply.map_or_else(|_| String::new(), |reply| reply.to_string())
     }
 

@@ -3,10 +3,20 @@
 use std::path::Path;
 use std::process::Command;
 
-/// Writes `ca.crt`, `server.crt` and `server.key` for 127.0.0.1 and localhost into `folder`.
+use crate::network;
+
+/// Writes `ca.crt`, `server.crt` and `server.key` for 127.0.0.1 and localhost into `folder`. In a test's
+/// network, they are also valid for every address, and for each name directly below its domain.
 pub fn make_certificates(folder: &Path) {
-    let extensions = "subjectAltName=IP:127.0.0.1,DNS:localhost\n\
-                      basicConstraints=CA:FALSE\nextendedKeyUsage=serverAuth,clientAuth\n";
+    let mut names = vec!["IP:127.0.0.1,DNS:localhost".to_owned()];
+    if network::is_inside() {
+        names.push(format!("DNS:*.{}", network::DOMAIN));
+        names.extend(network::addresses().map(|ip| format!("IP:{ip}")));
+    }
+    let extensions = format!(
+        "subjectAltName={}\nbasicConstraints=CA:FALSE\nextendedKeyUsage=serverAuth,clientAuth\n",
+        names.join(",")
+    );
     std::fs::write(folder.join("extensions"), extensions).expect("the temporary directory is writable");
     let new_key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"];
     let authority =

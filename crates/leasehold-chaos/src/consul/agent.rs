@@ -1,22 +1,26 @@
-//! A single Consul agent, or a cluster of three servers.
+//! A Consul agent.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use tempfile::TempDir;
 
+use super::cluster::ConsulCluster;
+use crate::disk::SlowDisk;
 use crate::http::{self, Response};
+use crate::network::{Host, Place};
 use crate::process::{self, Process};
-use crate::servers::free_port;
-use crate::{tls, within};
+use crate::{WAIT_TIMEOUT, tls};
 
 /// The management token of agents started with [`Builder::acl`].
 pub const MASTER_TOKEN: &str = "6f0d6c5e-5c3a-4f0e-9b5e-1d6a0c0ffee0";
 
 /// The timeout for an agent to find a leader and accept writes. Elections are randomized and may repeat.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The path of the `consul` binary.
 #[track_caller]
@@ -35,6 +39,7 @@ enum Tls {
 /// Options for an agent. By default it keeps its data in memory and uses neither TLS nor ACLs.
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
+    place: Place,
     persistent: bool,
     pub(super) acl: bool,
     tls: Tls,
@@ -92,7 +97,7 @@ impl Builder {
     pub fn start(self) -> ConsulAgent {
         let _ = program();
         process::retry_port_conflicts("consul", || {
-            let mut agent = ConsulAgent::new(self.clone(), Ports::find(), &[]);
+            let mut agent = ConsulAgent::new(self.clone(), Ports::find(&self.place), &[]);
             agent.launch();
             agent.settle().map(|()| agent)
         })
@@ -102,12 +107,25 @@ impl Builder {
     #[track_caller]
     #[must_use]
     pub fn start_cluster(self) -> ConsulCluster {
+        self.start_servers(&vec![Place::Loopback; 3])
+    }
+
+    /// Starts a server on each host, with Consul's default timing.
+    #[track_caller]
+    #[must_use]
+    pub fn start_on(self, hosts: &[Host]) -> ConsulCluster {
+        self.start_servers(&Place::all(hosts))
+    }
+
+    #[track_caller]
+    fn start_servers(self, places: &[Place]) -> ConsulCluster {
         let _ = program();
         process::retry_port_conflicts("consul", || {
-            let ports = [Ports::find(), Ports::find(), Ports::find()];
-            let lan = ports.map(|ports| ports.serf_lan);
-            let agents = ports.map(|ports| ConsulAgent::new(self.clone().persistent(), ports, &lan));
-            let mut cluster = ConsulCluster { agents: agents.into() };
+            let all: Vec<_> = places.iter().map(|place| (place.clone(), Ports::find(place))).collect();
+            let lan: Vec<_> = all.iter().map(|(place, ports)| (place.ip(), ports.serf_lan).into()).collect();
+            let new =
+                |(place, ports)| ConsulAgent::new(Self { place, ..self.clone().persistent() }, ports, &lan);
+            let mut cluster = ConsulCluster { agents: all.into_iter().map(new).collect() };
             cluster.agents.iter_mut().for_each(ConsulAgent::launch);
             cluster.agents.iter_mut().try_for_each(ConsulAgent::settle).map(|()| cluster)
         })
@@ -123,8 +141,8 @@ struct Ports {
 }
 
 impl Ports {
-    fn find() -> Self {
-        Self { http: free_port(), https: free_port(), serf_lan: free_port(), server: free_port() }
+    fn find(at: &Place) -> Self {
+        Self { http: at.port(8500), https: at.port(8501), serf_lan: at.port(8301), server: at.port(8300) }
     }
 }
 
@@ -155,8 +173,20 @@ impl ConsulAgent {
     #[track_caller]
     #[must_use]
     pub fn start_client(&self) -> Self {
-        let join = format!("\"retry_join\": [\"127.0.0.1:{}\"]", self.ports.serf_lan);
-        Builder { is_client: true, acl: self.builder.acl, ..Builder::default() }.setting(&join).start()
+        self.start_client_at(Place::Loopback)
+    }
+
+    /// Starts a client agent of this server on a host.
+    #[track_caller]
+    #[must_use]
+    pub fn start_client_on(&self, host: &Host) -> Self {
+        self.start_client_at(Place::On(host.clone()))
+    }
+
+    #[track_caller]
+    fn start_client_at(&self, place: Place) -> Self {
+        let join = format!("\"retry_join\": [\"{}:{}\"]", self.builder.place.ip(), self.ports.serf_lan);
+        Builder { place, is_client: true, acl: self.builder.acl, ..Builder::default() }.setting(&join).start()
     }
 
     /// Makes the agent leave its cluster, which then ends its sessions.
@@ -167,11 +197,14 @@ impl ConsulAgent {
 
     /// The name of its node.
     pub fn node(&self) -> String {
-        format!("node-{}", self.ports.http)
+        match &self.builder.place {
+            Place::Loopback => format!("node-{}", self.ports.http),
+            Place::On(host) => host.name().into(),
+        }
     }
 
-    /// `join` lists the gossip ports of all servers. It is empty for a single agent.
-    fn new(builder: Builder, ports: Ports, join: &[u16]) -> Self {
+    /// `join` lists the gossip addresses of all servers. It is empty for a single agent.
+    fn new(builder: Builder, ports: Ports, join: &[SocketAddr]) -> Self {
         let folder = process::temp_dir("consul");
         if builder.tls != Tls::Off {
             tls::make_certificates(folder.path());
@@ -182,13 +215,15 @@ impl ConsulAgent {
         agent
     }
 
-    fn configuration(&self, join: &[u16]) -> String {
+    fn configuration(&self, join: &[SocketAddr]) -> String {
         let Ports { http, https, serf_lan, server } = self.ports;
         let https = if self.builder.tls == Tls::Off { -1 } else { i32::from(https) };
         let path = |file: &str| self.file(file).to_string_lossy().into_owned();
+        let (listen, ip, node) = (self.builder.place.listen_ip(), self.builder.place.ip(), self.node());
         let mut settings = self.builder.settings.clone();
         settings.push(format!(
-            "\"bind_addr\": \"127.0.0.1\", \"client_addr\": \"127.0.0.1\", \"node_name\": \"node-{http}\", \
+            "\"bind_addr\": \"{listen}\", \"client_addr\": \"{listen}\", \"advertise_addr\": \"{ip}\", \
+             \"node_name\": \"{node}\", \
              \"ports\": {{\"http\": {http}, \"https\": {https}, \"dns\": -1, \"grpc\": -1, \
              \"serf_lan\": {serf_lan}, \"serf_wan\": -1, \"server\": {server}}}, \
              \"disable_update_check\": true, \"disable_host_node_id\": true"
@@ -196,16 +231,19 @@ impl ConsulAgent {
         if self.builder.is_client {
             settings.push(format!("\"data_dir\": \"{}\"", path("data")));
         } else if self.builder.persistent {
-            // The low multiplier replaces a silent leader after one second instead of five.
+            if self.builder.place.is_loopback() {
+                // The low multiplier replaces a silent leader after one second instead of five.
+                settings.push("\"performance\": {\"raft_multiplier\": 1}".into());
+            }
             settings.push(format!(
-                "\"server\": true, \"data_dir\": \"{}\", \"performance\": {{\"raft_multiplier\": 1}}, \
+                "\"server\": true, \"data_dir\": \"{}\", \
                  \"leave_on_terminate\": false, \"skip_leave_on_interrupt\": true",
                 path("data")
             ));
             settings.push(if join.is_empty() {
                 "\"bootstrap\": true".into()
             } else {
-                let hosts: Vec<_> = join.iter().map(|port| format!("\"127.0.0.1:{port}\"")).collect();
+                let hosts: Vec<_> = join.iter().map(|address| format!("\"{address}\"")).collect();
                 let hosts = hosts.join(", ");
                 format!(
                     "\"bootstrap_expect\": {}, \"retry_join\": [{hosts}], \"retry_interval\": \"1s\"",
@@ -244,10 +282,11 @@ impl ConsulAgent {
         let errors = log.try_clone().expect("the log handle can be cloned");
         let conf = self.file("agent.json");
         let dev = (!self.builder.persistent && !self.builder.is_client).then_some("-dev");
-        let process = Process::start(&program().to_string_lossy(), |command: &mut Command| {
-            command.arg("agent").args(dev).arg("-config-file").arg(conf);
-            command.stdin(Stdio::null()).stdout(log).stderr(errors);
-        });
+        let process =
+            Process::start_at(&self.builder.place, &program().to_string_lossy(), |command: &mut Command| {
+                command.arg("agent").args(dev).arg("-config-file").arg(conf);
+                command.stdin(Stdio::null()).stdout(log).stderr(errors);
+            });
         self.process =
             Some(process.unwrap_or_else(|error| panic!("setpriv: {error}: apt-get install -y util-linux")));
     }
@@ -270,7 +309,7 @@ impl ConsulAgent {
         let put = |path: &str| {
             let token = ("X-Consul-Token", MASTER_TOKEN);
             let reply =
-                http::request_within(Duration::from_secs(5), self.ports.http, "PUT", path, &[token], "")
+                http::request_within(Duration::from_secs(5), self.control(), "PUT", path, &[token], "")
                     .ok()?;
             (reply.status == 200).then_some(reply.body)
         };
@@ -281,6 +320,21 @@ impl ConsulAgent {
     /// The HTTP port.
     pub fn port(&self) -> u16 {
         self.ports.http
+    }
+
+    /// Its address for clients, as `IP:PORT`.
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.builder.place.ip(), self.ports.http)
+    }
+
+    /// The host that it was started on.
+    #[track_caller]
+    pub fn host(&self) -> &Host {
+        self.builder.place.host()
+    }
+
+    fn control(&self) -> SocketAddr {
+        self.builder.place.control(self.ports.http)
     }
 
     /// The HTTPS port, if TLS is enabled.
@@ -305,12 +359,12 @@ impl ConsulAgent {
 
     /// The store URL, without a token.
     pub fn url(&self) -> String {
-        format!("consul://127.0.0.1:{}", self.ports.http)
+        format!("consul://{}", self.address())
     }
 
-    /// The value of `CONSUL_HTTP_ADDR` for other clients.
+    /// The value of `CONSUL_HTTP_ADDR` for other clients. It bypasses a network's faults.
     pub fn http_address(&self) -> String {
-        format!("http://127.0.0.1:{}", self.ports.http)
+        format!("http://{}", self.control())
     }
 
     /// A `consul` command for this agent, with the management token if ACLs are enabled.
@@ -327,7 +381,7 @@ impl ConsulAgent {
     #[track_caller]
     pub fn call(&self, method: &str, path: &str, body: &str) -> Response {
         let token: &[_] = if self.builder.acl { &[("X-Consul-Token", MASTER_TOKEN)] } else { &[] };
-        http::request(self.ports.http, method, path, token, body)
+        http::request_within(WAIT_TIMEOUT, self.control(), method, path, token, body)
             .unwrap_or_else(|error| panic!("{method} {path}: {error}\n{}", self.printed()))
     }
 
@@ -365,16 +419,14 @@ impl ConsulAgent {
         self.ask("GET", "/v1/session/list", "").matches("\"ID\"").count()
     }
 
+    pub(super) fn raft_address(&self) -> String {
+        format!("{}:{}", self.builder.place.ip(), self.ports.server)
+    }
+
     /// The Raft address of the leader, or an empty string if the agent knows none.
     pub fn leader(&self) -> String {
-        let reply = http::request_within(
-            Duration::from_secs(5),
-            self.ports.http,
-            "GET",
-            "/v1/status/leader",
-            &[],
-            "",
-        );
+        let reply =
+            http::request_within(Duration::from_secs(5), self.control(), "GET", "/v1/status/leader", &[], "");
         reply.map_or_else(|_| String::new(), |reply| reply.body.trim().trim_matches('"').to_owned())
     }
 
@@ -404,9 +456,25 @@ impl ConsulAgent {
         self.running().pause();
     }
 
+    /// Delays each of its writes to disk.
+    #[track_caller]
+    pub fn slow_disk(&self, delay: Duration) -> SlowDisk {
+        SlowDisk::start(self.running(), delay)
+    }
+
     /// Sends SIGCONT.
     pub fn resume(&self) {
         self.running().resume();
+    }
+
+    /// Sends SIGTERM, on which a client agent leaves its cluster and a server only exits.
+    pub fn terminate(&self) {
+        self.running().signal(Signal::TERM);
+    }
+
+    /// Sends SIGTERM and waits for the exit.
+    pub fn stop(&mut self) {
+        self.process.take().expect("the agent is running").stop_with(Signal::TERM);
     }
 
     /// Sends SIGKILL and waits for the exit.
@@ -438,67 +506,9 @@ impl Drop for ConsulAgent {
     fn drop(&mut self) {
         // The log helps to diagnose a failed test.
         if std::thread::panicking() {
-            println!("consul, port {}:\n{}", self.ports.http, self.printed());
+            println!("consul at {}:\n{}", self.address(), self.printed());
         }
         self.kill9();
-    }
-}
-
-/// Three servers, killed on drop.
-#[derive(Debug)]
-pub struct ConsulCluster {
-    /// The servers.
-    pub agents: Vec<ConsulAgent>,
-}
-
-impl ConsulCluster {
-    /// Starts three servers with the default options.
-    #[must_use]
-    #[track_caller]
-    pub fn start() -> Self {
-        ConsulAgent::builder().start_cluster()
-    }
-
-    /// Waits until the running servers agree on a leader, and returns its index.
-    #[track_caller]
-    pub fn leader(&self) -> usize {
-        self.leader_seen_by(0..self.agents.len())
-    }
-
-    /// Like [`leader`](Self::leader), but ignores the server `old`.
-    #[track_caller]
-    pub fn leader_after(&self, old: usize) -> usize {
-        self.leader_seen_by((0..self.agents.len()).filter(|number| *number != old))
-    }
-
-    /// Waits until every server is a voter. A server that was down for long regains its vote about ten
-    /// seconds after it returns. Until then the cluster tolerates no further failure.
-    #[track_caller]
-    pub fn wait_for_all_voters(&self) {
-        within(SETTLE_TIMEOUT, "every server has a vote", || {
-            // A former leader may not know yet that it was removed, so ask them all.
-            self.agents.iter().filter(|agent| agent.is_running()).all(|agent| {
-                let reply = agent.call("GET", "/v1/operator/raft/configuration", "");
-                reply.body.matches("\"Voter\":true").count() == self.agents.len()
-            })
-        });
-    }
-
-    #[track_caller]
-    fn leader_seen_by(&self, numbers: impl Iterator<Item = usize>) -> usize {
-        let numbers: Vec<_> = numbers.filter(|number| self.agents[*number].is_running()).collect();
-        let mut leader = None;
-        within(SETTLE_TIMEOUT, "the running servers agree on a leader and are ready", || {
-            let seen: Vec<_> = numbers.iter().map(|number| self.agents[*number].leader()).collect();
-            leader = numbers
-                .iter()
-                .copied()
-                .find(|number| seen[0].ends_with(&format!(":{}", self.agents[*number].ports.server)));
-            leader.is_some()
-                && seen.iter().all(|other| *other == seen[0])
-                && numbers.iter().all(|number| self.agents[*number].is_ready())
-        });
-        leader.expect("the wait succeeded")
     }
 }
 
@@ -530,7 +540,7 @@ mod tests {
         let agent = ConsulAgent::start();
         agent.pause();
         let silent = Duration::from_millis(200);
-        assert!(http::request_within(silent, agent.port(), "GET", "/v1/status/leader", &[], "").is_err());
+        assert!(http::request_within(silent, agent.control(), "GET", "/v1/status/leader", &[], "").is_err());
         agent.resume();
         assert!(agent.is_ready());
     }

@@ -9,7 +9,8 @@ use std::process::Command;
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
-use crate::process;
+use crate::network;
+use crate::process::{self, run};
 
 /// The user `nobody`. Tests may run as root, which PostgreSQL refuses to do.
 const ORDINARY_USER: &str = "65534";
@@ -45,11 +46,16 @@ impl Version {
 fn reachable(home: &Path, folder: &Path) -> PathBuf {
     let tool = home.canonicalize().expect("the installation exists");
     let is_public = |path: &Path| path.metadata().is_ok_and(|it| it.permissions().mode() & 1 == 1);
-    if !geteuid().is_root() || tool.ancestors().all(is_public) {
+    if !is_real_root() || tool.ancestors().all(is_public) {
         return tool;
     }
     copy(&tool, &folder.join("installation"));
     folder.join("installation")
+}
+
+/// The root of a test's network is its only user, and can merely pose as another.
+fn is_real_root() -> bool {
+    geteuid().is_root() && !network::is_inside()
 }
 
 fn tools() -> PathBuf {
@@ -73,7 +79,9 @@ fn find_bin_dir(versions: &Path, path: &OsStr) -> PathBuf {
 
 /// Adds the arguments that make `setpriv` run `program` as an ordinary user.
 pub(super) fn as_ordinary_user<'a>(setpriv: &'a mut Command, program: &Path) -> &'a mut Command {
-    if geteuid().is_root() {
+    if network::is_inside() {
+        setpriv.args(["unshare", "--map-user", ORDINARY_USER, "--map-group", ORDINARY_USER, "setpriv"]);
+    } else if is_real_root() {
         setpriv.args(["--reuid", ORDINARY_USER, "--regid", ORDINARY_USER, "--clear-groups"]);
     }
     // Changing the user clears the parent-death signal, so set it again.
@@ -96,7 +104,7 @@ pub(super) fn tool_as_ordinary_user<'a>(setpriv: &'a mut Command, name: &str) ->
 }
 
 pub(super) fn give_to_ordinary_user(folder: &Path) {
-    if geteuid().is_root() {
+    if is_real_root() {
         run(Command::new("chown").args(["-R", ORDINARY_USER]).arg(folder));
     }
 }
@@ -123,14 +131,6 @@ pub(super) fn create_data_dir(bin: &Path, folder: &Path) {
 
 fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg("-RP").args([from, to]));
-}
-
-/// Returns the output of a command that must succeed.
-#[track_caller]
-pub(super) fn run(command: &mut Command) -> String {
-    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 #[cfg(test)]

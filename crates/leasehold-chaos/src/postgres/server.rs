@@ -1,5 +1,6 @@
 //! A real PostgreSQL server.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,10 +8,10 @@ use std::process::Command;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::installation::{Version, as_ordinary_user, create_data_dir, give_to_ordinary_user, run};
+use super::installation::{Version, as_ordinary_user, create_data_dir, give_to_ordinary_user};
 use super::session::Session;
-use crate::process::{self, Process};
-use crate::servers::free_port;
+use crate::network::{Host, Place};
+use crate::process::{self, Process, run};
 use crate::wall_clock::WallClock;
 use crate::{eventually, tls};
 
@@ -22,6 +23,7 @@ const DEFAULTS: &str = "fsync = off\nshared_buffers = 16MB\nwal_keep_size = 32MB
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Builder {
+    place: Place,
     version: Version,
     settings: Vec<String>,
     hba: Vec<String>,
@@ -30,6 +32,12 @@ pub struct Builder {
 }
 
 impl Builder {
+    /// Runs the server on this host, with its standard port.
+    pub fn on(mut self, host: &Host) -> Self {
+        self.place = Place::On(host.clone());
+        self
+    }
+
     /// Selects the installation.
     pub fn version(mut self, version: Version) -> Self {
         self.version = version;
@@ -80,8 +88,9 @@ impl Builder {
         create_data_dir(&bin, folder.path());
         let hba = format!(
             "local all tester trust\n{}local all all trust\nlocal replication all trust\n\
-             host all all 127.0.0.1/32 trust\n",
-            self.hba.concat()
+             host {} trust\n",
+            self.hba.concat(),
+            if self.place.is_loopback() { "all all 127.0.0.1/32" } else { "all,replication all samenet" }
         );
         let settings = DEFAULTS.to_owned() + &self.settings.concat();
         for (file, text) in [("data/pg_hba.conf", hba), ("data/postgresql.conf", settings)] {
@@ -94,7 +103,7 @@ impl Builder {
         give_to_ordinary_user(folder.path());
         let mut server = PostgresServer { builder: self, folder, bin, wall_clock, port: 0, process: None };
         process::retry_port_conflicts("postgres", || {
-            server.port = free_port();
+            server.port = server.builder.place.port(5432);
             server.launch()
         });
         server
@@ -128,21 +137,33 @@ impl PostgresServer {
     /// Returns the log on failure.
     fn launch(&mut self) -> Result<(), String> {
         let configure = |command: &mut Command| {
-            as_ordinary_user(command, &self.bin.join("postgres")).current_dir(self.folder());
-            command.args(["-D", "data", "-h", "127.0.0.1", "-p", &self.port.to_string()]);
+            self.builder.place.enter(command);
+            as_ordinary_user(command.arg("setpriv"), &self.bin.join("postgres")).current_dir(self.folder());
+            command.args(["-D", "data", "-h", self.builder.place.listen_ip(), "-p", &self.port.to_string()]);
             command.arg("-k").arg(self.folder());
             if let Some(clock) = &self.wall_clock {
                 clock.apply_to(command);
             }
         };
         let log = self.folder().join("log");
-        self.process = Some(Process::start_logged("setpriv", configure, &log, "is ready to accept")?);
+        self.process = Some(Process::start_logged("env", configure, &log, "is ready to accept")?);
         Ok(())
     }
 
     /// The TCP port, which is also part of the socket's name.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Its address for clients, as `IP:PORT`.
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.builder.place.ip(), self.port)
+    }
+
+    /// The host that it was started on.
+    #[track_caller]
+    pub fn host(&self) -> &Host {
+        self.builder.place.host()
     }
 
     /// The URL for the administrator. No password is needed.
@@ -152,7 +173,7 @@ impl PostgresServer {
 
     /// The URL for `role` or `role:password`.
     pub fn url_as(&self, role: &str) -> String {
-        format!("postgres://{role}@127.0.0.1:{}/postgres", self.port)
+        format!("postgres://{role}@{}/postgres", self.address())
     }
 
     /// The directory with the Unix socket, the certificates and `data`.
@@ -201,11 +222,23 @@ impl PostgresServer {
     #[must_use]
     #[track_caller]
     pub fn standby(&self) -> Self {
-        let standby = self.builder.clone().start_with(|bin, folder| {
+        self.start_standby(self.builder.clone(), self.folder().as_os_str())
+    }
+
+    /// The same on another host. It replicates over the network.
+    #[must_use]
+    #[track_caller]
+    pub fn standby_on(&self, host: &Host) -> Self {
+        self.start_standby(self.builder.clone().on(host), self.host().ip().to_string().as_ref())
+    }
+
+    #[track_caller]
+    fn start_standby(&self, builder: Builder, primary: &OsStr) -> Self {
+        let standby = builder.start_with(|bin, folder| {
             run(Command::new(bin.join("pg_basebackup"))
                 .args(["--write-recovery-conf", "--checkpoint=fast", "--wal-method=fetch", "--no-sync"])
                 .args(["--no-manifest", "-D", "data", "-U", "tester", "-p", &self.port.to_string(), "-h"])
-                .arg(self.folder())
+                .arg(primary)
                 .current_dir(folder));
         });
         let mut session = self.session();

@@ -1,0 +1,6 @@
+//! The library and the command on real clusters, whose servers have hosts of their own on an isolated network.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod jobs;
+mod network;
