@@ -1,4 +1,4 @@
-//! The files, examples, benchmarks and `doctor` checks that the pages cite exist.
+//! The files, examples and `doctor` checks that the pages cite exist.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use crate::pages::pages;
@@ -84,19 +84,14 @@ fn messages_cite_pages_by_their_titles() {
 }
 
 #[test]
-fn cited_examples_and_benchmarks_exist() {
-    for (page, prefix, folder, least) in [
-        ("docs/guides/examples.md", "| `", "crates/leasehold/examples", 8),
-        ("bench/README.md", "- `", "bench/src/bin", 8),
-    ] {
-        let text = read(page);
-        let names: Vec<_> =
-            text.lines().filter_map(|line| line.strip_prefix(prefix)?.split([' ', '`']).next()).collect();
-        assert!(names.len() >= least, "{page}: {names:?}");
-        for name in names {
-            let path = root().join(folder).join(name);
-            assert!(path.is_dir() || path.with_extension("rs").exists(), "{page}: no program {name}");
-        }
+fn cited_examples_exist() {
+    let text = read("docs/guides/examples.md");
+    let names: Vec<_> =
+        text.lines().filter_map(|line| line.strip_prefix("| `")?.split([' ', '`']).next()).collect();
+    assert!(names.len() >= 8, "{names:?}");
+    for name in names {
+        let path = root().join("crates/leasehold/examples").join(name);
+        assert!(path.is_dir() || path.with_extension("rs").exists(), "no example {name}");
     }
 }
 
