@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common::{Outcome, Parent, Role, Shared, Worker};
-use leasehold::keyed::{KeyedFuture, KeyedLocks, KeyedMutex};
+use leasehold::keyed::{KeyedFuture, KeyedLocks, KeyedMutex, KeyedMutexExt};
 use leasehold::{FencingToken, Released};
 
 const TENANT: u32 = 123;
@@ -30,12 +30,10 @@ struct Tenants {
 
 impl Tenants {
     async fn change(&self, tenant: u32, name: &str, value: &str) -> Outcome {
-        // Two statements, because holding `format_args!` across an await makes the future non-`Send`.
-        let acquired = self.locks.acquire(format_args!("example:tenant:{tenant}:settings"));
-        acquired.await?;
+        let key = format!("example:tenant:{tenant}:settings");
+        self.locks.acquire(&key).await?;
         let changed = self.update(tenant, name, value).await;
-        let released = self.locks.release(format_args!("example:tenant:{tenant}:settings"));
-        released.await?;
+        self.locks.release(&key).await?;
         changed
     }
 

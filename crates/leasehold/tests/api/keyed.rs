@@ -222,3 +222,23 @@ fn futures_are_send_even_if_the_key_is_not() {
     };
     assert_eq!(reply.unwrap(), Released::NotHeld);
 }
+
+#[tokio::test]
+async fn injected_locks_take_strings_in_a_spawned_task() {
+    use leasehold::keyed::KeyedMutexExt as _;
+
+    let locks: Arc<dyn KeyedMutex> = Arc::new(keyed().tries(1, ms(1)));
+    let task = tokio::spawn(async move {
+        let key = format!("tenant:{}", 7);
+        let token = locks.acquire("tenant:7").await.unwrap();
+        assert_eq!(locks.acquire(&key).await.unwrap_err().kind(), ErrorKind::Busy);
+        assert!(locks.extend(key.as_str(), secs(600)).await.unwrap() > secs(60));
+        assert_eq!(locks.release_only(key.clone(), token).await.unwrap(), Released::Released);
+        let acquired = <dyn KeyedMutex>::acquire(&*locks, format_args!("{key}"));
+        acquired.await.unwrap();
+        let extended = locks.extend(format_args!("{key}"), secs(1));
+        extended.await.unwrap();
+        locks.release(key).await.unwrap()
+    });
+    assert_eq!(task.await.unwrap(), Released::Released);
+}

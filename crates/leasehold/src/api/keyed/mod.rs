@@ -5,15 +5,14 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> leasehold::Result<()> {
 //! use std::sync::Arc;
-//! use leasehold::keyed::{KeyedLocks, KeyedMutex};
+//! use leasehold::keyed::{KeyedLocks, KeyedMutex, KeyedMutexExt};
 //!
 //! # let (tenant, resource) = (123, "settings");
 //! let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?); // or KeyedLocks::new(&locks)
-//! let acquired = locks.acquire(format_args!("lock:tenant:{tenant}:resource:{resource}"));
-//! acquired.await?;
+//! let key = format!("lock:tenant:{tenant}:resource:{resource}");
+//! locks.acquire(&key).await?;
 //! // one at a time
-//! let released = locks.release(format_args!("lock:tenant:{tenant}:resource:{resource}"));
-//! released.await?;
+//! locks.release(&key).await?;
 //! # Ok(()) }
 //! ```
 
@@ -21,6 +20,7 @@ mod table;
 
 use std::fmt;
 use std::future::Future;
+use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,11 +50,10 @@ pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a
 /// Locks by key, for injection as `Arc<dyn KeyedMutex>`. [`KeyedLocks`] implements it over any store,
 /// including an in-memory one for tests.
 ///
-/// A key is any formatted text, such as `format_args!("lock:tenant:{id}")`. It is the lock's name: 1 to 512 bytes.
+/// A key is the lock's name: 1 to 512 bytes. **Import [`KeyedMutexExt`] too**, to pass it as a `&str` or `String`.
 ///
-/// Call and await in two statements, as below. In a single statement `format_args!` lives across the await,
-/// so the enclosing future is not `Send` and `tokio::spawn` rejects it. [`KeyedLocks`] itself takes keys
-/// directly: `keys.acquire(&key).await`.
+/// Through `&dyn KeyedMutex` or a type parameter, pass `format_args!("{key}")`. Then call and await
+/// in two statements, because a future that holds `format_args!` across an await is not `Send`.
 ///
 /// A hold is identified only by its key. Any task with this object can release another task's lock, and a
 /// late release frees the lock of this process's next holder. If that matters, use
@@ -65,15 +64,14 @@ pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # use std::sync::Arc;
-/// use leasehold::keyed::{KeyedLocks, KeyedMutex};
+/// use leasehold::keyed::{KeyedLocks, KeyedMutex, KeyedMutexExt};
 /// let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?);
 /// let tenant = 17;
 /// let work = tokio::spawn(async move {
-///     let acquired = locks.acquire(format_args!("lock:tenant:{tenant}"));
-///     acquired.await?;
+///     let key = format!("lock:tenant:{tenant}");
+///     locks.acquire(&key).await?;
 ///     // one at a time
-///     let released = locks.release(format_args!("lock:tenant:{tenant}"));
-///     released.await
+///     locks.release(&key).await
 /// });
 /// work.await.expect("it does not panic")?;
 /// # Ok(()) }
@@ -92,7 +90,7 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
     ///
     /// # Round trips
     /// One if it is free.
-    fn acquire(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, FencingToken>;
+    fn acquire(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, FencingToken>; // for &str, use KeyedMutexExt
 
     /// Releases a key acquired through this object. If it is not held, returns [`Released::NotHeld`] and logs
     /// a warning.
@@ -127,6 +125,43 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
     /// One.
     fn extend(&self, key: fmt::Arguments<'_>, ttl: Duration) -> KeyedFuture<'_, Duration>;
 }
+
+/// Lets an `Arc` or `Box` of `dyn KeyedMutex` take a `&str`, a `String` or any other `Display` as the key.
+///
+/// ```
+/// use std::sync::Arc;
+/// use leasehold::keyed::{KeyedLocks, KeyedMutex, KeyedMutexExt};
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> leasehold::Result<()> {
+/// let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?);
+/// locks.acquire("lock:tenant:17").await?;
+/// # Ok(()) }
+/// ```
+// Inherent methods would need no import, but would make `<dyn KeyedMutex>::acquire` ambiguous.
+pub trait KeyedMutexExt: Deref<Target = dyn KeyedMutex> {
+    /// See [`KeyedMutex::acquire`].
+    fn acquire(&self, key: impl fmt::Display) -> KeyedFuture<'_, FencingToken> {
+        KeyedMutex::acquire(&**self, format_args!("{key}"))
+    }
+
+    /// See [`KeyedMutex::release`].
+    fn release(&self, key: impl fmt::Display) -> KeyedFuture<'_, Released> {
+        KeyedMutex::release(&**self, format_args!("{key}"))
+    }
+
+    /// See [`KeyedMutex::release_only`].
+    fn release_only(&self, key: impl fmt::Display, token: FencingToken) -> KeyedFuture<'_, Released> {
+        KeyedMutex::release_only(&**self, format_args!("{key}"), token)
+    }
+
+    /// See [`KeyedMutex::extend`].
+    fn extend(&self, key: impl fmt::Display, ttl: Duration) -> KeyedFuture<'_, Duration> {
+        KeyedMutex::extend(&**self, format_args!("{key}"), ttl)
+    }
+}
+
+impl KeyedMutexExt for Arc<dyn KeyedMutex> {}
+impl KeyedMutexExt for Box<dyn KeyedMutex> {}
 
 /// Locks by key over any store; see [`KeyedMutex`].
 ///

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold::fence::{Fence, StaleToken};
-use leasehold::keyed::{KeyedLocks, KeyedMutex};
 use leasehold::{ErrorKind, FencingToken, Locks, Retry};
 
 /// A fenced counter.
@@ -158,13 +157,16 @@ async fn error_of_the_work_is_passed_on() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn key_is_acquired_and_released() -> leasehold::Result<()> {
-    let locks = leasehold::connect("memory:").await?;
-    let tenant = 7;
+    acquire_and_release(leasehold::connect("memory:").await?, 7).await
+}
+
+async fn acquire_and_release(locks: leasehold::Locks, tenant: u32) -> leasehold::Result<()> {
+    use leasehold::keyed::{KeyedLocks, KeyedMutex, KeyedMutexExt};
+
     let keyed: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::new(&locks));
-    let acquired = keyed.acquire(format_args!("lock:tenant:{tenant}:settings"));
-    acquired.await?; // held for 60 s; fails with Busy after about 5 s
-    let released = keyed.release(format_args!("lock:tenant:{tenant}:settings"));
-    released.await?;
+    let key = format!("lock:tenant:{tenant}:settings");
+    keyed.acquire(&key).await?; // held for 60 s; fails with Busy after about 5 s
+    keyed.release(&key).await?;
     assert!(locks.mutex("lock:tenant:7:settings").try_lock().await?.is_some());
     Ok(())
 }
