@@ -22,7 +22,7 @@ async fn refresh(locks: &Locks, rebuild: impl Future<Output = ()>) -> leasehold:
     match locks.mutex("lock:front-page").lock_for(Duration::from_millis(200)).await {
         Ok(Some(_guard)) => rebuild.await,
         Ok(None) => {} // another replica is rebuilding it
-        Err(error) if error.is_transient() => {
+        Err(error) if error.is_transient() || error.has_passing_cause() => {
             tracing::warn!(%error, "rebuilding the page without its lock");
             rebuild.await;
         }
@@ -54,5 +54,19 @@ async fn only_the_second_recipe_works_without_the_store() -> leasehold::Result<(
         assert_eq!((status?.as_u16(), is_rebuilt.get()), expected);
         assert_eq!(is_paid.get(), !is_held);
     }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn second_recipe_works_while_redis_is_full() -> leasehold::Result<()> {
+    let server = leasehold_chaos::servers::RedisServer::start();
+    let locks = leasehold::connect(&server.url()).await?;
+    server.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    let refused = locks.mutex("other").try_lock().await;
+    assert!(refused.is_err_and(|error| error.kind() == ErrorKind::Rejected));
+    let is_rebuilt = Cell::new(false);
+    refresh(&locks, async { is_rebuilt.set(true) }).await?;
+    assert!(is_rebuilt.get());
     Ok(())
 }
