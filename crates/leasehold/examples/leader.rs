@@ -105,8 +105,12 @@ async fn check_result(parent: &mut Parent) -> Outcome<ExitCode> {
         println!("candidate {leader} was killed, and {took} ms later candidate {next} was at work");
     }
     let count = overlapping(&turns(parent)?);
-    println!("{count} candidates were at work at once.");
-    Ok(if count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if count > 0 {
+        println!("{count} candidates were at work at once.");
+        return Ok(ExitCode::FAILURE);
+    }
+    println!("One candidate was at work at a time.");
+    Ok(ExitCode::SUCCESS)
 }
 
 #[tokio::main(flavor = "current_thread")]

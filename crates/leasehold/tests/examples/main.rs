@@ -19,7 +19,7 @@ const THREE_BILLS: &str = "3 bills were sent for 3 jobs.";
 const FOUR_CHANGES: &str = "4 of 4 changes are there.";
 const NONE_TOO_SOON: &str = "0 of them came within 1s of one before.";
 const ALL_VIEWS: &str = "36 of 36 views of 12 pages were counted.";
-const ONE_LEADER: &str = "0 candidates were at work at once.";
+const ONE_LEADER: &str = "One candidate was at work at a time.";
 const THREE_RUNS: &str = "3 periods had 3 runs.";
 const BY_THE_SECOND: &str = "The report was written by the second holder.";
 
