@@ -254,7 +254,7 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     }
 
     /// Takes the lock from `held` if that grant still holds it, so that its next renewal returns `Lost`. One
-    /// to three round trips.
+    /// to three round trips. If `held` has no token, as when a job replaces a note, its claim id alone must match.
     ///
     /// `by` then holds the lock for its TTL, which gives the previous holder time to notice. Releasing `by`
     /// hands the lock to the next waiter, with a larger token than the revoked one. A retry with the same

@@ -96,9 +96,10 @@ impl Name {
         Ok(Self(bytes.into()))
     }
 
-    /// Validates a name read from a store, which may be a lock's or a note's.
-    #[allow(dead_code, reason = "unused in a build with only the memory store")]
-    pub(crate) fn stored(bytes: impl AsRef<[u8]>) -> Option<Self> {
+    /// Validates a name read from a store, which may be a lock's or a [`Note`]'s. `None` if it is neither.
+    ///
+    /// A store needs this to list jobs, because [`Name::new`] rejects the names of their notes.
+    pub fn stored(bytes: impl AsRef<[u8]>) -> Option<Self> {
         let note = || Some(Self(bytes.as_ref().into())).filter(|name| name.note_parts().is_some());
         Self::new(&bytes).ok().or_else(note)
     }
@@ -119,7 +120,7 @@ impl Name {
     }
 
     /// Whether a listing of this prefix includes the name. Notes are listed under their own prefix only.
-    pub(crate) fn is_listed_under(&self, prefix: &[u8]) -> bool {
+    pub fn is_listed_under(&self, prefix: &[u8]) -> bool {
         self.0.starts_with(prefix) && self.is_note() == prefix.starts_with(NOTE_PREFIX)
     }
 

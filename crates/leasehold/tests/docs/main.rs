@@ -14,6 +14,7 @@ mod kubernetes;
 mod lua;
 mod manifest;
 mod neighbours;
+mod own_store;
 mod pages;
 mod repo;
 mod snippets;

@@ -59,6 +59,7 @@ macro_rules! suite {
     };
     (@each $make:expr; $needs:tt $($clause:ident)*) => {
         $(suite!(@one $make; $needs $clause);)*
+        suite!(@one $make; $needs jobs_can_be_kept);
 
         const _: () = assert!([$(stringify!($clause)),*].len() == CLAUSES.len(), "a clause has no test");
     };

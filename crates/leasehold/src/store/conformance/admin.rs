@@ -6,7 +6,8 @@ use super::helpers::{
 use crate::clock;
 use crate::store::{Store, note};
 use crate::types::{
-    Acquired, Binding, Claim, FencingToken, Grant, Held, Name, Query, Record, Released, Renewal, Revoked,
+    Acquired, Binding, Claim, FencingToken, Grant, HISTORY_KIND, Held, Name, Query, Record, Released,
+    Renewal, Revoked, note_prefix,
 };
 
 /// Clause 14: revocation affects only the specified grant, and transfers the lock to the revoker's claim.
@@ -113,6 +114,26 @@ pub async fn notes_are_not_locks(store: &dyn Store) {
         note::erase(store, kind, &lock).await.expect("erase failed");
         assert_eq!(note::read(store, kind, &lock).await.expect("request failed"), None);
     }
+}
+
+/// Notes can be replaced atomically and listed, which jobs need. This check is optional, and not one of the
+/// [`CLAUSES`](super::CLAUSES).
+pub async fn jobs_can_be_kept(store: &dyn Store) {
+    let job = unique_name("job");
+    let name = Name::of_note(HISTORY_KIND, &job).expect("a valid kind");
+    let mut last = None;
+    for label in ["started", "ended"] {
+        let record = Record { label: Some(label.into()), ..Record::of_this_process() };
+        last = note::swap(store, HISTORY_KIND, &job, last, &record, TTL).await.expect("write failed");
+        assert!(last.is_some(), "revoke must replace a note by its claim id, without a token");
+        let notes = note::list(store).await.expect("request failed");
+        let found = notes.iter().find(|(lock, ..)| *lock == job).map(|(.., note)| &note.record);
+        assert_eq!(found, Some(&record), "the note is not listed: see Name::stored");
+    }
+    let prefix = note_prefix(HISTORY_KIND, job.as_bytes());
+    assert_eq!(listed(store, &prefix).await, [name], "see Name::is_listed_under");
+    note::erase(store, HISTORY_KIND, &job).await.expect("erase failed");
+    assert_eq!(listed(store, &prefix).await, [], "an erased note is listed");
 }
 
 /// The names of all held locks that start with `prefix`.

@@ -126,3 +126,10 @@ pub(super) async fn wait_for_hand_off(store: &dyn Store, claim: &Claim) -> Grant
 pub(super) async fn view(store: &dyn Store, name: &Name) -> LockView {
     store.inspect(&Query::One(name.clone())).await.expect("request failed").items.remove(0)
 }
+
+/// Releases claims whatever their outcome. If that fails, they expire.
+pub(super) async fn clean_up<const N: usize>(store: &dyn Store, claims: [&Claim; N]) {
+    for claim in claims {
+        drop(store.release(&Held::unanswered(claim)).await);
+    }
+}

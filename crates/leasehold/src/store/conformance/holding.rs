@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use futures_util::future::join;
+
 use super::helpers::{
     TTL, claim, expect_busy, expect_grant, poll_interval, release, renew, submit, unique_name, unlock, view,
     wait_for_expiry,
 };
+use super::{leases, races};
 use crate::clock;
 use crate::store::Store;
 use crate::types::{Acquired, ErrorKind, Held, MAX_NAME_BYTES, Name, Released, Renewal};
@@ -36,6 +39,8 @@ pub async fn one_holder(store: &dyn Store) {
         clock::sleep(poll_interval(store, 2)).await;
     }
     assert!(clock::now() >= trusted, "granted again while the first lease was still valid");
+
+    races::acquiring_is_atomic(store).await;
 }
 
 /// Clause 2: resending a claim yields the same grant and token.
@@ -64,6 +69,8 @@ pub async fn release_by_a_stranger_changes_nothing(store: &dyn Store) {
     assert_eq!(release(store, &Held::new(&claim(&name, TTL), &grant)).await, Released::HeldByOther);
     let still = Held { extend: None, ..Held::new(&holder, &grant) };
     assert!(matches!(renew(store, &still).await, Renewal::Renewed(_)));
+
+    races::releasing_is_atomic(store).await;
 }
 
 /// Clause 4: releasing twice, or after expiry, is not an error.
@@ -127,6 +134,8 @@ pub async fn renewing_after_a_loss_says_lost(store: &dyn Store) {
     let grant = expect_grant(store, &next).await;
     assert_eq!(renew(store, &held).await, Renewal::Lost, "a renewal took over another's lock");
     unlock(store, &Held::new(&next, &grant)).await;
+
+    races::renewing_is_atomic(store).await;
 }
 
 /// Clause 11: names never collide.
@@ -163,7 +172,8 @@ pub async fn names_never_collide(store: &dyn Store) {
     }
 }
 
-/// Clause 12: a lease counts from before the request. A TTL out of range is rejected before any I/O.
+/// Clause 12: every reported lease is kept, and counts from before the request.
+/// A TTL out of range is rejected before any I/O.
 pub async fn leases_are_bounded_and_counted_from_before(store: &dyn Store) {
     let guarantees = store.guarantees();
     let name = unique_name("bounds");
@@ -184,14 +194,18 @@ pub async fn leases_are_bounded_and_counted_from_before(store: &dyn Store) {
         assert!(!grant.ttl.is_zero() && grant.ttl <= ttl, "{:?} granted of {ttl:?}", grant.ttl);
         unlock(store, &Held::new(&mine, &grant)).await;
     }
-    // The lock stays held for the granted TTL, counted from before the request.
-    let short = guarantees.least_ttl.max(Duration::from_millis(120));
+    join(lease_counts_from_before(store, &name), leases::reported_leases_are_kept(store)).await;
+}
+
+/// The lock stays held for the granted TTL, counted from before the request.
+async fn lease_counts_from_before(store: &dyn Store, name: &Name) {
+    let short = store.guarantees().least_ttl.max(Duration::from_millis(120));
     let sent = clock::now();
-    let grant = expect_grant(store, &claim(&name, short)).await;
-    wait_for_expiry(store, &name, short).await;
+    let grant = expect_grant(store, &claim(name, short)).await;
+    wait_for_expiry(store, name, short).await;
     let held_for = clock::now().since(sent);
     assert!(
         held_for.saturating_add(crate::store::lease::drift(grant.ttl)) >= grant.ttl,
-        "free after {held_for:?}"
+        "the lease ended early, after {held_for:?}"
     );
 }

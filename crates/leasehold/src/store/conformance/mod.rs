@@ -10,8 +10,12 @@
 //! for clause in conformance::CLAUSES {
 //!     (clause.check)(&store).await; // panics on a violation
 //! }
+//! conformance::jobs_can_be_kept(&store).await; // only if you run jobs on it
 //! # }
 //! ```
+//!
+//! The checks race calls within one task, so the calls interleave only where they await. A store that blocks, or that sends
+//! one call at a time, can pass although its changes are not atomic. Test such a store from several processes too.
 
 use std::pin::Pin;
 
@@ -20,12 +24,17 @@ use crate::store::Store;
 mod admin;
 mod helpers;
 mod holding;
+mod leases;
 mod modes;
 mod overlaps;
+mod races;
 mod tokens;
 mod waiting;
 
-pub use admin::{a_hold_is_known_by_its_claim, a_lock_is_revoked_from_one_grant_only, notes_are_not_locks};
+pub use admin::{
+    a_hold_is_known_by_its_claim, a_lock_is_revoked_from_one_grant_only, jobs_can_be_kept,
+    notes_are_not_locks,
+};
 pub use holding::{
     an_unrenewed_claim_becomes_free, leases_are_bounded_and_counted_from_before, names_never_collide,
     one_holder, release_by_a_stranger_changes_nothing, releasing_again_is_not_an_error,

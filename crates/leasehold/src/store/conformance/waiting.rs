@@ -197,7 +197,7 @@ pub async fn a_late_request_creates_nothing(store: &dyn Store) {
         for _ in 0..2 {
             let late = store.acquire(&mine).await;
             let rejected = matches!(&late, Err(error) if error.kind() == ErrorKind::Rejected);
-            assert!(rejected, "a withdrawn claim was granted: {late:?}");
+            assert!(rejected, "a withdrawn claim must fail with Rejected: {late:?}");
         }
         let next = claim(&name, TTL);
         let grant = expect_grant(store, &next).await;
