@@ -357,8 +357,8 @@ pub(crate) async fn register(locks: &Locks, guard: &GuardSet, ttl: Duration) -> 
 pub(crate) fn long_ttl_warning(locks: &Locks, ttl: Duration) -> Option<String> {
     let delay = locks.guarantees().lock_delay.filter(|delay| ttl > *delay)?;
     Some(format!(
-        "the TTL of {} exceeds the lock-delay of {}, so two holders are possible if the Consul agent is \
-         removed from its cluster; use a shorter --ttl",
+        "the TTL of {} exceeds the lock-delay of {}, so two holders are possible if Consul ends the \
+         lock's session early; use a shorter --ttl",
         text::duration(ttl),
         text::duration(delay)
     ))

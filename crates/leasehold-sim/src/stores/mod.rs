@@ -54,7 +54,7 @@ pub static STORES: &[StoreKind] = &[
     kind("redis", redis_node).sometimes_with_grace(),
     kind("redis-quorum", || quorum(redis_node)).sometimes_with_grace(),
     kind("redis-ring", || ring(redis_node)).sometimes_with_grace(),
-    kind("consul", || add(consul::Consul::start())).with_coarse_leases(),
+    kind("consul", || add(consul::Consul::for_seed())).with_coarse_leases(),
     kind("etcd", || add(etcd::Etcd::start())).with_coarse_leases(),
     kind("sentinel", || add(redis::Sentinel::start())).sometimes_with_grace(),
     kind("cluster", || add(redis::Cluster::start())).sometimes_with_grace(),

@@ -60,8 +60,8 @@ impl<'a> Pair<'a> {
         } else if request.path == "txn" {
             let mut body = parsed(&request.body);
             for op in body.as_array_mut().expect("operations").iter_mut().map(|op| &mut op["KV"]) {
-                if let Some(session) = op["Session"].as_str() {
-                    op["Session"] = self.sessions[session].clone().into();
+                if let Some(session) = op["Session"].as_str().and_then(|id| self.sessions.get(id)) {
+                    op["Session"] = session.clone().into();
                 }
                 // If no reply had an index, no key has it.
                 if let Some(index) = op["Index"].as_u64() {
@@ -111,11 +111,13 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// The requests of one seed, under a prefix of their own.
+/// The requests of one seed, with a prefix and a node of their own.
 fn requests_of(seed: u64) -> Vec<Request> {
     let store = STORES.iter().find(|store| store.name == "consul").expect("the store");
     let requests = std::thread::spawn(move || record(|| drop(simulate(store, seed)))).join().expect("a run");
-    let moved = |text: &str| text.replace("locks/", &format!("seed{seed}/"));
+    let moved = |text: &str| {
+        text.replace("locks/", &format!("seed{seed}/")).replace("leasehold-sessions", &format!("seed{seed}"))
+    };
     let is_compared = |request: &Request| !["agent/self", "status/leader"].contains(&&*request.path);
     let requests = requests.into_iter().filter(is_compared);
     requests.map(|it| Request { path: moved(&it.path), body: moved(&it.body), ..it }).collect()
@@ -187,6 +189,22 @@ fn agent_refuses_wrong_and_ended_sessions_like_the_model() {
         let reply = pair.send(&request).expect("the same reply");
         assert!(reply.body.contains(text), "{reply:?}");
     }
+}
+
+#[test]
+#[ignore = "needs consul"]
+fn agent_registers_nodes_and_releases_keys_like_the_model() {
+    let agent = ConsulAgent::start();
+    let mut pair = Pair::new(&agent);
+    let body = json!({"TTL": "10000ms", "LockDelay": "10000ms", "Behavior": "release", "Node": "n", "Checks": [], "NodeChecks": []});
+    let create = Request::put("session/create", &body.to_string());
+    assert_eq!(pair.send(&create).unwrap().status, 500);
+    pair.send(&Request::put("catalog/register", r#"{"Node": "n", "SkipNodeUpdate": true}"#)).unwrap();
+    let session = pair.send(&create).unwrap();
+    pair.send(&lock("a", &session, "YQ==")).unwrap();
+    pair.send(&Request::put("session/destroy/session1", "")).unwrap();
+    assert_eq!(pair.send(&get("a")).unwrap().status, 200);
+    assert!(pair.send(&lock("a", &session, "")).unwrap().body.contains("lock delay"));
 }
 
 #[test]

@@ -225,5 +225,6 @@ fn runs_of_a_frequent_job_share_one_scan_and_leave_no_more_keys() {
             assert_eq!(consul.keys().len(), 5, "{:?}", consul.keys());
         });
     });
-    assert_eq!(requests.iter().filter(|request| request.query.contains_key("keys")).count(), 1);
+    let scans = requests.iter().filter(|request| request.query.contains_key("keys"));
+    assert_eq!(scans.filter(|request| request.path == "kv/locks/leasehold").count(), 1);
 }

@@ -5,6 +5,7 @@ mod claims;
 mod consul;
 mod consul_model;
 mod consul_notes;
+mod consul_orphans;
 mod consul_overload;
 mod etcd;
 mod etcd_model;

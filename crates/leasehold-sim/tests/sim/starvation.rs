@@ -118,6 +118,22 @@ fn lone_worker_on_consul_loses_under_a_tenth() {
 }
 
 #[test]
+fn caller_on_consul_pauses_only_if_it_keeps_the_lock_busy() {
+    for (rest, pauses) in [(ms(40), false), (ms(0), true)] {
+        on_one(Consul::start, async move |_, process| {
+            let (mutex, end, mut longest) = (process.locks.mutex("a"), now().plus(secs(4)), ms(0));
+            while now() < end {
+                let began = now();
+                mutex.lock().await.unwrap().unlock().await.unwrap();
+                longest = longest.max(now().since(began));
+                sleep(rest).await;
+            }
+            assert_eq!(longest > ms(70), pauses, "{longest:?}");
+        });
+    }
+}
+
+#[test]
 fn short_wait_on_consul_gets_a_free_lock_during_the_pause() {
     on_one(Consul::start, async |_, process| {
         let mutex = process.locks.mutex("a");

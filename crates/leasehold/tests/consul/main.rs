@@ -5,6 +5,7 @@
 mod support;
 
 mod common;
+mod ended_sessions;
 mod faults;
 mod ingress;
 mod late_requests;

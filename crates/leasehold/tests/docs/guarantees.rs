@@ -123,7 +123,13 @@ fn failure_table_gives_a_linked_verdict_for_every_store() {
             let (verdict, anchor) =
                 cell.split_once("](../reference/failures.md#").unwrap_or_else(|| panic!("no link: {cell}"));
             assert!(
-                ["[safe", "[**two holders** without `grace`", "[**two holders**"].contains(&verdict),
+                [
+                    "[safe",
+                    "[**two holders** without `grace`",
+                    "[**two holders** without `durable_sessions`",
+                    "[**two holders**"
+                ]
+                .contains(&verdict),
                 "not a verdict: {cell}"
             );
             assert!(anchor.ends_with(')') && !anchor.contains(' '), "more than a verdict: {cell}");

@@ -19,6 +19,14 @@ pub(super) struct Entry {
     pub(super) modify_index: u64,
 }
 
+/// What the end of a session does to its keys.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Behavior {
+    Delete,
+    Release,
+}
+
 /// One operation of a transaction.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "PascalCase")]
@@ -71,12 +79,19 @@ impl Keys {
         written.chain(under(&self.deleted, prefix).copied()).max().unwrap_or(self.changed.max(1))
     }
 
-    /// Deletes the keys that a session holds, and returns them.
-    pub(super) fn delete_held_by(&mut self, session: &str, index: u64) -> Vec<Entry> {
+    /// Frees the keys that a session holds, and returns them as they were.
+    pub(super) fn free_held_by(&mut self, session: &str, behavior: Behavior, index: u64) -> Vec<Entry> {
         let held = self.entries.values().filter(|entry| entry.session.as_deref() == Some(session));
         let held: Vec<_> = held.cloned().collect();
         for entry in &held {
-            self.delete(&entry.key, index);
+            match behavior {
+                Behavior::Delete => self.delete(&entry.key, index),
+                Behavior::Release => {
+                    let released = Entry { session: None, modify_index: index, ..entry.clone() };
+                    self.entries.insert(entry.key.clone(), released);
+                    self.changed = index;
+                }
+            }
         }
         held
     }

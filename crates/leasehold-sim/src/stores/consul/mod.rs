@@ -1,7 +1,8 @@
 //! A model of a Consul cluster behind one agent. The library's client reaches it in whole HTTP exchanges.
 //!
-//! Faults: restarts, elections, rate limits, and sessions that end early. Servers that are behind the leader,
-//! ACLs and `consul lock` are not simulated.
+//! Faults: restarts that may forget the lock-delays, elections, rate limits, an agent that leaves, and sessions that
+//! end early, even while a claim is being committed. Servers that are behind the leader, ACLs
+//! and `consul lock` are not simulated.
 
 mod keys;
 mod locks;
@@ -89,6 +90,8 @@ pub struct Consul {
     condition: Cell<Condition>,
     /// The keys of sessions that ended early. Their lock-delay protects the holders.
     interrupted: RefCell<Vec<Entry>>,
+    /// Whether the next claim for a held key is committed just after the end of the holder's session.
+    is_race_due: Cell<bool>,
     changed: Notify,
 }
 
@@ -96,6 +99,11 @@ impl Consul {
     /// Starts a cluster.
     pub fn start() -> Rc<Self> {
         Self::with_query(pick(&["", "?durable_jobs=yes", "?lock_delay=0s"]))
+    }
+
+    /// Like [`start`](Self::start), but the first session may need further requests, which no script expects.
+    pub(crate) fn for_seed() -> Rc<Self> {
+        if chance(0.25) { Self::with_query("?durable_sessions=yes") } else { Self::start() }
     }
 
     /// Starts a cluster whose clients end their URL with `query`.
@@ -106,6 +114,7 @@ impl Consul {
             model: RefCell::new(Model::new(pick(&[100, 150, 200]))),
             condition: Cell::new(Condition::Healthy),
             interrupted: RefCell::default(),
+            is_race_due: Cell::new(false),
             changed: Notify::new(),
         });
         CLUSTER.set(Rc::downgrade(&consul));
@@ -119,9 +128,25 @@ impl Consul {
         self.end_session(&session.expect("a holder"));
     }
 
-    /// Like an agent that leaves the cluster, and joins it again.
+    /// Ends a holder's session when the next claim for its key has passed the check for a lock-delay.
+    pub fn end_holder_during_next_claim(&self) {
+        self.is_race_due.set(true);
+    }
+
+    /// Like a leader that restarts from a snapshot. This excuses only holders whose sessions had ended early.
+    pub fn forget_lock_delays(&self) {
+        let forget = || self.model.borrow_mut().forget_delays();
+        let is_protected = |entry: &Entry| self.model.borrow().is_delayed(&entry.key, self.now());
+        if self.interrupted.borrow().iter().any(is_protected) {
+            checks::losing_holds(forget);
+        } else {
+            forget();
+        }
+    }
+
+    /// Like an agent that leaves the cluster, and joins it again. That ends all sessions of its node.
     pub fn end_all_sessions(&self) {
-        let sessions: Vec<_> = self.model.borrow().sessions().cloned().collect();
+        let sessions = self.model.borrow().sessions_of_agent();
         for session in &sessions {
             self.end_session(session);
         }
@@ -181,9 +206,9 @@ impl Consul {
 
     fn end_session(&self, id: &str) -> Vec<Entry> {
         note(|| Request::put(&format!("session/destroy/{id}"), ""));
-        let deleted = self.model.borrow_mut().end_session(id, self.now());
+        let held = self.model.borrow_mut().end_session(id, self.now());
         self.changed.notify_waiters();
-        deleted
+        held
     }
 
     /// Returns `None` if the connection breaks.
@@ -229,8 +254,8 @@ impl Consul {
             checks::servers_changed();
             return Reply::text(200, "true");
         }
+        let reply = self.race(request).unwrap_or_else(|| self.model.borrow_mut().handle(request, self.now()));
         note(|| request.clone());
-        let reply = self.model.borrow_mut().handle(request, self.now());
         if request.is_write() && reply.status == 200 {
             self.changed.notify_waiters();
             checks::servers_changed();
@@ -238,19 +263,48 @@ impl Consul {
         reply
     }
 
-    /// Like an operator, or an agent that leaves. Only a lock-delay that is too short excuses a second holder.
-    fn interrupt_session(&self) {
-        let sessions: Vec<_> = self.model.borrow().sessions().cloned().collect();
-        let Some(id) = fastrand::choice(sessions) else { return };
+    /// Returns `None` unless the request is the claim that a race was waiting for.
+    fn race(&self, request: &Request) -> Option<Reply> {
+        let ops = (self.is_race_due.get() && request.path == "txn").then(|| request.ops())?;
+        let holder = {
+            let model = self.model.borrow();
+            let mut locks = ops.iter().filter(|op| op.verb == "lock");
+            let holder = locks.find_map(|op| model.keys.under(&op.key).find_map(|it| it.session.clone()));
+            holder.filter(|_| model.refusal(&ops, self.now()).is_none())?
+        };
+        self.is_race_due.set(false);
+        self.interrupt(&holder);
+        Some(self.model.borrow_mut().commit(&ops))
+    }
+
+    /// Like an operator, or an agent that leaves.
+    async fn interrupt_sessions(&self) {
+        if chance(0.4) {
+            self.is_race_due.set(true);
+            sleep(plan().long_delay()).await;
+            return self.is_race_due.set(false);
+        }
+        let mut sessions = self.model.borrow().sessions_of_agent();
+        if chance(0.7) {
+            let all: Vec<_> = self.model.borrow().sessions().cloned().collect();
+            sessions = Vec::from_iter(fastrand::choice(all));
+        }
+        for id in &sessions {
+            self.interrupt(id);
+        }
+    }
+
+    /// Ends a session early. Only a lock-delay that is too short excuses a second holder.
+    fn interrupt(&self, id: &str) {
         trace!("{id} is destroyed");
         checks::losing_holds(|| {
-            let deleted = self.end_session(&id);
+            let held = self.end_session(id);
             // They count as holders until the lock-delay is over.
-            for (id, _) in deleted.iter().filter_map(locks::claim_of) {
+            for (id, _) in held.iter().filter_map(locks::claim_of) {
                 checks::excuse_leftover(id);
                 checks::ousting(id);
             }
-            self.interrupted.borrow_mut().extend(deleted);
+            self.interrupted.borrow_mut().extend(held);
         });
     }
 }
@@ -285,13 +339,16 @@ impl Backend for Consul {
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             if chance(0.25) {
-                return self.interrupt_session();
+                return self.interrupt_sessions().await;
             }
             let condition = pick(&[Condition::RateLimited, Condition::LosingLeader, Condition::Stopped]);
             let length = plan().long_delay();
             trace!("{:?} is {condition:?} for {length:?}", self.machine);
             if condition == Condition::Stopped {
                 network::take_down(self.machine, length);
+                if fastrand::bool() {
+                    self.forget_lock_delays();
+                }
             }
             self.condition.set(condition);
             self.changed.notify_waiters();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::keys::{Entry, Keys, Op};
+use super::keys::{Behavior, Entry, Keys, Op};
 
 const MIN_TTL: Duration = Duration::from_secs(1);
 const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -39,6 +39,12 @@ impl Request {
         Some((index, millis(self.query.get("wait")?)))
     }
 
+    /// The operations of a transaction.
+    pub(super) fn ops(&self) -> Vec<Op> {
+        let ops: Vec<BTreeMap<&str, Op>> = serde_json::from_str(&self.body).expect("a list of operations");
+        ops.into_iter().map(|mut op| op.remove("KV").expect("an operation on a key")).collect()
+    }
+
     /// Leasehold marks each transaction that only reads as consistent.
     pub(super) fn is_write(&self) -> bool {
         self.method == "PUT" && !self.query.contains_key("consistent")
@@ -65,6 +71,11 @@ impl Reply {
         Self::text(status, serde_json::to_string(body).expect("a reply is JSON"))
     }
 
+    fn conflict(failures: &[(usize, String)]) -> Self {
+        let errors: Vec<_> = failures.iter().map(|(at, why)| json!({"OpIndex": at, "What": why})).collect();
+        Self::json(409, &json!({"Results": null, "Errors": errors}))
+    }
+
     /// The reply to a query, which is 404 if nothing was found.
     fn found(index: u64, items: &[impl Serialize]) -> Self {
         Self { index, ..if items.is_empty() { Self::text(404, "") } else { Self::json(200, &items) } }
@@ -75,6 +86,8 @@ impl Reply {
 struct Session {
     ttl: Duration,
     lock_delay: Duration,
+    behavior: Behavior,
+    is_on_agent: bool,
     renewed: Duration,
 }
 
@@ -83,6 +96,8 @@ struct Session {
 pub struct Model {
     pub(super) keys: Keys,
     sessions: BTreeMap<String, Session>,
+    /// The catalog's nodes that have no agent.
+    nodes: BTreeSet<String>,
     /// Until when each key cannot be locked.
     delays: BTreeMap<String, Duration>,
     /// The index of the latest write. Only its order matters.
@@ -95,12 +110,16 @@ pub struct Model {
 impl Model {
     /// An empty cluster whose sessions last for `lifetime` percent of their TTL.
     pub fn new(lifetime: u32) -> Self {
-        let (keys, sessions, delays) = Default::default();
-        Self { keys, sessions, delays, index: 1, sessions_created: 0, lifetime }
+        let (keys, sessions, nodes, delays) = Default::default();
+        Self { keys, sessions, nodes, delays, index: 1, sessions_created: 0, lifetime }
     }
 
     pub(super) fn sessions(&self) -> impl Iterator<Item = &String> {
         self.sessions.keys()
+    }
+
+    pub(super) fn sessions_of_agent(&self) -> Vec<String> {
+        self.sessions.iter().filter(|(_, it)| it.is_on_agent).map(|(id, _)| id.clone()).collect()
     }
 
     /// The session that expires first, and when. The caller destroys it then.
@@ -113,16 +132,21 @@ impl Model {
         self.sessions.get(session).map(|it| it.renewed + it.ttl).or_else(|| self.delays.get(key).copied())
     }
 
-    /// Deletes a session and its keys, and starts their lock-delay. Returns the deleted keys.
+    /// Ends a session, and starts the lock-delay of its keys. Returns them as they were.
     pub(super) fn end_session(&mut self, id: &str, now: Duration) -> Vec<Entry> {
         self.index += 1;
         let Some(session) = self.sessions.remove(id) else { return Vec::new() };
-        let deleted = self.keys.delete_held_by(id, self.index);
-        self.delays.extend(deleted.iter().map(|entry| (entry.key.clone(), now + session.lock_delay)));
-        deleted
+        let held = self.keys.free_held_by(id, session.behavior, self.index);
+        self.delays.extend(held.iter().map(|entry| (entry.key.clone(), now + session.lock_delay)));
+        held
     }
 
-    fn is_delayed(&self, key: &str, now: Duration) -> bool {
+    /// Lock-delays are only in memory, and no snapshot has them.
+    pub(super) fn forget_delays(&mut self) {
+        self.delays.clear();
+    }
+
+    pub(super) fn is_delayed(&self, key: &str, now: Duration) -> bool {
         self.delays.get(key).is_some_and(|until| now < *until)
     }
 
@@ -135,7 +159,15 @@ impl Model {
     pub fn handle(&mut self, request: &Request, now: Duration) -> Reply {
         let (area, rest) = request.path.split_once('/').unwrap_or((&request.path, ""));
         match (&*request.method, area, rest.split_once('/').unwrap_or((rest, ""))) {
-            ("PUT", "txn", _) => self.transact(&request.body, now),
+            ("PUT", "txn", _) => {
+                let ops = request.ops();
+                self.refusal(&ops, now).unwrap_or_else(|| self.commit(&ops))
+            }
+            ("PUT", "catalog", ("register", _)) => {
+                let body: Value = serde_json::from_str(&request.body).expect("a node");
+                self.nodes.insert(body["Node"].as_str().expect("a name").into());
+                Reply::json(200, &true)
+            }
             ("GET", "kv", _) => self.query(rest, &request.query),
             ("PUT", "session", ("create", _)) => self.create_session(&request.body, now),
             ("PUT", "session", ("renew", id)) => self.renew_session(id, now),
@@ -155,39 +187,28 @@ impl Model {
         }
     }
 
-    fn transact(&mut self, body: &str, now: Duration) -> Reply {
-        let ops: Vec<BTreeMap<&str, Op>> = serde_json::from_str(body).expect("a list of operations");
-        let ops: Vec<_> =
-            ops.into_iter().map(|mut op| op.remove("KV").expect("an operation on a key")).collect();
+    /// The leader's checks before a transaction enters Raft. They are not repeated when it is applied.
+    pub(super) fn refusal(&self, ops: &[Op], now: Duration) -> Option<Reply> {
         if ops.len() > MAX_OPS {
-            let count = ops.len();
-            return Reply::text(
-                413,
-                format!("Transaction contains too many operations ({count} > {MAX_OPS})"),
-            );
+            let text = format!("Transaction contains too many operations ({} > {MAX_OPS})", ops.len());
+            return Some(Reply::text(413, text));
         }
-        // The leader reports lock-delays first, and then nothing else.
         let delayed =
             ops.iter().enumerate().filter(|(_, op)| op.verb == "lock" && self.is_delayed(&op.key, now));
         let delayed: Vec<_> = delayed
             .map(|(at, op)| (at, format!("failed to lock key {:?} due to lock delay", op.key)))
             .collect();
+        (!delayed.is_empty()).then(|| Reply::conflict(&delayed))
+    }
+
+    pub(super) fn commit(&mut self, ops: &[Op]) -> Reply {
         self.index += u64::from(ops.iter().any(Op::is_write));
-        let outcome = if delayed.is_empty() {
-            self.keys.transact(&ops, self.index, |id| self.sessions.contains_key(id))
-        } else {
-            Err(delayed)
-        };
-        match outcome {
+        match self.keys.transact(ops, self.index, |id| self.sessions.contains_key(id)) {
             Ok(entries) => {
                 let results: Vec<_> = entries.iter().map(|entry| BTreeMap::from([("KV", entry)])).collect();
                 Reply::json(200, &BTreeMap::from([("Results", Some(results)), ("Errors", None)]))
             }
-            Err(failures) => {
-                let errors: Vec<_> =
-                    failures.iter().map(|(at, why)| json!({"OpIndex": at, "What": why})).collect();
-                Reply::json(409, &json!({"Results": null, "Errors": errors}))
-            }
+            Err(failures) => Reply::conflict(&failures),
         }
     }
 
@@ -207,14 +228,22 @@ impl Model {
 
     fn create_session(&mut self, body: &str, now: Duration) -> Reply {
         let body: Value = serde_json::from_str(body).expect("a session");
-        assert_eq!((&body["Behavior"], &body["NodeChecks"]), (&json!("delete"), &json!([])), "not modelled");
+        assert_eq!(body["NodeChecks"], json!([]), "not modelled");
+        let behavior = serde_json::from_value(body["Behavior"].clone()).expect("a behavior");
         let [ttl, lock_delay] = ["TTL", "LockDelay"].map(|it| millis(body[it].as_str().unwrap_or_default()));
         if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
             return Reply::text(500, format!("Invalid Session TTL '{}'", ttl.as_nanos()));
         }
+        let node = body["Node"].as_str();
+        if node.is_some_and(|node| !self.nodes.contains(node)) {
+            return Reply::text(500, "Missing node registration");
+        }
         self.sessions_created += 1;
         let id = format!("session{}", self.sessions_created);
-        self.sessions.insert(id.clone(), Session { ttl, lock_delay, renewed: now });
+        self.sessions.insert(
+            id.clone(),
+            Session { ttl, lock_delay, behavior, is_on_agent: node.is_none(), renewed: now },
+        );
         Reply::json(200, &json!({"ID": id}))
     }
 

@@ -19,9 +19,6 @@ use crate::store::{check_mode, check_record, check_ttl};
 use crate::stores::shared_lease::Seat;
 use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
-/// The index of the tombstone check in an acquire transaction.
-const TOMBSTONE_CHECK: usize = 2;
-
 /// What a claim finds at the lock.
 pub(super) enum Arrival {
     /// It holds the lock, for this long.
@@ -151,13 +148,14 @@ impl ConsulStore {
             session.renew_if_old(&self.client, started, timeout).await?;
             let value = encode_value(claim.id, session.ttl(), session.is_shared, None, &claim.record);
             let value = holder_value(claim.mode, &[], value);
-            let unchanged = match unlocked {
-                None => Op::new("check-not-exists", key),
-                Some(index) => Op::new("check-index", key).at(index),
+            let mut ops = match unlocked {
+                None => vec![Op::new("check-not-exists", key)],
+                // Each grant needs a new create index, or the lost holder could take the key for its own.
+                Some(index) => vec![Op::new("check-index", key).at(index), Op::new("delete", key)],
             };
             let tombstone = self.keyspace.tombstone(claim.id, &session.id);
             let lock = Op::new("lock", key).session(&session.id).with(&value, LOCK_FLAGS);
-            let ops = [unchanged, lock, Op::new("check-not-exists", &tombstone)];
+            ops.extend([lock, Op::new("check-not-exists", &tombstone)]);
             let errors = match attempt.write_unless_withdrawn(&self.client, &ops, timeout).await? {
                 Txn::Conflict(errors) => errors,
                 Txn::Done(entries) => {
@@ -166,7 +164,7 @@ impl ConsulStore {
                     return Ok(Arrival::Granted(granted, session.remaining(started)));
                 }
             };
-            if errors.iter().any(|error| error.op_index == TOMBSTONE_CHECK) {
+            if errors.iter().any(|error| error.op_index == ops.len() - 1) {
                 return Err(Error::withdrawn_claim());
             }
             if mentions(&errors, "lock delay") {
@@ -209,7 +207,7 @@ impl ConsulStore {
         if entry.flags != LOCK_FLAGS {
             return Err(not_a_lock(entry));
         }
-        let Some(session) = entry.session() else { return Ok(None) };
+        let Some(session) = entry.session() else { return Ok(has_queue(entry).then_some(Arrival::Group)) };
         match Occupant::of(Some(entry)) {
             Occupant::Claim { value, token } if value.id == claim.id => {
                 if session != attempt.session.id {

@@ -63,11 +63,13 @@ impl Change {
         let member = edit.remove.filter(|key| *key != snapshot.key).and_then(|key| snapshot.entry(key));
         let sessions = member.and_then(|entry| snapshot.listed_sessions(entry)).unwrap_or_default();
         let stays_locked = snapshot.locked().is_some() && edit.remove != Some(&*snapshot.key);
+        // Only a new holder replaces an orphan, because Consul refuses that during the lock-delay.
+        let stays_orphaned = snapshot.orphaned().is_some() && edit.add.is_none();
         if let Some(new) = edit.add.filter(|new| new.key == snapshot.key) {
             let marked = waiter.and_then(|_| mark_queue(new.value.as_bytes(), 0));
             change.delete(snapshot, new.key);
             change.lock(new.key, new.session, marked.unwrap_or_else(|| new.value.clone()), LOCK_FLAGS);
-        } else if stays_locked || snapshot.foreign_data().is_some() {
+        } else if stays_locked || stays_orphaned || snapshot.foreign_data().is_some() {
             change.require_unchanged(snapshot, &snapshot.key);
         } else {
             change.update_document(snapshot, edit, &sessions, waiter.map(|waiter| &*waiter.key));
@@ -105,10 +107,14 @@ impl Change {
         if snapshot.is_marked() || snapshot.queue().next().is_none() || snapshot.foreign_data().is_some() {
             return None;
         }
+        let mut change = Self::default();
+        change.require_unchanged(snapshot, &snapshot.key);
+        if let Some(orphan) = snapshot.orphaned() {
+            change.push("set", &orphan.key).value = Some((mark_queue(&orphan.value, 0)?, LOCK_FLAGS));
+            return Some(change);
+        }
         let Some(entry) = snapshot.locked() else { return Some(Self::of(snapshot, Edit::default())) };
         let value = mark_queue(&entry.value, Value::of(entry)?.token(entry).get())?;
-        let mut change = Self::default();
-        change.require_unchanged(snapshot, &entry.key);
         change.lock(&entry.key, entry.session()?, value, LOCK_FLAGS);
         Some(change)
     }

@@ -63,6 +63,7 @@ pub struct ConsulConfig {
     pub(super) prefix: String,
     pub(super) datacenter: Option<String>,
     pub(super) has_durable_jobs: bool,
+    pub(super) has_durable_sessions: bool,
     pub(super) lock_delay: LockDelay,
     pub(super) timeout: Duration,
 }
@@ -74,7 +75,8 @@ impl ConsulConfig {
     /// - Password: the ACL token.
     /// - Path: the key prefix.
     /// - Parameters: `dc` (default: the agent's datacenter), `durable_jobs` (default `no`; with `yes`, the data of
-    ///   jobs outlasts a day and the agent that wrote it), `lock_delay` (0 to 60 s; default: each claim's
+    ///   jobs outlasts a day and the agent that wrote it), `durable_sessions` (default `no`; with `yes`, locks
+    ///   outlast an agent that leaves the cluster), `lock_delay` (0 to 60 s; default: each claim's
     ///   TTL, at most 60 s), `timeout` (default `5s`), `token_file`, and for TLS `ca`, `fingerprint`, `cert` and
     ///   `key` (see `docs/reference/tls.md`).
     ///
@@ -106,6 +108,7 @@ impl ConsulConfig {
             prefix: FORM.decoded(url.path().trim_start_matches('/').trim_end_matches('/'), "prefix")?,
             datacenter: None,
             has_durable_jobs: false,
+            has_durable_sessions: false,
             lock_delay: LockDelay::default(),
             timeout: DEFAULT_TIMEOUT,
         };
@@ -127,14 +130,15 @@ impl ConsulConfig {
                 self.datacenter = Some(name);
             }
             "durable_jobs" => self.has_durable_jobs = FORM.yes_or_no(value, key)?,
+            "durable_sessions" => self.has_durable_sessions = FORM.yes_or_no(value, key)?,
             "timeout" => self.timeout = FORM.duration(value, "timeout")?,
             "lock_delay" => self.lock_delay = LockDelay(Some(FORM.duration(value, "lock_delay")?)),
             "token_file" => self.login.password.file = Some(FORM.file(value, key)?),
             _ if self.tls.take_parameter(FORM, key, value)? => {}
             _ => {
                 return Err(FORM.bad(format!(
-                    "unknown parameter {} (known: dc, durable_jobs, lock_delay, timeout, token_file, and for TLS \
-                     ca, fingerprint, cert, key)",
+                    "unknown parameter {} (known: dc, durable_jobs, durable_sessions, lock_delay, timeout, \
+                     token_file, and for TLS ca, fingerprint, cert, key)",
                     FORM.shown(key)
                 )));
             }
@@ -217,7 +221,7 @@ mod tests {
         assert_eq!(ttls.map(|ttl| plain.lock_delay.for_ttl(ttl).as_secs()), [10, 60, 60]);
         assert_eq!(&*plain.location(), "consul://[::1]:8500");
         assert_eq!(read("consuls://h/").port, 8501);
-        assert!(!plain.has_durable_jobs);
+        assert!(!plain.has_durable_jobs && !plain.has_durable_sessions);
         let is_durable = |value| read(&format!("consul://h?durable_jobs={value}")).has_durable_jobs;
         assert_eq!(["yes", "no"].map(is_durable), [true, false]);
     }
@@ -249,6 +253,7 @@ mod tests {
             ("consul://:hunter2@h?dc=a&dc=b", "twice"),
             ("consul://:hunter2@h?dc=a%26b", "dc"),
             ("consul://:hunter2@h?durable_jobs=30days", "yes or no"),
+            ("consul://:hunter2@h?durable_sessions=node", "yes or no"),
             ("consul://:hunter2@h?timeout=2", "timeout"),
             ("consul://:hunter2@h?timeout=0s", "timeout"),
             ("consul://:hunter2@h?timeout=11m", "timeout"),

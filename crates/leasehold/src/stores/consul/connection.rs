@@ -1,6 +1,6 @@
 //! The client for Consul's HTTP API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::addresses::Resolver;
 use super::config::ConsulConfig;
 use super::error::{
-    Effect, is_permission_error, is_rate_limited, is_unknown_token, permission_denied, status_error,
-    transport_error,
+    Effect, is_missing_node, is_permission_error, is_rate_limited, is_unknown_token, permission_denied,
+    status_error, transport_error,
 };
 use super::messages::{Entry, Op, Txn, TxnError};
 use super::throttle::Throttle;
@@ -42,6 +42,10 @@ const TOKEN_HEADER: &str = "x-consul-token";
 const MAX_REPLY_BYTES: usize = 32 << 20;
 /// The largest transaction that every Consul version accepts.
 pub(super) const MAX_TXN_OPS: usize = 64;
+/// The catalog node of durable sessions. It has no agent, so it never leaves the cluster.
+pub(super) const SESSION_NODE: &str = "leasehold-sessions";
+/// A well-formed ID that no session has.
+const NO_SESSION: &str = "00000000-0000-0000-0000-000000000000";
 
 /// A client for one agent.
 #[derive(Clone, Debug)]
@@ -50,6 +54,7 @@ pub(super) struct Client {
     token: Arc<Token>,
     base: String,
     datacenter: Option<String>,
+    pub(super) has_durable_sessions: bool,
     pub(super) runtime: Handle,
     pub(super) location: Arc<str>,
     pub(super) timeout: Duration,
@@ -137,6 +142,7 @@ impl Client {
             token,
             base,
             datacenter: config.datacenter.clone(),
+            has_durable_sessions: config.has_durable_sessions,
             runtime,
             location: config.location(),
             timeout: config.timeout,
@@ -505,6 +511,30 @@ impl Client {
         self.entries(&[key.to_owned()], timeout).await?.pop().unwrap_or(Ok(None))
     }
 
+    /// Returns those of `keys` that are in a lock-delay, which Consul reveals only by refusing to lock them.
+    pub(super) async fn in_lock_delay(&self, keys: &[String], timeout: Duration) -> Result<BTreeSet<String>> {
+        let mut delayed = BTreeSet::new();
+        for keys in keys.chunks(MAX_TXN_OPS) {
+            let ops: Vec<_> = keys.iter().map(|key| Op::new("lock", key).session(NO_SESSION)).collect();
+            if let Txn::Conflict(errors) = self.write(&ops, timeout).await? {
+                let delays = errors.iter().filter(|error| error.message.contains("lock delay"));
+                delayed.extend(delays.filter_map(|error| keys.get(error.op_index).cloned()));
+            }
+        }
+        Ok(delayed)
+    }
+
+    /// Deletes keys in batches, and skips a batch in which one has changed. Returns whether it deleted any.
+    pub(super) async fn delete_unchanged(&self, entries: &[Entry], timeout: Duration) -> Result<bool> {
+        let mut has_deleted = false;
+        for entries in entries.chunks(MAX_TXN_OPS) {
+            let ops: Vec<_> =
+                entries.iter().map(|it| Op::new("delete-cas", &it.key).at(it.modify_index)).collect();
+            has_deleted |= matches!(self.write(&ops, timeout).await?, Txn::Done(_));
+        }
+        Ok(has_deleted)
+    }
+
     /// Creates a session without health checks.
     pub(super) async fn create_session(
         &self,
@@ -513,15 +543,47 @@ impl Client {
         lock_delay: Duration,
         timeout: Duration,
     ) -> Result<String> {
+        // Consul checks a lock-delay before a request enters Raft, so it misses a claim that is just behind the end
+        // of the session. A key that stays makes that claim fail its own condition.
+        let behavior = if lock_delay.is_zero() { "delete" } else { "release" };
         // A failing check would invalidate the session early, while holders still rely on its locks.
-        let body = serde_json::json!({
-            "Name": "leasehold", "TTL": millis(ttl), "LockDelay": millis(lock_delay), "Behavior": "delete",
+        let mut body = serde_json::json!({
+            "Name": "leasehold", "TTL": millis(ttl), "LockDelay": millis(lock_delay), "Behavior": behavior,
             "Checks": [], "NodeChecks": [],
         });
-        let mut request = self.request(Method::PUT, &["session", "create"], &[])?;
-        *request.body_mut() = Some(body.to_string().into());
-        let reply = self.send(permit, request, Effect::Writes, timeout).await?;
+        if self.has_durable_sessions {
+            body["Node"] = SESSION_NODE.into();
+        }
+        let request = || self.put(&["session", "create"], &body);
+        let reply = match self.send(permit, request()?, Effect::Writes, timeout).await {
+            Err(error) if self.has_durable_sessions && is_missing_node(&error) => {
+                self.register_node(timeout).await?;
+                self.call(request()?, Effect::Writes, timeout).await?
+            }
+            reply => reply?,
+        };
         reply.json::<SessionId>().map(|session| session.id).map_err(|error| error.on_store(&self.location))
+    }
+
+    /// Adds [`SESSION_NODE`] to the catalog. An existing node stays as it is.
+    async fn register_node(&self, timeout: Duration) -> Result<()> {
+        let node = serde_json::json!({"Node": SESSION_NODE, "SkipNodeUpdate": true});
+        match self.call(self.put(&["catalog", "register"], &node)?, Effect::Writes, timeout).await {
+            Err(error) if is_permission_error(&error.to_string()) => {
+                let message =
+                    format!("the ACL token may not register the node {SESSION_NODE} for durable_sessions");
+                let advice =
+                    "run leasehold doctor once with this option, and a token that has node write on it";
+                Err(Error::rejected(message).advise(advice).on_store(&self.location))
+            }
+            reply => reply.map(drop),
+        }
+    }
+
+    fn put(&self, path: &[&str], body: &serde_json::Value) -> Result<Request> {
+        let mut request = self.request(Method::PUT, path, &[])?;
+        *request.body_mut() = Some(body.to_string().into());
+        Ok(request)
     }
 
     /// Restores a session's full TTL. Returns false if the session no longer exists.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use serde_json::Value as Json;
 
-use super::connection::Reply;
+use super::connection::{Reply, SESSION_NODE};
 use super::keys::{LOCK_FLAGS, encode_value};
 use super::messages::{Op, Txn};
 use super::{ConsulStore, agent};
@@ -23,6 +23,7 @@ impl ConsulStore {
         findings.extend(self.servers().await?);
         findings.push(self.persistence());
         findings.push(self.delay());
+        findings.push(self.durable_sessions());
         findings.push(self.jobs());
         findings.extend(self.round_trip().await?);
         findings.extend(self.permissions().await);
@@ -45,10 +46,13 @@ impl ConsulStore {
             text("/Config/NodeName"),
             text("/Config/Datacenter")
         );
+        if self.client.has_durable_sessions {
+            return Check("agent").good(found, "locks do not depend on this node staying in the cluster");
+        }
         if is_server == Some(true) {
             let meaning = "Autopilot removes a server that stalls for about 10 s, which ends its sessions, so a \
-                           lock whose TTL exceeds the lock-delay can get two holders: use a client agent, or \
-                           TTLs of at most the lock-delay";
+                           lock whose TTL exceeds the lock-delay can get two holders: use durable_sessions=yes, \
+                           a client agent, or TTLs of at most the lock-delay";
             return Check("agent").warning(found, meaning);
         }
         let meaning = "locks belong to this node's sessions: they are lost as soon as the node is removed \
@@ -91,9 +95,8 @@ impl ConsulStore {
 
     fn delay(&self) -> Finding {
         let Some(delay) = self.sessions.lock_delay.configured() else {
-            let meaning = "a lock is blocked for this long after its holder's session is invalidated; if \
-                           the agent's node leaves the cluster, leases up to 60 s still have one holder, \
-                           but longer ones may have two: check fencing tokens";
+            let meaning = "a lock is blocked for this long after its holder's session is invalidated; that \
+                           protects leases up to 60 s, unless the leader changes or restarts meanwhile";
             return Check("lock-delay").good("the TTL of each lock, 60 s at most", meaning);
         };
         if delay.is_zero() {
@@ -102,8 +105,18 @@ impl ConsulStore {
             return Check("lock-delay").note(format!("{delay:?}"), meaning);
         }
         let meaning = "a lock is blocked for this long after its holder's session is invalidated; leases up to \
-                       this long have one holder even if the agent's node leaves the cluster";
+                       this long are protected, unless the leader changes or restarts meanwhile";
         Check("lock-delay").good(format!("{delay:?}"), meaning)
+    }
+
+    fn durable_sessions(&self) -> Finding {
+        if self.client.has_durable_sessions {
+            let meaning = format!("sessions belong to the node {SESSION_NODE}: never deregister it");
+            return Check("durable_sessions").good("yes", meaning);
+        }
+        let meaning = "a lock can get two holders if its agent leaves the cluster, and the leader then changes or \
+                       restarts: add durable_sessions=yes to the URL";
+        Check("durable_sessions").warning("no", meaning)
     }
 
     fn jobs(&self) -> Finding {

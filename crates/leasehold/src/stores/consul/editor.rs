@@ -131,24 +131,22 @@ impl Editor<'_> {
         }
         let mut snapshot = read_snapshot(self.client, &self.cache.key, self.timeout).await?;
         self.cache.record_reply();
+        // These protect nothing: the document keeps a lost member's share.
+        let orphans: Vec<_> = std::mem::take(&mut snapshot.orphans).into_values().collect();
+        self.client.delete_unchanged(&orphans, self.timeout).await?;
         self.find_lock_delays(&mut snapshot).await?;
         self.delete_vacant_keys(&mut snapshot).await?;
         self.snapshot = snapshot;
         Ok(())
     }
 
-    /// Consul reveals a lock-delay only by refusing to lock the key. The check rolls back any success.
     async fn find_lock_delays(&self, snapshot: &mut Snapshot) -> Result<()> {
-        let dead = snapshot.unaccounted().into_iter().filter(|session| !snapshot.foreign.contains(session));
-        let dead: Vec<_> = dead.map(|session| (session_key(&snapshot.key, &session), session)).collect();
-        for dead in dead.chunks(MAX_TXN_OPS - 1) {
-            let mut ops: Vec<_> = dead.iter().map(|(key, id)| Op::new("lock", key).session(id)).collect();
-            ops.push(Op::new("check-not-exists", &dead[0].0));
-            if let Txn::Conflict(errors) = self.client.write(&ops, self.timeout).await? {
-                let delays = errors.iter().filter(|error| error.message.contains("lock delay"));
-                snapshot.delayed.extend(delays.filter_map(|error| Some(dead.get(error.op_index)?.1.clone())));
-            }
-        }
+        let mut dead = snapshot.unaccounted();
+        dead.retain(|session| !snapshot.foreign.contains(session));
+        let keys: Vec<_> = dead.iter().map(|session| session_key(&snapshot.key, session)).collect();
+        let delayed = self.client.in_lock_delay(&keys, self.timeout).await?;
+        dead.retain(|session| delayed.contains(&session_key(&snapshot.key, session)));
+        snapshot.delayed.extend(dead);
         Ok(())
     }
 

@@ -57,14 +57,19 @@ pub(super) fn is_unknown_token(text: &str) -> bool {
     text.to_ascii_lowercase().contains("acl not found")
 }
 
+/// Whether a session was refused because its node is not in the catalog.
+pub(super) fn is_missing_node(error: &Error) -> bool {
+    error.to_string().to_ascii_lowercase().contains("missing node registration")
+}
+
 /// The error for a missing ACL permission on the resource type `resource`.
 pub(super) fn permission_denied(text: &str, resource: &str) -> Error {
     let advice = if is_unknown_token(text) {
         "the ACL token is unknown: for the required permissions, see \"Consul\" in the manual".to_owned()
     } else {
         format!(
-            "the ACL token lacks {resource} permissions: it needs session write on the agent's node, and \
-             key write under the prefix"
+            "the ACL token lacks {resource} permissions: it needs session write on the agent's node (with \
+             durable_sessions, on leasehold-sessions), and key write under the prefix"
         )
     };
     Error::rejected(format!("Consul denied access: {text}")).passing_if(is_unknown_token(text)).advise(advice)

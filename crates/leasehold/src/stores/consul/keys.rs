@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::messages::{Entry, Op, Version};
-use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, Record, percent};
+use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, NOTE_PREFIX, Name, Record, percent};
 
 /// The suffix that `consul lock` uses.
 const SUFFIX: &str = "/.lock";
@@ -37,6 +37,46 @@ pub(super) fn contender_key(lock_key: &str, session: &str) -> String {
     format!("{}/{session}", lock_key.strip_suffix(SUFFIX).unwrap_or(lock_key))
 }
 
+/// The keys that a claim's session can hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyKind {
+    Lock,
+    /// A member or a waiter.
+    Claim,
+    Session,
+    Tombstone,
+}
+
+impl KeyKind {
+    /// Judges by the name alone.
+    pub(super) fn of(key: &str) -> Option<Self> {
+        let (directory, file) = key.split_at(key.rfind('/')?);
+        match file.strip_prefix(SUFFIX) {
+            // A durable note looks like a lock without a session, and may belong to a prefix below ours.
+            Some("") if key.split('/').any(|part| part.as_bytes().starts_with(NOTE_PREFIX)) => None,
+            Some("") => Some(Self::Lock),
+            Some(rest) if rest.starts_with(MEMBER) || rest.starts_with(WAITER) => Some(Self::Claim),
+            Some(rest) => rest.starts_with(SESSION).then_some(Self::Session),
+            None => {
+                let is_among_tombstones = directory.split_inclusive('/').nth_back(1) == Some(TOMBSTONES);
+                (is_among_tombstones && ClaimId::parse(&file[1..]).is_some()).then_some(Self::Tombstone)
+            }
+        }
+    }
+}
+
+/// The kind of an *orphan*: a key that Leasehold wrote, and whose session has ended. `None` for any other key.
+pub(super) fn orphan_kind(entry: &Entry) -> Option<KeyKind> {
+    if entry.session().is_some() {
+        return None;
+    }
+    KeyKind::of(&entry.key).filter(|kind| match kind {
+        KeyKind::Lock | KeyKind::Claim => entry.flags == LOCK_FLAGS && Value::read(&entry.value).is_some(),
+        KeyKind::Session => entry.flags == SEMAPHORE_FLAGS,
+        KeyKind::Tombstone => entry.flags == 0 && entry.value.is_empty(),
+    })
+}
+
 /// The keys of the locks under one prefix.
 #[derive(Clone, Debug)]
 pub(super) struct Keyspace {
@@ -65,6 +105,11 @@ impl Keyspace {
     /// The key of a claim's tombstone on a session. It lacks the suffix, so it cannot collide with a lock.
     pub(super) fn tombstone(&self, claim: ClaimId, session: &str) -> String {
         format!("{}{TOMBSTONES}{session}/{claim}", self.prefix)
+    }
+
+    /// The start of every tombstone's key.
+    pub(super) fn tombstones(&self) -> String {
+        format!("{}{TOMBSTONES}", self.prefix)
     }
 
     /// The key with the time of the last sweep. It is beside the notes, so whoever may write those may write it.

@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use super::ConsulStore;
 use super::connection::MAX_TXN_OPS;
 use super::editor::read_snapshot;
-use super::keys::{LOCK_FLAGS, Occupant, has_queue, note_deadline};
+use super::keys::{LOCK_FLAGS, Occupant, has_queue, note_deadline, orphan_kind};
 use super::messages::Entry;
 use super::notes;
 use super::snapshot::Document;
@@ -59,7 +59,9 @@ impl ConsulStore {
             Occupant::Claim { value, token } => (Some(*token), self.claims.remaining(name, value.id)),
             _ => (None, None),
         };
-        let released = entry.filter(|entry| entry.flags == LOCK_FLAGS).map(|entry| entry.modify_index);
+        let released = entry
+            .filter(|entry| entry.flags == LOCK_FLAGS && orphan_kind(entry).is_none())
+            .map(|entry| entry.modify_index);
         LockView {
             holder: occupant.into_holder(remaining),
             last_token: token.or(released.map(FencingToken::new)),

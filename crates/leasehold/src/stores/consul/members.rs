@@ -136,9 +136,7 @@ impl ConsulStore {
                 editor.refresh().await?;
                 continue;
             }
-            let is_abandoned =
-                snapshot.document.is_some() && snapshot.occupied().next().is_none() && !has_waiters;
-            if entry.is_none() && !is_abandoned {
+            if entry.is_none() && !snapshot.is_abandoned() {
                 if snapshot.is_empty() {
                     editor.client.check_readable(&key, editor.timeout).await?;
                 }

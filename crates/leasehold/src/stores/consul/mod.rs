@@ -28,6 +28,7 @@ mod maintenance;
 mod members;
 mod messages;
 mod notes;
+mod orphans;
 mod queue;
 mod release;
 mod renew;
@@ -58,6 +59,7 @@ use connection::Client;
 use groups::Groups;
 use keys::Keyspace;
 use leases::Sessions;
+use orphans::Orphans;
 use streaks::Streaks;
 use sweep::Sweeper;
 use waiting::Waiting;
@@ -112,16 +114,20 @@ impl ConsulStore {
     /// `Invalid` if a file named in the URL cannot be read.
     ///
     /// # Round trips
-    /// Two after connecting.
+    /// Two after connecting. One call in 32 also spends up to a second on deleting the keys of expired locks.
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
         let client = Arc::new(Client::new(&config, runtime).await?);
         let guarantees = agent::guarantees(&client, &config).await?;
         let keyspace = Keyspace::new(&config.prefix);
         let renew_client = client.with_limit(connection::MAX_CONCURRENT_RENEWALS);
+        let orphans = guarantees.lock_delay.map(|_| Orphans::new(&client, keyspace.clone()));
+        if let Some(orphans) = &orphans {
+            orphans.sweep_sometimes().await;
+        }
         let store = Arc::new(Self {
             sweeper: Sweeper::new(client.clone(), keyspace.clone()),
             keyspace,
-            sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
+            sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay, orphans),
             claims: Claims::default(),
             second_looks: SecondLooks::default(),
             streaks: Streaks::default(),
@@ -156,7 +162,7 @@ impl ConsulStore {
         if !self.has_warned_of_ttl.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 store = %self.client.location, ?ttl, ?lock_delay,
-                "the TTL exceeds the lock-delay: two holders are possible if the agent is removed"
+                "the TTL exceeds the lock-delay: two holders are possible if Consul ends the session early"
             );
         }
     }

@@ -171,7 +171,7 @@ impl ConsulStore {
     }
 
     /// Prevents the claim's late requests from locking with this session. Each of them checks that the
-    /// tombstone does not exist. Consul deletes it with the session.
+    /// tombstone does not exist. It is needed only as long as the session.
     pub(super) async fn write_tombstone(&self, claim: ClaimId, session: &Arc<Session>) -> Result<()> {
         host::reached(Branch::ConsulTombstone);
         let key = self.keyspace.tombstone(claim, &session.id);
@@ -181,7 +181,7 @@ impl ConsulStore {
                 session.record_tombstone();
                 Ok(())
             }
-            // The session has ended, so it cannot lock anything. If it took an earlier tombstone with it, Consul
+            // The session has ended, so it cannot lock anything. If it held an earlier tombstone, Consul
             // reports that key's lock-delay instead.
             Txn::Conflict(errors)
                 if mentions(&errors, "invalid session") || mentions(&errors, "lock delay") =>

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::error::not_a_lock;
 use super::keys::{
-    LOCK_FLAGS, MEMBER, Occupant, SEMAPHORE_FLAGS, SESSION, Value, WAITER, has_queue, is_member,
-    lock_delay_holder, placeholder,
+    KeyKind, LOCK_FLAGS, MEMBER, Occupant, SEMAPHORE_FLAGS, SESSION, Value, WAITER, has_queue, is_member,
+    lock_delay_holder, orphan_kind, placeholder,
 };
 use super::messages::Entry;
 use crate::clock::Instant;
@@ -101,6 +101,8 @@ pub(super) struct Snapshot {
     pub(super) delayed: BTreeSet<String>,
     /// Whether the lock's own key is in a lock-delay.
     pub(super) is_delayed: bool,
+    /// The member, session and waiter keys of ended sessions. They count as missing.
+    pub(super) orphans: BTreeMap<String, Entry>,
     entries: HashMap<String, Entry>,
     bytes: usize,
     /// The sessions of each holder, by member key.
@@ -125,6 +127,9 @@ impl Snapshot {
         self.remove(&entry.key);
         if entry.key == self.key {
             self.document = Document::of(&entry);
+        } else if matches!(orphan_kind(&entry), Some(KeyKind::Claim | KeyKind::Session)) {
+            self.orphans.insert(entry.key.clone(), entry);
+            return;
         } else if let Some(sessions) = self.listed_sessions(&entry) {
             for session in &sessions {
                 *self.uses.entry(session.clone()).or_default() += 1;
@@ -188,6 +193,16 @@ impl Snapshot {
     /// The lock's key, if a single holder has it.
     pub(super) fn locked(&self) -> Option<&Entry> {
         self.lock().filter(|entry| entry.session().is_some())
+    }
+
+    /// The lock's key, if its single holder's session has ended.
+    pub(super) fn orphaned(&self) -> Option<&Entry> {
+        self.lock().filter(|entry| orphan_kind(entry).is_some())
+    }
+
+    /// Whether there is a document that no holder, lock-delay or waiter needs.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.document.is_some() && self.occupied().next().is_none() && self.queue.is_empty()
     }
 
     /// The entry of the lock's key or of a member key, if it holds the lock.

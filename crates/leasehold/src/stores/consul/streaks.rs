@@ -29,7 +29,10 @@ pub(super) struct Streaks(Mutex<Swept<HashMap<Name, Streak>>>);
 struct Streak {
     /// During a pause, this is its end.
     start: Instant,
+    /// For how much of the streak the process was taking, holding or releasing the lock.
+    busy: Duration,
     latest_holder: ClaimId,
+    granted_at: Instant,
     released_at: Option<Instant>,
 }
 
@@ -42,19 +45,28 @@ impl Streak {
 impl Streaks {
     /// Records the grant of a claim that was sent at `sent`.
     pub(super) fn granted(&self, name: &Name, id: ClaimId, sent: Instant) {
-        let mut streaks = locked(&self.0);
+        let (mut streaks, now) = (locked(&self.0), clock::now());
         streaks.sweep(|all| all.retain(|_, streak| !streak.is_over(sent)));
-        let start = streaks.get(name).filter(|it| !it.is_over(sent)).map_or(sent, |it| it.start);
-        streaks.insert(name.clone(), Streak { start, latest_holder: id, released_at: None });
+        let current = streaks.get(name).filter(|it| !it.is_over(sent));
+        let (start, busy) = current.map_or((sent, Duration::ZERO), |it| (it.start, it.busy));
+        // The release will take about as long as the claim did.
+        let busy = busy + now.since(sent) * 2;
+        streaks.insert(
+            name.clone(),
+            Streak { start, busy, latest_holder: id, granted_at: now, released_at: None },
+        );
     }
 
     /// Records the start of a release, which begins a pause if one is due.
     pub(super) fn releasing(&self, name: &Name, id: ClaimId) {
         let (mut streaks, now) = (locked(&self.0), clock::now());
         let Some(streak) = streaks.get_mut(name).filter(|it| it.latest_holder == id) else { return };
-        streak.released_at = Some(now);
-        if now.since(streak.start) >= MAX_STREAK {
-            streak.start = now.plus(PAUSE);
+        streak.busy += now.since(streak.released_at.replace(now).unwrap_or(streak.granted_at));
+        let length = now.since(streak.start);
+        if length >= MAX_STREAK {
+            // A lock that was mostly free has given the waiters their chance.
+            let was_mostly_busy = std::mem::take(&mut streak.busy) > length / 2;
+            streak.start = if was_mostly_busy { now.plus(PAUSE) } else { now };
         }
     }
 

@@ -59,15 +59,10 @@ impl Sweeper {
         for names in names.chunks(MAX_TXN_OPS) {
             let keys: Vec<_> = names.iter().map(|name| self.keyspace.key(name)).collect();
             let entries = self.client.entries(&keys, self.client.timeout).await?;
-            let entries: Vec<Entry> = entries.into_iter().filter_map(|entry| entry.ok()?).collect();
-            let expired =
-                entries.iter().filter(|entry| note_deadline(entry).is_some_and(|end| end <= cutoff));
+            let mut expired: Vec<Entry> = entries.into_iter().filter_map(|entry| entry.ok()?).collect();
+            expired.retain(|entry| note_deadline(entry).is_some_and(|end| end <= cutoff));
             // A job may write one of these keys meanwhile. The others then stay until the next sweep.
-            let ops: Vec<_> =
-                expired.map(|entry| Op::new("delete-cas", &entry.key).at(entry.modify_index)).collect();
-            if !ops.is_empty() {
-                self.client.write(&ops, self.client.timeout).await?;
-            }
+            self.client.delete_unchanged(&expired, self.client.timeout).await?;
         }
         Ok(())
     }

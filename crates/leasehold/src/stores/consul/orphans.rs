@@ -1,0 +1,134 @@
+//! Deletes the keys that ended sessions have left behind, for names that nobody locks again.
+//!
+//! Each such key comes from a session, so the processes that create sessions also sweep. They do not take turns,
+//! because a process whose token covers only a few keys would use up the turns of the others.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::change::{Change, Edit};
+use super::connection::{Client, MAX_TXN_OPS};
+use super::editor::SnapshotCache;
+use super::keys::{KeyKind, Keyspace, orphan_kind};
+use super::messages::Entry;
+use super::snapshot::Document;
+use crate::clock;
+use crate::clock::task::spawn_boxed;
+use crate::types::{ErrorKind, Result};
+
+/// The least time from a new session to a sweep. With the default TTL, a dead predecessor's locks are free by then.
+const PAUSE: Duration = Duration::from_secs(120);
+/// A command may not live that long, so one new store in this many sweeps at once.
+const STORES_PER_SWEEP: u8 = 32;
+/// How long that store waits for its sweep.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// A sweep ends after this many batches without a deletion, so that it does not read every held lock.
+const MAX_IDLE_BATCHES: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
+
+#[derive(Debug)]
+pub(super) struct Orphans {
+    client: Client,
+    keyspace: Keyspace,
+    is_scheduled: AtomicBool,
+}
+
+impl Orphans {
+    pub(super) fn new(client: &Client, keyspace: Keyspace) -> Arc<Self> {
+        let client = client.with_limit(MAX_CONCURRENT_REQUESTS);
+        Arc::new(Self { client, keyspace, is_scheduled: AtomicBool::new(false) })
+    }
+
+    /// Called for each new store.
+    pub(super) async fn sweep_sometimes(self: &Arc<Self>) {
+        if random_byte().is_multiple_of(STORES_PER_SWEEP) {
+            let sweep = spawn_boxed(&self.client.runtime, self.clone().sweep());
+            clock::timeout_at(clock::now().plus(MAX_WAIT), sweep).await;
+        }
+    }
+
+    /// Called for each new session.
+    pub(super) fn sweep_later(self: &Arc<Self>) {
+        if self.is_scheduled.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let orphans = Arc::downgrade(self);
+        spawn_boxed(&self.client.runtime, async move {
+            clock::sleep(PAUSE + clock::jitter(PAUSE)).await;
+            let Some(orphans) = orphans.upgrade() else { return };
+            orphans.is_scheduled.store(false, Ordering::Relaxed);
+            orphans.sweep().await;
+        });
+    }
+
+    async fn sweep(self: Arc<Self>) {
+        // A token for a single lock may be refused the whole prefix, but has tombstones too.
+        for prefix in [self.keyspace.tombstones(), self.keyspace.key_prefix(b"")] {
+            if let Err(error) = self.sweep_under(&prefix).await {
+                tracing::debug!(prefix, %error, "the keys of ended sessions were not deleted");
+            }
+        }
+    }
+
+    async fn sweep_under(&self, prefix: &str) -> Result<()> {
+        let mut keys = self.client.keys(prefix).await?;
+        keys.retain(|key| KeyKind::of(key).is_some());
+        // Sweeps that are cut short must not all stop before the same keys.
+        let start = keys.len() * usize::from(random_byte()) / 256;
+        keys.rotate_left(start);
+        let mut idle_batches = 0;
+        for keys in keys.chunks(MAX_TXN_OPS) {
+            match self.sweep_batch(keys).await {
+                Ok(true) => {}
+                Err(error) if error.kind() != ErrorKind::Rejected => return Err(error),
+                Ok(false) | Err(_) => idle_batches += 1,
+            }
+            if idle_batches == MAX_IDLE_BATCHES {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether it deleted anything.
+    async fn sweep_batch(&self, keys: &[String]) -> Result<bool> {
+        let (client, timeout) = (&self.client, self.client.timeout);
+        let entries = client.entries(keys, timeout).await?;
+        let entries: Vec<Entry> = entries.into_iter().filter_map(|entry| entry.ok()?).collect();
+        let locks = entries.iter().filter(|entry| orphan_kind(entry) == Some(KeyKind::Lock));
+        let locks: Vec<_> = locks.map(|entry| entry.key.clone()).collect();
+        // A lock-delay that begins after the read changes the key's index, which fails the deletion.
+        let delayed = client.in_lock_delay(&locks, timeout).await?;
+        let mut orphans: Vec<_> = entries.iter().filter(|it| orphan_kind(it).is_some()).cloned().collect();
+        orphans.retain(|entry| !delayed.contains(&entry.key));
+        let mut has_deleted = client.delete_unchanged(&orphans, timeout).await?;
+
+        let is_used = |key: &str| entries.iter().any(|it| it.session().is_some() && it.key.starts_with(key));
+        // `consul lock -n` writes no nonce.
+        let is_ours = |entry: &Entry| Document::of(entry).is_some_and(|it| !it.nonce.is_empty());
+        let documents = entries.iter().filter(|entry| is_ours(entry) && !is_used(&entry.key));
+        let deletions: Vec<_> = documents.map(|entry| self.delete_if_abandoned(&entry.key)).collect();
+        for is_deleted in join_all(deletions).await {
+            has_deleted |= is_deleted?;
+        }
+        Ok(has_deleted)
+    }
+
+    async fn delete_if_abandoned(&self, document: &str) -> Result<bool> {
+        let cache = SnapshotCache::new(document.to_owned());
+        let mut editor = cache.edit(&self.client, self.client.timeout).await?;
+        editor.refresh().await?;
+        if !editor.snapshot.is_abandoned() {
+            return Ok(false);
+        }
+        let change = Change::of(&editor.snapshot, Edit::default());
+        Ok(editor.send(&change).await?.is_empty())
+    }
+}
+
+fn random_byte() -> u8 {
+    clock::claim_id().as_bytes()[0]
+}
