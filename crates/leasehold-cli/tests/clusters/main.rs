@@ -2,5 +2,6 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod consul_sessions;
 mod jobs;
 mod network;
