@@ -74,6 +74,10 @@ impl Host for Simulator {
         scheduler::block();
     }
 
+    fn resolve(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        Box::pin(network::resolve(name.into()))
+    }
+
     fn dial(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Arc<dyn Socket>>> {
         Box::pin(async move { Ok(Arc::new(network::dial(address).await?) as Arc<dyn Socket>) })
     }

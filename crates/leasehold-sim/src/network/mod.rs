@@ -1,14 +1,17 @@
 //! The simulated network: TCP connections, and single exchanges for clients without a socket seam.
 
 mod exchange;
+mod names;
 mod routes;
 mod tcp;
 
 pub(crate) use exchange::takes_a_silent_connection;
 pub use exchange::{exchange, script};
+pub(crate) use names::resolve;
+pub use names::{Lookup, set_name};
 pub(crate) use routes::added_delay;
 pub use routes::{Fate, cut, cut_for, is_down, set_distance};
-pub use tcp::{Connection, Direction, Gate, connections, dial, listen};
+pub use tcp::{Connection, Direction, Gate, connections, dial, listen, swap_addresses};
 
 use std::time::Duration;
 
@@ -39,5 +42,6 @@ pub fn crash(client: Machine) {
 pub(crate) fn reset() {
     tcp::reset();
     routes::reset();
+    names::reset();
     exchange::reset();
 }

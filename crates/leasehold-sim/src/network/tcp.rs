@@ -134,6 +134,15 @@ pub fn listen(server: Machine, accept: impl Fn(Connection) + 'static) -> SocketA
     })
 }
 
+/// Makes new connections to each of two addresses reach the other's listener.
+pub fn swap_addresses(one: SocketAddr, other: SocketAddr) {
+    trace!("{one} and {other} change places");
+    LISTENERS.with_borrow_mut(|listeners| {
+        let swapped = [(one, listeners[&other].clone()), (other, listeners[&one].clone())];
+        listeners.extend(swapped);
+    });
+}
+
 /// Connects the current machine to a listener.
 pub async fn dial(address: SocketAddr) -> io::Result<Connection> {
     let (client, refused) = (Machine::current(), || io::Error::from(io::ErrorKind::ConnectionRefused));

@@ -14,10 +14,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::host::{self, Socket};
 
-/// The addresses of a host. A simulation has no names.
+/// The addresses of a host.
 pub(crate) async fn resolve(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    if host::current().is_some() {
-        return Ok(vec![SocketAddr::new(name.parse().map_err(io::Error::other)?, port)]);
+    if let Ok(address) = name.parse() {
+        return Ok(vec![SocketAddr::new(address, port)]);
+    }
+    if let Some(lookup) = host::current().map(|host| host.resolve(name)) {
+        return lookup.await;
     }
     Ok(tokio::net::lookup_host((name, port)).await?.collect())
 }

@@ -14,6 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use crate::clock::net::{self, TcpStream};
 use crate::clock::{self, Instant};
 use crate::store::health::Health;
+use crate::store::resolver::Resolver;
 use crate::types::Result;
 
 /// How long a host or an address may take before the next one is tried as well.
@@ -32,6 +33,7 @@ pub(crate) struct Dialler {
     limit: Duration,
     latest_millis: AtomicU64,
     pub(crate) health: Arc<Health>,
+    pub(crate) resolver: Arc<Resolver>,
 }
 
 impl Dialler {
@@ -39,7 +41,14 @@ impl Dialler {
     pub(crate) fn new(location: Arc<str>, timeout: Duration, connect_timeout: Option<Duration>) -> Self {
         let limit = connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT.min(timeout * 3)).max(timeout);
         let health = Health::new(location, timeout, limit);
-        Self { timeout, connect_timeout, limit, latest_millis: AtomicU64::new(0), health }
+        Self {
+            timeout,
+            connect_timeout,
+            limit,
+            latest_millis: AtomicU64::new(0),
+            health,
+            resolver: Arc::default(),
+        }
     }
 
     /// How long fetching credentials may take: less than a dial, so that its error precedes the general one.

@@ -43,6 +43,15 @@ pub(crate) mod ledger;
 pub(crate) mod login;
 pub(crate) mod note;
 pub(crate) mod probe;
+#[cfg(any(
+    feature = "consul",
+    feature = "etcd-plain",
+    feature = "kubernetes",
+    feature = "postgres-plain",
+    feature = "redis-plain"
+))]
+#[cfg_attr(not(feature = "redis-plain"), allow(dead_code, reason = "each store uses only part of it"))]
+pub(crate) mod resolver;
 pub(crate) mod schemes;
 pub(crate) mod setup;
 pub(crate) mod swept;
