@@ -2,13 +2,13 @@
 //!
 //! See `docs/adr/0035-server-identity.md`.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{self, net};
 use crate::types::{Error, Escaped, Result};
@@ -25,7 +25,7 @@ pub(crate) struct Resolver(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     /// The names whose latest lookup hangs or has failed temporarily.
-    outages: HashMap<String, Error>,
+    outages: BTreeMap<String, Error>,
     last: Option<Remembered>,
 }
 
