@@ -5,3 +5,4 @@
 mod consul_sessions;
 mod jobs;
 mod network;
+mod redis_addresses;

@@ -30,6 +30,7 @@ mod promptness;
 mod quorum_jobs;
 mod quorum_queue;
 mod redis;
+mod redis_addresses;
 mod redis_replay;
 mod redis_replies;
 mod redis_withdrawals;

@@ -4,8 +4,10 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod doctor;
 mod grace;
 mod helpers;
+mod identity;
 mod messages;
 mod migration;
 mod modes;

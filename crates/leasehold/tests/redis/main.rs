@@ -12,6 +12,7 @@ mod errors;
 mod grace;
 mod holder;
 mod modes;
+mod names;
 mod network;
 mod outage;
 mod peers;

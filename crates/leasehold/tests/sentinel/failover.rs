@@ -421,3 +421,17 @@ fn documented_sentinel_permissions_are_sufficient() {
     unlock(guard);
     unlock(waiter.guard());
 }
+
+#[test]
+fn doctor_warns_if_an_isolated_master_would_outlast_the_failover() {
+    let master =
+        leasehold_chaos::servers::RedisServer::builder().args(["--min-replicas-to-write", "1"]).start();
+    let sentinel = Layout::default().down_after_ms(5_000).watching(master.port());
+    let url = format!("redis+sentinel://127.0.0.1:{}/{MASTER}", sentinel.port());
+    for (lag, severity) in [("10", Severity::Warning), ("0", Severity::Warning), ("3", Severity::Good)] {
+        assert_eq!(master.cli(&["CONFIG", "SET", "min-replicas-max-lag", lag]), "OK");
+        let findings = block_on(leasehold::diagnose(&url));
+        let found = findings.iter().find(|finding| finding.check == "min-replicas-max-lag");
+        assert_eq!(found.map(|found| found.severity), Some(severity), "{findings:#?}");
+    }
+}

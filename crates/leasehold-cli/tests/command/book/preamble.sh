@@ -73,7 +73,7 @@ kubernetes() {
     replica=()
     [ "$number" = 0 ] || replica=(--replicaof redis-node-0.redis-headless.default.svc.cluster.local 6379)
     redis_at "127.0.1.$((number + 1))" 6379 --requirepass s3cret --masterauth s3cret --replica-announce-ip "$name" \
-      --appendonly yes --repl-diskless-sync-delay 0 --repl-ping-replica-period 1 --min-replicas-to-write 1 "${replica[@]}"
+      --appendonly yes --repl-diskless-sync-delay 0 --repl-ping-replica-period 1 --min-replicas-to-write 1 --min-replicas-max-lag 3 "${replica[@]}"
   done
   for number in 0 1 2; do
     name=redis-node-$number.redis-headless.default.svc.cluster.local

@@ -76,6 +76,20 @@ impl Sentinel {
         }
     }
 
+    /// Makes the sentinel with this number report the master.
+    pub fn announce_to(&self, number: usize) {
+        inform(&self.sentinels[number], self.epoch.get(), self.shard.master().address);
+    }
+
+    /// Restarts all sentinels without their state. They report the master, in epoch 0.
+    pub fn reset_epoch(&self) {
+        self.epoch.set(0);
+        for sentinel in &self.sentinels {
+            sentinel.restart(Duration::ZERO);
+            sentinel.duty.set(Duty::Sentinel { epoch: 0, master: self.shard.master().address });
+        }
+    }
+
     /// Makes the old master a replica. Its clients stay connected.
     pub fn demote(&self) {
         // Clients repeat their releases, but nobody repeats a revocation.

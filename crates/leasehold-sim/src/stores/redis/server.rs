@@ -393,7 +393,10 @@ impl Server {
         request.has_written |= is_write(verb);
         match verb {
             b"INFO" => Reply::text(self.info(command.get(1).map_or(b"default".as_slice(), Vec::as_slice))),
-            b"CLUSTER" => self.view.borrow().as_ref().expect("a cluster").describe(&command[1]),
+            b"CLUSTER" => match self.view.borrow().as_ref() {
+                Some(view) => view.describe(&command[1]),
+                None => Reply::Error("ERR This instance has cluster support disabled".into()),
+            },
             b"PUBSUB" => {
                 let kind = if command[1] == b"SHARDNUMSUB" { Kind::Sharded } else { Kind::Plain };
                 let count = self.subscribers.borrow().of(kind, &command[2]).count();

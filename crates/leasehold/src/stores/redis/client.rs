@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use redis::{Cmd, Value};
 
+use super::connection::Connection;
 use super::connection::connector::Connector;
 use super::connection::context::ServerContext;
 use super::error::Rejection;
@@ -79,10 +80,16 @@ impl Client {
     }
 
     /// Connects if necessary and runs a script, within the default timeout.
-    pub(super) async fn run(&self, asking: bool, call: impl Fn(ScriptRef) -> Cmd) -> Result<Value> {
+    pub(super) async fn run(&self, asking: bool, call: impl Fn(ScriptRef) -> Cmd + Sync) -> Result<Value> {
         let deadline = self.deadline(None);
-        let connection = self.connector.connection(deadline).await?;
-        self.check_reply(connection.eval(asking, deadline, call).await?)
+        let mut resend = Resend::default();
+        loop {
+            let connection = self.connector.connection(deadline).await?;
+            let reply = self.check_reply(connection.eval(asking, deadline, &call).await?);
+            if !resend.is_due(&connection, &reply) {
+                return reply;
+            }
+        }
     }
 
     /// Runs a script that only reads. If the user may not, tries the other kind of call, and remembers what works.
@@ -103,5 +110,18 @@ impl Client {
     /// Adds the lock's name and this server's location to an error.
     pub(super) fn annotate<T>(&self, name: &Name, result: Result<T>) -> Result<T> {
         result.map_err(|error| error.for_name(name).on_store(&self.context.location))
+    }
+}
+
+/// Lets a call be sent once more, if its connection [is superseded](Connection::is_superseded).
+#[derive(Default)]
+pub(super) struct Resend {
+    is_spent: bool,
+}
+
+impl Resend {
+    pub(super) fn is_due<T>(&mut self, connection: &Connection, reply: &Result<T>) -> bool {
+        reply.as_ref().is_err_and(|error| connection.is_superseded(error))
+            && !std::mem::replace(&mut self.is_spent, true)
     }
 }

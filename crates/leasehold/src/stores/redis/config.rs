@@ -8,6 +8,7 @@ use url::Url;
 use super::address::{Address, FORM, Family, SENTINEL_FORM, Sentinels};
 use super::parameters::{self, Parameters};
 use crate::store::address::{authority, non_empty, percent_decoded};
+use crate::store::lease::DEFAULT_TTL;
 use crate::store::login::{Login, Names};
 use crate::store::setup::Setup;
 use crate::store::{grace, tls};
@@ -260,6 +261,11 @@ impl RedisConfig {
     #[must_use]
     pub fn without_line(self) -> Self {
         self.without_queue()
+    }
+
+    /// The TTL against which `doctor` judges the time of a failover.
+    pub(super) fn expected_ttl(&self) -> Duration {
+        self.setup.ttl.unwrap_or(DEFAULT_TTL.min(self.grace.unwrap_or(DEFAULT_TTL)))
     }
 }
 

@@ -254,6 +254,11 @@ fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
 }
 
 pub(super) fn version(info: &ServerInfo) -> Finding {
+    if info.field("garnet_version").is_some() {
+        let meaning = "its scripts are not atomic by default, so a lock can have two holders, and Leasehold is \
+                       not tested with --lua-transaction-mode: use Redis or Valkey";
+        return Check("version").warning(info.server(), meaning);
+    }
     if info.ignores_min_replicas() {
         let meaning = "scripts ignore min-replicas-to-write up to 6.2.6, so a master that is cut off from its \
                        replicas keeps granting locks: upgrade if the server can fail over";
@@ -357,5 +362,19 @@ fn memory(info: &ServerInfo) -> Finding {
             }
         }
         _ => check.note("not reported by the server", "grant INFO to see whether it is nearly full"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Severity;
+
+    #[test]
+    fn garnet_gets_a_warning() {
+        let of = |info: &str| version(&ServerInfo::parse(&[Value::BulkString(info.into())]));
+        assert_eq!(of("redis_version:7.4.3").severity, Severity::Good);
+        let garnet = of("garnet_version:2.1.0\r\nredis_version:7.4.3");
+        assert_eq!((garnet.severity, garnet.found.as_str()), (Severity::Warning, "Garnet 2.1.0"));
     }
 }

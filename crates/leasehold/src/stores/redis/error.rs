@@ -44,9 +44,18 @@ impl Rejection {
         matches!(self.code.as_str(), "READONLY" | "MASTERDOWN")
     }
 
+    /// Whether a master that has been replaced gives this error.
+    pub(super) fn suggests_replacement(&self) -> bool {
+        self.is_not_master() || self.code == "NOREPLICAS"
+    }
+
+    pub(super) fn is_not_a_cluster(&self) -> bool {
+        self.detail.contains("cluster support disabled")
+    }
+
     /// Whether a failover in progress can cause this error.
     pub(super) fn ends_with_failover(&self) -> bool {
-        self.is_not_master() || matches!(self.code.as_str(), "LOADING" | "NOREPLICAS")
+        self.suggests_replacement() || self.code == "LOADING"
     }
 
     /// Matches `NOPERM` and its variants for commands inside a script.
@@ -175,6 +184,12 @@ pub(super) fn sharded_scan() -> Error {
 pub(super) fn is_moved(error: &Error) -> bool {
     let rejection = error.cause().and_then(|cause| cause.downcast_ref::<Rejection>());
     rejection.is_some_and(|rejection| rejection.code == "MOVED")
+}
+
+/// See [`Rejection::suggests_replacement`].
+pub(super) fn suggests_replacement(error: &Error) -> bool {
+    let rejection = error.cause().and_then(|cause| cause.downcast_ref::<Rejection>());
+    rejection.is_some_and(Rejection::suggests_replacement)
 }
 
 /// Whether the user may not send the command, or not with these keys.

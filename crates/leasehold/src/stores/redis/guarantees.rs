@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use redis::Value;
 
+use super::connection::Connection;
 use super::connection::connector::Connector;
+use super::connection::context::ServerContext;
 use super::error::{Rejection, grace_on_cluster};
 use super::limits::{MAX_TTL, MIN_TTL};
 use super::reply;
@@ -81,8 +83,12 @@ impl ServerInfo {
 
     pub(super) fn server(&self) -> String {
         // The others also report the version of Redis that they resemble.
-        let names =
-            [("Valkey", "valkey_version"), ("Kvrocks", "kvrocks_version"), ("Redis", "redis_version")];
+        let names = [
+            ("Valkey", "valkey_version"),
+            ("Kvrocks", "kvrocks_version"),
+            ("Garnet", "garnet_version"),
+            ("Redis", "redis_version"),
+        ];
         let server = names.into_iter().find_map(|(name, key)| Some(format!("{name} {}", self.field(key)?)));
         server.unwrap_or_else(|| "Redis, version unknown".into())
     }
@@ -143,6 +149,16 @@ impl ServerInfo {
     pub(super) fn replicas(&self) -> Option<u64> {
         self.number("connected_slaves")
     }
+}
+
+/// Reads one setting, if the server reveals it.
+pub(super) async fn setting(
+    context: &ServerContext,
+    connection: &Arc<Connection>,
+    name: &str,
+) -> Option<String> {
+    let reply = connection.send(redis::cmd("CONFIG").arg("GET").arg(name), context.deadline()).await;
+    reply::fields(&reply.ok()?).remove(name)
 }
 
 /// Determines the server's guarantees, and disables queueing if messages cannot be used.

@@ -23,6 +23,7 @@ pub mod fuzz;
 mod grace;
 mod guarantees;
 mod heartbeat;
+mod identity;
 mod index;
 mod job_index;
 mod keys;
@@ -82,7 +83,7 @@ impl RedisStore {
     /// in the URL cannot be read. With a grace period, `Unsupported` if the server cannot keep one.
     ///
     /// # Round trips
-    /// Four, after connecting; one more with a grace period.
+    /// Four, after connecting; one more with a host name, and one with a grace period.
     pub async fn connect(config: RedisConfig, runtime: Handle) -> Result<Arc<Self>> {
         let mut store = Self::new(config, runtime, Arc::default());
         let client = &store.client;

@@ -5,7 +5,7 @@ use std::io::Write;
 use redis::Value;
 
 use super::batch::{Job, Operation, SendOptions};
-use super::client::Client;
+use super::client::{Client, Resend};
 use super::error;
 use super::heartbeat::finish_hand_off;
 use super::keys::{Keys, value_prefix};
@@ -62,16 +62,21 @@ pub(super) async fn send_release(
 ) -> Result<Released> {
     let keys = client.keyspace.keys(&held.name)?;
     let deadline = client.deadline(None);
-    let connection = client.connector.connection(deadline).await?;
     // A request that got a reply cannot arrive late, on any connection.
     let tombstone = may_tombstone && held.suspect;
-    let mut job = Box::new(release_job(&keys, client.keyspace.slot_of(&keys), held, tombstone));
-    job.variant = client.keyspace.variant_of(&keys);
-    job.is_contended = held.session & HANDED_OFF != 0;
-    job.is_unattended = held.is_unattended;
-    let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
-    let reply = client.check_reply(connection.run_job(&held.name, job, options).await?)?;
-    connection.note_release_script();
+    let mut resend = Resend::default();
+    let reply = loop {
+        let connection = client.connector.holder_connection(deadline).await?;
+        let mut job = Box::new(release_job(&keys, client.keyspace.slot_of(&keys), held, tombstone));
+        job.variant = client.keyspace.variant_of(&keys);
+        job.is_contended = held.session & HANDED_OFF != 0;
+        job.is_unattended = held.is_unattended;
+        let options = SendOptions { deadline, is_short: false, asking, is_ordered: held.waiting };
+        let reply = client.check_reply(connection.run_job(&held.name, job, options).await?);
+        if !resend.is_due(&connection, &reply) {
+            break reply.inspect(|_| connection.note_release_script())?;
+        }
+    };
     match reply {
         Value::Int(RELEASED) => Ok(Released::Released),
         Value::Int(code @ (HAND_OFF_UNFINISHED | LEFT_UNFINISHED)) => {

@@ -1,17 +1,19 @@
 //! Renews leases in batches.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Cmd, RedisWrite, Value};
 
-use super::client::Client;
+use super::client::{Client, Resend};
+use super::connection::Connection;
 use super::error::{self, Rejection, no_reply};
 use super::index::{index_entries, max_index_wait, update_index};
 use super::keys::{Keys, Keyspace, add_holder, batches_by_slot};
 use super::limits::MAX_TTL;
 use super::reply;
 use super::script::{self, ScriptRef};
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::types::{Held, Renewal, Result};
 
 /// Locks in one renewal command.
@@ -91,7 +93,24 @@ async fn renew_all(
     // A lock near its maximum hold time asks for a short TTL, which must not time out the others.
     let longest = items.iter().filter(|item| item.ttl > 0).map(|item| Duration::from_millis(item.ttl)).max();
     let deadline = client.deadline(longest);
-    let connection = client.connector.connection(deadline).await?;
+    let mut resend = Resend::default();
+    loop {
+        let connection = client.connector.holder_connection(deadline).await?;
+        let renewals = renew_on(client, &connection, items, singly, asking, deadline).await?;
+        if !renewals.iter().any(|renewal| resend.is_due(&connection, renewal)) {
+            return Ok(renewals);
+        }
+    }
+}
+
+async fn renew_on(
+    client: &Client,
+    connection: &Arc<Connection>,
+    items: &[Renewable<'_>],
+    singly: bool,
+    asking: bool,
+    deadline: Instant,
+) -> Result<Vec<Result<Renewal>>> {
     let size = if connection.can_batch && !singly { RENEW_BATCH } else { 1 };
     let batches = batches_by_slot(items, size, |item| item.slot);
     let call = |batch: &&[Renewable<'_>], by| renew_call(&client.keyspace, batch, connection.can_batch, by);

@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 
 use super::client::Client;
 use super::connection::Connection;
+use super::connection::identify::{Identified, reopen};
 use super::error::{self, Rejection};
 use super::keys::add_holder;
 use super::limits::MIN_TTL;
@@ -80,7 +81,7 @@ impl ReplicaWaits {
         let Some(_permit) = clock::timeout_at(dialled_by, self.permits.acquire()).await else {
             return Err(Error::unavailable(format!("timed out behind {MAX_WAITS} other waits for replicas")));
         };
-        let main = client.connector.connection(dialled_by).await?;
+        let main = client.connector.holder_connection(dialled_by).await?;
         let connection = match self.take(main.generation) {
             Some(connection) => connection,
             None => dial_for_wait(client, &main, dialled_by).await?,
@@ -136,7 +137,12 @@ fn replicate_calls(client: &Client, held: &Held, replication: &Replication) -> R
 async fn dial_for_wait(client: &Client, main: &Connection, deadline: Instant) -> Result<Arc<Connection>> {
     let (context, address) = (client.context.clone(), main.address.clone());
     // Connect on the store's runtime, whatever executor the caller uses.
-    let dial = spawn_on(&client.context.runtime, async move { Connection::open(&context, &address).await });
+    let dial = spawn_on(&client.context.runtime, async move {
+        let context = &context;
+        let by_name = async { Ok(Identified::open(context, &address).await?.connection) };
+        let by_address = |server| async move { reopen(context, &server).await.ok() };
+        context.dialler.resolver.or_remembered(by_name, by_address).await
+    });
     match clock::timeout_at(deadline, dial).await {
         Some(Ok(connection)) => connection,
         Some(Err(_)) => Err(Error::unavailable("the connection's runtime has shut down")),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
+use super::identity::NodeIds;
 use super::recent_releases::RecentReleases;
 use crate::store::ledger::Ledger;
 use crate::store::login::LatestAccount;
@@ -21,6 +22,8 @@ pub(super) struct StoreContext {
     /// Signalled when the slot map may be stale: in the same cases, and after a node's errors.
     pub(super) map_stale: Notify,
     pub(super) is_cluster: bool,
+    /// Those in the current slot map.
+    pub(super) node_ids: Mutex<NodeIds>,
     unmarked_messages: AtomicBool,
     pub(super) recent_releases: RecentReleases,
     pub(super) account: LatestAccount,

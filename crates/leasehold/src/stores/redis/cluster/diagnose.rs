@@ -1,5 +1,7 @@
 //! The checks of `leasehold doctor` for a cluster.
 
+use std::time::Duration;
+
 use redis::Value;
 
 use super::ClusterStore;
@@ -7,11 +9,11 @@ use super::nodes::Node;
 use crate::clock;
 use crate::stores::redis::connection::subscription::PushSupport;
 use crate::stores::redis::error::Rejection;
-use crate::stores::redis::guarantees::ServerInfo;
+use crate::stores::redis::guarantees::{ServerInfo, setting};
 use crate::stores::redis::keys::{SLOTS, slot_tag};
 use crate::stores::redis::{diagnose, grace, reply};
 use crate::stores::round_trip;
-use crate::types::{Check, Finding, Name, Result};
+use crate::types::{Check, Finding, Name, Result, Severity};
 
 impl ClusterStore {
     pub(super) async fn findings(&self) -> Vec<Finding> {
@@ -21,8 +23,14 @@ impl ClusterStore {
         let masters = self.nodes.masters();
         let mut findings = vec![self.state(&masters).await, self.slots(masters.len())];
         findings.extend(grace::judge(&self.nodes.config.node, self.read_grace(false).await, true));
-        for (node, first) in &masters {
-            match self.node(node, *first).await {
+        findings.extend(self.node_timeout(&masters).await);
+        // With a hash tag in the prefix, the other masters have no locks, and would redirect every probe.
+        let probed = match self.keyspace.only_slot() {
+            Some(slot) => self.nodes.owner(slot).map(|node| (node, slot)).into_iter().collect(),
+            None => masters,
+        };
+        for (node, slot) in &probed {
+            match self.node(node, *slot).await {
                 Ok(found) => findings.extend(found),
                 Err(error) => findings.push(Check(&format!("node {}", node.endpoint)).failure(
                     error,
@@ -59,6 +67,26 @@ impl ClusterStore {
         check.failure("no master responds", "locks cannot be acquired or renewed")
     }
 
+    /// Whether leases outlast a failover, which can take one and a half times this setting and then an election.
+    async fn node_timeout(&self, masters: &[(Node, u16)]) -> Option<Finding> {
+        let check @ Check(name) = Check("cluster-node-timeout");
+        let mut slowest: Option<u64> = None;
+        for (node, _) in masters {
+            let client = &node.store.client;
+            let Some(connection) = client.connector.current() else { continue };
+            let millis = setting(&client.context, &connection, name).await;
+            slowest = slowest.max(millis.and_then(|millis| millis.parse().ok()));
+        }
+        let (millis, ttl) = (slowest?, self.nodes.config.node.expected_ttl());
+        (Duration::from_millis(millis) > ttl / 3).then(|| {
+            let risk = "if a master dies, jobs can be stopped before it is replaced";
+            check.warning(
+                format!("{millis}, which is more than a third of the TTL of {ttl:?}"),
+                format!("{risk}: set it to {} on every node, or raise the TTL", (ttl / 6).as_millis()),
+            )
+        })
+    }
+
     fn slots(&self, masters: usize) -> Finding {
         let covered = self.nodes.covered();
         let found = format!("{covered} of {SLOTS}, on {masters} masters");
@@ -69,19 +97,19 @@ impl ClusterStore {
         }
     }
 
-    async fn node(&self, node: &Node, first: u16) -> Result<Vec<Finding>> {
+    async fn node(&self, node: &Node, slot: u16) -> Result<Vec<Finding>> {
         let info = ServerInfo::fetch(&node.store.client.connector).await?;
         let mut findings = vec![role(&info)];
-        findings.extend(info.ignores_min_replicas().then(|| diagnose::version(&info)));
+        findings.extend(Some(diagnose::version(&info)).filter(|found| found.severity != Severity::Good));
         findings.extend(diagnose::storage(&info, self.guarantees.grace.is_some()));
         // Use one of the node's slots, or the probes would be redirected.
-        let (tag, id) = (slot_tag(first), clock::claim_id());
+        let (tag, id) = (slot_tag(slot), clock::claim_id());
         let name = Name::new(format!("leasehold-probe-{{{tag}}}-{id}"))?;
-        let index = [&*self.keyspace.index_in(first), b":probe-", id.to_string().as_bytes()].concat();
+        let index = [&*self.keyspace.index_in(slot), b":probe-", id.to_string().as_bytes()].concat();
         let connection = node.store.client.connector.connection(self.deadline(None)).await?;
         findings.extend(diagnose::permissions(&node.store.client, &connection, &name, &index).await?);
         findings.extend(self.cluster_permissions(node, &index).await?);
-        findings.push(self.push_messages(node, first).await?);
+        findings.push(self.push_messages(node, slot).await?);
         for finding in &mut findings {
             finding.check = format!("{} of {}", finding.check, node.endpoint);
         }

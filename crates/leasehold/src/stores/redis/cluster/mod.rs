@@ -12,6 +12,7 @@ mod list;
 mod map;
 mod nodes;
 mod renew;
+mod survey;
 mod visits;
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -83,7 +84,7 @@ impl ClusterStore {
     /// node, `Invalid` if a file named in the URL cannot be read.
     ///
     /// # Round trips
-    /// After connecting: one to the first node, then four to each master in parallel.
+    /// After connecting: one to the first node, then five to each master in parallel.
     pub async fn connect(config: ClusterConfig, runtime: Handle) -> Result<Arc<Self>> {
         let (location, timeout) = (config.location(), config.node.timeout);
         let keyspace = Keyspace::new(&config.node.prefix, true);

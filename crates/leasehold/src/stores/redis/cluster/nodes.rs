@@ -4,20 +4,21 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use redis::Value;
 use tokio::runtime::Handle;
 
 use super::config::ClusterConfig;
 use super::map::SlotMap;
+use super::survey::{self, Report};
 use crate::clock::collections::{HashMap, HashSet};
-use crate::clock::task::{locked, spawn_boxed};
+use crate::clock::task::{locked, spawn_boxed, spawn_on};
 use crate::clock::{self, Instant};
 use crate::store::dial::Staggered;
+use crate::store::flight::Flight;
 use crate::stores::redis::address::Endpoint;
+use crate::stores::redis::identity::{NodeIds, not_a_member};
 use crate::stores::redis::keys::SLOTS;
 use crate::stores::redis::shared::StoreContext;
 use crate::stores::redis::store::RedisStore;
-use crate::stores::redis::{error, reply};
 use crate::types::{ClaimId, Error, Result};
 
 /// Backoff between polls of an unhealthy cluster.
@@ -156,22 +157,42 @@ impl Nodes {
 
     /// Fetches and installs the slot map. Returns whether it changed.
     pub(super) async fn refresh(&self) -> Result<bool> {
-        let mut failure = None;
-        let mut partial = None;
+        let failure = match self.ask_known_nodes().await {
+            Ok((source, report)) => return Ok(self.install(report, Some(&source))),
+            Err(error) => error,
+        };
+        let known = locked(&self.shared.node_ids).clone();
+        if !known.are_known() {
+            return Err(failure);
+        }
+        let seeds =
+            self.config.seeds.iter().map(|seed| (seed.clone(), self.at(seed).store.client.clone())).collect();
+        // Connect on the store's runtime, whatever executor the caller uses.
+        let report = spawn_on(&self.runtime, survey::of_seeds(seeds, known)).await;
+        Ok(self.install(report.ok().flatten().ok_or(failure)?, None))
+    }
+
+    /// The first report of a healthy cluster, or else any, and the node that it is from.
+    async fn ask_known_nodes(&self) -> Result<(Endpoint, Report)> {
+        let mut attempts: Vec<BoxFuture<'_, Result<(Endpoint, Report)>>> = Vec::new();
         for endpoint in self.candidates() {
-            match self.fetch_map(&self.at(&endpoint)).await {
-                Ok((map, true)) => return Ok(self.install(map)),
-                // A partitioned node may have an outdated map.
-                Ok((map, false)) => partial = partial.or(Some(map)),
+            attempts.push(Box::pin(async move {
+                let report = self.ask(&self.at(&endpoint)).await?;
+                Ok((endpoint, report))
+            }));
+        }
+        let mut attempts = Staggered::new(attempts, self.config.node.timeout);
+        let (mut partial, mut failure) = (None, None);
+        while let Some(outcome) = attempts.next().await {
+            match outcome {
+                Ok((source, report)) if report.is_healthy => return Ok((source, report)),
+                Ok(found) => partial = partial.or(Some(found)),
                 // A rejection is more informative than an unreachable seed.
                 Err(error) if failure.is_none() || !error.is_transient() => failure = Some(error),
                 Err(_) => {}
             }
         }
-        match partial {
-            Some(map) => Ok(self.install(map)),
-            None => Err(failure.unwrap_or_else(|| Error::invalid("the cluster has no node"))),
-        }
+        partial.ok_or_else(|| failure.unwrap_or_else(|| Error::invalid("the cluster has no node")))
     }
 
     /// All known nodes, connected ones first.
@@ -192,31 +213,44 @@ impl Nodes {
         up.chain(known.iter().copied()).filter(|endpoint| seen.insert(*endpoint)).cloned().collect()
     }
 
-    /// Fetches one node's map, and whether it considers the cluster healthy.
-    async fn fetch_map(&self, node: &Node) -> Result<(SlotMap, bool)> {
-        let connector = &node.store.client.connector;
-        let deadline = clock::now().plus(self.config.node.timeout);
-        let connection = connector.connection(deadline).await?;
-        let mut commands = redis::Pipeline::with_capacity(2);
-        commands.cmd("CLUSTER").arg("SLOTS").cmd("CLUSTER").arg("INFO");
-        let mut replies = connection.send_all(&commands, deadline).await?.into_iter();
-        let slots = replies.next().unwrap_or_default();
-        if let Value::ServerError(error) = &slots
-            && error.details().is_some_and(|detail| detail.contains("cluster support disabled"))
-        {
-            return Err(Error::rejected("the server is not a cluster node")
-                .on_store(&connector.context.location)
-                .advise("use redis:// for a single server"));
+    async fn ask(&self, node: &Node) -> Result<Report> {
+        let (client, deadline) = (&node.store.client, clock::now().plus(self.config.node.timeout));
+        let connection = client.connector.connection(deadline).await?;
+        // The request outlives a quicker node's answer, because only its timeout replaces a silent connection.
+        let asked = connection.clone();
+        let request = async move { asked.send_all(&Report::questions(), deadline).await };
+        let report =
+            Report::parse(client, &node.endpoint, Flight::start(&self.runtime, request).outcome().await?)?;
+        // `CLUSTER RESET` leaves connections open.
+        let is_member = locked(&self.shared.node_ids).admit(&report.ids);
+        if !is_member {
+            connection.abandon();
+            return Err(not_a_member().on_store(&client.context.location));
         }
-        let slots = node.store.client.check_reply(slots)?;
-        let map = SlotMap::parse(&slots, &node.endpoint).ok_or_else(|| error::unexpected(&slots))?;
-        let info = replies.next().as_ref().and_then(reply::text).unwrap_or_default();
-        Ok((map, info.contains("cluster_state:ok")))
+        Ok(report)
     }
 
-    fn install(&self, map: SlotMap) -> bool {
+    /// Makes `ids` those of the cluster. Returns whether it is a new one, and then closes every connection but that
+    /// to `source`, because they were not checked against it.
+    fn identify(&self, ids: &NodeIds, source: Option<&Endpoint>) -> bool {
+        let before = std::mem::replace(&mut *locked(&self.shared.node_ids), ids.clone());
+        if !before.admit(ids) {
+            tracing::warn!(store = %self.config.location(), "the URL now leads to another cluster");
+        } else if before.are_known() || !ids.are_known() {
+            return false;
+        }
+        for connection in self.all().iter().filter_map(|store| store.client.connector.current()) {
+            if Endpoint::of(&connection.address).as_ref() != source {
+                connection.abandon();
+            }
+        }
+        true
+    }
+
+    fn install(&self, Report { map, ids, .. }: Report, source: Option<&Endpoint>) -> bool {
+        let is_new = self.identify(&ids, source);
         let mut topology = self.topology();
-        let has_changed = !topology.map.has_same_owners(&map);
+        let has_changed = is_new || !topology.map.has_same_owners(&map);
         topology.map = map;
         topology.assign_channel_slots();
         let masters = topology.map.masters();

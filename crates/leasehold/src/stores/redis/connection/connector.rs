@@ -8,11 +8,13 @@ use tokio::sync::watch;
 
 use super::Connection;
 use super::context::ServerContext;
+use super::identify::{Identified, reopen};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::store::flight::{Flight, SingleFlight};
-use crate::stores::redis::address::Address;
+use crate::store::resolver::Remembered;
+use crate::stores::redis::address::{Address, Endpoint};
 use crate::stores::redis::sentinel::discover::discover;
 use crate::stores::redis::sentinel::tracker::Master;
 use crate::types::{Error, Result};
@@ -22,6 +24,8 @@ use crate::types::{Error, Result};
 pub(crate) struct Connector {
     pub(crate) context: Arc<ServerContext>,
     pub(super) latest: SingleFlight<Arc<Connection>>,
+    /// A connection to the last server's address, for renewals and releases while DNS is down.
+    spare: SingleFlight<(Remembered, Arc<Connection>)>,
     was_up: AtomicBool,
     /// Grows whenever the server may have lost recent writes: with each connection and each failover.
     term: watch::Sender<u64>,
@@ -36,6 +40,7 @@ impl Connector {
         Arc::new(Self {
             context,
             latest: SingleFlight::default(),
+            spare: SingleFlight::default(),
             was_up: AtomicBool::new(false),
             term: watch::Sender::new(0),
             channel_slot: Mutex::default(),
@@ -100,15 +105,52 @@ impl Connector {
         outcome.ok_or_else(|| self.dial_timed_out())?.map_err(|error| error.on_store(&self.context.location))
     }
 
+    /// Like [`connection`](Self::connection), but also while DNS is down. Only for renewals and releases.
+    pub(crate) async fn holder_connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>> {
+        if let Some(connection) = self.current() {
+            return Ok(connection);
+        }
+        let (resolver, spare) = (&self.context.dialler.resolver, |server| self.spare(server, deadline));
+        Box::pin(resolver.or_remembered(self.connection(deadline), spare)).await
+    }
+
+    async fn spare(&self, server: Remembered, deadline: Instant) -> Option<Arc<Connection>> {
+        let (context, dialled) = (self.context.clone(), server.clone());
+        let open = async move {
+            let connection = reopen(&context, &dialled).await?;
+            tracing::info!(store = %context.location, address = %dialled.address, "DNS does not answer: renewing at the server's last address");
+            Ok((dialled, connection))
+        };
+        let dialling = self.spare.join(
+            |outcome| outcome.as_ref().is_ok_and(|(to, connection)| *to == server && connection.is_open()),
+            || Flight::start(&self.context.runtime, open),
+        );
+        let outcome = clock::timeout_at(deadline, dialling.outcome()).await?;
+        let (to, connection) =
+            outcome.inspect_err(|error| tracing::debug!(%error, "the last address has failed")).ok()?;
+        // The connections to the sentinels outlast DNS, and may have brought news of a failover.
+        let is_master = |master: Master| Endpoint::of(&connection.address) == Some(master.host);
+        (to == server && self.context.latest_master().is_none_or(is_master)).then_some(connection)
+    }
+
     /// The same for the dial and for a caller that waits for it, because either can time out first.
     fn dial_timed_out(&self) -> Error {
+        let context = &self.context;
+        let host =
+            context.latest_master().map(|master| master.host).or(Endpoint::of(&context.config.address));
+        let dispute = context.tracker().dispute();
+        if let Some(error) = dispute.or_else(|| context.dialler.resolver.outage(&host?.host)) {
+            return error.on_store(&context.location);
+        }
         self.context.unavailable("could not connect in time").advise(
             "is the server reachable, and does the scheme (rediss: for TLS, otherwise redis:) match this port?",
         )
     }
 
     async fn connect(self: Arc<Self>) -> Result<Arc<Connection>> {
-        let connection = self.context.dialler.dial(|deadline| Box::pin(self.dial(deadline))).await?;
+        let connection =
+            self.context.dialler.dial(|deadline| Box::pin(self.dial(deadline))).await?.remember();
+        self.spare.discard_if(|_| true);
         self.context.waiting.connected(connection.generation);
         if self.was_up.swap(true, Ordering::AcqRel) {
             self.context.shared.request_revalidation();
@@ -117,10 +159,10 @@ impl Connector {
         Ok(connection)
     }
 
-    async fn dial(&self, deadline: Instant) -> Result<Arc<Connection>> {
+    async fn dial(&self, deadline: Instant) -> Result<Identified> {
         match &self.context.config.address {
             Address::Sentinel(sentinels) => discover(&self.context, sentinels, deadline).await,
-            address => clock::timeout_at(deadline, Connection::open(&self.context, address))
+            address => clock::timeout_at(deadline, Identified::open(&self.context, address))
                 .await
                 .unwrap_or_else(|| Err(self.dial_timed_out())),
         }
@@ -136,10 +178,15 @@ impl Connector {
 
     /// Handles the replies to a poll of all `sentinels`.
     pub(crate) fn on_poll(self: &Arc<Self>, replies: &[Master], sentinels: usize) {
-        let used = self.current().and_then(|connection| connection.master());
+        let connection = self.current();
+        let used = connection.as_ref().and_then(|connection| connection.master());
         let majority = self.context.tracker().record_poll(replies, sentinels, used.as_ref(), clock::now());
         if let Some(master) = majority {
             self.switch_to(&master, false, |_| true);
+        }
+        let reset = self.context.tracker().reset_epoch(replies, sentinels, used.as_ref(), clock::now());
+        if let Some((connection, epoch)) = connection.zip(reset) {
+            connection.epoch.store(epoch, Ordering::Relaxed);
         }
     }
 

@@ -117,6 +117,8 @@ impl ServerContext {
             login,
             tls,
             family: self.config.family,
+            resolver: self.dialler.resolver.clone(),
+            peer: None,
             timeout: self.config.timeout,
         })
     }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use redis::{Cmd, ProtocolVersion, RedisResult, Value};
+use redis::{Cmd, ProtocolVersion, RedisResult};
 use tokio::sync::OnceCell;
 
 use super::context::ServerContext;
@@ -21,7 +21,7 @@ use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::redis::batch::Job;
 use crate::stores::redis::error::Rejection;
-use crate::stores::redis::reply;
+use crate::stores::redis::identity::{info_call, run_id};
 use crate::stores::redis::unattended::{Path, Unanswered};
 
 pub(super) const MAX_SOCKETS: usize = 2;
@@ -138,7 +138,7 @@ struct Dialler {
 impl Dialler {
     /// Connects, and verifies the server: behind a load balancer, one address can lead to several.
     async fn dial(self: Arc<Self>, context: Arc<ServerContext>) -> RedisResult<Socket> {
-        let info = redis::cmd("INFO").arg("server").to_owned();
+        let info = info_call();
         let expected = self.run_id.get_or_try_init(|| self.ask_run_id(&info)).await?;
         if expected.is_none() {
             return Err(io::Error::other("the server does not report its run_id").into());
@@ -159,10 +159,6 @@ impl Dialler {
         }
         Ok(run_id(&reply.extract_error()?))
     }
-}
-
-fn run_id(info: &Value) -> Option<String> {
-    reply::text(info)?.lines().find_map(|line| line.strip_prefix("run_id:")).map(str::to_owned)
 }
 
 /// Fills a slot, and frees it once its socket is idle or gone.

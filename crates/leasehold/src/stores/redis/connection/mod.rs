@@ -5,6 +5,7 @@ pub(super) mod context;
 pub(super) mod dial;
 mod direct;
 mod greeting;
+pub(super) mod identify;
 mod listener;
 mod pipeline;
 mod proxy;
@@ -13,6 +14,7 @@ mod socket;
 pub(super) mod subscription;
 
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -37,7 +39,7 @@ use crate::clock::{self, Instant};
 use crate::store::login::Account;
 use crate::types::{Error, ErrorKind, Name, Result};
 use context::ServerContext;
-use dial::{OwnedConnection, PushHandler};
+use dial::{OwnedConnection, PushHandler, Server};
 use direct::DirectSockets;
 use greeting::Identity;
 use pipeline::Outcome;
@@ -76,13 +78,17 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Connects with RESP3, falling back to RESP2.
-    pub(super) async fn open(context: &Arc<ServerContext>, address: &Address) -> Result<Arc<Self>> {
+    /// Connects with RESP3, falling back to RESP2. A `peer` takes the place of the host's lookup.
+    pub(super) async fn open(
+        context: &Arc<ServerContext>,
+        address: &Address,
+        peer: Option<SocketAddr>,
+    ) -> Result<Arc<Self>> {
         let account = context.account().await?;
         let started = clock::now();
-        let outcome = match Self::open_with(context, address, &account, ProtocolVersion::RESP3).await? {
+        let outcome = match Self::open_with(context, address, peer, &account, ProtocolVersion::RESP3).await? {
             Err(error) if error::is_unknown_hello(&error) => {
-                Self::open_with(context, address, &account, ProtocolVersion::RESP2).await?
+                Self::open_with(context, address, peer, &account, ProtocolVersion::RESP2).await?
             }
             outcome => outcome,
         };
@@ -113,10 +119,11 @@ impl Connection {
     async fn open_with(
         context: &Arc<ServerContext>,
         address: &Address,
+        peer: Option<SocketAddr>,
         account: &Account,
         protocol: ProtocolVersion,
     ) -> Result<Result<Arc<Self>, RedisError>> {
-        let server = context.server(address, context.login(account, protocol))?;
+        let server = Server { peer, ..context.server(address, context.login(account, protocol))? };
         let closed = Arc::new(AtomicBool::new(false));
         let generation = context.shared.generations.fetch_add(1, Ordering::Relaxed) + 1;
         let pushes = (protocol == ProtocolVersion::RESP3).then(|| -> PushHandler {
@@ -427,12 +434,11 @@ impl Connection {
             Value::Array(replies) => replies.iter().any(|reply| Rejection::matches(reply, test)),
             reply => Rejection::matches(reply, test),
         };
-        if self.context.sentinels().is_some() {
-            if has(Rejection::is_not_master) {
+        if has(Rejection::suggests_replacement) {
+            self.suspect_replacement();
+            if self.context.sentinels().is_some() && has(Rejection::is_not_master) {
                 self.abandon();
             }
-        } else if has(|rejection| rejection.is_not_master() || rejection.code == "NOREPLICAS") {
-            self.suspect_replacement();
         }
         value
     }
@@ -440,15 +446,22 @@ impl Connection {
     /// Makes the next request dial again, because this server can confirm nothing and its address may have moved.
     /// Sentinels and clusters say so themselves.
     pub(super) fn suspect_replacement(&self) {
+        self.context.dialler.resolver.forget();
         let is_told = self.context.shared.is_cluster || self.context.sentinels().is_some();
         if !is_told && clock::now().since(self.opened_at) >= MIN_AGE_TO_REPLACE {
             self.closed.store(true, Ordering::Release);
         }
     }
 
+    /// Whether a call that has failed with `error` should be sent once more. An idle client learns of a failover
+    /// only from the old master's refusal, and the host name may have led to the new one for hours.
+    pub(super) fn is_superseded(&self, error: &Error) -> bool {
+        error::suggests_replacement(error) && !self.is_open() && !self.context.can_fail_over()
+    }
+
     /// Abandons a connection that is silent, or leads to a former master. The next request reconnects. With
     /// Sentinel, those in flight fail.
-    fn abandon(&self) {
+    pub(super) fn abandon(&self) {
         if self.closed.swap(true, Ordering::AcqRel) {
             return;
         }

@@ -32,7 +32,10 @@ pub(super) async fn open(
     let login = login_with(&account, protocol);
     let server = context.server(&sentinels.address_of(&sentinels.hosts[number]), login)?;
     let pushes = events.map(|events| Arc::new(events) as PushHandler);
-    match clock::timeout_at(deadline, server.connect(pushes)).await.ok_or_else(timed_out)?? {
+    match clock::timeout_at(deadline, server.connect(pushes))
+        .await
+        .ok_or_else(|| not_reached(context, &sentinels.hosts[number]))??
+    {
         Err(error) if account.is_suspect() && !error::is_unknown_hello(&error) => {
             Err(account.explain(connect_error(&error)))
         }
@@ -42,6 +45,11 @@ pub(super) async fn open(
 
 pub(super) fn timed_out() -> Error {
     Error::unavailable("timed out waiting for a reply")
+}
+
+/// The error for a connection that was not made in time.
+pub(super) fn not_reached(context: &ServerContext, host: &Endpoint) -> Error {
+    context.dialler.resolver.outage(&host.host).unwrap_or_else(timed_out)
 }
 
 /// The error for a failed connection to a sentinel.

@@ -5,21 +5,24 @@ use std::time::Duration;
 
 use redis::{ProtocolVersion, Value};
 
-use super::client::{connect_error, open, query, timed_out};
+use super::client::{connect_error, not_reached, open, query, timed_out};
 use crate::clock;
 use crate::clock::collections::HashMap;
 use crate::clock::task::{join_all, spawn_on};
-use crate::store::lease::DEFAULT_TTL;
 use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::connection::Connection;
 use crate::stores::redis::connection::context::ServerContext;
 use crate::stores::redis::error;
-use crate::stores::redis::guarantees::ServerInfo;
+use crate::stores::redis::guarantees::{ServerInfo, setting};
 use crate::stores::redis::reply::{self, server_time};
 use crate::types::{Check, Error, Finding, Result};
 
 /// The tolerated clock skew between servers, which NTP easily achieves.
 const MAX_SKEW: Duration = Duration::from_millis(100);
+/// A master measures the lag in whole seconds, once a second, so it can stop this much after its limit.
+const LAG_MARGIN_SECS: u64 = 2;
+const MIN_REPLICAS: &str = "min-replicas-to-write";
+const MAX_LAG: &str = "min-replicas-max-lag";
 const DOWN_AFTER: &str = "down-after-milliseconds";
 
 /// Checks each sentinel and replica, on the store's runtime. `master` is `None` if it is unreachable.
@@ -32,9 +35,14 @@ pub(crate) async fn check_sentinels(
     }
     let this = context.clone();
     let task = spawn_on(&context.runtime, async move {
-        let (mut findings, replicas) = sentinels(&this).await;
+        let (mut findings, replicas, down_after) = sentinels(&this).await;
         if let Some((connection, info)) = master {
-            findings.push(min_replicas(&this, &connection, &info).await);
+            let required = setting(&this, &connection, MIN_REPLICAS).await;
+            findings.push(min_replicas(required.as_deref(), &info));
+            if required.is_some_and(|count| count != "0") {
+                let lag = setting(&this, &connection, MAX_LAG).await.and_then(|lag| lag.parse().ok());
+                findings.extend(lag.zip(down_after).map(|(lag, down_after)| max_lag(lag, down_after)));
+            }
             findings.extend(clocks(&this, &connection, replicas).await);
         }
         findings
@@ -42,13 +50,16 @@ pub(crate) async fn check_sentinels(
     task.await.unwrap_or_default()
 }
 
-/// A finding for each sentinel, and the replicas that one of them reports.
-async fn sentinels(context: &Arc<ServerContext>) -> (Vec<Finding>, Vec<HashMap<String, String>>) {
+/// A finding for each sentinel, the replicas that one of them reports, and how soon any declares a master down.
+async fn sentinels(
+    context: &Arc<ServerContext>,
+) -> (Vec<Finding>, Vec<HashMap<String, String>>, Option<Duration>) {
     let hosts = context.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
     let replies = join_all((0..hosts.len()).map(|number| query_sentinel(context, number)).collect()).await;
     let (mut findings, mut replicas) = (Vec::new(), Vec::new());
     let down_after = |report: &Report| report.master.get(DOWN_AFTER)?.parse().ok();
     let slowest = replies.iter().flatten().filter_map(down_after).max().map(Duration::from_millis);
+    let quickest = replies.iter().flatten().filter_map(down_after).min().map(Duration::from_millis);
     for (host, reply) in hosts.iter().zip(replies) {
         let check = Check(&format!("sentinel {host}"));
         match reply {
@@ -65,13 +76,12 @@ async fn sentinels(context: &Arc<ServerContext>) -> (Vec<Finding>, Vec<HashMap<S
         }
     }
     findings.extend(slowest.and_then(|slowest| slow_detection(context, slowest)));
-    (findings, replicas)
+    (findings, replicas, quickest)
 }
 
 /// A warning if leases can end before a dead master is replaced.
 fn slow_detection(context: &ServerContext, down_after: Duration) -> Option<Finding> {
-    let config = &context.config;
-    let ttl = config.setup.ttl.unwrap_or(DEFAULT_TTL.min(config.grace.unwrap_or(DEFAULT_TTL)));
+    let ttl = context.config.expected_ttl();
     (down_after > ttl / 2).then(|| {
         Check(DOWN_AFTER).warning(
             format!("{}, which is more than half the TTL of {ttl:?}", down_after.as_millis()),
@@ -124,12 +134,9 @@ fn assess(check: Check<'_>, report: &Report) -> Finding {
     }
 }
 
-async fn min_replicas(context: &ServerContext, connection: &Arc<Connection>, info: &ServerInfo) -> Finding {
-    let deadline = context.deadline();
-    let check @ Check(name) = Check("min-replicas-to-write");
-    let reply = connection.send(redis::cmd("CONFIG").arg("GET").arg(name), deadline).await;
-    let setting = reply.ok().and_then(|reply| reply::fields(&reply).remove(name));
-    match setting.as_deref() {
+fn min_replicas(required: Option<&str>, info: &ServerInfo) -> Finding {
+    let check = Check(MIN_REPLICAS);
+    match required {
         None => {
             check.note("not reported by the server", "grant CONFIG GET to see it")
         }
@@ -137,6 +144,20 @@ async fn min_replicas(context: &ServerContext, connection: &Arc<Connection>, inf
         Some(count) if info.ignores_min_replicas() => check.warning(format!("{count}, which the scripts of {} ignore", info.server()), "a master that is cut off from its replicas keeps granting locks: upgrade to 6.2.7 or later"),
         Some(count) => check.good(count, "a master that is cut off from its replicas soon stops granting locks"),
     }
+}
+
+/// Whether an isolated master stops writing by the time that the sentinels replace it. A `lag` of 0 is no limit.
+fn max_lag(lag: u64, down_after: Duration) -> Finding {
+    let most = down_after.as_secs().saturating_sub(LAG_MARGIN_SECS);
+    let found = format!("{lag} s, and a master counts as down after {} ms", down_after.as_millis());
+    if (1..=most).contains(&lag) {
+        return Check(MAX_LAG)
+            .good(found, "a master that is cut off stops granting locks about when a failover begins");
+    }
+    // Replicas report once a second, so a limit of 1 s would refuse writes on a healthy network.
+    let remedy = if most < 2 { format!("3, and {DOWN_AFTER} to 5000") } else { most.to_string() };
+    let risk = "a master that is cut off can still grant and renew locks after it has been replaced";
+    Check(MAX_LAG).warning(found, format!("{risk}: set it to {remedy}"))
 }
 
 /// How far each replica's clock is from the master's.
@@ -165,8 +186,9 @@ async fn replica_ahead_by(context: &Arc<ServerContext>, host: &Endpoint) -> Resu
     let Some(sentinels) = context.sentinels() else { return Err(timed_out()) };
     let address = sentinels.address_of(host);
     let deadline = context.dial_deadline(context.timeout());
-    let connection =
-        clock::timeout_at(deadline, Connection::open(context, &address)).await.ok_or_else(timed_out)??;
+    let connection = clock::timeout_at(deadline, Connection::open(context, &address, None))
+        .await
+        .ok_or_else(|| not_reached(context, host))??;
     ahead_by(context, &connection).await
 }
 

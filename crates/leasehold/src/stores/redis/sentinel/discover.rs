@@ -10,14 +10,16 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use redis::{ProtocolVersion, Value};
 
-use super::client::{connect_error, open, query_master, timed_out};
-use super::tracker::Master;
+use super::client::{connect_error, not_reached, open, query_master};
+use super::tracker::{Master, outdated};
 use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::{self, Instant};
 use crate::stores::redis::address::{Address, Endpoint, Sentinels};
 use crate::stores::redis::connection::Connection;
 use crate::stores::redis::connection::context::ServerContext;
+use crate::stores::redis::connection::identify::Identified;
 use crate::stores::redis::error::Rejection;
+use crate::stores::redis::identity::{info_call, run_id};
 use crate::stores::redis::reply;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
@@ -28,7 +30,7 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(250);
 enum Step {
     /// The reply of the sentinel with this index.
     Reported(usize, Result<Master>),
-    Connected(Endpoint, Result<Arc<Connection>>),
+    Connected(Endpoint, Result<Identified>),
 }
 
 /// A search for the master in progress.
@@ -43,6 +45,8 @@ struct Discovery<'a> {
     epoch: u64,
     /// The servers tried, each with its epoch and, once it has failed, the error.
     servers: HashMap<Endpoint, (u64, Option<Error>)>,
+    /// A master that has taken the last one's address, until a sentinel reports it.
+    unconfirmed: Option<(Endpoint, Identified)>,
     deadline: Instant,
 }
 
@@ -52,7 +56,7 @@ pub(crate) async fn discover(
     context: &Arc<ServerContext>,
     sentinels: &Sentinels,
     deadline: Instant,
-) -> Result<Arc<Connection>> {
+) -> Result<Identified> {
     let mut discovery = Discovery {
         context,
         sentinels,
@@ -61,6 +65,7 @@ pub(crate) async fn discover(
         reports: HashMap::default(),
         epoch: 0,
         servers: HashMap::default(),
+        unconfirmed: None,
         deadline,
     };
     // The subscribed sentinel may know of a failover before the others.
@@ -85,7 +90,7 @@ pub(crate) async fn discover(
             None => {}
         }
     }
-    Err(no_master(sentinels, &discovery.reports, &discovery.servers))
+    Err(no_master(&discovery))
 }
 
 impl Discovery<'_> {
@@ -114,13 +119,23 @@ impl Discovery<'_> {
         self.servers.insert(master.host.clone(), (master.epoch, None));
         let (context, host, deadline) = (self.context.clone(), master.host.clone(), self.deadline);
         let address = self.sentinels.address_of(&host);
-        let step =
-            async move { Step::Connected(host, connect_to_master(&context, &address, deadline).await) };
+        let step = async move {
+            let outcome = clock::timeout_at(deadline, connect_to_master(&context, &address)).await;
+            let outcome = outcome.unwrap_or_else(|| Err(not_reached(&context, &host)));
+            Step::Connected(host, outcome)
+        };
         self.steps.push(step.boxed());
     }
 
+    /// Whether another process answers at the last master's address, and only this client's memory leads there.
+    fn may_be_stranger(&self, host: &Endpoint, master: &Identified) -> bool {
+        let is_other = |(at, id): &(Endpoint, String)| at == host && master.run_id.as_ref() != Some(id);
+        let is_reported = self.reports.values().flatten().any(|report| report.host == *host);
+        !is_reported && self.context.tracker().connected.as_ref().is_some_and(is_other)
+    }
+
     /// Returns the connection if this step completes the discovery.
-    fn take(&mut self, step: Step) -> Option<Arc<Connection>> {
+    fn take(&mut self, step: Step) -> Option<Identified> {
         match step {
             Step::Reported(number, reply) => {
                 self.pending.remove(&number);
@@ -128,6 +143,8 @@ impl Discovery<'_> {
                     self.try_server(master);
                 }
                 self.reports.insert(number, reply);
+                let (host, master) = self.unconfirmed.take()?;
+                return self.take(Step::Connected(host, Ok(master)));
             }
             Step::Connected(host, outcome) => {
                 // A failover may have been reported in the meantime.
@@ -136,9 +153,13 @@ impl Discovery<'_> {
                 }
                 let epoch = self.servers.get(&host).map_or(0, |(epoch, _)| *epoch);
                 match outcome {
-                    Ok(connection) if epoch >= self.epoch => {
-                        connection.epoch.store(epoch, Ordering::Relaxed);
-                        return Some(connection);
+                    Ok(master) if self.may_be_stranger(&host, &master) => {
+                        self.unconfirmed = Some((host, master));
+                    }
+                    Ok(master) if epoch >= self.epoch => {
+                        master.connection.epoch.store(epoch, Ordering::Relaxed);
+                        self.context.tracker().connected = master.run_id.clone().map(|id| (host, id));
+                        return Some(master);
                     }
                     Ok(_) => {
                         let later = Error::unavailable("a newer master was reported");
@@ -153,11 +174,8 @@ impl Discovery<'_> {
 }
 
 /// The error for a failed discovery, with each sentinel's reply.
-fn no_master(
-    sentinels: &Sentinels,
-    reports: &HashMap<usize, Result<Master>>,
-    servers: &HashMap<Endpoint, (u64, Option<Error>)>,
-) -> Error {
+fn no_master(discovery: &Discovery<'_>) -> Error {
+    let Discovery { context, sentinels, reports, servers, epoch, .. } = discovery;
     let mut message = format!("no master {} was found:", sentinels.master);
     let mut rejections = 0;
     for (number, sentinel) in sentinels.hosts.iter().enumerate() {
@@ -165,14 +183,15 @@ fn no_master(
         let _ = write!(message, "{mark} sentinel {sentinel} ");
         let _ = match reports.get(&number) {
             // An unfinished step reads the same as one whose own timer fired first.
-            None => write!(message, "failed: {}", timed_out()),
+            None => write!(message, "failed: {}", not_reached(context, sentinel)),
             Some(Err(error)) => {
                 rejections += usize::from(!error.is_transient());
                 write!(message, "failed: {error}")
             }
             Some(Ok(Master { host, .. })) => match servers.get(host) {
                 Some((_, Some(error))) => write!(message, "reports {host}, which failed: {error}"),
-                _ => write!(message, "reports {host}, which failed: {}", timed_out()),
+                Some(_) => write!(message, "reports {host}, which failed: {}", not_reached(context, host)),
+                None => write!(message, "reports {host}, {}", outdated(*epoch)),
             },
         };
     }
@@ -191,14 +210,10 @@ fn no_master(
 }
 
 /// Connects to a server and verifies that it is a master.
-async fn connect_to_master(
-    context: &Arc<ServerContext>,
-    address: &Address,
-    deadline: Instant,
-) -> Result<Arc<Connection>> {
-    let connection =
-        clock::timeout_at(deadline, Connection::open(context, address)).await.ok_or_else(timed_out)??;
-    let reply = connection.send(&redis::cmd("ROLE"), deadline).await?;
+async fn connect_to_master(context: &Arc<ServerContext>, address: &Address) -> Result<Identified> {
+    let connection = Connection::open(context, address, None).await?;
+    let mut replies = connection.ask(redis::pipe().cmd("ROLE").add_command(info_call())).await?.into_iter();
+    let reply = replies.next().unwrap_or_default();
     let role = match &reply {
         Value::Array(parts) => parts.first().and_then(reply::text),
         Value::ServerError(error) if Rejection::of(error).is_not_master() => Some(error.code().to_owned()),
@@ -206,7 +221,7 @@ async fn connect_to_master(
         _ => None,
     };
     match role.as_deref() {
-        Some("master") => Ok(connection),
+        Some("master") => Ok(Identified { connection, run_id: replies.next().as_ref().and_then(run_id) }),
         role => {
             let role = Escaped(role.unwrap_or("something else").as_bytes()).to_string();
             Err(Error::unavailable(format!("it is not a master: its role is {role}")))

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::clock::Instant;
 use crate::stores::redis::address::Endpoint;
+use crate::types::Error;
 
 /// How long a majority must report a master before it overrides a later epoch. A failover reaches all
 /// connected sentinels within two or three seconds.
@@ -26,6 +27,10 @@ pub(crate) struct MasterTracker {
     contender: Option<(Endpoint, Instant)>,
     /// The host that a majority has reported for long enough, and the epoch up to which others are ignored.
     settled: Option<(Endpoint, u64)>,
+    /// The master in use, and since when the sentinels have reported it only in earlier epochs.
+    reset: Option<(Master, Instant)>,
+    /// The last master that was connected, and its `run_id`.
+    pub(super) connected: Option<(Endpoint, String)>,
 }
 
 impl MasterTracker {
@@ -42,6 +47,7 @@ impl MasterTracker {
 
     /// Records one sentinel's report. Returns whether the master changed, or `None` if the report is stale.
     pub(crate) fn record_report(&mut self, master: &Master) -> Option<bool> {
+        self.reset.take_if(|(used, _)| master.epoch >= used.epoch);
         let is_old = self.master.as_ref().is_some_and(|before| master.epoch < before.epoch);
         if is_old || !self.allows(master) {
             return None;
@@ -68,7 +74,7 @@ impl MasterTracker {
         };
         let others = replies.iter().chain(used).chain(&self.master).filter(|other| other.host != master.host);
         let Some(epoch) = others.map(|other| other.epoch).max() else {
-            *self = Self { master: Some(master.clone()), ..Self::default() };
+            (self.master, self.contender, self.settled) = (Some(master.clone()), None, None);
             return None;
         };
         // Within an epoch, another host is an alias of the same server.
@@ -90,6 +96,43 @@ impl MasterTracker {
         self.master = Some(master.clone());
         Some(master.clone())
     }
+
+    /// Returns the lower epoch in which a lasting majority reports the master in use. Without it:
+    /// 1. all sentinels restart without their state, and count from 0 again;
+    /// 2. the next failover has an epoch that the connection has already seen;
+    /// 3. this client stays on the old master, while new ones use its successor.
+    pub(crate) fn reset_epoch(
+        &mut self,
+        replies: &[Master],
+        sentinels: usize,
+        used: Option<&Master>,
+        now: Instant,
+    ) -> Option<u64> {
+        let (before, used) = (self.reset.take(), used?);
+        let epoch = replies.iter().map(|reply| reply.epoch).max()?;
+        let votes = replies.iter().filter(|reply| reply.host == used.host).count();
+        if epoch >= used.epoch || 2 * votes <= sentinels {
+            return None;
+        }
+        let since = before.filter(|(master, _)| master == used).map_or(now, |(_, since)| since);
+        self.reset = Some((used.clone(), since));
+        (now.since(since) >= SETTLES_AFTER).then_some(epoch)
+    }
+
+    /// Why the master that most sentinels report is not dialled yet.
+    pub(crate) fn dispute(&self) -> Option<Error> {
+        let ((host, _), trusted) = (self.contender.as_ref()?, self.master.as_ref()?);
+        (trusted.host != *host && trusted.epoch > 0)
+            .then(|| Error::unavailable(format!("most sentinels report {host}, {}", outdated(trusted.epoch))))
+    }
+}
+
+/// Explains why a reported master is not dialled, after a failover in the `latest` epoch.
+pub(super) fn outdated(latest: u64) -> String {
+    format!(
+        "but from before epoch {latest}, which this client has seen: if the sentinels were reset, it follows them \
+         once most have agreed for {SETTLES_AFTER:?}"
+    )
 }
 
 #[cfg(test)]
@@ -153,6 +196,21 @@ mod tests {
         let replies = [stale.clone(), moved.clone(), moved.clone()];
         assert_eq!(tracker.record_poll(&replies, 3, Some(&correct), after), Some(moved));
         assert_eq!(tracker.record_report(&master(4, 8)), Some(true));
+    }
+
+    #[test]
+    fn epoch_is_lowered_only_by_a_lasting_majority_for_the_same_master() {
+        let (start, used) = (clock::now(), master(1, 5));
+        let outcome = |replies: &[Master], meanwhile: Master| {
+            let mut tracker = MasterTracker::default();
+            assert_eq!(tracker.reset_epoch(replies, 3, Some(&used), start), None);
+            tracker.record_report(&meanwhile);
+            tracker.reset_epoch(replies, 3, Some(&used), start.plus(SETTLES_AFTER))
+        };
+        assert_eq!(outcome(&[master(1, 0), master(1, 0)], master(1, 0)), Some(0));
+        assert_eq!(outcome(&[master(1, 0), master(1, 0)], master(1, 5)), None);
+        assert_eq!(outcome(&[master(1, 0), master(1, 0), master(1, 5)], master(1, 0)), None);
+        assert_eq!(outcome(&[master(1, 0), master(2, 0), master(2, 0)], master(1, 0)), None);
     }
 
     #[test]
