@@ -23,9 +23,9 @@ use leasehold_sim::stores::etcd::{Etcd, Version};
 
 use crate::setup::enqueue;
 
-const TTL: Duration = secs(6);
+pub(crate) const TTL: Duration = secs(6);
 
-async fn start<const N: usize>() -> (Rc<Etcd>, [Rc<Process>; N]) {
+pub(crate) async fn start<const N: usize>() -> (Rc<Etcd>, [Rc<Process>; N]) {
     let etcd = Etcd::with_members(1);
     let (layout, mut processes) = (add(etcd.clone()), Vec::new());
     for _ in 0..N {
@@ -34,15 +34,15 @@ async fn start<const N: usize>() -> (Rc<Etcd>, [Rc<Process>; N]) {
     (etcd, processes.try_into().unwrap())
 }
 
-fn name() -> Name {
+pub(crate) fn name() -> Name {
     Name::new("a").unwrap()
 }
 
-fn lock(process: &Rc<Process>) -> impl Future<Output = Guard> + use<> {
+pub(crate) fn lock(process: &Rc<Process>) -> impl Future<Output = Guard> + use<> {
     process.run(async |process| process.locks.mutex("a").ttl(TTL).lock().await.unwrap())
 }
 
-async fn unlock(process: &Rc<Process>, guard: Guard) {
+pub(crate) async fn unlock(process: &Rc<Process>, guard: Guard) {
     process.run(async move |_| assert!(guard.unlock().await.is_ok())).await;
 }
 
@@ -137,7 +137,7 @@ fn waiter_that_is_polled_keeps_its_place_for_many_leases() {
 }
 
 /// Runs `script` on the only process, with a claim on a shared lease.
-fn with_claim(script: impl AsyncFnOnce(&Etcd, &dyn Store, Claim) + 'static) {
+pub(crate) fn with_claim(script: impl AsyncFnOnce(&Etcd, &dyn Store, Claim) + 'static) {
     scripted(async {
         let (etcd, [process]) = start().await;
         process.run(async move |process| script(&etcd, &*process.store, claim("a", secs(60))).await).await;
@@ -148,7 +148,7 @@ fn claim(name: &str, ttl: Duration) -> Claim {
     Claim::new(Name::new(name).unwrap(), claim_id(), ttl).with_renewals(true)
 }
 
-async fn granted(store: &dyn Store, claim: &Claim) -> Grant {
+pub(crate) async fn granted(store: &dyn Store, claim: &Claim) -> Grant {
     let reply = store.acquire(claim).await;
     let Ok(Acquired::Granted(grant)) = reply else { panic!("{reply:?}") };
     grant

@@ -8,6 +8,7 @@ mod consul_notes;
 mod consul_orphans;
 mod consul_overload;
 mod etcd;
+mod etcd_leaders;
 mod etcd_model;
 mod etcd_overload;
 mod failovers;

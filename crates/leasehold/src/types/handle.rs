@@ -109,6 +109,7 @@ impl Handle {
             tenure: None,
             beyond_grace: false,
             is_unattended: false,
+            is_handle: true,
             session: 0,
             suspect: self.is_suspect,
             // Once the hold has ended, a late request may have queued the claim again.

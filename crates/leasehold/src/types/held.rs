@@ -46,6 +46,8 @@ pub struct Held {
     pub(crate) beyond_grace: bool,
     /// For a release: after its first poll, it may not be polled for a while. See `Store::keeps_order`.
     pub(crate) is_unattended: bool,
+    /// Whether it comes from a handle, which several processes may renew at once.
+    pub(crate) is_handle: bool,
 }
 
 impl Held {
@@ -75,6 +77,7 @@ impl Held {
             tenure: claim.tenure.clone(),
             beyond_grace: claim.beyond_grace,
             is_unattended: false,
+            is_handle: false,
         }
     }
 

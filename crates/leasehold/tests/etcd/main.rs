@@ -8,6 +8,7 @@ mod claims;
 mod common;
 mod faults;
 mod modes;
+mod moves;
 mod peers;
 mod rejections;
 mod store;

@@ -5,16 +5,22 @@ use std::thread;
 use leasehold::{Connector, ErrorKind, Fencing, Guard, Query, Released, Status, clock};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::eventually;
-use leasehold_chaos::grpc::GrpcProxy;
+use leasehold_chaos::grpc::{GrpcProxy, Message};
 use pollster::block_on;
 
 use crate::common::{ProxiedServer, Tokens, keys, scan, url_via, wait_until_free, warm_up};
 use crate::support::faults::{Waiter, connect, lock, lock_soon, ms, unlock};
-use crate::support::requests::etcd::keeps_alive;
+use crate::support::requests::etcd::{keeps_alive, only_counts_keep_alives};
 
 /// The methods called, except for the periodic keep-alives.
 fn calls(proxy: &GrpcProxy) -> Vec<String> {
-    proxy.methods().into_iter().filter(|method| method != "LeaseKeepAlive").collect()
+    let is_periodic = |message: &Message| keeps_alive(message) || only_counts_keep_alives(message);
+    proxy
+        .messages()
+        .into_iter()
+        .filter(|message| !is_periodic(message))
+        .map(|message| message.method)
+        .collect()
 }
 
 #[test]
@@ -97,8 +103,7 @@ fn thousand_held_locks_need_one_keep_alive_per_lease_and_interval() {
     let leases = used.len();
     assert!(leases <= 2, "{leases} leases for a thousand locks of one TTL");
     proxy.wait_for(1, keeps_alive);
-    // A timeout during the burst replaces the connection, and with it the stream.
-    let (started, streams) = (clock::now(), server.calls("LeaseKeepAlive"));
+    let started = clock::now();
     proxy.forget();
     block_on(clock::sleep(ms(6_000)));
     // On a busy machine, a round of renewals can take several intervals.
@@ -109,7 +114,6 @@ fn thousand_held_locks_need_one_keep_alive_per_lease_and_interval() {
     // The warm-up lease has another TTL and may also be refreshed, every three seconds.
     assert!(kept <= leases * intervals + intervals / 3 + 1, "{kept} messages in {intervals} intervals");
     assert!(reads <= 10 * intervals, "{reads} reads in {intervals} intervals");
-    assert!(server.calls("LeaseKeepAlive") <= streams.max(1), "keep-alives share a stream");
     eventually("all are held", || guards.iter().all(|guard| guard.status() == Status::Held));
 }
 
@@ -129,8 +133,11 @@ fn hand_off_wakes_one_waiter() {
         .collect();
     // Keeps the proxies of former waiters alive while they hold the lock.
     let mut served = Vec::new();
-    let count_reads =
-        |proxy: &GrpcProxy| proxy.count(|message| ["Txn", "Range"].contains(&message.method.as_str()));
+    let count_reads = |proxy: &GrpcProxy| {
+        proxy.count(|message| {
+            ["Txn", "Range"].contains(&message.method.as_str()) && !only_counts_keep_alives(message)
+        })
+    };
     for _ in 0..3 {
         eventually("all waiters are watching", || {
             server.metric("etcd_debugging_mvcc_watcher_total", &[])

@@ -9,16 +9,18 @@ use leasehold::store::ClaimId;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::keyspace::Version;
-use super::messages::WatchResponse;
+use super::messages::{Request, WatchResponse};
 use super::model::{Command, Model, Reply};
 use super::recording;
 use super::refusal::Refusal;
 use super::summary::summary;
-use crate::machine::Machine;
+use crate::machine::{Machine, elapsed};
 use crate::plan::plan;
 use crate::random::{chance, ms, pick};
 use crate::report::{Violation, fail, short};
 use crate::{checks, trace};
+
+const FIRST_TERM: u64 = 2;
 
 /// Whether the database has room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,12 +33,21 @@ pub(super) enum Space {
 /// Where a watch's messages go, and the ID by which its client knows it.
 pub(super) type Watcher = (UnboundedSender<WatchResponse>, i64);
 
+/// The true times at which a stalled leader's timers for the leases run out.
+#[derive(Debug)]
+pub struct Timers(Vec<(i64, Duration)>);
+
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) members: Vec<Machine>,
     pub(super) model: RefCell<Model>,
     /// The member whose clock times the leases.
     leader: Cell<Machine>,
+    raft_term: Cell<u64>,
+    /// How long after the next grant its member hears of it.
+    pub(super) grant_lag: Cell<Duration>,
+    /// The members on which keep-alives hang, because they are forwarded to a leader that has stalled.
+    pub(super) stuck: RefCell<Vec<Machine>>,
     /// The members that know of no leader. During an election, that is all of them.
     pub(super) leaderless: RefCell<Vec<Machine>>,
     pub(super) space: Cell<Space>,
@@ -49,6 +60,9 @@ impl Cluster {
         Self {
             leader: Cell::new(members[0]),
             members,
+            raft_term: Cell::new(FIRST_TERM),
+            grant_lag: Cell::default(),
+            stuck: RefCell::default(),
             model: RefCell::new(Model::new(version, revision)),
             leaderless: RefCell::default(),
             space: Cell::new(Space::Enough),
@@ -74,7 +88,38 @@ impl Cluster {
         trace!("{member:?} leads");
         self.leader.set(member);
         self.leaderless.take();
+        self.raft_term.set(self.raft_term.get() + 1);
+        self.restart_leases();
+    }
+
+    pub(super) fn restart_leases(&self) {
         self.model.borrow_mut().promote(self.now());
+    }
+
+    pub(super) fn timers(&self) -> Timers {
+        Timers(self.model.borrow().leases.keys().map(|id| (*id, self.expiry(*id))).collect())
+    }
+
+    /// A stalled leader returns, and revokes the leases whose timers have run out. That excuses nothing.
+    pub(super) fn revoke_by(&self, Timers(timers): Timers) {
+        trace!("a stalled leader returns");
+        for (id, _) in timers.into_iter().filter(|(_, end)| *end <= elapsed()) {
+            drop(self.apply(&Command::Revoke(id)));
+            checks::servers_changed();
+        }
+    }
+
+    /// Adds the Raft term as of the reply. A read shows an old one, as on a member that has just loaded a snapshot.
+    pub(super) fn with_term(&self, command: &Command, mut reply: Reply) -> Reply {
+        let is_read = matches!(command, Command::Txn(txn)
+            if txn.success.iter().all(|it| matches!(it.request, Some(Request::Range(_)))));
+        let header = match &mut reply {
+            Reply::Txn(txn) => &mut txn.header,
+            Reply::Grant(grant) => &mut grant.header,
+            _ => return reply,
+        };
+        header.get_or_insert_default().raft_term = if is_read { FIRST_TERM } else { self.raft_term.get() };
+        reply
     }
 
     /// The true time at which a lease expires.

@@ -18,7 +18,7 @@ use crate::{network, trace};
 
 /// Suffers one random fault.
 pub(super) async fn disturb(cluster: &Rc<Cluster>) {
-    match plan().server_fault(12) {
+    match plan().server_fault(15) {
         0 | 1 => restart(cluster, pick(&cluster.members)).await,
         2 => hold_election(cluster, pick(&cluster.members)).await,
         3 => isolate(cluster, pick(&cluster.members)).await,
@@ -26,6 +26,8 @@ pub(super) async fn disturb(cluster: &Rc<Cluster>) {
         6 => compact(cluster),
         7 => revoke_a_lease(cluster),
         8 => delete_a_key(cluster),
+        9 | 10 => stall_leader(cluster).await,
+        11 => hang_keep_alives(cluster).await,
         _ => spawn(Machine::HARNESS, crowd_in(cluster.clone())),
     }
 }
@@ -43,6 +45,25 @@ async fn do_without(cluster: &Cluster, member: Machine) {
         let others = cluster.members.iter().filter(|other| **other != member);
         hold_election(cluster, others.copied().next().unwrap_or(member)).await;
     }
+}
+
+/// The leader is replaced while it stalls. It returns long after the cluster has recovered.
+async fn stall_leader(cluster: &Rc<Cluster>) {
+    trace!("the leader stalls");
+    let (timers, returning) = (cluster.timers(), cluster.clone());
+    do_without(cluster, cluster.leader()).await;
+    spawn(Machine::HARNESS, async move {
+        sleep(plan().ttl.mul_f64(0.5 + fastrand::f64())).await;
+        returning.revoke_by(timers);
+    });
+}
+
+async fn hang_keep_alives(cluster: &Cluster) {
+    let member = pick(&cluster.members);
+    trace!("keep-alives hang on {member:?}");
+    cluster.stuck.replace(vec![member]);
+    sleep(plan().long_delay()).await;
+    cluster.stuck.take();
 }
 
 async fn restart(cluster: &Cluster, member: Machine) {

@@ -15,6 +15,7 @@ mod summary;
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use leasehold::clock::sleep;
@@ -29,6 +30,7 @@ use crate::network::listen;
 use crate::plan::plan;
 use crate::random::{ms, pick};
 use crate::scheduler::spawn;
+pub use cluster::Timers;
 use cluster::{Cluster, claim_in};
 pub use keyspace::Version;
 use messages::{RequestOp, TxnRequest};
@@ -95,6 +97,40 @@ impl Etcd {
         let leases = self.cluster.model.borrow().leases.clone();
         let chosen = leases.into_iter().filter(|(_, lease)| lease.ttl == ttl);
         chosen.filter(|(id, _)| self.cluster.apply(&Command::Revoke(*id)).is_ok()).count()
+    }
+
+    /// The number of leases.
+    pub fn leases(&self) -> usize {
+        self.cluster.model.borrow().leases.len()
+    }
+
+    /// Replaces the leader, which keeps its timers until it is [resumed](Self::resume).
+    pub fn stall_leader(&self) -> Timers {
+        let timers = self.cluster.timers();
+        self.cluster.elect(self.cluster.leader());
+        timers
+    }
+
+    /// Lets the leader accept keep-alives for expired leases, which it revokes once it is [resumed](Self::resume).
+    pub fn stall_revocations(&self) -> Timers {
+        let timers = self.cluster.timers();
+        self.cluster.restart_leases();
+        timers
+    }
+
+    /// Revokes the leases whose timers have run out.
+    pub fn resume(&self, timers: Timers) {
+        self.cluster.revoke_by(timers);
+    }
+
+    /// Delays the reply to the next grant, which then shows the Raft term of that later time.
+    pub fn delay_next_grant(&self, lag: Duration) {
+        self.cluster.grant_lag.set(lag);
+    }
+
+    /// From now on, these members answer no keep-alive.
+    pub fn hang_keep_alives(&self, members: &[Machine]) {
+        self.cluster.stuck.replace(members.to_vec());
     }
 
     /// Loses all further events of the present watches.

@@ -109,7 +109,7 @@ impl Model {
             Command::Grant { id, ttl } => {
                 let lease = Lease::starting(ttl.max(MIN_TTL), now);
                 self.leases.insert(id, lease);
-                Reply::Grant(LeaseGrantResponse { id, ttl: lease.ttl, error: String::new() })
+                Reply::Grant(LeaseGrantResponse { id, ttl: lease.ttl, ..Default::default() })
             }
             Command::Revoke(id) => {
                 self.leases.remove(&id).ok_or(Refusal::NoLease)?;

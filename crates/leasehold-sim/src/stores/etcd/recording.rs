@@ -123,7 +123,10 @@ fn normalized(mut reply: Reply) -> Reply {
                 }
             }
         }
-        Reply::Grant(LeaseGrantResponse { ttl, .. }) => *ttl = 0,
+        Reply::Grant(LeaseGrantResponse { header, ttl, .. }) => {
+            *header = None;
+            *ttl = 0;
+        }
         Reply::Ttl(LeaseTtl { ttl, .. }) => *ttl = (*ttl).min(1),
         Reply::Watch(_) | Reply::Done => {}
     }

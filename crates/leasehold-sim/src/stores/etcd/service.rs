@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold::clock::sleep;
 use prost::Message as _;
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -45,7 +46,8 @@ async fn status(cluster: &Cluster, call: &mut Call) -> Result<(), Refusal> {
 }
 
 async fn unary(cluster: &Cluster, call: &mut Call) -> Result<(), Refusal> {
-    let grant = |request: LeaseGrantRequest| Command::Grant { id: new_lease_id(), ttl: request.ttl };
+    let grant =
+        |LeaseGrantRequest { id, ttl }| Command::Grant { id: if id == 0 { new_lease_id() } else { id }, ttl };
     let command = match call.method.as_str() {
         "Range" => call.receive().await.map(Command::Range),
         "Txn" => call.receive().await.map(Command::Txn),
@@ -55,14 +57,20 @@ async fn unary(cluster: &Cluster, call: &mut Call) -> Result<(), Refusal> {
         other => panic!("the model has no method {other}"),
     };
     if let Some(command) = command {
-        call.send(&cluster.propose(&command).await?.encode());
+        let reply = cluster.propose(&command).await?;
+        if matches!(command, Command::Grant { .. }) && !cluster.grant_lag.get().is_zero() {
+            sleep(cluster.grant_lag.take()).await;
+        }
+        call.send(&cluster.with_term(&command, reply).encode());
     }
     Ok(())
 }
 
 async fn keep_alive(cluster: &Cluster, call: &mut Call) -> Result<(), Refusal> {
     while let Some(LeaseId { id }) = call.receive().await {
-        call.send(&cluster.propose(&Command::KeepAlive(id)).await?.encode());
+        if !cluster.stuck.borrow().contains(&Machine::current()) {
+            call.send(&cluster.propose(&Command::KeepAlive(id)).await?.encode());
+        }
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::EtcdStore;
-use super::claims::{Entry, HolderHint};
+use super::claims::{Basis, Entry, HolderHint};
 use super::create::{Arrival, Setback};
 use super::error::CallError;
 use super::keys::{Position, holder, token};
@@ -14,7 +14,7 @@ use super::queue::MAX_TRACKED;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, check_mode, check_record, check_ttl};
-use crate::stores::shared_lease::{Seat, Term};
+use crate::stores::shared_lease::Seat;
 use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Result, Ticket};
 
 /// An attempt is repeated if its lease expired or the keys of nested names interfered.
@@ -32,12 +32,6 @@ struct Submission<'a> {
     ttl: Duration,
     started: Instant,
     deadline: Instant,
-}
-
-/// The lease on which a claim was submitted, and its term before that.
-struct Basis {
-    lease: Arc<Lease>,
-    term: Term,
 }
 
 impl EtcdStore {
@@ -81,9 +75,8 @@ impl Submission<'_> {
     /// Submits the claim on a live lease, until it has arrived at the lock.
     async fn arrive(&self) -> Result<(Arrival, Basis)> {
         for _ in 0..MAX_ATTEMPTS {
-            let lease = self.live_lease().await?;
+            let basis = self.live_lease().await?;
             self.check_live()?;
-            let basis = Basis { term: lease.term(), lease };
             match self.send(&basis.lease).await {
                 Ok(arrival) => return Ok((arrival, basis)),
                 Err(setback) => self.recover(setback, &basis.lease).await?,
@@ -94,10 +87,10 @@ impl Submission<'_> {
     }
 
     /// Returns the claim's lease, after taking a new one if it has none or that has expired.
-    async fn live_lease(&self) -> Result<Arc<Lease>> {
+    async fn live_lease(&self) -> Result<Basis> {
         let Self { store, entry, .. } = self;
-        let may_have_key = match entry.lease() {
-            Some(lease) if !lease.remaining(clock::now()).is_zero() => return Ok(lease),
+        let may_have_key = match entry.basis() {
+            Some(basis) if !basis.term.rest(clock::now()).is_zero() => return Ok(basis),
             Some(_) => store.ledger.is_doubtful(entry.id) || entry.created().is_some(),
             None => false,
         };
@@ -114,7 +107,7 @@ impl Submission<'_> {
         } else {
             entry.use_new_key(seat);
         }
-        Ok(lease)
+        Ok(Basis { term: lease.term(), lease })
     }
 
     async fn take_seat(&self) -> Result<Seat<Etcd>> {
@@ -256,7 +249,7 @@ impl Submission<'_> {
             progress.place.found(created);
             progress.place.hold(created);
             progress.life.extend(term.end()).ok_or_else(Error::spent_claim)?;
-            progress.tenancy().map_or(Duration::MAX, |tenancy| tenancy.left_on_targets(self.started))
+            progress.limit(Duration::MAX, self.started)
         };
         let remaining = term.rest(self.started);
         // Round down, so that locks acquired in quick succession get the same TTL and are renewed together.

@@ -10,9 +10,9 @@ use super::EtcdStore;
 use super::claims::Entry;
 use super::holders::LiveQueue;
 use super::keys::Position;
-use super::messages::{KeyValue, RangeRequest};
+use super::messages::RangeRequest;
 use super::queue::{Subscriber, Subscription};
-use super::waiting::{hand_off, next_poll, pause_before_retry};
+use super::waiting::{hand_off, next_poll, own_lease, pause_before_retry};
 use crate::clock;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::store::Woken;
@@ -23,10 +23,7 @@ impl EtcdStore {
     /// Waits until a member holds the lock. Returns `None` if its claim must be resubmitted.
     pub(super) async fn wait_for_admission(&self, entry: &Entry) -> Option<Woken> {
         let own = entry.progress().position()?;
-        let lease = entry.lease()?;
         let key = self.keyspace.key_at(&entry.name, own);
-        // A different lease means that the grant has already been revoked.
-        let is_own = |kv: KeyValue| kv.create_revision == own.created && kv.lease == lease.id;
         let known = entry.progress().place.subscription().filter(|known| known.position == own);
         let mut subscription = known.unwrap_or_else(|| self.subscribe(entry, own));
         entry.progress().place.subscribe(subscription.clone());
@@ -38,18 +35,20 @@ impl EtcdStore {
                 None => subscription.poll_at = next_poll(),
             }
             entry.progress().place.subscribe(subscription.clone());
-            if self.poller.read(&self.client, key.clone()).await.is_ok_and(|kv| !kv.is_some_and(is_own)) {
-                return None;
+            let basis = entry.basis()?;
+            if let Ok(found) = self.poller.read(&self.client, key.clone()).await {
+                own_lease(entry, own, &basis, found)?;
             }
         }
         // Events can be late, so confirm that the key still exists.
         loop {
-            let (deadline, term) = (self.client.deadline(Some(lease.ttl())), lease.term());
+            let basis = entry.basis()?;
+            let deadline = self.client.deadline(Some(basis.lease.ttl()));
             match self.client.read(RangeRequest::one(&key), deadline).await.map_err(Error::from) {
                 Err(error) if error.is_transient() => pause_before_retry().await,
                 reply => {
-                    let is_held = reply.ok()?.into_first().is_some_and(is_own);
-                    return is_held.then(|| hand_off(entry, own, lease.id, term));
+                    let lease = own_lease(entry, own, &basis, reply.ok()?.into_first())?;
+                    return Some(hand_off(entry, own, lease, basis.term));
                 }
             }
         }

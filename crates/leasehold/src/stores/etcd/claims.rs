@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::attention::{Attention, Response};
 use super::keys::{self, Keyspace, Position};
-use super::leases::{Etcd, Lease, seconds};
+use super::leases::{Etcd, Lease, foreign_lease, seconds};
 use super::messages::KeyValue;
 use super::place::Place;
 use super::queue::{QueueCache, Queues};
@@ -15,7 +15,7 @@ use crate::clock::collections::HashMap;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::stores::shared_lease::{Life, ReservedName, Seat, Tenancy};
+use crate::stores::shared_lease::{Life, ReservedName, Seat, Tenancy, Term};
 use crate::types::{Claim, ClaimId, Mode, Name};
 
 /// A claim tracked by this store.
@@ -51,6 +51,15 @@ struct Key {
     /// Keeps other claims from naming their keys after that lease, even once this key has left it.
     reserved: Option<ReservedName<Etcd>>,
     tenancy: Tenancy<Etcd>,
+    /// The latest revision at which a reply has shown it modified.
+    modified: i64,
+}
+
+/// A key's lease, and the term of that lease, before a request that finds the key. A move never shortens that term.
+#[derive(Debug)]
+pub(super) struct Basis {
+    pub(super) lease: Arc<Lease>,
+    pub(super) term: Term,
 }
 
 /// The claim's [`Keyspace::holder`] key.
@@ -69,6 +78,8 @@ pub(super) struct WaitKey {
     pub(super) key: Vec<u8>,
     /// The create revision that it refers to, or `None` if the write failed and must be repeated.
     pub(super) created: Option<i64>,
+    /// After a move, the next deadlock check attaches it to the new lease.
+    pub(super) lease: i64,
 }
 
 impl Progress {
@@ -85,12 +96,26 @@ impl Progress {
         Some(Position { created: self.place.created()?, suffix: self.suffix()? })
     }
 
-    pub(super) fn tenancy(&mut self) -> Option<&mut Tenancy<Etcd>> {
+    fn tenancy(&mut self) -> Option<&mut Tenancy<Etcd>> {
         self.key.as_mut().map(|key| &mut key.tenancy)
     }
 
     pub(super) fn lease(&self) -> Option<&Arc<Lease>> {
         self.key.as_ref().map(|key| key.tenancy.lease())
+    }
+
+    fn leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
+        self.key.iter().flat_map(|key| key.tenancy.leases())
+    }
+
+    /// Shortens a promise, which counts from `from`, to the known term of each lease that the key may be on.
+    pub(super) fn limit(&self, promise: Duration, from: Instant) -> Duration {
+        let terms = self.leases().map(|lease| lease.term()).filter(|term| !term.ttl.is_zero());
+        terms.map(|term| term.rest(from)).fold(promise, Duration::min)
+    }
+
+    fn key_shown_by(&mut self, seen: &KeyValue) -> Option<&mut Key> {
+        self.key.as_mut().filter(|_| self.place.created() == Some(seen.create_revision))
     }
 
     fn extend_by_one_lease(&mut self, now: Instant) {
@@ -127,6 +152,21 @@ impl Entry {
         self.progress().lease().cloned()
     }
 
+    /// The key's lease, and then the targets of its unanswered moves.
+    pub(super) fn leases(&self) -> Vec<Arc<Lease>> {
+        self.progress().leases().cloned().collect()
+    }
+
+    /// Call it before the request that finds the key.
+    pub(super) fn basis(&self) -> Option<Basis> {
+        self.progress().lease().map(|lease| Basis { lease: lease.clone(), term: lease.term() })
+    }
+
+    /// Whether `lease` is that of `basis`, or one to which this store has moved the key, or is moving it.
+    pub(super) fn is_own_lease(&self, basis: &Basis, lease: i64) -> bool {
+        basis.lease.id == lease || self.progress().leases().any(|it| it.id == lease && !it.is_foreign)
+    }
+
     pub(super) fn queue(&self, queues: &Queues) -> Arc<QueueCache> {
         self.progress().queue.get_or_insert_with(|| queues.of(&self.name)).clone()
     }
@@ -141,13 +181,15 @@ impl Entry {
     /// Starts over with a new key on the seat's lease.
     pub(super) fn use_new_key(&self, mut seat: Seat<Etcd>) {
         let suffix = suffix::for_member(self.mode, self.id).unwrap_or(seat.id);
-        self.start_over().key = Some(Key { suffix, reserved: seat.take_name(), tenancy: Tenancy::new(seat) });
+        let reserved = seat.take_name();
+        self.start_over().key = Some(Key { suffix, reserved, tenancy: Tenancy::new(seat), modified: 0 });
     }
 
     /// Starts over on another lease with the same key, which has been deleted or was never created.
     pub(super) fn reuse_key(&self, seat: Seat<Etcd>) {
-        if let Some(tenancy) = self.start_over().tenancy() {
-            *tenancy = Tenancy::new(seat);
+        if let Some(key) = &mut self.start_over().key {
+            key.tenancy = Tenancy::new(seat);
+            key.modified = 0;
         }
     }
 
@@ -168,22 +210,42 @@ impl Entry {
         }
     }
 
-    /// Whether a key found on `lease` was created by an earlier, unanswered request with an abandoned lease.
-    pub(super) fn is_stale(&self, lease: i64) -> bool {
-        let progress = self.progress();
-        progress.place.created().is_none() && progress.lease().is_some_and(|own| own.id != lease)
+    /// Records the key that a submission has created or found. Returns false if that is a new key on a lease which
+    /// the claim has abandoned since the request that created it.
+    pub(super) fn accept_key(&self, created: i64, lease: i64) -> bool {
+        let mut progress = self.progress();
+        let is_known = progress.place.created() == Some(created);
+        let Some(key) = &mut progress.key else { return true };
+        key.modified = key.modified.max(created);
+        is_known || key.tenancy.lease().id == lease
     }
 
-    /// Records that the key has moved from `old` to `to`. Returns the leases that it can no longer be on.
-    pub(super) fn record_move(&self, old: &Arc<Lease>, to: &Arc<Lease>) -> Vec<Seat<Etcd>> {
+    /// Records a reply that shows the key, unless a newer one has. Returns the leases that it can no longer be on.
+    pub(super) fn observe(&self, seen: &KeyValue) -> Vec<Seat<Etcd>> {
         let mut progress = self.progress();
-        // Another task may already have recorded the move.
-        let Some(tenancy) = progress.tenancy().filter(|it| Arc::ptr_eq(it.lease(), old)) else {
+        let Some(key) = progress.key_shown_by(seen).filter(|key| key.modified < seen.mod_revision) else {
             return Vec::new();
         };
-        let (left, mut void) = tenancy.moved_to(&to.id, || Seat::new(to.clone()));
+        key.modified = seen.mod_revision;
+        // Every move so far is conditional on an earlier revision.
+        if key.tenancy.lease().id == seen.lease {
+            return key.tenancy.cancel_moves();
+        }
+        let (left, mut void) = key.tenancy.moved_to(&seen.lease, || Seat::new(foreign_lease(seen.lease)));
         void.push(left);
         void
+    }
+
+    /// Records a move that is conditional on the key being as `seen`. Returns false if it has changed since.
+    pub(super) fn begin_move(&self, seen: &KeyValue, target: Seat<Etcd>) -> bool {
+        let mut progress = self.progress();
+        let Some(key) = progress.key_shown_by(seen).filter(|key| key.modified == seen.mod_revision) else {
+            return false;
+        };
+        if key.tenancy.leases().all(|lease| lease.id != target.id) {
+            key.tenancy.begin_move(target);
+        }
+        true
     }
 
     pub(super) fn cancel_move(&self, target: &Lease) {
@@ -281,8 +343,8 @@ impl Claims {
 
     /// Starts tracking a claim whose key was created by another store or taken over by a revocation.
     pub(super) fn adopt(&self, name: &Name, id: ClaimId, found: KeyValue, lease: Arc<Lease>) -> Arc<Entry> {
-        let tenancy = Tenancy::new(Seat::new(lease));
-        let key = keys::suffix_of(&found.key).map(|suffix| Key { suffix, reserved: None, tenancy });
+        let (tenancy, modified) = (Tenancy::new(Seat::new(lease)), found.mod_revision);
+        let key = keys::suffix_of(&found.key).map(|suffix| Key { suffix, reserved: None, tenancy, modified });
         let progress = Progress::new(key, Place::Created { created: found.create_revision }, Life::UNLIMITED);
         let entry =
             Entry { name: name.clone(), id, mode: keys::mode_of(&found.key), value: found.value, progress };

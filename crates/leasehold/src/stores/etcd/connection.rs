@@ -306,18 +306,6 @@ impl Client {
         connection.abandoned.send_replace(true);
     }
 
-    /// The number of the current connection.
-    pub(super) fn number(&self) -> Option<u64> {
-        self.current.value().map(|connection| connection.number)
-    }
-
-    /// Abandons the connection with this number if it is still the current one.
-    pub(super) fn abandon_by_number(&self, number: u64) {
-        if let Some(connection) = self.current.value().filter(|connection| connection.number == number) {
-            self.abandon(&connection);
-        }
-    }
-
     /// Recovers from the error that closed a stream.
     pub(super) async fn recover(self: &Arc<Self>, connection: &Arc<Connection>, status: Status) {
         match classify(status, self.user().as_deref()) {

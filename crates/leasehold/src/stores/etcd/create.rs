@@ -30,7 +30,7 @@ pub(super) enum Setback {
     Withdrawn,
     /// Another claim owns the key, so this one needs a different lease or slot.
     KeyInUse,
-    /// An earlier, unanswered request created the key on an abandoned lease.
+    /// The key was created on a lease that the claim has abandoned since.
     Stale,
     /// The keys of nested names hide the lock's state.
     Obscured,
@@ -90,6 +90,9 @@ impl EtcdStore {
         let reply = self.client.write(TxnRequest { compare, success, failure }, deadline).await?;
         let (is_new, revision) = (reply.succeeded, reply.revision());
         let mut reads = reply.into_ranges().collect::<Vec<_>>().into_iter();
+        if is_new && !entry.accept_key(revision, lease) {
+            return Err(Setback::Stale);
+        }
         if is_new {
             return Ok(Created { own: Some(revision), is_new, revision, oldest: None, reads });
         }
@@ -97,7 +100,9 @@ impl EtcdStore {
         let own = match (next(), next()) {
             (Some(_tombstone), _) => return Err(Setback::Withdrawn),
             (None, Some(own)) if !is_key_of(entry, &own) => return Err(Setback::KeyInUse),
-            (None, Some(own)) if entry.is_stale(own.lease) => return Err(Setback::Stale),
+            (None, Some(own)) if !entry.accept_key(own.create_revision, own.lease) => {
+                return Err(Setback::Stale);
+            }
             (None, own) => own.map(|own| own.create_revision),
         };
         let oldest = reads_oldest.then(next).flatten().filter(|kv| self.keyspace.is_of(&entry.name, &kv.key));

@@ -142,15 +142,15 @@ impl EtcdStore {
     }
 }
 
-const VERSIONS: &str = "3.4 or later is required; before 3.4.26 and 3.5.9, a partitioned leader could \
-                        briefly keep accepting keep-alives";
+const VERSIONS: &str = "3.4 or later is required. Before 3.4.31 and 3.5.13, a leader that has stalled is more \
+                        likely to revoke live leases, which endangers the locks of other clients such as etcdctl";
 
 fn version_severity(version: &str) -> Severity {
     let mut parts = version.split('.').map(|part| part.parse::<u32>().unwrap_or(0));
     let version = (parts.next().unwrap_or(0), parts.next().unwrap_or(0), parts.next().unwrap_or(0));
     match version {
-        (3, 4, patch) if patch < 26 => Severity::Note,
-        (3, 5, patch) if patch < 9 => Severity::Note,
+        (3, 4, patch) if patch < 31 => Severity::Note,
+        (3, 5, patch) if patch < 13 => Severity::Note,
         version if version < (3, 4, 0) => Severity::Failure,
         _ => Severity::Good,
     }
@@ -164,10 +164,10 @@ mod tests {
     fn versions_are_rated() {
         for (version, severity) in [
             ("3.3.27", Severity::Failure),
-            ("3.4.23", Severity::Note),
-            ("3.4.30", Severity::Good),
-            ("3.5.8", Severity::Note),
-            ("3.5.16", Severity::Good),
+            ("3.4.30", Severity::Note),
+            ("3.4.31", Severity::Good),
+            ("3.5.12", Severity::Note),
+            ("3.5.13", Severity::Good),
             ("3.6.0", Severity::Good),
             ("4.0.0-alpha", Severity::Good),
         ] {

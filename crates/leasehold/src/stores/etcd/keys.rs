@@ -77,6 +77,11 @@ impl Keyspace {
         [&*self.prefix, RESERVED_PREFIX, b"gone/", id.to_string().as_bytes()].concat()
     }
 
+    /// A key that never exists. It is among the tombstones, which every user may write.
+    pub(super) fn absent(&self) -> Vec<u8> {
+        [&*self.prefix, RESERVED_PREFIX, b"gone/-"].concat()
+    }
+
     /// The holder hint: a key with the holder's [`Position`], written only when the queue is long.
     pub(super) fn holder(&self, name: &Name) -> Vec<u8> {
         [&*self.prefix, &HOLDER[1..], name.as_bytes()].concat()

@@ -1,36 +1,41 @@
 //! Leases. Claims that their holders renew share a lease, so one keep-alive covers many locks.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::oneshot;
-use tonic::Status;
 
 use super::connection::{Client, Effect};
 use super::error::CallError;
 use super::messages::{LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl};
-use super::stream::{Outbox, Protocol};
-use crate::clock::collections::HashMap;
+use super::raft_term::{LatestTerm, RaftTerm};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::flight::runtime_shut_down;
 use crate::stores::shared_lease::{self, LeaseKind, LeasePool, Seat};
-use crate::types::{Error, ErrorKind, Name, Result};
+use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 
-/// Attempts per keep-alive, if its stream keeps closing before the reply.
-const MAX_KEEP_ALIVE_ATTEMPTS: usize = 3;
 /// Tombstones written within this window share a lease.
 const TOMBSTONE_WINDOW: Duration = Duration::from_secs(600);
 /// A tombstone lasts at least this long, minus [`TOMBSTONE_WINDOW`]: longer than any request is in flight.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
-pub(super) struct Etcd;
+pub(super) struct Etcd {
+    /// The Raft term in which the lease was granted, if that is known.
+    granted_in: OnceLock<RaftTerm>,
+}
+
+impl Etcd {
+    pub(super) fn was_granted_in(&self, term: RaftTerm) -> bool {
+        self.granted_in.get() == Some(&term)
+    }
+}
 
 impl LeaseKind for Etcd {
     type Id = i64;
@@ -46,13 +51,28 @@ pub(super) fn foreign_lease(id: i64) -> Arc<Lease> {
     Lease::foreign(id, Duration::ZERO, false)
 }
 
-/// A store's leases and the stream that keeps them alive.
+/// A lease ID whose upper half comes from the claim's ID. It shows other processes that the lease is not shared.
+fn named_after(claim: ClaimId) -> i64 {
+    (i64::from(prefix_of(claim)) << 32) | i64::from(prefix_of(clock::claim_id()))
+}
+
+fn is_named_after(lease: i64, claim: ClaimId) -> bool {
+    lease >> 32 == i64::from(prefix_of(claim))
+}
+
+/// The first 31 bits, because a lease ID must be positive.
+fn prefix_of(claim: ClaimId) -> u32 {
+    let [a, b, c, d, ..] = *claim.as_bytes();
+    u32::from_be_bytes([a, b, c, d]) >> 1
+}
+
+/// A store's leases.
 #[derive(Debug)]
 pub(super) struct Leases {
     client: Arc<Client>,
     pub(super) shared: LeasePool<Etcd>,
     tombstone_lease: Mutex<Option<Arc<Lease>>>,
-    keep_alives: Arc<Mutex<KeepAlives>>,
+    pub(super) raft_term: Arc<LatestTerm>,
 }
 
 /// Rounds a TTL up to whole seconds, etcd's unit.
@@ -71,7 +91,7 @@ impl Leases {
             client,
             shared: LeasePool::default(),
             tombstone_lease: Mutex::default(),
-            keep_alives: Arc::default(),
+            raft_term: Arc::default(),
         }
     }
 
@@ -91,19 +111,34 @@ impl Leases {
         }
         let ttl = whole_seconds(ttl);
         let request = |_: &[_]| {
-            let client = self.client.clone();
-            async move { grant(&client, ttl, true, deadline).await.map(Seat::new) }
+            let (client, raft_term) = (self.client.clone(), self.raft_term.clone());
+            let request = LeaseGrantRequest { ttl: seconds(ttl), id: 0 };
+            async move { grant(&client, &raft_term, request, true, deadline).await.map(Seat::new) }
         };
         self.shared.join(name, ttl, &self.client.runtime, request).await
     }
 
     /// Creates a dedicated lease.
     pub(super) async fn grant(&self, ttl: Duration, deadline: Instant) -> Result<Arc<Lease>> {
+        self.grant_dedicated(LeaseGrantRequest { ttl: seconds(ttl), id: 0 }, deadline).await
+    }
+
+    /// Creates a dedicated lease that any process may [revoke](Self::revoke_left) once the claim's key has left it.
+    pub(super) async fn grant_for(
+        &self,
+        claim: ClaimId,
+        ttl: Duration,
+        deadline: Instant,
+    ) -> Result<Arc<Lease>> {
+        self.grant_dedicated(LeaseGrantRequest { ttl: seconds(ttl), id: named_after(claim) }, deadline).await
+    }
+
+    async fn grant_dedicated(&self, request: LeaseGrantRequest, deadline: Instant) -> Result<Arc<Lease>> {
         let (sender, reply) = oneshot::channel();
-        let client = self.client.clone();
+        let (client, raft_term) = (self.client.clone(), self.raft_term.clone());
         // Spawned so that the lease is revoked, not leaked, if the caller is cancelled.
         spawn_boxed(&self.client.runtime, async move {
-            let granted = grant(&client, ttl, false, deadline).await;
+            let granted = grant(&client, &raft_term, request, false, deadline).await;
             if let Err(Ok(lease)) = sender.send(granted) {
                 let _ = revoke(&client, lease.id).await;
             }
@@ -154,44 +189,41 @@ impl Leases {
         }
     }
 
-    /// Sends a keep-alive. Returns false if the lease no longer exists.
-    ///
-    /// # Errors
-    /// `Unknown` if there is no reply.
-    pub(super) async fn keep_alive(&self, lease: &Lease, deadline: Instant) -> Result<bool> {
-        for _ in 0..MAX_KEEP_ALIVE_ATTEMPTS {
-            let (sent, number) = (clock::read(), self.client.number());
-            match clock::timeout_at(deadline, self.send_keep_alive(lease.id)).await {
-                Some(Ok(ttl)) if ttl > 0 => {
-                    lease.record_renewal(sent, Duration::from_secs(ttl.unsigned_abs()));
-                    return Ok(true);
-                }
-                Some(Ok(_)) => return Ok(false),
-                // The stream closed. Retry on a new one.
-                Some(Err(_)) => {}
-                None => {
-                    // A stream can hang while unary calls still work, so replace the whole connection.
-                    if let Some(number) = number {
-                        self.client.abandon_by_number(number);
-                    }
-                    break;
-                }
+    /// Revokes the leases that a claim's key has left for good, if no other claim can use them. That runs in the
+    /// background, and the returned future only waits for it.
+    pub(super) fn revoke_left(&self, claim: ClaimId, left: &[Seat<Etcd>]) -> oneshot::Receiver<()> {
+        let (done, finished) = oneshot::channel();
+        let mut ids = Vec::new();
+        for lease in left {
+            let is_dedicated =
+                if lease.is_foreign { is_named_after(lease.id, claim) } else { !lease.is_shared };
+            if is_dedicated && lease.end() {
+                ids.push(lease.id);
             }
         }
-        Err(Error::unknown("etcd did not reply to a keep-alive").on_store(&self.client.location))
+        if !ids.is_empty() {
+            let client = self.client.clone();
+            spawn_boxed(&self.client.runtime, async move {
+                join_all(ids.into_iter().map(|id| revoke(&client, id))).await;
+                drop(done);
+            });
+        }
+        finished
     }
 
-    /// The reply is the lease's TTL.
-    fn send_keep_alive(&self, id: i64) -> oneshot::Receiver<i64> {
-        let (sender, reply) = oneshot::channel();
-        let mut keep_alives = locked(&self.keep_alives);
-        let stream = keep_alives.outbox.send(LeaseId { id }, &self.client, &self.keep_alives);
-        // Registered under the lock, so the reply cannot arrive first.
-        keep_alives.waiting.entry(id).or_default().push_back((stream, sender));
-        reply
+    /// Whether keep-alives can no longer extend the lease, so that its keys must move. A foreign lease always is.
+    pub(super) fn is_retired(&self, lease: &Lease) -> bool {
+        !lease.is_open() || !lease.kind.was_granted_in(self.raft_term.get())
     }
 
-    /// Asks the server for a lease's remaining time. Returns `None` if the call fails.
+    /// Keeps further keys off the retired leases of the pool.
+    pub(super) fn close_retired(&self) {
+        self.shared.with_leases(|leases| {
+            leases.iter().filter(|lease| self.is_retired(lease)).for_each(|lease| lease.close());
+        });
+    }
+
+    /// Asks the server for a lease's remaining time, which no holder may rely on. Returns `None` if the call fails.
     pub(super) async fn time_to_live(&self, id: i64, deadline: Instant) -> Option<Duration> {
         let reply =
             self.client.call::<_, LeaseTtl>(TIME_TO_LIVE, LeaseId { id }, Effect::Reads, deadline).await;
@@ -200,8 +232,10 @@ impl Leases {
 
     /// Revokes idle shared leases. Returns the remaining ones without keys, which no holder keeps alive.
     pub(super) fn sweep(&self, now: Instant) -> Vec<Arc<Lease>> {
+        self.close_retired();
+        let is_wanted = |lease: &Lease| lease.is_open() && lease.is_recently_used(now);
         let is_live = |lease: &Lease| !lease.remaining(now).is_zero();
-        let is_idle = |lease: &Lease| !is_live(lease) || (lease.is_empty() && !lease.is_recently_used(now));
+        let is_idle = |lease: &Lease| !is_live(lease) || (lease.is_empty() && !is_wanted(lease));
         let (idle, warm): (Vec<_>, Vec<_>) = self.shared.with_leases(|leases| {
             let idle = leases.extract_if(.., |lease| is_idle(lease)).collect();
             (idle, leases.iter().filter(|lease| lease.is_empty()).cloned().collect())
@@ -215,12 +249,12 @@ impl Leases {
 
 async fn grant(
     client: &Arc<Client>,
-    ttl: Duration,
+    raft_term: &LatestTerm,
+    request: LeaseGrantRequest,
     is_shared: bool,
     deadline: Instant,
 ) -> Result<Arc<Lease>> {
-    let sent = clock::read();
-    let request = LeaseGrantRequest { ttl: seconds(ttl) };
+    let (sent, before) = (clock::read(), raft_term.get());
     let reply = client.call::<_, LeaseGrantResponse>(GRANT, request, Effect::Writes, deadline).await;
     let granted = reply.map_err(|error| {
         let error = Error::from(error);
@@ -234,48 +268,15 @@ async fn grant(
     if granted.id == 0 || ttl == 0 {
         return Err(Error::rejected(format!("etcd did not grant a lease: {}", granted.error)));
     }
-    Ok(Lease::new(granted.id, Duration::from_secs(ttl), is_shared, sent))
+    let lease = Lease::new(granted.id, Duration::from_secs(ttl), is_shared, sent);
+    // The reply's term alone is not enough: a member can hear of the grant only after the next election.
+    if let Some(term) = raft_term.record(before, granted.header.as_ref()) {
+        lease.kind.granted_in.get_or_init(|| term);
+    }
+    Ok(lease)
 }
 
 async fn revoke(client: &Arc<Client>, id: i64) -> Result<(), CallError> {
     let deadline = client.deadline(None);
     client.call::<_, LeaseRevokeResponse>(REVOKE, LeaseId { id }, Effect::Writes, deadline).await.map(drop)
-}
-
-#[derive(Debug, Default)]
-struct KeepAlives {
-    outbox: Outbox<LeaseId>,
-    /// The unanswered keep-alives of each lease, in order, each with the number of its stream.
-    waiting: HashMap<i64, VecDeque<(u64, oneshot::Sender<i64>)>>,
-}
-
-impl Protocol for KeepAlives {
-    type Request = LeaseId;
-    type Reply = LeaseTtl;
-    const PATH: &'static str = "/etcdserverpb.Lease/LeaseKeepAlive";
-
-    fn outbox(&mut self) -> &mut Outbox<LeaseId> {
-        &mut self.outbox
-    }
-
-    fn receive(&mut self, stream: u64, reply: &LeaseTtl) -> Result<(), Status> {
-        let Some(waiting) = self.waiting.get_mut(&reply.id) else { return Ok(()) };
-        // The server replies in order within a stream.
-        if let Some(index) = waiting.iter().position(|(sent_on, _)| *sent_on == stream)
-            && let Some((_, sender)) = waiting.remove(index)
-        {
-            let _ = sender.send(reply.ttl);
-        }
-        if waiting.is_empty() {
-            self.waiting.remove(&reply.id);
-        }
-        Ok(())
-    }
-
-    fn abort(&mut self, stream: u64) {
-        self.waiting.retain(|_, waiting| {
-            waiting.retain(|(sent_on, _)| *sent_on != stream);
-            !waiting.is_empty()
-        });
-    }
 }

@@ -7,11 +7,12 @@ use futures_util::{StreamExt as _, stream};
 
 use super::EtcdStore;
 use super::claims::Entry;
+use super::extend::Need;
 use super::keys::token;
 use super::leases::Lease;
 use crate::clock::{self, Instant};
-use crate::stores::shared_lease::{overdue_claim, reap, renew_each, repeat};
-use crate::types::{Held, Result};
+use crate::stores::shared_lease::{overdue_claim, reap, repeat};
+use crate::types::{Binding, Held, Result};
 
 /// Bounds on the pause between keep-alive rounds. The lower one coalesces a burst of new waiters.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
@@ -26,25 +27,38 @@ impl EtcdStore {
         repeat(self, &self.client.runtime, Arc::default(), REAP_INTERVAL, Self::reap_claims);
     }
 
-    /// Keeps alive the leases that no holder renews.
+    /// Keeps alive the leases that no holder renews, and moves waiters off the retired ones.
     async fn keep_leases_alive(self: Arc<Self>) -> Instant {
         let now = clock::now();
         let waiting = self.claims.filter(Entry::is_waiting);
-        let leases: Vec<_> =
-            waiting.iter().filter_map(|entry| entry.lease()).chain(self.leases.sweep(now)).collect();
-        let due = leases.iter().filter(|lease| lease.due() <= now).cloned().collect();
-        renew_each(due, |lease| self.keep_alive(lease)).await;
-        leases.iter().map(|lease| lease.due()).fold(clock::now().plus(MAX_PAUSE), Instant::min)
+        let mut leases = self.leases.sweep(now);
+        leases.extend(waiting.iter().flat_map(|entry| entry.leases()));
+        leases.retain(|lease| !self.leases.is_retired(lease));
+        let mut outcome = Ok(());
+        if leases.iter().any(|lease| lease.due() <= now) {
+            // Each round costs a Raft write, so it includes the leases that are half due.
+            let is_half_due = |lease: &&Arc<Lease>| lease.due().since(now) <= lease.age(now);
+            outcome = self.refresh(leases.iter().filter(is_half_due).cloned().collect()).await;
+        }
+        let pause = match outcome.and(self.move_waiters(waiting).await) {
+            Ok(()) => MAX_PAUSE,
+            Err(error) if error.is_transient() => Duration::ZERO,
+            // The database is full, for example.
+            Err(_) => return clock::now().plus(MAX_PAUSE),
+        };
+        leases.iter().map(|lease| lease.due()).fold(clock::now().plus(pause), Instant::min)
     }
 
-    async fn keep_alive(&self, lease: Arc<Lease>) -> Result<bool> {
-        let exists = self.leases.keep_alive(&lease, self.client.deadline(Some(lease.ttl()))).await?;
-        if !exists {
-            tracing::warn!(lease = lease.id, store = %self.client.location, "an etcd lease expired early");
-            lease.end();
-            self.client.request_revalidation();
-        }
-        Ok(exists)
+    /// A waiter whose key is gone finds that out by its own reads.
+    async fn move_waiters(&self, mut waiting: Vec<Arc<Entry>>) -> Result<()> {
+        waiting.retain(|entry| entry.is_waiting() && self.has_retired_lease(entry));
+        let item = |entry: Arc<Entry>| {
+            let need = Need::Time(entry.lease()?.ttl(), Binding::Process);
+            self.item(entry, need)
+        };
+        let items: Vec<_> = waiting.into_iter().filter_map(item).collect();
+        let outcomes = self.extend_keys(&Vec::from_iter(&items)).await;
+        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
     }
 
     /// Releases overdue claims, and forgets those that expired long ago.

@@ -52,6 +52,7 @@ messages! {
         cluster_id: uint64 = 1,
         member_id: uint64 = 2,
         revision: int64 = 3,
+        raft_term: uint64 = 4,
     }
 
     KeyValue {
@@ -113,9 +114,12 @@ messages! {
 
     LeaseGrantRequest {
         ttl: int64 = 1,
+        /// If it is 0, the server chooses one.
+        id: int64 = 2,
     }
 
     LeaseGrantResponse {
+        header: optional message<Header> = 1,
         id: int64 = 2,
         ttl: int64 = 3,
         error: string = 4,

@@ -53,14 +53,15 @@ impl EtcdStore {
         let key = self.keyspace.wait(owner, entry.id);
         let (position, lease) = {
             let mut progress = entry.progress();
-            let position = progress.position()?;
-            let wait_key = Some(WaitKey { key: key.clone(), created: Some(position.created) });
+            let (position, lease) = (progress.position()?, progress.lease()?.clone());
+            let wait_key =
+                Some(WaitKey { key: key.clone(), created: Some(position.created), lease: lease.id });
             if progress.life == Life::Over || progress.wait_key == wait_key {
                 return None;
             }
             // Recorded before sending, so that a release deletes the key.
             progress.wait_key = wait_key;
-            (position, progress.lease()?.clone())
+            (position, lease)
         };
         let holder = queue.last().and_then(|queue| queue.first());
         let value = Wait { name: entry.name.clone(), position, holder }.encode();

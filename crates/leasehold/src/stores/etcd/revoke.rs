@@ -7,10 +7,11 @@ use super::EtcdStore;
 use super::error::CallError;
 use super::holders::holders_in;
 use super::keys::{claim_in, revoker_value, token, value};
-use super::leases::{Lease, foreign_lease, seconds};
+use super::leases::{Lease, seconds};
 use super::messages::{Compare, KeyValue, RequestOp, TxnRequest};
 use crate::clock::{self, Instant};
-use crate::types::{Claim, Error, ErrorKind, Held, Result, Revoked};
+use crate::stores::shared_lease::Term;
+use crate::types::{Claim, Error, ErrorKind, Held, Renewal, Result, Revoked};
 
 /// Who has a lock that is being revoked.
 enum Occupancy {
@@ -28,7 +29,7 @@ impl EtcdStore {
         let deadline = self.client.deadline(None);
         let found = match self.occupancy(held, by, deadline).await? {
             Occupancy::Held(found) => found,
-            other => return self.resolve_without_write(other, by, deadline).await,
+            other => return self.resolve_without_holder(other, by).await,
         };
         let lease = self.leases.grant(by.ttl, deadline).await?;
         let written = self.overwrite(by, &found, &lease, deadline).await;
@@ -65,12 +66,13 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<Option<Revoked>> {
         let state = self.occupancy(held, by, deadline).await?;
-        if !matches!(&state, Occupancy::HeldByRevoker(found) if found.lease == lease.id) {
-            self.leases.revoke(lease);
+        if matches!(&state, Occupancy::HeldByRevoker(found) if found.lease == lease.id) {
+            return Ok(Some(Revoked::Revoked(lease.remaining(clock::now()).min(by.ttl))));
         }
+        self.leases.revoke(lease);
         match state {
             Occupancy::Held(_) => Ok(None),
-            other => self.resolve_without_write(other, by, deadline).await.map(Some),
+            other => self.resolve_without_holder(other, by).await.map(Some),
         }
     }
 
@@ -86,23 +88,29 @@ impl EtcdStore {
         Ok(found.unwrap_or(if keys.is_empty() { Occupancy::Free } else { Occupancy::HeldByOther }))
     }
 
-    /// The result for a lock that needs no write.
-    async fn resolve_without_write(
-        &self,
-        state: Occupancy,
-        by: &Claim,
-        deadline: Instant,
-    ) -> Result<Revoked> {
+    /// The result for a lock that the grant to revoke no longer holds.
+    async fn resolve_without_holder(&self, state: Occupancy, by: &Claim) -> Result<Revoked> {
         let found = match state {
             Occupancy::Free => return Ok(Revoked::NotHeld),
             Occupancy::HeldByOther | Occupancy::Held(_) => return Ok(Revoked::HeldByOther),
             Occupancy::HeldByRevoker(found) => found,
         };
-        let lease = foreign_lease(found.lease);
-        if self.leases.keep_alive(&lease, deadline).await? {
-            return Ok(Revoked::Revoked(lease.remaining(clock::now()).min(by.ttl)));
+        // An earlier, unanswered request has revoked the lock, so the end of its lease is unknown.
+        let (held, sent) =
+            (Held { token: Some(token(found.create_revision)), ..Held::unanswered(by) }, clock::read());
+        let renewal = self.renew_all(&[held]).await.pop().transpose();
+        if let Some(note) = self.claims.get(&by.name, by.id).filter(|_| by.name.is_note()) {
+            self.claims.forget(&note);
         }
-        Err(Error::unavailable("the lease that revoked the lock is expiring"))
+        match renewal {
+            Ok(Some(Renewal::Renewed(ttl))) => {
+                Ok(Revoked::Revoked(Term { sent, ttl }.rest(clock::now()).min(by.ttl)))
+            }
+            Ok(_) => Err(Error::unavailable("the lease that revoked the lock is expiring")),
+            Err(error) => {
+                Err(Error::unknown("the lock was revoked, but for an unknown time").caused_by(error))
+            }
+        }
     }
 
     /// Gives the key the revoker's value and lease, which detaches it from the holder's lease. Returns false

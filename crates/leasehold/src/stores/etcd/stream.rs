@@ -1,5 +1,4 @@
-//! A bidirectional gRPC stream that many callers share and that is reopened on demand. Used for keep-alives
-//! and watches.
+//! A bidirectional gRPC stream that many callers share and that is reopened on demand. Used for watches.
 
 use std::sync::{Arc, Mutex, Weak};
 

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::EtcdStore;
-use super::claims::{Entry, HolderHint};
+use super::claims::{Basis, Entry, HolderHint};
 use super::error::CallError;
 use super::keys::{Position, token};
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
@@ -32,6 +32,12 @@ pub(super) fn next_poll() -> Instant {
     clock::now().plus(POLL_INTERVAL + clock::jitter(POLL_INTERVAL))
 }
 
+/// The lease of a waiter's key as a read has `found` it, or `None` if the key is gone or has been revoked.
+pub(super) fn own_lease(entry: &Entry, own: Position, basis: &Basis, found: Option<KeyValue>) -> Option<i64> {
+    let lease = found.filter(|kv| kv.create_revision == own.created)?.lease;
+    entry.is_own_lease(basis, lease).then_some(lease)
+}
+
 /// Hands the lock to a waiter. A read that began after `term` was taken has found its key on `lease`.
 pub(super) fn hand_off(entry: &Entry, own: Position, lease: i64, term: Term) -> Woken {
     let mut progress = entry.progress();
@@ -39,7 +45,8 @@ pub(super) fn hand_off(entry: &Entry, own: Position, lease: i64, term: Term) -> 
         return Woken::Look;
     }
     progress.place.hold(own.created);
-    let grant = Grant { token: token(own.created), ttl: term.ttl, session: lease.cast_unsigned() };
+    let ttl = progress.limit(term.ttl, term.sent.boot);
+    let grant = Grant { token: token(own.created), ttl, session: lease.cast_unsigned() };
     Woken::Granted { grant, sent: term.sent }
 }
 
@@ -78,15 +85,12 @@ impl EtcdStore {
         // The minimum revision of the next snapshot.
         let mut read_from = 0;
         loop {
-            let located = {
-                let progress = entry.progress();
-                progress.position().zip(progress.lease().cloned())
-            };
-            let Some((own, lease)) = located else { return Woken::Look };
+            let Some(own) = entry.progress().position() else { return Woken::Look };
             let created = own.created;
-            let watch = self.wait_for_change(entry, own, lease.id).await;
+            let watch = self.wait_for_change(entry, own).await;
             let deleted = watch.as_ref().and_then(|watch| Some((watch.key.clone(), watch.deleted()?)));
-            let (deadline, term) = (self.client.deadline(Some(lease.ttl())), lease.term());
+            let Some(basis) = entry.basis() else { return Woken::Look };
+            let deadline = self.client.deadline(Some(basis.lease.ttl()));
             let seen = async {
                 let known = entry.progress().place.ahead().cloned();
                 let ahead = if let Some(ahead) = known {
@@ -114,13 +118,10 @@ impl EtcdStore {
                 // Resubmitting the claim reports the error.
                 Err(_) => return Woken::Look,
             };
-            // A different lease means that the lock was revoked as soon as the key reached the head.
-            if seen.own.is_none_or(|own| own.create_revision != created || own.lease != lease.id) {
-                return Woken::Look;
-            }
+            let Some(lease) = own_lease(entry, own, &basis, seen.own) else { return Woken::Look };
             if seen.ahead.is_known_empty() {
-                self.write_holder_hint(entry, own, lease.id);
-                return hand_off(entry, own, lease.id, term);
+                self.write_holder_hint(entry, own, lease);
+                return hand_off(entry, own, lease, basis.term);
             }
             let Some(next) = seen.ahead.next() else {
                 // All tracked keys are gone, but there may be others.
@@ -138,7 +139,7 @@ impl EtcdStore {
     }
 
     /// Waits until the preceding key is deleted or the queue may have changed. Returns the watch used.
-    async fn wait_for_change(&self, entry: &Entry, own: Position, lease: i64) -> Option<Arc<Watch>> {
+    async fn wait_for_change(&self, entry: &Entry, own: Position) -> Option<Arc<Watch>> {
         let set_watching = |watching| entry.progress().place.set_watching(own.created, watching);
         loop {
             let (ahead, watching) = {
@@ -161,7 +162,7 @@ impl EtcdStore {
             if !fired {
                 watch.close_if_unconfirmed();
                 match ahead.direct().filter(|_| watch.is_active()) {
-                    Some(direct) if self.is_unchanged(entry, own, lease, direct).await => {
+                    Some(direct) if self.is_unchanged(entry, own, direct).await => {
                         set_watching(Some((watch, next_poll())));
                         continue;
                     }
@@ -185,11 +186,11 @@ impl EtcdStore {
     }
 
     /// Whether the claim's key is unchanged and the one directly ahead still exists. False if a read fails.
-    async fn is_unchanged(&self, entry: &Entry, own: Position, lease: i64, direct: Position) -> bool {
+    async fn is_unchanged(&self, entry: &Entry, own: Position, direct: Position) -> bool {
+        let Some(basis) = entry.basis() else { return false };
         let read = |position| self.poller.read(&self.client, self.keyspace.key_at(&entry.name, position));
         let (own_read, direct_read) = (read(own), read(direct));
-        let is_own = |kv: KeyValue| kv.create_revision == own.created && kv.lease == lease;
-        own_read.await.ok().flatten().is_some_and(is_own)
+        own_lease(entry, own, &basis, own_read.await.ok().flatten()).is_some()
             && direct_read.await.ok().flatten().is_some_and(|kv| kv.create_revision == direct.created)
     }
 

@@ -4,7 +4,6 @@
 //! the lock, that condition is false for good, however late the request arrives.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::EtcdStore;
 use super::claims::Entry;
@@ -59,8 +58,8 @@ impl Departure<'_> {
     /// Returns `None` if the claim has lost its key, and needs a release for what else it may have.
     async fn run(&self) -> Result<Option<Withdrawal>> {
         let Self { store, entry, own, .. } = *self;
-        let Some(lease) = entry.lease() else { return Ok(None) };
-        let (started, term) = (clock::now(), lease.term());
+        let Some(basis) = entry.basis() else { return Ok(None) };
+        let started = clock::now();
         let outcome = if entry.mode.is_exclusive() {
             self.leave_as_exclusive().await?
         } else {
@@ -73,15 +72,14 @@ impl Departure<'_> {
                 Ok(Some(Withdrawal::Left))
             }
             // Another process has moved the key, so the end of its lease is unknown.
-            Outcome::Kept { lease: found, .. } if found != lease.id => Err(Error::spent_claim()),
-            Outcome::Kept { .. } => {
-                let Woken::Granted { grant, .. } = hand_off(entry, own, lease.id, term) else {
+            Outcome::Kept { lease, .. } if !entry.is_own_lease(&basis, lease) => Err(Error::spent_claim()),
+            Outcome::Kept { lease, .. } => {
+                let Woken::Granted { grant, .. } = hand_off(entry, own, lease, basis.term) else {
                     return Err(Error::spent_claim());
                 };
-                store.write_holder_hint(entry, own, lease.id);
-                let limit =
-                    entry.progress().tenancy().map_or(Duration::ZERO, |it| it.left_on_targets(started));
-                Ok(Some(Withdrawal::Granted(Grant { ttl: term.rest(started).min(limit), ..grant })))
+                store.write_holder_hint(entry, own, lease);
+                let ttl = entry.progress().limit(basis.term.rest(started), started);
+                Ok(Some(Withdrawal::Granted(Grant { ttl, ..grant })))
             }
         }
     }

@@ -7,7 +7,8 @@
 //!    The margin for clock drift covers the whole term, also the part that has passed ([`Term::rest`]).
 //! 2. A lease is not destroyed or given to another claim while a [`Seat`] on it exists.
 //! 3. A claim has a [`Life`] of its own. Once that is over, the store retires its ID and [`reap`]s it.
-//! 4. A lock moves if it needs a longer TTL, or must expire on its own ([`Lease::must_move`]).
+//! 4. A lock moves if it needs a longer TTL, or must expire on its own ([`Lease::must_move`]). On etcd it also moves
+//!    after an election.
 //! 5. The target of a move lasts as long as any lease that the holder was given before ([`Lease::outlasts`]).
 //! 6. An unanswered move may still arrive. Until the key is seen to have moved, its target is part of the
 //!    claim's [`Tenancy`], and no reply reports a lease beyond the target's end. An extension on etcd

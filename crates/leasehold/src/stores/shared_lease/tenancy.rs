@@ -88,6 +88,11 @@ impl<K: LeaseKind> Tenancy<K> {
         self.moves.retain(|seat| seat.id != target.id);
     }
 
+    /// The same for all moves. Returns their seats.
+    pub(crate) fn cancel_moves(&mut self) -> Vec<Seat<K>> {
+        std::mem::take(&mut self.moves)
+    }
+
     /// Records that the key is now on lease `id`, with the seat `otherwise` if that is not a target.
     /// Returns the previous seat, and those of the other moves, which are now void.
     pub(crate) fn moved_to(
@@ -97,13 +102,7 @@ impl<K: LeaseKind> Tenancy<K> {
     ) -> (Seat<K>, Vec<Seat<K>>) {
         debug_assert!(self.seat.id != *id, "a move changes the lease");
         let target = self.moves.extract_if(.., |seat| seat.id == *id).next();
-        (self.replace(target.unwrap_or_else(otherwise)), std::mem::take(&mut self.moves))
-    }
-
-    /// What is left at `now` of the target that ends first, among those that a move can still reach.
-    pub(crate) fn left_on_targets(&self, now: Instant) -> Duration {
-        let terms = self.targets().map(|target| target.term()).filter(|term| !term.ttl.is_zero());
-        terms.map(|term| term.rest(now)).min().unwrap_or(Duration::MAX)
+        (self.replace(target.unwrap_or_else(otherwise)), self.cancel_moves())
     }
 
     /// Shortens `lease`, which counts from `now`, to what is left of any lease that the key may be on.

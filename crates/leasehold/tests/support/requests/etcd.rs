@@ -20,3 +20,8 @@ pub fn releases(name: &'static str) -> impl Fn(&Message) -> bool + Send + Copy +
 pub fn keeps_alive(message: &Message) -> bool {
     message.method == "LeaseKeepAlive"
 }
+
+/// Matches the write that follows the keep-alives of waiters and unused leases. It names no lock.
+pub fn only_counts_keep_alives(message: &Message) -> bool {
+    message.method == "Txn" && message.body.get(6..) == Some(b"leasehold:gone/-")
+}
