@@ -33,6 +33,7 @@ pub enum Version {
 pub struct Builder {
     version: Version,
     args: Vec<String>,
+    threads: Option<u8>,
     tls: bool,
     client_certificates: bool,
 }
@@ -42,6 +43,13 @@ impl Builder {
     #[must_use]
     pub fn version(mut self, version: Version) -> Self {
         self.version = version;
+        self
+    }
+
+    /// Lets the server run this many threads at once, whatever the number of processors.
+    #[must_use]
+    pub fn threads(mut self, count: u8) -> Self {
+        self.threads = Some(count);
         self
     }
 
@@ -200,6 +208,7 @@ impl EtcdServer {
     }
 
     fn configure(&self, command: &mut Command) {
+        command.envs(self.builder.threads.map(|count| ("GOMAXPROCS", count.to_string())));
         let (Ports { client, peer, metrics }, scheme) = (self.ports, self.scheme());
         let (listen, ip) = (self.place.listen_ip(), self.place.ip());
         command.args(["--name", &format!("m{}", self.number)]).arg("--data-dir").arg(self.folder.path());

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod consul_sessions;
+mod etcd_leaders;
 mod jobs;
 mod network;
 mod redis_addresses;
