@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::admin::Handle;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Held, Renewal, Revoked, Store};
-use leasehold::{ErrorKind, Mode, Status};
+use leasehold::{ErrorKind, Mode, Query, Status};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::checks::Belief;
 use leasehold_sim::machine::elapsed;
@@ -171,6 +172,11 @@ fn concurrent_renewals_of_a_handle_outlast_a_deposed_leader_and_leave_one_lease(
         assert_eq!(etcd.leases(), 1);
         etcd.resume(timers);
         assert_eq!(holders(&*etcd, &name()), [handle.claim_id()]);
+        renew_handle(&processes[0], &handle).await;
+        let newcomer = Process::start(processes[0].layout.clone()).await;
+        newcomer.run(async move |it| assert!(it.locks.release(&handle).await.is_ok())).await;
+        sleep(ms(50)).await;
+        assert_eq!(etcd.leases(), 0);
     });
 }
 
@@ -214,4 +220,37 @@ fn keep_alive_goes_to_another_member_after_each_timeout() {
             renew(&*process.store, &held[0]).await;
         },
     );
+}
+
+#[test]
+fn lock_that_moves_while_it_is_inspected_shows_its_remaining_time() {
+    scripted(async {
+        let (_etcd, [holder, operator]) = start().await;
+        let handle = handle_of(&holder).await;
+        let script = operator.run(async move |operator| {
+            let query = Query::One(name());
+            let mut call = operator.store.inspect(&query);
+            assert!((&mut call).now_or_never().is_none());
+            sleep(ms(50)).await;
+            renew_handle(&holder, &handle).await;
+            let shown = call.await.unwrap().items.remove(0).holder.unwrap();
+            assert!(shown.remaining > Some(TTL / 2), "{shown:?}");
+        });
+        script.await;
+    });
+}
+
+#[test]
+fn many_locks_move_to_several_leases() {
+    with_claim(async |etcd, store, _| {
+        let mut held = Vec::new();
+        for number in 0..401 {
+            let mine = claim(&format!("lock-{number}"), secs(60)).with_renewals(true);
+            held.push(Held::new(&mine, &granted(store, &mine).await));
+        }
+        etcd.stall_leader();
+        assert!(store.renew(&held).await.iter().all(|reply| matches!(reply, Ok(Renewal::Renewed(_)))));
+        sleep(secs(2)).await;
+        assert_eq!(etcd.leases(), 3);
+    });
 }

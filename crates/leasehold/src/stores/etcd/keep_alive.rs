@@ -69,6 +69,7 @@ impl EtcdStore {
                 break;
             }
             let Ok(connection) = self.client.connection(deadline).await else { break };
+            let connected = clock::now();
             let outcome = tokio::select! {
                 biased;
                 outcome = clock::timeout_at(deadline, self.exchange(&connection, &mut round)) => outcome,
@@ -80,6 +81,8 @@ impl EtcdStore {
                     tracing::debug!(%status, "a stream of keep-alives failed");
                     clock::timeout_at(deadline, self.client.recover(&connection, status)).await;
                 }
+                // Most of the time was spent before this member was asked.
+                None if connected.since(round.sent.boot) > deadline.since(connected) => break,
                 None => {
                     // The member may be forwarding them to a leader that has stalled, so try another.
                     self.client.abandon(&connection);
@@ -141,9 +144,9 @@ impl EtcdStore {
         Ok(reply)
     }
 
-    /// Records that the server no longer has `lease`, and triggers revalidation of the other locks.
+    /// Records that the server no longer has `lease`, and triggers revalidation of the other locks on it.
     pub(super) fn lease_expired(&self, lease: &Lease) {
-        if lease.end() {
+        if lease.end() && lease.is_shared {
             self.client.request_revalidation();
         }
     }

@@ -1,5 +1,6 @@
 //! Leases. Claims that their holders renew share a lease, so one keep-alive covers many locks.
 
+use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -118,6 +119,12 @@ impl Leases {
         self.shared.join(name, ttl, &self.client.runtime, request).await
     }
 
+    /// Creates a shared lease outside the pool, so that no further claim joins it. Once empty, it is left to expire.
+    pub(super) async fn grant_for_group(&self, ttl: Duration, deadline: Instant) -> Result<Arc<Lease>> {
+        grant(&self.client, &self.raft_term, LeaseGrantRequest { ttl: seconds(ttl), id: 0 }, true, deadline)
+            .await
+    }
+
     /// Creates a dedicated lease.
     pub(super) async fn grant(&self, ttl: Duration, deadline: Instant) -> Result<Arc<Lease>> {
         self.grant_dedicated(LeaseGrantRequest { ttl: seconds(ttl), id: 0 }, deadline).await
@@ -191,7 +198,11 @@ impl Leases {
 
     /// Revokes the leases that a claim's key has left for good, if no other claim can use them. That runs in the
     /// background, and the returned future only waits for it.
-    pub(super) fn revoke_left(&self, claim: ClaimId, left: &[Seat<Etcd>]) -> oneshot::Receiver<()> {
+    pub(super) fn revoke_left(
+        &self,
+        claim: ClaimId,
+        left: &[impl Deref<Target = Lease>],
+    ) -> oneshot::Receiver<()> {
         let (done, finished) = oneshot::channel();
         let mut ids = Vec::new();
         for lease in left {

@@ -17,12 +17,14 @@ use crate::types::{Holder, LockView, Name, Page, Query, Result};
 const PAGE_SIZE: i64 = 1000;
 
 const MAX_CONCURRENT_LEASE_READS: usize = 32;
+/// The remaining time of a key that has left this many leases during one query is unknown.
+const MAX_MOVES: usize = 4;
 
 /// The keys of each lock, oldest first.
 type Locks = BTreeMap<Name, Vec<KeyValue>>;
 
-/// The remaining time of each lease, if known.
-type Remaining = BTreeMap<i64, Option<Duration>>;
+/// The remaining time of each holder's key, if known.
+type Remaining = BTreeMap<Vec<u8>, Duration>;
 
 impl EtcdStore {
     pub(super) async fn query(&self, query: &Query) -> Result<Page<LockView>> {
@@ -30,8 +32,8 @@ impl EtcdStore {
             Query::One(name) => {
                 let deadline = self.client.deadline(None);
                 let (keys, _) = self.read_keys(name, deadline).await?;
-                let leases = holders_in(&keys).iter().map(|kv| kv.lease).collect();
-                let view = view(name.clone(), &keys, &self.remaining_of(leases, deadline).await, true);
+                let holders = holders_in(&keys).iter().collect();
+                let view = view(name.clone(), &keys, &self.remaining_of(holders, deadline).await, true);
                 Ok(Page { items: vec![view], next: None })
             }
             Query::Waits { owner } => Ok(Page { items: self.waits_of(owner).await?, next: None }),
@@ -44,15 +46,48 @@ impl EtcdStore {
                 }
                 let next = locks.keys().next_back().filter(|_| more).cloned();
                 let locks = self.with_values(locks).await?;
-                let leases = locks.values().flat_map(|keys| holders_in(keys)).map(|kv| kv.lease).collect();
-                let remaining = self.remaining_of(leases, self.client.deadline(None)).await;
+                let holders = locks.values().flat_map(|keys| holders_in(keys)).collect();
+                let remaining = self.remaining_of(holders, self.client.deadline(None)).await;
                 let items = locks.into_iter().map(|(name, keys)| view(name, &keys, &remaining, false));
                 Ok(Page { items: items.collect(), next })
             }
         }
     }
 
-    async fn remaining_of(&self, leases: BTreeSet<i64>, deadline: Instant) -> Remaining {
+    /// A key that has moved since it was read is followed to its new lease. Its old one may be gone, and `break` would
+    /// take that for the end of the hold.
+    async fn remaining_of(&self, holders: Vec<&KeyValue>, deadline: Instant) -> Remaining {
+        let mut remaining = Remaining::new();
+        let mut open: Vec<_> = holders.into_iter().map(|kv| (kv, kv.lease)).collect();
+        for _ in 0..MAX_MOVES {
+            let times = self.times_to_live(open.iter().map(|(_, lease)| *lease).collect(), deadline).await;
+            let mut ended = Vec::new();
+            for (kv, lease) in std::mem::take(&mut open) {
+                match times.get(&lease).copied().flatten() {
+                    Some(Duration::ZERO) => ended.push((kv, lease)),
+                    time => remaining.extend(time.map(|time| (kv.key.clone(), time))),
+                }
+            }
+            for batch in ended.chunks(MAX_BATCH) {
+                let reads = batch.iter().map(|(kv, _)| RangeRequest::one(&kv.key).into()).collect();
+                let Ok(reply) = self.client.read_all(reads, deadline).await else { return remaining };
+                for (&(kv, lease), now) in batch.iter().zip(reply.into_reads()) {
+                    if let Some(moved) = now.filter(|now| now.value == kv.value && now.lease != lease) {
+                        open.push((kv, moved.lease));
+                    } else {
+                        remaining.insert(kv.key.clone(), Duration::ZERO);
+                    }
+                }
+            }
+        }
+        remaining
+    }
+
+    async fn times_to_live(
+        &self,
+        leases: BTreeSet<i64>,
+        deadline: Instant,
+    ) -> BTreeMap<i64, Option<Duration>> {
         // ID 0 means that the key has no lease.
         let leases = leases.into_iter().filter(|id| *id != 0);
         let reads = leases.map(|id| async move { (id, self.leases.time_to_live(id, deadline).await) });
@@ -124,8 +159,7 @@ impl EtcdStore {
 
 fn view(name: Name, keys: &[KeyValue], remaining: &Remaining, with_waiters: bool) -> LockView {
     let (holders, waiters) = keys.split_at(holders_in(keys).len());
-    let describe =
-        |kv: &KeyValue| Holder { remaining: remaining.get(&kv.lease).copied().flatten(), ..holder(kv) };
+    let describe = |kv: &KeyValue| Holder { remaining: remaining.get(&kv.key).copied(), ..holder(kv) };
     let mut view = LockView::free(name).with_holders(holders.iter().map(describe).collect());
     view.last_token = holders.last().map(|kv| token(kv.create_revision));
     view.waiters = waiters.len() as u64;

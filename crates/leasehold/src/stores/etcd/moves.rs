@@ -17,6 +17,9 @@ use crate::types::Result;
 
 /// Each move takes two operations of a transaction.
 const MOVES_PER_REQUEST: usize = MAX_BATCH / 2;
+/// So many keys move at once, and then get a lease to themselves. For each write to a lease, etcd checks the user's
+/// permission on all its keys, so moving thousands to one lease would stall the server.
+const MOVES_PER_BATCH: usize = 4 * MOVES_PER_REQUEST;
 
 /// What a renewal or a move has found out about a key.
 #[derive(Clone, Copy, Debug)]
@@ -51,10 +54,10 @@ pub(super) struct Move<'a> {
 }
 
 impl EtcdStore {
-    /// Returns the outcomes in order. The requests take turns, so that thousands of moves do not time out together.
+    /// Returns the outcomes in order. The batches take turns, so that thousands of moves do not time out together.
     pub(super) async fn move_keys(&self, moves: &[Move<'_>]) -> Vec<Result<Outcome>> {
         let mut outcomes = Vec::new();
-        for batch in moves.chunks(MOVES_PER_REQUEST) {
+        for batch in moves.chunks(MOVES_PER_BATCH) {
             match self.move_batch(batch).await {
                 Ok(moved) => outcomes.extend(moved.into_iter().map(Ok)),
                 // Nobody notices when an idle lease of the pool is revoked. The next keep-alives will.
@@ -73,7 +76,8 @@ impl EtcdStore {
         let targets = self.prepare_targets(batch).await?;
         let ready: Vec<_> =
             batch.iter().zip(&targets).filter_map(|(it, target)| Some((it, target.as_ref()?))).collect();
-        let mut sent = self.send_moves(&ready).await?.into_iter();
+        let replies = join_all(ready.chunks(MOVES_PER_REQUEST).map(|moves| self.send_moves(moves))).await;
+        let mut sent = replies.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten();
         let outcome = |target: &Option<_>| target.as_ref().and_then(|_| sent.next());
         Ok(targets.iter().map(outcome).map(|outcome| outcome.unwrap_or(Outcome::Changed)).collect())
     }
@@ -81,7 +85,13 @@ impl EtcdStore {
     /// Finds a lease for each move that lasts as long as anything that the key's holder has been promised.
     async fn prepare_targets(&self, batch: &[Move<'_>]) -> Result<Vec<Option<Arc<Lease>>>> {
         self.leases.close_retired();
-        let targets = join_all(batch.iter().map(|it| self.begin_move(it))).await;
+        let group = match batch.iter().find(|it| it.to == Destination::Shared) {
+            Some(&Move { ttl, .. }) if batch.len() == MOVES_PER_BATCH => {
+                Some(self.leases.grant_for_group(ttl, self.client.deadline(Some(ttl))).await?)
+            }
+            _ => None,
+        };
+        let targets = join_all(batch.iter().map(|it| self.begin_move(it, group.as_ref()))).await;
         let mut targets = targets.into_iter().collect::<Result<Vec<_>>>()?;
         // From here on, every promise is limited by the target. Earlier ones end with the old lease's term.
         let begun = clock::now();
@@ -98,7 +108,7 @@ impl EtcdStore {
     }
 
     /// Adds a target to the claim's tenancy. Returns `None` if the key is already known to have changed.
-    async fn begin_move(&self, it: &Move<'_>) -> Result<Option<Arc<Lease>>> {
+    async fn begin_move(&self, it: &Move<'_>, group: Option<&Arc<Lease>>) -> Result<Option<Arc<Lease>>> {
         let deadline = self.client.deadline(Some(it.ttl));
         let is_reusable = |lease: &Arc<Lease>| {
             let fits = lease.id != it.from.id && !lease.is_shared && lease.ttl() == it.ttl;
@@ -106,7 +116,10 @@ impl EtcdStore {
         };
         let seat = match (it.to, it.entry.leases().into_iter().find(is_reusable)) {
             // The key keeps its name, so all claims of one lock can share the target.
-            (Destination::Shared, _) => self.leases.take(None, it.ttl, true, deadline).await?,
+            (Destination::Shared, _) => match group.filter(|group| group.ttl() == it.ttl) {
+                Some(group) => Seat::new(group.clone()),
+                None => self.leases.take(None, it.ttl, true, deadline).await?,
+            },
             (Destination::Dedicated, Some(pending)) => {
                 return Ok(it.entry.begin_move(&it.seen, Seat::new(pending.clone())).then_some(pending));
             }

@@ -8,8 +8,8 @@ use super::error::CallError;
 use super::keys::suffix_of;
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use super::queue::Queue;
-use crate::clock::Instant;
 use crate::clock::host::{self, Branch};
+use crate::clock::{self, Instant};
 use crate::store::ledger::Ledger;
 use crate::types::{ClaimId, Error, ErrorKind, Held, Name, Released, Result};
 
@@ -57,7 +57,12 @@ impl EtcdStore {
         if is_suspect {
             self.second_looks.add((key, entry.value.clone()));
         }
+        let foreign = entry.lease().filter(|lease| held.is_handle && lease.is_foreign);
         self.forget(&entry);
+        if let Some(lease) = foreign {
+            // Not in the background, because the process may exit at once.
+            clock::timeout_at(deadline, self.leases.revoke_left(entry.id, &[lease])).await;
+        }
         Ok(released)
     }
 
