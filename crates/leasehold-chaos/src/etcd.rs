@@ -185,10 +185,12 @@ impl EtcdServer {
     }
 
     fn launch(&mut self) {
-        let mut process = Process::start_at(&self.place, &self.program.to_string_lossy(), |command| {
-            self.configure(command)
-        })
-        .expect("a process can be started");
+        let mut process = self
+            .place
+            .start(&self.program.to_string_lossy(), |command| {
+                self.configure(command);
+            })
+            .expect("a process can be started");
         let lines = Lines::default();
         if let Some(printed) = process.stderr() {
             let lines = Arc::clone(&lines);

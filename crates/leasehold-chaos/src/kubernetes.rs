@@ -147,7 +147,7 @@ impl ApiServer {
 
     fn start_logged(&self, name: &str, arguments: &str, log: &str) -> Process {
         let log = File::create(self.path(log)).expect("the temporary directory is writable");
-        let process = Process::start_at(&self.place, &program("server", name), |command| {
+        let process = self.place.start(&program("server", name), |command| {
             command.args(arguments.split_whitespace()).current_dir(self.folder.path());
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         });
@@ -265,9 +265,10 @@ impl ApiServer {
         self.process.take().expect("the server is running").kill();
     }
 
-    /// Starts it again on the same port, and waits until it is ready.
+    /// Kills it if it is running, starts it again on the same port, and waits until it is ready.
     #[track_caller]
     pub fn restart(&mut self) {
+        drop(Running(self.process.take()));
         process::retry_port_conflicts("kube-apiserver", || self.launch());
     }
 

@@ -29,6 +29,7 @@ pub mod http;
 pub mod kubernetes;
 pub mod network;
 mod pgwire;
+mod ports;
 pub mod postgres;
 mod process;
 pub mod proxy;

@@ -9,8 +9,6 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::network::Place;
-
 type Request = (Command, Sender<io::Result<Child>>);
 
 /// A server's process.
@@ -21,15 +19,6 @@ impl Process {
     /// Starts `program` so that the kernel kills it when this process exits.
     pub(crate) fn start(program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Self> {
         spawn(program, configure).map(Self)
-    }
-
-    /// The same on a server's host.
-    pub(crate) fn start_at(
-        place: &Place,
-        program: &str,
-        configure: impl FnOnce(&mut Command),
-    ) -> io::Result<Self> {
-        spawn_at(place, program, configure).map(Self)
     }
 
     /// Starts `program` with its errors in `log`, and waits for `ready` there. Returns the log if it exits.
@@ -134,10 +123,6 @@ fn is_stopped(thread: &Path) -> bool {
 /// Spawns `program` with a parent-death signal. The kernel sends it when the spawning *thread* exits, and a
 /// shared server must outlive a test's thread, so one long-lived thread spawns all servers.
 pub(crate) fn spawn(program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Child> {
-    spawn_at(&Place::Loopback, program, configure)
-}
-
-fn spawn_at(place: &Place, program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Child> {
     static SPAWNER: OnceLock<Mutex<Sender<Request>>> = OnceLock::new();
     crate::assert_needs_are_declared();
     let spawner = SPAWNER.get_or_init(|| {
@@ -153,9 +138,8 @@ fn spawn_at(place: &Place, program: &str, configure: impl FnOnce(&mut Command)) 
         Mutex::new(sender)
     });
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL", "--"]);
-    place.enter(&mut command);
-    configure(command.arg(program));
+    command.args(["--pdeathsig", "KILL", "--", program]);
+    configure(&mut command);
     let (reply, child) = channel();
     spawner
         .lock()

@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::network::{Host, Place};
+pub use crate::ports::free_port;
 use crate::process::{self, Process};
 use crate::resp::{Client, Reply};
 use crate::wall_clock::WallClock;
@@ -275,8 +275,7 @@ impl RedisServer {
     }
 
     fn launch_without_waiting(&mut self) -> Result<Arc<Output>, String> {
-        let process =
-            Process::start_at(&self.builder.place, &self.builder.program, |command| self.configure(command));
+        let process = self.builder.place.start(&self.builder.program, |command| self.configure(command));
         let mut process = process.map_err(|error| error.to_string())?;
         let output = Arc::new(Output::default());
         if let Some(stdout) = process.stdout() {
@@ -500,35 +499,9 @@ fn write_conf(folder: &Path, conf: &str) -> PathBuf {
     path
 }
 
-/// A loopback port that was free a moment ago. No other test gets it until this process exits.
-pub fn free_port() -> u16 {
-    // Stay below the ephemeral range, where an outgoing connection could take the port first. Each process
-    // starts at a different offset and tries each even port once.
-    const FIRST: u32 = 10_240;
-    const COUNT: u32 = 11_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let begin = std::process::id().wrapping_mul(7_919);
-    let mut ports = (0..COUNT).map(|_| {
-        let next = begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
-        u16::try_from(FIRST + 2 * next).expect("the range fits in u16")
-    });
-    ports.find(|port| reserve(*port) && TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
-}
-
-/// Marks the port as taken, so that a stopped server can restart on it. The mark is a UDP socket, at the next
-/// number because Consul uses its ports for UDP too.
-fn reserve(port: u16) -> bool {
-    UdpSocket::bind(("127.0.0.1", port + 1)).map(std::mem::forget).is_ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn unused_port_stays_reserved() {
-        assert!(!reserve(free_port()));
-    }
 
     #[test]
     #[ignore = "needs redis"]

@@ -28,6 +28,12 @@ impl WallClock {
         Self { folder: folder.to_owned() }
     }
 
+    /// The clock that was applied to this process, if any.
+    pub fn of_this_process() -> Option<Self> {
+        let offset = PathBuf::from(std::env::var_os("WALL_CLOCK_OFFSET")?);
+        Some(Self { folder: offset.parent()?.to_owned() })
+    }
+
     /// Makes the command use this clock.
     pub fn apply_to(&self, command: &mut Command) {
         command.env("LD_PRELOAD", self.folder.join("wall_clock.so"));

@@ -1,4 +1,4 @@
-//! A Consul agent.
+//! A single Consul agent, or a cluster of servers.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -9,18 +9,17 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::cluster::ConsulCluster;
 use crate::disk::SlowDisk;
 use crate::http::{self, Response};
 use crate::network::{Host, Place};
 use crate::process::{self, Process};
-use crate::{WAIT_TIMEOUT, tls};
+use crate::{WAIT_TIMEOUT, tls, within};
 
 /// The management token of agents started with [`Builder::acl`].
 pub const MASTER_TOKEN: &str = "6f0d6c5e-5c3a-4f0e-9b5e-1d6a0c0ffee0";
 
 /// The timeout for an agent to find a leader and accept writes. Elections are randomized and may repeat.
-pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The path of the `consul` binary.
 #[track_caller]
@@ -282,11 +281,10 @@ impl ConsulAgent {
         let errors = log.try_clone().expect("the log handle can be cloned");
         let conf = self.file("agent.json");
         let dev = (!self.builder.persistent && !self.builder.is_client).then_some("-dev");
-        let process =
-            Process::start_at(&self.builder.place, &program().to_string_lossy(), |command: &mut Command| {
-                command.arg("agent").args(dev).arg("-config-file").arg(conf);
-                command.stdin(Stdio::null()).stdout(log).stderr(errors);
-            });
+        let process = self.builder.place.start(&program().to_string_lossy(), |command: &mut Command| {
+            command.arg("agent").args(dev).arg("-config-file").arg(conf);
+            command.stdin(Stdio::null()).stdout(log).stderr(errors);
+        });
         self.process =
             Some(process.unwrap_or_else(|error| panic!("setpriv: {error}: apt-get install -y util-linux")));
     }
@@ -419,7 +417,7 @@ impl ConsulAgent {
         self.ask("GET", "/v1/session/list", "").matches("\"ID\"").count()
     }
 
-    pub(super) fn raft_address(&self) -> String {
+    fn raft_address(&self) -> String {
         format!("{}:{}", self.builder.place.ip(), self.ports.server)
     }
 
@@ -509,6 +507,61 @@ impl Drop for ConsulAgent {
             println!("consul at {}:\n{}", self.address(), self.printed());
         }
         self.kill9();
+    }
+}
+
+/// The servers of a cluster, killed on drop.
+#[derive(Debug)]
+pub struct ConsulCluster {
+    /// The servers.
+    pub agents: Vec<ConsulAgent>,
+}
+
+impl ConsulCluster {
+    /// Starts three servers with the default options.
+    #[must_use]
+    #[track_caller]
+    pub fn start() -> Self {
+        ConsulAgent::builder().start_cluster()
+    }
+
+    /// Waits until the running servers agree on a leader, and returns its index.
+    #[track_caller]
+    pub fn leader(&self) -> usize {
+        self.leader_seen_by(0..self.agents.len())
+    }
+
+    /// Like [`leader`](Self::leader), but ignores the server `old`.
+    #[track_caller]
+    pub fn leader_after(&self, old: usize) -> usize {
+        self.leader_seen_by((0..self.agents.len()).filter(|number| *number != old))
+    }
+
+    /// Waits until every server is a voter. A server that was down for long regains its vote about ten
+    /// seconds after it returns. Until then the cluster tolerates no further failure.
+    #[track_caller]
+    pub fn wait_for_all_voters(&self) {
+        within(SETTLE_TIMEOUT, "every server has a vote", || {
+            // A former leader may not know yet that it was removed, so ask them all.
+            self.agents.iter().filter(|agent| agent.is_running()).all(|agent| {
+                let reply = agent.call("GET", "/v1/operator/raft/configuration", "");
+                reply.body.matches("\"Voter\":true").count() == self.agents.len()
+            })
+        });
+    }
+
+    #[track_caller]
+    fn leader_seen_by(&self, numbers: impl Iterator<Item = usize>) -> usize {
+        let numbers: Vec<_> = numbers.filter(|number| self.agents[*number].is_running()).collect();
+        let mut leader = None;
+        within(SETTLE_TIMEOUT, "the running servers agree on a leader and are ready", || {
+            let seen: Vec<_> = numbers.iter().map(|number| self.agents[*number].leader()).collect();
+            leader = numbers.iter().copied().find(|number| seen[0] == self.agents[*number].raft_address());
+            leader.is_some()
+                && seen.iter().all(|other| *other == seen[0])
+                && numbers.iter().all(|number| self.agents[*number].is_ready())
+        });
+        leader.expect("the wait succeeded")
     }
 }
 

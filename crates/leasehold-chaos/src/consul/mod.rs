@@ -1,9 +1,7 @@
 //! Real Consul agents, and the real `consul lock`.
 
 mod agent;
-mod cluster;
 mod lock;
 
-pub use agent::{Builder, ConsulAgent, MASTER_TOKEN, program};
-pub use cluster::ConsulCluster;
+pub use agent::{Builder, ConsulAgent, ConsulCluster, MASTER_TOKEN, program};
 pub use lock::ConsulLock;

@@ -1,8 +1,9 @@
-//! Judges a history: compatible holders, growing tokens, progress, and no unexplained error.
+//! Judges a history: compatible holders, growing tokens, progress, and no unexplained loss or error.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
+use super::availability::is_needless_loss;
 use super::event::{Caller, Event, Kind, Share};
 
 /// A broken promise. Holds are named by their [`Kind::Granted`] events.
@@ -14,6 +15,8 @@ pub enum Violation {
     TokenOrder(String, String),
     /// These callers were not served in time after this moment.
     Stalled(u64, Vec<Caller>),
+    /// A holder lost its lock although the store was available.
+    NeedlessLoss(String),
     /// An error that no fault explains.
     Failed(String),
 }
@@ -62,6 +65,9 @@ pub fn check(events: &[Event]) -> Report {
     for (index, event) in events.iter().enumerate() {
         if let Kind::Failed(text) = &event.kind {
             report.violations.push(Violation::Failed(text.clone()));
+        }
+        if is_needless_loss(events, index) {
+            report.violations.push(Violation::NeedlessLoss(event.to_string()));
         }
         let callers = unserved(&events[index..]);
         if !callers.is_empty() {
@@ -234,6 +240,7 @@ mod tests {
             Violation::Incompatible(..) => "holders",
             Violation::TokenOrder(..) => "tokens",
             Violation::Stalled(..) => "stall",
+            Violation::NeedlessLoss(_) => "loss",
             Violation::Failed(_) => "error",
         };
         let mut names: Vec<_> = check(&events(text)).violations.iter().map(name).collect();
@@ -326,6 +333,23 @@ mod tests {
         }
         let waiting = unserved(&events(&format!("{due}; 15 granted 0.0.0 2/2 3 0")));
         assert_eq!(waiting, [Caller { client: 1, lock: 0, task: 0 }]);
+    }
+
+    #[test]
+    fn loss_needs_an_outage_of_half_the_ttl_on_its_host_or_an_exception() {
+        let lost = "10 granted 0.0.0 exclusive 1 0; 100 lost 0.0.0 30";
+        for (beside, expected) in [
+            ("85 wrote 0", &["loss"][..]),
+            ("84 wrote 0", &NONE),
+            ("86 wrote 0", &NONE),
+            ("85 wrote 1", &NONE),
+            ("85 wrote 0; 50 may-lose 0.0.0", &NONE),
+            ("85 wrote 0; 50 may-lose 0.1.0", &["loss"]),
+            ("85 wrote 0; 9 may-lose 0.0.0", &["loss"]),
+            ("85 wrote 0; 101 may-lose 0.0.0", &["loss"]),
+        ] {
+            assert_eq!(found(&format!("{lost}; {beside}")), expected, "{beside}");
+        }
     }
 
     #[test]

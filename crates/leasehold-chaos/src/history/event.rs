@@ -55,6 +55,12 @@ pub enum Kind {
     Freed(usize),
     /// An admitted exception: from now on, the store may break this lock's leases that end by this time.
     Void(usize, u64),
+    /// The caller's guard, which has this TTL, reports a loss.
+    Lost(Caller, u64),
+    /// An admitted exception: from now on, the caller may lose its current hold. Its lease still binds.
+    MayLose(Caller),
+    /// A plain client on this client's host has written to the store.
+    Wrote(usize),
     /// By this time each of these callers must get a grant, and each of their locks must be granted whole.
     Due(u64, Vec<Caller>),
     /// An error that no fault explains.
@@ -111,6 +117,9 @@ impl fmt::Display for Event {
             Kind::Ended(caller) => write!(f, "ended {caller}"),
             Kind::Freed(client) => write!(f, "freed {client}"),
             Kind::Void(lock, until) => write!(f, "void {lock} {until}"),
+            Kind::Lost(caller, ttl) => write!(f, "lost {caller} {ttl}"),
+            Kind::MayLose(caller) => write!(f, "may-lose {caller}"),
+            Kind::Wrote(client) => write!(f, "wrote {client}"),
             Kind::Due(by, callers) => {
                 write!(f, "due {by}")?;
                 callers.iter().try_for_each(|caller| write!(f, " {caller}"))
@@ -137,6 +146,9 @@ impl Event {
             ["ended", caller] => Kind::Ended(Caller::parse(caller)?),
             ["freed", client] => Kind::Freed(client.parse().ok()?),
             ["void", lock, until] => Kind::Void(lock.parse().ok()?, until.parse().ok()?),
+            ["lost", caller, ttl] => Kind::Lost(Caller::parse(caller)?, ttl.parse().ok()?),
+            ["may-lose", caller] => Kind::MayLose(Caller::parse(caller)?),
+            ["wrote", client] => Kind::Wrote(client.parse().ok()?),
             ["due", by, callers @ ..] => Kind::Due(
                 by.parse().ok()?,
                 callers.iter().copied().map(Caller::parse).collect::<Option<_>>()?,
@@ -156,7 +168,8 @@ mod tests {
     #[test]
     fn every_event_is_written_as_it_is_read() {
         let lines = "1 granted 0.1.2 exclusive 7 0,1 granted 0.1.2 reader 7 0,1 granted 0.1.2 2/3 7 0,\
-                     2 lease 0.1.2 9,3 ended 0.1.2,4 freed 3,5 void 1 8,6 due 9 0.0.0 1.0.0,7 failed a b,8 note c";
+                     2 lease 0.1.2 9,3 ended 0.1.2,4 freed 3,5 void 1 8,6 due 9 0.0.0 1.0.0,7 failed a b,8 note c,\
+                     9 lost 0.1.2 30,9 may-lose 0.1.2,9 wrote 1";
         for line in lines.split(',') {
             assert_eq!(Event::parse(line).unwrap().to_string(), line);
         }

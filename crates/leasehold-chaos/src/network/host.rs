@@ -10,11 +10,20 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{DOMAIN, addresses};
+use super::DOMAIN;
 use crate::eventually;
 use crate::process::{run, tool};
 
 const LOCAL: u8 = 1;
+
+/// Every address that a host or a Service can have.
+pub(crate) fn addresses() -> impl Iterator<Item = Ipv4Addr> {
+    (1..u8::MAX).map(address)
+}
+
+pub(super) fn address(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 77, 0, number)
+}
 
 /// A named network namespace.
 #[derive(Debug)]

@@ -19,19 +19,11 @@ use std::sync::atomic::{AtomicU8, Ordering};
 pub use dns::{Answer, DOMAIN, Dns};
 pub use faults::Fault;
 pub use host::Host;
-use host::Namespace;
+pub(crate) use host::addresses;
+use host::{Namespace, address};
 pub(crate) use place::Place;
 pub(crate) use sandbox::is_inside;
 pub use service::Service;
-
-/// Every address that a host or a Service can have.
-pub(crate) fn addresses() -> impl Iterator<Item = Ipv4Addr> {
-    (1..u8::MAX).map(address)
-}
-
-fn address(number: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 77, 0, number)
-}
 
 /// The network of one test.
 #[derive(Debug)]

@@ -1,10 +1,12 @@
 //! Where a server runs.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 
 use super::Host;
-use crate::servers::free_port;
+use crate::ports::free_port;
+use crate::process::Process;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Place {
@@ -45,6 +47,12 @@ impl Place {
     /// Only a server on a host can have its standard port.
     pub(crate) fn port(&self, standard: u16) -> u16 {
         if self.is_loopback() { free_port() } else { standard }
+    }
+
+    /// Like [`Process::start`], here.
+    pub(crate) fn start(&self, program: &str, configure: impl FnOnce(&mut Command)) -> io::Result<Process> {
+        let Self::On(host) = self else { return Process::start(program, configure) };
+        Process::start("nsenter", |command| configure(command.arg(host.namespace().option()).arg(program)))
     }
 
     /// Adds the arguments that run the rest of the command here.

@@ -4,6 +4,8 @@
 
 mod consul_sessions;
 mod etcd_leaders;
+mod history;
 mod jobs;
+mod machine;
 mod network;
 mod redis_addresses;

@@ -14,6 +14,8 @@ use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::repo::{files, read};
+
 const PAGES: [&str; 2] = [
     include_str!("../../../../docs/concepts/guarantees.md"),
     include_str!("../../../../docs/reference/limits.md"),
@@ -133,6 +135,47 @@ fn failure_table_gives_a_linked_verdict_for_every_store() {
                 "not a verdict: {cell}"
             );
             assert!(anchor.ends_with(')') && !anchor.contains(' '), "more than a verdict: {cell}");
+        }
+    }
+}
+
+fn cells(row: &str) -> Vec<&str> {
+    row.trim_matches(['|', ' ']).split(" | ").collect()
+}
+
+/// Whether `PROGRAM::MODULE::FUNCTION` is a test.
+fn is_test(name: &str) -> bool {
+    let (module, function) = name.rsplit_once("::").unwrap();
+    let paths = [".rs", "/mod.rs"].map(|end| format!("/tests/{}{end}", module.replace("::", "/")));
+    paths.iter().flat_map(|path| files("crates", path)).any(|file| {
+        let code = read(&file);
+        let before = code.split_once(&format!("\nfn {function}()")).map_or("", |(before, _)| before);
+        before.lines().rev().take_while(|line| line.starts_with("#[")).any(|line| line == "#[test]")
+    })
+}
+
+#[test]
+fn every_promise_of_safety_has_a_test_or_the_manual_admits_none() {
+    let page = read("crates/leasehold/tests/guarantees.md");
+    let tested: Vec<_> = page.lines().filter(|line| line.starts_with("| ")).skip(1).map(cells).collect();
+    let failures = cells(PAGES[0].lines().find(|line| line.starts_with("| store | server down")).unwrap());
+    for row in rows("## Failures by store").into_iter().map(cells) {
+        let store = row[0].split(|c: char| !c.is_alphabetic()).find(|word| !word.is_empty()).unwrap();
+        for (failure, verdict) in failures.iter().zip(&row).skip(1) {
+            let is_promise = verdict.starts_with("[safe") || verdict.contains(" without ");
+            let covers = |it: &Vec<&str>| it[0] == store && it[1].split(", ").any(|it| it == *failure);
+            assert!(!is_promise || tested.iter().any(covers), "no test is named for {store}: {failure}");
+        }
+    }
+    let manual = read("docs/reference/how-tested.md");
+    for row in tested {
+        if row[2] == "none" {
+            let admits = |line: &str| [row[0], row[1], "an argument"].iter().all(|it| line.contains(it));
+            assert!(manual.lines().any(admits), "the manual does not admit {row:?}");
+        } else {
+            for name in row[2].split(", ") {
+                assert!(is_test(name.trim_matches('`')), "there is no test {name}");
+            }
         }
     }
 }

@@ -5,6 +5,7 @@
 //! instead. `LEASEHOLD_TEST_SEED` repeats a run's schedule, though not the timing of real servers.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod callers;
 mod client;
 mod network;
 mod run;
