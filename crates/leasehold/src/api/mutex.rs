@@ -20,6 +20,7 @@ use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper};
 use crate::observe::{AwaitedGrant, BusyReport};
+use crate::store::lease::capped_timeout;
 use crate::store::{HAND_OFF_TTL, check_mode};
 use crate::types::{
     Claim, Error, ErrorKind, Fairness, FirstUse, Guarantees, Held, InvalidName, LockView, MAX_RECORD_BYTES,
@@ -556,7 +557,7 @@ impl Mutex {
         is_required: bool,
         lease: Duration,
     ) -> Result<LockRef> {
-        let bounded = Replication { timeout: replication.timeout.min(lease / 3), ..replication };
+        let bounded = Replication { timeout: capped_timeout(replication.timeout, lease), ..replication };
         let reply = self.keeper.store().replicate(&lock.held_lock().held, &bounded).await;
         let error = match reply {
             Ok(count) if count >= replication.replicas || !is_required => {

@@ -7,12 +7,21 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-#[cfg(any(feature = "consul", feature = "kubernetes", feature = "redis-plain"))]
 use std::time::Duration;
 
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::host::{self, Socket};
+
+/// An idle connection is probed after this long, so that firewalls remember it and a vanished peer is noticed.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+/// How soon an unanswered probe is repeated.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// How long the peer may acknowledge nothing. Linux applies this to idle connections too, instead of counting
+/// probes, so it leaves time for five. Other systems give up after eight to ten.
+#[cfg(target_os = "linux")]
+const USER_TIMEOUT: Duration = KEEPALIVE_IDLE.saturating_add(KEEPALIVE_INTERVAL.saturating_mul(5));
 
 /// The addresses of a host.
 pub(crate) async fn resolve(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -36,28 +45,27 @@ pub(crate) fn connect_unix(_: impl AsRef<Path>) -> std::future::Ready<io::Result
     std::future::ready(Err(io::Error::new(io::ErrorKind::Unsupported, why)))
 }
 
-/// Without keepalive and the user timeout, a vanished peer goes unnoticed for 15 minutes. Only Linux has the
-/// latter; elsewhere, the timeouts of requests must do.
-#[cfg(feature = "redis-plain")]
-#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "no user timeout"))]
-pub(crate) fn watch_peer(stream: &TcpStream, user_timeout: Duration) -> io::Result<()> {
-    use redis::io::tcp::socket2::{SockRef, TcpKeepalive};
-    let TcpStream::System(stream) = stream else { return Ok(()) };
+/// Turns on keepalive, and turns off Nagle's algorithm, under which a small request would wait for the previous reply.
+fn set_options(stream: &tokio::net::TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(user_timeout))?;
-    let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(10));
-    socket.set_tcp_keepalive(&keepalive.with_interval(Duration::from_secs(3)))
+    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL),
+    )?;
+    stream.set_nodelay(true)
 }
 
-/// An HTTP client that notices a vanished peer, with a user timeout on Linux.
+/// An HTTP client whose sockets have the options of [`set_options`].
 #[cfg(any(feature = "consul", feature = "kubernetes"))]
-#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "no user timeout"))]
-pub(crate) fn http_client(user_timeout: Duration) -> reqwest::ClientBuilder {
-    let builder = reqwest::Client::builder();
+pub(crate) fn http_client() -> reqwest::ClientBuilder {
+    let builder = reqwest::Client::builder().tcp_nodelay(true);
     #[cfg(target_os = "linux")]
-    let builder = builder.tcp_user_timeout(user_timeout);
-    builder.tcp_nodelay(true).tcp_keepalive(Duration::from_secs(10))
+    let builder = builder.tcp_user_timeout(USER_TIMEOUT);
+    builder
+        .tcp_keepalive(KEEPALIVE_IDLE)
+        .tcp_keepalive_interval(KEEPALIVE_INTERVAL)
+        .tcp_keepalive_retries(None)
 }
 
 #[derive(Debug)]
@@ -67,13 +75,12 @@ pub(crate) enum TcpStream {
 }
 
 impl TcpStream {
-    /// Connects without Nagle's algorithm, under which a small request would wait for the previous reply.
     pub(crate) async fn connect(address: SocketAddr) -> io::Result<Self> {
         if let Some(dialling) = host::current().map(|host| host.dial(address)) {
             return Ok(Self::Simulated(dialling.await?));
         }
         let stream = tokio::net::TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+        set_options(&stream)?;
         Ok(Self::System(stream))
     }
 

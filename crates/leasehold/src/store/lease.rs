@@ -30,6 +30,11 @@ pub(crate) fn valid_until(sent_at: Instant, ttl: Duration) -> Instant {
     sent_at.plus(ttl.saturating_sub(drift(ttl)))
 }
 
+/// The timeout of a request about a lease of `ttl`: at most a third of that, which leaves time for another.
+pub(crate) fn capped_timeout(timeout: Duration, ttl: Duration) -> Duration {
+    timeout.min(ttl / 3)
+}
+
 /// The latest end of a hold that starts at `from`.
 fn max_until(from: Instant, max_hold: Option<Duration>) -> Instant {
     max_hold.map_or(Instant::FAR, |hold| from.plus(hold.saturating_sub(drift(hold))))

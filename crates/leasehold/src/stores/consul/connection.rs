@@ -25,6 +25,7 @@ use crate::clock::host::{self, HttpReply};
 use crate::clock::{self, Instant, task};
 use crate::store::address::authority;
 use crate::store::health::Health;
+use crate::store::lease::capped_timeout;
 use crate::store::tls;
 use crate::stores::http::{Connections, Pool, Token};
 use crate::stores::limiter::Limiter;
@@ -121,7 +122,7 @@ impl Client {
         // A proxy from the environment or a redirect could leak the token. Only the caller knows whether a
         // retry is safe.
         let builder = move || {
-            crate::clock::net::http_client(timeout.saturating_mul(2))
+            crate::clock::net::http_client()
                 .no_proxy()
                 .redirect(redirect::Policy::none())
                 .retry(retry::never())
@@ -158,7 +159,7 @@ impl Client {
 
     /// The timeout of a request that concerns a session with this TTL.
     pub(super) fn timeout_for(&self, ttl: Duration) -> Duration {
-        self.timeout.min(ttl / 3)
+        capped_timeout(self.timeout, ttl)
     }
 
     fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> Result<Request> {

@@ -29,6 +29,7 @@ use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::dial::{self, Dialler, Staggered};
 use crate::store::flight::{Flight, SingleFlight};
+use crate::store::lease::capped_timeout;
 use crate::store::login::{LatestAccount, Login};
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Reachability, Result};
@@ -147,7 +148,7 @@ impl Client {
     /// lease gets at most a third of its TTL.
     pub(super) fn deadline(&self, ttl: Option<Duration>) -> Instant {
         let timeout = if self.is_up() { self.timeout } else { self.timeout + self.dialler.allowance() };
-        clock::now().plus(ttl.map_or(timeout, |ttl| timeout.min(ttl / 3)))
+        clock::now().plus(ttl.map_or(timeout, |ttl| capped_timeout(timeout, ttl)))
     }
 
     /// Asks for all held locks to be revalidated immediately.

@@ -151,7 +151,7 @@ impl Client {
         let tls = if config.is_tls { tls::config(&config.tls, &[b"http/1.1"]) } else { tls::unused() }?;
         // A proxy from the environment or a redirect could leak the token.
         let pool = Pool::new(Health::new(config.location(), timeout, connect_timeout), move || {
-            clock::net::http_client(connect_timeout.max(timeout.saturating_mul(2)))
+            clock::net::http_client()
                 .no_proxy()
                 .redirect(redirect::Policy::none())
                 .retry(retry::never())

@@ -29,6 +29,7 @@ use tokio::runtime::Handle;
 
 use crate::clock;
 use crate::clock::task::{join_all, locked};
+use crate::store::lease::capped_timeout;
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
 use crate::stores::round_trip;
@@ -47,8 +48,8 @@ pub use config::KubernetesConfig;
 const MIN_TTL: Duration = Duration::from_secs(2);
 /// The writer's and the taker's rounding of the server's time, the allowed skew, and the waiter's polling.
 const SLACK: Duration = Duration::from_secs(3);
-/// A renewal gives up after a third of the TTL, to leave time for another, but not before this.
-const MIN_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A shorter TTL does not shorten the timeout of a renewal any further.
+const MIN_CAPPING_TTL: Duration = Duration::from_secs(3);
 
 /// Locks in the Leases of one Kubernetes namespace.
 ///
@@ -185,7 +186,7 @@ impl KubernetesStore {
     async fn renew_together(&self, held: Vec<Held>) -> Result<Vec<Renewal>> {
         let (name, purpose) = (held[0].name.clone(), Purpose::Renewal(held[0].id));
         let shortest = held.iter().filter_map(|held| held.extend).min().unwrap_or(Duration::MAX);
-        let timeout = self.client.timeout.min((shortest / 3).max(MIN_RENEWAL_TIMEOUT));
+        let timeout = capped_timeout(self.client.timeout, shortest.max(MIN_CAPPING_TTL));
         self.change(&name, (purpose, timeout), move |edit| held.iter().map(|held| edit.renew(held)).collect())
             .await
     }

@@ -12,6 +12,7 @@ use super::tally::nth_largest;
 use super::top_up::TopUp;
 use crate::clock::{self, Instant};
 use crate::store::drift;
+use crate::store::lease::capped_timeout;
 use crate::types::{Binding, Claim, Error, FencingToken, Held, Renewal, Result, Stage};
 
 /// The replies for one lock in a batch of renewals.
@@ -181,7 +182,7 @@ impl Quorum {
         }
         // Use the longest extension: a lock near its maximum hold time must not shorten the batch's timeout.
         let longest = held.iter().filter_map(|held| held.extend).max().unwrap_or(Duration::MAX);
-        let deadline = started.plus(NEEDED_NODE_TIMEOUT.min(longest / 3));
+        let deadline = started.plus(capped_timeout(NEEDED_NODE_TIMEOUT, longest));
         let mut race = Race::new(calls, &self.runtime, started.plus(NODE_TIMEOUT));
         while items.iter().any(|item| item.reply.is_none()) {
             let Some((index, replies)) = race.next_before(deadline).await else { break };
@@ -192,7 +193,7 @@ impl Quorum {
         let decided_at = clock::now();
         if items.iter().zip(held).any(|(item, held)| held.extend.is_some() && item.by_handle().is_some()) {
             // Nothing else tops up a lock renewed by handle, so wait for the remaining nodes too.
-            let deadline = started.plus(NODE_TIMEOUT.min(longest / 3));
+            let deadline = started.plus(capped_timeout(NODE_TIMEOUT, longest));
             while let Some((index, replies)) = race.next_before(deadline).await {
                 for (at, reply) in replies {
                     items[at].record(index, reply, self.majority, self.nodes.len());

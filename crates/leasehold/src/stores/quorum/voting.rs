@@ -12,6 +12,7 @@ use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use super::tally::{Tally, Vote};
 use crate::clock::{self, Instant};
 use crate::store::drift;
+use crate::store::lease::capped_timeout;
 use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Released, Result, Ticket};
 
 /// The maximum number of additional rounds for agreeing on a token.
@@ -182,8 +183,8 @@ impl<'a> Voting<'a> {
         let timeout = if may_queue { NEEDED_NODE_TIMEOUT } else { NODE_TIMEOUT };
         let sent = clock::now();
         let mut race = Race::new(calls, &quorum.runtime, sent.plus(timeout));
-        let soft_deadline = sent.plus(timeout.min(self.claim.ttl / 3));
-        let hard_deadline = sent.plus(NEEDED_NODE_TIMEOUT.min(self.claim.ttl / 3));
+        let soft_deadline = sent.plus(capped_timeout(timeout, self.claim.ttl));
+        let hard_deadline = sent.plus(capped_timeout(NEEDED_NODE_TIMEOUT, self.claim.ttl));
         // Behind leftovers, a later reply may still name the real holder.
         let is_done = |this: &Self| is_decided(this) && !this.tally.is_blocked_by_leftovers();
         while !is_done(self) {

@@ -16,6 +16,7 @@ use super::limits::checked_ttl;
 use super::script::ScriptRef;
 use crate::clock::{self, Instant};
 use crate::store::grace;
+use crate::store::lease::capped_timeout;
 use crate::types::{Claim, Error, Name, Result};
 
 /// The client of one server, cluster node or Sentinel master.
@@ -43,7 +44,7 @@ impl Client {
     pub(super) fn deadline(&self, ttl: Option<Duration>) -> Instant {
         let timeout = self.connector.timeout();
         // A command must not outlast its lease.
-        clock::now().plus(ttl.map_or(timeout, |ttl| timeout.min(ttl / 3)))
+        clock::now().plus(ttl.map_or(timeout, |ttl| capped_timeout(timeout, ttl)))
     }
 
     /// A TTL in milliseconds, if the name may have it.

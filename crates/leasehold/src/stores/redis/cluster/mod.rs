@@ -32,6 +32,7 @@ use crate::clock::host::{self, Branch};
 use crate::clock::task::{self, locked};
 use crate::clock::{self, Instant};
 use crate::store::grace::{after_inspect, after_release, after_renewals, outsiders};
+use crate::store::lease::capped_timeout;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
@@ -113,7 +114,7 @@ impl ClusterStore {
     }
 
     fn deadline(&self, ttl: Option<Duration>) -> Instant {
-        clock::now().plus(ttl.map_or(self.timeout, |ttl| self.timeout.min(ttl / 3)))
+        clock::now().plus(ttl.map_or(self.timeout, |ttl| capped_timeout(self.timeout, ttl)))
     }
 
     fn slot(&self, name: &Name) -> Result<u16> {
