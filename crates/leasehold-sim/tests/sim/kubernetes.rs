@@ -136,7 +136,7 @@ fn renewal_that_is_slower_than_the_timeout_names_that_option() {
         let (cluster, process, _) = start().await;
         let calls = process.run(async move |process| {
             let guard = process.locks.mutex("a").ttl(secs(60)).lock().await.unwrap();
-            script(cluster.servers()[0], [Fate::Slow(ms(5_500)); 4]);
+            script(cluster.servers()[0], [Fate::Slow(ms(5_500)); 20]);
             let error = guard.extend(secs(70)).await.unwrap_err();
             assert!(error.advice().is_some_and(|advice| advice.contains("timeout=")), "{error}");
         });

@@ -51,6 +51,11 @@ impl Dialler {
         }
     }
 
+    /// How long a dial may take.
+    pub(crate) fn limit(&self) -> Duration {
+        self.limit
+    }
+
     /// How long fetching credentials may take: less than a dial, so that its error precedes the general one.
     pub(crate) fn credentials_limit(&self) -> Duration {
         self.limit * 9 / 10
@@ -118,7 +123,10 @@ impl<'a, T> Staggered<'a, T> {
     /// All attempts start within half of `timeout`.
     pub(crate) fn new(attempts: Vec<BoxFuture<'a, T>>, timeout: Duration) -> Self {
         let shares = u32::try_from(2 * attempts.len().max(1)).unwrap_or(u32::MAX);
-        let head_start = HEAD_START.min(timeout / shares);
+        Self::with_head_start(attempts, HEAD_START.min(timeout / shares))
+    }
+
+    pub(crate) fn with_head_start(attempts: Vec<BoxFuture<'a, T>>, head_start: Duration) -> Self {
         Self { untried: attempts.into_iter(), running: FuturesUnordered::new(), head_start }
     }
 

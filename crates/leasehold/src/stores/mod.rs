@@ -8,6 +8,8 @@ pub mod consul;
 mod engine;
 #[cfg(feature = "etcd-plain")]
 pub mod etcd;
+#[cfg(any(feature = "kubernetes", feature = "postgres-plain"))]
+mod hedge;
 #[cfg(any(feature = "consul", feature = "kubernetes"))]
 #[cfg_attr(not(feature = "kubernetes"), allow(dead_code, reason = "only Kubernetes uses all of it"))]
 mod http;

@@ -131,3 +131,18 @@ fn doctor_checks_shedlocks_table() {
     expect(&locks, "shedlock", Severity::Good);
     cycle(&locks, "a");
 }
+
+#[test]
+fn doctor_reports_a_second_primary_but_not_a_standby_or_a_second_way_to_the_first() {
+    let old = PostgresServer::start();
+    add_app_role(&old);
+    let (new, pooler) = (old.standby(), PgBouncer::start(&old));
+    let hosts = [old.port(), pooler.port(), new.port()].map(|port| format!("127.0.0.1:{port}"));
+    let url = format!("postgres://app@{}/postgres", hosts.join(","));
+    assert_eq!(expect(&client(&url), "primaries", Severity::Good).found, hosts[..2].join(", "));
+    new.catch_up_with(&old);
+    new.promote();
+    // The old primary can no longer commit.
+    old.set("synchronous_standby_names", "gone");
+    assert!(expect(&client(&url), "primaries", Severity::Failure).found.contains(&hosts[2]));
+}

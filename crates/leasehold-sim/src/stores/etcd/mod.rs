@@ -41,7 +41,8 @@ use recording::Origin;
 #[derive(Debug)]
 pub struct Etcd {
     cluster: Rc<Cluster>,
-    url: String,
+    /// The URL with the addresses of all servers.
+    pub url: String,
 }
 
 /// A key in a lock's queue.

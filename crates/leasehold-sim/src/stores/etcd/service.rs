@@ -10,7 +10,7 @@ use super::cluster::Cluster;
 use super::grpc::Call;
 use super::keyspace::Version;
 use super::messages::{
-    Empty, LeaseGrantRequest, LeaseId, StatusResponse, WatchCreate, WatchOp, WatchRequest,
+    Empty, Header, LeaseGrantRequest, LeaseId, StatusResponse, WatchCreate, WatchOp, WatchRequest,
 };
 use super::model::{Command, Reply};
 use super::refusal::Refusal;
@@ -41,7 +41,10 @@ async fn status(cluster: &Cluster, call: &mut Call) -> Result<(), Refusal> {
         Version::V3_5 => "3.5.0",
         Version::V3_7 => "3.7.0",
     };
-    call.send(&StatusResponse { version: version.into(), leader: 1, ..Default::default() }.encode_to_vec());
+    let header = Some(Header::default());
+    call.send(
+        &StatusResponse { header, version: version.into(), leader: 1, ..Default::default() }.encode_to_vec(),
+    );
     Ok(())
 }
 

@@ -231,8 +231,8 @@ impl Kubernetes {
     async fn watch(&self, request: &Request) -> Option<String> {
         let number = |key: &str| request.query.get(key).map(|text| text.parse::<u64>().expect("a number"));
         let deadline = now().plus(secs(number("timeoutSeconds").expect("a limit")));
-        // A real reply begins at once. This one must begin before the client's timeout.
-        let deadline = deadline.min(now().plus(secs(4)));
+        // A real reply begins at once. This one must begin before the client's timeout, even after a brief stall.
+        let deadline = deadline.min(now().plus(ms(3400)));
         while self.condition.get() != Condition::Stopped {
             let events = self.model.borrow().watch(request.name(), number("resourceVersion"));
             if !events.is_empty() || now() >= deadline {

@@ -105,7 +105,8 @@ impl Cluster {
         }
     }
 
-    pub(super) fn primary(&self) -> Machine {
+    /// The server that accepts writes.
+    pub fn primary(&self) -> Machine {
         self.machines[self.primary.get()]
     }
 

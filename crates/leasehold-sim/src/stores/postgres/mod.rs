@@ -36,7 +36,8 @@ pub use wire::{message, next_message, next_text};
 pub struct Postgres {
     /// The servers.
     pub cluster: Rc<Cluster>,
-    url: String,
+    /// The URL with the addresses of all servers.
+    pub url: String,
 }
 
 impl Postgres {

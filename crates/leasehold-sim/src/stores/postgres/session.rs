@@ -32,6 +32,7 @@ const GRACE_LENGTH: &str = "SELECT length AS span FROM \"leasehold\".grace";
 const PROBE: &str = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_channels()) AS is_listening";
 const NOTIFY: &str = "SELECT count(pg_notify(channel, message)) FROM unnest($1, $2) n (channel, message)";
 const SETUP: &str = "SELECT pg_is_in_recovery() AS standby,";
+const IDENTITY: &str = "SELECT system_identifier || ";
 const SETTINGS: &str = "SELECT split_part(current_setting('server_version'), ' ', 1) AS version,";
 const SUBMIT: &str = "submit($1::json, $2::regclass)";
 const SHORTCUT: &str = "shortcut($1, $2, $3, $4, $5)";
@@ -187,7 +188,9 @@ impl Session {
         checks::servers_changed();
         // A lone server does not do what a standby or a pooler does.
         let is_up_to_pooler = request.sql.contains("LISTEN") || request.sql.contains(SETUP);
-        if Machine::current() == self.cluster.primary() && !(self.cluster.is_pooled && is_up_to_pooler) {
+        // Each real server has a random identity.
+        let differs = self.cluster.is_pooled && is_up_to_pooler || request.sql.contains(IDENTITY);
+        if Machine::current() == self.cluster.primary() && !differs {
             recording::add(&exchange);
         }
         if exchange.needs_flush
@@ -260,6 +263,10 @@ impl Session {
                 let direct = (!cluster.is_pooled).then(|| vec![b't']);
                 let columns = &[("standby", Bool), ("read_only", Bool), ("direct", Bool)];
                 Table { columns, rows: vec![vec![role.clone(), role, direct]] }
+            }
+            _ if sql.starts_with(IDENTITY) => {
+                let identity = format!("1/{:08X}", cluster.timeline.get());
+                Table::of_row(&[("?column?", Text)], &[identity.as_bytes()])
             }
             _ if sql.starts_with(SETTINGS) => Table::of_row(
                 &[("version", Text), ("fsync", Bool), ("is_asynchronous", Bool)],

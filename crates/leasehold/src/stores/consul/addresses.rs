@@ -12,14 +12,16 @@ use reqwest::ClientBuilder;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tokio::sync::Mutex;
 
-use crate::clock::{self, Instant, net};
+use crate::clock::{self, Instant};
 use crate::store::dial::Staggered;
+use crate::stores::http::Lookups;
 
 /// A resolver that probes the addresses of a name, if it has several.
 #[derive(Clone)]
 pub(super) struct Resolver(Arc<Prober>);
 
 struct Prober {
+    lookups: Lookups,
     builder: Box<dyn Fn() -> ClientBuilder + Send + Sync>,
     /// The URL of a request that needs no token.
     probe: String,
@@ -31,12 +33,19 @@ struct Prober {
 impl Resolver {
     /// `base` is the URL of the API. `builder` makes a client without the token.
     pub(super) fn new(
+        lookups: Lookups,
         base: &str,
         timeout: Duration,
         builder: impl Fn() -> ClientBuilder + Send + Sync + 'static,
     ) -> Self {
         let probe = format!("{base}status/leader");
-        Self(Arc::new(Prober { builder: Box::new(builder), probe, timeout, chosen: Mutex::default() }))
+        Self(Arc::new(Prober {
+            lookups,
+            builder: Box::new(builder),
+            probe,
+            timeout,
+            chosen: Mutex::default(),
+        }))
     }
 }
 
@@ -44,8 +53,7 @@ impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         let prober = self.0.clone();
         Box::pin(async move {
-            // The client replaces port 0 with that of the URL.
-            let mut addresses = net::resolve(name.as_str(), 0).await?;
+            let mut addresses = prober.lookups.addresses(&name).await?;
             if addresses.len() > 1 {
                 let chosen = prober.choose(name.as_str(), &addresses).await;
                 addresses.sort_by_key(|address| Some(*address) != chosen);

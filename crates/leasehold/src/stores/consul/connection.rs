@@ -136,8 +136,9 @@ impl Client {
         let base = format!("{scheme}://{}/v1/", authority(&config.host, config.port));
         let api = base.clone();
         let health = Health::new(config.location(), timeout, timeout);
-        let pool =
-            Pool::new(health, move || builder().dns_resolver(Resolver::new(&api, timeout, builder.clone())))?;
+        let pool = Pool::new(health, move |lookups| {
+            builder().dns_resolver(Resolver::new(lookups, &api, timeout, builder.clone()))
+        })?;
         Ok(Self {
             pool: Arc::new(pool),
             token,
@@ -247,6 +248,7 @@ impl Client {
             }
         }
         self.classify(has_key_path, effect, reply.map(|reply| reply.map_err(|_| task::Cancelled)))
+            .map_err(|error| self.pool.lookups.explain(error))
     }
 
     /// Sends a read, usually a blocking query. Unlike [`call`](Self::call), it needs no permit and is

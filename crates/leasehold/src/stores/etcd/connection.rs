@@ -1,8 +1,9 @@
 //! The etcd client: one connection to one member, with failover to the others.
 
 use std::future::Future;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -24,13 +25,14 @@ use super::messages::{
     TxnRequest, TxnResponse,
 };
 use super::transport::{Connector, Transport, host_of};
-use crate::clock::net::{self, TcpStream};
-use crate::clock::task::locked;
+use crate::clock::net::TcpStream;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::dial::{self, Dialler, Staggered};
 use crate::store::flight::{Flight, SingleFlight};
 use crate::store::lease::capped_timeout;
 use crate::store::login::{LatestAccount, Login};
+use crate::store::resolver::Remembered;
 use crate::store::tls;
 use crate::types::{Error, ErrorKind, Reachability, Result};
 
@@ -43,6 +45,8 @@ const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 pub(super) const MAX_BATCH: usize = 100;
 /// The pause after every member has failed. Jitter makes it up to four times as long.
 const REDIAL_PAUSE: Duration = Duration::from_millis(50);
+/// How often a client at a remembered address tries the names again.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// Large enough for a queue of ten thousand waiters.
 const MAX_REPLY_BYTES: usize = 64 << 20;
 
@@ -51,6 +55,8 @@ const MAX_REPLY_BYTES: usize = 64 << 20;
 pub(super) enum Effect {
     Reads,
     Writes,
+    /// It adds a claim, which only a member that the URL leads to may do.
+    Claims,
 }
 
 /// An authenticated connection to one member.
@@ -66,6 +72,11 @@ pub(super) struct Connection {
     abandoned: watch::Sender<bool>,
     /// The member's version, if the user may read it.
     pub(super) version: Option<String>,
+    /// Its cluster's id, likewise.
+    cluster: Option<String>,
+    address: SocketAddr,
+    /// The failed lookup, if the address is a remembered one.
+    lookup_error: Option<Error>,
 }
 
 #[derive(Debug)]
@@ -81,6 +92,8 @@ pub(super) struct Client {
     pub(super) timeout: Duration,
     pub(super) runtime: Handle,
     current: SingleFlight<Arc<Connection>>,
+    /// Replaces a connection to a remembered address. With slow DNS, a new dial would end at that address again.
+    successor: Mutex<Option<Arc<Connection>>>,
     /// Counts dials, to number the connections.
     dials: AtomicU64,
     /// Until then, callers get the error of the last dial without any traffic.
@@ -110,6 +123,7 @@ impl Client {
             timeout: config.timeout,
             runtime,
             current: SingleFlight::default(),
+            successor: Mutex::default(),
             dials: AtomicU64::new(0),
             redial_at: Mutex::new(clock::now()),
             first: AtomicUsize::new(0),
@@ -134,6 +148,10 @@ impl Client {
             self.account.update(read).map_err(|error| error.on_store(&self.location))?;
         }
         Ok(())
+    }
+
+    pub(super) fn connect_timeout(&self) -> Duration {
+        self.dialler.limit()
     }
 
     fn is_up(&self) -> bool {
@@ -166,9 +184,10 @@ impl Client {
             || Flight::start(&self.runtime, self.clone().connect_or_pause()),
         );
         clock::timeout_at(deadline, dialling.outcome()).await.unwrap_or_else(|| {
-            Err(Error::unavailable("timed out connecting to etcd")
-                .on_store(&self.location)
-                .advise("is it running, and is this its address?"))
+            let timed_out = Error::unavailable("timed out connecting to etcd")
+                .advise("is it running, and is this its address?");
+            let lookup_error = (0..self.endpoints.len()).find_map(|index| self.lookup_error(index));
+            Err(lookup_error.unwrap_or(timed_out).on_store(&self.location))
         })
     }
 
@@ -178,15 +197,76 @@ impl Client {
         })
     }
 
-    async fn connect(&self) -> Result<Arc<Connection>> {
+    async fn connect(self: &Arc<Self>) -> Result<Arc<Connection>> {
         self.fetch_account().await?;
         let number = self.dials.fetch_add(1, Ordering::Relaxed);
-        let connection = self.dialler.dial(|deadline| Box::pin(self.dial_all(number, deadline))).await?;
+        let by_name = self.dialler.dial(|deadline| Box::pin(self.dial_all(number, deadline)));
+        let by_address = |server| Box::pin(self.dial_remembered(server, number));
+        let successor = locked(&self.successor).take().filter(|it| it.number == number);
+        let connection = match successor {
+            Some(connection) => connection,
+            None => self.dialler.resolver.or_remembered(by_name, by_address).await?,
+        };
+        if connection.lookup_error.is_some() {
+            spawn_boxed(&self.runtime, Self::return_to_names(Arc::downgrade(self), connection.index, number));
+        } else {
+            self.remember(&connection);
+        }
         self.first.store(connection.index, Ordering::Relaxed);
         if number > 0 {
             self.request_revalidation();
         }
         Ok(connection)
+    }
+
+    fn remember(&self, connection: &Connection) {
+        let name = host_of(&self.endpoints[connection.index]);
+        self.dialler.resolver.remember(name, connection.address, connection.cluster.as_deref());
+    }
+
+    fn lookup_error(&self, index: usize) -> Option<Error> {
+        self.dialler.resolver.outage(host_of(&self.endpoints[index]))
+    }
+
+    async fn dial_remembered(&self, server: Remembered, number: u64) -> Option<Arc<Connection>> {
+        let index = self.endpoints.iter().position(|member| host_of(member) == server.name)?;
+        let dialled = async {
+            let stream = TcpStream::connect(server.address).await.ok()?;
+            self.dial(stream, server.address, index, number).await.ok()
+        };
+        let deadline = clock::now().plus(self.timeout + self.dialler.allowance());
+        let connection = clock::timeout_at(deadline, dialled).await??;
+        self.dialler.resolver.verify(&server, connection.cluster.as_deref()).ok()?;
+        Some(Arc::new(Connection { lookup_error: Some(self.lookup_error(index)?), ..connection }))
+    }
+
+    /// Gives up a connection to a remembered address once DNS answers for its name, or another member is usable.
+    async fn return_to_names(client: Weak<Self>, index: usize, number: u64) {
+        while let Some(client) = client.upgrade().filter(|it| it.dials.load(Ordering::Relaxed) == number + 1)
+        {
+            let next = client.dial_all(number + 1, clock::now().plus(client.connect_timeout())).await.ok();
+            if let Some(current) = client.current.value().filter(|current| current.number == number)
+                && (next.is_some() || client.lookup_error(index).is_none())
+            {
+                *locked(&client.successor) = next;
+                return client.abandon(&current);
+            }
+            drop(client);
+            clock::sleep(LOOKUP_INTERVAL).await;
+        }
+    }
+
+    /// Waits until a connection to a remembered address has been given up. Returns false for any other connection.
+    async fn outwait(&self, connection: &Connection, deadline: Instant) -> Result<bool> {
+        let Some(error) = &connection.lookup_error else { return Ok(false) };
+        let replaced = clock::timeout_at(deadline, connection.abandoned()).await;
+        replaced.map(|()| true).ok_or_else(|| error.clone().on_store(&self.location))
+    }
+
+    /// The same for the current connection, whose replies may come from a cluster that the URL no longer leads to.
+    pub(super) async fn outwait_remembered(&self, deadline: Instant) -> Result<bool> {
+        let Some(current) = self.current.value() else { return Ok(false) };
+        self.outwait(&current, deadline).await
     }
 
     /// Dials the members at staggered times and returns the first that responds.
@@ -197,7 +277,11 @@ impl Client {
         for index in (first..count).chain(0..first) {
             dials.push(Box::pin(async move {
                 let dialled = clock::timeout_at(deadline, self.dial_member(index, number)).await;
-                let timed_out = || Err(Error::unavailable("timed out while connecting"));
+                let timed_out = || {
+                    Err(self
+                        .lookup_error(index)
+                        .unwrap_or_else(|| Error::unavailable("timed out while connecting")))
+                };
                 dialled.unwrap_or_else(timed_out).map_err(|error| (index, error))
             }));
         }
@@ -221,23 +305,32 @@ impl Client {
 
     async fn dial_member(&self, index: usize, number: u64) -> Result<Connection> {
         let member = &self.endpoints[index];
-        let dialled = async {
-            let addresses = net::resolve(host_of(member), member.port_u16().unwrap_or_default()).await?;
-            let session = |stream, _| -> BoxFuture<'_, _> { Box::pin(self.dial(stream, index, number)) };
-            dial::any_address(addresses, self.timeout, session, dial::is_settled).await
-        };
+        let port = member.port_u16().unwrap_or_default();
+        let mut addresses = self.dialler.resolver.resolve(host_of(member), port).await?;
+        // One name can stand for several members, and the previous connection may have gone to a bad one.
+        let first = usize::try_from(number).unwrap_or(0) % addresses.len().max(1);
+        addresses.rotate_left(first);
+        let session =
+            |stream, address| -> BoxFuture<'_, _> { Box::pin(self.dial(stream, address, index, number)) };
+        let dialled = dial::any_address(addresses, self.timeout, session, dial::is_settled);
         dialled.await.map_err(|error| not_connected(error.into()))?
     }
 
-    async fn dial(&self, stream: TcpStream, index: usize, number: u64) -> Result<Connection> {
+    async fn dial(
+        &self,
+        stream: TcpStream,
+        address: SocketAddr,
+        index: usize,
+        number: u64,
+    ) -> Result<Connection> {
         let transport =
             Transport::connect(&self.connector, &self.endpoints[index], stream, &self.runtime).await;
         let transport = transport.map_err(not_connected)?;
         let until = clock::now().plus(self.timeout + self.dialler.allowance());
         let timed_out = || Error::unavailable("it accepted the connection but did not reply");
         let token = clock::timeout_at(until, self.log_in(&transport)).await.ok_or_else(timed_out)??;
-        let version = clock::timeout_at(until, self.check_member(&transport, token.as_ref())).await;
-        let version = version.ok_or_else(timed_out)??;
+        let status = clock::timeout_at(until, self.check_member(&transport, token.as_ref())).await;
+        let status = status.ok_or_else(timed_out)??;
         let abandoned = watch::Sender::new(false);
         Ok(Connection {
             transport,
@@ -246,21 +339,24 @@ impl Client {
             token: Mutex::new(token),
             login: SingleFlight::default(),
             abandoned,
-            version,
+            cluster: status.as_ref().and_then(|status| Some(status.header.as_ref()?.cluster_id.to_string())),
+            version: status.map(|status| status.version),
+            address,
+            lookup_error: None,
         })
     }
 
-    /// Checks that the member votes and has a leader. Returns its version, if the user may read it.
+    /// Checks that the member votes and has a leader. Returns its status, if the user may read it.
     async fn check_member(
         &self,
         transport: &Transport,
         token: Option<&MetadataValue<Ascii>>,
-    ) -> Result<Option<String>> {
+    ) -> Result<Option<StatusResponse>> {
         let failed = |status| classify(status, self.user().as_deref()).into_error();
         match unary::<_, StatusResponse>(transport, token, STATUS, Empty {}).await.map_err(failed) {
             Ok(status) if status.is_learner => Err(Error::unavailable("it is a learner")),
             Ok(status) if status.leader == 0 => Err(Error::unavailable("it has no leader")),
-            Ok(status) => Ok(Some(status.version)),
+            Ok(status) => Ok(Some(status)),
             // Some versions show the status only to root. A learner or a member without a leader rejects a
             // linearizable read before it looks at permissions, so a denied read is proof enough.
             Err(CallError::Denied(_)) => {
@@ -349,6 +445,15 @@ impl Client {
         self.call(TXN, request, Effect::Writes, deadline).await
     }
 
+    /// Like [`write`](Self::write), for a transaction that adds a claim.
+    pub(super) async fn claim(
+        self: &Arc<Self>,
+        request: TxnRequest,
+        deadline: Instant,
+    ) -> Result<TxnResponse, CallError> {
+        self.call(TXN, request, Effect::Claims, deadline).await
+    }
+
     /// Makes a unary call. Retries up to twice if it is a read or certainly had no effect.
     pub(super) async fn call<Req, Reply>(
         self: &Arc<Self>,
@@ -365,6 +470,9 @@ impl Client {
         loop {
             attempts += 1;
             let connection = self.connection(deadline).await?;
+            if effect == Effect::Claims && self.outwait(&connection, deadline).await? {
+                continue;
+            }
             let (token, started) = (connection.token(), clock::now());
             let reply = unary::<Req, Reply>(&connection.transport, token.as_ref(), path, request.clone());
             let failure = match clock::timeout_at(deadline, reply).await {
@@ -401,7 +509,7 @@ impl Client {
                     match effect {
                         Effect::Reads if may_retry => continue,
                         Effect::Reads => Error::unavailable("etcd did not reply to a read").caused_by(error),
-                        Effect::Writes => error,
+                        Effect::Writes | Effect::Claims => error,
                     }
                 }
                 failure => return Err(self.with_location(failure.into_error())),

@@ -87,7 +87,7 @@ impl EtcdStore {
         failure.extend(reads.iter().cloned());
         let success = [RequestOp::put(key, entry.value.clone(), lease)].into_iter().chain(reads).collect();
 
-        let reply = self.client.write(TxnRequest { compare, success, failure }, deadline).await?;
+        let reply = self.client.claim(TxnRequest { compare, success, failure }, deadline).await?;
         let (is_new, revision) = (reply.succeeded, reply.revision());
         let mut reads = reply.into_ranges().collect::<Vec<_>>().into_iter();
         if is_new && !entry.accept_key(revision, lease) {

@@ -35,6 +35,7 @@ mod release;
 mod renew;
 mod revoke;
 mod rush;
+mod startup;
 mod stream;
 mod suffix;
 mod transport;
@@ -49,7 +50,6 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use crate::clock::Instant;
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken};
 use crate::stores::limiter::LimitPerLock;
@@ -112,7 +112,7 @@ pub struct EtcdStore {
 }
 
 impl EtcdStore {
-    /// Connects to the first member that responds and determines the cluster's guarantees.
+    /// Connects to the first member that can commit, and determines the cluster's guarantees.
     ///
     /// The connection runs on `runtime`, which must have I/O and time enabled. The store's methods work under
     /// any executor.
@@ -127,20 +127,16 @@ impl EtcdStore {
     /// Two after connecting (three with a user), plus one in the background.
     pub async fn connect(config: EtcdConfig, runtime: Handle) -> Result<Arc<Self>> {
         let client = Client::new(&config, runtime)?;
-        let connection = client.connection(Instant::FAR).await?;
-        let deadline = client.deadline(None).plus(client.timeout);
         let leases = Leases::new(client.clone());
-        // etcd rounds a TTL up to 1.5 election timeouts, so a one-second lease reveals the minimum.
-        let probe = leases.grant(Duration::from_secs(1), deadline).await;
-        let probe = probe.map_err(|error| error.on_store(&client.location))?;
-        let version = connection.version.as_deref().unwrap_or("of unknown version");
+        let probe = startup::probe(&client, &leases).await;
+        let (version, least_ttl) = probe.map_err(|error| error.on_store(&client.location))?;
+        let version = version.as_deref().unwrap_or("of unknown version");
         let mut guarantees = Guarantees::strict(format!("etcd {version}"));
         guarantees.fifo = true;
         guarantees.all_modes = true;
         guarantees.takes_ballots = false;
-        guarantees.least_ttl = probe.ttl();
+        guarantees.least_ttl = least_ttl;
         guarantees.slack = SLACK;
-        leases.revoke(&probe);
         let store = Arc::new_cyclic(|this| Self {
             ledger: Ledger::default(),
             this: this.clone(),
@@ -226,7 +222,13 @@ impl Store for EtcdStore {
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.query(query).await.map_err(|error| error.on_store(&self.client.location))
+        let deadline = self.client.deadline(None);
+        loop {
+            let page = self.query(query).await.map_err(|error| error.on_store(&self.client.location))?;
+            if !self.client.outwait_remembered(deadline).await? {
+                return Ok(page);
+            }
+        }
     }
 
     async fn revalidation_needed(&self) {

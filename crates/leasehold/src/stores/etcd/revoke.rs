@@ -137,7 +137,7 @@ impl EtcdStore {
             success: vec![put],
             failure: Vec::new(),
         };
-        let reply = self.client.write(request, deadline).await?;
+        let reply = self.client.claim(request, deadline).await?;
         if reply.succeeded && by.name.is_note() {
             // A note has a lease of its own. Nobody releases it, so that would stay for the whole TTL.
             self.leases.revoke_id(found.lease);

@@ -1,10 +1,12 @@
 //! What the stores that speak HTTP share.
 
+mod lookups;
 mod pool;
 mod token;
 
 use std::io;
 
+pub(super) use lookups::Lookups;
 pub(super) use pool::{Connections, Pool};
 pub(super) use token::Token;
 

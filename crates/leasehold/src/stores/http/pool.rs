@@ -9,37 +9,51 @@ use std::sync::Arc;
 use reqwest::{Client, ClientBuilder};
 use tokio::sync::watch;
 
+use super::lookups::Lookups;
 use crate::clock::{self, Instant};
 use crate::store::health::Health;
 use crate::types::{Error, Reachability, Result};
 
 /// One generation of a pool.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Connections {
     pub(crate) client: Client,
     /// None of them is older than this.
     pub(crate) since: Instant,
 }
 
+impl Connections {
+    fn new(builder: ClientBuilder) -> Result<Self> {
+        let invalid = |error| Error::invalid("the HTTP client cannot be set up").caused_by(error);
+        Ok(Self { client: builder.build().map_err(invalid)?, since: clock::now() })
+    }
+}
+
 pub(crate) struct Pool {
-    builder: Box<dyn Fn() -> ClientBuilder + Send + Sync>,
+    builder: Box<dyn Fn(Lookups) -> ClientBuilder + Send + Sync>,
     current: watch::Sender<Connections>,
     pub(crate) health: Arc<Health>,
+    pub(crate) lookups: Lookups,
 }
 
 impl Pool {
     pub(crate) fn new(
         health: Arc<Health>,
-        builder: impl Fn() -> ClientBuilder + Send + Sync + 'static,
+        builder: impl Fn(Lookups) -> ClientBuilder + Send + Sync + 'static,
     ) -> Result<Self> {
-        let client = builder().build();
-        let client =
-            client.map_err(|error| Error::invalid("the HTTP client cannot be set up").caused_by(error))?;
-        Ok(Self {
-            builder: Box::new(builder),
-            health,
-            current: watch::Sender::new(Connections { client, since: clock::now() }),
-        })
+        let lookups = Lookups::default();
+        let current = watch::Sender::new(Connections::new(builder(lookups.clone()))?);
+        Ok(Self { builder: Box::new(builder), current, health, lookups })
+    }
+
+    /// A client outside the pool, whose first request opens a connection.
+    pub(crate) fn separate(&self) -> Result<Connections> {
+        Connections::new((self.builder)(self.lookups.clone()))
+    }
+
+    /// Makes later requests use these connections.
+    pub(crate) fn adopt(&self, connections: Connections) {
+        self.current.send_replace(connections);
     }
 
     pub(crate) fn connections(&self) -> Connections {
@@ -75,11 +89,11 @@ impl Pool {
             return;
         }
         // It has succeeded before, with the same settings.
-        let Ok(client) = (self.builder)().build() else { return };
+        let Ok(fresh) = self.separate() else { return };
         self.current.send_if_modified(|current| {
             let is_replaced = is_suspect(current);
             if is_replaced {
-                *current = Connections { client, since: clock::now() };
+                *current = fresh;
             }
             is_replaced
         });

@@ -82,7 +82,7 @@ impl Census {
             urgent_clean_ups: Pace::every(60),
             turn: tokio::sync::Mutex::default(),
         };
-        census.count_if_due().await;
+        census.count_if_due(list::first_count(&census.client)).await;
         Ok(Arc::new(census))
     }
 
@@ -102,7 +102,7 @@ impl Census {
     pub(super) fn after_creation(self: &Arc<Self>) {
         let census = self.clone();
         spawn_boxed(&self.client.runtime, async move {
-            census.count_if_due().await;
+            census.count_if_due(list::count(&census.client)).await;
             if census.clean_ups.is_due() {
                 census.clean_up(usize::MAX).await;
             }
@@ -113,7 +113,7 @@ impl Census {
     /// do that in the background.
     pub(super) async fn make_room(self: Arc<Self>) -> Result<()> {
         let _turn = self.turn.lock().await;
-        self.count_if_due().await;
+        self.count_if_due(list::count(&self.client)).await;
         let excess = locked(&self.leases).checked_sub(self.max);
         if let Some(excess) = excess
             && self.urgent_clean_ups.is_due()
@@ -139,9 +139,9 @@ impl Census {
         clock::timeout_at(deadline, self.make_room()).await.unwrap_or(Ok(()))
     }
 
-    async fn count_if_due(&self) {
+    async fn count_if_due(&self, count: impl Future<Output = Result<usize>>) {
         if self.counts.is_due() {
-            match list::count(&self.client).await {
+            match count.await {
                 Ok(count) => *locked(&self.leases) = count,
                 // A role that may not list Leases would never learn that there is room again.
                 Err(error) if error.kind() == ErrorKind::Rejected => *locked(&self.leases) = 0,

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::future::BoxFuture;
 use reqwest::header::HeaderValue;
 use reqwest::{Method, redirect, retry};
 use serde_json::Value as Json;
@@ -16,6 +17,7 @@ use super::spares::{IDLE_TIMEOUT, Spares};
 use super::time::ServerTime;
 use crate::clock::task::{Cancelled, locked, spawn_on};
 use crate::clock::{self, Instant, host};
+use crate::store::dial::Staggered;
 use crate::store::health::Health;
 use crate::store::tls;
 use crate::stores::http::{Connections, Pool, Token};
@@ -23,6 +25,8 @@ use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// The limit on concurrent requests in each [`Lane`].
 const MAX_CONCURRENT_REQUESTS: usize = 16;
+/// How many connections a starting client tries. Behind a Service, each goes to a random server.
+const MAX_FIRST_CONNECTIONS: u32 = 8;
 const MAX_REPLY_BYTES: usize = 64 << 20;
 /// How often the token is read again, as in client-go. The kubelet replaces it minutes before it expires.
 const TOKEN_REFRESH: Duration = Duration::from_secs(60);
@@ -55,6 +59,8 @@ pub(super) struct Request {
     pub(super) body: Option<Json>,
     pub(super) lane: Lane,
     pub(super) timeout: Duration,
+    /// A connection outside the pool. Its failures say nothing about the pool's, and its lane's queue is skipped.
+    pub(super) via: Option<Connections>,
 }
 
 impl Request {
@@ -125,6 +131,8 @@ impl Response {
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) pool: Pool,
+    /// The connection on which slow renewals take turns to try again.
+    pub(super) detour: tokio::sync::Mutex<Option<Connections>>,
     spares: Spares,
     base: String,
     token: Arc<Token>,
@@ -150,8 +158,9 @@ impl Client {
         // Needed even without TLS, or reqwest loads the system certificates and fails if there are none.
         let tls = if config.is_tls { tls::config(&config.tls, &[b"http/1.1"]) } else { tls::unused() }?;
         // A proxy from the environment or a redirect could leak the token.
-        let pool = Pool::new(Health::new(config.location(), timeout, connect_timeout), move || {
+        let pool = Pool::new(Health::new(config.location(), timeout, connect_timeout), move |lookups| {
             clock::net::http_client()
+                .dns_resolver(lookups)
                 .no_proxy()
                 .redirect(redirect::Policy::none())
                 .retry(retry::never())
@@ -167,6 +176,7 @@ impl Client {
         };
         Ok(Self {
             pool,
+            detour: tokio::sync::Mutex::default(),
             spares: Spares::new(config.connect_timeout),
             base: format!("{}://{}", if config.is_tls { "https" } else { "http" }, config.server),
             token: Arc::new(token),
@@ -197,11 +207,34 @@ impl Client {
 
     /// A request with the default limits.
     pub(super) fn request(&self, method: Method, path: String, body: Option<Json>) -> Request {
-        Request { method, path, body, lane: Lane::Others, timeout: self.timeout }
+        Request { method, path, body, lane: Lane::Others, timeout: self.timeout, via: None }
     }
 
     pub(super) async fn get(&self, path: String) -> Result<Reply> {
         self.call(&self.request(Method::GET, path, None)).await
+    }
+
+    /// Like [`get`](Self::get), but tries further connections meanwhile, and keeps the first that gets an answer.
+    pub(super) async fn get_from_any_server(&self, path: &str) -> Result<Reply> {
+        let deadline = clock::now().plus(self.timeout);
+        let mut attempts: Vec<BoxFuture<'_, Result<Reply>>> = vec![Box::pin(self.get(path.into()))];
+        for _ in 1..MAX_FIRST_CONNECTIONS {
+            attempts.push(Box::pin(async move {
+                let fresh = self.pool.separate()?;
+                let request =
+                    Request { via: Some(fresh.clone()), ..self.request(Method::GET, path.into(), None) };
+                self.complete(&request, deadline).await.inspect(|_| self.pool.adopt(fresh))
+            }));
+        }
+        let mut attempts = Staggered::with_head_start(attempts, self.timeout / MAX_FIRST_CONNECTIONS);
+        let mut failure = None;
+        while let Some(outcome) = attempts.next().await {
+            match outcome {
+                Err(error) if error.is_transient() => failure = failure.or(Some(error)),
+                outcome => return outcome,
+            }
+        }
+        Err(failure.unwrap_or_else(|| timed_out(ErrorKind::Unavailable)))
     }
 
     /// Sends a request and reads the reply.
@@ -210,17 +243,26 @@ impl Client {
     /// `Unavailable` if the request had no effect, `Unknown` if it may have had one, `Rejected` if the server
     /// rejected it.
     pub(super) async fn call(&self, request: &Request) -> Result<Reply> {
-        let (deadline, unanswered) = (clock::now().plus(request.timeout), request.unanswered());
+        let deadline = clock::now().plus(request.timeout);
+        if request.via.is_some() {
+            return self.complete(request, deadline).await;
+        }
         let permit = clock::timeout_at(deadline, self.lanes[request.lane as usize].permits.acquire()).await;
         let _permit = permit.ok_or_else(|| {
             Error::unavailable("too many requests are waiting for the server").without_reply()
         })?;
         // A renewal that gets no reply must leave time for another.
         let most = if request.lane == Lane::Renewals { request.timeout } else { Duration::MAX };
-        let deadline = deadline.plus(self.spares.take().min(most));
-        let mut response = self.send(request, deadline).await?;
-        let body = self.unless_dead(response.sent, read_json(&mut response, deadline, unanswered).await)?;
-        self.spares.put_back();
+        self.complete(request, deadline.plus(self.spares.take().min(most))).await
+    }
+
+    async fn complete(&self, request: &Request, deadline: Instant) -> Result<Reply> {
+        let (mut response, unanswered) = (self.send(request, deadline).await?, request.unanswered());
+        let mut body = read_json(&mut response, deadline, unanswered).await;
+        if request.via.is_none() {
+            body = self.unless_dead(response.sent, body).inspect(|_| self.spares.put_back());
+        }
+        let body = body?;
         let outcome = match response.status {
             200..=202 if body.is_object() => Outcome::Done,
             404 if body["details"]["kind"] == "leases" => Outcome::NoSuchLease,
@@ -232,6 +274,14 @@ impl Client {
                 .advise("does a proxy remove it?")
         })?;
         Ok(Reply { outcome, body, time })
+    }
+
+    /// Gives up the connections after the detour has overtaken a renewal, unless that may only have been queued.
+    pub(super) fn overtaken(&self, sent: Instant) {
+        if self.lanes[Lane::Renewals as usize].permits.available_permits() > 0 {
+            self.spares.forget();
+            self.pool.give_up(sent);
+        }
     }
 
     /// Starts a watch.
@@ -278,7 +328,7 @@ impl Client {
                 // The server may have restarted again since the last look at its readiness.
                 401 | 403 if denials == 0 || denials == 1 && response.status == 403 => {
                     denials += 1;
-                    self.recover(response.status, token, deadline).await?;
+                    self.recover(request, response.status, token, deadline).await?;
                 }
                 _ => return Ok(response),
             }
@@ -286,12 +336,18 @@ impl Client {
     }
 
     /// Rules out the passing causes of a denial: a rotated token, and a server that is still loading its roles.
-    async fn recover(&self, status: u16, token: Option<HeaderValue>, deadline: Instant) -> Result<()> {
+    async fn recover(
+        &self,
+        denied: &Request,
+        status: u16,
+        token: Option<HeaderValue>,
+        deadline: Instant,
+    ) -> Result<()> {
         if status == 401 {
             let fetched = clock::timeout_at(deadline, self.token.clone().replace(token)).await;
             fetched.ok_or_else(|| Error::unavailable("timed out fetching a new token"))??;
         }
-        let probe = self.request(Method::GET, "/readyz".into(), None);
+        let probe = Request { via: denied.via.clone(), ..self.request(Method::GET, "/readyz".into(), None) };
         match self.exchange(&probe, self.token.current().as_ref(), deadline).await?.status {
             // Everybody may read it, once the roles are loaded.
             403 | 500.. => {
@@ -320,6 +376,10 @@ impl Client {
         let ended = self.pool.observe(deadline);
         let reply = clock::timeout_at(deadline, self.transmit(request, token)).await;
         let reply = reply.unwrap_or_else(|| Err(timed_out(request.unanswered())));
+        let reply = reply.map_err(|error| self.pool.lookups.explain(error));
+        if request.via.is_some() && reply.is_err() {
+            return reply;
+        }
         ended(reply.as_ref().err());
         self.unless_dead(sent, reply)
     }
@@ -339,7 +399,8 @@ impl Client {
         const HEADERS: [&str; 2] = ["date", "retry-after"];
         let (url, unanswered) = (format!("{}{}", self.base, request.path), request.unanswered());
         let body = request.body.as_ref().map(Json::to_string).unwrap_or_default();
-        let (sent, Connections { client, since }) = (clock::now(), self.pool.connections());
+        let sent = clock::now();
+        let Connections { client, since } = request.via.clone().unwrap_or_else(|| self.pool.connections());
         let simulated =
             host::current().map(|host| host.http(since, request.method.as_str(), &url, body.as_bytes()));
         if let Some(simulated) = simulated {

@@ -23,7 +23,7 @@ const MAX_NAMES: usize = 10;
 
 /// The server's name and version.
 pub(super) async fn server(client: Arc<Client>) -> Result<String> {
-    let reply = client.get(VERSION.into()).await?;
+    let reply = client.get_from_any_server(VERSION).await?;
     let version =
         reply.body["gitVersion"].as_str().map(|it| format!("Kubernetes {}", Escaped(it.as_bytes())));
     version

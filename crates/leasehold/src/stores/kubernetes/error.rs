@@ -51,7 +51,7 @@ pub(super) fn status_error(status: u16, message: &str, namespace: &str, unanswer
 
 pub(super) fn timed_out(unanswered: ErrorKind) -> Error {
     Error::new(unanswered, "the request timed out").without_reply().advise(
-        "if the API server is slow, raise timeout= in the URL; a renewal also needs a TTL of three times as long",
+        "check the network and each API server's /readyz; only if all servers are slow, raise timeout= and the TTL",
     )
 }
 

@@ -13,13 +13,23 @@ use super::time::ServerTime;
 use crate::clock;
 use crate::types::{LockView, Name, Page, Result};
 
+/// The query for one Lease and the number of the others.
+const FIRST_ONLY: &str = "?limit=1";
 const PAGE_SIZE: usize = 500;
 
 /// The number of Leases in the namespace, including those of other programs.
 pub(super) async fn count(client: &Client) -> Result<usize> {
-    let body = client.get(client.leases("?limit=1")).await?.body;
+    Ok(count_in(&client.get(client.leases(FIRST_ONLY)).await?.body))
+}
+
+/// The same for a starting client. A server that has lost its etcd still tells its version, but hangs here.
+pub(super) async fn first_count(client: &Client) -> Result<usize> {
+    Ok(count_in(&client.get_from_any_server(&client.leases(FIRST_ONLY)).await?.body))
+}
+
+fn count_in(body: &serde_json::Value) -> usize {
     let rest = body["metadata"]["remainingItemCount"].as_u64().and_then(|rest| usize::try_from(rest).ok());
-    Ok(body["items"].as_array().map_or(0, Vec::len).saturating_add(rest.unwrap_or(0)))
+    body["items"].as_array().map_or(0, Vec::len).saturating_add(rest.unwrap_or(0))
 }
 
 /// Reads the Leases that Leasehold has used, a page at a time.

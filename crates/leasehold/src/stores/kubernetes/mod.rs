@@ -156,8 +156,13 @@ impl KubernetesStore {
         (purpose, timeout): (Purpose, Duration),
         rule: impl Fn(&mut Edit) -> Result<T> + Send + Sync + 'static,
     ) -> Result<T> {
-        let transaction =
-            Transaction { client: self.client.clone(), lock: self.locks.get(name), purpose, timeout };
+        let transaction = Transaction {
+            client: self.client.clone(),
+            lock: self.locks.get(name),
+            purpose,
+            timeout,
+            via: None,
+        };
         let outcome = self.client.run(Box::pin(transaction.run(rule))).await;
         let (reply, reading) = outcome.map_err(|error| error.for_name(name))?;
         if reading.source == Source::Creation {

@@ -12,6 +12,8 @@ use super::locks::{Lock, Reading, Source};
 use super::rules::Edit;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
+use crate::stores::hedge::hedged;
+use crate::stores::http::Connections;
 use crate::types::{ClaimId, Error, Result};
 
 /// How long a task waits for the others of its process that use the same Lease.
@@ -20,6 +22,8 @@ const MAX_TURN_WAIT: Duration = Duration::from_secs(1);
 const BACKOFF: [Duration; 2] = [Duration::from_millis(4), Duration::from_millis(250)];
 /// An older reading tells the server's time too vaguely to set a deadline by it.
 const MAX_CLOCK_AGE: Duration = Duration::from_secs(10);
+/// How many connections a renewal can try within its timeout.
+const CONNECTIONS_PER_RENEWAL: u32 = 4;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Purpose {
@@ -34,18 +38,57 @@ pub(super) enum Purpose {
     Release(ClaimId),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Transaction {
     pub(super) client: Arc<Client>,
     pub(super) lock: Arc<Lock>,
     pub(super) purpose: Purpose,
     /// The limit for each request, and for starting over.
     pub(super) timeout: Duration,
+    /// As in [`Request`].
+    pub(super) via: Option<Connections>,
 }
 
 impl Transaction {
     /// Returns the reply of `rule`, and the Lease afterwards.
-    pub(super) async fn run<T>(self, rule: impl Fn(&mut Edit) -> Result<T>) -> Result<(T, Arc<Reading>)> {
+    pub(super) async fn run<T: Send>(
+        self,
+        rule: impl Fn(&mut Edit) -> Result<T> + Sync,
+    ) -> Result<(T, Arc<Reading>)> {
+        if self.lane() != Lane::Renewals {
+            return self.apply(&rule).await;
+        }
+        let patience = self.timeout / CONNECTIONS_PER_RENEWAL;
+        hedged(Box::pin(self.apply(&rule)), patience, || Box::pin(self.apply_by_detour(&rule, patience)))
+            .await
+    }
+
+    /// Tries one connection after another with a read, and then writes only once. On a slow server, a series of
+    /// abandoned writes would make each other conflict.
+    async fn apply_by_detour<T>(
+        &self,
+        rule: &impl Fn(&mut Edit) -> Result<T>,
+        patience: Duration,
+    ) -> Result<(T, Arc<Reading>)> {
+        let started = clock::now().minus(patience);
+        let mut detour = self.client.detour.lock().await;
+        let via = loop {
+            let next = clock::now().plus(patience);
+            let via = Some(detour.take().map_or_else(|| self.client.pool.separate(), Ok)?);
+            let probe = Self { via, timeout: patience, ..self.clone() };
+            if probe.read().await.is_ok() {
+                break probe.via;
+            }
+            clock::sleep_until(next).await;
+        };
+        let second = Self { via, ..self.clone() };
+        let reply = second.apply(rule).await?;
+        *detour = second.via;
+        self.client.overtaken(started);
+        Ok(reply)
+    }
+
+    async fn apply<T>(&self, rule: &impl Fn(&mut Edit) -> Result<T>) -> Result<(T, Arc<Reading>)> {
         let mut since = clock::now();
         let _turn = match self.lane() {
             Lane::Renewals => None,
@@ -136,8 +179,8 @@ impl Transaction {
 
     async fn call(&self, method: Method, body: Option<Json>) -> Result<Reply> {
         let object = if method == Method::POST { String::new() } else { format!("/{}", self.lock.object) };
-        let path = self.client.leases(&object);
-        self.client.call(&Request { method, path, body, lane: self.lane(), timeout: self.timeout }).await
+        let (path, via) = (self.client.leases(&object), self.via.clone());
+        self.client.call(&Request { method, path, body, lane: self.lane(), timeout: self.timeout, via }).await
     }
 
     async fn read(&self) -> Result<Arc<Reading>> {

@@ -39,6 +39,17 @@ impl Batcher {
         Self(sender)
     }
 
+    /// Submits a release. While DNS is down it passes the queue, whose other requests may not use the spare connection.
+    pub(super) async fn release(&self, shared: &StoreContext, request: Request) -> Result<Reply> {
+        let Some(spare) = shared.connector.stand_in().await? else { return self.submit(request).await };
+        let json = serde_json::to_string(&[request]).map_err(|error| Error::invalid(error.to_string()))?;
+        let (table, shedlock) = shared.shedlock.argument();
+        let rows =
+            shared.call_on(&spare, &submit_call(shared, table), &[(&json, Type::TEXT), shedlock]).await?;
+        shared.announce_on(&spare, &rows).await;
+        Reply::decode_all(&rows, 1)?.pop().flatten().ok_or_else(malformed)
+    }
+
     pub(super) async fn submit(&self, request: Request) -> Result<Reply> {
         let stopped = |kind| Error::new(kind, "the store's runtime has shut down");
         let (caller, reply) = oneshot::channel();
@@ -162,9 +173,12 @@ async fn call(shared: &StoreContext, requests: &[&Request]) -> Result<Vec<Row>> 
     }
     let access = if requests.iter().any(|it| it.needs_schema()) { Access::Claim } else { Access::Update };
     let (json, (table, shedlock)) = (format!("[{}]", texts.join(",")), shared.shedlock.argument());
-    let call = match grace {
+    shared.call(access, &submit_call(shared, table), &[(&json, Type::TEXT), shedlock]).await
+}
+
+fn submit_call(shared: &StoreContext, table: &str) -> String {
+    match shared.connector.config.grace {
         Some(length) => format!("submit_with_grace($1::json, {table}, {})", micros(length)),
         None => format!("submit($1::json, {table})"),
-    };
-    shared.call(access, &call, &[(&json, Type::TEXT), shedlock]).await
+    }
 }

@@ -101,7 +101,7 @@ fn is_rolled_back(db: &DbError) -> bool {
 }
 
 /// The classes for connections, conflicts, resources, operator intervention and I/O.
-fn is_temporary(db: &DbError) -> bool {
+pub(super) fn is_temporary(db: &DbError) -> bool {
     matches!(db.code().code().get(..2), Some("08" | "40" | "53" | "57" | "58"))
 }
 

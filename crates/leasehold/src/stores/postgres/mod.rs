@@ -163,7 +163,7 @@ impl Store for PostgresStore {
         // The standby may lack the first release. A tombstone makes this one wait for it, whatever it finds.
         call.held.suspect |= call.is_repeated;
         self.shared.waiters.forget(held.id);
-        let reply = match self.batcher.submit(Request::release(&call.held)).await {
+        let reply = match self.batcher.release(&self.shared, Request::release(&call.held)).await {
             Ok(Reply::Released) => Ok(Released::Released),
             Ok(Reply::NotHeld) => Ok(Released::NotHeld),
             Ok(Reply::HeldByOther) => Ok(Released::HeldByOther),

@@ -2,13 +2,20 @@
 
 use std::time::Duration;
 
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use super::connection::Param;
 use super::rows::{by_item, micros, number, row_locked};
 use super::shared::{Access, StoreContext};
 use crate::clock::collections::HashSet;
 use crate::store::check_ttl_of;
+use crate::store::lease::DEFAULT_TTL;
+use crate::stores::hedge::hedged;
 use crate::types::{Guarantees, Held, Renewal, Result};
+
+/// A renewal is slow after a sixth of its TTL. With the defaults it has timed out by then, and needs no spare connection.
+const SLOW_DIVISOR: u32 = 6;
 
 /// One round trip, unless a claim is repeated: an `UPDATE` would answer only one of its items.
 pub(super) async fn renew(
@@ -63,8 +70,20 @@ async fn extend(shared: &StoreContext, held: &[&Held]) -> Result<Vec<Option<Resu
         (&ttls as _, Type::INT8_ARRAY),
     ];
     let call = format!("renew($1, $2, $3, $4){}", shared.conditions.noticing_grace);
-    let rows = shared.call(Access::Update, &call, &params).await?;
+    let shortest = held.iter().filter_map(|held| held.extend).min().unwrap_or(DEFAULT_TTL);
+    let rows = send(shared, &call, &params, shortest).await?;
     by_item(&rows, held.len(), |row| {
         Ok(number(row, "remaining")?.map(Duration::from_micros).ok_or_else(row_locked))
     })
+}
+
+/// The TTL does not cap the timeout, because a timeout closes the connection under all other locks too.
+async fn send(shared: &StoreContext, call: &str, params: &[Param<'_>], ttl: Duration) -> Result<Vec<Row>> {
+    if let Some(spare) = shared.connector.stand_in().await? {
+        return shared.call_on(&spare, call, params).await;
+    }
+    hedged(shared.call(Access::Update, call, params), ttl / SLOW_DIVISOR, || {
+        Box::pin(async move { shared.call_on(&*shared.connector.beside_shared().await?, call, params).await })
+    })
+    .await
 }

@@ -100,6 +100,17 @@ impl StoreContext {
         }
     }
 
+    /// Calls a function on the spare connection. Any trouble with the schema is left to the shared one.
+    pub(super) async fn call_on(
+        &self,
+        spare: &Connection,
+        call: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>> {
+        let sql = format!("SELECT * FROM \"{}\".{call}", self.connector.config.schema);
+        spare.query(&sql, params, self.deadline()).await
+    }
+
     /// Whether requests should go to [`call_shortcut`](Self::call_shortcut). It knows nothing of ShedLock.
     pub(super) fn has_shortcut(&self) -> bool {
         self.shedlock.0.is_empty() && self.has_shortcut.load(Ordering::Relaxed)
@@ -178,33 +189,43 @@ impl StoreContext {
     ///
     /// It is a separate transaction, because `pg_notify` holds a server-wide lock during a commit's flush.
     pub(super) async fn announce_hand_offs(&self, replies: &[Row]) {
-        let (mut channels, mut messages) = (Vec::<&str>::new(), Vec::<&str>::new());
-        for row in replies {
-            let channel: Option<&str> = row.try_get("channel").unwrap_or_default();
-            let Some((channel, message)) = channel.zip(row.try_get("message").unwrap_or_default()) else {
-                continue;
-            };
+        let mut others = Vec::new();
+        for (channel, message) in replies.iter().filter_map(hand_off) {
             if channel == self.channel {
                 self.waiters.handed_off(message);
             } else {
-                channels.push(channel);
-                messages.push(message);
+                others.push((channel, message));
             }
         }
-        if !channels.is_empty()
-            && let Err(error) = self.notify(&channels, &messages).await
-        {
-            tracing::debug!(%error, "could not announce a hand-off");
+        if !others.is_empty() {
+            let deadline = self.deadline();
+            match self.connector.connection(deadline).await {
+                Ok(connection) => notify(&connection, others, deadline).await,
+                Err(error) => tracing::debug!(%error, "could not announce a hand-off"),
+            }
         }
     }
 
-    async fn notify(&self, channels: &[&str], messages: &[&str]) -> Result<()> {
-        let sql = "SELECT count(pg_notify(channel, message)) FROM unnest($1, $2) n (channel, message)";
-        let deadline = self.deadline();
-        let connection = self.connector.connection(deadline).await?;
-        connection
-            .query_prepared(sql, &[(&channels, Type::TEXT_ARRAY), (&messages, Type::TEXT_ARRAY)], deadline)
-            .await?;
-        Ok(())
+    /// The same over the spare connection. This store's own waiters may learn of a grant only over the shared one.
+    pub(super) async fn announce_on(&self, spare: &Connection, replies: &[Row]) {
+        let hand_offs: Vec<_> = replies.iter().filter_map(hand_off).collect();
+        if !hand_offs.is_empty() {
+            notify(spare, hand_offs, self.deadline()).await;
+        }
+    }
+}
+
+/// The channel and the message, if this reply has a hand-off.
+fn hand_off(row: &Row) -> Option<(&str, &str)> {
+    let channel: Option<&str> = row.try_get("channel").unwrap_or_default();
+    channel.zip(row.try_get("message").unwrap_or_default())
+}
+
+async fn notify(connection: &Connection, hand_offs: Vec<(&str, &str)>, deadline: Instant) {
+    let sql = "SELECT count(pg_notify(channel, message)) FROM unnest($1, $2) n (channel, message)";
+    let (channels, messages): (Vec<_>, Vec<_>) = hand_offs.into_iter().unzip();
+    let params: [Param<'_>; 2] = [(&channels, Type::TEXT_ARRAY), (&messages, Type::TEXT_ARRAY)];
+    if let Err(error) = connection.query_prepared(sql, &params, deadline).await {
+        tracing::debug!(%error, "could not announce a hand-off");
     }
 }

@@ -7,3 +7,4 @@ pub(crate) mod helpers;
 mod modes;
 mod network;
 mod server;
+mod spare;

@@ -1,17 +1,20 @@
 //! Finds the primary among the hosts of the URL, and negotiates TLS.
 
+use std::io;
 use std::net::SocketAddr;
 
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_postgres::error::SqlState;
 
-use super::session::Session;
+use super::identity::Identity;
+use super::session::{STANDBY_ADVICE, Session};
 use super::stream::Stream;
 use crate::clock::net::{self, TcpStream};
 use crate::clock::{self, Instant};
 use crate::store::dial::{self, Staggered};
 use crate::store::login::Account;
+use crate::store::resolver::Resolver;
 use crate::store::tls;
 use crate::stores::postgres::config::{Encryption, Host, PostgresConfig};
 use crate::stores::postgres::error;
@@ -20,26 +23,59 @@ use crate::types::{Error, ErrorKind, Result};
 /// The protocol's `SSLRequest` message.
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
-/// Tries the hosts in order, and returns the first session that can write, with its host and address.
-pub(super) async fn primary(
-    config: &PostgresConfig,
-    account: &Account,
-    tls: Option<&tls::Client>,
+const DEPOSED_ADVICE: &str = "stop that server; if it is the right one, restart this process";
+
+/// A session, and the host with the address that has led to it.
+pub(super) type Opened = (Session, Host);
+
+/// Tries the hosts in order, and returns the first session that can write.
+///
+/// A primary that is older than the `previous` one counts only if the other hosts are standbys or stopped, as after
+/// a restore. Otherwise one stall of the new primary would send the client back to the old one.
+pub(super) async fn primary<'a>(
+    config: &'a PostgresConfig,
+    resolver: &Resolver,
+    previous: Option<Identity>,
     deadline: Instant,
-) -> Result<(Session, Host)> {
+    open: impl Fn(&'a Host) -> BoxFuture<'a, Result<Opened>>,
+) -> Result<Opened> {
     let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
-    for (index, host) in config.hosts.iter().enumerate() {
-        attempts.push(Box::pin(async move { (index, open(config, account, host, tls, deadline).await) }));
+    for (index, opening) in config.hosts.iter().map(open).enumerate() {
+        attempts.push(Box::pin(async move { (index, opening.await) }));
     }
     let mut attempts = Staggered::new(attempts, config.timeout);
-    let mut errors = vec![error::connect_timed_out(); config.hosts.len()];
+    let is_deposed = |session: &Session| {
+        session.identity.zip(previous).is_some_and(|(it, previous)| it.is_superseded_by(previous))
+    };
+    let (mut errors, mut deposed) = (vec![None; config.hosts.len()], None);
     while let Some(Some((index, outcome))) = clock::timeout_at(deadline, attempts.next()).await {
-        match outcome {
+        errors[index] = Some(match outcome {
+            Ok(opened) if is_deposed(&opened.0) => {
+                deposed = Some(opened);
+                Error::unavailable(
+                    "its timeline is older than that of the primary that this process has used",
+                )
+                .advise(DEPOSED_ADVICE)
+            }
             Ok(opened) => return Ok(opened),
-            Err(error) => errors[index] = error,
-        }
+            Err(error) => error,
+        });
     }
-    Err(no_primary(&config.hosts, &errors))
+    let outage = |host: &Host| resolver.outage(&host.name);
+    let is_settled = errors.iter().all(|error| error.as_ref().is_some_and(rules_out_a_newer_primary));
+    deposed.filter(|_| is_settled).ok_or_else(|| {
+        let errors =
+            errors.into_iter().zip(&config.hosts).map(|(error, host)| error.or_else(|| outage(host)));
+        let errors: Vec<_> = errors.map(|error| error.unwrap_or_else(error::connect_timed_out)).collect();
+        no_primary(&config.hosts, &errors)
+    })
+}
+
+/// A host that is silent, unreachable, full or starting may still have one.
+fn rules_out_a_newer_primary(error: &Error) -> bool {
+    let cause = error.cause().and_then(|cause| cause.downcast_ref::<io::Error>());
+    matches!(error.advice(), Some(STANDBY_ADVICE | DEPOSED_ADVICE))
+        || cause.is_some_and(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 fn no_primary(hosts: &[Host], errors: &[Error]) -> Error {
@@ -51,22 +87,24 @@ fn no_primary(hosts: &[Host], errors: &[Error]) -> Error {
     Error::new(kind, format!("found no usable primary: {}", reasons.join("; ")))
 }
 
-async fn open(
+/// Logs in to one host, if that can write.
+pub(super) async fn open(
     config: &PostgresConfig,
+    resolver: &Resolver,
     account: &Account,
     host: &Host,
     tls: Option<&tls::Client>,
     deadline: Instant,
-) -> Result<(Session, Host)> {
+) -> Result<Opened> {
     if let Some(path) = host.socket() {
         let stream = Stream::plain(net::connect_unix(path).await.map_err(error::unreachable)?);
         return Ok((Box::pin(Session::open(config, account, stream, deadline)).await?, host.clone()));
     }
-    let addresses = net::resolve(&dialled_name(host), host.port).await.map_err(error::unreachable)?;
+    let addresses = resolver.resolve(&dialled_name(host), host.port).await?;
     let session = |stream, address: SocketAddr| -> BoxFuture<'_, Result<_>> {
         Box::pin(async move {
             let session = negotiate(config, account, &host.name, tls, stream, address, deadline).await?;
-            Ok((session, Host { address: Some(address.ip()), ..host.clone() }))
+            Ok((session, Host { address: Some(address.ip()), port: address.port(), ..host.clone() }))
         })
     };
     dial::any_address(addresses, config.timeout, session, dial::is_settled)

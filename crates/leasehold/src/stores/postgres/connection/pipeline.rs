@@ -15,6 +15,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Row, SimpleQueryMessage};
 
+use super::identity::Identity;
 use super::parameter::Parameter;
 use super::session::{self, Driver, Session};
 use super::statements::{Statements, run_unnamed};
@@ -51,6 +52,7 @@ pub(crate) struct Connection {
     client: Arc<Client>,
     statements: Arc<Statements>,
     pub(crate) is_pooled: bool,
+    pub(super) identity: Option<Identity>,
     requests: UnboundedSender<Request>,
     is_closed: watch::Sender<bool>,
 }
@@ -65,7 +67,7 @@ impl Connection {
         health: Arc<Health>,
         events: Option<UnboundedSender<Event>>,
     ) -> Arc<Self> {
-        let Session { client, driver, is_pooled, .. } = session;
+        let Session { client, driver, is_pooled, identity, .. } = session;
         let (requests, queue) = unbounded_channel();
         let (is_closed, closing) = watch::channel(false);
         spawn_boxed(&Handle::current(), async move {
@@ -76,7 +78,17 @@ impl Connection {
             }
         });
         let (client, statements) = (Arc::new(client), Arc::default());
-        Arc::new(Self { generation, location, health, client, statements, is_pooled, requests, is_closed })
+        Arc::new(Self {
+            generation,
+            location,
+            health,
+            client,
+            statements,
+            is_pooled,
+            identity,
+            requests,
+            is_closed,
+        })
     }
 
     /// Runs one statement as a READ COMMITTED transaction, in one round trip.

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 use tokio_postgres::config::{SslMode, SslNegotiation};
-use tokio_postgres::{Client, SimpleQueryMessage};
+use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 
+use super::identity::{self, Identity};
 use super::stream::{Negotiated, Stream};
 use crate::clock::{self, Instant};
 use crate::store::login::Account;
@@ -18,6 +19,7 @@ use crate::types::{Error, Result};
 
 /// How long before the deadline a session gives up, so that its error precedes the general one.
 const REPORT_MARGIN: Duration = Duration::from_millis(5);
+pub(super) const STANDBY_ADVICE: &str = "locks need the primary: list every host in the URL";
 
 /// Performs the I/O of a [`Client`] while it is polled.
 pub(super) type Driver = tokio_postgres::Connection<Stream, Stream>;
@@ -28,6 +30,7 @@ pub(super) struct Session {
     pub(super) driver: Box<Driver>,
     pub(super) is_pooled: bool,
     pub(super) cancel_request: Vec<u8>,
+    pub(super) identity: Option<Identity>,
 }
 
 impl Session {
@@ -53,22 +56,45 @@ impl Session {
             }
         };
         let reply = reply.map_err(error::login_failed)?;
-        let row = reply.iter().find_map(|message| match message {
-            SimpleQueryMessage::Row(row) => Some(row),
-            _ => None,
-        });
+        let row = first_row(&reply);
         let is = |column: &str| row.is_some_and(|row| matches!(row.try_get(column), Ok(Some("t"))));
         if is("standby") {
-            return Err(Error::unavailable("the server is a read-only standby")
-                .advise("locks need the primary: list every host in the URL"));
+            return Err(Error::unavailable("the server is a read-only standby").advise(STANDBY_ADVICE));
         }
         if is("read_only") {
             return Err(
                 Error::unavailable("the server is read-only").advise("default_transaction_read_only is on")
             );
         }
-        Ok(Self { client, driver, is_pooled: !is("direct"), cancel_request })
+        Ok(Self { client, driver, is_pooled: !is("direct"), cancel_request, identity: None })
     }
+
+    /// Asks who the server is. A missing privilege fails a whole statement, so this cannot be part of the set-up.
+    pub(super) async fn identify(&mut self, deadline: Instant) -> Result<()> {
+        self.identity = self.ask(identity::QUERY, deadline).await?.as_deref().and_then(Identity::parse);
+        Ok(())
+    }
+
+    /// Returns one value, or `None` if the server refuses to tell. The caller limits its time.
+    pub(super) async fn ask(&mut self, sql: &str, deadline: Instant) -> Result<Option<String>> {
+        let reply = tokio::select! {
+            biased;
+            reply = batch(&self.client, sql, deadline) => reply,
+            Err(error) = &mut self.driver => Err(error),
+        };
+        match reply {
+            Ok(reply) => Ok(first_row(&reply).and_then(|row| row.try_get(0).ok()?).map(str::to_owned)),
+            Err(error) if error.as_db_error().is_some_and(|db| !error::is_temporary(db)) => Ok(None),
+            Err(error) => Err(error::login_failed(error)),
+        }
+    }
+}
+
+fn first_row(reply: &[SimpleQueryMessage]) -> Option<&SimpleQueryRow> {
+    reply.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => Some(row),
+        _ => None,
+    })
 }
 
 fn startup(config: &PostgresConfig, account: &Account) -> tokio_postgres::Config {

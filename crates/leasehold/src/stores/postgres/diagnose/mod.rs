@@ -6,6 +6,7 @@ mod shedlock;
 
 use tokio_postgres::Row;
 
+use super::config::Host;
 use super::rows::{column, malformed};
 use super::shared::StoreContext;
 use crate::stores::round_trip;
@@ -40,6 +41,9 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
             vec![Check("settings").warning(error, meaning)]
         }));
     }
+    if connector.config.hosts.len() > 1 {
+        findings.extend(primaries(&connector.writable_hosts().await?));
+    }
     findings.extend(grace::check(&connection, &connector.config, may_forget).await);
     findings.extend(shedlock::check(&connection, &connector.config).await);
     Ok(findings)
@@ -60,6 +64,18 @@ fn check_server(row: &Row, guarantees: &Guarantees) -> Result<Vec<Finding>> {
         old_snapshots(row)?,
         autovacuum(column(row, "autovacuum")?),
     ])
+}
+
+/// Hosts with the same start time are ways to one server.
+fn primaries(writable: &[(Host, String)]) -> Option<Finding> {
+    let (check, (_, first)) = (Check("primaries"), writable.first()?);
+    let hosts = writable.iter().map(|(host, _)| host.to_string()).collect::<Vec<_>>().join(", ");
+    if writable.iter().all(|(_, started)| started == first) {
+        return Some(check.good(hosts, "of the servers that answered, only one accepts writes"));
+    }
+    let meaning = "clients use the first that answers, so a lock can have a holder on each, or calls hang on one \
+                   that cannot commit: stop the old primary";
+    Some(check.failure(format!("several servers accept writes: {hosts}"), meaning))
 }
 
 fn waiting(guarantees: &Guarantees) -> Finding {
