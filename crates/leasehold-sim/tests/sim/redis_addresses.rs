@@ -387,16 +387,24 @@ fn redirect_to_a_stranger_is_not_followed() {
 
 #[test]
 fn one_stale_seed_does_not_win_over_a_client_that_is_cut_off() {
-    on_client(async {
-        let (ours, theirs) = (Cluster::start(), Cluster::start());
-        point_at(nodes(&ours));
-        let (locks, guard) = holding("redis+cluster://db").await;
-        point_at(nodes(&theirs).take(1).chain(nodes(&ours).skip(1)));
-        nodes(&ours).for_each(|node| cut(Machine::current(), node.machine, secs(18)));
-        sleep(secs(40)).await;
-        assert_eq!(guard.status(), Status::Held);
-        assert_granted_by(&*ours, &locks, "b").await;
-    });
+    for is_refused in [false, true] {
+        on_client(async move {
+            let (ours, theirs) = (Cluster::start(), Cluster::start());
+            point_at(nodes(&ours));
+            let (locks, guard) = holding("redis+cluster://db").await;
+            point_at(nodes(&theirs).take(1).chain(nodes(&ours).skip(1)));
+            for node in nodes(&ours) {
+                if is_refused {
+                    take_down(node.machine, secs(18));
+                } else {
+                    cut(Machine::current(), node.machine, secs(18));
+                }
+            }
+            sleep(secs(40)).await;
+            assert_eq!(guard.status(), Status::Held);
+            assert_granted_by(&*ours, &locks, "b").await;
+        });
+    }
 }
 
 #[test]

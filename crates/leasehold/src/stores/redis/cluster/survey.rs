@@ -45,54 +45,44 @@ impl Report {
     }
 }
 
-/// What is at one address of a seed.
-enum Answer {
-    Cluster(Report),
-    Nothing,
-    /// The known cluster may still be there.
-    Silence,
-}
-
 /// Looks the seeds up again, and asks each of their addresses on a new connection. Returns the report of the `known`
-/// cluster if any has one. Otherwise returns that of the cluster which most answers are from, unless more addresses
-/// are silent: one reused address must not win over a client that is cut off from the others.
+/// cluster if any has one, or else that of a cluster at more than half of the addresses. One that fails counts against
+/// that, because a reused address must not win over a client that is cut off from the others.
 pub(super) async fn of_seeds(seeds: Vec<(Endpoint, Arc<Client>)>, known: NodeIds) -> Option<Report> {
     let queries: Vec<_> = seeds.iter().map(|(seed, client)| ask_seed(client, seed)).collect();
-    let (mut reports, mut silent) = (Vec::new(), 0);
-    for answer in join_all(queries).await.into_iter().flatten() {
-        match answer {
-            Answer::Cluster(report) => reports.push(report),
-            Answer::Nothing => {}
-            Answer::Silence => silent += 1,
-        }
-    }
+    let answers: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+    let mut reports: Vec<&Report> = answers.iter().flatten().collect();
     reports.sort_by_key(|report| !report.is_healthy);
     let prevails = |report: &&Report| {
         let votes = reports.iter().filter(|other| report.ids.admit(&other.ids)).count();
-        2 * votes > reports.len() && votes >= silent
+        2 * votes > answers.len()
     };
-    let own = reports.iter().find(|report| known.admit(&report.ids));
-    own.or_else(|| reports.iter().find(prevails)).cloned()
+    let own = reports.iter().copied().find(|report| known.admit(&report.ids));
+    own.or_else(|| reports.iter().copied().find(prevails)).cloned()
 }
 
-async fn ask_seed(client: &Client, seed: &Endpoint) -> Vec<Answer> {
+/// Returns an answer for each address of the seed.
+async fn ask_seed(client: &Client, seed: &Endpoint) -> Vec<Option<Report>> {
     let (context, resolver) = (&client.context, &client.context.dialler.resolver);
-    match clock::timeout_at(context.deadline(), resolver.resolve(&seed.host, seed.port)).await {
-        Some(Ok(peers)) => join_all(peers.into_iter().map(|peer| ask_peer(client, seed, peer))).await,
-        Some(Err(_)) if resolver.outage(&seed.host).is_none() => Vec::new(),
-        _ => vec![Answer::Silence],
-    }
+    let peers = match clock::timeout_at(context.deadline(), resolver.resolve(&seed.host, seed.port)).await {
+        Some(Ok(peers)) => peers,
+        Some(Err(_)) if resolver.outage(&seed.host).is_none() => return Vec::new(),
+        _ => return vec![None],
+    };
+    let queries = peers.into_iter().map(|peer| async move { (peer, ask_peer(client, seed, peer).await) });
+    let mut answers = join_all(queries).await;
+    // A name can list each server under IPv4 and IPv6, of which only one may work.
+    let family = answers.iter().min_by_key(|(_, report)| report.is_none()).map(|(peer, _)| peer.is_ipv4());
+    answers.retain(|(peer, report)| report.is_some() || Some(peer.is_ipv4()) == family);
+    answers.into_iter().map(|(_, report)| report).collect()
 }
 
-async fn ask_peer(client: &Client, seed: &Endpoint, peer: SocketAddr) -> Answer {
+async fn ask_peer(client: &Client, seed: &Endpoint, peer: SocketAddr) -> Option<Report> {
     let context = &client.context;
     let ask = async {
         let connection = Connection::open(context, &context.config.address, Some(peer)).await?;
         Report::parse(client, seed, connection.ask(&Report::questions()).await?)
     };
-    match clock::timeout_at(context.dial_deadline(context.timeout()), ask).await {
-        Some(Ok(report)) if report.map.covered() > 0 => Answer::Cluster(report),
-        Some(_) => Answer::Nothing,
-        None => Answer::Silence,
-    }
+    let report = clock::timeout_at(context.dial_deadline(context.timeout()), ask).await?.ok();
+    report.filter(|report| report.map.covered() > 0)
 }
