@@ -130,7 +130,7 @@ fn serve() {
     }
 }
 
-fn name(caller: Caller) -> String {
+pub(super) fn name(caller: Caller) -> String {
     format!("lock-{}", caller.lock)
 }
 

@@ -9,7 +9,7 @@ use leasehold_chaos::network::{Host, Network};
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use super::client::{CLIENTS, ClientProcess, DEFAULT_TTL, LOCKS, Order, Role, waits};
+use super::client::{CLIENTS, ClientProcess, DEFAULT_TTL, LOCKS, Order, Role, name, waits};
 use super::faults::Fault;
 use super::plain::PlainClient;
 use super::sites::{Exception, Site};
@@ -80,12 +80,12 @@ impl Run {
         site.prepare(fault, &self.net);
         let first = self.order(Order::Hold);
         self.wait_for(first, Role::Holder, "the holders have their locks", is_grant);
-        // Until then, a quorum's lock may be on a bare majority of the nodes.
         let unrenewed = boot_nanos() + nanos(self.ttl);
         self.wait_for(first, Role::Holder, "the holders have renewed", |kind, it| match *kind {
             Kind::Lease(holder, until) => holder == it && until > unrenewed,
             _ => *kind == Kind::Ended(it),
         });
+        site.wait_until_redundant(&Role::Holder.callers().map(name).collect::<Vec<_>>());
         let next = self.order(Order::Contend);
         self.wait_for(next, Role::Waiter, "the rivals wait", |kind, it| {
             *kind == waits(it) || is_grant(kind, it)

@@ -70,6 +70,9 @@ pub(crate) trait Site {
     fn exception(&self, _fault: Fault) -> Option<Exception> {
         None
     }
+
+    /// Waits until the manual promises that these held locks outlast the failure of a server.
+    fn wait_until_redundant(&self, _names: &[String]) {}
 }
 
 pub(crate) trait Server {

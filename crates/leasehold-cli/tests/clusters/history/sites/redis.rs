@@ -153,6 +153,27 @@ impl Site for Quorum {
         vec![&mut self.nodes[host]]
     }
 
+    /// A node that has just returned can keep a hold for a caller that has gone, until that lease ends.
+    fn wait_until_redundant(&self, names: &[String]) {
+        let connect =
+            |node: &RedisServer| block_on(leasehold::connect(&(node.url() + &self.grace.after("?"))));
+        let nodes: Vec<_> = self.nodes.iter().map(|node| connect(node).unwrap()).collect();
+        for name in names {
+            let holders =
+                || nodes.iter().map(|node| block_on(node.show(name)).ok()?.holder).collect::<Vec<_>>();
+            let agree = || {
+                let ids: Vec<_> = holders().into_iter().map(|holder| holder?.id).collect();
+                ids.iter().all(|id| id.is_some() && *id == ids[0])
+            };
+            if !agree() {
+                let shown: Vec<_> =
+                    holders().into_iter().map(|it| it.map(|it| (it.token, it.remaining))).collect();
+                println!("{name} is on a bare majority: {shown:?}");
+                within(leasehold::DEFAULT_TTL * 3 / 2, "every node has the lock", agree);
+            }
+        }
+    }
+
     /// A node in its grace period gets no new locks, so the quorum has no node to spare until that is over.
     fn settle(&mut self) {
         let grants = |node: &&RedisServer| {
