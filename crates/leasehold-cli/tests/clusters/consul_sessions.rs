@@ -114,7 +114,7 @@ impl Races {
         thread::scope(|scope| {
             for (((_, rival, count), name), holder) in self.0.iter_mut().zip(&names).zip(&holders) {
                 scope.spawn(move || {
-                    *count += usize::from(overlaps(holder, &rival.contend(leader, name, is_removed)))
+                    *count += usize::from(overlaps(holder, &rival.contend(leader, name, is_removed)));
                 });
             }
             remove();

@@ -3,14 +3,14 @@
 use std::rc::Rc;
 
 use leasehold::Mode::{self, Exclusive, Shared};
-use leasehold::clock::sleep;
-use leasehold::store::{Acquired, Binding, Claim, Held, Renewal, Revoked, Store};
+use leasehold::clock::{now, sleep};
+use leasehold::store::{Acquired, Binding, Claim, Held, Reachability, Renewal, Revoked, Store};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network::Fate::{Delivered, Refused};
 use leasehold_sim::network::script;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::secs;
-use leasehold_sim::stores::consul::Consul;
+use leasehold_sim::stores::consul::{Consul, record};
 
 use crate::claims::{claim, take};
 use crate::setup::{enqueue, holders, on_one};
@@ -47,7 +47,7 @@ async fn hold(store: &dyn Store, mode: Mode, way: Way) {
             assert!(matches!(store.renew(&[held]).await[..], [Ok(Renewal::Renewed(_))]));
         }
         Way::TakenOver => {
-            assert!(matches!(store.revoke(&held, &renewed(mode)).await, Ok(Revoked::Revoked(_))))
+            assert!(matches!(store.revoke(&held, &renewed(mode)).await, Ok(Revoked::Revoked(_))));
         }
     }
 }
@@ -144,6 +144,101 @@ fn keys_of_ever_new_names_stay_bounded() {
             assert!(consul.keys().len() <= 110, "{:?}", consul.keys());
         }
     });
+}
+
+#[test]
+fn waiter_that_gives_up_leaves_the_key_of_a_lost_consul_lock() {
+    on_one(start, async |consul, process| {
+        let (store, reader) = (&*process.store, renewed(Shared).with_queue(true));
+        consul.destroy_holder(&take(store, &claim("a", secs(60))).await.name);
+        consul.clear_value(&reader.name);
+        enqueue(store, &reader).await;
+        store.release(&Held::queued(&reader, 0)).await.unwrap();
+        assert_eq!(consul.keys(), ["locks/a/.lock"]);
+    });
+}
+
+#[test]
+fn claim_does_not_wait_for_the_deletion_of_many_orphans() {
+    on_one(start, async |consul, process| {
+        let other = Process::start(process.layout.clone()).await;
+        for _ in 0..400 {
+            take(&*other.store, &claim("a", secs(10)).with_mode(Shared).with_renewals(true)).await;
+        }
+        consul.end_all_sessions();
+        take(&*process.store, &renewed(Shared)).await;
+        assert!(consul.keys().len() > 3);
+        sleep(secs(5)).await;
+        assert_eq!(consul.keys().len(), 3);
+    });
+}
+
+#[test]
+fn reader_replaces_its_own_orphan_if_the_cleanup_fails() {
+    on_one(start, async |consul, process| {
+        let (other, reader) =
+            (Process::start(process.layout.clone()).await, claim("a", secs(10)).with_mode(Shared));
+        consul.destroy_holder(&take(&*other.store, &reader).await.name);
+        sleep(secs(11)).await;
+        // A session, a guess and two reads come first.
+        script(consul.servers()[0], [Delivered, Delivered, Delivered, Delivered, Refused]);
+        take(&*process.store, &reader).await;
+        assert_eq!(consul.keys().len(), 4, "the old session's key stays");
+    });
+}
+
+#[test]
+fn keys_stay_bounded_if_the_prefix_cannot_be_listed() {
+    // The second one times out.
+    for delay in [0, 20] {
+        on_one(start, async move |consul, process| {
+            consul.refuse_listings(secs(delay));
+            for number in 0..60 {
+                let held = take(&*process.store, &claim(&format!("a/{number}/b"), secs(10))).await;
+                for _ in 0..10 {
+                    sleep(secs(1)).await;
+                    assert!(matches!(process.store.reachability(&held.name), Reachability::Connected));
+                }
+                assert!(consul.keys().len() <= 32, "{:?}", consul.keys());
+            }
+        });
+    }
+}
+
+#[test]
+fn short_commands_sweep_if_the_prefix_cannot_be_listed() {
+    on_one(start, async |consul, process| {
+        consul.refuse_listings(secs(0));
+        consul.destroy_holder(&take(&*process.store, &claim("a/lost", secs(2))).await.name);
+        sleep(secs(3)).await;
+        let deadline = now().plus(secs(60));
+        while consul.keys().contains(&"locks/a/lost/.lock".into()) {
+            assert!(now() < deadline);
+            let command = Process::start(process.layout.clone()).await;
+            command.store.release(&take(&*command.store, &claim("a/b", secs(60))).await).await.unwrap();
+            sleep(secs(1) / 5).await;
+        }
+    });
+}
+
+#[test]
+fn client_on_one_session_sweeps_until_it_is_idle() {
+    let sweeps = |busy_minutes: u64| {
+        let requests = record(|| {
+            on_one(start, async move |_, process| {
+                for _ in 0..busy_minutes {
+                    process.store.release(&take(&*process.store, &renewed(Exclusive)).await).await.unwrap();
+                    sleep(secs(60)).await;
+                }
+                sleep(secs(900)).await;
+            });
+        });
+        requests.iter().filter(|request| request.path == "kv/locks/").count()
+    };
+    let at_connect = sweeps(0);
+    assert!(at_connect <= 1);
+    assert_eq!(sweeps(1), at_connect + 1);
+    assert!(sweeps(15) >= at_connect + 3);
 }
 
 #[test]

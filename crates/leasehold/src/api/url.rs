@@ -270,7 +270,7 @@ impl StoreUrl {
         }
     }
 
-    /// Tells the stores that create a schema or start a grace when to do so, and where to send warnings about it.
+    /// Tells the stores that create a schema, start a grace or sweep when to do so, and where to send warnings about it.
     pub(super) fn set_up(&mut self, setup: &Setup) {
         match self {
             Self::Ring(members) => members.iter_mut().for_each(|(parsed, _)| parsed.set_up(setup)),
@@ -281,6 +281,8 @@ impl StoreUrl {
             Self::Redis(config) => config.setup = setup.clone(),
             #[cfg(feature = "redis-plain")]
             Self::Cluster(config) => config.node.setup = setup.clone(),
+            #[cfg(feature = "consul")]
+            Self::Consul(config) => config.setup = setup.clone(),
             _ => {}
         }
     }

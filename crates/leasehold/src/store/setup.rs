@@ -1,6 +1,6 @@
 //! What a [`Connector`](crate::Connector) tells a store besides its URL.
 
-#![allow(dead_code, reason = "only Redis and PostgreSQL read it")]
+#![allow(dead_code, reason = "only some stores read it")]
 
 use std::sync::mpsc::Sender;
 use std::time::Duration;

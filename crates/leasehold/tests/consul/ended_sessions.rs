@@ -2,7 +2,7 @@
 
 use leasehold::store::Mode::{Exclusive, Shared};
 use leasehold::store::Store;
-use leasehold::{Claim, ErrorKind, Name, Record, Renewal, Severity, clock};
+use leasehold::{Claim, Connector, ErrorKind, Name, Record, Renewal, Severity, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use pollster::block_on;
 use serde_json::Value;
@@ -51,7 +51,10 @@ async fn short_lived_clients_delete_only_what_ended_sessions_no_longer_need() {
     hold(&store, &named("kept-held")).await;
     hold(&store, &named("kept-read").with_mode(Shared)).await;
     let (kept, deadline) = (keys(&agent, "kept"), clock::now().plus(LONG));
-    assert_eq!(keys(&agent, "/old").len(), 240);
+    for _ in 0..100 {
+        Connector::new(url.as_str()).defer_setup().connect().await.unwrap();
+    }
+    assert_eq!(keys(&agent, "/old").len(), 240, "a client that only inspects deletes nothing");
     while !keys(&agent, "/old").is_empty() || has_tombstones() {
         assert!(clock::now() < deadline, "{:?}", keys(&agent, ""));
         open_store(&url).await.unwrap();

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Entry {
     lock_index: u64,
     pub(super) key: String,
-    flags: u64,
+    pub(super) flags: u64,
     pub(super) value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) session: Option<String>,

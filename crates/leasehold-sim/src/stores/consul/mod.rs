@@ -92,6 +92,8 @@ pub struct Consul {
     interrupted: RefCell<Vec<Entry>>,
     /// Whether the next claim for a held key is committed just after the end of the holder's session.
     is_race_due: Cell<bool>,
+    /// If set, a listing of the whole prefix is refused after this long.
+    listing_refusal: Cell<Option<Duration>>,
     changed: Notify,
 }
 
@@ -115,6 +117,7 @@ impl Consul {
             condition: Cell::new(Condition::Healthy),
             interrupted: RefCell::default(),
             is_race_due: Cell::new(false),
+            listing_refusal: Cell::new(None),
             changed: Notify::new(),
         });
         CLUSTER.set(Rc::downgrade(&consul));
@@ -150,6 +153,19 @@ impl Consul {
         for session in &sessions {
             self.end_session(session);
         }
+    }
+
+    /// Refuses each listing of the whole prefix, after `delay`.
+    pub fn refuse_listings(&self, delay: Duration) {
+        self.listing_refusal.set(Some(delay));
+    }
+
+    /// Empties the value of a lock's key, which then looks like that of `consul lock`.
+    pub fn clear_value(&self, name: &Name) {
+        let (model, key) = (&mut *self.model.borrow_mut(), key_of(name));
+        let flags = model.keys.get(&key).expect("a key").flags;
+        let ops = serde_json::json!([{"KV": {"Verb": "set", "Key": key, "Flags": flags}}]);
+        model.handle(&Request::put("txn", &ops.to_string()), self.now());
     }
 
     /// The names of all keys.
@@ -213,6 +229,10 @@ impl Consul {
 
     /// Returns `None` if the connection breaks.
     async fn serve(self: Rc<Self>, request: Request) -> Option<Reply> {
+        if let Some(delay) = self.listing_refusal.get().filter(|_| request.path == "kv/locks/") {
+            sleep(delay).await;
+            return Some(Reply::text(403, "Permission denied"));
+        }
         let (index, wait) = request.blocks().unwrap_or_default();
         let deadline = now().plus(wait + wait.mul_f64(fastrand::f64() / 16.0));
         loop {

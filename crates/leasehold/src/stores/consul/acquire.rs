@@ -53,6 +53,9 @@ impl ConsulStore {
 
     pub(super) async fn acquire_claim(&self, claim: &Claim) -> Result<Acquired> {
         let ttl = self.validate(claim)?;
+        if let Some(orphans) = &self.orphans {
+            orphans.before_claim(claim).await;
+        }
         if is_member(claim.mode)
             || self.groups.find(&claim.name).is_some_and(|it| it.touch(claim.id).is_some())
         {

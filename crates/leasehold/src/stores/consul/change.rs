@@ -102,7 +102,7 @@ impl Change {
     }
 
     /// Marks the lock's key as having waiters, which fails every write that assumes otherwise. Returns `None` if
-    /// that is unnecessary, or if another program holds the key.
+    /// that is unnecessary, or if another program wrote the key.
     pub(super) fn mark(snapshot: &Snapshot) -> Option<Self> {
         if snapshot.is_marked() || snapshot.queue().next().is_none() || snapshot.foreign_data().is_some() {
             return None;
@@ -220,7 +220,7 @@ impl Change {
     }
 
     fn require_unchanged(&mut self, snapshot: &Snapshot, key: &str) {
-        let index = snapshot.entry(key).map(|entry| entry.modify_index);
+        let index = snapshot.stored(key).map(|entry| entry.modify_index);
         self.push(if index.is_some() { "check-index" } else { "check-not-exists" }, key).index = index;
     }
 
@@ -231,7 +231,7 @@ impl Change {
     /// Deletes a key if it exists, provided that it is unchanged.
     fn delete(&mut self, snapshot: &Snapshot, key: &str) {
         self.require_unchanged(snapshot, key);
-        if snapshot.entry(key).is_some() {
+        if snapshot.stored(key).is_some() {
             self.push("delete", key);
         }
     }

@@ -8,6 +8,7 @@ use url::Url;
 use super::keys::is_printable;
 use crate::store::address::{UrlSyntax, authority, non_empty};
 use crate::store::login::{Login, Names};
+use crate::store::setup::Setup;
 use crate::store::tls;
 use crate::types::Result;
 
@@ -64,6 +65,7 @@ pub struct ConsulConfig {
     pub(super) datacenter: Option<String>,
     pub(super) has_durable_jobs: bool,
     pub(super) has_durable_sessions: bool,
+    pub(crate) setup: Setup,
     pub(super) lock_delay: LockDelay,
     pub(super) timeout: Duration,
 }
@@ -75,7 +77,7 @@ impl ConsulConfig {
     /// - Password: the ACL token.
     /// - Path: the key prefix.
     /// - Parameters: `dc` (default: the agent's datacenter), `durable_jobs` (default `no`; with `yes`, the data of
-    ///   jobs outlasts a day and the agent that wrote it), `durable_sessions` (default `no`; with `yes`, locks
+    ///   jobs outlasts a day and the agent that wrote it), `durable_sessions` (default `no`; with `yes`, sessions
     ///   outlast an agent that leaves the cluster), `lock_delay` (0 to 60 s; default: each claim's
     ///   TTL, at most 60 s), `timeout` (default `5s`), `token_file`, and for TLS `ca`, `fingerprint`, `cert` and
     ///   `key` (see `docs/reference/tls.md`).
@@ -109,6 +111,7 @@ impl ConsulConfig {
             datacenter: None,
             has_durable_jobs: false,
             has_durable_sessions: false,
+            setup: Setup::default(),
             lock_delay: LockDelay::default(),
             timeout: DEFAULT_TIMEOUT,
         };

@@ -158,6 +158,12 @@ impl Client {
         Self { limiter: Limiter::new(limit), ..self.clone() }
     }
 
+    /// A client whose failures do not affect the store's connections or reachability.
+    pub(super) fn isolated(&self) -> Result<Self> {
+        let health = Health::new(self.location.clone(), self.timeout, self.timeout);
+        Ok(Self { pool: Arc::new(self.pool.sibling(health)?), ..self.clone() })
+    }
+
     /// The timeout of a request that concerns a session with this TTL.
     pub(super) fn timeout_for(&self, ttl: Duration) -> Duration {
         capped_timeout(self.timeout, ttl)

@@ -47,7 +47,7 @@ impl ConsulStore {
             text("/Config/Datacenter")
         );
         if self.client.has_durable_sessions {
-            return Check("agent").good(found, "locks do not depend on this node staying in the cluster");
+            return Check("agent").good(found, "if this node leaves, rivals stay out until the lease ends");
         }
         if is_server == Some(true) {
             let meaning = "Autopilot removes a server that stalls for about 10 s, which ends its sessions, so a \
@@ -169,7 +169,8 @@ impl ConsulStore {
         let keys = self.keyspace.key_prefix(b"");
         let (path, query) = (["kv", &keys], [("keys", ""), ("separator", "/")]);
         if let Err(error) = self.client.get(&path, &query).await {
-            let meaning = "locks work, but cannot be listed";
+            let meaning = "locks work, but cannot be listed, and the keys of expired ones are deleted only \
+                           in directories that the token may list";
             findings.push(Check("key list").note(error, meaning));
         }
         findings

@@ -3,10 +3,10 @@
 //! A store's operations on one lock take turns and share a snapshot. So they do not fail each other's
 //! check-and-set, and one read serves all that were waiting. Safety does not depend on the turns.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::change::Change;
 use super::connection::{Client, MAX_TXN_OPS};
@@ -14,7 +14,7 @@ use super::error::missing_entry;
 use super::keys::{contender_key, session_key};
 use super::messages::{Op, Txn, TxnError};
 use super::snapshot::Snapshot;
-use crate::clock::task::locked;
+use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::limiter::Limiter;
 use crate::types::{Error, Result};
@@ -32,6 +32,8 @@ const CONFLICT_BACKOFF: Duration = Duration::from_millis(1);
 pub(super) struct SnapshotCache {
     pub(super) key: String,
     state: Mutex<Lending>,
+    /// Held while orphans are being deleted.
+    cleanup: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
@@ -47,7 +49,7 @@ impl SnapshotCache {
     pub(super) fn new(key: String) -> Self {
         let state =
             Lending { snapshot: None, turns: Limiter::new(1), generation: 0, last_reply: clock::now() };
-        Self { key, state: Mutex::new(state) }
+        Self { key, state: Mutex::new(state), cleanup: Arc::new(Semaphore::new(1)) }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -131,13 +133,28 @@ impl Editor<'_> {
         }
         let mut snapshot = read_snapshot(self.client, &self.cache.key, self.timeout).await?;
         self.cache.record_reply();
-        // These protect nothing: the document keeps a lost member's share.
-        let orphans: Vec<_> = std::mem::take(&mut snapshot.orphans).into_values().collect();
-        self.client.delete_unchanged(&orphans, self.timeout).await?;
+        self.delete_orphans(&mut snapshot).await;
         self.find_lock_delays(&mut snapshot).await?;
         self.delete_vacant_keys(&mut snapshot).await?;
         self.snapshot = snapshot;
         Ok(())
+    }
+
+    /// They protect nothing, because the document keeps a lost member's share. Nor do they block anything, so
+    /// a failure leaves them to the next read.
+    async fn delete_orphans(&self, snapshot: &mut Snapshot) {
+        let Ok(cleanup) = self.cache.cleanup.clone().try_acquire_owned() else { return };
+        let orphans: Vec<_> = snapshot.orphans.values().cloned().collect();
+        if orphans.len() > MAX_TXN_OPS {
+            let client = self.client.clone();
+            spawn_boxed(&self.client.runtime, async move {
+                let _ = client.delete_unchanged(&orphans, client.timeout).await;
+                drop(cleanup);
+            });
+        } else if matches!(self.client.delete_unchanged(&orphans, self.timeout).await, Ok(true)) {
+            self.cache.record_reply();
+            snapshot.orphans.clear();
+        }
     }
 
     async fn find_lock_delays(&self, snapshot: &mut Snapshot) -> Result<()> {

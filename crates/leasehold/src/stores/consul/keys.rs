@@ -96,6 +96,13 @@ impl Keyspace {
         key + SUFFIX
     }
 
+    /// The directory that a name with a slash shares with its siblings.
+    pub(super) fn parent(&self, name: &Name) -> Option<String> {
+        let key = self.key(name);
+        let slash = key.strip_suffix(SUFFIX)?.rfind('/').filter(|at| *at >= self.prefix.len())?;
+        Some(key[..=slash].to_owned())
+    }
+
     /// The key that a granted claim holds.
     pub(super) fn holder_key(&self, name: &Name, claim: ClaimId, mode: Mode) -> String {
         let key = self.key(name);

@@ -12,7 +12,6 @@ use tokio::sync::{Notify, oneshot};
 
 use super::config::{DEFAULT_TIMEOUT, LockDelay};
 use super::connection::Client;
-use super::orphans::Orphans;
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
@@ -184,8 +183,6 @@ pub(super) struct Sessions {
     client: Arc<Client>,
     renew_client: Client,
     pub(super) lock_delay: LockDelay,
-    /// `None` without a lock-delay: a session then takes its keys with it.
-    orphans: Option<Arc<Orphans>>,
     pub(super) pool: Pool,
     /// Whether the task that sweeps the pool is running. It runs only while the pool has sessions.
     is_maintained: Mutex<bool>,
@@ -194,14 +191,9 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    pub(super) fn new(
-        client: Arc<Client>,
-        renew_client: Client,
-        lock_delay: LockDelay,
-        orphans: Option<Arc<Orphans>>,
-    ) -> Arc<Self> {
+    pub(super) fn new(client: Arc<Client>, renew_client: Client, lock_delay: LockDelay) -> Arc<Self> {
         let (pool, is_maintained, revalidate) = Default::default();
-        Arc::new(Self { client, renew_client, lock_delay, orphans, pool, is_maintained, revalidate })
+        Arc::new(Self { client, renew_client, lock_delay, pool, is_maintained, revalidate })
     }
 
     /// Returns a fresh session for a claim.
@@ -273,9 +265,6 @@ impl Sessions {
         timeout: Duration,
     ) -> Result<Arc<Session>> {
         let permit = client.permit(timeout).await?;
-        if let Some(orphans) = &self.orphans {
-            orphans.sweep_later();
-        }
         let (sender, receiver) = oneshot::channel();
         let (client, sessions) = (client.clone(), self.clone());
         let lock_delay = self.lock_delay.for_ttl(ttl);

@@ -92,6 +92,8 @@ pub struct ConsulStore {
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
     sweeper: Arc<Sweeper>,
+    /// `None` without a lock-delay: a session then takes its keys with it.
+    orphans: Option<Arc<Orphans>>,
     claims: Claims,
     second_looks: SecondLooks<claims::Leftover>,
     streaks: Streaks,
@@ -121,13 +123,16 @@ impl ConsulStore {
         let keyspace = Keyspace::new(&config.prefix);
         let renew_client = client.with_limit(connection::MAX_CONCURRENT_RENEWALS);
         let orphans = guarantees.lock_delay.map(|_| Orphans::new(&client, keyspace.clone()));
-        if let Some(orphans) = &orphans {
+        if let Some(orphans) = &orphans
+            && !config.setup.is_deferred
+        {
             orphans.sweep_sometimes().await;
         }
         let store = Arc::new(Self {
             sweeper: Sweeper::new(client.clone(), keyspace.clone()),
             keyspace,
-            sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay, orphans),
+            sessions: Sessions::new(client.clone(), renew_client.clone(), config.lock_delay),
+            orphans,
             claims: Claims::default(),
             second_looks: SecondLooks::default(),
             streaks: Streaks::default(),

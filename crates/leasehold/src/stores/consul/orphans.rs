@@ -1,10 +1,11 @@
 //! Deletes the keys that ended sessions have left behind, for names that nobody locks again.
 //!
-//! Each such key comes from a session, so the processes that create sessions also sweep. They do not take turns,
+//! Each such key comes from a claim, so the processes that claim locks also sweep. They do not take turns,
 //! because a process whose token covers only a few keys would use up the turns of the others.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -12,19 +13,23 @@ use futures_util::future::join_all;
 use super::change::{Change, Edit};
 use super::connection::{Client, MAX_TXN_OPS};
 use super::editor::SnapshotCache;
+use super::error::is_permission_error;
 use super::keys::{KeyKind, Keyspace, orphan_kind};
 use super::messages::Entry;
 use super::snapshot::Document;
 use crate::clock;
-use crate::clock::task::spawn_boxed;
-use crate::types::{ErrorKind, Result};
+use crate::clock::task::{locked, spawn_boxed};
+use crate::types::{Claim, ErrorKind, Result};
 
-/// The least time from a new session to a sweep. With the default TTL, a dead predecessor's locks are free by then.
+/// The least time from a claim to a sweep. With the default TTL, a dead predecessor's locks are free by then.
 const PAUSE: Duration = Duration::from_secs(120);
 /// A command may not live that long, so one new store in this many sweeps at once.
 const STORES_PER_SWEEP: u8 = 32;
 /// How long that store waits for its sweep.
 const MAX_WAIT: Duration = Duration::from_secs(1);
+/// How long its first claim waits for a sweep of its directory, if the prefix could not be listed.
+const MAX_CLAIM_WAIT: Duration = Duration::from_millis(250);
+const MAX_DIRECTORIES: usize = 64;
 /// A sweep ends after this many batches without a deletion, so that it does not read every held lock.
 const MAX_IDLE_BATCHES: usize = 16;
 const MAX_CONCURRENT_REQUESTS: usize = 8;
@@ -34,24 +39,46 @@ pub(super) struct Orphans {
     client: Client,
     keyspace: Keyspace,
     is_scheduled: AtomicBool,
+    /// Whether the sweep of a new store has yet to list anything but tombstones.
+    is_owed: AtomicBool,
+    has_warned: AtomicBool,
+    /// The parents of recently claimed names, as key prefixes. They are swept if the whole prefix cannot be listed.
+    directories: Mutex<BTreeSet<String>>,
 }
 
 impl Orphans {
     pub(super) fn new(client: &Client, keyspace: Keyspace) -> Arc<Self> {
         let client = client.with_limit(MAX_CONCURRENT_REQUESTS);
-        Arc::new(Self { client, keyspace, is_scheduled: AtomicBool::new(false) })
+        let (is_scheduled, is_owed, has_warned, directories) = Default::default();
+        Arc::new(Self { client, keyspace, is_scheduled, is_owed, has_warned, directories })
     }
 
-    /// Called for each new store.
+    /// Called for each new store, unless it only inspects.
     pub(super) async fn sweep_sometimes(self: &Arc<Self>) {
         if random_byte().is_multiple_of(STORES_PER_SWEEP) {
+            self.is_owed.store(true, Ordering::Relaxed);
             let sweep = spawn_boxed(&self.client.runtime, self.clone().sweep());
             clock::timeout_at(clock::now().plus(MAX_WAIT), sweep).await;
         }
     }
 
-    /// Called for each new session.
-    pub(super) fn sweep_later(self: &Arc<Self>) {
+    pub(super) async fn before_claim(self: &Arc<Self>, claim: &Claim) {
+        self.sweep_later();
+        let Some(parent) = self.keyspace.parent(&claim.name) else { return };
+        {
+            let mut directories = locked(&self.directories);
+            if directories.len() < MAX_DIRECTORIES {
+                directories.insert(parent);
+            }
+        }
+        if self.is_owed.swap(false, Ordering::Relaxed) {
+            let sweep = spawn_boxed(&self.client.runtime, self.clone().sweep_directories());
+            let wait = if claim.queue { MAX_CLAIM_WAIT.min(claim.time_left / 2) } else { MAX_CLAIM_WAIT };
+            clock::timeout_at(clock::now().plus(wait), sweep).await;
+        }
+    }
+
+    fn sweep_later(self: &Arc<Self>) {
         if self.is_scheduled.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -66,15 +93,51 @@ impl Orphans {
 
     async fn sweep(self: Arc<Self>) {
         // A token for a single lock may be refused the whole prefix, but has tombstones too.
-        for prefix in [self.keyspace.tombstones(), self.keyspace.key_prefix(b"")] {
-            if let Err(error) = self.sweep_under(&prefix).await {
-                tracing::debug!(prefix, %error, "the keys of ended sessions were not deleted");
+        if let Ok(keys) = self.list(&self.keyspace.tombstones()).await {
+            self.sweep_keys(keys).await;
+        }
+        match self.list(&self.keyspace.key_prefix(b"")).await {
+            Ok(keys) => {
+                self.is_owed.store(false, Ordering::Relaxed);
+                self.sweep_keys(keys).await;
+            }
+            Err(error) => {
+                // A narrow token is a supported set-up.
+                if !is_permission_error(&error.to_string()) && !self.has_warned.swap(true, Ordering::Relaxed)
+                {
+                    tracing::warn!(%error, "could not list the prefix: the keys of expired locks may pile up");
+                }
+                self.sweep_directories().await;
             }
         }
     }
 
-    async fn sweep_under(&self, prefix: &str) -> Result<()> {
-        let mut keys = self.client.keys(prefix).await?;
+    /// Sweeps the widest directory that can be listed above each recently claimed name.
+    async fn sweep_directories(self: Arc<Self>) {
+        let mut parents = std::mem::take(&mut *locked(&self.directories));
+        let (root, mut refused) = (self.keyspace.key_prefix(b"").len(), BTreeSet::new());
+        while let Some(parent) = parents.pop_first() {
+            for (at, _) in parent.match_indices('/') {
+                let directory = &parent[..=at];
+                if at < root || refused.contains(directory) {
+                    continue;
+                }
+                if let Ok(keys) = self.list(directory).await {
+                    parents.retain(|other| !other.starts_with(directory));
+                    self.sweep_keys(keys).await;
+                    break;
+                }
+                refused.insert(directory.to_owned());
+            }
+        }
+    }
+
+    /// A large listing can time out although the agent is healthy.
+    async fn list(&self, prefix: &str) -> Result<Vec<String>> {
+        self.client.isolated()?.keys(prefix).await
+    }
+
+    async fn sweep_keys(&self, mut keys: Vec<String>) {
         keys.retain(|key| KeyKind::of(key).is_some());
         // Sweeps that are cut short must not all stop before the same keys.
         let start = keys.len() * usize::from(random_byte()) / 256;
@@ -83,14 +146,16 @@ impl Orphans {
         for keys in keys.chunks(MAX_TXN_OPS) {
             match self.sweep_batch(keys).await {
                 Ok(true) => {}
-                Err(error) if error.kind() != ErrorKind::Rejected => return Err(error),
+                Err(error) if error.kind() != ErrorKind::Rejected => {
+                    tracing::debug!(%error, "the keys of ended sessions were not deleted");
+                    break;
+                }
                 Ok(false) | Err(_) => idle_batches += 1,
             }
             if idle_batches == MAX_IDLE_BATCHES {
                 break;
             }
         }
-        Ok(())
     }
 
     /// Returns whether it deleted anything.

@@ -144,6 +144,7 @@ impl Snapshot {
     }
 
     pub(super) fn remove(&mut self, key: &str) {
+        self.orphans.remove(key);
         let Some(entry) = self.entries.remove(key) else { return };
         self.bytes -= reply_bytes(&entry);
         if key == self.key {
@@ -186,6 +187,11 @@ impl Snapshot {
         self.entries.get(key)
     }
 
+    /// Like [`entry`](Self::entry), but includes orphans, as a transaction's conditions do.
+    pub(super) fn stored(&self, key: &str) -> Option<&Entry> {
+        self.entry(key).or_else(|| self.orphans.get(key))
+    }
+
     pub(super) fn lock(&self) -> Option<&Entry> {
         self.entry(&self.key)
     }
@@ -195,9 +201,9 @@ impl Snapshot {
         self.lock().filter(|entry| entry.session().is_some())
     }
 
-    /// The lock's key, if its single holder's session has ended.
+    /// The lock's key, if its single holder's session has ended. That holder may be `consul lock`.
     pub(super) fn orphaned(&self) -> Option<&Entry> {
-        self.lock().filter(|entry| orphan_kind(entry).is_some())
+        self.lock().filter(|entry| entry.session().is_none() && entry.flags == LOCK_FLAGS)
     }
 
     /// Whether there is a document that no holder, lock-delay or waiter needs.
@@ -220,7 +226,7 @@ impl Snapshot {
     }
 
     pub(super) fn is_large(&self) -> bool {
-        self.entries.len() > MAX_CHEAP_KEYS
+        self.entries.len() + self.orphans.len() > MAX_CHEAP_KEYS
     }
 
     pub(super) fn uses(&self, session: &str) -> usize {

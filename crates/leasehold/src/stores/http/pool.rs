@@ -30,7 +30,7 @@ impl Connections {
 }
 
 pub(crate) struct Pool {
-    builder: Box<dyn Fn(Lookups) -> ClientBuilder + Send + Sync>,
+    builder: Arc<dyn Fn(Lookups) -> ClientBuilder + Send + Sync>,
     current: watch::Sender<Connections>,
     pub(crate) health: Arc<Health>,
     pub(crate) lookups: Lookups,
@@ -43,7 +43,14 @@ impl Pool {
     ) -> Result<Self> {
         let lookups = Lookups::default();
         let current = watch::Sender::new(Connections::new(builder(lookups.clone()))?);
-        Ok(Self { builder: Box::new(builder), current, health, lookups })
+        Ok(Self { builder: Arc::new(builder), current, health, lookups })
+    }
+
+    /// Another pool for the same server.
+    #[cfg(feature = "consul")]
+    pub(crate) fn sibling(&self, health: Arc<Health>) -> Result<Self> {
+        let current = watch::Sender::new(self.separate()?);
+        Ok(Self { builder: self.builder.clone(), current, health, lookups: self.lookups.clone() })
     }
 
     /// A client outside the pool, whose first request opens a connection.
