@@ -8,4 +8,7 @@ mod history;
 mod jobs;
 mod machine;
 mod network;
+mod postgres_failover;
+mod reach;
 mod redis_addresses;
+mod sites;
