@@ -206,6 +206,18 @@ fn keys_stay_bounded_if_the_prefix_cannot_be_listed() {
 }
 
 #[test]
+fn listing_that_times_out_is_no_outage() {
+    on_one(start, async |consul, process| {
+        consul.refuse_listings(secs(20));
+        let held = take(&*process.store, &claim("a", secs(10))).await;
+        for _ in 0..300 {
+            sleep(secs(1)).await;
+            assert!(matches!(process.store.reachability(&held.name), Reachability::Connected));
+        }
+    });
+}
+
+#[test]
 fn short_commands_sweep_if_the_prefix_cannot_be_listed() {
     on_one(start, async |consul, process| {
         consul.refuse_listings(secs(0));
