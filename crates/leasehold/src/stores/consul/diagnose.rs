@@ -51,8 +51,8 @@ impl ConsulStore {
         }
         if is_server == Some(true) {
             let meaning = "Autopilot removes a server that stalls for about 10 s, which ends its sessions, so a \
-                           lock whose TTL exceeds the lock-delay can get two holders: use durable_sessions=yes, \
-                           a client agent, or TTLs of at most the lock-delay";
+                           lock whose TTL exceeds the lock-delay can get two holders: use durable_sessions=yes. \
+                           A client agent, or TTLs of at most the lock-delay, only reduce the risk";
             return Check("agent").warning(found, meaning);
         }
         let meaning = "locks belong to this node's sessions: they are lost as soon as the node is removed \
