@@ -11,7 +11,8 @@ const LAYERS: &[&str] =
     &["types", "clock", "store", "stores", "observe", "keeper", "acquire", "api", "once", "testing", "lib"];
 
 /// The parts of `stores` that any store may import.
-const SHARED_BY_STORES: &[&str] = &["engine", "http", "limiter", "round_trip", "shared_lease", "waiters"];
+const SHARED_BY_STORES: &[&str] =
+    &["engine", "hedge", "http", "limiter", "round_trip", "shared_lease", "waiters"];
 
 /// Where conditions on features and platforms are allowed.
 const CFG_HOMES: &[&str] = &[
