@@ -36,7 +36,7 @@ OPEN_LOOP = {
     "quorum-contention",
     "quorum-faults",
 }
-# These add Consul to that build.
+# These use that build too, and need Consul.
 CONSUL = {"overload-consul", "consul-loop", "peers"}
 # These run a benchmark with clients of its own.
 POSTGRES = {"postgres", "delayed-postgres"}
@@ -44,6 +44,7 @@ POSTGRES = {"postgres", "delayed-postgres"}
 DROPPING = {"dropped", "delayed-dropped", "service"}
 # These need more than the Rust client with mutexes on Redis.
 WITHOUT_COMMITS = {"command", "python", "modes", "holders", *FEATURES, *CONSUL, *POSTGRES, *DROPPING}
+WITHOUT_COMMITS.remove("overload-consul")
 
 # The clients of each chosen scenario.
 Plan = dict[str, list[str]]
@@ -132,7 +133,6 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
     if (OPEN_LOOP | CONSUL) & set(plan):
         features.append(install.OPEN_LOOP_FEATURES)
     if CONSUL & set(plan):
-        features.append("leasehold/consul")
         needed.add("consul")
     install.HOME.mkdir(parents=True, exist_ok=True)
     if "rust" in needed or "delayed-postgres" in plan:
@@ -172,7 +172,7 @@ def describe(versions: install.Versions) -> dict[str, str]:
 def run_all(options: argparse.Namespace, plan: Plan) -> Results:
     results = Results(describe(prepare(plan, build_command=not options.leasehold, wheel=options.wheel)))
     for commit in options.commits:
-        install.earlier(commit, is_open_loop=bool(OPEN_LOOP & set(plan)))
+        install.earlier(commit, is_open_loop=bool((OPEN_LOOP | CONSUL) & set(plan)))
     leasehold = (options.leasehold or install.TARGET / "release/leasehold").resolve()
     for name, clients in plan.items():
         scenario, start = SCENARIOS[name], time.monotonic()

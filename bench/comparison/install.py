@@ -18,7 +18,7 @@ SOURCES = ROOT / "bench/clients"
 TARGET = ROOT / "target"
 HOME = TARGET / "compare"
 JAVA_CLASSES = f"{HOME}/java:{HOME}/java/target/dependency/*"
-OPEN_LOOP_FEATURES = "leasehold/postgres-plain,leasehold/etcd-plain"
+OPEN_LOOP_FEATURES = "leasehold/postgres-plain,leasehold/etcd-plain,leasehold/consul"
 
 Versions = dict[str, str]
 
