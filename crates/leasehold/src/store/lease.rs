@@ -341,7 +341,7 @@ impl Lease {
                 self.is_unsure = false;
                 self.needs_top_up = false;
                 self.failures = 0;
-                if self.loss(now.boot).is_some() || self.extension(now.boot).is_none() {
+                if self.loss(now.boot).is_some() || !self.renewing {
                     return Next::Stop;
                 }
                 self.in_time(now.boot, next_slot(now.boot, interval, phase))
@@ -527,6 +527,15 @@ mod tests {
         assert!(lease.valid_until() < at(40_000).boot);
         assert!(lease.extension(at(30_000).boot).is_some_and(|ttl| ttl < Duration::from_secs(10)));
         assert_eq!(lease.loss(at(40_000).boot), Some(Loss::MaxHold));
+    }
+
+    #[test]
+    fn keeper_returns_to_report_the_loss_after_a_reply_in_the_last_moment_of_max_hold() {
+        let mut lease = Lease::new(at(0), TTL, TTL, true, Some(Duration::from_secs(10)));
+        let next = lease.after_renewal(at(9_000), Some(Renewal::Renewed(TTL)), at(9_897), Duration::ZERO);
+        assert_eq!((lease.found_loss(), lease.extension(at(9_897).boot)), (None, None));
+        let Next::At(due) = next else { panic!("the loss would not be reported") };
+        assert_eq!(lease.loss(due), Some(Loss::MaxHold));
     }
 
     #[test]
