@@ -208,14 +208,18 @@ async fn kubernetes() -> (Arc<ApiServer>, Arc<dyn Store>) {
 }
 
 /// A quorum of `nodes` servers, `dead` of which are killed after connecting.
-async fn quorum(nodes: usize, dead: usize) -> (Vec<RedisServer>, Arc<dyn Store>) {
-    let mut servers: Vec<_> = (0..nodes).map(|_| RedisServer::start()).collect();
+///
+/// The others are shared, because starting dozens at once can stall a busy machine for longer than a node may take.
+async fn quorum(nodes: usize, dead: usize) -> (Arc<[RedisServer; 5]>, Arc<dyn Store>) {
+    let mut doomed: Vec<_> = (0..dead).map(|_| RedisServer::start()).collect();
+    let servers = shared("quorum", || [(); 5].map(|()| RedisServer::start()));
     let node = |server: &RedisServer| {
         let (url, runtime) = (server.url(), Handle::current());
         NodeSource::new(server.url(), move || Box::pin(connect_redis(url.clone(), runtime.clone())))
     };
-    let store = QuorumStore::connect(servers.iter().map(node).collect(), Handle::current()).await.unwrap();
-    servers[..dead].iter_mut().for_each(RedisServer::kill9);
+    let sources = doomed.iter().chain(&servers[dead..nodes]).map(node).collect();
+    let store = QuorumStore::connect(sources, Handle::current()).await.unwrap();
+    doomed.iter_mut().for_each(RedisServer::kill9);
     (servers, store)
 }
 
