@@ -323,6 +323,20 @@ fn one_lagging_sentinel_behind_a_service_does_not_lead_back_to_the_old_master() 
 }
 
 #[test]
+fn stale_answer_leads_no_connected_client_to_other_sentinels() {
+    on_client(async {
+        let (servers, strangers) = (Sentinel::start(), Sentinel::start());
+        fail_over(&strangers, 1);
+        point_at(&servers.sentinels);
+        let (locks, guard) = holding("redis+sentinel://db/mymaster").await;
+        point_at(&strangers.sentinels);
+        sleep(secs(60)).await;
+        assert_eq!(guard.status(), Status::Held);
+        assert_granted_by(&*servers, &locks, "b").await;
+    });
+}
+
+#[test]
 fn stranger_at_the_masters_address_needs_the_word_of_a_sentinel() {
     on_client(async {
         let (servers, locks, guard) = after_a_failover().await;

@@ -121,10 +121,11 @@ async fn subscribe(
 }
 
 /// Polls all sentinels, because the subscribed one may be on the minority side of a partition.
+///
+/// The first poll opens the connections at once. After that, a name is looked up only if its connection has failed.
 async fn poll_all(connector: Weak<Connector>) {
     let mut connections: Vec<Option<OwnedConnection>> = Vec::new();
     loop {
-        clock::sleep(POLL_INTERVAL * 3 / 4 + clock::jitter(POLL_INTERVAL / 2)).await;
         let Some(strong) = connector.upgrade() else { return };
         let sentinels = strong.context.sentinels().map_or(0, |sentinels| sentinels.hosts.len());
         connections.resize_with(sentinels, || None);
@@ -143,6 +144,8 @@ async fn poll_all(connector: Weak<Connector>) {
             strong.on_report(master, false);
         }
         strong.on_poll(&replies, sentinels);
+        drop(strong);
+        clock::sleep(POLL_INTERVAL * 3 / 4 + clock::jitter(POLL_INTERVAL / 2)).await;
     }
 }
 
