@@ -201,6 +201,20 @@ fn etcd_serves_only_holders_without_dns() {
 }
 
 #[test]
+fn etcd_connects_during_an_election() {
+    on_one(
+        || Etcd::with_members(3),
+        async move |etcd, process| {
+            let backend = etcd.clone();
+            let connecting =
+                process.run(async move |_| backend.open(Executor::Keeper.runtime()).await.map(drop));
+            etcd.hold_election(secs(2)).await;
+            connecting.await.unwrap();
+        },
+    );
+}
+
+#[test]
 fn etcd_connects_although_the_first_member_goes_silent_at_any_step() {
     for millis in (20..300).step_by(20) {
         on_one(

@@ -105,6 +105,13 @@ impl Etcd {
         self.cluster.model.borrow().leases.len()
     }
 
+    /// Leaves all members without a leader for this long.
+    pub async fn hold_election(&self, duration: Duration) {
+        self.cluster.leaderless.replace(self.cluster.members.clone());
+        leasehold::clock::sleep(duration).await;
+        self.cluster.elect(self.cluster.leader());
+    }
+
     /// Replaces the leader, which keeps its timers until it is [resumed](Self::resume).
     pub fn stall_leader(&self) -> Timers {
         let timers = self.cluster.timers();
