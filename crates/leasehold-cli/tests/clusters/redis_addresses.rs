@@ -236,6 +236,29 @@ fn clients_stay_in_their_cluster_when_another_takes_a_masters_address() {
 
 #[test]
 #[ignore = "takes minutes: scripts/test clusters"]
+fn holders_reconnect_to_a_cluster_of_host_names_while_dns_is_down() {
+    let Some(net) = Network::isolated() else { return };
+    let (pods, app) = (net.hosts("db", 3), net.host("app"));
+    let cluster = cluster_on(&pods);
+    for node in &cluster.nodes {
+        let name = format!("cluster-announce-hostname {}", node.host().fqdn());
+        assert_eq!(run(node, &format!("CONFIG SET {name} cluster-preferred-endpoint-type hostname")), "OK");
+    }
+    eventually("the names have spread", || {
+        cluster.nodes.iter().all(|node| !run(node, "CLUSTER SLOTS").contains('?'))
+    });
+    // One lock is on the seed, and one on a node from its slot map.
+    let url = CLUSTER_URL.replace("@db", &format!("@{}", pods[0].fqdn()));
+    let jobs = [0, 1].map(|node| holder(&app, &url, &cluster.name_at(node, "lock:")["lock:".len()..]));
+    net.dns().answer_all(Answer::Silence);
+    for node in &cluster.nodes {
+        assert_ne!(run(node, "CLIENT KILL USER locks"), "0");
+    }
+    jobs.iter().for_each(assert_is_renewed);
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test clusters"]
 fn waiter_follows_its_seed_to_a_rebuilt_cluster() {
     let Some(net) = Network::isolated() else { return };
     let (before, after, app) = (net.hosts("old", 3), net.hosts("new", 3), net.host("app"));

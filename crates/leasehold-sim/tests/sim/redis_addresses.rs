@@ -4,13 +4,15 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use leasehold::clock::sleep;
+use leasehold::clock::{now, sleep};
 use leasehold::store::{Name, Renewal, Store};
 use leasehold::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
 use leasehold::{ErrorKind, Guard, Locks, Released, Result, Status};
 use leasehold_sim::backend::Backend;
 use leasehold_sim::machine::{Machine, Role};
-use leasehold_sim::network::{Lookup, connections, cut, set_name, silence, swap_addresses, take_down};
+use leasehold_sim::network::{
+    Lookup, connections, cut, set_distance, set_name, silence, swap_addresses, take_down,
+};
 use leasehold_sim::plan::plan;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scheduler::{Executor, start};
@@ -359,6 +361,23 @@ fn stranger_at_the_masters_address_needs_the_word_of_a_sentinel() {
 
 fn nodes(cluster: &Cluster) -> impl Iterator<Item = &Rc<Server>> {
     cluster.shards.iter().flat_map(|shard| &shard.servers)
+}
+
+#[test]
+fn name_of_a_seed_costs_no_round_trip() {
+    on_client(async {
+        let cluster = Cluster::start();
+        nodes(&cluster).for_each(|node| set_distance(Machine::current(), node.machine, ms(50)));
+        let seed = cluster.shards[0].master();
+        point_at([seed]);
+        let mut times = Vec::new();
+        for host in [seed.address.to_string(), "db".into()] {
+            let started = now();
+            open(&format!("redis+cluster://{host}")).await.unwrap();
+            times.push(now().since(started));
+        }
+        assert!(times[1] < times[0] + ms(50), "{times:?}");
+    });
 }
 
 #[test]

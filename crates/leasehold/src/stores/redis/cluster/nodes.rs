@@ -15,7 +15,8 @@ use crate::clock::{self, Instant};
 use crate::store::dial::Staggered;
 use crate::store::flight::Flight;
 use crate::stores::redis::address::Endpoint;
-use crate::stores::redis::identity::{NodeIds, not_a_member};
+use crate::stores::redis::connection::identify::Identified;
+use crate::stores::redis::identity::{NodeIds, info_call, not_a_member, run_id};
 use crate::stores::redis::keys::SLOTS;
 use crate::stores::redis::shared::StoreContext;
 use crate::stores::redis::store::RedisStore;
@@ -216,11 +217,20 @@ impl Nodes {
     async fn ask(&self, node: &Node) -> Result<Report> {
         let (client, deadline) = (&node.store.client, clock::now().plus(self.config.node.timeout));
         let connection = client.connector.connection(deadline).await?;
+        let mut questions = Report::questions();
+        let identifies = connection.needs_run_id() && !locked(&self.shared.node_ids).are_known();
+        if identifies {
+            questions.add_command(info_call());
+        }
         // The request outlives a quicker node's answer, because only its timeout replaces a silent connection.
         let asked = connection.clone();
-        let request = async move { asked.send_all(&Report::questions(), deadline).await };
-        let report =
-            Report::parse(client, &node.endpoint, Flight::start(&self.runtime, request).outcome().await?)?;
+        let request = async move { asked.send_all(&questions, deadline).await };
+        let replies = Flight::start(&self.runtime, request).outcome().await?;
+        let run_id = replies.last().and_then(run_id);
+        let report = Report::parse(client, &node.endpoint, replies)?;
+        if identifies && report.ids.are_known() {
+            Identified { connection: connection.clone(), run_id }.remember();
+        }
         // `CLUSTER RESET` leaves connections open.
         let is_member = locked(&self.shared.node_ids).admit(&report.ids);
         if !is_member {

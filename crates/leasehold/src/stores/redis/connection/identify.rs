@@ -29,8 +29,8 @@ impl Identified {
         if checks_membership {
             questions.cmd("CLUSTER").arg("SLOTS");
         }
-        // A proxy may pass on the id of any of its servers.
-        if matches!(address, Address::Tcp { host, .. } if is_name(host)) && !connection.may_be_proxy() {
+        // A cluster's first seed is asked along with its slot map.
+        if connection.needs_run_id() && (checks_membership || !context.shared.is_cluster) {
             questions.add_command(info_call());
         }
         let mut replies = connection.ask(&questions).await?.into_iter();
@@ -41,7 +41,7 @@ impl Identified {
     }
 
     /// Makes this the server to which holders return while DNS is down.
-    pub(super) fn remember(self) -> Arc<Connection> {
+    pub(crate) fn remember(self) -> Arc<Connection> {
         let Self { connection, run_id } = self;
         if let (Address::Tcp { host, .. }, Some(peer)) = (&connection.address, connection.inner.peer) {
             connection.context.dialler.resolver.remember(host, peer, run_id.as_deref());
@@ -83,6 +83,11 @@ pub(crate) async fn reopen(context: &Arc<ServerContext>, server: &Remembered) ->
 }
 
 impl Connection {
+    /// Whether its server should be remembered. A proxy may pass on the id of any of its servers.
+    pub(crate) fn needs_run_id(&self) -> bool {
+        matches!(&self.address, Address::Tcp { host, .. } if is_name(host)) && !self.may_be_proxy()
+    }
+
     /// Sends commands as part of connecting, so a failure leaves no outcome unknown. The caller limits the time.
     pub(crate) async fn ask(&self, questions: &Pipeline) -> Result<Vec<Value>> {
         if questions.is_empty() {
