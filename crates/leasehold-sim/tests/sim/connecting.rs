@@ -129,6 +129,25 @@ fn postgres_does_not_repeat_a_slow_renewal_on_another_server() {
 }
 
 #[test]
+fn postgres_takes_an_old_primary_only_if_the_name_has_no_other_address() {
+    scripted(async {
+        let [(new, first), (_old, second)] = new_and_old_primary().await;
+        on(named(&new, first, POSTGRES), async move |process| {
+            let guard = process.locks.mutex("a").lock().await.unwrap();
+            set_name("db", Lookup::Finds(vec![second, first]));
+            new.cluster.primary().pause(secs(15));
+            sleep(secs(40)).await;
+            assert_eq!(guard.status(), Status::Held);
+            set_name("db", Lookup::Finds(vec![second]));
+            network::take_down(new.cluster.primary(), secs(600));
+            sleep(secs(5)).await;
+            assert!(process.locks.mutex("b").try_lock().await.unwrap().is_some());
+        })
+        .await;
+    });
+}
+
+#[test]
 fn postgres_does_not_return_to_the_old_primary_when_the_new_one_stalls() {
     scripted(async {
         let [(new, first), (_old, second)] = new_and_old_primary().await;

@@ -37,38 +37,67 @@ pub(super) async fn primary<'a>(
     resolver: &Resolver,
     previous: Option<Identity>,
     deadline: Instant,
-    open: impl Fn(&'a Host) -> BoxFuture<'a, Result<Opened>>,
+    open: impl Fn(Host) -> BoxFuture<'a, Result<Opened>>,
 ) -> Result<Opened> {
-    let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
-    for (index, opening) in config.hosts.iter().map(open).enumerate() {
-        attempts.push(Box::pin(async move { (index, opening.await) }));
-    }
-    let mut attempts = Staggered::new(attempts, config.timeout);
     let is_deposed = |session: &Session| {
         session.identity.zip(previous).is_some_and(|(it, previous)| it.is_superseded_by(previous))
     };
-    let (mut errors, mut deposed) = (vec![None; config.hosts.len()], None);
-    while let Some(Some((index, outcome))) = clock::timeout_at(deadline, attempts.next()).await {
-        errors[index] = Some(match outcome {
-            Ok(opened) if is_deposed(&opened.0) => {
-                deposed = Some(opened);
-                Error::unavailable(
-                    "its timeline is older than that of the primary that this process has used",
-                )
-                .advise(DEPOSED_ADVICE)
-            }
-            Ok(opened) => return Ok(opened),
-            Err(error) => error,
-        });
+    let mut hosts = config.hosts.clone();
+    loop {
+        let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
+        for (index, opening) in hosts.iter().cloned().map(&open).enumerate() {
+            attempts.push(Box::pin(async move { (index, opening.await) }));
+        }
+        let mut attempts = Staggered::new(attempts, config.timeout);
+        let (mut errors, mut deposed) = (vec![None; hosts.len()], None);
+        while let Some(Some((index, outcome))) = clock::timeout_at(deadline, attempts.next()).await {
+            errors[index] = Some(match outcome {
+                Ok(opened) if is_deposed(&opened.0) => {
+                    deposed = Some(opened);
+                    Error::unavailable(
+                        "its timeline is older than that of the primary that this process has used",
+                    )
+                    .advise(DEPOSED_ADVICE)
+                }
+                Ok(opened) => return Ok(opened),
+                Err(error) => error,
+            });
+        }
+        let is_settled = errors.iter().all(|error| error.as_ref().is_some_and(rules_out_a_newer_primary));
+        let Some(deposed) = deposed.filter(|_| is_settled) else {
+            let errors = errors
+                .into_iter()
+                .zip(&hosts)
+                .map(|(error, host)| error.or_else(|| resolver.outage(&host.name)));
+            let errors: Vec<_> = errors.map(|error| error.unwrap_or_else(error::connect_timed_out)).collect();
+            return Err(no_primary(&hosts, &errors));
+        };
+        // One address has answered for each name, and the newer primary may be at another.
+        let each = clock::timeout_at(deadline, by_address(&hosts, resolver)).await;
+        let each = each.ok_or_else(error::connect_timed_out)??;
+        if each.len() == hosts.len() {
+            return Ok(deposed);
+        }
+        hosts = each;
     }
-    let outage = |host: &Host| resolver.outage(&host.name);
-    let is_settled = errors.iter().all(|error| error.as_ref().is_some_and(rules_out_a_newer_primary));
-    deposed.filter(|_| is_settled).ok_or_else(|| {
-        let errors =
-            errors.into_iter().zip(&config.hosts).map(|(error, host)| error.or_else(|| outage(host)));
-        let errors: Vec<_> = errors.map(|error| error.unwrap_or_else(error::connect_timed_out)).collect();
-        no_primary(&config.hosts, &errors)
-    })
+}
+
+/// Returns a host for each address of these hosts.
+async fn by_address(hosts: &[Host], resolver: &Resolver) -> Result<Vec<Host>> {
+    let mut each = Vec::new();
+    for host in hosts {
+        if host.socket().is_some() {
+            each.push(host.clone());
+        } else {
+            let addresses = resolver.resolve(&dialled_name(host), host.port).await?;
+            each.extend(addresses.into_iter().map(|address| at_address(host, address)));
+        }
+    }
+    Ok(each)
+}
+
+fn at_address(host: &Host, address: SocketAddr) -> Host {
+    Host { address: Some(address.ip()), port: address.port(), ..host.clone() }
 }
 
 /// A host that is silent, unreachable, full or starting may still have one.
@@ -104,7 +133,7 @@ pub(super) async fn open(
     let session = |stream, address: SocketAddr| -> BoxFuture<'_, Result<_>> {
         Box::pin(async move {
             let session = negotiate(config, account, &host.name, tls, stream, address, deadline).await?;
-            Ok((session, Host { address: Some(address.ip()), port: address.port(), ..host.clone() }))
+            Ok((session, at_address(host, address)))
         })
     };
     dial::any_address(addresses, config.timeout, session, dial::is_settled)

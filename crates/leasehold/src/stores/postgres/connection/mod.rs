@@ -227,7 +227,7 @@ impl Connector {
         let account = &self.account().await?;
         let previous = locked(&self.latest).as_ref().and_then(|(_, identity)| *identity);
         dial::primary(&self.config, &self.dialler.resolver, previous, deadline, |host| {
-            Box::pin(self.open(account, host, role, deadline))
+            Box::pin(async move { self.open(account, &host, role, deadline).await })
         })
         .await
     }
