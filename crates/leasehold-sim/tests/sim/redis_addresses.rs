@@ -441,6 +441,21 @@ fn one_stale_seed_does_not_win_over_a_client_that_is_cut_off() {
 }
 
 #[test]
+fn one_stale_seed_does_not_win_while_the_other_names_are_gone() {
+    on_client(async {
+        let (ours, theirs) = (Cluster::start(), Cluster::start());
+        point_at(nodes(&ours));
+        set_name("other", Lookup::Unknown);
+        let (locks, guard) = holding("redis+cluster://db,other").await;
+        point_at(nodes(&theirs).take(1));
+        nodes(&ours).for_each(|node| take_down(node.machine, secs(18)));
+        sleep(secs(40)).await;
+        assert_eq!(guard.status(), Status::Held);
+        assert_granted_by(&*ours, &locks, "b").await;
+    });
+}
+
+#[test]
 fn rebuilt_cluster_is_found_through_the_seeds() {
     for is_silent in [false, true] {
         on_client(async move {

@@ -64,11 +64,9 @@ pub(super) async fn of_seeds(seeds: Vec<(Endpoint, Arc<Client>)>, known: NodeIds
 /// Returns an answer for each address of the seed.
 async fn ask_seed(client: &Client, seed: &Endpoint) -> Vec<Option<Report>> {
     let (context, resolver) = (&client.context, &client.context.dialler.resolver);
-    let peers = match clock::timeout_at(context.deadline(), resolver.resolve(&seed.host, seed.port)).await {
-        Some(Ok(peers)) => peers,
-        Some(Err(_)) if resolver.outage(&seed.host).is_none() => return Vec::new(),
-        _ => return vec![None],
-    };
+    let peers = clock::timeout_at(context.deadline(), resolver.resolve(&seed.host, seed.port)).await;
+    // A pod's name does not exist while it restarts, so that counts as a failure too.
+    let Some(Ok(peers)) = peers else { return vec![None] };
     let queries = peers.into_iter().map(|peer| async move { (peer, ask_peer(client, seed, peer).await) });
     let mut answers = join_all(queries).await;
     // A name can list each server under IPv4 and IPv6, of which only one may work.
