@@ -423,6 +423,19 @@ fn documented_sentinel_permissions_are_sufficient() {
 }
 
 #[test]
+fn lack_of_replicas_is_blamed_neither_on_a_failover_nor_on_permissions() {
+    let master =
+        leasehold_chaos::servers::RedisServer::builder().args(["--min-replicas-to-write", "1"]).start();
+    let sentinel = Layout::default().down_after_ms(60_000).watching(master.port());
+    let url = format!("redis+sentinel://127.0.0.1:{}/{MASTER}?timeout=30s", sentinel.port());
+    let error = block_on(connect(&url).mutex("a").try_lock()).unwrap_err();
+    assert!(error.to_string().contains("min-replicas-to-write"), "{error}");
+    let findings = block_on(leasehold::diagnose(&url));
+    let rights: Vec<_> = findings.iter().filter(|finding| finding.check == "rights").collect();
+    assert!(matches!(rights[..], [only] if only.found.contains("NOREPLICAS")), "{rights:#?}");
+}
+
+#[test]
 fn doctor_warns_if_an_isolated_master_would_outlast_the_failover() {
     let master =
         leasehold_chaos::servers::RedisServer::builder().args(["--min-replicas-to-write", "1"]).start();

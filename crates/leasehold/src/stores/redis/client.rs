@@ -70,7 +70,7 @@ impl Client {
         if rejection.is_cross_slot() {
             self.keyspace.respect_slots();
         }
-        let error = if self.context.sentinels().is_some() && rejection.ends_with_failover() {
+        let error = if self.context.sentinels().is_some() && rejection.is_not_master() {
             Error::unavailable("a failover is in progress: this server rejects writes")
                 .caused_by(rejection)
                 .advise("the sentinels will be asked for the new master")

@@ -164,10 +164,15 @@ pub(super) async fn permissions(
     }
     let replies = connection.send_all(&calls, client.deadline(None)).await?;
     let mut findings = push_messages(client, connection).await?;
+    let mut refusal = None;
     for ((permission, _), reply) in probes.iter().zip(&replies) {
         let Value::ServerError(error) = reply else { continue };
         let rejection = Rejection::of(error);
-        if let Some((_, meaning)) = OPTIONAL_PERMISSIONS.iter().find(|(optional, _)| optional == permission) {
+        if rejection.suggests_replacement() {
+            refusal = Some(rejection);
+        } else if let Some((_, meaning)) =
+            OPTIONAL_PERMISSIONS.iter().find(|(optional, _)| optional == permission)
+        {
             let found = format!("missing permission: {permission}");
             findings.push(Check("rights").note(found, *meaning));
         } else if rejection.is_missing_permission() {
@@ -183,6 +188,10 @@ pub(super) async fn permissions(
                     .warning(format!("{permission}: {rejection}"), "the permission could not be verified"),
             );
         }
+    }
+    if let Some(refusal) = refusal {
+        let meaning = "the server rejects all writes, so the permissions for them could not be verified";
+        findings.push(Check("rights").warning(refusal.to_string(), meaning));
     }
     if findings.is_empty() {
         let permissions = probes.iter().map(|(permission, _)| *permission).collect::<Vec<_>>().join(", ");
@@ -293,7 +302,7 @@ fn role(info: &ServerInfo) -> Finding {
         ),
         _ => check.note(
             "not reported by the server (INFO)",
-            "grant INFO to see whether a failover can lose a lock",
+            "grant INFO to see whether a failover can lose a lock, and to let holders reconnect while DNS is down",
         ),
     }
 }

@@ -53,11 +53,6 @@ impl Rejection {
         self.detail.contains("cluster support disabled")
     }
 
-    /// Whether a failover in progress can cause this error.
-    pub(super) fn ends_with_failover(&self) -> bool {
-        self.suggests_replacement() || self.code == "LOADING"
-    }
-
     /// Matches `NOPERM` and its variants for commands inside a script.
     pub(super) fn is_missing_permission(&self) -> bool {
         self.code == "NOPERM"
@@ -135,7 +130,7 @@ impl Rejection {
             "OOM" => rejected("the server's memory is full").advise("raise maxmemory, or free some"),
             "MISCONF" => rejected("the server cannot save to disk, and rejects writes until it can")
                 .advise("check its log"),
-            "NOREPLICAS" => unavailable("the server has too few replicas to accept writes"),
+            "NOREPLICAS" => unavailable("the server has too few replicas to accept writes").advise("min-replicas-to-write requires more: are they running, and can they reach it?"),
             "MOVED" | "ASK" | "CROSSSLOT" => {
                 rejected("the server is a cluster node").advise("connect to the cluster: redis+cluster://")
             }
