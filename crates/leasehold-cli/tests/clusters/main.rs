@@ -10,5 +10,6 @@ mod machine;
 mod network;
 mod postgres_failover;
 mod reach;
+mod recovery;
 mod redis_addresses;
 mod sites;
