@@ -3,10 +3,12 @@
 use futures_util::future::{join, join_all};
 use leasehold::Status;
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold_sim::checks;
 use leasehold_sim::network::Fate::{Late, Refused, Slow, SlowReply};
 use leasehold_sim::network::script;
+use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
+use leasehold_sim::stores::STORES;
+use leasehold_sim::{checks, scripted};
 
 use crate::setup::on_memory;
 
@@ -106,4 +108,33 @@ fn waiters_are_served_in_order_although_the_first_request_is_slow() {
         let tokens = join(waiters, release).await.0;
         assert!(tokens.is_sorted(), "{tokens:?}");
     });
+}
+
+#[test]
+fn fixed_lease_is_topped_up_once_after_a_wait_and_within_the_maximum_hold() {
+    for store in STORES {
+        for (wait, max_hold) in [(ms(2_700), secs(60)), (ms(5_500), secs(60)), (ms(2_700), secs(12))] {
+            scripted(async move {
+                let process = Process::start((store.start)()).await;
+                process
+                    .run(async move |process| {
+                        let mutex = process.locks.mutex("a").ttl(secs(12));
+                        let first = mutex.lock().await.unwrap();
+                        let fixed = mutex.renew(false).max_hold(max_hold);
+                        let release = async {
+                            sleep(wait).await;
+                            drop(first);
+                        };
+                        let guard = join(fixed.lock(), release).await.0.unwrap();
+                        let granted = now();
+                        guard.lost().await;
+                        let lasted = now().since(granted);
+                        let expected =
+                            if max_hold == secs(12) { secs(9)..secs(12) } else { ms(10_600)..secs(13) };
+                        assert!(expected.contains(&lasted), "{}: {lasted:?} after {wait:?}", store.name);
+                    })
+                    .await;
+            });
+        }
+    }
 }

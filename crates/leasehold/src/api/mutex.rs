@@ -536,6 +536,9 @@ impl Mutex {
             lock.held_lock().state().lease.request_top_up();
             let held = Held { extend: Some(claim.ttl), ..lock.held_lock().held.clone() };
             let _ = self.keeper.renew_now(lock.held_lock(), held).await;
+        } else if !renew && was_hand_off {
+            // The lease counts from the waiter's last request, which may have been long before the hand-off.
+            self.keeper.top_up_if_short(lock.held_lock());
         }
         if let Some((replication, is_required)) = replicas {
             let lease = grant.ttl.min(claim.ttl);

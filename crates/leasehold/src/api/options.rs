@@ -127,7 +127,8 @@ macro_rules! option_methods {
         }
 
         /// Sets whether the lock is renewed in the background while its guard lives. Without renewal it
-        /// expires after one TTL.
+        /// expires after one TTL. After a wait, the lease can start shorter. If more than a tenth of the TTL is missing,
+        /// it is extended once in the background, within the maximum hold.
         ///
         /// # Default
         /// True, because work often takes longer than expected.

@@ -275,6 +275,11 @@ impl Lease {
         if self.loss(now).is_some() { Duration::ZERO } else { self.promised_until().since(now) }
     }
 
+    /// Whether more than a tenth of the TTL is missing, and the maximum hold allows more.
+    pub(crate) fn is_short(&self, now: Instant) -> bool {
+        valid_until(now, self.ttl).since(self.valid_until) > self.ttl / 10 && !self.is_capped()
+    }
+
     /// Requests one extension to the full TTL, retried until it succeeds, although renewal is off.
     pub(crate) fn request_top_up(&mut self) {
         self.needs_top_up = true;
