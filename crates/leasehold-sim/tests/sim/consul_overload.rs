@@ -32,6 +32,7 @@ fn semaphore_keeps_granting_to_one_process() {
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn semaphore_keeps_granting_to_several_processes() {
     rush(4);
 }

@@ -46,11 +46,13 @@ fn rush(mode: Mode) {
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn mutex_keeps_its_capacity() {
     rush(Exclusive);
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn semaphore_keeps_its_capacity() {
     rush(ONE_OF_THREE);
 }

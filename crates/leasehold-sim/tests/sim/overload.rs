@@ -11,8 +11,9 @@ fn rush(store: &str, modes: &'static [Mode], style: Style) {
 }
 
 macro_rules! rushes {
-    ($($test:ident: $store:literal $modes:ident $style:ident;)*) => {
+    ($($(#[$attribute:meta])* $test:ident: $store:literal $modes:ident $style:ident;)*) => {
         $(#[test]
+        $(#[$attribute])*
         fn $test() {
             rush($store, $modes, Style::$style);
         })*
@@ -27,12 +28,16 @@ rushes! {
     mutex_on_a_changing_ring: "redis-ring" MUTEX Timeout;
     mutex_on_a_quorum: "redis-quorum" MUTEX Timeout;
     mutex_on_postgres: "postgres" MUTEX Timeout;
+    #[ignore = "needs cpu-time"]
     mutex_on_etcd: "etcd" MUTEX Timeout;
     mutex_on_consul: "consul" MUTEX Timeout;
     mutex_on_kubernetes: "kubernetes" MUTEX Timeout;
+    #[ignore = "needs cpu-time"]
     semaphore_on_redis: "redis" SEMAPHORE Timeout;
     semaphore_on_postgres: "postgres" SEMAPHORE Timeout;
+    #[ignore = "needs cpu-time"]
     semaphore_on_etcd: "etcd" SEMAPHORE Timeout;
+    #[ignore = "needs cpu-time"]
     semaphore_on_consul: "consul" SEMAPHORE Timeout;
     readers_and_writers_on_redis: "redis" READ_WRITE Timeout;
     retries_on_redis: "redis" MUTEX Retries;

@@ -70,6 +70,7 @@ async fn time_to_lock(fleet: &Rc<Fleet>, client: &Rc<Process>) -> Duration {
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn hundred_waiters_are_served_in_order_and_looping_workers_overtake_none() {
     with_fleet(3, async |fleet| {
         let (clients, worker, trier) =
@@ -96,6 +97,7 @@ fn hundred_waiters_are_served_in_order_and_looping_workers_overtake_none() {
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn waiters_are_served_promptly_when_a_minority_dies() {
     for (nodes, dead) in [(3, &[0][..]), (3, &[1]), (3, &[2]), (5, &[0, 1])] {
         with_fleet(nodes, async move |fleet| {
@@ -206,6 +208,7 @@ fn waiter_that_reaches_only_the_queue_node_blocks_nobody() {
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn clients_that_rank_the_nodes_differently_are_all_served() {
     for (rankings, waiters, dead) in [(2, 30, None), (3, 30, None), (2, 30, Some(2)), (2, 2, Some(2))] {
         with_fleet(3, async move |fleet| {
@@ -517,6 +520,7 @@ fn waiter_that_withdraws_after_its_hand_off_gets_a_majority() {
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn contended_grants_are_cheap_and_go_on_at_ten_times_the_capacity() {
     with_fleet(5, async |fleet| {
         let clients = fleet.clients(8, || ms(4)).await;

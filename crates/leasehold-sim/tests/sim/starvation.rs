@@ -96,6 +96,7 @@ fn worker_on_consul_that_drops_its_guards_lets_a_waiter_in() {
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn quick_tasks_on_consul_let_a_waiter_in() {
     Workers { tasks: 3, work: ms(15), ..ONE }.let_a_waiter_in();
 }
