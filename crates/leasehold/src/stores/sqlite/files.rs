@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use super::platform::{self, FileId, Reach};
 use crate::clock;
-use crate::types::{Error, Result};
+use crate::types::{Error, Result, ULIMIT_ADVICE};
 
 /// The size of the smallest non-empty SQLite database.
 const SMALLEST_DATABASE: u64 = 512;
@@ -33,6 +33,8 @@ pub(super) fn advice(cause: &io::Error) -> &'static str {
         io::ErrorKind::QuotaExceeded => "the quota is used up: free some space, or use another path",
         io::ErrorKind::FileTooLarge => "raise the file size limit of this process (ulimit -f)",
         io::ErrorKind::NotFound => "the path does not exist and creating it is disabled",
+        // EMFILE has no `ErrorKind`, and the same number on Linux and macOS.
+        _ if cause.raw_os_error() == Some(24) => ULIMIT_ADVICE,
         _ => "use another path",
     }
 }

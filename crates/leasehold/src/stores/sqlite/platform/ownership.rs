@@ -38,7 +38,7 @@ pub(crate) struct Directory {
 /// Creates a directory and its parents. In another user's `HOME` (`sudo -E`), they belong to that user.
 pub(crate) fn create_directories(path: &Path) -> io::Result<Directory> {
     let Some((home, below)) = in_foreign_home(path) else {
-        DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(path)?;
+        create_missing(path)?;
         let handle = rustix::fs::open(path, SEARCH | OFlags::CLOEXEC, Mode::empty())?.into();
         return Ok(Directory { handle, home: None });
     };
@@ -53,10 +53,29 @@ pub(crate) fn create_directories(path: &Path) -> io::Result<Directory> {
             openat(&handle, name, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?
                 .into();
         if made.is_ok() {
+            undo_umask(&handle, PRIVATE_DIRECTORY);
             copy_owner(&handle, &home);
         }
     }
     Ok(Directory { handle, home: Some(home) })
+}
+
+fn create_missing(path: &Path) -> io::Result<()> {
+    let missing: Vec<_> = path.ancestors().take_while(|ancestor| !ancestor.is_dir()).collect();
+    for directory in missing.into_iter().rev() {
+        match create_private_directory(directory) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => {}
+            created => created?,
+        }
+    }
+    Ok(())
+}
+
+/// Restores the owner's permissions, where permitted. A umask such as 0177 would leave a database that nobody can use.
+fn undo_umask(file: &File, wanted: u32) {
+    if let Some(found) = file.metadata().ok().filter(|found| found.mode() & wanted != wanted) {
+        let _ = file.set_permissions(Permissions::from_mode(found.mode() | wanted));
+    }
 }
 
 /// If root is running with another user's `HOME`: that directory, and the canonical `path` relative to it.
@@ -78,6 +97,7 @@ impl Directory {
         let is_for_group = self.handle.metadata()?.mode() & 0o3020 == 0o2020;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = File::from(openat(&self.handle, name, flags, Mode::RUSR | Mode::WUSR)?);
+        undo_umask(&file, PRIVATE_FILE);
         if is_for_group {
             file.set_permissions(Permissions::from_mode(GROUP_FILE))?;
         } else if let Some(home) = &self.home {
@@ -96,7 +116,14 @@ pub(crate) fn private() -> OpenOptions {
 }
 
 pub(crate) fn create_private_directory(path: &Path) -> io::Result<()> {
-    DirBuilder::new().mode(PRIVATE_DIRECTORY).create(path)
+    DirBuilder::new().mode(PRIVATE_DIRECTORY).create(path)?;
+    match rustix::fs::open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+        Ok(directory) => undo_umask(&directory.into(), PRIVATE_DIRECTORY),
+        // The umask forbids even reading. That does not stop root, so root never uses the path.
+        Err(Errno::ACCESS) => fs::set_permissions(path, Permissions::from_mode(PRIVATE_DIRECTORY))?,
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
 }
 
 /// [`match_database`] for a directory.
@@ -119,7 +146,7 @@ pub(crate) fn match_database(file: &File, database: &Metadata) {
         write = 0;
     }
     let (read, search) = (write << 1, if found.is_dir() { write >> 1 } else { 0 });
-    let mode = found.mode() | read | write | search;
+    let mode = found.mode() | PRIVATE_FILE | read | write | search;
     if mode != found.mode() {
         let _ = file.set_permissions(Permissions::from_mode(mode));
     }

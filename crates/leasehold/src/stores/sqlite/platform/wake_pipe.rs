@@ -90,7 +90,15 @@ pub(crate) fn notify(path: &Path, claim: ClaimId) -> io::Result<()> {
 /// It is opened for reading and writing, so that readers never see EOF and writers never get SIGPIPE.
 fn create_pipe(path: &Path, database: &Metadata) -> io::Result<File> {
     mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)?;
-    let pipe = private().read(true).write(true).open(path)?;
+    let open = || private().read(true).write(true).open(path);
+    let pipe = match open() {
+        // The umask has removed the owner's permissions. That does not stop root, so root never uses the path.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            rustix::fs::chmod(path, Mode::RUSR | Mode::WUSR)?;
+            open()?
+        }
+        opened => opened?,
+    };
     match_database(&pipe, database);
     Ok(pipe)
 }
