@@ -14,14 +14,16 @@ use super::connection::{Database, IfMissing};
 use super::per_process::PerProcess;
 use super::schedule::Events;
 use super::{Options, open};
-use crate::clock;
 use crate::clock::task::{catch_panic, locked};
+use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result, ULIMIT_ADVICE};
 
 /// Requests per turn at the gate, which bounds how long other processes wait.
 const MAX_BATCH: usize = 32;
-/// Long enough for a slow disk or a queue of processes at the gate.
+/// How long a request waits for a thread that finishes nothing. Long enough for a slow disk or a queue of processes at the gate.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request waits for a thread that is busy with others, as with the claims of a large set.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long dropping a store waits for the thread to clean up.
 const DROP_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long an exiting process waits for the final checkpoint. Exiting earlier leaves the log behind.
@@ -71,6 +73,8 @@ type Responder = Box<dyn FnOnce(Result<()>) + Send>;
 pub(super) struct Worker {
     jobs: Option<Arc<Sender<(Lane, Job)>>>,
     ended: Mutex<Receiver<()>>,
+    /// When the thread last finished a batch.
+    progress: Arc<Mutex<Instant>>,
     location: Arc<str>,
     /// The process that has the thread.
     process: u32,
@@ -96,6 +100,8 @@ impl Worker {
         let alert = alert_to(Arc::downgrade(&jobs));
         let (opened, answer) = oneshot::channel();
         let (exiting, ended) = channel::<()>();
+        let progress = Arc::new(Mutex::new(clock::now()));
+        let finished = progress.clone();
         let work = move || {
             barrier::subscribe(&alert);
             let mut database = match Database::open(&path, &options, &|| !opened.is_closed()) {
@@ -107,7 +113,7 @@ impl Worker {
             let seen = (read(&database), database.location.clone());
             if opened.send(Ok(seen)).is_ok() {
                 let mut backlog = Backlog::new();
-                while catch_panic(|| serve(&mut database, &inbox, &mut backlog)).is_none() {
+                while catch_panic(|| serve(&mut database, &inbox, &mut backlog, &finished)).is_none() {
                     database.recover();
                 }
             }
@@ -123,13 +129,22 @@ impl Worker {
         let answer = clock::timeout_at(clock::now().plus(TIMEOUT), answer).await;
         let answer = answer.ok_or_else(|| timed_out(ErrorKind::Unavailable, "opening", &location))?;
         let (seen, location) = answer.unwrap_or_else(|_| Err(ended_early()))?;
-        Ok((Self { jobs: Some(jobs), ended: Mutex::new(ended), location, process: clock::process() }, seen))
+        Ok((
+            Self {
+                jobs: Some(jobs),
+                ended: Mutex::new(ended),
+                progress,
+                location,
+                process: clock::process(),
+            },
+            seen,
+        ))
     }
 
     /// Runs read-only `work` on the thread, bypassing the gate.
     ///
     /// # Errors
-    /// Those of `work`, and `Unavailable` after five seconds: an earlier request may be stuck at the gate.
+    /// Those of `work`, and `Unavailable` after a timeout: an earlier request may be stuck at the gate.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         lane: Lane,
@@ -145,10 +160,7 @@ impl Worker {
             Some(responder(reply, found))
         }));
         self.send(lane, job)?;
-        match clock::timeout_at(clock::now().plus(TIMEOUT), answer).await {
-            Some(answer) => answer.unwrap_or_else(|_| Err(ended_early())),
-            None => Err(timed_out(ErrorKind::Unavailable, "reading", &self.location)),
-        }
+        self.wait(answer, "reading", || ErrorKind::Unavailable).await
     }
 
     /// Runs `work` on the thread, once `take_gate` has succeeded.
@@ -157,7 +169,7 @@ impl Worker {
     /// If this is dropped before `work` starts, it never runs; otherwise it completes.
     ///
     /// # Errors
-    /// Those of `work`. After five seconds, `Unknown` if it has started, or `Unavailable` if it never will.
+    /// Those of `work`. After a timeout, `Unknown` if it has started, or `Unavailable` if it never will.
     pub(super) async fn transact<T: Send + 'static>(
         &self,
         lane: Lane,
@@ -180,12 +192,36 @@ impl Worker {
             Some(responder(reply, entered.and_then(|()| work(database))))
         }));
         self.send(lane, job)?;
-        if let Some(answer) = clock::timeout_at(clock::now().plus(TIMEOUT), answer).await {
-            return answer.unwrap_or_else(|_| Err(ended_early()));
+        let give_up = || {
+            let is_begun = decided.swap(true, Ordering::AcqRel);
+            if is_begun { ErrorKind::Unknown } else { ErrorKind::Unavailable }
+        };
+        self.wait(answer, "writing to", give_up).await
+    }
+
+    /// Waits for a reply while the thread makes progress. At a timeout, `give_up` tells what became of the request.
+    async fn wait<T>(
+        &self,
+        mut answer: oneshot::Receiver<Result<T>>,
+        what: &str,
+        give_up: impl FnOnce() -> ErrorKind,
+    ) -> Result<T> {
+        let sent = clock::now();
+        let limit = sent.plus(BACKLOG_TIMEOUT);
+        let mut stuck_at = sent.plus(TIMEOUT);
+        loop {
+            if let Some(answer) = clock::timeout_at(stuck_at.min(limit), &mut answer).await {
+                return answer.unwrap_or_else(|_| Err(ended_early()));
+            }
+            stuck_at = locked(&self.progress).plus(TIMEOUT);
+            if clock::now() >= stuck_at {
+                return Err(timed_out(give_up(), what, &self.location));
+            }
+            if clock::now() >= limit {
+                let advice = "it works, but cannot keep up with this process: take fewer locks at once, or raise their TTL";
+                return Err(timed_out(give_up(), what, &self.location).advise(advice));
+            }
         }
-        let is_begun = decided.swap(true, Ordering::AcqRel);
-        let kind = if is_begun { ErrorKind::Unknown } else { ErrorKind::Unavailable };
-        Err(timed_out(kind, "writing to", &self.location))
     }
 
     fn send(&self, lane: Lane, job: Job) -> Result<()> {
@@ -241,7 +277,12 @@ fn responder<T: Send + 'static>(reply: oneshot::Sender<Result<T>>, outcome: Resu
 }
 
 /// Serves jobs in batches until the handle is dropped.
-fn serve(database: &mut Database, inbox: &Receiver<(Lane, Job)>, backlog: &mut Backlog<Job>) {
+fn serve(
+    database: &mut Database,
+    inbox: &Receiver<(Lane, Job)>,
+    backlog: &mut Backlog<Job>,
+    progress: &Mutex<Instant>,
+) {
     let (mut ready, mut open) = (Vec::with_capacity(MAX_BATCH), Vec::with_capacity(MAX_BATCH));
     let mut next = || {
         for (lane, job) in inbox.try_iter() {
@@ -262,6 +303,7 @@ fn serve(database: &mut Database, inbox: &Receiver<(Lane, Job)>, backlog: &mut B
         }
         commit(database, &mut open, &mut ready);
         database.release_gate();
+        *locked(progress) = clock::now();
         // Reply only now, so that a process stopped right after its reply does not hold the gate. A caller's
         // waker may panic.
         for (answer, committed) in ready.drain(..) {
@@ -325,6 +367,19 @@ mod tests {
         let served = locked(&served);
         assert!(served[..4].contains(&100) && served[..4].contains(&101), "{served:?}");
         assert!(served.iter().filter(|number| **number < 100).is_sorted(), "{served:?}");
+    }
+
+    #[test]
+    fn backlog_that_takes_longer_than_the_timeout_is_served() {
+        let directory = tempfile::tempdir().unwrap();
+        let (worker, ()) =
+            block_on(Worker::start(directory.path().join("db"), Options::default(), |_| ())).unwrap();
+        let slow = |_: &mut Database| {
+            block_on(clock::sleep(TIMEOUT / 250));
+            Ok(())
+        };
+        let calls = (0..270).map(|_| worker.transact(Lane::Other, Database::take_existing_gate, slow));
+        block_on(futures_util::future::try_join_all(calls)).unwrap();
     }
 
     #[test]
