@@ -1,4 +1,4 @@
-# A small image with only the statically linked command. Build it from the repository root:
+# A small image with only the statically linked command and CA certificates. Build it from the repository root:
 #
 #   docker build -f packaging/Dockerfile -t leasehold .
 #   docker run --rm -e LEASEHOLD_STORE=redis://db:6379 leasehold ls
@@ -9,12 +9,13 @@
 #
 # and write ENTRYPOINT ["leasehold", "run", "NAME", "--"] there.
 FROM rust:1.89-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends musl-tools && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates musl-tools && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
 RUN scripts/build-static && cp target/*-linux-musl/dist/leasehold /leasehold
 
 FROM scratch
 COPY --from=build /leasehold /leasehold
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 USER 65534:65534
 ENTRYPOINT ["/leasehold"]

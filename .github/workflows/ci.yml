@@ -155,6 +155,8 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - run: docker build --file packaging/Dockerfile --tag leasehold .
+      - name: Check that the image has CA certificates
+        run: docker cp "$(docker create leasehold):/etc/ssl/certs/ca-certificates.crt" - | grep -ac "BEGIN CERTIFICATE"
       - name: Take the program from the image, and pack it with its licences
         run: |
           mkdir static dist

@@ -1,6 +1,7 @@
 //! OpenTelemetry traces, exported only if the standard environment variables request them.
 
 use std::collections::HashMap;
+use std::error::Error as _;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,11 +12,14 @@ use leasehold::observe::TARGET;
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry::{Context, Key};
-use opentelemetry_otlp::{RetryPolicy, SpanExporter, WithHttpConfig as _};
+use opentelemetry_otlp::{
+    OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, RetryPolicy, SpanExporter, WithHttpConfig as _,
+};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter as Export};
+use reqwest::blocking::Client;
 use tracing::field::Empty;
 use tracing::{Instrument as _, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
@@ -33,6 +37,7 @@ const RETRIES: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
+const TIMEOUTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"];
 const COMPRESSIONS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_COMPRESSION", "OTEL_EXPORTER_OTLP_COMPRESSION"];
 
 #[derive(Debug, Default)]
@@ -172,7 +177,35 @@ fn exporter() -> Result<SpanExporter, String> {
         .with_max_jitter(RETRY_AFTER);
     // The original error may contain the URL.
     let unable = |_| format!("cannot create an exporter for {}", ENDPOINTS[1]);
-    SpanExporter::builder().with_http().with_retry_policy(retries).build().map_err(unable)
+    // A blocking client cannot be built on a runtime's thread.
+    let building =
+        thread::Builder::new().spawn(client).map_err(|error| format!("cannot start a thread: {error}"))?;
+    let client = building.join().map_err(|_| "cannot create an HTTP client")??;
+    SpanExporter::builder()
+        .with_http()
+        .with_http_client(client)
+        .with_retry_policy(retries)
+        .build()
+        .map_err(unable)
+}
+
+/// Unlike the exporter's own client, this one needs the system's CA certificates only for `https://`.
+fn client() -> Result<Client, String> {
+    let millis = TIMEOUTS.iter().find_map(|name| env::var(name).ok()?.parse().ok());
+    let timeout = millis.map_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis);
+    // Even `http://` can lead to TLS, through a proxy or a redirect.
+    if let Ok(client) = Client::builder().timeout(timeout).build() {
+        return Ok(client);
+    }
+    let plain = Client::builder().timeout(timeout).tls_certs_only([]).build();
+    let plain = plain
+        .map_err(|error| format!("cannot create an HTTP client: {}", error.source().unwrap_or(&error)))?;
+    if first_set(&ENDPOINTS).is_some_and(|(_, url)| url.to_ascii_lowercase().starts_with("https:")) {
+        return Err(
+            "https:// needs CA certificates, and none were found; install them or set SSL_CERT_FILE".into()
+        );
+    }
+    Ok(plain)
 }
 
 /// The resource from the environment. The service name defaults to `leasehold`.

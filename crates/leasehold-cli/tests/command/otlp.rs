@@ -337,3 +337,17 @@ fn nothing_is_exported_unless_enabled() {
     }
     assert_eq!(collector.requests().len(), 0);
 }
+
+#[test]
+fn only_https_needs_ca_certificates() {
+    let (env, collector) = (TestEnv::new(), Collector::good());
+    std::fs::create_dir(env.path("empty")).unwrap();
+    let none = [("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "empty"), ("OTEL_BSP_SCHEDULE_DELAY", "10")];
+    let mut hold = env.leasehold(["hold", "x", "--parent", &std::process::id().to_string()]);
+    export_to(&mut hold, &collector.url()).envs(none).stdout(Stdio::piped());
+    let holding = Running::start(hold);
+    eventually("a span arrives", || !collector.spans().is_empty());
+    holding.terminate();
+    let output = run(&env, &collector.url().replace("http:", "https:"), &none, "true");
+    assert!(output.status.success() && text(&output.stderr).contains("needs CA certificates"), "{output:?}");
+}
