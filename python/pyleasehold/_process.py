@@ -72,6 +72,9 @@ def prepare() -> None:
         from multiprocessing.util import Finalize
 
         Finalize(None, _at_exit, exitpriority=-100)
+        # A spawned child goes on to run its exit handlers.
+        if multiprocessing.get_start_method(allow_none=True) != "spawn":
+            Finalize(None, _withdraw_waits, exitpriority=-101)
 
 
 def _at_exit() -> None:
@@ -84,12 +87,45 @@ def _at_exit() -> None:
             if hold:
                 # A cancelled release goes on in the background.
                 hold.release(None).cancel()
+    _flush_stores()
+
+
+def _flush_stores() -> None:
     for it in list(stores):
         if (store := it()) and (call := store.flush()):
             call.wait(False)
 
 
-atexit.register(_at_exit)
+def _withdraw_waits() -> None:
+    """Leaves every queue, so that no lock is handed to a dead process."""
+    # A child of `multiprocessing` joins its threads only after this.
+    if threading := sys.modules.get("threading"):
+        others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
+        if not all(thread.daemon for thread in others):
+            return
+    if _native.withdraw_waits():
+        _flush_stores()
+
+
+class _ExitHandler:
+    """Withdraws the waits when `atexit` drops its handlers, which it does after calling all of them.
+
+    Any earlier, a handler that was registered before this one could join a thread whose wait will never end.
+    """
+
+    # A forked child may drop the handlers without calling them.
+    called_in = 0
+
+    def __call__(self) -> None:
+        self.called_in = os.getpid()
+        _at_exit()
+
+    def __del__(self) -> None:
+        if self.called_in and self.called_in == os.getpid():
+            _withdraw_waits()
+
+
+atexit.register(_ExitHandler())
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_native.before_fork, after_in_parent=_native.after_fork, after_in_child=_native.after_fork

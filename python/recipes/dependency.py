@@ -5,15 +5,25 @@ LEASEHOLD_STORE=redis://localhost uvicorn --workers 4 dependency:app
 
 import os
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Annotated
 
 import pyleasehold
 from fastapi import Depends, FastAPI, HTTPException
 
-app = FastAPI()
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
 # Well below the clients' timeout, so that a request that gets the lock still has time for its work.
 WAIT = float(os.environ.get("LOCK_WAIT_SECONDS", "5"))
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    yield
+    # Finishes the releases of cancelled requests. After SIGTERM, uvicorn runs no exit handlers.
+    await locks.close_async()
+
+
+app = FastAPI(lifespan=lifespan)
 
 
 # Async even for a `def` endpoint: waiters in a plain `def` would take all 40 threads, leaving the holder none.

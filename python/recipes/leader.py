@@ -11,7 +11,8 @@ from contextlib import asynccontextmanager, suppress
 import pyleasehold
 from fastapi import FastAPI
 
-election = pyleasehold.connect(os.environ["LEASEHOLD_STORE"]).election("cleaner", ttl=10)
+locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
+election = locks.election("cleaner", ttl=10)
 
 
 async def clean(term):
@@ -39,6 +40,8 @@ async def lifespan(app):
     campaign.cancel()  # hands over to the next candidate
     with suppress(asyncio.CancelledError):
         await campaign
+    # Waits until a standby has left the queue. After SIGTERM, uvicorn runs no exit handlers.
+    await locks.close_async()
 
 
 app = FastAPI(lifespan=lifespan)

@@ -7,6 +7,7 @@ import os
 
 import pyleasehold
 from celery import Celery
+from celery.signals import worker_process_shutdown
 
 app = Celery("retries")
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
@@ -14,6 +15,12 @@ locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
 account = locks.mutex("lock:account:{account_id}", wait=0, beyond_grace=True)
 
 PASSING = (pyleasehold.Busy, pyleasehold.LockLost, pyleasehold.Unavailable, pyleasehold.OutcomeUnknown)
+
+
+@worker_process_shutdown.connect
+def close_locks(**_: object) -> None:
+    """Celery's child processes run no exit handlers."""
+    locks.close()
 
 
 def settle(account_id: int, held: pyleasehold.Held) -> None:

@@ -26,6 +26,13 @@ def post_worker_init(worker):
     scheduler.start()
 
 
+def worker_exit(server: object, worker: object) -> None:
+    """Another hook. It lets a running job finish and release its lock."""
+    if scheduler.running:
+        scheduler.shutdown()
+    locks.close()
+
+
 def app(environ, start_response):
     start_response("200 OK", [("Content-Type", "text/plain")])
     return [b"ok\n"]

@@ -7,9 +7,16 @@ import os
 
 import pyleasehold
 from celery import Celery, Task
+from celery.signals import worker_process_shutdown
 
 app = Celery("tasks")
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
+
+
+@worker_process_shutdown.connect
+def close_locks(**_: object) -> None:
+    """Celery's child processes run no exit handlers."""
+    locks.close()
 
 
 def synchronize(account_id, fencing_token):

@@ -15,6 +15,7 @@ mod options;
 mod process;
 mod reports;
 mod store;
+mod waits;
 mod world;
 
 use pyo3::prelude::*;
@@ -42,6 +43,8 @@ mod _native {
     use crate::process::{after_fork, before_fork};
     #[pymodule_export]
     use crate::store::Store;
+    #[pymodule_export]
+    use crate::waits::withdraw_waits;
     #[pymodule_export]
     use crate::world::World;
 

@@ -14,6 +14,7 @@ use crate::convert::{self, exception, invalid, raised};
 use crate::hold::{Hold, Job};
 use crate::options::{Options, Schedule};
 use crate::process::{Owned, locked};
+use crate::waits::until_exit;
 use crate::{credentials, logs, reports, world};
 
 /// How long closing or exiting waits for releases in flight.
@@ -91,11 +92,15 @@ impl Store {
     fn acquire(&self, names: &Bound<'_, PyTuple>, options: &Options) -> PyResult<Call> {
         if names.len() > 1 {
             let set = self.set(names, options)?;
-            return Ok(Call::new(async move { set.lock().await.map(Hold::reply_for_set) }));
+            return Ok(until_exit(async move { set.lock().await.map(Hold::reply_for_set) }));
         }
         let mutex = self.mutex(&names.get_item(0)?, options)?;
         let lock = || async move { Ok(Hold::reply(mutex.lock().await?, None)) };
-        Ok(if options.is_candidate { Call::new(logs::STANDBY.scope((), lock())) } else { Call::new(lock()) })
+        Ok(if options.is_candidate {
+            until_exit(logs::STANDBY.scope((), lock()))
+        } else {
+            until_exit(lock())
+        })
     }
 
     /// Returns a `Hold` or `None`.
@@ -103,12 +108,12 @@ impl Store {
         let busy = || reply(None::<bool>);
         if names.len() > 1 {
             let set = self.set(names, options)?;
-            return Ok(Call::new(
-                async move { Ok(set.try_lock().await?.map_or_else(busy, Hold::reply_for_set)) },
-            ));
+            return Ok(until_exit(async move {
+                Ok(set.try_lock().await?.map_or_else(busy, Hold::reply_for_set))
+            }));
         }
         let mutex = self.mutex(&names.get_item(0)?, options)?;
-        Ok(Call::new(
+        Ok(until_exit(
             async move { Ok(mutex.try_lock().await?.map_or_else(busy, |it| Hold::reply(it, None))) },
         ))
     }
@@ -132,7 +137,7 @@ impl Store {
     /// Returns a `Hold` if the job is due, and raises `AlreadyRan` otherwise.
     fn begin(&self, name: &Bound<'_, PyAny>, options: &Options, schedule: &Schedule) -> PyResult<Call> {
         let (mutex, schedule) = (self.mutex(name, options)?, schedule.0.clone());
-        Ok(Call::new(async move {
+        Ok(until_exit(async move {
             Ok(match mutex.begin_once(&schedule).await? {
                 Begun::Due(guard, run) => Hold::reply(guard, Some(Job::Once(run))),
                 Begun::Done(past) => already_ran(past, &schedule),
@@ -149,7 +154,7 @@ impl Store {
     ) -> PyResult<Call> {
         let (mutex, called) = (self.mutex(name, options)?, self.locks(name.py())?.clock().now());
         let limit = overdue_after.map(|limit| convert::duration(limit, "overdue_after")).transpose()?;
-        Ok(Call::new(async move {
+        Ok(until_exit(async move {
             let guard = mutex.lock_for_job().await?;
             let log = RunLog::start_since(&guard, called, limit).await?;
             Ok(Hold::reply(guard, Some(Job::Recorded(log))))

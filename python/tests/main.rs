@@ -164,6 +164,12 @@ fn recipes() {
 }
 
 #[test]
+fn shutdown() {
+    let (redis, postgres, etcd) = (RedisServer::start(), PostgresServer::start(), EtcdServer::start());
+    pytest("shutdown", &[("REDIS", redis.url()), ("POSTGRES", postgres.url()), ("ETCD", etcd.url())]);
+}
+
+#[test]
 fn stubs_match_the_extension() {
     python("python", &["-m", "mypy.stubtest", "pyleasehold._native"], &[]);
 }
