@@ -37,11 +37,13 @@ fn main() -> ExitCode {
     ExitCode::from(status.code())
 }
 
-/// Some dependencies panic when they cannot start a thread, for example to resolve a host name.
+/// Some dependencies panic when they cannot open a socket, or start a thread, for example to resolve a host name.
 fn report_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let text = panic.to_string().replace('\n', " ");
     if text.contains("Resource temporarily unavailable") {
         log("cannot start a thread (check the process limit: ulimit -u)");
+    } else if text.contains("Too many open files") {
+        log("Too many open files (check the limit: ulimit -n)");
     } else {
         log(&format!("internal error: {text}"));
     }

@@ -58,6 +58,8 @@ pub(crate) enum Message {
     Failed(i32),
     /// To the runner: the command left this process running, and it is being stopped.
     Leftover { pid: i32, name: String },
+    /// To the runner: the command exited a while ago, and this descendant is still awaited.
+    Awaited { pid: i32, name: String },
     /// To the runner: the guardian's final message.
     Done(Report),
 }
@@ -83,8 +85,8 @@ impl Hook {
 /// How the command and its descendants finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// The command's status, or the launcher's if the command was never executed.
-    pub(crate) status: ExitStatus,
+    /// The command's status, or the launcher's if the command was never executed. `None` if the system withheld it.
+    pub(crate) status: Option<ExitStatus>,
     pub(crate) executed: bool,
     /// Whether the command was stopped because the lock or the runner was lost.
     pub(crate) cut_short: bool,

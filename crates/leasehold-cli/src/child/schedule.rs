@@ -1,15 +1,22 @@
 //! Decides when to signal and kill the command: a pure state machine, without processes or a clock.
 
+use std::time::Duration;
+
 use leasehold::clock::Instant;
 
 use crate::child::policy::{OnLost, StopPolicy};
 use crate::exit::ExitStatus;
+
+/// How long descendants are awaited before the user is told which.
+const REMINDER_DELAY: Duration = Duration::from_secs(60);
 
 /// What to do to the command's process tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Send this signal to every process.
     Signal(i32),
+    /// Send SIGTERM to the processes that have not had one. Many programs abort their cleanup at the second.
+    CleanUp,
     /// Kill every process. Repeated until none remain.
     Kill,
 }
@@ -39,6 +46,7 @@ pub(crate) struct StopSchedule {
     timed_out: bool,
     /// The signal that ended the wait for the descendants.
     wait_ended_by: Option<i32>,
+    remind_at: Instant,
 }
 
 impl StopSchedule {
@@ -51,6 +59,7 @@ impl StopSchedule {
             cut_short: false,
             timed_out: false,
             wait_ended_by: None,
+            remind_at: Instant::FAR,
         }
     }
 
@@ -103,14 +112,14 @@ impl StopSchedule {
         self.is_working().then(|| {
             self.end_wait(OnLost::TERM);
             self.timed_out = true;
-            self.terminate(now)
+            self.begin_stop(now);
+            Action::Signal(OnLost::TERM)
         })
     }
 
     /// Starts a graceful stop while the lock is still held.
-    fn terminate(&mut self, now: Instant) -> Action {
+    fn begin_stop(&mut self, now: Instant) {
         self.phase = Phase::Stopping { kill_at: now.plus(self.policy.kill_after).min(self.kill_time()) };
-        Action::Signal(OnLost::TERM)
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -137,6 +146,7 @@ impl StopSchedule {
         self.cut_short |= running;
         self.end_wait(match action {
             Action::Signal(number) => number,
+            Action::CleanUp => OnLost::TERM,
             Action::Kill => OnLost::KILL,
         });
         let kill_at = now.plus(self.policy.kill_after).min(self.kill_time());
@@ -151,6 +161,21 @@ impl StopSchedule {
             Phase::Running => Phase::Lingering { until: now.plus(self.policy.linger) },
             other => other,
         };
+        self.remind_at = now.plus(REMINDER_DELAY);
+    }
+
+    /// When to report the descendants that are still awaited.
+    pub(crate) fn reminder_time(&self) -> Instant {
+        if self.phase == Phase::AwaitingChildren { self.remind_at } else { Instant::FAR }
+    }
+
+    /// Whether to report them now. True at most once.
+    pub(crate) fn take_reminder(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.reminder_time();
+        if is_due {
+            self.remind_at = Instant::FAR;
+        }
+        is_due
     }
 
     /// Advances to `now` and returns the action that is due.
@@ -159,7 +184,10 @@ impl StopSchedule {
             Phase::Running | Phase::AwaitingChildren | Phase::Lingering { .. } if now >= self.stop_time() => {
                 self.stop(now)
             }
-            Phase::Lingering { until } if now >= until => Some(self.terminate(now)),
+            Phase::Lingering { until } if now >= until => {
+                self.begin_stop(now);
+                Some(Action::CleanUp)
+            }
             Phase::Stopping { kill_at } if now >= kill_at => {
                 self.phase = Phase::Killing;
                 Some(Action::Kill)
@@ -205,8 +233,6 @@ impl StopSchedule {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn at(seconds: u64) -> Instant {
@@ -278,6 +304,26 @@ mod tests {
     }
 
     #[test]
+    fn awaited_children_are_reported_once_after_a_minute() {
+        let mut schedule = schedule(TERM);
+        schedule.policy.waits_for_children = true;
+        schedule.command_ended(at(10));
+        assert_eq!([69, 70, 71].map(|now| schedule.take_reminder(at(now))), [false, true, false]);
+        assert_eq!(schedule.reminder_time(), Instant::FAR);
+    }
+
+    #[test]
+    fn spared_leftovers_are_killed_before_the_lease_expires() {
+        for ended in 115..124 {
+            let mut schedule = schedule(TERM);
+            schedule.interrupt(OnLost::TERM, at(100));
+            assert_eq!(schedule.next(at(100)), at(124), "a forwarded signal starts no timer");
+            schedule.command_ended(at(ended));
+            assert!((ended..130).any(|now| schedule.due(at(now)) == Some(Action::Kill)), "{ended}");
+        }
+    }
+
+    #[test]
     fn late_wake_up_kills_immediately() {
         let mut schedule = schedule(TERM);
         assert_eq!(schedule.due(at(140)), Some(Action::Kill));
@@ -311,7 +357,7 @@ mod tests {
             let mut schedule = schedule(on_lost);
             schedule.command_ended(at(100));
             assert_eq!((schedule.due(at(101)), schedule.next(at(101))), (None, at(102)));
-            assert_eq!(schedule.due(at(102)), Some(Action::Signal(15)), "{on_lost:?}");
+            assert_eq!(schedule.due(at(102)), Some(Action::CleanUp), "{on_lost:?}");
             assert_eq!(schedule.due(at(107)), Some(Action::Kill));
             assert!(!schedule.cut_short());
         }

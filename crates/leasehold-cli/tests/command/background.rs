@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 
 use crate::common::{Running, TestEnv, eventually, is_alive, json_lines, parse_pid, state};
+use crate::terminal::Terminal;
 
 /// A run whose command has exited 0, and the pid of the daemon that it has started.
 fn with_daemon(env: &TestEnv, flags: &[&str]) -> (Running, i32) {
@@ -86,4 +87,20 @@ fn signal_stops_the_descendants_and_the_run_is_no_success() {
         eventually("the daemon is stopped", || !is_alive(daemon));
         assert_ne!(last_state(&env), "succeeded");
     }
+}
+
+#[test]
+#[ignore = "takes a minute: scripts/test long"]
+fn awaited_daemon_is_named_only_on_a_terminal_and_without_quiet() {
+    let env = TestEnv::new();
+    let mut terminal = Terminal::new(&env);
+    let run = "$L run --wait-for-children -c 'sleep 70 & echo pid $!'";
+    terminal.pid_after(&format!("{run} -q quiet &\n"));
+    terminal.pid_after(&format!("{run} logged 2> log &\n"));
+    let daemon = terminal.pid_after(&format!("{run} x; wait; echo code $?\n"));
+    leasehold_chaos::within(std::time::Duration::from_secs(150), "the daemon exits", || !is_alive(daemon));
+    let shown = terminal.wait_for("code 0");
+    assert!(shown.contains(&format!("still waiting for \"sleep\" (pid {daemon})")), "{shown}");
+    assert_eq!(shown.matches("leasehold:").count(), 1, "{shown}");
+    assert_eq!(std::fs::read_to_string(env.path("log")).unwrap(), "");
 }

@@ -10,6 +10,7 @@ use rustix::process::Signal;
 
 use crate::book::read;
 use crate::common::{LEASEHOLD, Running, TestEnv, eventually, parse_pid, send, text};
+use crate::stopping::{assert_unused, on_three_servers};
 
 /// Prints the token, and obeys one line of input unless it is cancelled first. Then it prints the outcome, and lives
 /// until its input ends. It survives INT and TERM, and HUP cancels it. Its arguments are flags.
@@ -255,14 +256,55 @@ fn job_under_gocron_runs_on_one_of_three_replicas() {
     one_of_three_replicas_runs_the_job(&env, "./example");
 }
 
-#[test]
-#[ignore = "needs node"]
-fn job_under_node_cron_runs_on_one_of_three_replicas() {
+fn stage_node_cron() -> TestEnv {
     let env = stage("node", &["lock.mjs", "scheduler.mjs"]);
     let modules = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/test-tools/node-recipe/node_modules");
     assert!(fs::exists(modules).unwrap(), "node-cron is missing: run scripts/install-test-tools");
     symlink(modules, env.path("node_modules")).unwrap();
-    one_of_three_replicas_runs_the_job(&env, "node scheduler.mjs");
+    env
+}
+
+#[test]
+#[ignore = "needs node"]
+fn job_under_node_cron_runs_on_one_of_three_replicas() {
+    one_of_three_replicas_runs_the_job(&stage_node_cron(), "node scheduler.mjs");
+}
+
+/// Makes a scheduler's job go on with `code` after it has printed its token.
+fn prolong_job(env: &TestEnv, file: &str, code: &str) {
+    let source = fs::read_to_string(env.path(file)).unwrap();
+    fs::write(env.path(file), source.replace("\", token)", &format!("\", token); {code}"))).unwrap();
+}
+
+fn stopped_scheduler_leaves_no_holder_and_no_waiter(mut env: TestEnv, program: &str) {
+    on_three_servers(|url| {
+        env.store = Some(url);
+        let working = Running::start(command(&env, program));
+        eventually("its next call waits", || env.show_lock("report")["waiters"] != 0);
+        assert_eq!(working.terminate().0, Some(0));
+        assert_unused(&env, "report");
+    });
+}
+
+#[test]
+#[ignore = "needs go, redis, postgres, etcd"]
+fn stopped_gocron_leaves_no_holder_and_no_waiter() {
+    let env = stage("go", &["lock.go", "scheduler.go", "go.mod", "go.sum"]);
+    prolong_job(&env, "scheduler.go", "<-ctx.Done()");
+    build_go(&env, ["lock.go", "scheduler.go"]);
+    stopped_scheduler_leaves_no_holder_and_no_waiter(env, "./example");
+}
+
+#[test]
+#[ignore = "needs node, redis, postgres, etcd"]
+fn stopped_node_cron_leaves_no_holder_and_no_waiter() {
+    let env = stage_node_cron();
+    prolong_job(
+        &env,
+        "scheduler.mjs",
+        "if (!signal.aborted) await new Promise((end) => signal.onabort = end)",
+    );
+    stopped_scheduler_leaves_no_holder_and_no_waiter(env, "node scheduler.mjs");
 }
 
 #[test]

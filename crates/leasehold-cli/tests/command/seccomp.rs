@@ -90,3 +90,14 @@ fn run_takes_no_lock_if_an_essential_system_call_is_denied() {
         );
     }
 }
+
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+fn missing_exit_status_is_an_error() {
+    let env = TestEnv::new();
+    let mut command = env.leasehold(["run", "x", "--", "true"]);
+    command.stderr(Stdio::piped());
+    let output = start_without(&[libc::SYS_wait4], command).wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(125), "{output:?}");
+    assert!(text(&output.stderr).contains("did not report the exit status"), "{output:?}");
+}

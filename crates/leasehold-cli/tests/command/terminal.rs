@@ -19,7 +19,7 @@ use crate::common::{
 };
 
 /// A pseudo-terminal and its session leader, by default a shell with job control.
-struct Terminal {
+pub(crate) struct Terminal {
     keyboard: File,
     screen: Receiver<Vec<u8>>,
     seen: String,
@@ -27,7 +27,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn new(env: &TestEnv) -> Self {
+    pub(crate) fn new(env: &TestEnv) -> Self {
         // Disable line editing, so that the shell does not echo the input.
         let mut terminal = Self::with(env, &["bash", "--norc", "--noprofile", "--noediting", "-i"]);
         terminal.type_text("stty -echo; echo on''line\n");
@@ -36,7 +36,7 @@ impl Terminal {
     }
 
     /// Starts `program` as the session leader.
-    fn with(env: &TestEnv, program: &[&str]) -> Self {
+    pub(crate) fn with(env: &TestEnv, program: &[&str]) -> Self {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&master).unwrap();
         unlockpt(&master).unwrap();
@@ -55,12 +55,12 @@ impl Terminal {
         Self { keyboard, screen, seen: String::new(), leader }
     }
 
-    fn type_text(&mut self, keys: &str) {
+    pub(crate) fn type_text(&mut self, keys: &str) {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
 
     /// Waits for `what` to appear. Consumes and returns the output up to and including it.
-    fn wait_for(&mut self, what: &str) -> String {
+    pub(crate) fn wait_for(&mut self, what: &str) -> String {
         let deadline = Instant::now() + leasehold_chaos::WAIT_TIMEOUT;
         loop {
             if let Some(at) = self.seen.find(what) {
@@ -89,7 +89,7 @@ impl Terminal {
     }
 
     /// Types a command that prints a line `pid N`, and waits for it.
-    fn pid_after(&mut self, command: &str) -> i32 {
+    pub(crate) fn pid_after(&mut self, command: &str) -> i32 {
         self.type_text(command);
         self.wait_for("pid ");
         parse_pid(&self.wait_for("\r\n"))

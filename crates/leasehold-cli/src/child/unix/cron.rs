@@ -10,11 +10,13 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use nix::sys::signal::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR2};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{WaitOptions, wait};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::helper::{self, CALL};
+use super::signals::receive_if_blocked;
 use super::socket;
 use super::system::socket_pair;
 use crate::child::protocol::Message;
@@ -38,14 +40,16 @@ pub(crate) struct Requests {
 
 impl Requests {
     pub(crate) fn listen() -> io::Result<Self> {
-        Ok(Self {
+        let requests = Self {
             hangup: signal(SignalKind::hangup())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
             quit: signal(SignalKind::quit())?,
             user2: signal(SignalKind::user_defined2())?,
             child: signal(SignalKind::child())?,
-        })
+        };
+        receive_if_blocked(&[SIGHUP, SIGINT, SIGTERM, SIGQUIT, SIGUSR2, SIGCHLD])?;
+        Ok(requests)
     }
 
     /// Waits for the next one. Meanwhile it reaps every child: the calls, and as process 1 all orphans. Cancel safe.

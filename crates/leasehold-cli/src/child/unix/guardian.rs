@@ -148,8 +148,12 @@ impl Guardian {
             if let Some(action) = self.schedule.due(clock::now()) {
                 self.act(action);
             }
+            if self.schedule.take_reminder(clock::now()) {
+                self.report_awaited();
+            }
             let control = (!self.runner_is_gone).then(|| self.control.as_fd());
-            self.wakeups.wait(self.schedule.next(clock::now()), [control, self.launcher.awaited()])?;
+            let until = self.schedule.next(clock::now()).min(self.schedule.reminder_time());
+            self.wakeups.wait(until, [control, self.launcher.awaited()])?;
         }
     }
 
@@ -255,11 +259,13 @@ impl Guardian {
                 socket::send(&self.control, &Message::Leftover { pid, name });
             }
         }
+        let kill_at = self.schedule.next(clock::now());
         let signal = match action {
+            Action::CleanUp => return self.tree.clean_up(kill_at),
             Action::Signal(number) => Signal::from_named_raw(number).unwrap_or(Signal::TERM),
             Action::Kill => Signal::KILL,
         };
-        self.tree.terminate(signal, self.schedule.next(clock::now()));
+        self.tree.terminate(signal, kill_at);
     }
 
     fn notify_lost(&mut self) {
@@ -294,6 +300,16 @@ impl Guardian {
             (_, Some(command_pid)) if is_private && self.status.is_none() => {
                 let _ = rustix::process::kill_process(command_pid, signal);
             }
+            _ => self.send_to_group(signal),
+        }
+    }
+
+    fn send_to_group(&self, signal: Signal) {
+        if signal == Signal::TERM {
+            // Before sending, because a process that a handler starts has not had the signal.
+            self.tree.note_term(self.shared_group.unwrap_or(self.command_pid));
+        }
+        match (self.shared_group, Pid::from_raw(self.command_pid)) {
             (Some(group), _) => self.tree.signal(signal, Some(group)),
             // The command's pid cannot be reused for another group until it is reaped.
             (None, Some(command_pid)) if self.status.is_none() => {
@@ -324,9 +340,20 @@ impl Guardian {
         }
     }
 
+    fn report_awaited(&self) {
+        let awaited = self.tree.running(self.schedule.next(clock::now()));
+        for (pid, name) in awaited.into_iter().take(Message::MAX_LEFTOVERS) {
+            socket::send(&self.control, &Message::Awaited { pid, name });
+        }
+    }
+
     fn report(&self) {
+        if self.status.is_none() {
+            // Waiting has failed, so nothing shows that the processes have exited.
+            self.tree.terminate(Signal::KILL, clock::now());
+        }
         let report = Report {
-            status: self.schedule.result(self.status.unwrap_or(ExitStatus::Signal(9))),
+            status: self.status.map(|status| self.schedule.result(status)),
             executed: self.executed,
             cut_short: self.schedule.cut_short(),
             timed_out: self.schedule.timed_out(),

@@ -62,7 +62,10 @@ pub(crate) fn role(argv: Vec<OsString>) -> Role {
         Some(HOLDER) => detach::become_holder(&argv[1..]),
         #[cfg(all(target_os = "linux", not(leasehold_posix)))]
         Some(helper::RUNNER) => system::become_runner(&argv[1..]),
-        _ => return Role::Main(argv),
+        _ => {
+            signals::keep_exit_statuses();
+            return Role::Main(argv);
+        }
     };
     role.unwrap_or_else(|error| {
         log(&format!("{}: {error}", argv[0].display()));

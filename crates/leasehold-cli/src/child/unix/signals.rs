@@ -4,9 +4,10 @@ use std::future::poll_fn;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::str::FromStr as _;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use nix::sys::signal::{SIGCONT, SIGHUP, SIGTSTP, SigSet};
+use nix::sys::signal::{SIGCHLD, SIGCONT, SIGHUP, SIGTSTP, SigSet};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::socket::Channel;
@@ -58,6 +59,29 @@ pub(crate) fn survive_file_size_limit() {
     let _ = Signals::subscribe(&[nix::sys::signal::SIGXFSZ]);
 }
 
+/// Stops ignoring SIGCHLD, which makes the kernel discard the exit status of every child. An exec resets the handler,
+/// so the helpers and the command get the default action.
+pub(super) fn keep_exit_statuses() {
+    // On failure, a missing status is reported later.
+    let _ = signal_hook::flag::register(SIGCHLD as i32, Arc::default());
+}
+
+/// Lets the handlers of these signals run although the parent has blocked them. A separate thread receives them, so
+/// that the command still inherits the parent's mask.
+pub(super) fn receive_if_blocked(handled: &[nix::sys::signal::Signal]) -> io::Result<()> {
+    let mask = SigSet::thread_get_mask()?;
+    let blocked: SigSet = handled.iter().copied().filter(|&signal| mask.contains(signal)).collect();
+    if blocked.iter().next().is_some() {
+        std::thread::Builder::new().name("signals".into()).spawn(move || {
+            let _ = blocked.thread_unblock();
+            loop {
+                std::thread::park();
+            }
+        })?;
+    }
+    Ok(())
+}
+
 /// Listens for signals, including those that the front forwards.
 #[derive(Debug)]
 pub(crate) struct Signals {
@@ -79,7 +103,7 @@ impl Signals {
             // The terminal does not send it to the command. Some container images use it as their stop signal.
             wanted.push(nix::sys::signal::SIGWINCH);
         }
-        Ok(Self { front, ..Self::subscribe(&wanted)? })
+        Self { front, ..Self::subscribe(&wanted)? }.even_if_blocked()
     }
 
     /// Reports no more signals. Their handlers stay installed, so they have no effect.
@@ -98,7 +122,13 @@ impl Signals {
     /// Listens for what a full-screen program must handle: termination and resumption.
     pub(crate) fn for_screen() -> io::Result<Self> {
         use nix::sys::signal::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
-        Self::subscribe(&[SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGCONT])
+        Self::subscribe(&[SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGCONT])?.even_if_blocked()
+    }
+
+    fn even_if_blocked(self) -> io::Result<Self> {
+        let handled: Vec<_> = self.streams.iter().filter_map(|&(number, _)| number.try_into().ok()).collect();
+        receive_if_blocked(&handled)?;
+        Ok(self)
     }
 
     fn subscribe(wanted: &[nix::sys::signal::Signal]) -> io::Result<Self> {

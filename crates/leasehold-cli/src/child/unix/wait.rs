@@ -2,7 +2,7 @@
 
 use rustix::process::WaitStatus;
 
-use crate::exit::ExitStatus;
+use crate::exit::{self, ExitStatus};
 
 /// All children have been reaped.
 #[derive(Debug)]
@@ -12,6 +12,6 @@ pub(crate) fn exit_status(status: WaitStatus) -> ExitStatus {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => ExitStatus::Code(u8::try_from(code).unwrap_or(u8::MAX)),
         (None, Some(number)) => ExitStatus::Signal(u8::try_from(number).unwrap_or(9)),
-        (None, None) => ExitStatus::Signal(9),
+        (None, None) => exit::FAILURE.into(),
     }
 }

@@ -155,6 +155,9 @@ impl<'a> Guardian<'a> {
             if self.fate == Fate::Killed {
                 self.job.kill()?;
             }
+            if self.schedule.take_reminder(clock::now()) {
+                self.report_awaited();
+            }
             self.run_next_hook();
             let mut until = self.schedule.next(clock::now());
             // Only the command's exit is reported.
@@ -242,6 +245,14 @@ impl<'a> Guardian<'a> {
         }
     }
 
+    fn report_awaited(&mut self) {
+        let mut names = names();
+        for pid in self.job.members().unwrap_or_default().into_iter().take(Message::MAX_LEFTOVERS) {
+            let name = names.remove(&pid).unwrap_or_default();
+            self.control.send(&Message::Awaited { pid: pid.cast_signed(), name });
+        }
+    }
+
     /// Starts the next hook, unless one is running or the command is finishing. A hook that fails to start is
     /// skipped.
     fn run_next_hook(&mut self) {
@@ -261,6 +272,6 @@ impl<'a> Guardian<'a> {
 
 fn report(schedule: &StopSchedule, status: ExitStatus, leftovers: u32) -> Report {
     let (cut_short, timed_out) = (schedule.cut_short(), schedule.timed_out());
-    let status = schedule.result(status);
+    let status = Some(schedule.result(status));
     Report { status, executed: true, cut_short, timed_out, leftovers, reaped_at: clock::now() }
 }

@@ -2,6 +2,7 @@
 //! locks once all processes are reaped.
 
 use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -269,6 +270,7 @@ impl<'a> Run<'a> {
                     Some(Message::Leftover { pid, name }) => {
                         self.leftovers.push(format!("\"{name}\" (pid {pid})"));
                     }
+                    Some(Message::Awaited { pid, name }) => self.report_awaited(pid, &name),
                     Some(_) => {}
                     None => return Ok(self.without_guardian(guard, guardian, lost)),
                 },
@@ -297,6 +299,15 @@ impl<'a> Run<'a> {
                     return Ok(JobEnd { status, executed: true, lost: true, timed_out: false });
                 },
             }
+        }
+    }
+
+    /// Only on a terminal: under cron, any output becomes a mail.
+    fn report_awaited(&self, pid: i32, name: &str) {
+        if io::stderr().is_terminal() {
+            self.reporter.still_waiting(&format!(
+                "still waiting for \"{name}\" (pid {pid}), left running by the command (--wait-for-children)"
+            ));
         }
     }
 
@@ -376,7 +387,11 @@ impl<'a> Run<'a> {
         }
         let outlived = report.reaped_at > guard.valid_until();
         let lost = lost || report.cut_short || outlived;
-        JobEnd { status: report.status, executed: report.executed, lost, timed_out: report.timed_out }
+        let status = report.status.unwrap_or_else(|| {
+            self.reporter.note("the system did not report the exit status of the command");
+            exit::FAILURE.into()
+        });
+        JobEnd { status, executed: report.executed, lost, timed_out: report.timed_out }
     }
 
     /// Records the run, waits for `--hold-at-least`, and releases the locks.

@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Mark, Runner, marks, write_crontab};
 use crate::common::{TestEnv, children, eventually, json_lines};
+use crate::stopping::{assert_unused, on_three_servers};
 
 const TTL: Duration = Duration::from_secs(10);
 const EVERY_MINUTE: &str = "# leasehold: --ttl 10s a\n* * * * * sh job";
@@ -365,4 +366,24 @@ fn hundred_long_jobs_do_not_keep_another_from_starting() {
     runner.signal(Signal::TERM);
     runner.awaits("stopping after");
     runner.stop();
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test cron"]
+fn stopped_runners_leave_no_holder_and_no_waiter() {
+    on_three_servers(|url| {
+        let env = TestEnv::with_store(url);
+        write_crontab(&env, "# leasehold: a\n* * * * * sh job");
+        fs::write(env.path("hold"), "").unwrap();
+        let mut runners = [0, 1].map(|host| Runner::start(&env, host));
+        within(Duration::from_secs(150), "the job starts", || !marks(&env, "start").is_empty());
+        runners.swap(0, marks(&env, "start")[0].host);
+        let [working, standby] = &mut runners;
+        standby.awaits("a stands by");
+        standby.stop();
+        working.signal(Signal::TERM);
+        fs::remove_file(env.path("hold")).unwrap();
+        working.exits(0);
+        assert_unused(&env, "a");
+    });
 }

@@ -16,6 +16,7 @@ use crate::common::{
     LEASEHOLD, TestEnv, children, closed_port, eventually, is_alive, json_lines, parse_json, parse_pid, send,
     state, text,
 };
+use crate::inherited::{PARENTS, under};
 use crate::job_answers::Calendar;
 
 pub(super) fn declare(env: &TestEnv, name: &str, line: &str) {
@@ -556,4 +557,19 @@ fn as_process_1_it_reaps_orphans() {
         "unshare -Urpf --mount-proc --kill-child sh -c ': > log; sh observer & exec $L cron crontab 2> log'";
     let output = env.shell(script).output().unwrap();
     assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "reaped\n"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn runner_works_reaps_and_stops_whatever_it_inherits() {
+    for parent in PARENTS {
+        let calendar = owing(&["a"], "# leasehold: a\n@hourly true");
+        let env = &calendar.env;
+        let mut runner = Runner::of(under(env, parent, r#"cron "$DIR/crontab""#), env, 0);
+        eventually(&format!("the job succeeds and is reaped under `{parent}`"), || {
+            text(&env.run(["jobs", "history", "a"]).stdout).contains("succeeded")
+                && children(runner.pid()).is_empty()
+        });
+        runner.stop();
+    }
 }

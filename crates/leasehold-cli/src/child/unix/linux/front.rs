@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use rustix::process::{Signal, getpgid, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::dispositions::is_pending;
+use super::dispositions::{ignored_among, is_pending};
 use super::packets::socket_pair;
 use super::tree::ProcessTree;
 use crate::child::command::cannot_start;
@@ -80,7 +80,7 @@ pub(crate) fn run_front(
     release_stdio()?;
 
     loop {
-        if let Some(status) = reap_runner(&tree, runner) {
+        if let Some(status) = reap_runner(&tree, runner)? {
             return Ok(Some(handle_runner_exit(&tree, status, policy, lock_names)));
         }
         if let Some(info) = incoming.next()? {
@@ -99,7 +99,11 @@ struct FrontSignals {
 impl FrontSignals {
     /// Blocks the signals. Also returns the previous mask.
     fn block() -> io::Result<(Self, SigSet)> {
-        let mut others: SigSet = FORWARDED.into_iter().filter(|&signal| signal != SIGTSTP).collect();
+        // A blocked signal would be received even if it is ignored, as under `nohup`.
+        let ignored = ignored_among(&FORWARDED);
+        let mut others: SigSet =
+            FORWARDED.into_iter().filter(|&signal| signal != SIGTSTP && !ignored.contains(signal)).collect();
+        others.add(SIGCONT);
         others.add(SIGCHLD);
         let stops = SigSet::from(SIGTSTP);
         let user_mask = (others | stops).thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
@@ -171,13 +175,14 @@ fn forward(runner: &OwnedFd, tree: &ProcessTree, info: &siginfo) -> io::Result<(
     Ok(())
 }
 
-fn reap_runner(tree: &ProcessTree, runner: i32) -> Option<ExitStatus> {
-    while let Ok(Some((pid, status))) = tree.reap() {
+fn reap_runner(tree: &ProcessTree, runner: i32) -> io::Result<Option<ExitStatus>> {
+    let missing = |NoChildren| io::Error::other("the system did not report the exit status of the run");
+    while let Some((pid, status)) = tree.reap().map_err(missing)? {
         if pid == runner {
-            return Some(exit_status(status));
+            return Ok(Some(exit_status(status)));
         }
     }
-    None
+    Ok(None)
 }
 
 /// Handles the runner's exit. If the runner was killed, the guardian is now our child and is stopping the

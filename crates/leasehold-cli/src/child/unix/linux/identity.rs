@@ -53,7 +53,7 @@ pub(crate) fn waiting_runners() -> Vec<String> {
     runners
 }
 
-fn is_helper(pid: i32, role: &str) -> bool {
+pub(super) fn is_helper(pid: i32, role: &str) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(role.as_bytes()))
 }
 

@@ -3,6 +3,7 @@
 //! As a subreaper, this process remains the ancestor of orphans and of processes that leave the command's
 //! group or session.
 
+use std::cell::RefCell;
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,14 +16,18 @@ use rustix::process::{
     wait,
 };
 
-use super::procfs::{Stat, children_of, name, own_pid, processes, stat};
+use super::identity::is_helper;
+use super::procfs::{Stat, children_of, name, own_pid, processes, start_time, stat};
 use crate::child::policy::StopPolicy;
+use crate::child::unix::helper::GUARDIAN;
 use crate::child::unix::wait::NoChildren;
 
 /// The descendants of this process, except for children that it inherited.
 #[derive(Debug)]
 pub(crate) struct ProcessTree {
     excluded: HashSet<i32>,
+    /// The members that were forwarded a SIGTERM, with their start times, because pids are reused.
+    had_term: RefCell<HashSet<(i32, Option<u64>)>>,
 }
 
 impl ProcessTree {
@@ -35,7 +40,7 @@ impl ProcessTree {
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
         // On some kernels, listing children means reading every process in /proc.
         let inherited = if may_have_children() { children_of(own_pid()) } else { Vec::new() };
-        Self { excluded: inherited.into_iter().collect() }
+        Self { excluded: inherited.into_iter().collect(), had_term: RefCell::default() }
     }
 
     /// Every descendant is a member already.
@@ -64,6 +69,11 @@ impl ProcessTree {
     /// The pids and names of the members, without the subtree rooted at `hook`.
     pub(crate) fn leftovers(&self, hook: Option<i32>) -> Vec<(i32, String)> {
         self.members_except(hook).into_iter().map(|pid| (pid, name(pid))).collect()
+    }
+
+    /// The pids and names of all members.
+    pub(crate) fn running(&self, _until: Instant) -> Vec<(i32, String)> {
+        self.leftovers(None)
     }
 
     /// The live members, parents before children.
@@ -102,12 +112,15 @@ impl ProcessTree {
 
     /// Sends a signal to all members, or to those of one process group.
     pub(crate) fn signal(&self, signal: Signal, group: Option<i32>) {
+        self.signal_chosen(signal, |_, stat| group.is_none_or(|group| group == stat.group));
+    }
+
+    /// Sends a signal to the members that `is_chosen` accepts. It sees parents before their children.
+    fn signal_chosen(&self, signal: Signal, mut is_chosen: impl FnMut(i32, &Stat) -> bool) {
         let members = self.members();
         let known: HashSet<i32> = members.iter().copied().chain([own_pid()]).collect();
         for pid in members {
-            signal_if(pid, signal, |stat| {
-                known.contains(&stat.parent) && group.is_none_or(|group| group == stat.group)
-            });
+            signal_if(pid, signal, |stat| known.contains(&stat.parent) && is_chosen(pid, stat));
         }
     }
 
@@ -117,6 +130,26 @@ impl ProcessTree {
         if signal != Signal::KILL {
             self.signal(Signal::CONT, None);
         }
+    }
+
+    /// Remembers the members of a process group that is about to get SIGTERM.
+    pub(crate) fn note_term(&self, group: i32) {
+        let members = self.members().into_iter().filter(|&pid| stat(pid).is_some_and(|it| it.group == group));
+        self.had_term.borrow_mut().extend(members.map(|pid| (pid, start_time(pid))));
+    }
+
+    /// Like `terminate` with SIGTERM, but spares the members that have had one.
+    pub(crate) fn clean_up(&self, _kill_at: Instant) {
+        let had_term = |pid| self.had_term.borrow().contains(&(pid, start_time(pid)));
+        // An inner run has forwarded its SIGTERM to another process group, and cleans up after its own command.
+        let mut inner = HashSet::new();
+        self.signal_chosen(Signal::TERM, |pid, stat| {
+            if inner.contains(&stat.parent) || is_helper(pid, GUARDIAN) && had_term(stat.parent) {
+                inner.insert(pid);
+            }
+            !inner.contains(&pid) && !had_term(pid)
+        });
+        self.signal(Signal::CONT, None);
     }
 
     /// Reaps one exited child. Fails if no children remain.
@@ -157,7 +190,7 @@ fn may_have_children() -> bool {
 }
 
 /// Signals a process after checking its identity, because pids are reused.
-fn signal_if(pid: i32, signal: Signal, is_target: impl Fn(&Stat) -> bool) {
+fn signal_if(pid: i32, signal: Signal, is_target: impl FnOnce(&Stat) -> bool) {
     let Some(number) = Pid::from_raw(pid) else { return };
     let handle = pidfd_open(number, PidfdFlags::empty());
     if handle.as_ref().is_err_and(|error| *error == Errno::SRCH)

@@ -29,9 +29,13 @@ pub(crate) fn check_system_calls() -> Result<(), String> {
     ];
     for (call, outcome) in outcomes {
         outcome.map_err(|error| {
+            let advice = match rustix::io::Errno::from_io_error(&error) {
+                Some(rustix::io::Errno::MFILE) => "raise the limit on open files: ulimit -n",
+                _ => "allow it in the seccomp profile of the container",
+            };
             format!(
                 "the system call {call} failed, but is needed to stop the command if the lock is lost: \
-                 {error}; allow it in the seccomp profile of the container"
+                 {error}; {advice}"
             )
         })?;
     }

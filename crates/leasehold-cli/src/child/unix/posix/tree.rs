@@ -30,6 +30,8 @@ pub(crate) struct ProcessTree {
     foreground: OnceCell<Option<RefCell<Foreground>>>,
     /// Whether every group has been killed, so that no new one can appear.
     is_killed: Cell<bool>,
+    /// The group that was forwarded a SIGTERM.
+    had_term: Cell<Option<i32>>,
     runner: Option<OwnedFd>,
 }
 
@@ -108,6 +110,12 @@ impl ProcessTree {
         members.map(|member| (member.pid, member.name)).collect()
     }
 
+    /// The pids and names of all members, unless finding them takes until `until`.
+    pub(crate) fn running(&self, until: Instant) -> Vec<(i32, String)> {
+        let members = processes(until).into_iter().filter(|it| self.groups.borrow().contains(&it.group));
+        members.map(|member| (member.pid, member.name)).collect()
+    }
+
     /// Sends a signal to all groups, or to one.
     pub(crate) fn signal(&self, signal: Signal, group: Option<i32>) {
         let groups = self.groups.borrow();
@@ -119,6 +127,20 @@ impl ProcessTree {
 
     /// Sends a terminating signal, or kills if finding the processes takes until `kill_at`.
     pub(crate) fn terminate(&self, signal: Signal, kill_at: Instant) {
+        self.terminate_except(None, signal, kill_at);
+    }
+
+    /// Remembers a process group that is about to get SIGTERM.
+    pub(crate) fn note_term(&self, group: i32) {
+        self.had_term.set(Some(group));
+    }
+
+    /// Like `terminate` with SIGTERM, but spares the group that has had one.
+    pub(crate) fn clean_up(&self, kill_at: Instant) {
+        self.terminate_except(self.had_term.get(), Signal::TERM, kill_at);
+    }
+
+    fn terminate_except(&self, spared: Option<i32>, signal: Signal, kill_at: Instant) {
         self.note_termination();
         if !self.is_killed.get() {
             self.freeze(Instant::FAR);
@@ -127,7 +149,9 @@ impl ProcessTree {
             self.signal(Signal::KILL, None);
             self.is_killed.set(true);
         } else {
-            self.signal(signal, None);
+            for &group in self.groups.borrow().iter().filter(|&&group| Some(group) != spared) {
+                self.signal(signal, Some(group));
+            }
             self.signal(Signal::CONT, None);
         }
     }

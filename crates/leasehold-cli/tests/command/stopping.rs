@@ -1,0 +1,149 @@
+//! A graceful stop: each process gets one SIGTERM, and nothing stays in the store.
+
+use std::fs;
+
+use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::servers::RedisServer;
+use rustix::process::Signal;
+
+use crate::book;
+use crate::common::{Running, TestEnv, eventually, is_alive, parse_pid, send, state};
+
+/// Adds a line to the file `$1` for each SIGTERM, and works on until `done` exists. It starts no process.
+const PROGRAM: &str = r"
+trap 'echo >> $1' TERM
+echo $$ > $1.pid
+until [ -e done ] || [ $SECONDS -gt 150 ]; do read -t 0.05 <> idle; done
+";
+
+/// Runs a script that starts `bash program terms`. Also returns the pid of that.
+fn start(flags: &[&str], script: &str) -> (TestEnv, Running, i32) {
+    let env = TestEnv::new();
+    fs::write(env.path("program"), PROGRAM).unwrap();
+    let run = env.start(flags, &format!("mkfifo idle; echo $$; {script}"));
+    let pid = parse_pid(&env.await_file("terms.pid"));
+    (env, run, pid)
+}
+
+const PATIENT: [&str; 4] = ["--ttl", "4m", "--kill-after", "2m"];
+
+fn lines(env: &TestEnv, file: &str) -> usize {
+    fs::read(env.path(file)).map_or(0, |bytes| bytes.len())
+}
+
+fn send_term(env: &TestEnv, run: &Running) {
+    let before = lines(env, "terms");
+    run.signal(Signal::TERM);
+    eventually("the signal is forwarded", || lines(env, "terms") > before);
+}
+
+#[test]
+fn wrapped_program_gets_one_term_and_is_killed_if_it_stays() {
+    let cases = [
+        (&[][..], "bash program terms; echo next"),
+        (&[], "bash program terms | cat"),
+        (&["--wait-for-children"], "bash program terms &"),
+    ];
+    let runs = cases.map(|(flags, script)| start(&[flags, &["--kill-after", "10s"]].concat(), script));
+    for (_, run, _) in &runs {
+        run.signal(Signal::TERM);
+    }
+    for ((env, run, pid), case) in runs.into_iter().zip(cases) {
+        run.exits(143);
+        assert_eq!(lines(&env, "terms"), 1, "{case:?}");
+        assert!(!is_alive(pid) && env.is_free());
+    }
+}
+
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+fn cleanup_reaches_a_daemon_but_not_the_command_of_an_inner_run() {
+    let (env, run, _) =
+        start(&PATIENT, "setsid bash program daemon & $L run y -- bash program terms; echo next");
+    env.await_file("daemon.pid");
+    send_term(&env, &run);
+    env.await_file("daemon");
+    fs::write(env.path("done"), "").unwrap();
+    run.exits(143);
+    assert_eq!([lines(&env, "terms"), lines(&env, "daemon")], [1, 1]);
+}
+
+#[test]
+fn program_below_a_shell_with_a_trap_outlasts_kill_after() {
+    let (env, run, pid) = start(
+        &["--ttl", "20s", "--kill-after", "100ms"],
+        "trap 'exit 143' TERM; bash program terms; echo next",
+    );
+    send_term(&env, &run);
+    env.await_renewals(2);
+    assert!(is_alive(pid));
+    fs::write(env.path("done"), "").unwrap();
+    assert_eq!(run.finish(), (Some(143), String::new(), String::new()));
+    assert_eq!(lines(&env, "terms"), 1);
+}
+
+#[test]
+fn second_signal_is_forwarded_after_the_command_has_exited() {
+    let (env, run, _) = start(&PATIENT, "bash program terms; echo next");
+    send_term(&env, &run);
+    eventually("the shell is reaped", || state(parse_pid(&run.first_line)).is_none());
+    send_term(&env, &run);
+    fs::write(env.path("done"), "").unwrap();
+    run.exits(143);
+    assert_eq!(lines(&env, "terms"), 2);
+}
+
+#[test]
+fn cleanup_reaches_the_children_if_only_the_command_was_signalled() {
+    let (env, run, _) =
+        start(&[&PATIENT[..], &["--signal-to", "command"]].concat(), "bash program terms; echo next");
+    send_term(&env, &run);
+    fs::write(env.path("done"), "").unwrap();
+    run.exits(143);
+}
+
+#[test]
+fn process_that_has_had_its_term_is_still_stopped_when_renewals_end() {
+    let (env, run, pid) =
+        start(&["--ttl", "15s", "--kill-after", "7s"], "trap : TERM; bash program terms; echo next");
+    send_term(&env, &run);
+    run.signal(Signal::STOP);
+    eventually("the guardian kills it", || !is_alive(pid));
+    run.signal(Signal::CONT);
+    run.exits(123);
+    assert_eq!(lines(&env, "terms"), 2);
+}
+
+/// Calls `test` with the URL of a Redis, a PostgreSQL and an etcd server.
+pub(crate) fn on_three_servers(mut test: impl FnMut(String)) {
+    test(RedisServer::start().url());
+    test(PostgresServer::start().url());
+    test(EtcdServer::start().url());
+}
+
+#[track_caller]
+pub(crate) fn assert_unused(env: &TestEnv, name: &str) {
+    let lock = env.show_lock(name);
+    assert!(lock["held"] == false && lock["waiters"] == 0, "{}: {lock}", env.url());
+}
+
+#[test]
+#[ignore = "needs redis, postgres, etcd"]
+fn stopped_worker_service_leaves_no_holder_and_no_waiter() {
+    let unit = book::read("packaging/leasehold-worker.service");
+    let line =
+        unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/local/bin/leasehold ")).unwrap();
+    let words = || line.split_once(" -- ").unwrap().0.split(' ').chain(["-c", "echo; exec sleep 150"]);
+    on_three_servers(|url| {
+        let env = TestEnv::with_store(url);
+        let leader = env.launch(words());
+        let mut standby = env.spawn(words());
+        eventually("the standby waits", || env.show_lock("worker")["waiters"] == 1);
+        send(standby.id().cast_signed(), Signal::TERM);
+        assert_eq!(standby.wait().unwrap().code(), Some(143));
+        assert_eq!(env.show_lock("worker")["waiters"], 0);
+        assert_eq!(leader.terminate().0, Some(143));
+        assert_unused(&env, "worker");
+    });
+}
