@@ -1,6 +1,7 @@
 //! The history and the records of a job. The help offers them under `jobs`; `leasehold once` is their earlier name.
 
 use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -102,7 +103,10 @@ pub(super) async fn show_history(locks: &Locks, name: &Name, json: bool) -> Resu
         if !json {
             return Ok(message + "\n");
         }
-        log(&message);
+        // Under cron, any output becomes a mail.
+        if io::stderr().is_terminal() {
+            log(&message);
+        }
     }
     Ok(if json {
         json::lines(

@@ -1,8 +1,10 @@
 //! Messages about jobs say what is known, and the commands in them work as printed.
 
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::sharding::{Options, ShardingProxy};
 
-use crate::common::{TestEnv, parse_json, text};
+use crate::common::{LEASEHOLD, TestEnv, parse_json, text};
+use crate::terminal::Terminal;
 
 #[test]
 fn advice_to_clear_a_slot_repeats_that_slot_and_no_other() {
@@ -50,7 +52,7 @@ fn history_tells_an_unknown_name_from_a_job_that_never_ran() {
     env.exits(0, ["jobs", "declare", "x", "--cron", "@daily"]);
     for (name, expected) in [("x", "the job is known"), ("typo", "no job has this name")] {
         assert!(text(&env.exits(0, ["jobs", "history", name]).stdout).contains(expected));
-        assert!(env.expect(&format!("$L jobs history --json {name}"), 0, "").contains(expected));
+        assert_eq!(env.expect(&format!("$L jobs history --json {name}"), 0, ""), "");
     }
 }
 
@@ -81,4 +83,24 @@ fn quiet_pause_prints_only_errors() {
     env.exits(0, ["run", "--record", "x", "--", "true"]);
     assert_eq!(env.expect("$L jobs pause -q x --for 1h && $L run -q --record x -- echo ran", 0, ""), "");
     assert!(env.expect("$L jobs pause x --for 1h >/dev/null", 0, "").contains("warning"));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn scans_warn_behind_a_proxy_but_not_on_a_server_without_hello() {
+    let server = RedisServer::builder().args(["--rename-command", "HELLO", ""]).start();
+    let proxy = ShardingProxy::start(1, Options::ENVOY);
+    let [plain, proxied] = [server.url(), proxy.url()].map(TestEnv::with_store);
+    for line in ["run -q --once-per 1d x -- true", "jobs records --json", "jobs check --scan", "jobs clear x"]
+    {
+        assert_eq!(text(&plain.exits(0, line.split(' ')).stderr), "", "{line}");
+    }
+    assert!(text(&proxied.exits(0, ["jobs", "records"]).stderr).contains("may not reach every shard"));
+}
+
+#[test]
+fn empty_history_in_json_is_explained_on_a_terminal() {
+    let env = TestEnv::new();
+    env.exits(0, ["run", "x", "--", "true"]);
+    Terminal::with(&env, &[LEASEHOLD, "jobs", "history", "--json", "typo"]).wait_for("no job has this name");
 }

@@ -72,10 +72,11 @@ fn proxy(info: &ServerInfo) -> Option<Finding> {
     let found = "the endpoint does not identify itself as a Redis server, so each lock gets its own command";
     let meaning = "if it is a sharding proxy, listings that scan (`jobs records`, `jobs ls --scan`) may be incomplete, \
                    and a client of 0.1.4 or earlier can give a lock two holders: upgrade every client";
-    Some(match info.field("cluster_enabled") {
+    Some(if info.is_standalone() {
         // Probably a server on which HELLO is disabled.
-        Some("0") => Check("proxy").note(found, meaning),
-        _ => Check("proxy").warning(found, meaning),
+        Check("proxy").note(found, meaning)
+    } else {
+        Check("proxy").warning(found, meaning)
     })
 }
 

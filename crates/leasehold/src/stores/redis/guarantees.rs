@@ -129,6 +129,11 @@ impl ServerInfo {
         limited && policy != Some("noeviction") && !self.is_kvrocks()
     }
 
+    /// Whether `INFO` describes a single server. A proxy could pass that on from a shard, so no lock may depend on it.
+    pub(super) fn is_standalone(&self) -> bool {
+        self.field("cluster_enabled") == Some("0")
+    }
+
     pub(super) fn is_cluster_node(&self) -> bool {
         self.field("cluster_enabled") == Some("1")
     }
@@ -179,7 +184,7 @@ pub(super) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> 
     guarantees.most_ttl = MAX_TTL;
     guarantees.all_modes = true;
     guarantees.lists_immediately = false;
-    guarantees.lists_all_notes = !info.may_be_proxy;
+    guarantees.lists_all_notes = !info.may_be_proxy || info.is_standalone();
     guarantees.may_evict = info.may_evict();
     guarantees.may_evict_any = info.may_evict()
         && info.field("maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys"));
