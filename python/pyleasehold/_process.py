@@ -13,6 +13,7 @@ from ._errands import deliver_logs
 # Importing `typing`, `logging` or `asyncio` takes several times as long as importing this package.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from threading import Thread
     from typing import Any, Protocol
 
     class _World(Protocol):
@@ -74,7 +75,7 @@ def prepare() -> None:
         Finalize(None, _at_exit, exitpriority=-100)
         # A spawned child goes on to run its exit handlers.
         if multiprocessing.get_start_method(allow_none=True) != "spawn":
-            Finalize(None, _withdraw_waits, exitpriority=-101)
+            Finalize(None, _withdraw_after_threads, exitpriority=-101)
 
 
 def _at_exit() -> None:
@@ -87,24 +88,38 @@ def _at_exit() -> None:
             if hold:
                 # A cancelled release goes on in the background.
                 hold.release(None).cancel()
-    _flush_stores()
-
-
-def _flush_stores() -> None:
     for it in list(stores):
         if (store := it()) and (call := store.flush()):
             call.wait(False)
 
 
+def _awaited_threads() -> list[Thread]:
+    """The other threads that keep the process alive."""
+    if not (threading := sys.modules.get("threading")):
+        return []
+    others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
+    return [thread for thread in others if not thread.daemon and thread.is_alive()]
+
+
 def _withdraw_waits() -> None:
     """Leaves every queue, so that no lock is handed to a dead process."""
-    # A child of `multiprocessing` joins its threads only after this.
-    if threading := sys.modules.get("threading"):
-        others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
-        if not all(thread.daemon for thread in others):
-            return
-    if _native.withdraw_waits():
-        _flush_stores()
+    if not _awaited_threads() and (call := _native.withdraw_waits()):
+        call.wait(False)
+
+
+def _withdraw_after_threads() -> None:
+    """A child of `multiprocessing` joins its threads only after its finalizers."""
+    import threading
+
+    def withdraw() -> None:
+        while threads := _awaited_threads():
+            threads[0].join()
+        _withdraw_waits()
+
+    if _awaited_threads():
+        threading.Thread(target=withdraw, daemon=False).start()
+    else:
+        _withdraw_waits()
 
 
 class _ExitHandler:

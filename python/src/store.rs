@@ -92,14 +92,17 @@ impl Store {
     fn acquire(&self, names: &Bound<'_, PyTuple>, options: &Options) -> PyResult<Call> {
         if names.len() > 1 {
             let set = self.set(names, options)?;
-            return Ok(until_exit(async move { set.lock().await.map(Hold::reply_for_set) }));
+            return Ok(until_exit(
+                self.connected(),
+                async move { set.lock().await.map(Hold::reply_for_set) },
+            ));
         }
         let mutex = self.mutex(&names.get_item(0)?, options)?;
         let lock = || async move { Ok(Hold::reply(mutex.lock().await?, None)) };
         Ok(if options.is_candidate {
-            until_exit(logs::STANDBY.scope((), lock()))
+            until_exit(self.connected(), logs::STANDBY.scope((), lock()))
         } else {
-            until_exit(lock())
+            until_exit(self.connected(), lock())
         })
     }
 
@@ -108,14 +111,14 @@ impl Store {
         let busy = || reply(None::<bool>);
         if names.len() > 1 {
             let set = self.set(names, options)?;
-            return Ok(until_exit(async move {
+            return Ok(until_exit(self.connected(), async move {
                 Ok(set.try_lock().await?.map_or_else(busy, Hold::reply_for_set))
             }));
         }
         let mutex = self.mutex(&names.get_item(0)?, options)?;
-        Ok(until_exit(
-            async move { Ok(mutex.try_lock().await?.map_or_else(busy, |it| Hold::reply(it, None))) },
-        ))
+        Ok(until_exit(self.connected(), async move {
+            Ok(mutex.try_lock().await?.map_or_else(busy, |it| Hold::reply(it, None)))
+        }))
     }
 
     /// Returns a `Hold`.
@@ -137,7 +140,7 @@ impl Store {
     /// Returns a `Hold` if the job is due, and raises `AlreadyRan` otherwise.
     fn begin(&self, name: &Bound<'_, PyAny>, options: &Options, schedule: &Schedule) -> PyResult<Call> {
         let (mutex, schedule) = (self.mutex(name, options)?, schedule.0.clone());
-        Ok(until_exit(async move {
+        Ok(until_exit(self.connected(), async move {
             Ok(match mutex.begin_once(&schedule).await? {
                 Begun::Due(guard, run) => Hold::reply(guard, Some(Job::Once(run))),
                 Begun::Done(past) => already_ran(past, &schedule),
@@ -154,7 +157,7 @@ impl Store {
     ) -> PyResult<Call> {
         let (mutex, called) = (self.mutex(name, options)?, self.locks(name.py())?.clock().now());
         let limit = overdue_after.map(|limit| convert::duration(limit, "overdue_after")).transpose()?;
-        Ok(until_exit(async move {
+        Ok(until_exit(self.connected(), async move {
             let guard = mutex.lock_for_job().await?;
             let log = RunLog::start_since(&guard, called, limit).await?;
             Ok(Hold::reply(guard, Some(Job::Recorded(log))))

@@ -37,6 +37,11 @@ def assert_unused(url: str, name: str) -> None:
     ("url", "wait", "call"),
     [
         *((store, "locks.mutex(name).acquire()", "main()") for store in STORES),
+        (
+            "ETCD",
+            "locks.mutex(name).acquire()",
+            "held = locks.mutex(name + '2').acquire(); main(); locks.close()",
+        ),
         ("ETCD", "asyncio.run(locks.election(name).run_async(print))", "main()"),
         ("ETCD", "locks.once(name, per=60, wait=600)(lambda: None)()", "main()"),
         (
@@ -51,9 +56,10 @@ def test_exit_withdraws_the_wait_of_a_daemon_thread(
     url: str, name: str, start: Start, wait: str, call: str
 ) -> None:
     code = f"""
-        import asyncio, multiprocessing, threading
-        stdin = os.dup(0)
+        import asyncio, concurrent.futures, multiprocessing, threading
+        stdin, pool = os.dup(0), concurrent.futures.ThreadPoolExecutor()
         def main():
+            pool.submit(int)  # leaves an idle thread
             threading.Thread(target=lambda: {wait}, daemon=True).start()
             os.read(stdin, 1)
         {call}
@@ -94,7 +100,9 @@ def serve(start: Start, code: str) -> tuple[Process, tuple[str, int]]:
         return start(sys.executable, "-u", "-c", code, pass_fds=[listener.fileno()]), listener.getsockname()
 
 
-@on_every_store
+@pytest.mark.parametrize(
+    "url", ["REDIS", "POSTGRES", pytest.param("ETCD", marks=pytest.mark.long)], indirect=True
+)
 def test_fastapi_standby_and_leader(url: str, start: Start) -> None:
     leader, _ = serve(start, "from leader import app")
     assert "cleans" in line(leader)
