@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::policy::StopPolicy;
 use crate::exit::ExitStatus;
 
-/// Passed on the guardian's command line, so it must contain no secrets.
+/// Passed on the guardian's command line, so it must contain no secrets. An enclosing guardian reads it if it can.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GuardianConfig {
     pub(crate) policy: StopPolicy,

@@ -101,7 +101,8 @@ fn too_few_descriptors_are_reported_before_the_job_starts() {
         let errors = text(&output.stderr);
         if !output.status.success() {
             assert_eq!((output.status.code(), text(&output.stdout)), (Some(125), ""), "{limit}: {errors}");
-            let misleads = ["internal error", "seccomp", "another path"].iter().any(|it| errors.contains(it));
+            let misleads =
+                ["internal error", "seccomp", "another path", "mounted"].iter().any(|it| errors.contains(it));
             assert!(errors.contains("Too many open files") && !misleads, "{limit}: {errors}");
         }
         output.status.success()
@@ -141,4 +142,14 @@ fn run_under_nohup_survives_a_hang_up_while_it_waits_and_while_it_works() {
     send(run, Signal::HUP);
     terminal.type_text("touch end; wait $!; echo code $?\n");
     terminal.wait_for("code 0");
+}
+
+#[test]
+fn service_is_left_running_after_a_hang_up_under_nohup() {
+    let env = TestEnv::new();
+    let job = "sleep 150 > /dev/null 2>&1 & echo $! > pid; kill -HUP $PPID";
+    assert_eq!(env.expect(&format!("nohup $L run --leave-running x -c '{job}'"), 0, ""), "");
+    let service = parse_pid(&env.await_file("pid"));
+    assert!(is_alive(service));
+    send(service, Signal::KILL);
 }

@@ -1,16 +1,23 @@
 //! Restricted containers. Runtimes from before 2021 deny `pidfd_open`, and custom seccomp profiles may deny
 //! any system call.
 
+use std::collections::BTreeMap;
 use std::process::{Child, Command, Stdio};
 
 use nix::libc;
-use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+    apply_filter,
+};
 
 use crate::common::{Running, TestEnv, eventually, is_alive, parse_pid, text};
 
 /// Starts a process in which these system calls fail with EPERM. Its descendants inherit the filter.
-fn start_without(calls: &[libc::c_long], mut command: Command) -> Child {
-    let rules = calls.iter().map(|&call| (call, Vec::new())).collect();
+fn start_without(calls: &[libc::c_long], command: Command) -> Child {
+    start_denying(calls.iter().map(|&call| (call, Vec::new())).collect(), command)
+}
+
+fn start_denying(rules: BTreeMap<i64, Vec<SeccompRule>>, mut command: Command) -> Child {
     let forbidden = SeccompAction::Errno(libc::EPERM.cast_unsigned());
     let this = std::env::consts::ARCH.try_into().unwrap();
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, forbidden, this).unwrap();
@@ -74,6 +81,7 @@ fn file_size_limit_is_reported_and_the_command_still_gets_sigxfsz() {
 fn run_takes_no_lock_if_an_essential_system_call_is_denied() {
     for (forbidden, name) in [
         (libc::SYS_prctl, "prctl"),
+        (libc::SYS_wait4, "wait4"),
         (libc::SYS_signalfd4, "signalfd"),
         (libc::SYS_timerfd_create, "timerfd_create"),
     ] {
@@ -97,7 +105,11 @@ fn missing_exit_status_is_an_error() {
     let env = TestEnv::new();
     let mut command = env.leasehold(["run", "x", "--", "true"]);
     command.stderr(Stdio::piped());
-    let output = start_without(&[libc::SYS_wait4], command).wait_with_output().unwrap();
+    // Only a wait for any child fails, so that the check before the start passes.
+    let any_child =
+        SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, u32::MAX.into()).unwrap();
+    let rule = SeccompRule::new(vec![any_child]).unwrap();
+    let output = start_denying([(libc::SYS_wait4, vec![rule])].into(), command).wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(125), "{output:?}");
     assert!(text(&output.stderr).contains("did not report the exit status"), "{output:?}");
 }

@@ -15,6 +15,7 @@ const PROGRAM: &str = r"
 trap 'echo >> $1' TERM
 echo $$ > $1.pid
 until [ -e done ] || [ $SECONDS -gt 150 ]; do read -t 0.05 <> idle; done
+echo saved
 ";
 
 /// Runs a script that starts `bash program terms`. Also returns the pid of that.
@@ -50,7 +51,7 @@ fn wrapped_program_gets_one_term_and_is_killed_if_it_stays() {
         run.signal(Signal::TERM);
     }
     for ((env, run, pid), case) in runs.into_iter().zip(cases) {
-        run.exits(143);
+        assert!(run.exits(143).contains("raise --kill-after"));
         assert_eq!(lines(&env, "terms"), 1, "{case:?}");
         assert!(!is_alive(pid) && env.is_free());
     }
@@ -70,16 +71,26 @@ fn cleanup_reaches_a_daemon_but_not_the_command_of_an_inner_run() {
 }
 
 #[test]
+fn cleanup_reaches_the_children_that_an_inner_run_has_not_signalled() {
+    let script = "$L run --signal-to command y -c 'trap : TERM; bash program terms; :'; echo next";
+    let (env, run, _) = start(&PATIENT, script);
+    send_term(&env, &run);
+    fs::write(env.path("done"), "").unwrap();
+    run.exits(143);
+}
+
+#[test]
 fn program_below_a_shell_with_a_trap_outlasts_kill_after() {
     let (env, run, pid) = start(
         &["--ttl", "20s", "--kill-after", "100ms"],
-        "trap 'exit 143' TERM; bash program terms; echo next",
+        "trap 'exit 143' TERM; bash program terms | (trap '' TERM; echo > ready; exec tee log); echo next",
     );
+    env.await_file("ready");
     send_term(&env, &run);
     env.await_renewals(2);
     assert!(is_alive(pid));
     fs::write(env.path("done"), "").unwrap();
-    assert_eq!(run.finish(), (Some(143), String::new(), String::new()));
+    assert_eq!(run.finish(), (Some(143), "saved\n".into(), String::new()));
     assert_eq!(lines(&env, "terms"), 1);
 }
 

@@ -88,6 +88,11 @@ fn same_seed_gives_the_same_history() {
 }
 
 #[test]
+fn same_seed_gives_the_same_history_on_one_store() {
+    assert_eq!(simulate(&STORES[0], 100), simulate(&STORES[0], 100));
+}
+
+#[test]
 #[ignore = "needs patch"]
 fn every_planted_bug_still_applies_and_names_its_store() {
     let crate_folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));

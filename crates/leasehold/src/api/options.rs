@@ -128,7 +128,7 @@ macro_rules! option_methods {
 
         /// Sets whether the lock is renewed in the background while its guard lives. Without renewal it
         /// expires after one TTL. After a wait, the lease can start shorter. If more than a tenth of the TTL is missing,
-        /// it is extended once in the background, within the maximum hold.
+        /// it is extended once in the background, within the maximum hold, which starts as early as the lease.
         ///
         /// # Default
         /// True, because work often takes longer than expected.

@@ -132,7 +132,7 @@ pub struct Guarantees {
     /// second later, or through its waiters.
     pub lists_immediately: bool,
     /// Whether [`Locks::notes`](crate::Locks::notes) is known to find every note. Behind a Redis proxy, it may miss
-    /// those on other shards.
+    /// those on other shards. A proxy that passes on one shard's `HELLO` or `INFO` is taken for a single server.
     pub lists_all_notes: bool,
     /// The server's name and version, for display.
     pub server: Arc<str>,

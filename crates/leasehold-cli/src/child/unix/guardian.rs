@@ -165,8 +165,7 @@ impl Guardian {
         if !self.schedule.is_working() {
             return;
         }
-        // A blocked signal becomes pending even if it is ignored, as under `nohup`.
-        if let Some(signal) = pending_terminations().find(|&it| !ignored_among(&[it]).contains(it)) {
+        if let Some(signal) = pending_terminations().next() {
             self.schedule.interrupt(signal as i32, clock::now());
         }
     }
@@ -366,7 +365,10 @@ impl Guardian {
 
 /// The termination signals that were sent to the guardian itself, which blocks them.
 fn pending_terminations() -> impl Iterator<Item = nix::sys::signal::Signal> {
-    nix::sys::signal::Signal::iterator().filter(|&signal| is_termination(signal as i32) && is_pending(signal))
+    // A blocked signal becomes pending even if it is ignored, as under `nohup`.
+    nix::sys::signal::Signal::iterator()
+        .filter(|&signal| is_termination(signal as i32) && is_pending(signal))
+        .filter(|&signal| !ignored_among(&[signal]).contains(signal))
 }
 
 /// Reads the messages queued before the start, and returns the signals that the command missed. Fails if the

@@ -7,7 +7,10 @@ use crate::once::clear_command;
 use crate::output::shell::quoted;
 
 /// The end of the message about background processes that were stopped.
-pub(super) fn for_leftovers(plan: &RunPlan) -> String {
+pub(super) fn for_leftovers(plan: &RunPlan, was_told_to_stop: bool) -> String {
+    if was_told_to_stop {
+        return "; if a program needs more time to stop, start it with `exec` or raise --kill-after".into();
+    }
     if plan.args.leave_running || plan.args.wait_for_children {
         return String::new();
     }

@@ -379,7 +379,7 @@ impl<'a> Run<'a> {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
-            let advice = advice::for_leftovers(self.plan);
+            let advice = advice::for_leftovers(self.plan, self.was_told_to_stop);
             self.reporter.note(&format!(
                 "stopped {}{more}, left running by the command{advice}",
                 self.leftovers.join(", ")

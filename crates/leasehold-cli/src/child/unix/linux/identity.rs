@@ -8,6 +8,7 @@ use nix::sys::signal::{SIGINT, SIGTSTP};
 
 use super::dispositions::ignores;
 use super::procfs::{children_of, name, own_pid, parent, start_time, stat};
+use crate::child::protocol::{GuardianConfig, SignalTarget};
 use crate::child::role::Relation;
 use crate::child::unix::helper::{GUARDIAN, RUNNER};
 use crate::child::unix::launcher::COMMAND_PIDS;
@@ -53,8 +54,19 @@ pub(crate) fn waiting_runners() -> Vec<String> {
     runners
 }
 
-pub(super) fn is_helper(pid: i32, role: &str) -> bool {
+fn is_helper(pid: i32, role: &str) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(role.as_bytes()))
+}
+
+/// If the process is a guardian: to whom it forwards signals.
+pub(super) fn signal_target(pid: i32) -> Option<SignalTarget> {
+    // Helpers are named after /proc/self/exe. Reading the command line of any other process could block.
+    if name(pid) != "exe" {
+        return None;
+    }
+    let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let config = line.strip_prefix(GUARDIAN.as_bytes())?.split(|&byte| byte == 0).nth(1)?;
+    serde_json::from_slice::<GuardianConfig>(config).ok().map(|config| config.signal_to)
 }
 
 /// How the process with this identity started this one; `None` unless it is an ancestor or this process itself.

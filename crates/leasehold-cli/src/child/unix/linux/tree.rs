@@ -16,10 +16,10 @@ use rustix::process::{
     wait,
 };
 
-use super::identity::is_helper;
+use super::identity::signal_target;
 use super::procfs::{Stat, children_of, name, own_pid, processes, start_time, stat};
 use crate::child::policy::StopPolicy;
-use crate::child::unix::helper::GUARDIAN;
+use crate::child::protocol::SignalTarget;
 use crate::child::unix::wait::NoChildren;
 
 /// The descendants of this process, except for children that it inherited.
@@ -115,8 +115,8 @@ impl ProcessTree {
         self.signal_chosen(signal, |_, stat| group.is_none_or(|group| group == stat.group));
     }
 
-    /// Sends a signal to the members that `is_chosen` accepts. It sees parents before their children.
-    fn signal_chosen(&self, signal: Signal, mut is_chosen: impl FnMut(i32, &Stat) -> bool) {
+    /// Sends a signal to the members that `is_chosen` accepts.
+    fn signal_chosen(&self, signal: Signal, is_chosen: impl Fn(i32, &Stat) -> bool) {
         let members = self.members();
         let known: HashSet<i32> = members.iter().copied().chain([own_pid()]).collect();
         for pid in members {
@@ -132,23 +132,28 @@ impl ProcessTree {
         }
     }
 
-    /// Remembers the members of a process group that is about to get SIGTERM.
+    /// Remembers the members that a SIGTERM to this process group is about to reach, also through inner runs.
     pub(crate) fn note_term(&self, group: i32) {
-        let members = self.members().into_iter().filter(|&pid| stat(pid).is_some_and(|it| it.group == group));
-        self.had_term.borrow_mut().extend(members.map(|pid| (pid, start_time(pid))));
+        let members: Vec<_> = self.members().into_iter().filter_map(|pid| Some((pid, stat(pid)?))).collect();
+        let in_group = |group| members.iter().filter(move |(_, it)| it.group == group).map(|&(pid, _)| pid);
+        let mut reached: HashSet<i32> = in_group(group).collect();
+        // Parents come first, so runs can be nested to any depth.
+        for &(pid, Stat { parent, group, session, .. }) in &members {
+            // An inner command leads a group, and is its runner's grandchild. A daemon also leads a session.
+            if group == pid && session != pid && stat(parent).is_some_and(|it| reached.contains(&it.parent)) {
+                match signal_target(parent) {
+                    Some(SignalTarget::Group) => reached.extend(in_group(pid)),
+                    Some(SignalTarget::Command) => reached.extend([pid]),
+                    None => {}
+                }
+            }
+        }
+        self.had_term.borrow_mut().extend(reached.into_iter().map(|pid| (pid, start_time(pid))));
     }
 
     /// Like `terminate` with SIGTERM, but spares the members that have had one.
     pub(crate) fn clean_up(&self, _kill_at: Instant) {
-        let had_term = |pid| self.had_term.borrow().contains(&(pid, start_time(pid)));
-        // An inner run has forwarded its SIGTERM to another process group, and cleans up after its own command.
-        let mut inner = HashSet::new();
-        self.signal_chosen(Signal::TERM, |pid, stat| {
-            if inner.contains(&stat.parent) || is_helper(pid, GUARDIAN) && had_term(stat.parent) {
-                inner.insert(pid);
-            }
-            !inner.contains(&pid) && !had_term(pid)
-        });
+        self.signal_chosen(Signal::TERM, |pid, _| !self.had_term.borrow().contains(&(pid, start_time(pid))));
         self.signal(Signal::CONT, None);
     }
 
@@ -190,7 +195,7 @@ fn may_have_children() -> bool {
 }
 
 /// Signals a process after checking its identity, because pids are reused.
-fn signal_if(pid: i32, signal: Signal, is_target: impl FnOnce(&Stat) -> bool) {
+fn signal_if(pid: i32, signal: Signal, is_target: impl Fn(&Stat) -> bool) {
     let Some(number) = Pid::from_raw(pid) else { return };
     let handle = pidfd_open(number, PidfdFlags::empty());
     if handle.as_ref().is_err_and(|error| *error == Errno::SRCH)

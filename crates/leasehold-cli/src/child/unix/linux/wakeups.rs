@@ -9,7 +9,8 @@ use nix::sys::signal::{SIGCHLD, SigSet};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{
-    getpid, parent_process_death_signal, set_child_subreaper, set_parent_process_death_signal,
+    WaitOptions, getpid, parent_process_death_signal, set_child_subreaper, set_parent_process_death_signal,
+    waitpid,
 };
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
@@ -22,7 +23,12 @@ pub(crate) fn check_system_calls() -> Result<(), String> {
     let subreaper = set_child_subreaper(Some(getpid()));
     let signals = SignalFd::with_flags(&SigSet::empty(), SfdFlags::SFD_CLOEXEC);
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC);
-    let outcomes: [(&str, io::Result<()>); 3] = [
+    let wait = match waitpid(Some(getpid()), WaitOptions::NOHANG) {
+        Ok(_) | Err(rustix::io::Errno::CHILD) => Ok(()),
+        Err(error) => Err(error.into()),
+    };
+    let outcomes: [(&str, io::Result<()>); 4] = [
+        ("wait4", wait),
         ("prctl", signal.and(subreaper).map_err(Into::into)),
         ("signalfd", signals.map(drop).map_err(Into::into)),
         ("timerfd_create", timer.map(drop).map_err(Into::into)),

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use super::types::{Reach, parse_boot_id};
-use crate::types::{Error, ErrorKind, Result};
+use crate::types::{Error, ErrorKind, Result, ULIMIT_ADVICE};
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const TIME_OFFSETS: &str = "/proc/self/timens_offsets";
@@ -115,7 +115,10 @@ pub(crate) fn boot_id() -> Result<[u8; 16]> {
         Error::new(ErrorKind::Unsupported, format!("the id of this boot cannot be read from {BOOT_ID}"))
             .advise("the embedded store needs Linux with /proc mounted")
     };
-    let text = fs::read_to_string(BOOT_ID).map_err(|e| unreadable().caused_by(e))?;
+    let text = fs::read_to_string(BOOT_ID).map_err(|e| match rustix::io::Errno::from_io_error(&e) {
+        Some(rustix::io::Errno::MFILE) => unreadable().caused_by(e).advise(ULIMIT_ADVICE),
+        _ => unreadable().caused_by(e),
+    })?;
     parse_boot_id(&text).ok_or_else(unreadable)
 }
 
