@@ -1,7 +1,5 @@
 //! Ten thousand locks in a listing.
 
-use std::time::Duration;
-
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 
@@ -60,9 +58,7 @@ fn ten_thousand_sqlite_locks_are_listed() {
     let env = TestEnv::new();
     let locks = leasehold::blocking::connect(&env.url()).unwrap();
     let names: Vec<String> = (0..LOCKS).map(|number| format!("lock:{number:05}")).collect();
-    // With the default TTL, a debug build on a busy machine cannot renew this many in time.
-    let ttl = Duration::from_secs(3600);
-    let held: Vec<_> = names.chunks(1_000).map(|names| locks.all(names).ttl(ttl).lock().unwrap()).collect();
+    let held: Vec<_> = names.chunks(1_000).map(|names| locks.all(names).lock().unwrap()).collect();
     let list = env.exits(0, ["ls", "--json", "lock:"]);
     let listed = text(&list.stdout).lines().zip(&names);
     let listed = listed.filter(|(line, name)| line.contains(&format!("\"name\":\"{name}\"")));
