@@ -218,6 +218,48 @@ fn shares_a_postgres_schema_that_it_may_not_upgrade() {
 
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
+fn upgrades_postgres_while_locks_are_held_and_awaited() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let server = PostgresServer::start();
+    server.sql("CREATE ROLE app LOGIN; CREATE ROLE later LOGIN");
+    server.sql("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC");
+    let [app, later, owner] = ["app", "later", "tester"].map(|role| TestEnv::with_store(server.url_as(role)));
+    let [old, new] = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &app });
+    server.sql(&old.exits(0, "schema"));
+    let wait = |host: &Host<'_>| {
+        let mut waiter = host.job("--verbose x").spawn().unwrap();
+        read_until(&mut waiter, "waiting for x");
+        waiter
+    };
+    let holder = Running::start(old.job("x"));
+    let [mut killed, first, second] = [&new, &old, &new].map(wait);
+    // The locks of a running dump.
+    let mut dump = server.session();
+    dump.sql("BEGIN; LOCK leasehold.lock, leasehold.holder, leasehold.waiter IN ACCESS SHARE MODE");
+    Host { program: LEASEHOLD, env: &owner }.exits(124, "run -n x -- true");
+    // The release can still set up a role.
+    let added = Host { program: &released, env: &later };
+    server.sql(&added.exits(0, "schema"));
+    let [third, fourth] = [&added, &new].map(wait);
+
+    let sessions =
+        || server.sql("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'").parse::<u32>().unwrap();
+    let are_known =
+        "SELECT bool_and(channel LIKE '% %') FROM (TABLE leasehold.waiter ORDER BY place LIMIT 1) head";
+    eventually("today's waiters have used the new functions", || {
+        sessions() == 3 && server.sql(are_known) == "t"
+    });
+    let claim = server.sql("SELECT claim FROM leasehold.waiter ORDER BY place LIMIT 1");
+    killed.kill().and_then(|()| killed.wait()).unwrap();
+    eventually("its session has ended", || sessions() == 2);
+    let mut tokens = vec![finish(holder)];
+    assert_ne!(server.sql("SELECT claim FROM leasehold.holder WHERE name = 'x'"), claim);
+    tokens.extend([first, second, third, fourth].map(|waiter| finish(Running::of(waiter))));
+    assert!(tokens.is_sorted(), "{tokens:?}");
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_etcd() {
     share(EtcdServer::start, EtcdServer::url, &[modes_are_shared, queue_is_shared]);
 }

@@ -111,6 +111,25 @@ fn doctor_names_the_process_with_an_old_snapshot() {
 }
 
 #[test]
+fn doctor_names_a_transaction_in_another_database_only_if_it_has_written() {
+    let server = PostgresServer::builder().setting("synchronous_commit", "off").start();
+    server.sql("CREATE ROLE app LOGIN");
+    server.sql("CREATE DATABASE locks OWNER app");
+    let in_locks = |role| client(&format!("postgres://{role}@{}/locks", server.address()));
+    let (app, admin, mut reader, mut writer) =
+        (in_locks("app"), in_locks("tester"), server.session(), server.session());
+    reader.sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1");
+    let pid = writer.sql("BEGIN; SELECT pg_backend_pid() FROM txid_current()");
+    server.sql("DO $$ BEGIN FOR i IN 1..100000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$");
+    for locks in [&app, &admin] {
+        let found = expect(locks, "old snapshots", Severity::Warning).found;
+        assert!(found.contains(&format!("process {pid} in the database postgres")), "{found}");
+    }
+    writer.sql("COMMIT");
+    expect(&admin, "old snapshots", Severity::Good);
+}
+
+#[test]
 fn doctor_checks_shedlocks_table() {
     let server = PostgresServer::start();
     let url = format!("{}?timeout=20s&shedlock=public.shedlock", add_app_role(&server));

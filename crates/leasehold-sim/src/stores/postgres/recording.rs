@@ -10,6 +10,8 @@ use super::tables::{Claim, Contact, Holder, Tables, Waiter};
 pub struct Exchange {
     /// The process id of its session.
     pub session: u32,
+    /// The process ids of all open sessions.
+    pub open_sessions: Vec<u32>,
     /// The server's time in microseconds.
     pub now: i64,
     /// The number of promotions so far.
@@ -82,9 +84,10 @@ fn dump(tables: &Tables) -> String {
         }
         for Waiter { claim: Claim { id, mode, ttl, tokens, record }, place, since, contact } in &lock.waiters
         {
-            let Contact { alive_until, channel, attempt } = contact;
+            let Contact { alive_until, channel, attempt, session } = contact;
+            let session = session.map(|pid| format!(" {pid}")).unwrap_or_default();
             let claim = format!("{}, '{mode}', {ttl}, {tokens}", literal(id));
-            let contact = format!("{alive_until}, '{}', {attempt}", channel.escape_ascii());
+            let contact = format!("{alive_until}, '{}{session}', {attempt}", channel.escape_ascii());
             insert("waiter", format!("{name}, {place}, {claim}, {since}, {contact}, {}", literal(record)));
         }
     }

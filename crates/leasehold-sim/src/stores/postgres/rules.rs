@@ -38,6 +38,9 @@ pub(super) struct Item<'a> {
 pub(super) struct Transaction<'a> {
     pub(super) tables: &'a mut Tables,
     pub(super) now: i64,
+    /// The process id of its session, if that is direct.
+    session: Option<u32>,
+    open_sessions: &'a [u32],
     /// The lock that is open.
     name: Bytes,
     pub(super) rows: Vec<Vec<Value>>,
@@ -95,8 +98,21 @@ fn can_join(mode: &str, lock: &Lock) -> bool {
 }
 
 impl<'a> Transaction<'a> {
-    pub(super) fn new(tables: &'a mut Tables, now: i64) -> Self {
-        Self { tables, now, name: Bytes::default(), rows: Vec::new(), needs_flush: false }
+    pub(super) fn new(
+        tables: &'a mut Tables,
+        now: i64,
+        session: Option<u32>,
+        open_sessions: &'a [u32],
+    ) -> Self {
+        Self {
+            tables,
+            now,
+            session,
+            open_sessions,
+            name: Bytes::default(),
+            rows: Vec::new(),
+            needs_flush: false,
+        }
     }
 
     pub(super) fn submit(&mut self, requests: &[u8]) -> Table {
@@ -151,6 +167,7 @@ impl<'a> Transaction<'a> {
                     alive_until: self.now + number(&request["alive_for"]),
                     channel: channel.as_bytes().into(),
                     attempt: number(&request["attempt"]),
+                    session: self.session,
                 });
                 self.acquire(item, claim, contact);
             }
@@ -177,10 +194,15 @@ impl<'a> Transaction<'a> {
             self.open(name);
             for (_, item) in own() {
                 trace!("   heartbeat {}", short(claim_id(item.id)));
-                let contact = Contact { alive_until: self.now + item.span, channel: channel.into(), attempt };
+                let contact = Contact {
+                    alive_until: self.now + item.span,
+                    channel: channel.into(),
+                    attempt,
+                    session: self.session,
+                };
                 self.refresh(item.id, contact);
             }
-            self.admit(None);
+            self.admit(None, None);
             for (at, item) in own() {
                 self.answer_if_held(at, item.id);
             }
@@ -255,15 +277,25 @@ impl<'a> Transaction<'a> {
         self.rows.push(row);
     }
 
-    fn admit(&mut self, mut caller: Option<&Claim>) {
-        while let Some(waiter) = self.lock().waiters.first().cloned() {
+    fn admit(&mut self, mut caller: Option<&Claim>, channel: Option<&Bytes>) {
+        let mut skipped = 0;
+        while let Some(waiter) = self.lock().waiters.get(skipped).cloned() {
             let own = caller.filter(|caller| caller.id == waiter.claim.id);
+            let is_closed = waiter.contact.session.is_some_and(|pid| !self.open_sessions.contains(&pid));
+            if is_closed
+                && waiter.is_alive(self.now)
+                && own.is_none()
+                && channel != Some(&waiter.contact.channel)
+            {
+                skipped += 1;
+                continue;
+            }
             let (is_waiting, lock) = (waiter.is_alive(self.now) || own.is_some(), self.lock());
             let is_exclusive = lock.holders.values().any(|holder| holder.claim.mode == "x");
             if is_exclusive || is_waiting && !can_join(&waiter.claim.mode, lock) {
                 return;
             }
-            lock.waiters.remove(0);
+            lock.waiters.remove(skipped);
             if let Some(own) = own {
                 self.grant(Claim { mode: waiter.claim.mode, ..own.clone() });
                 caller = None;
@@ -285,7 +317,7 @@ impl<'a> Transaction<'a> {
 
     fn acquire(&mut self, item: usize, claim: Claim, contact: Option<Contact>) {
         if !self.lock().holders.contains_key(&claim.id) {
-            self.admit(Some(&claim));
+            self.admit(Some(&claim), contact.as_ref().map(|it| &it.channel));
         }
         if self.answer_if_held(item, &claim.id) {
             return;
@@ -307,7 +339,7 @@ impl<'a> Transaction<'a> {
         let outcome = if holder.is_some() { "released" } else { self.not_held() };
         self.needs_flush |= holder.is_some_and(|holder| holder.expires - self.now > 60 * SECOND);
         self.lock().waiters.retain(|waiter| !is_waiting || *waiter.claim.id != *id);
-        self.admit(None);
+        self.admit(None, None);
         self.answer(item, outcome, None, None);
     }
 

@@ -1,5 +1,6 @@
 //! Serves one connection. A statement that the stand-in does not know is a panic.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -47,6 +48,8 @@ struct Crashed;
 struct Session {
     cluster: Rc<Cluster>,
     pid: u32,
+    /// The setting `leasehold.is_direct`.
+    is_direct: Cell<bool>,
     /// The transaction's status, as in `ReadyForQuery`.
     status: u8,
     /// The SQL of the prepared statements, by name.
@@ -72,7 +75,8 @@ pub(super) async fn serve(cluster: Rc<Cluster>, mut connection: Connection) -> O
     cluster.processes.borrow_mut().insert(pid, process);
     let key = [pid.to_be_bytes(), [0; 4]].concat();
     connection.send(&[message(b'R', &[0; 4]), message(b'K', &key), message(b'Z', b"I")].concat());
-    let mut session = Session { cluster, pid, status: b'I', prepared: BTreeMap::new() };
+    let mut session =
+        Session { cluster, pid, is_direct: Cell::new(false), status: b'I', prepared: BTreeMap::new() };
     session.serve(&mut connection).await.ok()?;
     session.cluster.processes.borrow_mut().remove(&pid).map(drop)
 }
@@ -179,6 +183,7 @@ impl Session {
         }
         let (session, now, bytes) = (self.pid, self.cluster.micros(), request.bytes.to_vec());
         let mut exchange = Exchange { session, now, request: bytes, reply, ..Exchange::default() };
+        exchange.open_sessions = self.cluster.processes.borrow().keys().copied().collect();
         exchange.timeline = self.cluster.timeline.get();
         exchange.started = self.cluster.started.get();
         for sql in sql.split("; ").filter(|_| executes) {
@@ -237,7 +242,7 @@ impl Session {
                     ("has_shortcut", Bool),
                     ("may_upgrade", Bool),
                 ],
-                &[&int4(1), &[1], &[1], &int8(1), &int4(4), &[u8::from(cluster.has_shortcut.get())], &[1]],
+                &[&int4(1), &[1], &[1], &int8(1), &int4(5), &[u8::from(cluster.has_shortcut.get())], &[1]],
             ),
             _ if sql.starts_with(GRACE_STATE) => {
                 Table::of_row(&[("may_upgrade", Bool), ("is_outdated", Bool)], &[&[1], &[0]])
@@ -260,6 +265,7 @@ impl Session {
             _ if sql.starts_with(SETUP) => {
                 let is_standby = Machine::current() != cluster.primary();
                 let role = Some(vec![if is_standby { b't' } else { b'f' }]);
+                self.is_direct.set(!cluster.is_pooled && sql.contains("'leasehold.is_direct', 'on'"));
                 let direct = (!cluster.is_pooled).then(|| vec![b't']);
                 let columns = &[("standby", Bool), ("read_only", Bool), ("direct", Bool)];
                 Table { columns, rows: vec![vec![role.clone(), role, direct]] }
@@ -304,7 +310,8 @@ impl Session {
         };
         let Call { function: call, length, is_skipped_in_grace } = Call::parse(call);
         let table = self.cluster.commit(|tables| {
-            let mut transaction = Transaction::new(tables, now);
+            let session = self.is_direct.get().then_some(self.pid);
+            let mut transaction = Transaction::new(tables, now, session, &exchange.open_sessions);
             let left = length
                 .map_or(0, |length| transaction.grace_left(exchange.timeline, exchange.started, length));
             let table = match call {

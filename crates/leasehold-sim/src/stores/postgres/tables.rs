@@ -32,6 +32,8 @@ pub(super) struct Contact {
     pub(super) alive_until: i64,
     pub(super) channel: Bytes,
     pub(super) attempt: i64,
+    /// The process id of its session, if that is direct.
+    pub(super) session: Option<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

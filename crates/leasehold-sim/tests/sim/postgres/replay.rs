@@ -37,10 +37,10 @@ const VARIETY: [&str; 21] = [
 ];
 const EXCHANGES: usize = 2_000;
 
-/// Gives the test control of the time, the timeline and the cleanup, and shows it which commits are flushed.
+/// Gives the test control of the time, process ids, the timeline and the cleanup, and shows it which commits are flushed.
 const CONTROLS: &str = "
     SET search_path = leasehold;
-    CREATE SEQUENCE now; CREATE SEQUENCE cleans_up MINVALUE 0; CREATE SEQUENCE flushes;
+    CREATE SEQUENCE now; CREATE SEQUENCE pid; CREATE SEQUENCE cleans_up MINVALUE 0; CREATE SEQUENCE flushes;
     CREATE OR REPLACE FUNCTION clock() RETURNS bigint LANGUAGE sql AS 'SELECT last_value FROM leasehold.now';
     CREATE SEQUENCE timeline MINVALUE 0; CREATE SEQUENCE started MINVALUE 0;
     CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql
@@ -163,20 +163,18 @@ impl Replayer {
     fn start() -> Self {
         let server = PostgresServer::start();
         let mut control = server.session();
-        control.sql(&schema_sql(&PostgresConfig::from_url(&format!("{}?grace=1s", server.url())).unwrap()));
+        let schema = schema_sql(&PostgresConfig::from_url(&format!("{}?grace=1s", server.url())).unwrap());
+        control.sql(&schema.replace("pg_backend_pid()", "(SELECT last_value::integer FROM leasehold.pid)"));
         let flushes = control.sql(CONTROLS);
         Self { control, flushes, sessions: BTreeMap::new(), idle: Vec::new(), server }
     }
 
     /// Describes the first difference.
     fn replay(&mut self, tape: &[Exchange]) -> Result<(), String> {
+        self.close_sessions_except(&[]);
         self.control.sql(RESET);
-        let mut last_use = BTreeMap::new();
         for (at, exchange) in tape.iter().enumerate() {
-            let receivers = exchange.notifications.iter().map(|(session, _)| *session);
-            last_use.extend(receivers.chain([exchange.session]).map(|session| (session, at)));
-        }
-        for (at, exchange) in tape.iter().enumerate() {
+            self.close_sessions_except(&exchange.open_sessions);
             let (real, simulated) = (self.send(exchange), recorded(exchange));
             if real != simulated {
                 let request = exchange.request.escape_ascii();
@@ -184,24 +182,33 @@ impl Replayer {
                     "request {at}: {request}\n     real: {real:?}\nsimulated: {simulated:?}"
                 ));
             }
-            for (session, _) in last_use.iter().filter(|(_, last)| **last == at) {
-                let Some(mut backend) = self.sessions.remove(session) else { continue };
+        }
+        Ok(())
+    }
+
+    fn close_sessions_except(&mut self, open: &[u32]) {
+        for (session, mut backend) in std::mem::take(&mut self.sessions) {
+            if open.contains(&session) {
+                self.sessions.insert(session, backend);
+            } else {
                 // The stand-in has committed a pooled statement even if it crashed before COMMIT.
-                backend.call(&message(b'Q', b"COMMIT; UNLISTEN *; DEALLOCATE ALL\0"));
+                let reset =
+                    b"COMMIT; UNLISTEN *; DEALLOCATE ALL; RESET ALL; SELECT pg_advisory_unlock_all()\0";
+                backend.call(&message(b'Q', reset));
                 self.idle.push(backend);
             }
         }
-        Ok(())
     }
 
     fn send(&mut self, exchange: &Exchange) -> Effects {
         if let Some(survivors) = &exchange.survivors {
             self.control.sql(&format!("{RESET}; {survivors}"));
         }
-        let (Exchange { now, timeline, started, .. }, cleans_up) = (exchange, u8::from(exchange.cleans_up));
+        let (Exchange { session, now, timeline, started, .. }, cleans_up) =
+            (exchange, u8::from(exchange.cleans_up));
         self.control.sql(&format!(
             "SELECT setval('now', {now}), setval('timeline', {timeline}), setval('started', {started}), \
-             setval('cleans_up', {cleans_up})"
+             setval('cleans_up', {cleans_up}), setval('pid', {session})"
         ));
         let connect = || self.idle.pop().unwrap_or_else(|| Backend::connect(self.server.port()));
         let reply = self.sessions.entry(exchange.session).or_insert_with(connect).call(&adapted(exchange));
@@ -274,6 +281,5 @@ fn comparison_notices_a_falsified_reply_flush_or_notification() {
         falsify(&mut tape[at]);
         let difference = replayer.replay(&tape).unwrap_err();
         assert!(difference.starts_with(&format!("request {at}:")), "{difference}");
-        replayer.sessions.clear();
     }
 }

@@ -75,6 +75,27 @@ fn lease_of_a_late_hand_off_ends_before_the_server_frees_the_lock() {
 }
 
 #[test]
+fn release_skips_a_waiter_whose_connection_has_closed() {
+    scripted(async {
+        let (postgres, holder, waiter) = start(Replication::None).await;
+        let held = take(&holder, &claim(secs(60))).await;
+        let [skipped, next] = [(); 2].map(|()| claim(secs(60)).with_queue(true));
+        for (process, claim) in [(&waiter, &skipped), (&holder, &next)] {
+            assert!(matches!(acquire(process, claim).await, Ok(Acquired::Queued(_))));
+        }
+        // Its next request times out, so it closes the connection.
+        first_connection(&waiter).hold(Direction::Down);
+        assert!(acquire(&waiter, &skipped).await.is_err());
+        sleep(ms(100)).await;
+        release(&holder, held).await;
+        assert_eq!(
+            (postgres.holds(&next.name)[0].id, postgres.waiters(&next.name)),
+            (next.id, vec![skipped.id])
+        );
+    });
+}
+
+#[test]
 fn grant_that_the_synchronous_standby_lacks_is_not_reported() {
     let report = scripted(async {
         let (postgres, process, other) = start(Replication::Synchronous).await;

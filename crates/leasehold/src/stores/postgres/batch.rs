@@ -1,11 +1,13 @@
 //! Sends concurrent requests in one statement, so that they share a commit.
 //!
 //! One batch is in flight at a time. Renewals and heartbeats bypass this queue, so they wait for at most one.
+//! So do a few withdrawals, while the server is distant but not busy.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -21,10 +23,18 @@ use crate::types::{Error, ErrorKind, Result};
 const MAX_BATCH: usize = 64;
 /// The longest that a batch waits for more requests.
 const MAX_LINGER: Duration = Duration::from_millis(1);
+/// A server is distant if its round trip is longer. It is busy if a request takes this much longer than that.
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(50);
+/// How many withdrawals may be in flight beside the batch.
+const MAX_BYPASSING: usize = 8;
 
 /// Dropping it ends the task after the current batch.
 #[derive(Debug)]
-pub(super) struct Batcher(mpsc::UnboundedSender<Pending>);
+pub(super) struct Batcher {
+    queue: mpsc::UnboundedSender<Pending>,
+    may_bypass: Arc<AtomicBool>,
+    bypass: Arc<Semaphore>,
+}
 
 struct Pending {
     request: Request,
@@ -35,8 +45,9 @@ struct Pending {
 impl Batcher {
     pub(super) fn start(shared: &Arc<StoreContext>) -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
-        spawn_boxed(&shared.connector.runtime, run(shared.clone(), receiver));
-        Self(sender)
+        let may_bypass = Arc::<AtomicBool>::default();
+        spawn_boxed(&shared.connector.runtime, run(shared.clone(), receiver, may_bypass.clone()));
+        Self { queue: sender, may_bypass, bypass: Arc::new(Semaphore::new(MAX_BYPASSING)) }
     }
 
     /// Submits a release. While DNS is down it passes the queue, whose other requests may not use the spare connection.
@@ -50,16 +61,51 @@ impl Batcher {
         Reply::decode_all(&rows, 1)?.pop().flatten().ok_or_else(malformed)
     }
 
+    /// Submits a withdrawal. Its caller has time for only one round trip to a distant server, so it passes the queue.
+    pub(super) async fn withdraw(&self, shared: &Arc<StoreContext>, request: Request) -> Result<Reply> {
+        let gains_time = self.may_bypass.load(Ordering::Relaxed);
+        let permit = gains_time.then(|| self.bypass.clone().try_acquire_owned().ok()).flatten();
+        let Some(permit) = permit else { return self.submit(request).await };
+        let ((caller, replied), context) = (oneshot::channel(), shared.clone());
+        let may_bypass = self.may_bypass.clone();
+        // Its hand-offs must be announced even if the caller has gone.
+        spawn_boxed(&shared.connector.runtime, async move {
+            let mut pending = Pending { request, queued_at: clock::now(), caller };
+            let result = send(&context, std::slice::from_mut(&mut pending)).await;
+            may_bypass.store(is_only_distant(&context, pending.queued_at), Ordering::Relaxed);
+            match result {
+                Ok((rows, replies)) => reply(&context, std::iter::once(pending).zip(replies), &rows).await,
+                Err(error) => drop(pending.caller.send(Err(error))),
+            }
+            drop(permit);
+        });
+        shielded(replied).await.map_err(|_| stopped(ErrorKind::Unknown))?
+    }
+
     pub(super) async fn submit(&self, request: Request) -> Result<Reply> {
-        let stopped = |kind| Error::new(kind, "the store's runtime has shut down");
         let (caller, reply) = oneshot::channel();
         let pending = Pending { request, queued_at: clock::now(), caller };
-        self.0.send(pending).map_err(|_| stopped(ErrorKind::Unavailable))?;
+        self.queue.send(pending).map_err(|_| stopped(ErrorKind::Unavailable))?;
         shielded(reply).await.map_err(|_| stopped(ErrorKind::Unknown))?
     }
 }
 
-async fn run(shared: Arc<StoreContext>, mut queue: mpsc::UnboundedReceiver<Pending>) {
+/// Whether a request that has just been answered was slow only because of the distance. On a busy server, separate
+/// requests would each wait for the lock's row, ahead of renewals. A pooler takes one at a time anyway.
+fn is_only_distant(shared: &StoreContext, sent: Instant) -> bool {
+    let distance = shared.connector.direct_round_trip().filter(|round_trip| *round_trip > NEAR_ROUND_TRIP);
+    distance.is_some_and(|round_trip| clock::now().since(sent) < round_trip + NEAR_ROUND_TRIP)
+}
+
+fn stopped(kind: ErrorKind) -> Error {
+    Error::new(kind, "the store's runtime has shut down")
+}
+
+async fn run(
+    shared: Arc<StoreContext>,
+    mut queue: mpsc::UnboundedReceiver<Pending>,
+    may_bypass: Arc<AtomicBool>,
+) {
     let (mut batch, mut outage) = (Vec::new(), None::<Error>);
     let mut expected = Expected { requests: 0, until: clock::now() };
     while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
@@ -80,6 +126,7 @@ async fn run(shared: Arc<StoreContext>, mut queue: mpsc::UnboundedReceiver<Pendi
         let sent = clock::now();
         match send(&shared, &mut batch).await {
             Ok((rows, replies)) => {
+                may_bypass.store(is_only_distant(&shared, sent), Ordering::Relaxed);
                 (expected, outage) = (Expected::after(&replies, queue.len(), sent), None);
                 reply(&shared, batch.drain(..).zip(replies), &rows).await;
             }

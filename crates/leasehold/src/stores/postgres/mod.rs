@@ -178,7 +178,7 @@ impl Store for PostgresStore {
         let reply = tokio::select! {
             biased;
             Some(grant) = self.shared.waiters.pushed_grant(held) => Ok(Reply::Granted(grant)),
-            reply = self.batcher.submit(Request::withdraw(held)) => reply,
+            reply = self.batcher.withdraw(&self.shared, Request::withdraw(held)) => reply,
         };
         self.shared.waiters.forget(held.id);
         call.answered(match reply {

@@ -2,9 +2,9 @@
 
 use leasehold::store::Store;
 use leasehold::{Query, Record};
-use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::postgres::{PostgresServer, Session, Version};
 
-use super::helpers::{claim, connect, waiter};
+use super::helpers::{claim, connect, stop_the_clock, waiter};
 use crate::support::store_calls::{hold, queued};
 
 /// 10,000 waiters for `a`, each with its own owner. Their claims are the digests of their numbers.
@@ -34,19 +34,75 @@ const JOIN: &str = r#"submit('[{"item": 0, "verb": "acquire", "name": "a", "clai
 const HEARTBEAT: &str = "heartbeat('{a}', ARRAY[decode(md5('9000'), 'hex')], '{7000000}', 'none', 0)";
 const WAITS: &str = r#"list_waits('"owner":"9000"')"#;
 
+/// Leaves the statistics that autovacuum finds between two rushes: empty tables, whose indexes have been used.
+fn vacuum_after_a_short_queue(admin: &mut Session) {
+    admin.sql(&FILL.replace("10000", "60"));
+    admin.sql("DELETE FROM leasehold.waiter");
+    admin.sql("VACUUM ANALYZE");
+}
+
+/// A server of each version, with the schema. Only the test changes its statistics.
+async fn servers() -> [PostgresServer; 2] {
+    let start = |version| PostgresServer::builder().version(version).setting("autovacuum", "off").start();
+    let servers = [Version::System, Version::Newest].map(start);
+    for server in &servers {
+        connect(&server.url()).await;
+        stop_the_clock(server);
+    }
+    servers
+}
+
+/// The buffers that a call uses. Unlike rows, they show a search of the wrong index.
+fn buffers(admin: &mut Session, call: &str) -> u64 {
+    let plan =
+        admin.sql(&format!("EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) SELECT count(*) FROM leasehold.{call}"));
+    let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
+    ["Shared Hit Blocks", "Shared Read Blocks"]
+        .iter()
+        .map(|kind| plan[0]["Plan"][kind].as_u64().unwrap())
+        .sum()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn joining_heartbeats_and_deadlock_checks_do_not_read_the_whole_queue() {
-    let server = PostgresServer::start();
-    let (store, mut admin) = (connect(&server.url()).await, server.session());
-    let _held = hold(&store, &claim("a")).await;
-    admin.sql(ROWS_READ);
-    // The planner's statistics describe first an empty table, and then a full one.
-    for statement in ["ANALYZE", FILL, "ANALYZE"] {
-        admin.sql("DELETE FROM leasehold.waiter WHERE record = ''");
-        admin.sql(statement);
-        let rows = [JOIN, HEARTBEAT, WAITS]
-            .map(|call| admin.sql(&format!("SELECT rows_read($call${call}$call$)")).parse::<u64>().unwrap());
-        assert!(rows[0] < 1_100 && rows[1] < 1_100 && rows[2] < 10, "{rows:?} after {statement}");
+    for server in servers().await {
+        let (store, mut admin) = (connect(&server.url()).await, server.session());
+        let _held = hold(&store, &claim("a")).await;
+        admin.sql(ROWS_READ);
+        // The planner's statistics describe first an empty table, then a full one, and then a vacuumed empty one.
+        for statement in ["ANALYZE", FILL, "ANALYZE", "TRUNCATE leasehold.waiter", FILL, "VACUUM ANALYZE"] {
+            admin.sql("DELETE FROM leasehold.waiter WHERE record = ''");
+            admin.sql(statement);
+            if statement.starts_with("TRUNCATE") {
+                vacuum_after_a_short_queue(&mut admin);
+            }
+            let rows = [JOIN, HEARTBEAT, WAITS].map(|call| {
+                admin.sql(&format!("SELECT rows_read($call${call}$call$)")).parse::<u64>().unwrap()
+            });
+            assert!(rows[0] < 1_100 && rows[1] < 1_100 && rows[2] < 10, "{rows:?} after {statement}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn refreshing_and_admitting_readers_is_linear_after_a_vacuum() {
+    const RELEASE: &str =
+        r#"submit('[{"item": 0, "verb": "release", "name": "a", "claim": "writer"}]', NULL)"#;
+    for server in servers().await {
+        let mut admin = server.session();
+        vacuum_after_a_short_queue(&mut admin);
+        // The session makes its plans for the first, short queue.
+        let [_, costs] = [2, 1000].map(|readers| {
+            admin.sql("DELETE FROM leasehold.holder");
+            admin.sql("INSERT INTO leasehold.holder VALUES ('a', 'writer', 'x', 1, 0, 9e15, '')");
+            admin.sql(&FILL.replace("10000", &readers.to_string()).replace("'x'", "'s'"));
+            let all = |column| format!("ARRAY(SELECT {column} FROM leasehold.waiter)");
+            let heartbeat =
+                format!("heartbeat({}, 'none', 0)", ["name", "claim", "9000000::bigint"].map(all).join(", "));
+            [&heartbeat, RELEASE].map(|call| buffers(&mut admin, call) / readers)
+        });
+        assert_eq!(admin.sql("SELECT count(*) FROM leasehold.holder"), "1000");
+        assert!(costs.iter().all(|cost| *cost < 30), "{costs:?} buffers for each reader");
     }
 }
 
@@ -69,8 +125,14 @@ async fn long_queue_caps_positions_but_keeps_its_limit_and_its_owners() {
 
 #[tokio::test]
 async fn renewing_ten_thousand_readers_reads_no_more_rows_than_as_many_locks() {
-    let server = PostgresServer::start();
-    let _store = connect(&server.url()).await;
+    for server in servers().await {
+        compare_renewals(&server);
+        server.sql("VACUUM ANALYZE");
+        compare_renewals(&server);
+    }
+}
+
+fn compare_renewals(server: &PostgresServer) {
     let [readers, locks] = ["'a'::bytea", "int4send(n)"].map(|name| {
         let mut session = server.session();
         session.sql(&format!(

@@ -6,6 +6,7 @@ use std::time::Duration;
 use leasehold::store::{Store, Woken};
 use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
 use leasehold::{Acquired, Claim, Held, Name, Result, Ticket, clock};
+use leasehold_chaos::postgres::PostgresServer;
 use tokio::runtime::Handle;
 
 pub(super) const TTL: Duration = Duration::from_secs(60);
@@ -45,4 +46,11 @@ pub(super) async fn admitted(store: &PostgresStore, claim: &Claim) -> Held {
             }
         }
     }
+}
+
+/// Afterwards no waiter or holder expires, however slow the test is.
+pub(super) fn stop_the_clock(server: &PostgresServer) {
+    server.sql(
+        "CREATE OR REPLACE FUNCTION leasehold.clock() RETURNS bigint LANGUAGE sql AS 'SELECT 1e15::bigint'",
+    );
 }

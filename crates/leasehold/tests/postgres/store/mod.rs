@@ -2,6 +2,8 @@
 
 mod cleanup;
 mod cost;
+mod disconnected;
+mod full_queue;
 mod helpers;
 mod requests;
 mod schema;

@@ -39,7 +39,7 @@ async fn late_message_about_an_earlier_grant_is_not_a_grant() {
     let (_held, next) = (hold(&store, &claim("a")).await, waiter("a"));
     queued(&store, &next).await;
     let late = server.sql(&format!(
-        "SELECT format('NOTIFY %I, %L', channel, '{} 1 30000000 ' || attempt) FROM leasehold.waiter",
+        "SELECT format('NOTIFY %I, %L', split_part(channel, ' ', 1), '{} 1 30000000 ' || attempt) FROM leasehold.waiter",
         next.id
     ));
     let ticket = queued(&store, &next).await;

@@ -95,6 +95,11 @@ impl Connector {
         self.dialler.health.reachability(self.live().is_some())
     }
 
+    /// The round trip of the shared connection, unless it passes through a pooler.
+    pub(super) fn direct_round_trip(&self) -> Option<Duration> {
+        self.live().filter(|connection| !connection.is_pooled).map(|connection| connection.round_trip)
+    }
+
     fn live(&self) -> Option<Arc<Connection>> {
         self.shared.value().filter(|connection| !connection.is_closed())
     }

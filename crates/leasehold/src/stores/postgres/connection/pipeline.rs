@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join3};
@@ -52,6 +53,7 @@ pub(crate) struct Connection {
     client: Arc<Client>,
     statements: Arc<Statements>,
     pub(crate) is_pooled: bool,
+    pub(super) round_trip: Duration,
     pub(super) identity: Option<Identity>,
     requests: UnboundedSender<Request>,
     is_closed: watch::Sender<bool>,
@@ -67,7 +69,7 @@ impl Connection {
         health: Arc<Health>,
         events: Option<UnboundedSender<Event>>,
     ) -> Arc<Self> {
-        let Session { client, driver, is_pooled, identity, .. } = session;
+        let Session { client, driver, is_pooled, round_trip, identity, .. } = session;
         let (requests, queue) = unbounded_channel();
         let (is_closed, closing) = watch::channel(false);
         spawn_boxed(&Handle::current(), async move {
@@ -85,6 +87,7 @@ impl Connection {
             client,
             statements,
             is_pooled,
+            round_trip,
             identity,
             requests,
             is_closed,

@@ -29,6 +29,8 @@ pub(super) struct Session {
     pub(super) client: Client,
     pub(super) driver: Box<Driver>,
     pub(super) is_pooled: bool,
+    /// The time for the quickest of its first queries, which wait for no row.
+    pub(super) round_trip: Duration,
     pub(super) cancel_request: Vec<u8>,
     pub(super) identity: Option<Identity>,
 }
@@ -46,6 +48,7 @@ impl Session {
         let mut driver = Box::new(driver);
         let cancel_request = cancel_request(&client).await.unwrap_or_default();
         let sql = setup(announced_pid(&cancel_request).unwrap_or(0), config.timeout);
+        let sent = clock::now();
         let reply = tokio::select! {
             biased;
             reply = batch(&client, &sql, deadline) => reply,
@@ -66,12 +69,15 @@ impl Session {
                 Error::unavailable("the server is read-only").advise("default_transaction_read_only is on")
             );
         }
-        Ok(Self { client, driver, is_pooled: !is("direct"), cancel_request, identity: None })
+        let round_trip = clock::now().since(sent);
+        Ok(Self { client, driver, is_pooled: !is("direct"), round_trip, cancel_request, identity: None })
     }
 
     /// Asks who the server is. A missing privilege fails a whole statement, so this cannot be part of the set-up.
     pub(super) async fn identify(&mut self, deadline: Instant) -> Result<()> {
+        let sent = clock::now();
         self.identity = self.ask(identity::QUERY, deadline).await?.as_deref().and_then(Identity::parse);
+        self.round_trip = self.round_trip.min(clock::now().since(sent));
         Ok(())
     }
 
@@ -136,6 +142,7 @@ fn setup(announced_pid: i32, timeout: Duration) -> String {
            CASE WHEN pg_backend_pid() = {announced_pid} THEN concat(\
              set_config('default_transaction_isolation', 'read committed', false), \
              set_config('statement_timeout', '{}', false), \
+             set_config('leasehold.is_direct', 'on', false), \
              set_config('lock_timeout', '0', false)) <> '' END AS direct",
         server_timeout_millis(timeout)
     )

@@ -8,11 +8,13 @@ use crate::stores::postgres::shedlock::Candidates;
 
 /// Changes only if earlier releases cannot use the schema, because they reject a higher one.
 pub(super) const VERSION: i32 = 1;
-/// Grows with each change to `FUNCTIONS`. A client works with every revision of its version. So a function
-/// that a revision adds is optional, and the functions of earlier revisions do not call it.
-pub(super) const REVISION: i32 = 4;
+/// Grows with each change to `FUNCTIONS`. A client works with every revision of its version. Earlier releases
+/// grant privileges only on the names that they know, so a new function is either optional or overloads such a name.
+pub(super) const REVISION: i32 = 5;
 /// The first revision in which `submit` knows the verb `withdraw`.
 pub(super) const WITHDRAWAL_REVISION: i32 = 4;
+/// The first key of the advisory lock that shows a waiter's session to be open. All releases must agree on it.
+const SESSION_LOCK: i32 = i32::from_be_bytes(*b"LHws");
 
 /// Created once.
 const TABLES: [&str; 2] = [include_str!("../sql/tables.sql"), include_str!("../sql/fence.sql")];
@@ -99,6 +101,7 @@ pub(super) fn missing_rights(config: &PostgresConfig, role: &str) -> String {
 fn filled(sql: &str, config: &PostgresConfig) -> String {
     sql.replace("{version}", &VERSION.to_string())
         .replace("{revision}", &REVISION.to_string())
+        .replace("{session_lock}", &SESSION_LOCK.to_string())
         .replace("{grace_revision}", &GRACE_REVISION.to_string())
         .replace("{schema}", &config.schema)
 }

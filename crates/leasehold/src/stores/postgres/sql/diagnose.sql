@@ -1,15 +1,19 @@
 -- The facts about the server that `doctor` judges, in one row.
-WITH snapshots (owner, since, transactions) AS (
+WITH sessions AS (
+  SELECT *, concat('the transaction of process ', pid, ' in the database ' || nullif(datname, current_database())) AS owner
+    FROM pg_stat_activity WHERE pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
+), snapshots (owner, since, transactions, has_written) AS (
   -- Never empty, because of this statement. The start of another role's transaction is usually hidden.
-  SELECT 'the transaction of process ' || pid, xact_start, greatest(age(backend_xmin), age(backend_xid))
-    FROM pg_stat_activity
-    WHERE (datname = current_database() OR datname IS NULL)
-      AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
+  SELECT owner, xact_start, age(backend_xmin), false FROM sessions WHERE datname = current_database() OR datname IS NULL
   UNION ALL
-  SELECT 'prepared transaction ' || transaction, prepared, age(transaction)
-    FROM pg_prepared_xacts WHERE database = current_database()
+  -- A transaction that has written makes all later snapshots as old as itself, in every database.
+  SELECT owner, xact_start, age(backend_xid), true FROM sessions
   UNION ALL
-  SELECT 'replication slot ' || slot_name, NULL, age(xmin) FROM pg_replication_slots
+  SELECT concat('prepared transaction ', transaction, ' in the database ' || nullif(database, current_database())),
+         prepared, age(transaction), true
+    FROM pg_prepared_xacts
+  UNION ALL
+  SELECT 'replication slot ' || slot_name, NULL, age(xmin), false FROM pg_replication_slots
 )
 SELECT current_setting('server_version') AS version,
        current_setting('server_version_num')::integer AS version_number,
@@ -24,4 +28,5 @@ SELECT current_setting('server_version') AS version,
        owner AS snapshot_owner,
        extract(epoch FROM clock_timestamp() - since)::bigint / 60 AS snapshot_minutes,
        transactions AS snapshot_transactions
-  FROM snapshots WHERE transactions IS NOT NULL ORDER BY transactions DESC, since LIMIT 1
+  FROM snapshots WHERE transactions IS NOT NULL
+  ORDER BY transactions DESC, has_written AND since IS NULL DESC, since LIMIT 1

@@ -41,15 +41,16 @@ THEN
 COMMENT ON FUNCTION submit(json, regclass) IS 'Revision {revision}';
 
 -- A function that an upgrade adds gets the callers of the others and, if possible, their owner.
-FOR existing IN SELECT proowner::regrole AS owner, coalesce(proacl, acldefault('f', proowner)) AS acl
-  FROM pg_proc WHERE oid = entry_point
+FOR existing IN SELECT signature, proowner::regrole AS owner, coalesce(proacl, acldefault('f', proowner)) AS acl
+  FROM pg_proc, unnest(ARRAY['shortcut(text[], bytea[], bytea[], bigint[], bytea[])', 'is_alive(text)']) signature
+  WHERE oid = entry_point
 LOOP
-  REVOKE EXECUTE ON FUNCTION shortcut(text[], bytea[], bytea[], bigint[], bytea[]) FROM PUBLIC;
+  EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', existing.signature);
   FOR caller IN SELECT coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') FROM aclexplode(existing.acl) LOOP
-    EXECUTE 'GRANT EXECUTE ON FUNCTION shortcut(text[], bytea[], bytea[], bigint[], bytea[]) TO ' || caller;
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', existing.signature, caller);
   END LOOP;
   BEGIN
-    EXECUTE 'ALTER FUNCTION shortcut(text[], bytea[], bytea[], bigint[], bytea[]) OWNER TO ' || existing.owner;
+    EXECUTE format('ALTER FUNCTION %s OWNER TO %s', existing.signature, existing.owner);
   EXCEPTION WHEN insufficient_privilege THEN NULL;
   END;
 END LOOP;

@@ -33,12 +33,37 @@ DECLARE
   l lock;
   now bigint;
   is_blocked boolean;
+  waiting bigint;
+  held_mode text;
+  held_permits bigint;
+  next_mode text;
   replies reply[];
 BEGIN
   IF current_setting('synchronous_commit') <> 'remote_apply' THEN
     PERFORM set_config('synchronous_commit', 'off', true); -- until any request calls require_flush
   END IF;
   FOR r IN SELECT * FROM json_populate_recordset(NULL::request, requests) ORDER BY name, item LOOP
+    -- A refusal changes nothing, so one snapshot decides it. Waiting for the row would hold up the releases.
+    IF r.queue_limit IS NOT NULL AND r.channel IS NOT NULL AND r.name IS DISTINCT FROM l.name THEN
+      now := clock();
+      SELECT queue.length, held.mode, held.taken,
+             (SELECT w.mode FROM waiter w
+                WHERE held.mode <> 'x' AND w.name = r.name AND is_alive(w.alive_until, now) AND is_alive(w.channel)
+                ORDER BY w.place LIMIT 1)
+        INTO waiting, held_mode, held_permits, next_mode
+        FROM (SELECT count(*) FILTER (WHERE is_alive(alive_until, now)) AS length FROM waiter WHERE name = r.name
+                HAVING bool_or(claim = r.claim) IS NOT TRUE) queue,
+             (SELECT min(mode) AS mode, sum(permits(mode)) AS taken FROM holder WHERE name = r.name
+                HAVING bool_and(expires > now AND claim <> r.claim)) held
+        WHERE queue.length >= r.queue_limit
+          AND NOT EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim)
+          AND (mirror IS NULL OR mirror::text = (SELECT shedlock FROM lock WHERE name = r.name));
+      -- Nobody can be admitted if the holders block the first live waiter, or else this claim.
+      IF FOUND AND NOT can_join(coalesce(next_mode, r.mode), held_mode, held_permits) THEN
+        replies := replies || ROW(r.item, 'queue full', waiting, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL)::reply;
+        CONTINUE;
+      END IF;
+    END IF;
     -- Once per name, because this reads all of its holders.
     IF r.name IS DISTINCT FROM l.name THEN
       IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
@@ -121,6 +146,11 @@ DECLARE
 BEGIN
   IF current_setting('synchronous_commit') <> 'remote_apply' THEN
     PERFORM set_config('synchronous_commit', 'off', true); -- until require_flush
+  END IF;
+  -- See `is_alive`.
+  IF current_setting('leasehold.is_direct', true) = 'on'
+     AND has_function_privilege('pg_try_advisory_lock(integer, integer)', 'EXECUTE') THEN
+    IF pg_try_advisory_lock({session_lock}, pg_backend_pid()) THEN sender := sender || ' ' || pg_backend_pid(); END IF;
   END IF;
   FOR own IN
     SELECT name, array_agg(claim) AS claims, array_agg(alive_for) AS alive_fors,

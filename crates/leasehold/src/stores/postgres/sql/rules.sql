@@ -13,6 +13,19 @@ CREATE OR REPLACE FUNCTION is_alive(alive_until bigint, now bigint) RETURNS bool
   SELECT alive_until > now AND alive_until <= now + seconds(10)
 $$;
 
+-- False only if a waiter's session is known to have closed. A direct session appends its process id to the
+-- channel of its waiters, and holds an advisory lock on that id until it ends.
+CREATE OR REPLACE FUNCTION is_alive(channel text) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  pid integer := nullif(split_part(channel, ' ', 2), '')::integer;
+BEGIN
+  IF pid IS NULL OR pid = pg_backend_pid()
+     OR NOT has_function_privilege('pg_try_advisory_xact_lock_shared(integer, integer)', 'EXECUTE') THEN
+    RETURN true;
+  END IF;
+  RETURN NOT pg_try_advisory_xact_lock_shared({session_lock}, pid);
+END $$;
+
 CREATE OR REPLACE FUNCTION permits(mode text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
   SELECT CASE WHEN mode LIKE 'p%' THEN split_part(substr(mode, 2), '-', 1)::bigint ELSE 0 END
 $$;
@@ -84,7 +97,7 @@ BEGIN
   FOREACH w IN ARRAY waiters LOOP
     w.ttl := least(w.ttl, seconds(30)); -- The first lease is short, because the waiter may have just died.
     INSERT INTO holder VALUES (w.name, w.claim, w.mode, token, now, now + w.ttl, w.record);
-    notice.channel := w.channel;
+    notice.channel := split_part(w.channel, ' ', 1);
     notice.message := concat_ws(' ', encode(w.claim, 'hex'), token, w.ttl, w.attempt);
     notices := array_append(notices, notice);
     token := token + w.tokens;
@@ -98,6 +111,7 @@ CREATE OR REPLACE FUNCTION admit(lock_name bytea, now bigint, caller request = N
 DECLARE
   held text;
   taken bigint := 0;
+  queued record;
   w waiter;
   is_waiting boolean;
   is_blocked boolean := false;
@@ -106,11 +120,16 @@ BEGIN
   -- ShedLock's empty claim comes first. All other holders have the same kind of mode.
   SELECT mode INTO held FROM holder WHERE name = lock_name ORDER BY claim LIMIT 1;
   IF held LIKE 'p%' THEN SELECT sum(permits(mode)) INTO taken FROM holder WHERE name = lock_name; END IF;
-  FOR w IN SELECT * FROM waiter WHERE name = lock_name ORDER BY place LOOP
+  FOR queued IN SELECT ctid, waiter FROM waiter WHERE name = lock_name ORDER BY place LOOP
+    w := queued.waiter;
     is_waiting := is_alive(w.alive_until, now) OR w.claim IS NOT DISTINCT FROM caller.claim;
+    -- A disconnected waiter keeps its place, in case its process reconnects, as the caller's may just have done.
+    CONTINUE WHEN is_waiting AND held IS DISTINCT FROM 'x' AND w.claim IS DISTINCT FROM caller.claim
+      AND split_part(w.channel, ' ', 1) IS DISTINCT FROM caller.channel AND NOT is_alive(w.channel);
     is_blocked := held IS NOT DISTINCT FROM 'x' OR is_waiting AND NOT can_join(w.mode, held, taken);
     EXIT WHEN is_blocked;
-    DELETE FROM waiter WHERE name = lock_name AND place = w.place;
+    -- Not by its key: after a vacuum of the empty table, the planner may search the other index by name alone.
+    DELETE FROM waiter WHERE ctid = queued.ctid;
     CONTINUE WHEN NOT is_waiting;
     IF w.claim = caller.claim THEN
       hand_offs := hand_off(admitted, now);
@@ -152,6 +171,11 @@ DECLARE
   ahead bigint;
   long_dead bigint[];
 BEGIN
+  -- See `is_alive`.
+  IF current_setting('leasehold.is_direct', true) = 'on'
+     AND has_function_privilege('pg_try_advisory_lock(integer, integer)', 'EXECUTE') THEN
+    IF pg_try_advisory_lock({session_lock}, pg_backend_pid()) THEN r.channel := r.channel || ' ' || pg_backend_pid(); END IF;
+  END IF;
   UPDATE waiter SET alive_until = now + r.alive_for, channel = r.channel, attempt = r.attempt
     WHERE name = r.name AND claim = r.claim RETURNING place INTO own_place;
   SELECT count(*), array_agg(place) FILTER (WHERE abs(alive_until - now) > seconds(60)) INTO ahead, long_dead

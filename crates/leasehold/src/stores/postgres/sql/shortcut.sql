@@ -21,6 +21,10 @@ DECLARE
   ignored text;
 BEGIN
   FOREACH lock_name IN ARRAY names LOOP
+    -- `submit` may be able to refuse it without the row.
+    IF strpos(requests[served + 1], '"queue_limit":null') = 0 THEN
+      EXIT WHEN EXISTS (SELECT FROM holder WHERE name = lock_name);
+    END IF;
     SELECT ctid, last_token, shedlock INTO lock_row, last, mirror
       FROM lock WHERE name = lock_name FOR UPDATE;
     IF last IS NULL THEN
@@ -53,7 +57,7 @@ BEGIN
         SELECT ctid, *, least(ttl, seconds(30)) AS first_ttl INTO w
           FROM waiter WHERE name = lock_name ORDER BY place LIMIT 1;
         EXIT WHEN (w.mode = 'x' AND w.tokens = 1
-                   AND w.alive_until - now BETWEEN 1 AND seconds(10)) IS NOT TRUE;
+                   AND w.alive_until - now BETWEEN 1 AND seconds(10) AND is_alive(w.channel)) IS NOT TRUE;
         UPDATE holder
           SET claim = w.claim, token = now, since = now, expires = now + w.first_ttl, record = w.record
           WHERE name = lock_name AND claim = id AND mode = 'x' AND expires > now;
@@ -61,7 +65,7 @@ BEGIN
         DELETE FROM waiter WHERE ctid = w.ctid;
         UPDATE lock SET last_token = now WHERE ctid = lock_row;
         needs_flush := true;
-        RETURN NEXT ROW(NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, w.channel,
+        RETURN NEXT ROW(NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, split_part(w.channel, ' ', 1),
                         concat_ws(' ', encode(w.claim, 'hex'), now, w.first_ttl, w.attempt))::reply;
       ELSIF is_long THEN
         needs_flush := true;

@@ -29,7 +29,7 @@ CREATE TABLE waiter (
   tokens bigint NOT NULL,
   since bigint NOT NULL,
   alive_until bigint NOT NULL,
-  channel text NOT NULL,   -- where its process listens
+  channel text NOT NULL,   -- where its process listens, and perhaps its session: see `is_alive`
   attempt bigint NOT NULL, -- identifies its latest request; a hand-off echoes it
   record bytea NOT NULL,
   PRIMARY KEY (name, place),
