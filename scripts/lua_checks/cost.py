@@ -2,6 +2,7 @@
 
 import hashlib
 import itertools
+import random
 import re
 import shutil
 import sys
@@ -62,6 +63,20 @@ def giving_up(holders: int = 1, mode: str | None = None, size: int = 1) -> Round
         ]
 
 
+def rush() -> Rounds:
+    """The same from 8 processes, 200 times a second each. So each gathers 5 withdrawals in 20 ms."""
+    waiters, rng = 200, random.Random(0)
+    gathered: list[list[Claim]] = [[] for _ in range(8)]
+    yield [calls.acquire([claim(n)], terms(n, True)) for n in range(-1, waiters)]
+    for n in itertools.count():
+        step, batch = [calls.acquire([claim(waiters + n)], terms(n, True))], rng.choice(gathered)
+        batch.append(claim(n))
+        if len(batch) == 5:
+            step.append(calls.withdraw(batch))
+            batch.clear()
+        yield step
+
+
 def releasing(rounds: Rounds) -> Rounds:
     return ([calls.as_release(call) for call in step] for step in rounds)
 
@@ -103,6 +118,7 @@ LOCK_AND_UNLOCK: dict[str, Callable[[], Rounds]] = {
 }
 OTHERS: dict[str, Callable[[], Rounds]] = {
     "wait and time out": giving_up,
+    "wait and time out, in a rush": rush,
     "wait and time out, batch of 4": lambda: giving_up(size=4),
     "wait and time out, 4 permits": lambda: giving_up(4, "p1-4"),
     "wait and cancel": lambda: releasing(giving_up()),

@@ -1,6 +1,7 @@
 """Withdraws a claim after each seeded call, on a copy of the keys, and releases it on another.
 
 A holder must keep its lock. For any other claim, the replies, the messages and the keys must be equal.
+A batch of withdrawals must have the effect of the same ones in separate calls.
 """
 
 import difflib
@@ -38,8 +39,23 @@ def compare(program: str, seeds: range) -> None:
             """Returns the reply, the commands and the keys."""
             if on_copy:
                 client.eval(COPY, 0)
-            arguments = [*call.keys, *call.arguments, int(on_copy), json.dumps({"now": story.now, "tick": 0})]
+            return send(call, story, int(on_copy))
+
+        def send(call: Call, story: Story, database: int) -> Any:
+            arguments = [*call.keys, *call.arguments, database, json.dumps({"now": story.now, "tick": 0})]
             return client.evalsha(digests[call.script, "server"], len(call.keys), *arguments)[:3]
+
+        def check_batch(story: Story, seed: int) -> None:
+            claims = sorted(story.old_claim(0.3) for _ in range(4))
+            together = run(calls.withdraw(claims), story, on_copy=True)
+            # An error that is raised ends the whole batch.
+            if not isinstance(together[0], list):
+                return
+            client.eval(COPY, 0)
+            apart = [send(calls.withdraw([claim]), story, database=1) for claim in claims]
+            if (str(together[0]), together[2]) != (str([it[0] for it in apart]), apart[-1][2]):
+                sys.exit(f"{program}, seed {seed}: a batch differs: {claims}\n{together}\n{apart}")
+            counts["batches"] += 1
 
         for seed in seeds:
             client.flushall()
@@ -47,6 +63,7 @@ def compare(program: str, seeds: range) -> None:
             story.variant = "server"
             for call in story:
                 story.dump = run(call, story, on_copy=False)[2]
+                check_batch(story, seed)
                 claim = story.old_claim(0.3)
                 withdrawal = calls.withdraw([claim])
                 reply, commands, dump = run(withdrawal, story, on_copy=True)

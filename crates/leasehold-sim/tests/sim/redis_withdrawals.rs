@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Claim, Held, Withdrawal};
 use leasehold::{Released, Status};
@@ -13,7 +13,7 @@ use leasehold_sim::network::{self, connections};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scripted_with_grace;
-use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel};
+use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, recording};
 
 use crate::claims::{claim, take};
 use crate::setup::{enqueue, holders, on_one};
@@ -184,4 +184,23 @@ fn withdrawal_reports_only_a_grant_that_the_replicas_have() {
             assert_eq!(matches!(reply, Ok(Withdrawal::Granted(_))), !is_cut, "{reply:?}");
         });
     }
+}
+
+#[test]
+fn crowd_withdraws_in_batches_and_within_its_overtime() {
+    let calls = recording::record(|| {
+        on_one(Redis::start, async |redis, process| {
+            let holder = take(&*process.store, &claim("a", TTL)).await;
+            let time_out = async |number: u64| {
+                let (began, limit) = (now(), ms(1000 + 4 * number));
+                assert!(process.locks.mutex("a").lock_for(limit).await.unwrap().is_none());
+                assert!((limit..limit + ms(30)).contains(&now().since(began)));
+            };
+            join_all((0..61).map(time_out)).await;
+            assert_eq!(redis.waiters(&holder.name), []);
+        });
+    });
+    // The last 31 are no crowd.
+    let withdrawals = calls.iter().filter(|call| call.name == "withdraw").count();
+    assert!((31..=40).contains(&withdrawals), "{withdrawals}");
 }

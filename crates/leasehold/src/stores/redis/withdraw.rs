@@ -66,6 +66,7 @@ async fn send_withdrawal(client: &Client, held: &Held, asking: bool) -> Result<W
 fn withdrawal_job(client: &Client, keys: &Keys<'_>, held: &Held) -> Job {
     let slot = client.keyspace.slot_of(keys);
     let mut job = Job::new(Operation::Withdraw, keys.is_plain(), slot, 2 * keys.max_len() + 40);
+    job.is_contended = client.context.waiting.is_in_crowd(&held.name, held.id);
     job.variant = client.keyspace.variant_of(keys);
     job.push(|out| keys.write_lock(out));
     job.push(|out| keys.write_fence(out));

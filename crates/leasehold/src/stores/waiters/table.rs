@@ -80,6 +80,11 @@ impl<C, L: Default> Table<C, L> {
         self.locks.get(name).into_iter().flat_map(|lock| &lock.claims).copied().collect()
     }
 
+    /// Their number.
+    pub(crate) fn count_for(&self, name: &Name) -> usize {
+        self.locks.get(name).map_or(0, |lock| lock.claims.len())
+    }
+
     pub(crate) fn lock_mut(&mut self, name: &Name) -> Option<&mut L> {
         self.locks.get_mut(name).map(|lock| &mut lock.data)
     }

@@ -267,7 +267,11 @@ impl Connection {
             }
         }
         // Only the batcher completes a job whose caller does not poll.
-        if is_alone && !job.is_unattended { Route::Alone(job) } else { Route::Batch(job) }
+        if is_alone && !job.is_unattended && !job.may_linger() {
+            Route::Alone(job)
+        } else {
+            Route::Batch(job)
+        }
     }
 
     /// Runs a job for the lock `name`. Error replies are returned as values.
@@ -282,7 +286,7 @@ impl Connection {
             Err(Error::new(kind, "the connection's runtime has shut down").on_store(&self.context.location))
         };
         let is_unattended = job.is_unattended;
-        let in_flight = InFlight::begin(&self.batcher.load, usize::from(!is_unattended));
+        let in_flight = InFlight::begin(&self.batcher.load, usize::from(!is_unattended && !job.may_linger()));
         // Two branches are boxed, to keep the future of batched jobs small.
         let mut job = match self.route(name, job, options, in_flight.others) {
             Route::Direct(call) => {

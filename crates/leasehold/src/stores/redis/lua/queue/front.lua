@@ -40,15 +40,17 @@ function Front.fill(queue, listed)
   return true
 end
 
--- Takes a claim out of the queue, wherever it is.
-function Front.leave(queue, id)
+-- Takes a claim out of the queue, wherever it is. `listed` is optional, and the result replaces it.
+function Front.leave(queue, id, listed)
   redis.call('DEL', queue.side(Keys.WAITER, id))
   redis.pcall('ZREM', queue.order, id)
-  local listed, others = redis.pcall('LRANGE', queue.front, '0', '-1'), {}
+  listed = listed or redis.pcall('LRANGE', queue.front, '0', '-1')
+  local others = {}
   for _, entry in ipairs(listed) do
     if Entry.claim(entry) == id then redis.call('LREM', queue.front, 1, entry) else others[#others + 1] = entry end
   end
   if #others < #listed then Front.fill(queue, others) end
+  return others
 end
 
 return Front

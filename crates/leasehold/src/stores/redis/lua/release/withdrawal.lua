@@ -11,9 +11,14 @@ local Value = require 'format.value'
 
 local Withdrawal = {}
 
+-- The lock of the previous claim, with what has been read of it. A batch usually has only one.
+local known = nil
+
 -- For a lock that a group has, or another reader or permit holder.
 -- @deferred
 local function answer_shared(id, lock_key, fence_key, value)
+  -- Admitting waiters changes the front and the value.
+  known = nil
   local lock = Lock.new(lock_key, fence_key)
   local group = Group.open(lock, value)
   local member, left, expired_grant = Group.find(group, id)
@@ -28,10 +33,15 @@ end
 
 -- Returns the reply of withdraw.lua for one claim.
 function Withdrawal.run(id, lock_key, fence_key)
+  if not known or known.key ~= lock_key then
+    known = {key = lock_key, fence_key = fence_key, queue = nil, listed = nil, value = nil}
+    known.queue = Queue.open(known)
+  end
   -- This always writes, so a replica refuses the call before it could confirm a lease. It needs no time.
-  Front.leave(Queue.open({key = lock_key, fence_key = fence_key}), id)
+  known.listed = Front.leave(known.queue, id, known.listed)
 
-  local value = redis.pcall('GET', lock_key)
+  local value = known.value or redis.pcall('GET', lock_key)
+  known.value = value
   if not value then return Outcome.NOT_HELD end
   if Reply.is_error(value) then return Reply.is_wrong_type(value) and Outcome.HELD_BY_OTHER or value end
   if Value.belongs_to(value, id) then return {value, redis.call('PTTL', lock_key)} end
