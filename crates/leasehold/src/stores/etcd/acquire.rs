@@ -9,7 +9,7 @@ use super::create::{Arrival, Setback};
 use super::error::CallError;
 use super::keys::{Position, holder, token};
 use super::leases::{Etcd, Lease};
-use super::placement::{Glimpse, Placement};
+use super::placement::{Glimpse, Placement, Precision};
 use super::queue::MAX_TRACKED;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
@@ -22,6 +22,10 @@ const MAX_ATTEMPTS: usize = 8;
 
 /// A shared lease's remaining time is rounded down to a multiple of its TTL divided by this.
 const GRANT_STEPS: u32 = 20;
+
+/// A waiter reads the queue only if it has time for this many round trips. It may have spent half of them behind
+/// other calls of its process, the reads take up to six, and it must still withdraw.
+const ROUND_TRIPS_TO_READ: u32 = 16;
 
 /// One call of `acquire`.
 struct Submission<'a> {
@@ -129,7 +133,7 @@ impl Submission<'_> {
     async fn send(&self, lease: &Lease) -> Result<Arrival, Setback> {
         let Self { store, claim, entry, .. } = self;
         if !entry.mode.is_exclusive() {
-            store.join(entry, claim.queue, store.client.deadline(Some(self.ttl))).await
+            store.join(entry, claim, store.client.deadline(Some(self.ttl))).await
         } else if claim.queue {
             store.enqueue(entry, store.client.deadline(Some(lease.ttl()))).await
         } else {
@@ -203,7 +207,7 @@ impl Submission<'_> {
         let placement = if is_member_try {
             store.hold_or_withdraw(entry, own, glimpse, *deadline).await
         } else {
-            store.placement(entry, own, glimpse, claim.queue_limit, *deadline).await
+            store.placement(entry, own, glimpse, self.precision(), *deadline).await
         };
         let placement = match placement {
             Ok(placement) => placement,
@@ -227,6 +231,15 @@ impl Submission<'_> {
                 self.prepare_to_wait(own, placement);
                 Ok(Acquired::Queued(ticket.with_ahead(waiters).with_holder(holder)))
             }
+        }
+    }
+
+    fn precision(&self) -> Precision {
+        let needed = clock::now().since(self.started).saturating_mul(ROUND_TRIPS_TO_READ);
+        match self.claim.queue_limit {
+            Some(limit) => Precision::ForLimit(limit),
+            None if self.claim.queue && self.claim.time_left < needed => Precision::Hurried,
+            None => Precision::Usual,
         }
     }
 

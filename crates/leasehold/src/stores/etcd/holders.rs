@@ -11,6 +11,9 @@ use super::messages::KeyValue;
 use crate::clock::collections::HashMap;
 use crate::types::Mode;
 
+/// How many waiters lie between a claim and its nearby blockers, so that it has time to prepare for its turn.
+const NOTICE: usize = 2;
+
 /// The holders of a lock, summarized so that a claim is judged in constant time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Group {
@@ -99,7 +102,7 @@ pub(super) fn obstacles(mode: Mode, older: &[Position], limit: usize) -> Option<
     (sets.len() <= limit / 2).then_some(sets)
 }
 
-/// A snapshot of a queue, minus the keys that have been deleted since.
+/// A snapshot of a queue, minus the keys that are known to have been deleted since.
 #[derive(Debug, Default)]
 pub(super) struct LiveQueue {
     /// The revision of the snapshot.
@@ -125,7 +128,34 @@ impl LiveQueue {
             // If the snapshot has this key, it was created again.
             return;
         }
-        let Some(position) = self.by_suffix.remove(&suffix) else { return };
+        if let Some(position) = self.by_suffix.get(&suffix) {
+            self.forget(*position);
+        }
+    }
+
+    /// Applies a read of the `asked` keys. Those that it has `found` are sorted.
+    pub(super) fn apply_read(&mut self, asked: &[Position], found: &[Position]) {
+        for gone in asked.iter().filter(|key| found.binary_search(key).is_err()) {
+            self.forget(*gone);
+        }
+    }
+
+    /// Moves on to a later snapshot, without bringing back the keys that are known to be gone.
+    pub(super) fn merge(&mut self, positions: &[Position], revision: i64) {
+        let may_exist = |key: &Position| !self.covers(*key) || self.contains(*key);
+        let positions: Vec<_> = positions.iter().copied().filter(may_exist).collect();
+        *self = Self::new(&positions, revision);
+    }
+
+    fn contains(&self, position: Position) -> bool {
+        self.by_suffix.get(&position.suffix) == Some(&position)
+    }
+
+    fn forget(&mut self, position: Position) {
+        if !self.contains(position) {
+            return;
+        }
+        self.by_suffix.remove(&position.suffix);
         self.waiters.remove(&position);
         if self.holders.remove(&position) {
             self.group.mode = self.holders.first().map(|holder| holder.mode());
@@ -155,8 +185,28 @@ impl LiveQueue {
     }
 
     /// The keys ahead of `position`, oldest first.
-    pub(super) fn before(&self, position: Position) -> impl Iterator<Item = Position> {
+    pub(super) fn before(&self, position: Position) -> impl DoubleEndedIterator<Item = Position> {
         self.holders.range(..position).chain(self.waiters.range(..position)).copied()
+    }
+
+    /// The waiters from `position` on, oldest first.
+    pub(super) fn waiters_from(&self, position: Position) -> impl Iterator<Item = Position> {
+        self.waiters.range(position..).copied()
+    }
+
+    /// Keys shortly ahead of `position` that block it, and all behind it, while they all exist. Oldest first.
+    /// `None` unless the waiters ahead outnumber them by this factor.
+    pub(super) fn nearby_blockers(&self, position: Position, factor: usize) -> Option<Vec<Position>> {
+        let waiter = *self.waiters.range(..position).nth_back(NOTICE)?;
+        let (mode, mut keys) = (waiter.mode(), Vec::new());
+        let competes = |key: &Position| (mode, key.mode()) != (Mode::Shared, Mode::Shared);
+        let mut rivals = self.before(waiter).rev().filter(competes).take(MAX_BATCH - 1);
+        while mode.can_join(keys.iter().map(|key: &Position| key.mode())) {
+            keys.push(rivals.next()?);
+        }
+        keys.reverse();
+        keys.push(waiter);
+        self.waiters.range(..position).nth(factor * keys.len()).map(|_| keys)
     }
 
     /// See [`queue_blockers`].
@@ -201,6 +251,19 @@ mod tests {
             older.retain(|key| left.contains(key));
             assert!(waits(&older), "{mode} behind {older:x?} of {sets:x?}");
         }
+    }
+
+    #[test]
+    fn nearby_blockers_alone_include_a_waiter() {
+        let mut random = fastrand::Rng::with_seed(7);
+        let mut found = 0;
+        for _ in 0..1000 {
+            let keys: Vec<_> = (1..=20).map(|created| random_key(&mut random, created)).collect();
+            let Some(blockers) = LiveQueue::new(&keys, 20).nearby_blockers(keys[19], 2) else { continue };
+            assert!(blockers.is_sorted() && count_holders(modes(&blockers)) < blockers.len(), "{keys:x?}");
+            found += 1;
+        }
+        assert!(found > 900, "{found}");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::messages::{Compare, KeyValue, RangeRequest, RangeResponse};
 use super::placement::{Extent, Glimpse, Placement};
 use super::queue::Queue;
 use crate::clock::Instant;
-use crate::types::{Mode, Result};
+use crate::types::{Claim, Mode, Result};
 
 /// How many keys the transaction reads from each range.
 const SURVEY_KEYS: i64 = 32;
@@ -18,14 +18,22 @@ const SURVEY_KEYS: i64 = 32;
 const MAX_RECHECKS: usize = 4;
 
 impl EtcdStore {
-    /// Creates a member's key unless it exists. A reader that would have to wait gets one only if it `queues`.
+    /// Creates a member's key unless it exists. A reader that would have to wait gets one only if it queues.
     pub(super) async fn join(
         &self,
         entry: &Entry,
-        queues: bool,
+        claim: &Claim,
         deadline: Instant,
     ) -> Result<Arrival, Setback> {
-        if entry.mode == Mode::Shared && !queues {
+        let needs_no_count = claim.queue && claim.queue_limit.is_none();
+        if needs_no_count && let Some(crowd) = self.queues.get(&entry.name).and_then(|cache| cache.crowd()) {
+            // To count the keys, etcd visits all that it has deleted since its last compaction, and holds up every write.
+            let Created { own, is_new, revision, .. } =
+                self.create_key(entry, Creation::default(), deadline).await?;
+            let extent = if is_new { Extent::Earlier(crowd) } else { Extent::Uncounted };
+            return Ok(Arrival::Queued(own.ok_or(Setback::Obscured)?, Glimpse { revision, extent }));
+        }
+        if entry.mode == Mode::Shared && !claim.queue {
             match self.send_join(entry, true, deadline).await {
                 // The keys of nested names fail the condition, so proceed as for a permit.
                 Err(Setback::Obscured) => {}

@@ -25,6 +25,7 @@ mod maintenance;
 mod messages;
 mod moves;
 mod owners;
+mod pace;
 mod place;
 mod placement;
 mod polling;
@@ -104,6 +105,7 @@ pub struct EtcdStore {
     arrivals: LimitPerLock,
     readers: LimitPerLock,
     departures: LimitPerLock,
+    pace: pace::Pace,
     guarantees: Guarantees,
     /// How long expired claims are tracked.
     retention: Duration,
@@ -149,6 +151,7 @@ impl EtcdStore {
             poller: Poller::default(),
             arrivals: LimitPerLock::new(MAX_CALLS_PER_LOCK),
             readers: LimitPerLock::new(MAX_READERS_PER_LOCK),
+            pace: pace::Pace::new(),
             departures: LimitPerLock::new(MAX_CALLS_PER_LOCK),
             guarantees,
             retention: config.retention,

@@ -28,6 +28,19 @@ pub(super) enum Extent {
     Count(i64),
     /// A reader's transaction skips the other readers.
     Uncounted,
+    /// Nothing, because this earlier snapshot shows a crowd.
+    Earlier(Arc<Queue>),
+}
+
+/// How exactly a claim must know its place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Precision {
+    /// Exactly, if it may be beyond this limit of the queue.
+    ForLimit(u32),
+    /// In a long queue, a recent snapshot will do.
+    Usual,
+    /// Any snapshot will do, because the caller has no time for more requests.
+    Hurried,
 }
 
 /// Where a claim is in the queue.
@@ -46,6 +59,18 @@ impl Placement {
         let waiters = (!queue.holds(own)).then(|| before.saturating_sub(queue.holders().len()));
         Self { before, waiters, holder: queue.holder.clone(), ahead }
     }
+
+    /// The place of the last of `count` keys, by an earlier snapshot. `None` unless other waiters seem to be ahead.
+    fn at_back(known: &Queue, own: Position, count: i64, holder: Option<KeyValue>) -> Option<Self> {
+        let before = known.claims_among(count).saturating_sub(1);
+        let waiters = before.saturating_sub(known.holders().len());
+        (waiters > 0).then(|| Self {
+            before,
+            waiters: Some(waiters),
+            holder,
+            ahead: known.ahead_of(own.created),
+        })
+    }
 }
 
 impl EtcdStore {
@@ -54,11 +79,12 @@ impl EtcdStore {
         entry: &Entry,
         own: Position,
         Glimpse { revision, extent }: Glimpse,
-        queue_limit: Option<u32>,
+        precision: Precision,
         deadline: Instant,
     ) -> Result<Placement> {
         let count = match extent {
-            Extent::Whole(queue) => return Ok(Placement::in_queue(&queue, own)),
+            // An earlier snapshot lacks the key, so the claim counts as a waiter behind all of its keys.
+            Extent::Whole(queue) | Extent::Earlier(queue) => return Ok(Placement::in_queue(&queue, own)),
             Extent::Count(count) => count,
             Extent::Uncounted => {
                 let preview = RangeRequest::all(self.keyspace.span(&entry.name)).at_most(PREVIEW_KEYS);
@@ -71,9 +97,17 @@ impl EtcdStore {
             }
         };
         let cache = entry.queue(&self.queues);
+        if precision == Precision::Hurried
+            && own.created == revision
+            && let Some(known) = cache.last().filter(|known| known.has_waiters())
+            // A member's next snapshot may be the one that shows an overload.
+            && (entry.mode.is_exclusive() || known.is_long())
+            && let Some(estimate) = Placement::at_back(&known, own, count, cache.recent_holder())
+        {
+            return Ok(estimate);
+        }
         // The count includes holders and may include nested names, so read the queue before rejecting.
-        let has_room =
-            |estimate: &Placement| queue_limit.is_none_or(|limit| estimate.before <= limit as usize);
+        let has_room = |estimate: &Placement| !matches!(precision, Precision::ForLimit(limit) if estimate.before > limit as usize);
         if own.created == revision
             && let Some(estimate) =
                 self.placement_at_back(&cache, own, count, deadline).await?.filter(has_room)
@@ -105,14 +139,6 @@ impl EtcdStore {
                 cache.confirm_holder(holder);
             }
         }
-        let before = known.claims_among(count).saturating_sub(1);
-        let waiters = before.saturating_sub(known.holders().len());
-        let is_waiting = holder.is_some() && waiters > 0;
-        Ok(is_waiting.then(|| Placement {
-            before,
-            waiters: Some(waiters),
-            holder,
-            ahead: known.ahead_of(own.created),
-        }))
+        Ok(holder.and_then(|holder| Placement::at_back(&known, own, count, Some(holder))))
     }
 }

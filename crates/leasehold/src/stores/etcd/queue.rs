@@ -21,6 +21,8 @@ use crate::types::Name;
 pub(super) const MAX_TRACKED: usize = 8;
 /// How long a cached holder is reported to claims that join a long queue.
 const HOLDER_CACHE_TTL: Duration = Duration::from_secs(1);
+/// How long a lock counts as overloaded after a member has timed out.
+const OVERLOAD_MEMORY: Duration = Duration::from_secs(1);
 
 /// A snapshot of a queue.
 #[derive(Debug)]
@@ -45,6 +47,10 @@ impl Queue {
         let holder = holder.and_then(|key| kvs.iter().find(|kv| kv.key == key).cloned());
         let holders = count_holders(positions.iter().map(|position| position.mode()));
         Self { revision, strays: kvs.len() - positions.len(), positions, holders, holder }
+    }
+
+    pub(super) fn positions(&self) -> &[Position] {
+        &self.positions
     }
 
     pub(super) fn holders(&self) -> &[Position] {
@@ -188,6 +194,8 @@ pub(super) struct QueueCache {
     last: Mutex<Option<(Arc<Queue>, Instant)>>,
     /// The key of this process that was last handed the lock exclusively.
     pub(super) head: Mutex<Option<Position>>,
+    /// When a member of this process last timed out.
+    timed_out: Mutex<Option<Instant>>,
     /// Held while the queue is being read.
     pub(super) reading: tokio::sync::Mutex<()>,
     /// The inbox of the task that watches the queue while members wait.
@@ -207,12 +215,18 @@ impl Queues {
             queues: Arc::downgrade(&self.0),
             last: Mutex::default(),
             head: Mutex::default(),
+            timed_out: Mutex::default(),
             reading: tokio::sync::Mutex::default(),
             watcher: Mutex::default(),
             live: Mutex::default(),
         });
         queues.insert(name.clone(), Arc::downgrade(&new));
         new
+    }
+
+    /// The cache, if a claim is using it.
+    pub(super) fn get(&self, name: &Name) -> Option<Arc<QueueCache>> {
+        locked(&self.0).get(name).and_then(Weak::upgrade)
     }
 
     pub(super) fn count(&self) -> usize {
@@ -238,6 +252,28 @@ impl QueueCache {
 
     pub(super) fn update(&self, queue: Arc<Queue>) {
         *locked(&self.last) = Some((queue, clock::now()));
+    }
+
+    pub(super) fn live(&self) -> Arc<Mutex<LiveQueue>> {
+        locked(&self.live).clone()
+    }
+
+    pub(super) fn record_timeout(&self) {
+        *locked(&self.timed_out) = Some(clock::now());
+    }
+
+    /// Whether members of this process are timing out in a long queue.
+    pub(super) fn is_overloaded(&self) -> bool {
+        let timed_out = *locked(&self.timed_out);
+        timed_out.is_some_and(|at| clock::now().since(at) < OVERLOAD_MEMORY)
+            && self.last().is_some_and(|queue| queue.is_long() && queue.has_waiters())
+    }
+
+    /// A recent snapshot, if the lock is overloaded and members of this process still wait for it.
+    pub(super) fn crowd(&self) -> Option<Arc<Queue>> {
+        let has_waiters = locked(&self.watcher).as_ref().is_some_and(|inbox| inbox.strong_count() > 0);
+        let (queue, seen) = locked(&self.last).clone()?;
+        (has_waiters && clock::now().since(seen) < HOLDER_CACHE_TTL && self.is_overloaded()).then_some(queue)
     }
 
     /// The holder, if it was confirmed within [`HOLDER_CACHE_TTL`].

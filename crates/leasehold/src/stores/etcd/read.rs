@@ -117,6 +117,13 @@ impl EtcdStore {
         Ok(self.client.read_all(reads, deadline).await?)
     }
 
+    /// The operations that read these keys, without their values.
+    pub(super) fn key_reads(&self, name: &Name, keys: &[Position]) -> Vec<RequestOp> {
+        keys.iter()
+            .map(|key| RangeRequest::one(&self.keyspace.key_at(name, *key)).without_values().into())
+            .collect()
+    }
+
     /// Reads a snapshot without values, not even the holder's.
     pub(super) async fn read_positions(&self, name: &Name, deadline: Instant) -> Result<Queue> {
         let (mut from, end) = self.keyspace.span(name);

@@ -4,19 +4,23 @@ use std::sync::Arc;
 
 use super::EtcdStore;
 use super::claims::{Entry, HolderHint};
+use super::connection::MAX_BATCH;
 use super::error::CallError;
-use super::keys::suffix_of;
+use super::keys::{Position, suffix_of};
 use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use super::queue::Queue;
 use crate::clock::host::{self, Branch};
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::ledger::Ledger;
 use crate::types::{ClaimId, Error, ErrorKind, Held, Name, Released, Result};
 
 /// What a release transaction also reads.
 #[derive(Clone, Copy)]
-enum Reads {
+enum Reads<'a> {
     None,
+    /// These keys before the deletion, whether or not the comparison holds.
+    Keys(&'a [Position]),
     /// The head of the queue before the deletion. This is the final attempt, so a required tombstone is
     /// written even if the comparison fails.
     First,
@@ -114,6 +118,9 @@ impl EtcdStore {
     ) -> Result<Released> {
         // The value contains the claim ID, so it never matches another claim's key.
         let is_own = Compare::has_value(key, &entry.value);
+        if !is_suspect && let Some(released) = self.leave_crowd(entry, key, deadline).await? {
+            return Ok(released);
+        }
         // Avoid reading the queue if it is already known whether the claim holds the lock.
         if let Some((known, released)) = self.expected_result(entry) {
             let (compare, reads) = ([is_own.clone()].into_iter().chain(known).collect(), Reads::None);
@@ -133,6 +140,42 @@ impl EtcdStore {
         } else {
             self.result_without_key(&entry.name, found, deadline).await
         }
+    }
+
+    /// Releases a waiting member of an overloaded lock without a search of the queue. Each withdrawal that is answered
+    /// too late ends here, so those searches would make the next ones late too. `None` if it cannot tell the result.
+    async fn leave_crowd(&self, entry: &Entry, key: &[u8], deadline: Instant) -> Result<Option<Released>> {
+        let waiter = {
+            let progress = entry.progress();
+            progress.place.subscription().map(|it| it.position).zip(progress.queue.clone())
+        };
+        let Some((own, cache)) = waiter.filter(|(_, cache)| cache.is_overloaded()) else { return Ok(None) };
+        let (mut keys, is_covered): (Vec<_>, _) = {
+            let live = cache.live();
+            let live = locked(&live);
+            (live.before(own).rev().take(MAX_BATCH).collect(), live.covers(own))
+        };
+        let is_complete = is_covered && keys.len() < MAX_BATCH;
+        keys.push(own);
+        // The newest key is the likeliest to show that the lock is still in use.
+        keys.extend(
+            cache.last().and_then(|queue| queue.positions().last().copied()).filter(|last| *last > own),
+        );
+        let is_own = vec![Compare::has_value(key, &entry.value)];
+        let reply = self.delete_if(entry, key, is_own, Reads::Keys(&keys), false, deadline).await?;
+        let (was_deleted, revision) = (reply.succeeded, reply.revision());
+        let kvs: Vec<_> = reply.into_reads().flatten().collect();
+        let mut found = Queue::new(&self.keyspace, &entry.name, &kvs, revision);
+        locked(&cache.live()).apply_read(&keys, found.positions());
+        if !was_deleted {
+            return Ok(found.first().map(|_| Released::HeldByOther));
+        }
+        if found.holds(own) && !is_complete {
+            let queue = RangeRequest::all(self.keyspace.span(&entry.name)).without_values();
+            let read = self.client.read(queue.created_up_to(own.created).at_revision(revision - 1), deadline);
+            found = Queue::new(&self.keyspace, &entry.name, &read.await?.kvs, revision - 1);
+        }
+        Ok(Some(if found.holds(own) { Released::Released } else { Released::HeldByOther }))
     }
 
     /// Reads one key under the name. Without an order, the server need not load the others.
@@ -190,7 +233,7 @@ impl EtcdStore {
         entry: &Entry,
         key: &[u8],
         compare: Vec<Compare>,
-        reads: Reads,
+        reads: Reads<'_>,
         is_suspect: bool,
         deadline: Instant,
     ) -> Result<TxnResponse> {
@@ -200,12 +243,14 @@ impl EtcdStore {
             let created = entry.created().filter(|_| !is_suspect).unwrap_or_default();
             let mut success: Vec<RequestOp> = match reads {
                 Reads::First => vec![RangeRequest::oldest_first(span()).at_most(1).into()],
+                Reads::Keys(keys) => self.key_reads(&entry.name, keys),
                 Reads::Queue => {
                     vec![RangeRequest::all(span()).without_values().created_up_to(created).into()]
                 }
                 Reads::None => Vec::new(),
             };
             let mut failure: Vec<RequestOp> = match reads {
+                Reads::Keys(_) => success.clone(),
                 Reads::First | Reads::Queue => vec![self.any_key(&entry.name).into()],
                 Reads::None => Vec::new(),
             };

@@ -19,6 +19,16 @@ use crate::types::{Error, Grant, Held, Result, Withdrawal};
 
 /// How many older keys a member's transaction compares, and reads. etcd accepts 128 operations along a nested path.
 const MAX_KEYS: usize = 48;
+/// Up to so many older keys are read one by one, over several transactions, instead of with the whole queue.
+const MAX_KNOWN: usize = 4 * MAX_KEYS;
+
+/// Which older keys a transaction reads.
+#[derive(Clone, Copy)]
+enum Older<'a> {
+    These(&'a [Position]),
+    /// The server must search the whole queue for them.
+    All,
+}
 
 /// What a transaction has found.
 enum Outcome {
@@ -97,7 +107,7 @@ impl Departure<'_> {
             unless_first.push(RequestOp::branch(vec![is_first], Vec::new(), self.deletion()));
         }
         let are_gone = self.are_gone(ahead.iter().flat_map(Ahead::known));
-        self.send(vec![RequestOp::branch(are_gone, unless_first, self.deletion())], Vec::new()).await
+        self.send(vec![RequestOp::branch(are_gone, unless_first, self.deletion())], Older::These(&[])).await
     }
 
     /// Deletes the key unless it holds the lock.
@@ -105,7 +115,8 @@ impl Departure<'_> {
     /// etcd cannot make a write depend on a count, so the key may be kept although it waits. The claim then tries again
     /// with what it has read. That ends, because each further attempt follows the deletion of an older key.
     async fn leave_as_member(&self) -> Result<Outcome> {
-        let (mode, (mut older, mut is_complete)) = (self.entry.mode, self.watched_keys());
+        self.entry.queue(&self.store.queues).record_timeout();
+        let (mode, (mut older, mut is_complete)) = (self.entry.mode, self.known_keys());
         let mut is_confirmed = false;
         loop {
             let unless_gone =
@@ -116,50 +127,74 @@ impl Departure<'_> {
                 None if is_confirmed => self.deletion(),
                 None => Vec::new(),
             };
-            let reads = if is_complete && older.len() <= MAX_KEYS {
-                Some(older.iter().map(|key| RangeRequest::one(&self.key(*key))).collect())
+            let (reads, unread) = if is_complete && older.len() <= MAX_KEYS {
+                (Older::These(&older), Some(&[][..]))
+            } else if deletion.is_empty() {
+                (Older::All, Some(&[][..]))
+            } else if is_complete {
+                (Older::These(&older[..MAX_KEYS]), Some(&older[MAX_KEYS..]))
             } else {
-                // The server must search the whole queue, so first see whether the deletion succeeds.
-                let queue = RangeRequest::all(self.store.keyspace.span(&self.entry.name));
-                deletion.is_empty().then(|| vec![queue.created_up_to(self.own.created)])
+                // First see whether the deletion succeeds.
+                (Older::These(&[]), None)
             };
-            (is_complete, is_confirmed) = (reads.is_some(), reads.is_some());
-            let waits = |older: &[Position]| {
-                count_holders(older.iter().map(|key| key.mode()).chain([mode])) <= older.len()
-            };
-            older = match self.send(deletion, reads.unwrap_or_default()).await? {
-                Outcome::Kept { older, .. } if !is_complete || waits(&older) => older,
-                outcome => return Ok(outcome),
-            };
+            let outcome = self.send(deletion, reads).await?;
+            let Outcome::Kept { older: found, .. } = &outcome else { return Ok(outcome) };
+            is_confirmed = unread.is_some_and(<[Position]>::is_empty);
+            if is_confirmed && count_holders(found.iter().map(|key| key.mode()).chain([mode])) > found.len() {
+                return Ok(outcome);
+            }
+            // If none of the keys that it has read is gone, reading them again would show nothing new.
+            let unread = unread.filter(|_| is_confirmed || found.len() < MAX_KEYS);
+            is_complete = unread.is_some();
+            older = unread.map(|unread| [found.as_slice(), unread].concat()).unwrap_or_default();
         }
     }
 
     /// The oldest keys in this process's copy of the queue, and whether no other key can be ahead of the member.
-    fn watched_keys(&self) -> (Vec<Position>, bool) {
-        let live = locked(&self.entry.queue(&self.store.queues).live).clone();
+    fn known_keys(&self) -> (Vec<Position>, bool) {
+        let live = self.entry.queue(&self.store.queues).live();
         let live = locked(&live);
-        let older: Vec<_> = live.before(self.own).take(MAX_KEYS).collect();
-        let is_complete = live.covers(self.own) && older.len() < MAX_KEYS;
+        let older: Vec<_> = live.before(self.own).take(MAX_KNOWN).collect();
+        let is_complete = live.covers(self.own) && older.len() < MAX_KNOWN;
         (older, is_complete)
     }
 
+    /// Updates that copy, which gets no events while the process's waiters are far from the head.
+    fn share(&self, asked: Older<'_>, found: &[Position]) {
+        let live = self.entry.queue(&self.store.queues).live();
+        let mut live = locked(&live);
+        let asked = match asked {
+            Older::These(keys) => keys.to_vec(),
+            Older::All => live.before(self.own).collect(),
+        };
+        live.apply_read(&asked, found);
+    }
+
     /// Runs `deletion` if the key is still the claim's. Then reads that key, and the `older` ones.
-    async fn send(&self, deletion: Vec<RequestOp>, older: Vec<RangeRequest>) -> Result<Outcome> {
+    async fn send(&self, deletion: Vec<RequestOp>, older: Older<'_>) -> Result<Outcome> {
         let Self { store, entry, own, deadline } = *self;
         let key = self.key(own);
         let compare = vec![Compare::has_value(&key, &entry.value), Compare::created_at(&key, own.created)];
+        let reads = match older {
+            Older::These(keys) => keys.iter().map(|key| RangeRequest::one(&self.key(*key))).collect(),
+            Older::All => {
+                vec![RangeRequest::all(store.keyspace.span(&entry.name)).created_up_to(own.created)]
+            }
+        };
         let reads =
-            [RangeRequest::one(&key)].into_iter().chain(older.into_iter().map(RangeRequest::without_values));
+            [RangeRequest::one(&key)].into_iter().chain(reads.into_iter().map(RangeRequest::without_values));
         let success = deletion.into_iter().chain(reads.map(RequestOp::from)).collect();
         let reply =
             store.client.write(TxnRequest { compare, success, failure: Vec::new() }, deadline).await?;
         let revision = reply.revision();
         let mut ranges = reply.into_ranges();
         let Some(found) = ranges.next() else { return Ok(Outcome::Missing) };
-        let Some(kept) = found.into_first() else { return Ok(Outcome::Deleted) };
         let kvs: Vec<_> = ranges.flat_map(|range| range.kvs).collect();
-        let older = Queue::new(&store.keyspace, &entry.name, &kvs, revision).before(own.created).to_vec();
-        Ok(Outcome::Kept { lease: kept.lease, older })
+        let ahead = Queue::new(&store.keyspace, &entry.name, &kvs, revision).before(own.created).to_vec();
+        self.share(older, &ahead);
+        Ok(found
+            .into_first()
+            .map_or(Outcome::Deleted, |kept| Outcome::Kept { lease: kept.lease, older: ahead }))
     }
 
     fn deletion(&self) -> Vec<RequestOp> {
