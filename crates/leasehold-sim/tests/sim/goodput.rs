@@ -20,6 +20,8 @@ const WORK: Duration = ms(20);
 pub(crate) struct Clients {
     processes: Vec<Rc<Process>>,
     mode: Mode,
+    /// How long each count takes.
+    span: Duration,
     completed: Rc<Cell<u32>>,
 }
 
@@ -32,7 +34,15 @@ impl Clients {
         for process in &processes {
             network::set_distance(process.machine, backend.servers()[0], ms(4));
         }
-        Self { processes, mode, completed: Rc::default() }
+        Self { processes, mode, span: secs(1), completed: Rc::default() }
+    }
+
+    /// Makes their round trip 200 ms. They then count for ten seconds instead of one.
+    pub(crate) fn far_from(self, backend: &dyn Backend) -> Self {
+        for process in &self.processes {
+            network::set_distance(process.machine, backend.servers()[0], ms(100));
+        }
+        Self { span: secs(10), ..self }
     }
 
     fn call(&self, limit: Duration) -> impl Future<Output = ()> + use<> {
@@ -51,7 +61,7 @@ impl Clients {
 
     /// The goodput of a closed loop.
     pub(crate) async fn capacity(&self) -> u32 {
-        let (before, end) = (self.completed.get(), now().plus(secs(1)));
+        let (before, end) = (self.completed.get(), now().plus(self.span));
         let repeat = async |_| {
             while now() < end {
                 self.call(secs(60)).await;
@@ -61,15 +71,15 @@ impl Clients {
         join_all((0..8).map(repeat)).await.into_iter().min().unwrap()
     }
 
-    /// The goodput with `rate` random arrivals a second, once the queue has had two limits to grow.
+    /// The goodput with `rate` random arrivals during a count, once the queue has had two limits to grow.
     pub(crate) async fn goodput(&self, rate: u32, limit: Duration) -> u32 {
         let (mut calls, mut before) = (Vec::new(), 0);
-        for span in [limit * 2, secs(1)] {
+        for span in [limit * 2, self.span] {
             before = self.completed.get();
             let end = now().plus(span);
             while now() < end {
                 calls.push(self.call(limit));
-                sleep((secs(1) / rate).mul_f64(-(1.0 - fastrand::f64()).ln())).await;
+                sleep((self.span / rate).mul_f64(-(1.0 - fastrand::f64()).ln())).await;
             }
         }
         let goodput = self.completed.get() - before;

@@ -1,5 +1,6 @@
 //! Keeps a caller from finding the lock busy with a guard that it has just dropped, or a claim that it has cancelled.
 
+use crate::acquire::deadline::withdrawal_lead;
 use crate::acquire::options::{WaitOptions, is_endless};
 use crate::acquire::order::Earlier;
 use crate::acquire::pending::{Answer, PendingClaim};
@@ -19,6 +20,7 @@ pub(super) async fn ask(pending: &mut PendingClaim<'_>, options: &WaitOptions<'_
         // 2. it asks for the same lock, and that request arrives first;
         // 3. the store finds the lock held.
         match earlier.finished().await {
+            Ok(()) if stays_queued(&reply, pending, options) => return reply,
             // Under the same id, the next request keeps the claim's place, or finds that it was handed the lock.
             Ok(()) if matches!(reply, Ok(Answer::Queued(_))) => {}
             Ok(()) => pending.replace_id(),
@@ -29,6 +31,14 @@ pub(super) async fn ask(pending: &mut PendingClaim<'_>, options: &WaitOptions<'_
         // So the next reply is final.
         pending.order.earlier = Earlier::Awaited;
     }
+}
+
+/// Whether a claim behind other waiters leaves it to its withdrawal to find a hand-off. On a distant store, another
+/// request might still be in flight by then. The claim would have to be released, which would delay the next one too.
+fn stays_queued(reply: &Result<Answer>, pending: &PendingClaim<'_>, options: &WaitOptions<'_>) -> bool {
+    matches!(reply, Ok(Answer::Queued(ticket)) if ticket.ahead() > Some(0))
+        && options.owner.is_none()
+        && !withdrawal_lead(pending.keeper).is_zero()
 }
 
 /// Whether `reply` could end the call without the lock.

@@ -11,6 +11,16 @@ use crate::keeper::Keeper;
 const OVERTIME: Duration = Duration::from_millis(100);
 /// What a quorum gets on top of that. A hand-off gives the waiter only one node, and it must still ask the others.
 const VOTING_ROUND: Duration = Duration::from_millis(250);
+/// The most by which a withdrawal precedes the limit, however slow the store has been.
+const MAX_LEAD: Duration = Duration::from_millis(500);
+
+/// How long before its limit a queued waiter withdraws: not at all on a near store, and a whole round trip once that
+/// would use up the overtime. The overtime is then left for replies that are slower than the fastest.
+pub(super) fn withdrawal_lead(keeper: &Keeper) -> Duration {
+    let round_trip = keeper.round_trips().shortest().unwrap_or_default().min(MAX_LEAD);
+    let lead = (round_trip * 2).saturating_sub(OVERTIME).min(round_trip);
+    if lead.is_zero() || keeper.store().guarantees().is_quorum { Duration::ZERO } else { lead }
+}
 
 pub(super) struct Deadline {
     /// The caller's limit. It ends the wait for a busy lock.
@@ -45,9 +55,19 @@ impl Deadline {
         *self.overtime_end.get_or_insert_with(|| keeper.clock().now().plus(length))
     }
 
+    /// Lets the overtime begin at `limit`, for a waiter that withdraws before that.
+    pub(super) fn begin_overtime_at(&mut self, limit: Instant) {
+        self.overtime_end = Some(limit.plus(OVERTIME));
+    }
+
+    /// For how long the caller is known not to have polled.
+    pub(super) fn unpolled(&self) -> Duration {
+        self.postponed.since(self.stated)
+    }
+
     /// Whether the caller has polled so late that the lock may have become free without its knowledge.
     pub(super) fn allows_last_attempt(&self, clock: &Clock) -> bool {
-        self.postponed.since(self.stated) > OVERTIME && !self.has_passed(clock)
+        self.unpolled() > OVERTIME && !self.has_passed(clock)
     }
 
     /// Records the end of an attempt that began at `asked`. The first one after the limit is the last. Otherwise:

@@ -57,6 +57,8 @@ pub(super) struct PendingClaim<'a> {
     pub(super) detector: Option<DeadlockDetector>,
     /// Whether it has waited in the store's queue, under any id.
     pub(super) has_queued: bool,
+    /// When its latest answered request was sent.
+    pub(super) sent: Instant,
 }
 
 impl<'a> PendingClaim<'a> {
@@ -70,6 +72,7 @@ impl<'a> PendingClaim<'a> {
             former_ids: Vec::new(),
             detector: None,
             has_queued: false,
+            sent: Instant::FAR,
         }
     }
 
@@ -84,6 +87,7 @@ impl<'a> PendingClaim<'a> {
         self.state.sending(self.claim)?;
         let (reply, sent) = self.order.send(self.keeper, self.claim, deadline, is_repeated).await;
         self.state.answered(&reply);
+        self.sent = sent.boot;
         Ok(reply.map(|reply| match reply {
             Acquired::Granted(grant) => Answer::Granted(grant, sent),
             Acquired::Queued(ticket) => Answer::Queued(Box::new(ticket)),
@@ -126,7 +130,10 @@ impl<'a> PendingClaim<'a> {
         let sent = clock.read();
         match clock.timeout_at(until, self.keeper.withdraw(&held)).await {
             Some(Ok(Withdrawal::Granted(grant))) => return Ok(Some((grant, sent))),
-            Some(Ok(Withdrawal::Left)) => self.state.forget(),
+            Some(Ok(Withdrawal::Left)) => {
+                self.keeper.round_trips().record(sent.boot, clock.now());
+                self.state.forget();
+            }
             // A server can accept connections and still be down, for example while it loads its data.
             // A single broken connection shows nothing.
             Some(Err(error)) if error.kind() == ErrorKind::Unavailable && !error.is_unanswered() => {

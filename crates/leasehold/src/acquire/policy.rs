@@ -41,7 +41,8 @@ impl Policy {
 
     /// Moves that time one step on. Returns `None` if the policy has run out.
     pub(super) fn read_ahead(&mut self, clock: &Clock) -> Option<Instant> {
-        self.read_until = Some(time_after(&mut self.waits, self.step, clock)?);
+        let from = self.read_until(clock).max(clock.now());
+        self.read_until = Some(from.plus(sum_delays(&mut self.waits, self.step)?));
         self.step = (self.step * 2).min(MAX_STEP);
         self.read_until
     }

@@ -2,10 +2,11 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
+use std::time::Duration;
 
-use crate::acquire::deadline::Deadline;
+use crate::acquire::deadline::{Deadline, withdrawal_lead};
 use crate::acquire::deadlock::DeadlockDetector;
-use crate::acquire::options::{Callback, WaitEnd, WaitOptions};
+use crate::acquire::options::{Callback, WaitOptions, is_endless};
 use crate::acquire::pending::PendingClaim;
 use crate::acquire::policy::Policy;
 use crate::clock::host::{self, Branch};
@@ -25,6 +26,16 @@ impl Position {
     }
 }
 
+/// How a stay in the queue ends.
+pub(super) enum Exit {
+    Granted(ReceivedGrant),
+    /// It is time to withdraw. On a distant store, the limit is still ahead.
+    GiveUp {
+        ticket: Box<Ticket>,
+        limit: Instant,
+    },
+}
+
 /// One stay in the queue. What it borrows lasts for the whole acquisition.
 pub(super) struct Queued<'a, 'claim> {
     pub(super) pending: &'a mut PendingClaim<'claim>,
@@ -36,7 +47,7 @@ pub(super) struct Queued<'a, 'claim> {
 
 impl Queued<'_, '_> {
     /// Waits for a hand-off or the end of the wait. Returns `None` if the claim must be sent again.
-    pub(super) async fn wait(mut self, mut ticket: Ticket) -> Result<Option<WaitEnd<ReceivedGrant>>> {
+    pub(super) async fn wait(mut self, mut ticket: Ticket) -> Result<Option<Exit>> {
         let clock = self.pending.keeper.clock();
         let mut until = self.policy.read_until(clock);
         self.pending.has_queued = true;
@@ -48,15 +59,21 @@ impl Queued<'_, '_> {
             self.report(&ticket);
         }
         let mut is_new_ticket = true;
-        loop {
-            if clock.now() >= until {
-                let Some(later) = self.policy.read_ahead(clock) else { break };
+        let may_withdraw = ticket.is_queued() && !is_endless(self.options.retry, self.options.deadline);
+        let keeper = self.pending.keeper;
+        let lead = || if may_withdraw { withdrawal_lead(keeper) } else { Duration::ZERO };
+        let limit = 'wait: loop {
+            let horizon = clock.now().plus(lead());
+            while horizon >= until {
+                let Some(later) = self.policy.read_ahead(clock) else {
+                    break 'wait until.min(self.options.deadline);
+                };
                 until = later;
             }
             if std::mem::take(&mut is_new_ticket) {
                 self.options.attempt.waits(ticket.holder(), ticket.ahead());
             }
-            match self.next_news(&ticket, until.min(self.options.deadline)).await {
+            match self.next_news(&ticket, until.min(self.options.deadline).minus(lead())).await {
                 Ok(Some(Woken::Granted { grant, sent })) => return Ok(self.accept_hand_off(grant, sent)),
                 Ok(Some(Woken::Waiting(new))) => {
                     ticket = new;
@@ -64,9 +81,9 @@ impl Queued<'_, '_> {
                     self.report(&ticket);
                 }
                 Ok(Some(Woken::Look)) => return Ok(None),
-                Ok(None) if clock.now() < self.options.deadline => {}
+                Ok(None) if clock.now().plus(lead()) < self.options.deadline => {}
                 Ok(None) if self.deadline.allows_last_attempt(clock) => return Ok(None),
-                Ok(None) => break,
+                Ok(None) => break self.options.deadline,
                 // A deadlock runs through the one node that this claim has of a changing ring. Give that up.
                 Err(error) if error.needs_new_claim() => {
                     self.pending.replace_id();
@@ -74,8 +91,8 @@ impl Queued<'_, '_> {
                 }
                 Err(error) => return Err(error),
             }
-        }
-        Ok(Some(WaitEnd::behind(&ticket)))
+        };
+        Ok(Some(Exit::GiveUp { ticket: Box::new(ticket), limit }))
     }
 
     fn report(&mut self, ticket: &Ticket) {
@@ -100,14 +117,14 @@ impl Queued<'_, '_> {
     }
 
     /// Returns `None` if the claim must be sent again.
-    fn accept_hand_off(&mut self, grant: Grant, sent: Now) -> Option<WaitEnd<ReceivedGrant>> {
+    fn accept_hand_off(&mut self, grant: Grant, sent: Now) -> Option<Exit> {
         // The lease of a hand-off counts from the waiter's last request, however long ago that was. If half of it
         // has passed, there may be no time to renew it. Sending the claim again tells how much is really left.
         if valid_until(sent.boot, grant.ttl / 2) <= self.pending.keeper.clock().now() {
             host::reached(Branch::AgedHandOff);
             return None;
         }
-        Some(WaitEnd::Granted(self.pending.accept(grant, sent)))
+        Some(Exit::Granted(self.pending.accept(grant, sent)))
     }
 }
 

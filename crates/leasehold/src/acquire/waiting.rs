@@ -4,12 +4,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use crate::acquire::after_releases;
-use crate::acquire::deadline::Deadline;
+use crate::acquire::deadline::{Deadline, withdrawal_lead};
 use crate::acquire::options::{WaitEnd, WaitOptions};
 use crate::acquire::outage::Outage;
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::policy::{MIN_DELAY, Policy};
-use crate::acquire::queued::{Position, Queued};
+use crate::acquire::queued::{Exit, Position, Queued};
 use crate::acquire::resend::is_nearly_over;
 use crate::acquire::retry::Retry;
 use crate::clock::Instant;
@@ -80,17 +80,24 @@ impl<'a> Waiter<'a> {
         let keeper = self.pending.keeper;
         let clock = keeper.clock();
         let has_queued = self.pending.has_queued || self.options.has_queued_locally;
-        let mut asking = pin!(after_releases::ask(&mut self.pending, self.options));
-        let reply = self.deadline.limit(clock, asking.as_mut()).await;
-        let reply = match reply {
-            Some(reply) => reply,
-            // Finish the request. Otherwise, under overload:
-            // 1. the turn comes to the first waiter, whose limit is about to pass;
-            // 2. it asks for the lock, gives up before the reply, and releases whatever it was granted;
-            // 3. the turn comes to the next waiter, which does the same.
-            None if has_queued => clock.timeout_at(self.deadline.overtime(keeper), asking).await?,
-            None => return None,
+        let unpolled = self.deadline.unpolled();
+        let reply = {
+            let mut asking = pin!(after_releases::ask(&mut self.pending, self.options));
+            let reply = self.deadline.limit(clock, asking.as_mut()).await;
+            match reply {
+                Some(reply) => reply,
+                // Finish the request. Otherwise, under overload:
+                // 1. the turn comes to the first waiter, whose limit is about to pass;
+                // 2. it asks for the lock, gives up before the reply, and releases whatever it was granted;
+                // 3. the turn comes to the next waiter, which does the same.
+                None if has_queued => clock.timeout_at(self.deadline.overtime(keeper), asking).await?,
+                None => return None,
+            }
         };
+        if matches!(reply, Ok(Answer::Queued(_))) {
+            let late_by = self.deadline.unpolled().saturating_sub(unpolled);
+            keeper.round_trips().record(self.pending.sent, clock.now().minus(late_by));
+        }
         self.deadline.attempt_ended(asked);
         if reply.is_ok() {
             keeper.record_served();
@@ -104,18 +111,37 @@ impl<'a> Waiter<'a> {
         let Self { options, deadline, policy, reported, pending, .. } = self;
         let Some(retry) = options.retry else { return Ok(Some(WaitEnd::behind(&ticket))) };
         let policy = policy.get_or_insert_with(|| Policy::start(retry, pending.keeper.clock()));
-        let outcome = Queued { pending, options, policy, deadline, reported }.wait(ticket).await?;
-        if matches!(outcome, Some(WaitEnd::Busy(_))) {
-            if let Err(unreleased) = pending.check_earlier_releases() {
-                pending.check_outage()?;
-                return Err(unreleased);
-            }
-            if let Some(granted) = self.leave_queue().await? {
-                return Ok(Some(WaitEnd::Granted(granted)));
-            }
-            self.pending.check_outage()?;
+        let exit = Queued { pending, options, policy, deadline, reported }.wait(ticket).await?;
+        match exit {
+            Some(Exit::Granted(granted)) => Ok(Some(WaitEnd::Granted(granted))),
+            Some(Exit::GiveUp { ticket, limit }) => self.give_up_in_queue(&ticket, limit).await,
+            None => Ok(None),
         }
-        Ok(outcome)
+    }
+
+    /// Withdraws now, but ends the wait before `limit` only with the lock. Returns `None` if the claim must be sent again.
+    async fn give_up_in_queue(&mut self, ticket: &Ticket, limit: Instant) -> Result<Option<Outcome>> {
+        let clock = self.pending.keeper.clock();
+        let began = clock.now();
+        if began < limit {
+            self.deadline.begin_overtime_at(limit);
+        }
+        let left = match self.leave_queue().await {
+            Ok(Some(granted)) => return Ok(Some(WaitEnd::Granted(granted))),
+            left => left.map(drop),
+        };
+        // The store was only slow for a while, and there is time to join again. The lock may yet become free.
+        let now = clock.now();
+        if left.is_ok() && now.plus(now.since(began) + withdrawal_lead(self.pending.keeper)) < limit {
+            self.pending.replace_id();
+            return Ok(None);
+        }
+        if clock.now() < limit {
+            clock.sleep_until(limit).await;
+        }
+        left?;
+        self.pending.check_outage()?;
+        Ok(Some(WaitEnd::behind(ticket)))
     }
 
     /// Gives up the place in the queue, but takes a lock that was handed over meanwhile. Otherwise, under overload:
@@ -123,6 +149,10 @@ impl<'a> Waiter<'a> {
     /// 2. the store hands it the lock, and then that release passes the lock on;
     /// 3. the next waiter's limit has just passed too, so nobody ever uses the lock.
     async fn leave_queue(&mut self) -> Result<Option<ReceivedGrant>> {
+        if let Err(unreleased) = self.pending.check_earlier_releases() {
+            self.pending.check_outage()?;
+            return Err(unreleased);
+        }
         let until = self.deadline.overtime(self.pending.keeper);
         let Some((grant, sent)) = self.pending.withdraw(until).await? else { return Ok(None) };
         if is_nearly_over(&self.pending, &grant, sent) {

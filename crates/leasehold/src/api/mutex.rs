@@ -224,8 +224,8 @@ impl Mutex {
     /// Waits up to `timeout` for the lock, and returns `None` if it stayed busy. Makes at least one attempt.
     ///
     /// Leaving the queue takes one more round trip. If the lock is handed over meanwhile, the call returns the guard, up
-    /// to 100 ms after `timeout`, or 350 ms on a quorum. A store with slower replies needs
-    /// [`max_queue`](Self::max_queue) under overload.
+    /// to 100 ms after `timeout`, or 350 ms on a quorum. On a distant store the waiter leaves the queue a little
+    /// early instead, and can miss a release at the last moment.
     ///
     /// Match on the `Some`: `let Some(_guard) = bill.lock_for(limit).await? else { return .. };`. To treat a
     /// busy lock as an error, write `bill.max_wait(limit).lock().await?`.

@@ -191,8 +191,8 @@ macro_rules! option_methods {
         /// `Unknown`, even if the lock is free. `lock_for` takes the shorter of this limit and its own.
         ///
         /// A call may return a guard up to 100 ms after the limit, if the lock is handed over while it leaves the
-        /// queue. This keeps an overloaded lock in use. A store with slower replies also needs
-        /// [`max_queue`](Self::max_queue). A set of locks has [another 100 ms](crate::MutexSet::lock_for),
+        /// queue. This keeps an overloaded lock in use. On a distant store, a release at the last moment
+        /// can be missed. A set of locks has [another 100 ms](crate::MutexSet::lock_for),
         /// and a quorum another 250 ms.
         ///
         /// # Default
