@@ -28,6 +28,11 @@ FAILURES = (BenchError, SubprocessError, OSError)
 FEATURES = {"sqlite": "sqlite", "overload-sqlite": "sqlite", "grace": "postgres"}
 # These share one build of the Rust client, for all their stores.
 OPEN_LOOP = {
+    "durable",
+    "durable-rush",
+    "durable-waiting",
+    "etcd-crowd",
+    "overload-distant",
     "overload",
     "overload-postgres",
     "overload-etcd",
@@ -127,11 +132,11 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         for client in plan[name]
     }
     needed.update(plan.get("command", []))
-    if {"overload-etcd", "peers"} & set(plan):
+    if {"overload-etcd", "overload-distant", "etcd-crowd", "peers"} & set(plan):
         needed.add("etcdctl")
     features = [FEATURES[name] for name in plan if name in FEATURES]
     if (OPEN_LOOP | CONSUL) & set(plan):
-        features.append(install.OPEN_LOOP_FEATURES)
+        features += [install.OPEN_LOOP_FEATURES, "postgres-peers"]
     if CONSUL & set(plan):
         needed.add("consul")
     install.HOME.mkdir(parents=True, exist_ok=True)

@@ -22,6 +22,8 @@ LIBRARIES = {
     "raw": Library("rust"),
     "raw-token": Library("rust"),
     "rslock": Library("rust", polls=True),
+    "sql-table": Library("rust"),
+    "sql-advisory": Library("rust"),
     "redislock": Library("go", polls=True),
     "redsync": Library("go", polls=True),
     "rueidislock": Library("go", key_prefix="rueidislock:0:"),

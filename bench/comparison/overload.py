@@ -11,7 +11,7 @@ from . import measure
 from .clients import Client, library_of
 from .results import COMPLETED, OFFERED, Metrics, median, percentile
 from .run import Run
-from .servers import Consul, Delay, Etcd, Postgres, Server
+from .servers import Consul, Delay, Etcd, Postgres, Redis, Server
 
 
 class Workload(NamedTuple):
@@ -31,6 +31,10 @@ class Call(NamedTuple):
 
 OVERLOAD = Workload(round_trip=0.01, work=0.02, limit=1)
 RUSH = Workload(round_trip=0.001, work=0.001, limit=0.5)
+DISTANT = Workload(round_trip=0.2, work=0.02, limit=2)
+CROWD_PROCESSES = 32
+# Of the lock that a process holds beside an overloaded one, in seconds.
+UNRELATED_TTL = 3
 RUSH_RATE = 2000
 RUSH_PROCESSES = 8
 # The request that sets up each further client of the rush.
@@ -82,6 +86,17 @@ def open_loop(clients: list[Client], rate: float, limit: float, seconds: float) 
     }
 
 
+def capacity_of(clients: list[Client], lock: str, seconds: float) -> float:
+    """The first loop only sets up subscriptions and leases."""
+    workers = WORKERS_PER_PERMIT * PERMITS[lock]
+    closed_loop(clients, workers, 1)
+    return closed_loop(clients, workers, seconds / 2)[COMPLETED]
+
+
+def share_of(capacity: float, metrics: Metrics) -> Metrics:
+    return {"capacity": capacity, "% of capacity": 100 * metrics[COMPLETED] / capacity} | metrics
+
+
 def overload(run: Run, urls: dict[str, list[str]], locks: list[str] | None = None) -> None:
     """All clients get the same loads: multiples of the capacity of the first, which is normally Leasehold."""
     for lock, count in itertools.product(locks or run.grid.locks, run.grid.processes):
@@ -126,6 +141,43 @@ def on_consul(run: Run) -> None:
 
 def on_sqlite(run: Run) -> None:
     overload(run, {name: [f"sqlite:{run.folder / 'locks.db'}"] for name in run.names})
+
+
+def distant(run: Run) -> None:
+    with (
+        Redis(run.folder) as redis,
+        Postgres("--max-connections=300", slow_sync=True) as postgres,
+        Etcd(run.folder, "--unsafe-no-fsync") as etcd,
+    ):
+        servers = {"Redis": redis, "PostgreSQL": postgres, "etcd": etcd}
+        for store, count, name in itertools.product(servers, run.grid.processes, run.turns(run.names)):
+            with (
+                Delay(servers[store], DISTANT.round_trip) as proxy,
+                processes(name, [proxy.url], count, [f"work {DISTANT.work}"]) as clients,
+            ):
+                capacity = capacity_of(clients, "mutex", run.seconds)
+                metrics = open_loop(clients, 10 * capacity, DISTANT.limit, run.seconds)
+                run.record(f"{store}, {count}", name, share_of(capacity, metrics))
+
+
+def etcd_crowd(run: Run) -> None:
+    for turn, (load, name) in enumerate(itertools.product(run.grid.loads, run.turns(run.names))):
+        # A new server for each turn, because deleted keys slow it down until it is compacted.
+        with (
+            Etcd(run.folder / str(turn), "--unsafe-no-fsync") as server,
+            Delay(server, OVERLOAD.round_trip) as proxy,
+            processes(name, [proxy.url], CROWD_PROCESSES, [f"work {OVERLOAD.work}"]) as clients,
+        ):
+            for request in (f"ttl {UNRELATED_TTL}", "keep unrelated 1", "ttl 30"):
+                clients[0].ask(request)
+            for client in clients:
+                client.ask("mode permits", PERMITS["semaphore"])
+            capacity = capacity_of(clients, "semaphore", run.seconds)
+            before, callers = server.cpu_seconds(), load * capacity * (2 * OVERLOAD.limit + run.seconds)
+            metrics = open_loop(clients, load * capacity, OVERLOAD.limit, run.seconds)
+            metrics["server CPU ms per caller"] = 1e3 * (server.cpu_seconds() - before) / callers
+            lost = {"unrelated locks lost": 1 - clients[0].ask("kept")}
+            run.record(f"{load:g} x", name, share_of(capacity, metrics) | lost)
 
 
 def rush(run: Run) -> None:

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from . import consul, measure, modes, overload, peers, quorum
+from . import consul, durable, measure, modes, overload, peers, quorum
 from .clients import LIBRARIES, Client, library_of
 from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
@@ -243,7 +243,9 @@ class Scenario:
 
 
 OURS = ("leasehold",)
-ON_REDIS = tuple(name for name in LIBRARIES if name not in ("etcd-concurrency", "consul-api", "advisory"))
+ON_REDIS = tuple(
+    name for name in LIBRARIES if name not in ("etcd-concurrency", "consul-api", "advisory", *durable.PEERS)
+)
 MODES = ("leasehold", "redisson")
 # Redisson only takes part in the scenarios for modes, because a JVM needs a long warm-up.
 FREE = tuple(name for name in ON_REDIS if name not in ("redisson", "pyleasehold"))
@@ -303,6 +305,10 @@ SCENARIOS = {
     "overload-consul": Scenario("Overload on Consul", LOADS, overload.on_consul, OURS, 1, 5),
     "overload-sqlite": Scenario("Overload on SQLite", LOADS, overload.on_sqlite, OURS, 1, 5),
     "overload-quorum": Scenario("Overload on a quorum of 5", LOADS, quorum.overloaded, OURS, 1, 5),
+    "overload-distant": Scenario(
+        "Tenfold overload, 200 ms away", "store, processes", overload.distant, OURS, 1, 10
+    ),
+    "etcd-crowd": Scenario("A semaphore of 32 processes on etcd", "load", overload.etcd_crowd, OURS, 1, 8),
     "rush": Scenario("A rush on one lock, 1 ms away", "rate", overload.rush, LIMITED, 3, 2.5),
     "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),
     "frozen": Scenario("Quorum of 5, one node frozen", "workers", frozen, QUORUM, 5, 0.3),
@@ -324,6 +330,11 @@ SCENARIOS = {
     "sqlite": Scenario("SQLite", "case", sqlite, OURS, 5, 0.25),
     "grace": Scenario("Free locks with a grace period", "store, workers", grace, OURS, 21, 0.15),
     "postgres": Scenario("PostgreSQL", "tasks", postgres, OURS, 3, 1),
+    "durable": Scenario(
+        "Free locks with durable commits", "case", durable.free, (*OURS, *durable.PEERS), 5, 0.3
+    ),
+    "durable-waiting": Scenario("Waiting with durable commits", "case", durable.waiting, OURS, 1, 1),
+    "durable-rush": Scenario("A rush with durable commits and max_queue", "rate", durable.rush, OURS, 1, 5),
     "delayed-postgres": Scenario(
         "PostgreSQL, 1 ms away", "tasks", partial(postgres, delay=DELAY), OURS, 1, 1
     ),

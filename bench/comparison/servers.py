@@ -14,7 +14,7 @@ from typing import Self
 from urllib.parse import urlsplit
 
 from .install import TARGET, fetched
-from .processes import TIMEOUT, BenchError, Command, Process, cpu_seconds, output
+from .processes import ENVIRONMENT, TIMEOUT, BenchError, Command, Process, cpu_seconds, output
 
 HOST = "127.0.0.1"
 NOBODY = 65534
@@ -135,7 +135,7 @@ class Postgres(Server):
 
     COUNT_REQUESTS = "--shared-preload-libraries=pg_stat_statements"
 
-    def __init__(self, *settings: str) -> None:
+    def __init__(self, *settings: str, slow_sync: bool = False) -> None:
         port = str(free_ports(1)[0])
         self.url = f"postgres://bench@{HOST}:{port}/postgres"
         self.programs = Path(output("pg_config", "--bindir"))
@@ -147,17 +147,41 @@ class Postgres(Server):
             user = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
         output(*user, self.programs / "initdb", "-U", "bench", "-A", "trust", "-E", "UTF8", self.data.name)
         options = ["-D", self.data.name, "-h", HOST, "-p", port, "-k", ""]
-        super().__init__([*user, self.programs / "postgres", *options, *settings])
+        env = dict(ENVIRONMENT)
+        if slow_sync:
+            env["LD_PRELOAD"] = f"{self.data.name}/slow_sync.so"
+            output("cc", "-shared", "-fPIC", "-o", env["LD_PRELOAD"], Path(__file__).with_name("slow_sync.c"))
+            os.chmod(env["LD_PRELOAD"], 0o755)
+        super().__init__([*user, self.programs / "postgres", *options, *settings], env=env)
+
+    def psql(self, statement: str) -> Command:
+        return [self.programs / "psql", "-XAtq", "-d", self.url, "-c", statement]
+
+    def sql(self, statement: str) -> str:
+        return output(*self.psql(statement))
+
+    def wait_for(self, condition: str) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        while self.sql(f"SELECT {condition}") != "t":
+            if time.monotonic() > deadline:
+                raise self.error(f"never had {condition}")
+            time.sleep(0.05)
 
     def probe(self) -> None:
         output(self.programs / "pg_isready", "-d", self.url)
 
     def requests(self) -> float:
+        return self.total("calls")
+
+    def buffers(self) -> float:
+        return self.total("shared_blks_hit + shared_blks_read")
+
+    def total(self, counter: str) -> float:
         query = (
             "CREATE EXTENSION IF NOT EXISTS pg_stat_statements; "
-            "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query !~ 'pg_stat_statements'"
+            f"SELECT coalesce(sum({counter}), 0) FROM pg_stat_statements WHERE query !~ 'pg_stat_statements'"
         )
-        return int(output(self.programs / "psql", "-XAtq", "-d", self.url, "-c", query))
+        return int(self.sql(query))
 
     def cpu_seconds(self) -> float:
         """Includes the processes of all connections, as last seen."""

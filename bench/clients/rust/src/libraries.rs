@@ -67,6 +67,10 @@ pub(crate) trait Library: Clone + Send + 'static {
         panic!("this library has no mode {mode}")
     }
 
+    fn set_ttl(&mut self, ttl: Duration) {
+        panic!("this library cannot change its TTL to {ttl:?}")
+    }
+
     /// Applies to `lock_within`.
     fn set_remedy(&mut self, remedy: Remedy) {
         panic!("this library has no option {remedy:?}")
@@ -144,6 +148,10 @@ impl Library for Leasehold {
 
     fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
+    }
+
+    fn set_ttl(&mut self, ttl: Duration) {
+        self.ttl = ttl;
     }
 
     fn set_remedy(&mut self, remedy: Remedy) {

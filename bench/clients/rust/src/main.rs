@@ -8,6 +8,8 @@ mod cycles;
 mod libraries;
 mod raw;
 mod session;
+#[cfg(feature = "postgres-peers")]
+mod sql;
 
 use std::time::Duration;
 
@@ -41,6 +43,8 @@ fn main() {
         ("raw" | "raw-token", [url]) => session::serve(&runtime, Raw::connect(url, ttl, has_token)),
         ("raw" | "raw-token", _) => session::serve(&runtime, RawQuorum::connect(urls, ttl, has_token)),
         ("raw-push", [url]) => session::serve(&runtime, RawPush::connect(url, ttl)),
+        #[cfg(feature = "postgres-peers")]
+        ("sql-table" | "sql-advisory", [url]) => session::serve(&runtime, sql::Sql::connect(url, library)),
         _ => panic!("no library {library} for {} URLs", urls.len()),
     }
 }

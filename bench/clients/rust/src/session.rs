@@ -99,6 +99,7 @@ impl<L: Library> Session<L> {
                 task.await.unwrap();
                 Value::Null
             }
+            ["ttl", seconds] => self.set_ttl(crate::seconds(seconds)),
             ["kept"] => json!(library.kept()),
             ["mode", "exclusive"] => self.set_mode(Mode::Exclusive),
             ["mode", "shared"] => self.set_mode(Mode::Shared),
@@ -109,6 +110,11 @@ impl<L: Library> Session<L> {
 
     fn set_remedy(&mut self, remedy: Remedy) -> Value {
         self.library.set_remedy(remedy);
+        Value::Null
+    }
+
+    fn set_ttl(&mut self, ttl: Duration) -> Value {
+        self.library.set_ttl(ttl);
         Value::Null
     }
 
