@@ -1,6 +1,7 @@
 //! A caller of the public API, up to the grant.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
@@ -10,7 +11,7 @@ use super::crowd::{Crowd, cancellable, choose_mode, interrupted};
 use super::holder::hold;
 use super::order::Place;
 use crate::backend::Layout;
-use crate::checks::{check_busy, check_claim_error};
+use crate::checks::{check_busy, check_claim_error, check_limited_claim_error};
 use crate::machine::elapsed;
 use crate::plan::{Feature, Weather, plan};
 use crate::process::Process;
@@ -62,9 +63,10 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
     let mutex = process.locks.mutex(name).mode(mode).options(options.clone());
     trace!("locks {name}: {style:?}, {mode:?}");
     let (one, began) = (|guard: Option<Guard>| Vec::from_iter(guard), elapsed());
+    let limit = if style == Style::Limited { plan.long_delay() } else { Duration::MAX };
     let outcome = match style {
         Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.map(one)),
-        Style::Limited => cancellable(mutex.lock_for(plan.long_delay())).await.map(|it| it.map(one)),
+        Style::Limited => cancellable(mutex.lock_for(limit)).await.map(|it| it.map(one)),
         Style::Endless => cancellable(in_order(process, mutex, name, mode)).await.map(|it| Ok(vec![it?])),
         Style::Campaign => {
             let election = process.locks.election(name).options(options);
@@ -98,7 +100,10 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
             }
         }
         Some(Err(error))
-            if (error.kind() == ErrorKind::Unknown || error.is_cut_short()) && style == Style::Limited => {}
+            if (error.kind() == ErrorKind::Unknown || error.is_cut_short()) && style == Style::Limited =>
+        {
+            check_limited_claim_error(&error, began, limit, &process.layout);
+        }
         Some(Err(error)) => {
             check_claim_error(&error, began, &process.layout);
             // A quorum does not take what its own failed attempts left behind for a holder.
@@ -137,7 +142,10 @@ async fn nest(crowd: &Rc<Crowd>, process: &Rc<Process>, options: &LockOptions) -
         drop(is_waiting);
         match outcome {
             Some(Ok(Some(guard))) => return hold(crowd, process, guard).await,
-            Some(Err(error)) if !matches!(error.kind(), ErrorKind::Deadlock | ErrorKind::Unknown) => {
+            Some(Err(error)) if error.kind() == ErrorKind::Unknown => {
+                check_limited_claim_error(&error, began, secs(2), &process.layout);
+            }
+            Some(Err(error)) if error.kind() != ErrorKind::Deadlock => {
                 check_claim_error(&error, began, &process.layout);
             }
             other => trace!("gets {:?}", other.map(|it| it.map(|guard| guard.is_some()))),

@@ -24,6 +24,11 @@ const TIME_TO_RENEW: Duration = secs(15);
 /// A holder that runs for this long before its lease ends at least tries to renew it.
 const TIME_TO_TRY: Duration = ms(15);
 
+/// A healthy store answers a claim within the time of this many messages, even if that needs a connection and a session.
+const MESSAGES_TO_ANSWER: u32 = 40;
+/// A quorum needs a second to pass over a frozen queue node, and two nodes of five may be frozen.
+const TIME_TO_PASS_OVER: Duration = ms(2500);
+
 /// What a fault explains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
@@ -168,6 +173,15 @@ pub fn check_claim_error(error: &Error, began: Duration, layout: &Layout) {
     };
     if matches!(layout, Layout::Quorum(_)) && error.grace_left().is_none() && layout.is_held(&is_spared) {
         fail(Violation::NeedlessError, format!("only a minority had a fault: {error:?}"));
+    }
+}
+
+/// The same for a call that has had no answer within its `limit`.
+pub(crate) fn check_limited_claim_error(error: &Error, began: Duration, limit: Duration, layout: &Layout) {
+    if limit > TIME_TO_PASS_OVER {
+        check_claim_error(error, began, layout);
+    } else if limit > plan().latency * MESSAGES_TO_ANSWER {
+        check_error(error, began);
     }
 }
 

@@ -21,6 +21,8 @@ struct State {
     refusals: BTreeMap<Machine, (Duration, Duration)>,
     /// By process and lock: when a claim last met a holder or an outage.
     obstacles: BTreeMap<(Machine, Name), Duration>,
+    /// Likewise: when a node last showed that the lock was in use.
+    uses: BTreeMap<(Machine, Name), Duration>,
 }
 
 thread_local! {
@@ -68,6 +70,10 @@ pub(super) fn met_obstacle(name: &Name) {
     STATE.with_borrow_mut(|state| state.obstacles.insert((Machine::current(), name.clone()), elapsed()));
 }
 
+pub(super) fn saw_in_use(name: &Name) {
+    STATE.with_borrow_mut(|state| state.uses.insert((Machine::current(), name.clone()), elapsed()));
+}
+
 pub(crate) fn count_grant() {
     let has_had_grace = STATE.with_borrow(|state| !state.refusals.is_empty());
     report::update(|report| {
@@ -81,13 +87,16 @@ pub(super) fn lasted_until(time: Duration) -> bool {
     STATE.with_borrow(|state| state.refusals.get(&Machine::current()).is_some_and(|it| it.1 >= time))
 }
 
-/// Fails if only a grace was in the way of a call that `began` at this true time, and found its lock busy.
+/// Fails if nothing, or only a grace, was in the way of a call that `began` at this true time, and found its lock busy.
 pub(crate) fn check_busy(name: &str, began: Duration) {
     let key = (Machine::current(), Name::new(name).expect("a name"));
     if STATE.with_borrow(|state| {
         state.refusals.get(&key.0).is_some_and(|it| it.0 >= began) && state.obstacles.get(&key) < Some(&began)
     }) {
         fail(Violation::FalseBusy, format!("{name} is reported as busy because of a grace"));
+    }
+    if STATE.with_borrow(|state| state.uses.get(&key) < Some(&began)) {
+        fail(Violation::FalseBusy, format!("{name} is reported as busy, which no node has shown"));
     }
 }
 

@@ -20,7 +20,8 @@ use leasehold::store::{ClaimId, Name};
 use crate::plan::plan;
 pub use beliefs::{Belief, Believed, servers_changed, valid_until};
 pub(crate) use causes::{
-    Tenancy, Trouble, check_error, check_loss, check_lost_handle, rejecting, trouble, was_undisturbed,
+    Tenancy, Trouble, check_error, check_limited_claim_error, check_loss, check_lost_handle, rejecting,
+    trouble, was_undisturbed,
 };
 pub use causes::{check_claim_error, troubled_by};
 pub(crate) use claims::{claims_on, was_told_of_loss};

@@ -53,6 +53,14 @@ impl Watched {
         if let (Level::Node(node), Acquired::Granted(grant)) = (&self.level, reply) {
             handles::granted(*node, claim.id, grant.token);
         }
+        // A grant counts too, for the calls of this process that wait behind it.
+        if matches!(
+            (&self.level, reply),
+            (Level::Process(_), Acquired::Granted(_))
+                | (Level::Node(_), Acquired::Busy(_) | Acquired::Queued(_))
+        ) {
+            grace::saw_in_use(&claim.name);
+        }
         // Notes are exempt from the grace.
         if plan().grace.is_none() || !super::names().contains(&claim.name) {
             return;

@@ -48,6 +48,9 @@ impl Call {
             Ok(None) if took < self.limit => {
                 fail(Violation::WrongTimeout, format!("{self:?} gives up after {took:?}"));
             }
+            Ok(None) if !progress.was_held_since(began) => {
+                fail(Violation::FalseBusy, format!("nobody had the lock during {self:?}"));
+            }
             Ok(None) => trace!("times out"),
             Err(error)
                 if self.may_get_no_reply && error.kind() == ErrorKind::Unknown && took >= self.limit =>

@@ -1,6 +1,7 @@
 //! A rush: callers with timeouts arrive at random, often faster than their lock can serve them.
 
 mod caller;
+mod event;
 mod fault;
 mod progress;
 
@@ -12,13 +13,14 @@ use leasehold::Mode;
 use leasehold::clock::sleep;
 use leasehold::store::Guarantees;
 
-use self::fault::Fault;
+pub use self::event::Event;
+pub use self::fault::Fault;
 use self::progress::Progress;
 use crate::backend::{Layout, backends};
 use crate::machine::elapsed;
 use crate::plan::{Feature, LONG_TTL, Plan, STORM_START, plan};
 use crate::process::Process;
-use crate::random::{ms, pick, secs};
+use crate::random::{chance, ms, pick, secs};
 use crate::report::Report;
 use crate::run::{plan_of, run};
 use crate::stores::StoreKind;
@@ -47,6 +49,49 @@ pub enum Style {
     Retries,
     /// `lock_for` with `Fairness::LocalFirst`.
     LocalFirst,
+}
+
+/// What a rush on a quorum has to cope with.
+#[derive(Clone, Copy, Debug)]
+pub enum Adversity {
+    /// A fault of any minority, throughout.
+    Minority(Fault),
+    /// The same, and the queue node is part of that minority.
+    QueueNode(Fault),
+    /// Every tenth caller is a process that has just started.
+    NewProcesses,
+    /// This precedes the rush.
+    After(Event),
+}
+
+impl Adversity {
+    fn choose() -> Self {
+        let fault = pick(&[Fault::Dead, Fault::Frozen, Fault::Partitioned, Fault::Slow]);
+        match fastrand::u8(..8) {
+            0 => Self::NewProcesses,
+            1 => Self::After(Event::Returns),
+            2 => Self::After(Event::Freezes),
+            3 => Self::QueueNode(fault),
+            _ => Self::Minority(fault),
+        }
+    }
+
+    async fn begin(self, processes: &[Rc<Process>]) {
+        // The nodes' graces end at different times.
+        sleep(plan().grace.unwrap_or_default()).await;
+        let (fault, first) = match self {
+            Self::Minority(fault) => (fault, fastrand::usize(..backends().len())),
+            Self::QueueNode(fault) => (fault, event::queue_node(NAME, &processes[0]).await),
+            Self::NewProcesses => return,
+            Self::After(event) => return event.happen(NAME, &processes[0]).await,
+        };
+        fault.strike(first, processes);
+        // Noticing a silent or slow node takes longer than a whole rush.
+        for _ in 0..if fault == Fault::Slow { 10 } else { 1 } {
+            join_all(processes.iter().map(lock_once)).await;
+            sleep(secs(2)).await;
+        }
+    }
 }
 
 /// The parameters of a rush.
@@ -84,14 +129,9 @@ pub fn simulate_overload(store: &StoreKind, seed: u64) -> Report {
         modes: pick(&[MUTEX, MUTEX, SEMAPHORE, READ_WRITE]),
         style: pick(&[Style::Timeout, Style::Timeout, Style::Retries, Style::LocalFirst]),
     };
-    let fault = match store.name {
-        "quorum" | "redis-quorum" => {
-            pick(&[None, Some(Fault::Dead), Some(Fault::Frozen), Some(Fault::Partitioned)])
-        }
-        _ => None,
-    };
+    let adversity = (matches!(store.name, "quorum" | "redis-quorum") && chance(0.85)).then(Adversity::choose);
     let store = *store;
-    run(plan, async move { rush.despite(fault, &store).await })
+    run(plan, async move { rush.despite(adversity, &store).await })
 }
 
 /// The greatest distance between a client and a server.
@@ -139,7 +179,8 @@ impl Rush {
         self.despite(None, store).await;
     }
 
-    async fn despite(mut self, fault: Option<Fault>, store: &StoreKind) {
+    /// The same on a quorum.
+    pub async fn despite(mut self, adversity: Option<Adversity>, store: &StoreKind) {
         let layout = (store.start)();
         let processes = join_all((0..self.processes).map(|_| connect(layout.clone()))).await;
         let guarantees = processes[0].store.guarantees();
@@ -148,17 +189,12 @@ impl Rush {
         }
         let allowed_idle = allowed_idle(store, &guarantees, self.load);
         // On these stores, readers and permit holders compete for each write, and start over if they lose.
-        let may_get_no_reply =
-            self.modes != MUTEX && matches!(store.name, "consul" | "kubernetes" | "ring" | "redis-ring");
+        let may_get_no_reply = self.modes != MUTEX
+            && (matches!(store.name, "consul" | "kubernetes") || matches!(layout, Layout::Ring(..)));
         trace!("{self:?}, {:?}", plan());
         sleep(STORM_START).await;
-        if let Some(fault) = fault {
-            // The nodes' graces end at different times.
-            sleep(plan().grace.unwrap_or_default()).await;
-            fault.strike(&processes);
-            // Noticing a silent node takes longer than a whole rush.
-            join_all(processes.iter().map(lock_once)).await;
-            sleep(secs(2)).await;
+        if let Some(adversity) = adversity {
+            adversity.begin(&processes).await;
         }
         let progress = Rc::new(Progress::default());
         let permits = if let Mode::Permit { of, .. } = self.modes[0] { of } else { 1 };
@@ -174,8 +210,15 @@ impl Rush {
                 may_get_no_reply,
             };
             let progress = progress.clone();
-            callers
-                .push(pick(&processes).run(async move |process| call.make(NAME, &process, &progress).await));
+            let is_new = matches!(adversity, Some(Adversity::NewProcesses)) && callers.len() % 10 == 0;
+            callers.push(pick(&processes).run(async move |process| {
+                let make = async move |process: Rc<Process>| call.make(NAME, &process, &progress).await;
+                if is_new {
+                    Process::start(process.layout.clone()).await.run(make).await
+                } else {
+                    make(process).await
+                }
+            }));
             sleep(mean_gap.mul_f64(-(1.0 - fastrand::f64()).ln())).await;
         }
         progress.check(steady_from, round_trip(), allowed_idle);

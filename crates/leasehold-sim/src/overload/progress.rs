@@ -16,6 +16,8 @@ struct State {
     waiters: usize,
     holders: usize,
     changed: Duration,
+    /// When a caller last gave up its guard.
+    left: Duration,
     /// The times during which callers waited, and none had a guard.
     idle: Vec<Range<Duration>>,
     /// When callers got their guards.
@@ -39,7 +41,15 @@ impl Progress {
     }
 
     pub(super) fn leaves(&self) {
-        self.change(|state| state.holders -= 1);
+        self.change(|state| {
+            state.holders -= 1;
+            state.left = elapsed();
+        });
+    }
+
+    pub(super) fn was_held_since(&self, time: Duration) -> bool {
+        let state = self.0.borrow();
+        state.holders > 0 || state.left >= time
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {

@@ -1,13 +1,34 @@
 //! A lock keeps granting while more callers arrive than it can serve.
 
 use leasehold::Mode;
-use leasehold_sim::overload::{MUTEX, READ_WRITE, Rush, SEMAPHORE, Style};
+use leasehold_sim::overload::{Adversity, Event, Fault, MUTEX, READ_WRITE, Rush, SEMAPHORE, Style};
 use leasehold_sim::scripted;
 use leasehold_sim::stores::STORES;
 
 fn rush(store: &str, modes: &'static [Mode], style: Style) {
     let store = STORES.iter().find(|it| it.name == store).unwrap();
     scripted(async move { Rush { processes: 8, load: 10.0, modes, style }.on(store).await });
+}
+
+fn rush_on_a_quorum(adversity: Adversity) {
+    let store = STORES.iter().find(|it| it.name == "redis-quorum").unwrap();
+    let rush = Rush { processes: 3, load: 2.0, modes: MUTEX, style: Style::Timeout };
+    scripted(rush.despite(Some(adversity), store));
+}
+
+#[test]
+fn slow_queue_node_does_not_set_the_pace() {
+    rush_on_a_quorum(Adversity::QueueNode(Fault::Slow));
+}
+
+#[test]
+fn holder_regains_a_node_although_new_processes_keep_arriving() {
+    rush_on_a_quorum(Adversity::After(Event::Returns));
+}
+
+#[test]
+fn waiter_gets_a_released_lock_whose_queue_node_is_frozen() {
+    rush_on_a_quorum(Adversity::After(Event::Freezes));
 }
 
 macro_rules! rushes {
