@@ -40,6 +40,11 @@ OPEN_LOOP = {
     "rush",
     "quorum-contention",
     "quorum-faults",
+    "quorum-slow",
+    "quorum-regions",
+    "quorum-mixed",
+    "quorum-commands",
+    "quorum-burst",
 }
 # These use that build too, and need Consul.
 CONSUL = {"overload-consul", "consul-loop", "peers"}

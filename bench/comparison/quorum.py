@@ -1,6 +1,7 @@
 """A quorum of five Redis servers under contention, and with a node that is dead, frozen or distant."""
 
 import itertools
+import sys
 import time
 from contextlib import ExitStack
 from functools import partial
@@ -8,6 +9,7 @@ from functools import partial
 from . import measure, overload, peers
 from .clients import Client
 from .overload import OVERLOAD, Call, processes
+from .processes import BenchError
 from .results import Metrics
 from .run import Run
 from .servers import DelayedRedis, Redis
@@ -21,6 +23,8 @@ BURST = 0.2
 DISTANCE = 0.02
 # Seconds in which a client sets a frozen node aside.
 NOTICE = 2
+# About this many callers of one process arrive within a millisecond.
+CROWD = 10_000
 
 
 def free(run: Run) -> None:
@@ -55,10 +59,10 @@ def contention(run: Run) -> None:
             run.record(PROCESSES, name, peers.costs(servers, clients, partial(contend, clients, run.seconds)))
 
 
-def idle_times(calls: list[Call]) -> Metrics:
+def idle_times(calls: list[Call], work: float = OVERLOAD.work) -> Metrics:
     grants = sorted(call.answered for call in calls if call.outcome == "completed")
     instants = [min(call.called for call in calls), *grants, max(call.answered for call in calls)]
-    gaps = sorted([0, 0, *(end - start - OVERLOAD.work for start, end in itertools.pairwise(instants))])
+    gaps = sorted([0, 0, *(end - start - work for start, end in itertools.pairwise(instants))])
     return {
         "longest idle s": gaps[-1],
         "next longest s": gaps[-2],
@@ -83,6 +87,28 @@ def faults(run: Run) -> None:
                 stack.enter_context(servers[queue_node].frozen())
             calls = [Call(*call) for client in clients for call in client.receive(run.seconds)]
             run.record(fault, name, idle_times(calls))
+
+
+def burst(run: Run) -> None:
+    """`run.seconds` is each caller's limit."""
+    for name in run.turns(run.names):
+        with ExitStack() as stack:
+            servers = [stack.enter_context(Redis(run.folder)) for _ in range(NODES)]
+            [client] = stack.enter_context(processes(name, run.urls(name, servers), 1, []))
+            client.send("arrive", next(measure.NAMES), CROWD * 1000, 0.001, run.seconds)
+            try:
+                calls = [Call(*call) for call in client.receive(run.seconds)]
+            except BenchError as error:
+                if name == "leasehold":
+                    raise
+                # An earlier version may never recover. It then has no row.
+                print(f", {error}", end="", file=sys.stderr)
+                continue
+            totals = {
+                "total s": max(call.answered for call in calls) - min(call.called for call in calls),
+                "errors": sum(call.outcome == "failed" for call in calls),
+            }
+            run.record(f"{CROWD:,}", name, idle_times(calls, work=0) | totals)
 
 
 def overloaded(run: Run) -> None:

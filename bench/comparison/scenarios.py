@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from . import consul, durable, measure, modes, overload, peers, quorum
+from . import consul, distances, durable, measure, modes, overload, peers, quorum
 from .clients import LIBRARIES, Client, library_of
 from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
@@ -315,6 +315,11 @@ SCENARIOS = {
     "quorum-free": Scenario("Quorum of 5, new names", "nodes", quorum.free, OURS, 5, 0.4),
     "quorum-contention": Scenario("Quorum of 5, one lock", "processes", quorum.contention, OURS, 3, 2),
     "quorum-faults": Scenario("Quorum of 5, waiters and a fault", "queue node", quorum.faults, OURS, 1, 20),
+    "quorum-slow": Scenario("Quorum of 3, a slow node", "queue node", distances.slow, OURS, 1, 8),
+    "quorum-regions": Scenario("Quorum of 3, unequal regions", "clients", distances.regions, OURS, 1, 15),
+    "quorum-mixed": Scenario("Quorum of 3, mixed versions", "queue node", distances.mixed, OURS, 1, 8),
+    "quorum-commands": Scenario("Quorum of 3, new processes", "queue node", distances.commands, OURS, 1, 5),
+    "quorum-burst": Scenario("Quorum of 5, a burst", "callers", quorum.burst, OURS, 1, 20),
     "consul-loop": Scenario("A looping worker on Consul", "waiter", consul.looping, OURS, 1, 10),
     "peers": Scenario(
         "Other stores, for each grant", "store, case", peers.compare, (*OURS, *peers.PEERS.values()), 3, 0.5

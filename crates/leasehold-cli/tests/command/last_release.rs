@@ -303,7 +303,7 @@ fn quorum_url(nodes: &[RedisServer; 3]) -> String {
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_a_quorum() {
-    share(three_nodes, quorum_url, &[]);
+    share(three_nodes, quorum_url, &[queue_is_shared]);
 }
 
 /// Each job fails if another is running, or if it has to wait for two minutes.

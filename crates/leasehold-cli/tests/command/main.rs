@@ -52,6 +52,7 @@ mod persistence;
 mod pipes;
 mod postgres;
 mod quorum_jobs;
+mod quorum_nodes;
 mod readme;
 mod restarts;
 mod run;

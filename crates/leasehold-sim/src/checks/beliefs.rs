@@ -12,7 +12,7 @@ use leasehold::store::{ClaimId, Name};
 use leasehold::{FencingToken, Guard, Mode};
 
 use super::claims::stem;
-use super::{forgotten, ghosts, tokens};
+use super::{forgotten, ghosts, handles, tokens};
 use crate::backend::{Hold, Layout, backends};
 use crate::machine::{Machine, elapsed};
 use crate::plan::plan;
@@ -101,7 +101,10 @@ impl Reliance {
     fn check_backing(&self) {
         let Belief { layout, name, id, .. } = &self.belief;
         let keeps = |node, loser| {
-            !self.has_ghost(node) && self.has_hold(node, |hold| ghosts::is_latest(loser, hold.id))
+            !self.has_ghost(node)
+                && self.has_hold(node, |hold| {
+                    ghosts::is_latest(loser, hold.id) && !handles::is_refused(node, hold.id)
+                })
         };
         let has = |node| self.has_hold(node, |_| true) || self.is_forgotten(node);
         if !layout.is_backed([&has, &|node| self.has_ghost(node)], &keeps) {

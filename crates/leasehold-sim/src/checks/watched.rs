@@ -50,8 +50,10 @@ impl Watched {
     }
 
     fn served(&self, claim: &Claim, sent: Duration, reply: &Acquired) {
-        if let (Level::Node(node), Acquired::Granted(grant)) = (&self.level, reply) {
-            handles::granted(*node, claim.id, grant.token);
+        match (&self.level, reply) {
+            (Level::Node(node), Acquired::Granted(grant)) => handles::granted(*node, claim.id, grant.token),
+            (Level::Node(node), _) => handles::refused(*node, claim.id),
+            (Level::Process(_), _) => {}
         }
         // A grant counts too, for the calls of this process that wait behind it.
         if matches!(
@@ -166,7 +168,11 @@ impl Store for Watched {
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.store.wait_for_grant(ticket).await
+        let woken = self.store.wait_for_grant(ticket).await;
+        if let (Level::Node(node), Woken::Granted { .. }) = (&self.level, &woken) {
+            handles::handed_off(*node, ticket.id);
+        }
+        woken
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
@@ -210,6 +216,10 @@ impl Store for Watched {
         let page = self.store.inspect(query).await?;
         page.items.iter().filter_map(|view| view.grace_left).for_each(grace::shown);
         Ok(page)
+    }
+
+    async fn flush_releases(&self) {
+        self.store.flush_releases().await;
     }
 
     async fn revalidation_needed(&self) {

@@ -90,7 +90,7 @@ async fn returns(name: &'static str, node: usize, holder: &Rc<Process>, guard: G
 }
 
 async fn freezes(name: &'static str, node: usize, holder: &Rc<Process>, guard: Guard) {
-    let limit = ms(fastrand::u64(1000..3000));
+    let limit = secs(1) + secs(2).mul_f64(fastrand::f64());
     let waiter = Process::start(holder.layout.clone()).await;
     let waiting = wait(name, &waiter, limit);
     sleep(ms(500)).await;

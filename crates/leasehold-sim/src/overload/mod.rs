@@ -214,9 +214,9 @@ impl Rush {
             callers.push(pick(&processes).run(async move |process| {
                 let make = async move |process: Rc<Process>| call.make(NAME, &process, &progress).await;
                 if is_new {
-                    Process::start(process.layout.clone()).await.run(make).await
+                    Process::start(process.layout.clone()).await.run(make).await;
                 } else {
-                    make(process).await
+                    make(process).await;
                 }
             }));
             sleep(mean_gap.mul_f64(-(1.0 - fastrand::f64()).ln())).await;

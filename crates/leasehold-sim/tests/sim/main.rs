@@ -32,6 +32,7 @@ mod overload;
 mod postgres;
 mod promptness;
 mod quorum_jobs;
+mod quorum_nodes;
 mod quorum_queue;
 mod redis;
 mod redis_addresses;

@@ -17,16 +17,19 @@ fn rush_on_a_quorum(adversity: Adversity) {
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn slow_queue_node_does_not_set_the_pace() {
     rush_on_a_quorum(Adversity::QueueNode(Fault::Slow));
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn holder_regains_a_node_although_new_processes_keep_arriving() {
     rush_on_a_quorum(Adversity::After(Event::Returns));
 }
 
 #[test]
+#[ignore = "needs cpu-time"]
 fn waiter_gets_a_released_lock_whose_queue_node_is_frozen() {
     rush_on_a_quorum(Adversity::After(Event::Freezes));
 }

@@ -23,7 +23,7 @@ const FOREVER: Duration = secs(3600);
 /// The longest time between a waiter's polls, and the time to find that its node is of no use.
 const SLOW_POLL: Duration = secs(13);
 
-fn near() -> Duration {
+pub(crate) fn near() -> Duration {
     ms(2).mul_f64(fastrand::f64())
 }
 
@@ -31,12 +31,12 @@ fn unequal() -> Duration {
     pick(&[ms(0), ms(2), ms(20), ms(60)])
 }
 
-fn try_lock(client: &Rc<Process>) -> impl Future<Output = Result<Option<Guard>>> + use<> {
+pub(crate) fn try_lock(client: &Rc<Process>) -> impl Future<Output = Result<Option<Guard>>> + use<> {
     client.run(async |it| it.locks.mutex("a").try_lock().await)
 }
 
 /// Gives one node to a claim that does nothing more.
-async fn occupy(node: usize, ttl: Duration) {
+pub(crate) async fn occupy(node: usize, ttl: Duration) {
     Process::start(Layout::Node(node))
         .await
         .run(async move |it| take(&*it.store, &claim("a", ttl)).await)
@@ -44,7 +44,7 @@ async fn occupy(node: usize, ttl: Duration) {
 }
 
 /// A client that is this many milliseconds away from each node.
-async fn client_at(fleet: &Rc<Fleet>, distances: [u64; 3]) -> Rc<Process> {
+pub(crate) async fn client_at(fleet: &Rc<Fleet>, distances: [u64; 3]) -> Rc<Process> {
     let client = fleet.client().await;
     for (node, distance) in distances.into_iter().enumerate() {
         set_distance(client.machine, fleet.server(node), ms(distance));
@@ -53,7 +53,7 @@ async fn client_at(fleet: &Rc<Fleet>, distances: [u64; 3]) -> Rc<Process> {
 }
 
 /// Lets all clients try at once, and returns who has got the lock, after it has unlocked.
-async fn only_winner(clients: &[Rc<Process>]) -> usize {
+pub(crate) async fn only_winner(clients: &[Rc<Process>]) -> usize {
     let outcomes = join_all(clients.iter().map(try_lock)).await.into_iter().enumerate();
     let mut winners: Vec<_> = outcomes.filter_map(|(at, it)| Some((at, it.unwrap()?))).collect();
     assert_eq!(winners.len(), 1);
@@ -63,7 +63,7 @@ async fn only_winner(clients: &[Rc<Process>]) -> usize {
 }
 
 /// How long it takes to get a free lock.
-async fn time_to_lock(fleet: &Rc<Fleet>, client: &Rc<Process>) -> Duration {
+pub(crate) async fn time_to_lock(fleet: &Rc<Fleet>, client: &Rc<Process>) -> Duration {
     let began = elapsed();
     assert!(fleet.call(client, secs(5)).await);
     fleet.grants.borrow().last().unwrap().1.saturating_sub(began)

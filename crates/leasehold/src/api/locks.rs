@@ -486,7 +486,7 @@ impl Locks {
     /// # }
     /// ```
     pub async fn close(self) {
-        shielded(self.keeper.releases_finished()).await;
+        shielded(self.keeper.close()).await;
     }
 }
 

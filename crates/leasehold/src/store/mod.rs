@@ -309,6 +309,10 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         self.disturbed().await;
     }
 
+    /// Sends the releases that a quorum still owes its slower nodes, because the process may be about to exit.
+    #[doc(hidden)]
+    async fn flush_releases(&self) {}
+
     /// The underlying store of a lazy store, once it is connected.
     #[doc(hidden)]
     fn opened(&self) -> Option<Arc<dyn Store>> {

@@ -175,6 +175,12 @@ impl Store for LazyStore {
         self.store().await?.inspect(query).await
     }
 
+    async fn flush_releases(&self) {
+        if let Some(store) = self.store.get() {
+            store.flush_releases().await;
+        }
+    }
+
     async fn revalidation_needed(&self) {
         let mut opened = pin!(self.opened.notified());
         opened.as_mut().enable();

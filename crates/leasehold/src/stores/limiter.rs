@@ -27,6 +27,10 @@ impl Limiter {
         *locked(&self.last_reply) = clock::now();
     }
 
+    pub(super) fn has_reply_since(&self, time: Instant) -> bool {
+        *locked(&self.last_reply) > time
+    }
+
     /// Waits for a permit. Returns `None` if no request gets a reply for `timeout`.
     pub(super) async fn permit(&self, timeout: Duration) -> Option<OwnedSemaphorePermit> {
         self.unless_stalled(timeout, self.permits.clone().acquire_owned()).await?.ok()
@@ -78,6 +82,10 @@ pub(super) struct LimitedCall<'a> {
 }
 
 impl LimitedCall<'_> {
+    pub(super) fn limiter(&self) -> &Limiter {
+        &self.limiter
+    }
+
     /// Runs `work` once it has a permit.
     ///
     /// # Errors

@@ -16,8 +16,7 @@ mod http;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
 pub(crate) mod lazy;
-#[cfg(any(feature = "consul", feature = "etcd-plain"))]
-#[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "only etcd uses all of it"))]
+#[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "each store uses only part of it"))]
 mod limiter;
 pub mod memory;
 #[cfg(feature = "postgres-plain")]

@@ -13,6 +13,8 @@ use crate::types::{ClaimId, FencingToken, Name};
 /// A claim without a majority has stalled if it keeps one token for this long. One that is collecting a majority
 /// raises its token in every round, and this is time for two rounds.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// What a prompt rival needs to give up a node, besides its round trips.
+pub(super) const REACTION_TIME: Duration = Duration::from_millis(50);
 /// For how long after a round has met a queue new waiters join it without a round of their own.
 const QUEUE_MEMORY: Duration = Duration::from_secs(1);
 /// The least time for which a name is remembered.
@@ -25,6 +27,8 @@ pub(super) struct Contention(Mutex<Swept<HashMap<Name, Entry>>>);
 struct Entry {
     /// The queue node, and when a round found it in use.
     queue: Option<(usize, Instant)>,
+    /// The node whose queue last led one of this client's waiters to the lock, and when.
+    served: Option<(usize, Instant)>,
     /// The holds without a majority in the latest round, and when each was first seen.
     partial: Vec<(Hold, Instant)>,
     /// The rival that had a majority but not the queue node in the latest round, and when that was first seen.
@@ -47,11 +51,13 @@ impl Entry {
 
 impl Contention {
     /// Records a round. Returns the busy nodes whose holders have no majority, and are not collecting one.
-    pub(super) fn observe(&self, name: &Name, tally: &Tally, now: Instant) -> Vec<usize> {
+    /// A round that `is_open` lacks a reply that is on its way, so it can only cast doubt on a holder.
+    pub(super) fn observe(&self, name: &Name, tally: &Tally, is_open: bool, now: Instant) -> Vec<usize> {
         let mut entries = locked(&self.0);
         entries.sweep(|all| all.retain(|_, entry| now.since(entry.observed) < RETENTION));
         let entry = entries.entry(name.clone()).or_insert(Entry {
             queue: None,
+            served: None,
             partial: Vec::new(),
             outsider: None,
             observed: now,
@@ -59,7 +65,8 @@ impl Contention {
         entry.observed = now;
         let earlier = std::mem::take(&mut entry.partial);
         let mut stalled = tally.nodes_with_leftovers();
-        for (node, holder) in tally.rivals().filter(|(_, holder)| !tally.may_have_majority(holder)) {
+        for (node, holder) in tally.rivals().filter(|(_, holder)| is_open || !tally.may_have_majority(holder))
+        {
             let Some(id) = Tally::contender(holder) else {
                 stalled.push(node);
                 continue;
@@ -67,7 +74,7 @@ impl Contention {
             let hold = Hold { node, id, token: holder.token };
             let since = earlier.iter().find(|(other, _)| *other == hold).map_or(now, |(_, since)| *since);
             entry.partial.push((hold, since));
-            if entry.has_stalled(since) {
+            if entry.has_stalled(since) && !is_open {
                 stalled.push(node);
             }
         }
@@ -91,11 +98,31 @@ impl Contention {
         })
     }
 
+    /// Whether a holder without a known majority has neither yielded nor asked again, as a prompt one would have.
+    pub(super) fn has_lasting_split(&self, name: &Name) -> bool {
+        locked(&self.0).get(name).is_some_and(|entry| {
+            entry.partial.iter().any(|(_, since)| entry.observed.since(*since) >= REACTION_TIME)
+        })
+    }
+
     /// Records where the latest round has met a queue, or that there is none.
     pub(super) fn set_queue(&self, name: &Name, node: Option<usize>) {
         if let Some(entry) = locked(&self.0).get_mut(name) {
             entry.queue = node.map(|node| (node, entry.observed));
         }
+    }
+
+    /// Records that the latest round has given the lock to a waiter of this node.
+    pub(super) fn set_served(&self, name: &Name, node: usize) {
+        if let Some(entry) = locked(&self.0).get_mut(name) {
+            entry.served = Some((node, entry.observed));
+        }
+    }
+
+    /// Whether that was a moment ago, so that this node's queue needs no check.
+    pub(super) fn is_serving(&self, name: &Name, node: usize, now: Instant) -> bool {
+        let served = locked(&self.0).get(name).and_then(|entry| entry.served);
+        served.is_some_and(|(other, at)| other == node && now.since(at) < QUEUE_MEMORY)
     }
 
     /// The queue node, if its queue was in use a moment ago.

@@ -5,14 +5,11 @@
 
 use std::time::Duration;
 
-use super::contention::STALL_TIMEOUT;
+use super::contention::{REACTION_TIME, STALL_TIMEOUT};
 use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT};
 use super::tally::{Tally, Vote};
 use crate::store::HAND_OFF_TTL;
 use crate::types::Claim;
-
-/// What a prompt rival needs to give up a node, besides its round trips.
-const REACTION_TIME: Duration = Duration::from_millis(50);
 
 /// How a claim has come to this round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +49,8 @@ pub(super) struct Situation<'a> {
     /// Whether an earlier call has queued the claim.
     pub(super) has_waited: bool,
     pub(super) tally: &'a Tally,
+    /// Whether nobody is known to have a majority, and a lagging node has yet to answer.
+    pub(super) is_open: bool,
     /// The nodes, from the highest rank for this name to the lowest. Empty for a note.
     pub(super) ranking: &'a [usize],
     /// The busy nodes whose holders have no majority, and are not collecting one.
@@ -84,6 +83,9 @@ impl Situation<'_> {
         }
         if leads && has_time && self.standstill < self.patience() {
             return Step::Insist;
+        }
+        if self.is_open && !leads && has_time && !self.is_being_passed_on() {
+            return Step::Yield;
         }
         // A waiter does not queue for a lock that may be free. Otherwise:
         // 1. the queue node misses a release;
@@ -203,5 +205,146 @@ impl Situation<'_> {
             Vote::Queued(ticket) => ticket.ahead().is_none_or(|ahead| ahead == 0),
             vote => vote.is_responsive(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Step::{AwaitReleases, Draw, Insist, Join, Lose, Stay, Win, Yield};
+    use super::*;
+    use crate::clock::Instant;
+    use crate::types::{ClaimId, FencingToken, Holder, Name, Ticket};
+
+    fn id(letter: u8) -> ClaimId {
+        ClaimId::from_bytes([letter; 16])
+    }
+
+    fn claim() -> Claim {
+        Claim::new(Name::new("a").unwrap(), id(b'm'), Duration::from_secs(30))
+    }
+
+    /// One sign for each node, by rank: `+` granted, `.` free, `-` timed out, `?` not awaited, `#` another library's lock.
+    /// A letter is a rival, with other waiters ahead if it is a capital. The claim itself is `m`, and `l` is a leftover.
+    fn tally(votes: &str) -> Tally {
+        let holder = |letter: u8| Holder { id: Some(id(letter.to_ascii_lowercase())), ..Holder::default() };
+        let vote = |sign| match sign {
+            b'+' => Vote::Granted(FencingToken::new(1), Instant::FAR),
+            b'.' => Vote::Free,
+            b'-' => Vote::TimedOut,
+            b'?' => Vote::NotAwaited,
+            b'#' => Vote::Busy(Box::default()),
+            b'A'..=b'Z' => {
+                Vote::Queued(Box::new(Ticket::new(&claim()).with_ahead(1).with_holder(Some(holder(sign)))))
+            }
+            _ => Vote::Busy(Box::new(holder(sign))),
+        };
+        let mut tally = Tally::new(votes.bytes().map(vote).collect());
+        tally.add_leftovers([id(b'l')]);
+        tally
+    }
+
+    /// How a case differs from a newcomer that does not wait.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Fact {
+        Waits,
+        Is(Role),
+        Note,
+        Stalled(usize),
+        ChangedHands(usize),
+        /// The caller's limit is 100 ms.
+        Hurried,
+    }
+    use Fact::{ChangedHands, Hurried, Is, Note, Stalled, Waits};
+
+    /// The votes, the milliseconds for which nothing has changed, and the step.
+    const CASES: &[(&str, u64, &[Fact], Step)] = &[
+        // Without rivals.
+        ("++?", 0, &[], Win),
+        ("-++", 0, &[], Win),
+        ("+--", 0, &[Waits], Lose),
+        ("+l-", 0, &[], AwaitReleases),
+        ("+l-", 1000, &[], Lose),
+        // A holder.
+        ("aa?", 0, &[], Lose),
+        ("a+-", 0, &[], Lose),
+        ("aa+", 0, &[Waits], Join(0)),
+        ("-aa", 0, &[Waits], Join(1)),
+        ("baa", 0, &[Waits, Stalled(0)], Join(1)),
+        // A majority without the queue node.
+        ("a++", 0, &[], Yield),
+        ("a++", 0, &[Waits], Yield),
+        ("a++", 0, &[Note], Win),
+        ("a++", 0, &[Stalled(0)], Win),
+        ("a++", 1000, &[], Win),
+        ("a++", 50, &[Waits, Hurried], Win),
+        ("a++", 0, &[Waits, ChangedHands(0)], Join(0)),
+        ("a++", 0, &[ChangedHands(0)], Yield),
+        // A leader, and a rival that has a majority or may have one.
+        ("+aa", 49, &[Waits], Insist),
+        ("+aa", 50, &[Waits], Join(1)),
+        ("+aa", 299, &[], Insist),
+        ("+aa", 300, &[], Lose),
+        ("+a-", 299, &[], Insist),
+        ("+a-", 300, &[], Lose),
+        ("+aa", 499, &[Waits, Hurried, Is(Role::Successor)], Insist),
+        ("+aa", 500, &[Waits, Is(Role::Successor)], Join(1)),
+        ("+##", 0, &[], Lose),
+        // Nobody has a majority.
+        ("a+b", 0, &[], Yield),
+        ("a+b", 0, &[ChangedHands(0)], Lose),
+        ("a+b", 1000, &[], Draw),
+        ("+ab", 0, &[Stalled(1), Stalled(2)], Draw),
+        ("+ab", 0, &[Waits, Stalled(1), Stalled(2)], Join(1)),
+        ("abc", 0, &[Stalled(0), Stalled(1), Stalled(2)], Lose),
+        // A lagging node may decide it.
+        ("+a?", 0, &[], Insist),
+        ("a+?", 0, &[], Yield),
+        ("a+?", 0, &[Waits], Yield),
+        ("a+?", 0, &[Waits, ChangedHands(0)], Join(0)),
+        ("a+?", 50, &[Waits, Hurried], Join(0)),
+        // Of two leaders, the one with the smaller id stays longer.
+        ("+a-", 499, &[Waits], Insist),
+        ("+a-", 500, &[Waits], Join(1)),
+        ("+z-", 999, &[Waits], Insist),
+        ("+z-", 1000, &[Waits], Join(1)),
+        ("+A-", 0, &[Waits], Join(1)),
+        ("+Z-", 49, &[Waits], Insist),
+        ("+Z-", 50, &[Waits], Join(1)),
+        // A waiter and its scout.
+        ("A..", 0, &[Waits, Is(Role::QueuedAt(0))], Stay(0)),
+        (".Aa", 0, &[Waits, Is(Role::QueuedAt(1))], Stay(1)),
+        ("A..", 0, &[Waits, Is(Role::QueuedAt(0)), Stalled(0)], Join(1)),
+        ("Abb", 0, &[Waits, Is(Role::QueuedAt(0)), Stalled(0)], Join(1)),
+        ("Ab.", 0, &[Waits, Is(Role::QueuedAt(0)), Stalled(0), Stalled(1)], Stay(0)),
+    ];
+
+    #[test]
+    fn each_situation_has_its_step() {
+        for (votes, millis, facts, step) in CASES {
+            let time_left = if facts.contains(&Hurried) { Duration::from_millis(100) } else { Duration::MAX };
+            let mut situation = Situation {
+                claim: &Claim { time_left, ..claim().with_queue(facts.contains(&Waits)) },
+                role: Role::Newcomer,
+                has_waited: facts.iter().any(|fact| matches!(fact, Is(_))),
+                tally: &tally(votes),
+                is_open: votes.contains('?') && !tally(votes).has_winner(),
+                ranking: &[0, 1, 2],
+                stalled: Vec::new(),
+                changed_hands: Vec::new(),
+                elapsed: Duration::from_millis(*millis),
+                standstill: Duration::from_millis(*millis),
+                round_trip: Duration::ZERO,
+            };
+            for fact in *facts {
+                match *fact {
+                    Is(role) => situation.role = role,
+                    Note => situation.ranking = &[],
+                    Stalled(node) => situation.stalled.push(node),
+                    ChangedHands(node) => situation.changed_hands.push(node),
+                    Waits | Hurried => {}
+                }
+            }
+            assert_eq!(situation.decide(), *step, "{votes} after {millis} ms, {facts:?}");
+        }
     }
 }

@@ -40,6 +40,12 @@ fn merge(name: Name, views: &[LockView], nodes: usize, majority: usize) -> LockV
             holders.iter().filter(|other| other.id == holder.id && other.foreign == holder.foreign).collect();
         (same.len() >= majority).then(|| by_majority(&same, majority))
     });
+    // The holder queues on the nodes that it lacks.
+    if let Some(id) = merged.holder.as_ref().and_then(|holder| holder.id) {
+        merged.queue.retain(|waiter| waiter.id != id);
+        let places = views.iter().flat_map(|view| &view.queue).map(|waiter| u64::from(waiter.id == id));
+        merged.waiters = merged.waiters.saturating_sub(places.sum());
+    }
     let free = views.iter().filter(|view| view.holder.is_none() && view.grace_left.is_none()).count();
     let is_unsure = merged.holder.is_none() && free < majority;
     merged.grace_left = views.iter().filter_map(|view| view.grace_left).min().filter(|_| is_unsure);

@@ -3,6 +3,7 @@
 //! `protocol.md` beside this file describes the protocol and explains why it is safe.
 
 mod acquire;
+mod admission;
 mod attempt;
 mod claims;
 mod contention;
@@ -15,6 +16,8 @@ mod list;
 mod node;
 mod outage;
 mod outcomes;
+mod pace;
+mod postponed;
 mod race;
 mod release;
 mod renew;
@@ -120,7 +123,7 @@ impl QuorumStore {
 impl Store for QuorumStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let (call, mine) = (self.0.ledger.acquire(claim).await?, claim.clone());
-        let reply = self.0.spawn_on(claim.id, |quorum| async move { quorum.acquire(&mine).await });
+        let reply = self.0.spawn_on(claim.id, |quorum| async move { quorum.acquire_in_turn(&mine).await });
         call.answered(reply.await).map_err(|error| error.for_name(&claim.name).on_store(&self.0.location))
     }
 
@@ -186,6 +189,10 @@ impl Store for QuorumStore {
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         self.0.inspect(query).await.map_err(|error| error.on_store(&self.0.location))
+    }
+
+    async fn flush_releases(&self) {
+        self.0.flush_releases().await;
     }
 
     async fn revalidation_needed(&self) {

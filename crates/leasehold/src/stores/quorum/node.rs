@@ -225,6 +225,21 @@ impl Node {
         self.track_health(self.begin_call(), async { self.store().await?.acquire(claim).await }.await)
     }
 
+    /// Sends nothing if the claim `has_ended` while the node was being opened. Its process may be about to exit.
+    pub(super) async fn acquire_unless(
+        self: &Arc<Self>,
+        claim: &Claim,
+        has_ended: impl Fn() -> bool,
+    ) -> Result<Acquired> {
+        if self.opened().is_none() {
+            self.track_health(self.begin_call(), self.store().await)?;
+            if has_ended() {
+                return Err(Error::unavailable("the claim ended before the node was open"));
+            }
+        }
+        self.acquire(claim).await
+    }
+
     pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
         self.track_health(self.begin_call(), async { self.store().await?.release(held).await }.await)
     }
@@ -356,11 +371,11 @@ impl Node {
     }
 
     /// Sends the releases that have been deferred so far. Returns `false` if the node stops responding.
-    async fn flush_backlog(self: &Arc<Self>) -> bool {
+    pub(super) async fn flush_backlog(self: &Arc<Self>) -> bool {
         let Some(store) = self.opened() else { return false };
         let batches = {
             let (now, mut recovery) = (clock::now(), self.recovery());
-            // A lock expires, but the node's client keeps a waiter until it is released.
+            // A lock expires, but a waiter stays until it is released, and an unanswered claim may be new to the node.
             recovery.backlog.retain(|(held, until, _)| *until > now || held.waiting);
             recovery.backlog.len().div_ceil(FLUSH_BATCH)
         };

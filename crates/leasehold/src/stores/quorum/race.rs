@@ -62,6 +62,11 @@ impl<T: Send + 'static> Race<T> {
         std::future::poll_fn(|cx| poll_any(&mut self.calls, cx)).await
     }
 
+    /// The nodes that have not replied yet.
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = usize> {
+        self.calls.iter().map(|call| call.node.index)
+    }
+
     /// Like [`next`](Self::next), but returns `None` at `deadline`.
     pub(super) async fn next_before(&mut self, deadline: Instant) -> Option<(usize, T)> {
         clock::timeout_at(deadline, self.next()).await.flatten()

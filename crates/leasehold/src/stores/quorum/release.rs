@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempt::{Attempt, EXPIRY_MARGIN, attempt_id};
-use super::node::Node;
+use super::node::{Node, timed_out};
 use super::outcomes::grouped;
 use super::race::{Call, Race};
 use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
+use crate::clock::task::{locked, spawn_on};
 use crate::clock::{self, Instant};
 use crate::types::{Binding, Claim, ClaimId, Error, Held, Released, Result};
 
@@ -19,6 +20,10 @@ const UNKNOWN_LEASE: Duration = Duration::from_secs(60);
 
 impl Quorum {
     pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
+        let is_unsent = locked(&self.unsent).remove(&held.id);
+        if is_unsent && held.token.is_none() && !self.claims.contains(held.id) {
+            return Ok(Released::NotHeld);
+        }
         let started = clock::now();
         let nodes = self.nodes.len();
         let (mut by_other, mut known) = (0, None);
@@ -64,8 +69,38 @@ impl Quorum {
                 deadline = deadline.min(now.plus(now.since(started)).plus(STRAGGLER_GRACE));
             }
         }
+        count.failed.extend(race.unanswered().map(|index| (index, timed_out())));
+        count.failed.sort_by_key(|(index, _)| *index);
         drop(race);
         count.verdict(self)
+    }
+
+    /// Sends the releases that wait for a node's reply or return, and gives the nodes one timeout to answer.
+    pub(super) async fn flush_releases(&self) {
+        let mut calls: Vec<_> =
+            self.postponed.take().filter_map(|(attempt, index)| self.overtake(&attempt, index)).collect();
+        for node in self.nodes.iter().filter(|node| node.backlog() > 0) {
+            calls.push(
+                Call::with(node, |node| async move {
+                    node.flush_backlog().await.then_some(Released::Released).ok_or_else(timed_out)
+                })
+                .untimed(),
+            );
+        }
+        if calls.is_empty() {
+            return;
+        }
+        let (mut race, deadline) = (self.race(calls), clock::now().plus(NODE_TIMEOUT));
+        let _done =
+            spawn_on(&self.runtime, async move { while race.next_before(deadline).await.is_some() {} }).await;
+    }
+
+    /// Releases an attempt that has ended on one node, without awaiting the reply to its claim.
+    fn overtake(&self, attempt: &Attempt, index: usize) -> Option<Call<Result<Released>>> {
+        let node = &self.nodes[index];
+        node.opened()?;
+        let held = attempt.overtaking_release(index)?;
+        Some(Call::with(node, |node| async move { node.release(&held).await }))
     }
 
     /// Ends a claim. Returns its attempt and the nodes involved, if there are any.
@@ -86,7 +121,10 @@ impl Quorum {
         self.claims.end_attempt(claim.id, attempt);
         attempt.list_in(&self.leftovers);
         let until = clock::now().plus(claim.ttl).plus(EXPIRY_MARGIN);
-        let calls = self.release_calls(claim.id, attempt, &attempt.end(), until);
+        let mut calls = self.release_calls(claim.id, attempt, &attempt.end(), until);
+        // The next attempt may need a lagging node, and would find this one there for a whole round trip.
+        let unanswered = self.pace.lagging().into_iter().filter(|index| attempt.is_in_flight(*index));
+        calls.extend(unanswered.filter_map(|index| self.overtake(attempt, index)));
         if calls.is_empty() {
             self.claims.forget(claim.id);
         }
@@ -105,11 +143,15 @@ impl Quorum {
         let call = |index: &usize| {
             let node = &self.nodes[*index];
             let (attempt, quorum) = (attempt.clone(), self.clone());
-            Call::with(node, |node| async move {
+            let postponed = attempt.is_in_flight(*index).then(|| self.postponed.add(&attempt, *index));
+            let must_wait = postponed.is_some();
+            let call = Call::with(node, |node| async move {
                 let reply = attempt.release(&node, until, all_needed).await;
+                drop(postponed);
                 quorum.claims.forget(id);
                 reply
-            })
+            });
+            if must_wait { call.untimed() } else { call }
         };
         involved.iter().map(call).collect()
     }

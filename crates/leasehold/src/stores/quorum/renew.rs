@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::{Attempt, Request, attempt_id};
+use super::attempt::{Attempt, attempt_id};
 use super::node::Node;
 use super::outcomes::grouped;
 use super::race::{Call, Race};
@@ -244,7 +244,7 @@ impl Quorum {
                 let lacking = attempt.to_top_up().into_iter().map(|index| &self.nodes[index]);
                 let calls = lacking
                     .filter(|node| held.extend.is_some() && node.is_in_service())
-                    .map(|node| Call::new(node, attempt.submit(node, Request::Propose(token))))
+                    .map(|node| self.regain(attempt, node, token))
                     .collect();
                 drop(self.race(calls));
             });

@@ -1,6 +1,7 @@
 //! The nodes and state that all operations of a quorum share.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,10 +14,13 @@ use super::guarantees::weakest;
 use super::leftovers::Leftovers;
 use super::node::{Node, NodeSource, OPEN_TIMEOUT, timed_out};
 use super::outcomes::grouped;
+use super::pace::Pace;
+use super::postponed::Postponed;
 use super::race::{Call, Race};
 use super::turns::Turns;
 use crate::clock::{self, Instant, task::locked};
 use crate::store::ledger::Ledger;
+use crate::stores::limiter::LimitPerLock;
 use crate::types::{BALLOT_AHEAD, ClaimId, Error, FencingToken, Guarantees, Name, Result, stable_hash};
 
 /// How long to wait for a node's reply. A slower node is set aside and probed about once a second.
@@ -25,6 +29,10 @@ pub const NODE_TIMEOUT: Duration = Duration::from_millis(250);
 pub const NEEDED_NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum number of nodes. A quorum of two would tolerate no failure.
 pub const MIN_NODES: usize = 3;
+/// How many newcomers of one client may vote on a name at once, and how many of its waiters.
+const MAX_CALLS_PER_LOCK: usize = 32;
+/// By how much a reply may exceed its usual time before a caller at its limit does without it.
+const MAX_JITTER: Duration = Duration::from_millis(100);
 
 /// The state behind a `QuorumStore`. Each operation is implemented in the file named after it.
 #[derive(Debug)]
@@ -37,6 +45,14 @@ pub(super) struct Quorum {
     pub(super) claims: ClaimTable,
     pub(super) leftovers: Leftovers,
     pub(super) contention: Contention,
+    pub(super) pace: Pace,
+    pub(super) postponed: Postponed,
+    pub(super) arrivals: LimitPerLock,
+    pub(super) checks: LimitPerLock,
+    /// The claims that wait for their first turn, or were cancelled there and are yet to be released.
+    pub(super) unsent: Mutex<BTreeSet<ClaimId>>,
+    /// Whether a top-up has asked for an early renewal that is still to come.
+    pub(super) renews_early: AtomicBool,
     pub(super) ballots: Ballots,
     pub(super) location: Arc<str>,
     /// The cached guarantees, and how many nodes were open when they were computed.
@@ -84,6 +100,12 @@ impl Quorum {
             claims: ClaimTable::default(),
             leftovers: Leftovers::default(),
             contention: Contention::default(),
+            pace: Pace::new(nodes.len()),
+            postponed: Postponed::default(),
+            arrivals: LimitPerLock::new(MAX_CALLS_PER_LOCK),
+            checks: LimitPerLock::new(MAX_CALLS_PER_LOCK),
+            unsent: Mutex::default(),
+            renews_early: AtomicBool::new(false),
             ballots: Ballots::default(),
             location: format!("quorum:?{}", locations.join("&")).into(),
             guarantees: Mutex::new((0, weakest(&[]))),
@@ -153,16 +175,21 @@ impl Quorum {
     }
 
     /// The order of the nodes for this name, on which all clients agree that spell them alike (rendezvous hashing).
-    /// A note has no queue to respect, and so no order.
-    pub(super) fn ranking(&self, name: &Name) -> Vec<usize> {
+    /// Those that lag come last. A note has no queue to respect, and so no order.
+    pub(super) fn ranking(&self, name: &Name, lagging: &[usize]) -> Vec<usize> {
         if name.is_note() {
             return Vec::new();
         }
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.sort_by_cached_key(|index| {
-            stable_hash(self.nodes[*index].location().as_bytes(), name.as_bytes())
+            (lagging.contains(index), stable_hash(self.nodes[*index].location().as_bytes(), name.as_bytes()))
         });
         order
+    }
+
+    /// When the reply to a request that is sent to this node now is overdue.
+    pub(super) fn overdue_at(&self, node: usize) -> Instant {
+        clock::now().plus((self.pace.round_trip(node) * 3 / 2 + MAX_JITTER).min(NEEDED_NODE_TIMEOUT))
     }
 
     /// Runs a call for `claim` on the connections' runtime. Dropping the future cancels it.

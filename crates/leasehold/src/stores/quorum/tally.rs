@@ -194,6 +194,20 @@ impl Tally {
         }
     }
 
+    /// Whether a majority has answered, all rivals there can yield, and only nodes among `others` have yet to answer.
+    pub(super) fn awaits_only(&self, others: &[usize]) -> bool {
+        let is_awaited = |(node, vote)| matches!(vote, &Vote::Pending) && !others.contains(&node);
+        !self.votes.iter().enumerate().any(is_awaited)
+            && self.has_majority_of(Vote::is_answer)
+            && self.rivals().all(|(_, holder)| Self::contender(holder).is_some())
+    }
+
+    /// Whether a majority has granted the claim or its scout, or has named one rival.
+    pub(super) fn has_winner(&self) -> bool {
+        self.has_majority_of(|vote| matches!(vote, Vote::Granted(..) | Vote::Free))
+            || self.majority_holder().is_some()
+    }
+
     /// Whether a majority has granted or is no longer possible.
     fn is_decided(&self) -> bool {
         self.has_majority() || self.granted() + self.pending() < self.majority

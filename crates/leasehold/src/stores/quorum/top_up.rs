@@ -1,18 +1,21 @@
-//! Topping up: resubmits a lock that is new, or was renewed by handle, to the nodes that lack it.
+//! Topping up: resubmits a held lock to the nodes that lack it.
 //!
 //! The acquiring process tracks those nodes itself, but a process with only a handle learns them from the
 //! renewal's replies. A top-up that arrives after a release by handle or a revocation has no effect, because
 //! both leave tombstones.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::attempt::Request;
+use super::attempt::{Attempt, Request};
+use super::node::Node;
 use super::race::Call;
 use super::state::{NODE_TIMEOUT, Quorum};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
-use crate::types::{Claim, ClaimId, LockView, Page, Query, Record, Result};
+use crate::store::{HAND_OFF_TTL, refresh_interval};
+use crate::types::{Acquired, Claim, ClaimId, FencingToken, LockView, Page, Query, Record, Result};
 
 /// The milliseconds before each of a new holder's requests to a busy node. Its renewals take over from there.
 const PAUSES: [u64; 5] = [1, 4, 16, 64, 256];
@@ -62,6 +65,47 @@ impl Quorum {
                 quorum.race(vec![call]).next_before(clock::now().plus(NODE_TIMEOUT)).await;
             }
         });
+    }
+
+    /// The top-up after a renewal. A holder queues on a busy node. If it only asked:
+    /// 1. a node restarts, and a rival takes it;
+    /// 2. other rivals queue there, and pass it on from one to the next;
+    /// 3. the holder never finds it free, and loses the lock when the next node restarts.
+    pub(super) fn regain(
+        self: &Arc<Self>,
+        attempt: &Arc<Attempt>,
+        node: &Arc<Node>,
+        token: FencingToken,
+    ) -> Call<()> {
+        let is_missing = attempt.lacking().contains(&node.index) || attempt.refused().contains(&node.index);
+        // A hand-off has a token of its own, which a handle would not count.
+        let queues = attempt.claim.renewed && attempt.handed_over().is_none() && is_missing;
+        let reply =
+            attempt.submit(node, if queues { Request::Insist(token) } else { Request::Propose(token) });
+        let (quorum, ttl) = (self.clone(), attempt.claim.ttl);
+        let call = Call::new(node, async move {
+            let is_short_lived = match reply.await {
+                Ok(Acquired::Queued(_)) => true,
+                Ok(Acquired::Granted(grant)) => grant.ttl <= HAND_OFF_TTL,
+                Ok(Acquired::Busy(_)) | Err(_) => false,
+            };
+            if is_short_lived && ttl > HAND_OFF_TTL {
+                quorum.renew_early();
+            }
+        });
+        // Joining a queue can take several round trips.
+        if queues { call.untimed() } else { call }
+    }
+
+    /// With a long TTL, a place in a queue or the lease of a hand-off would be gone by the next renewal.
+    fn renew_early(self: Arc<Self>) {
+        if !self.renews_early.swap(true, Ordering::AcqRel) {
+            spawn_boxed(&self.runtime.clone(), async move {
+                clock::sleep(refresh_interval(HAND_OFF_TTL)).await;
+                self.renews_early.store(false, Ordering::Release);
+                self.revalidate.notify_one();
+            });
+        }
     }
 
     /// Sends the top-ups and waits for them, because a process that only renews exits right afterwards.

@@ -30,6 +30,10 @@ pub(super) struct Voting<'a> {
     /// Each node's latest vote. A node that has failed is not asked again in this call.
     pub(super) tally: Tally,
     pub(super) ranking: Vec<usize>,
+    /// The nodes that are much slower than a majority.
+    lagging: Vec<usize>,
+    /// When to stop waiting for a node at the latest.
+    cut_off: Instant,
     /// The lease counts from this instant.
     pub(super) started: Instant,
     /// The duration of the latest round.
@@ -61,12 +65,15 @@ impl<'a> Voting<'a> {
             // 2. its last round meets a release that is on its way, and blames the nodes for being slow.
             tally.add_leftovers(quorum.leftovers.of(&claim.name));
         }
+        let lagging = quorum.pace.lagging();
         let voting = Self {
             quorum,
             claim,
             attempt: start.attempt,
             tally,
-            ranking: quorum.ranking(&claim.name),
+            ranking: quorum.ranking(&claim.name, &lagging),
+            lagging,
+            cut_off: Instant::FAR,
             started,
             round_trip: Duration::ZERO,
             has_insisted: false,
@@ -98,6 +105,17 @@ impl<'a> Voting<'a> {
         self.tally.is_complete(&self.ranking)
     }
 
+    /// Whether the latest round has ended without a winner, and without the reply of a lagging node.
+    pub(super) fn is_open(&self) -> bool {
+        self.lagging.iter().any(|node| matches!(self.tally.votes[*node], Vote::NotAwaited))
+            && !self.tally.has_winner()
+    }
+
+    /// Whether only a lagging node can still decide this round. Its reply may wait behind those to earlier rounds.
+    fn needs_lagging_node(&self) -> bool {
+        !self.lagging.is_empty() && self.tally.awaits_only(&self.lagging) && !self.tally.has_winner()
+    }
+
     /// Whether the call could end with a grant or a holder, even if no other node replied.
     fn has_reply_for_caller(&self) -> bool {
         self.tally.agreed().is_some() || !self.claim.queue && self.tally.majority_holder().is_some()
@@ -106,7 +124,17 @@ impl<'a> Voting<'a> {
     /// Asks all nodes.
     pub(super) async fn propose(&mut self) {
         let request = Request::Propose(self.next_ballot());
-        self.ask(&self.to_all(request), Self::is_complete).await;
+        self.contend(&self.attempt.clone(), &self.to_all(request)).await;
+    }
+
+    /// Holds a round that rivals may split. They usually settle that sooner than a lagging node answers, and whoever
+    /// waited for it would keep the other nodes from the leader. So it is awaited only if the split persists.
+    async fn contend(&mut self, attempt: &Arc<Attempt>, requests: &[(usize, Request)]) {
+        let hurries = !self.lagging.is_empty()
+            && !self.ranking.is_empty()
+            && !self.quorum.contention.has_lasting_split(&self.claim.name);
+        let is_decided = |this: &Self| this.is_complete() || hurries && this.tally.awaits_only(&this.lagging);
+        self.ask_for(attempt, requests, is_decided).await;
     }
 
     /// The same for a holder. It waits for the nodes that have its token, because another round would change it.
@@ -125,7 +153,7 @@ impl<'a> Voting<'a> {
             *request = Request::Insist(ballot);
         }
         self.has_insisted = true;
-        self.ask(&requests, Self::is_complete).await;
+        self.contend(&self.attempt.clone(), &requests).await;
     }
 
     /// Asks the nodes that have not granted.
@@ -144,6 +172,14 @@ impl<'a> Voting<'a> {
         self.tally.votes[node].clone()
     }
 
+    /// Like [`enqueue`](Self::enqueue), for a waiter. At its limit, a silent node must leave it time to ask the others.
+    pub(super) async fn confirm_place(&mut self, node: usize) -> Vote {
+        self.cut_off = self.started.plus(self.claim.time_left).max(self.quorum.overdue_at(node));
+        let vote = self.enqueue(node).await;
+        self.cut_off = Instant::FAR;
+        vote
+    }
+
     /// Asks the other nodes on behalf of a waiter, with a separate attempt that is released right away. The waiter's
     /// own attempt could not give up a grant without giving up its place too.
     pub(super) async fn scout(&mut self, queued_at: usize) {
@@ -154,7 +190,7 @@ impl<'a> Voting<'a> {
         let request = Request::Propose(self.next_ballot());
         let mut requests = self.to_all(request);
         requests.retain(|(node, _)| *node != queued_at);
-        self.ask_for(&scout.attempt, &requests, Self::is_complete).await;
+        self.contend(&scout.attempt, &requests).await;
         self.tally.mark_grants_as_free();
     }
 
@@ -188,12 +224,16 @@ impl<'a> Voting<'a> {
         // Behind leftovers, a later reply may still name the real holder.
         let is_done = |this: &Self| is_decided(this) && !this.tally.is_blocked_by_leftovers();
         while !is_done(self) {
-            let mut deadline = if self.tally.is_responsive() { soft_deadline } else { hard_deadline };
+            let mut deadline = if self.tally.is_responsive() && !self.needs_lagging_node() {
+                soft_deadline
+            } else {
+                hard_deadline
+            };
             if self.has_reply_for_caller() {
                 // Only the order depends on the queue node's reply, so it must not use up the caller's limit.
                 deadline = deadline.min(self.started.plus(self.claim.time_left / 2));
             }
-            let Some((node, reply)) = race.next_before(deadline).await else { break };
+            let Some((node, reply)) = race.next_before(deadline.min(self.cut_off)).await else { break };
             self.tally.record(node, reply, sent);
             if let Some(token) = Tally::holder(&self.tally.votes[node]).and_then(|holder| holder.token) {
                 quorum.ballots.observe(token);
@@ -211,17 +251,25 @@ impl<'a> Voting<'a> {
     /// One request of a round. Its reply matters even if it comes after the decision.
     fn call(&self, attempt: &Arc<Attempt>, index: usize, request: Request) -> Call<Result<Acquired>> {
         let node = &self.quorum.nodes[index];
+        let must_wait = attempt.is_in_flight(index);
+        let is_one_round_trip =
+            matches!(request, Request::Propose(_)) && !must_wait && node.opened().is_some();
         let reply = attempt.submit(node, request);
         let (quorum, id) = (self.quorum.clone(), self.claim.id);
-        Call::new(node, async move {
+        let call = Call::new(node, async move {
+            let sent = clock::now();
             let reply = reply.await;
+            if is_one_round_trip && reply.is_ok() {
+                quorum.pace.record(index, sent, clock::now(), |node| quorum.nodes[node].is_in_service());
+            }
             match &reply {
                 Ok(Acquired::Granted(grant)) => quorum.ballots.observe(grant.token),
                 Ok(Acquired::Busy(_) | Acquired::Queued(_)) => quorum.take_when_free(id, index),
                 Err(_) => {}
             }
             reply
-        })
+        });
+        if must_wait { call.untimed() } else { call }
     }
 
     /// After a majority has granted, raises the ballot until a majority stores the same token. Nodes that were not
@@ -333,7 +381,9 @@ impl<'a> Voting<'a> {
     async fn await_briefly(&self, mut releases: Race<Result<Released>>) {
         let now = clock::now();
         let deadline = now.plus(now.since(self.started).min(MAX_RELEASE_WAIT) + STRAGGLER_GRACE);
-        while releases.next_before(deadline).await.is_some() {}
+        while releases.unanswered().any(|node| !self.lagging.contains(&node))
+            && releases.next_before(deadline).await.is_some()
+        {}
     }
 }
 

@@ -410,6 +410,10 @@ impl Store for RingStore {
         self.inspect_query(query).await
     }
 
+    async fn flush_releases(&self) {
+        join_all(self.nodes.iter().map(|node| node.store.flush_releases()).collect()).await;
+    }
+
     async fn revalidation_needed(&self) {
         select_all(self.nodes.iter().map(|node| node.store.revalidation_needed())).await;
     }
