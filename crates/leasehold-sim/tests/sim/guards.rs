@@ -113,12 +113,13 @@ fn waiters_are_served_in_order_although_the_first_request_is_slow() {
 #[test]
 fn fixed_lease_is_topped_up_once_after_a_wait_and_within_the_maximum_hold() {
     for store in STORES {
-        for (wait, max_hold) in [(ms(2_700), secs(60)), (ms(5_500), secs(60)), (ms(2_700), secs(12))] {
+        for (wait, max_hold) in [(ms(2_700), secs(60)), (ms(5_500), secs(60)), (ms(2_700), secs(10))] {
             scripted(async move {
                 let process = Process::start((store.start)()).await;
                 process
                     .run(async move |process| {
-                        let mutex = process.locks.mutex("a").ttl(secs(12));
+                        // A longer lease is confirmed after a second anyway, which corrects its end.
+                        let mutex = process.locks.mutex("a").ttl(secs(10));
                         let first = mutex.lock().await.unwrap();
                         let fixed = mutex.renew(false).max_hold(max_hold);
                         let release = async {
@@ -130,7 +131,7 @@ fn fixed_lease_is_topped_up_once_after_a_wait_and_within_the_maximum_hold() {
                         guard.lost().await;
                         let lasted = now().since(granted);
                         let expected =
-                            if max_hold == secs(12) { secs(9)..secs(12) } else { ms(10_600)..secs(13) };
+                            if max_hold == secs(10) { secs(7)..secs(10) } else { ms(8_700)..secs(11) };
                         assert!(expected.contains(&lasted), "{}: {lasted:?} after {wait:?}", store.name);
                     })
                     .await;

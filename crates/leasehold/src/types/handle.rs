@@ -110,6 +110,7 @@ impl Handle {
             beyond_grace: false,
             is_unattended: false,
             is_handle: true,
+            is_renewed: false,
             session: 0,
             suspect: self.is_suspect,
             // Once the hold has ended, a late request may have queued the claim again.

@@ -48,6 +48,8 @@ pub struct Held {
     pub(crate) is_unattended: bool,
     /// Whether it comes from a handle, which several processes may renew at once.
     pub(crate) is_handle: bool,
+    /// Whether further renewals will follow by themselves, so that a store may put one off.
+    pub(crate) is_renewed: bool,
 }
 
 impl Held {
@@ -78,6 +80,7 @@ impl Held {
             beyond_grace: claim.beyond_grace,
             is_unattended: false,
             is_handle: false,
+            is_renewed: claim.renewed,
         }
     }
 

@@ -352,7 +352,9 @@ fn action(held: &Held, tenancy: &Tenancy<Consul>, started: Instant) -> Action {
     if tenancy.targets().any(|target| held.binding == Binding::Expiry || is_due(target)) {
         return Action::Move(session.ttl());
     }
-    if is_due(session) { Action::Renew } else { Action::Nothing }
+    // No later renewal would make up for the time that a fixed lease lacks.
+    let is_short = !held.is_renewed && held.extend.is_some() && session.age(started) >= session.ttl() / 10;
+    if is_due(session) || is_short { Action::Renew } else { Action::Nothing }
 }
 
 #[cfg(test)]
