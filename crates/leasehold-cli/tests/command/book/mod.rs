@@ -29,13 +29,13 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/guides/examples.md", "console,example", 4),
     // Run by the tests of the Python package.
     ("docs/guides/hot-locks.md", "python", 1),
-    ("docs/guides/python.md", "python", 2),
+    ("docs/guides/python.md", "python", 3),
     ("docs/reference/python.md", "python", 4),
     // Run by `other_languages`.
     ("docs/guides/other-languages.md", "go", 1),
     ("docs/guides/other-languages.md", "js", 1),
-    // Needs the reader's database.
-    ("docs/reference/command.md", "sh,shown", 1),
+    // Needs the reader's database, or Terraform.
+    ("docs/reference/command.md", "sh,shown", 2),
     ("docs/reference/credentials.md", "sh,shown", 1),
     // Output that depends on timing.
     ("docs/reference/inspecting.md", "console,shown", 1),
