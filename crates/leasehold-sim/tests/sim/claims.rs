@@ -666,18 +666,17 @@ fn quorum_repeats_a_release_that_a_full_node_refused() {
         let layout = Layout::Quorum(servers.iter().map(|server| add(server.clone())).collect());
         let (process, late) = (Process::start(layout).await, Process::start(Layout::Node(0)).await);
         let mine = claim("a", secs(60));
+        let first = mine.clone();
+        let held = process.run(async move |process| take(&*process.store, &first).await).await;
+        sleep(secs(1)).await;
         // A full server refuses a tombstone only if the script has deleted nothing before. So this claim neither
         // holds nor waits there.
+        let on_one_node = held.clone();
+        late.run(async move |late| late.store.release(&on_one_node).await.unwrap()).await;
         network::silence(process.machine, servers[0].0.machine);
         servers[0].set_full(true);
-        let first = mine.clone();
-        let cycle = process.run(async move |process| {
-            let held = take(&*process.store, &first).await;
-            sleep(secs(10)).await;
-            process.store.release(&held).await.unwrap();
-        });
-        cycle.await;
-        sleep(secs(3)).await;
+        process.run(async move |process| process.store.release(&held).await.unwrap()).await;
+        sleep(secs(10)).await;
         servers[0].set_full(false);
         sleep(secs(3)).await;
         let reply = late.run(async move |late| late.store.acquire(&mine).await).await;

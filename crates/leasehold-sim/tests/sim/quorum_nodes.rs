@@ -77,7 +77,7 @@ fn short_wait_gets_a_lock_that_needs_the_lagging_node() {
         with_fleet(3, async move |fleet| {
             let client = settled_at(&fleet, [100, 0, 0]).await;
             occupy(occupied, secs(10)).await;
-            assert!(fleet.call(&client, ms(700)).await, "node {occupied}");
+            assert!(fleet.call(&client, ms(600)).await, "node {occupied}");
         });
     }
 }
@@ -258,8 +258,8 @@ fn claim_that_a_node_applies_after_its_ttl_is_still_released() {
         let nodes = nodes::<3>();
         on(quorum(0), async move |it| {
             script(nodes[2].machine, [Late(secs(20))]);
-            nodes[2].machine.pause(secs(20));
             let held = take(&*it.store, &claim("a", secs(10))).await;
+            take_down(nodes[2].machine, ms(19_900));
             it.store.release(&held).await.unwrap();
             sleep(secs(25)).await;
             assert_eq!(nodes[2].holds(&name()), []);
