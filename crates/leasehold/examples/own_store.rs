@@ -53,6 +53,13 @@ pub(crate) struct Row {
 }
 
 impl Row {
+    fn check_not_released(&self, claim: &Claim) -> Result<()> {
+        if self.tombstones.contains(&claim.id) {
+            return Err(Error::new(ErrorKind::Rejected, "the claim was released").with_new_claim());
+        }
+        Ok(())
+    }
+
     fn grant(&mut self, claim: &Claim) -> Grant {
         let token = FencingToken::new(self.last_token.map_or(1, |last| last.get() + 1));
         let until = clock::now().plus(claim.ttl);
@@ -112,9 +119,7 @@ impl Store for MapStore {
             return Err(Error::new(ErrorKind::Unsupported, "this store grants one token at a time"));
         }
         self.transaction(&claim.name, |row| {
-            if row.tombstones.contains(&claim.id) {
-                return Err(Error::new(ErrorKind::Rejected, "the claim was released").with_new_claim());
-            }
+            row.check_not_released(claim)?;
             Ok(match &row.hold {
                 None => Acquired::Granted(row.grant(claim)),
                 // A resent claim gets only the rest of its lease.
@@ -145,12 +150,15 @@ impl Store for MapStore {
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         check_ttl(&self.guarantees(), by.ttl)?;
-        Ok(self.transaction(&held.name, |row| match &row.hold {
-            None => Revoked::NotHeld,
-            Some(hold) if hold.id == by.id => Revoked::Revoked(hold.left()),
-            Some(hold) if hold.is(held) => Revoked::Revoked(row.grant(by).ttl),
-            Some(_) => Revoked::HeldByOther,
-        }))
+        self.transaction(&held.name, |row| {
+            row.check_not_released(by)?;
+            Ok(match &row.hold {
+                None => Revoked::NotHeld,
+                Some(hold) if hold.id == by.id => Revoked::Revoked(hold.left()),
+                Some(hold) if hold.is(held) => Revoked::Revoked(row.grant(by).ttl),
+                Some(_) => Revoked::HeldByOther,
+            })
+        })
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {

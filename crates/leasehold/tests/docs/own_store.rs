@@ -1,10 +1,11 @@
 //! The conformance suite accepts the example store, and rejects it with any one mistake.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use leasehold::admin::{Finding, LockView, Page, Query};
+use leasehold::admin::{Finding, Holder, LockView, Page, Query};
 use leasehold::once::Schedule;
 use leasehold::store::{Acquired, Claim, Guarantees, Held, Name, Renewal, Revoked, Store, conformance};
 use leasehold::{Locks, Released, Result};
@@ -35,6 +36,9 @@ enum Mistake {
     AcquireNotAtomic,
     ReleaseNotAtomic,
     RenewNotAtomic,
+    RevokeNotAtomic,
+    OverwriteNotAtomic,
+    RevokerInheritsLease,
     ResendOverstatesLease,
     RenewalNotStored,
     ExpiresEarly,
@@ -42,15 +46,26 @@ enum Mistake {
     ReleasesAnyHolder,
     ListsNoNotes,
     RevokesOnlyWithToken,
+    ReplacesAnyNote,
 }
 
 #[derive(Debug)]
 struct Flawed {
     sound: MapStore,
     mistake: Mistake,
+    /// The locks that were granted and not released.
+    taken: Mutex<BTreeSet<Name>>,
 }
 
 impl Flawed {
+    fn new(mistake: Mistake) -> Self {
+        Self { sound: MapStore::default(), mistake, taken: Mutex::default() }
+    }
+
+    async fn holder(&self, name: &Name) -> Option<Holder> {
+        self.sound.inspect(&Query::One(name.clone())).await.unwrap().items.remove(0).holder
+    }
+
     /// A store with a copy of one row, as from a `SELECT` outside a transaction.
     fn select(&self, name: &Name) -> MapStore {
         let copy = MapStore::default();
@@ -68,14 +83,16 @@ impl Flawed {
 #[async_trait]
 impl Store for Flawed {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        let mut reply = match self.mistake {
-            Mistake::AcquireNotAtomic => {
+        let has_expired = self.holder(&claim.name).await.is_none()
+            && !self.taken.lock().unwrap().insert(claim.name.clone());
+        let mut reply = match (self.mistake, has_expired) {
+            (Mistake::AcquireNotAtomic, _) | (Mistake::OverwriteNotAtomic, true) => {
                 let copy = self.select(&claim.name);
                 let reply = copy.acquire(claim).await?;
                 self.update(&claim.name, &copy).await;
                 reply
             }
-            Mistake::ExpiresEarly => {
+            (Mistake::ExpiresEarly, _) => {
                 leasehold::store::check_ttl(&self.guarantees(), claim.ttl)?;
                 self.sound.acquire(&Claim::new(claim.name.clone(), claim.id, claim.ttl / 2)).await?
             }
@@ -104,6 +121,7 @@ impl Store for Flawed {
 
     async fn release(&self, held: &Held) -> Result<Released> {
         let mut held = held.clone();
+        self.taken.lock().unwrap().remove(&held.name);
         match self.mistake {
             Mistake::ReleaseNotAtomic => {
                 let copy = self.select(&held.name);
@@ -113,8 +131,7 @@ impl Store for Flawed {
             }
             Mistake::NoTombstone => held.suspect = false,
             Mistake::ReleasesAnyHolder => {
-                let view = self.inspect(&Query::One(held.name.clone())).await?.items.remove(0);
-                held.id = view.holder.and_then(|holder| holder.id).unwrap_or(held.id);
+                held.id = self.holder(&held.name).await.and_then(|holder| holder.id).unwrap_or(held.id);
             }
             _ => {}
         }
@@ -122,10 +139,29 @@ impl Store for Flawed {
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        if self.mistake == Mistake::RevokesOnlyWithToken && held.token.is_none() {
-            return Ok(Revoked::HeldByOther);
+        let holder = self.holder(&held.name).await.unwrap_or_default();
+        match (self.mistake, held.token) {
+            (Mistake::RevokesOnlyWithToken, None) => Ok(Revoked::HeldByOther),
+            (Mistake::ReplacesAnyNote, None) => {
+                let mut any = held.clone();
+                any.id = holder.id.unwrap_or(held.id);
+                self.sound.revoke(&any, by).await
+            }
+            (Mistake::RevokeNotAtomic, _) => {
+                let copy = self.select(&held.name);
+                let reply = copy.revoke(held, by).await;
+                self.update(&held.name, &copy).await;
+                reply
+            }
+            (Mistake::RevokerInheritsLease, _) => {
+                let heir = Claim::new(by.name.clone(), by.id, holder.remaining.unwrap_or(by.ttl));
+                Ok(match self.sound.revoke(held, &heir).await? {
+                    Revoked::Revoked(_) => Revoked::Revoked(by.ttl),
+                    other => other,
+                })
+            }
+            _ => self.sound.revoke(held, by).await,
         }
-        self.sound.revoke(held, by).await
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
@@ -155,7 +191,7 @@ macro_rules! rejected {
         #[tokio::test]
         #[should_panic(expected = $message)]
         async fn $test() {
-            conformance::$check(&Flawed { sound: MapStore::default(), mistake: Mistake::$mistake }).await;
+            conformance::$check(&Flawed::new(Mistake::$mistake)).await;
         }
     )*};
 }
@@ -164,19 +200,23 @@ rejected! {
     split_acquire_is_rejected: AcquireNotAtomic, one_holder, "acquire is not atomic";
     split_release_is_rejected: ReleaseNotAtomic, release_by_a_stranger_changes_nothing, "release is not atomic";
     split_renewal_is_rejected: RenewNotAtomic, renewing_after_a_loss_says_lost, "renew is not atomic";
+    split_revocation_is_rejected: RevokeNotAtomic, a_lock_is_revoked_from_one_grant_only, "revoke is not atomic";
+    split_acquire_after_an_expiry_is_rejected: OverwriteNotAtomic, one_holder, ":expired";
+    inherited_lease_is_rejected: RevokerInheritsLease, leases_are_bounded_and_counted_from_before, "Revocation";
     overstated_lease_is_rejected: ResendOverstatesLease, leases_are_bounded_and_counted_from_before, "ResentClaim";
     unstored_renewal_is_rejected: RenewalNotStored, leases_are_bounded_and_counted_from_before, "Extension";
     early_expiry_is_rejected: ExpiresEarly, leases_are_bounded_and_counted_from_before, "early";
     missing_tombstone_is_rejected: NoTombstone, a_late_request_creates_nothing, "a withdrawn claim";
     release_of_any_holder_is_rejected: ReleasesAnyHolder, release_by_a_stranger_changes_nothing, "HeldByOther";
     unlisted_jobs_are_rejected: ListsNoNotes, jobs_can_be_kept, "Name::stored";
+    unconditional_replacement_is_rejected: ReplacesAnyNote, jobs_can_be_kept, "another claim id";
     irreplaceable_notes_are_rejected: RevokesOnlyWithToken, jobs_can_be_kept, "without a token";
 }
 
 #[tokio::test]
 async fn clauses_do_not_require_jobs() {
     for mistake in [Mistake::ListsNoNotes, Mistake::RevokesOnlyWithToken] {
-        let store = Flawed { sound: MapStore::default(), mistake };
+        let store = Flawed::new(mistake);
         futures_util::future::join_all(conformance::CLAUSES.iter().map(|clause| (clause.check)(&store)))
             .await;
     }

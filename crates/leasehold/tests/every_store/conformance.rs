@@ -208,8 +208,6 @@ async fn kubernetes() -> (Arc<ApiServer>, Arc<dyn Store>) {
 }
 
 /// A quorum of `nodes` servers, `dead` of which are killed after connecting.
-///
-/// The others are shared, because starting dozens at once can stall a busy machine for longer than a node may take.
 async fn quorum(nodes: usize, dead: usize) -> (Arc<[RedisServer; 5]>, Arc<dyn Store>) {
     let mut doomed: Vec<_> = (0..dead).map(|_| RedisServer::start()).collect();
     let servers = shared("quorum", || [(); 5].map(|()| RedisServer::start()));

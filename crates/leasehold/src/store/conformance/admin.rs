@@ -3,6 +3,7 @@
 use super::helpers::{
     GRACE, TTL, claim, expect_busy, expect_grant, poll_interval, release, renew, unique_name, unlock,
 };
+use super::races;
 use crate::clock;
 use crate::store::{Store, note};
 use crate::types::{
@@ -48,6 +49,8 @@ pub async fn a_lock_is_revoked_from_one_grant_only(store: &dyn Store) {
     assert!(next.token > grant.token, "{next:?} after {grant:?}");
     unlock(store, &Held::new(&waiter, &next)).await;
     assert_eq!(revoke(store, &held, &claim(&name, TTL)).await, Revoked::NotHeld);
+
+    races::revoking_is_atomic(store).await;
 }
 
 /// Polls until `waiter` is granted the lock.
@@ -130,6 +133,8 @@ pub async fn jobs_can_be_kept(store: &dyn Store) {
         let found = notes.iter().find(|(lock, ..)| *lock == job).map(|(.., note)| &note.record);
         assert_eq!(found, Some(&record), "the note is not listed: see Name::stored");
     }
+    let stale = note::swap(store, HISTORY_KIND, &job, Some(clock::claim_id()), &Record::default(), TTL).await;
+    assert!(!matches!(stale, Ok(Some(_))), "revoke replaced a note that has another claim id");
     let prefix = note_prefix(HISTORY_KIND, job.as_bytes());
     assert_eq!(listed(store, &prefix).await, [name], "see Name::is_listed_under");
     note::erase(store, HISTORY_KIND, &job).await.expect("erase failed");

@@ -3,13 +3,15 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ErrorKind, Grant, Held, Holder, LockView, Name, Query, Released, Renewal, Result,
 };
 
 pub(super) const TTL: Duration = Duration::from_secs(30);
+/// A TTL that leaves a working store enough time to answer.
+const AMPLE_TTL: Duration = Duration::from_secs(3);
 /// How long a waiter stays queued before it is cancelled. Much shorter than a lease.
 pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(100);
 
@@ -48,6 +50,43 @@ pub(super) async fn expect_grant(store: &dyn Store, claim: &Claim) -> Grant {
             other => panic!("{} should have been granted: {other:?}", claim.name),
         }
         clock::sleep(poll_interval(store, 2)).await;
+    }
+}
+
+/// A claim whose expiry a check can wait for. Send it with [`submit_short`] or [`expect_short_grant`].
+pub(super) fn short_claim(store: &dyn Store, name: &Name, millis: u64) -> Claim {
+    claim(name, store.guarantees().least_ttl.max(Duration::from_millis(millis)))
+}
+
+/// Like [`submit`], but replaces a claim that times out by one with a longer TTL. A store may wait for only a part of
+/// the TTL, so on a busy machine, or with a distant server, the same claim would time out again.
+/// Also returns when the last claim was sent.
+pub(super) async fn submit_short(store: &dyn Store, claim: &mut Claim) -> (Acquired, Instant) {
+    while claim.ttl < AMPLE_TTL {
+        let sent = clock::now();
+        match store.acquire(claim).await {
+            Err(error) if error.is_transient() => clean_up(store, [claim]).await,
+            reply => return (reply.expect("acquire failed"), sent),
+        }
+        (claim.id, claim.ttl) = (clock::claim_id(), claim.ttl * 2);
+    }
+    let sent = clock::now();
+    (submit(store, claim).await.expect("acquire failed"), sent)
+}
+
+pub(super) async fn expect_short_grant(store: &dyn Store, claim: &mut Claim) -> (Grant, Instant) {
+    let (first, began) = (claim.id, clock::now());
+    if claim.ttl >= AMPLE_TTL {
+        return (expect_grant(store, claim).await, began);
+    }
+    loop {
+        match submit_short(store, claim).await {
+            (Acquired::Granted(grant), sent) => return (grant, sent),
+            // A claim that was replaced may have to expire first.
+            (Acquired::Busy(_), sent) if claim.id != first && sent < began.plus(TTL) => {}
+            (other, _) => panic!("{} should have been granted: {other:?}", claim.name),
+        }
+        clock::sleep(poll_interval(store, 5)).await;
     }
 }
 

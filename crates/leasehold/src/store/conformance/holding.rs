@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::helpers::{
-    TTL, claim, expect_busy, expect_grant, poll_interval, release, renew, submit, unique_name, unlock, view,
-    wait_for_expiry,
+    TTL, claim, expect_busy, expect_grant, expect_short_grant, poll_interval, release, renew, short_claim,
+    submit, unique_name, unlock, view, wait_for_expiry,
 };
 use super::{leases, races};
 use crate::clock;
@@ -28,11 +28,9 @@ pub async fn one_holder(store: &dyn Store) {
     expect_busy(store, &first).await;
 
     // The same holds when the lease expires without a release.
-    let short = store.guarantees().least_ttl.max(Duration::from_millis(150));
+    let unwatched = races::leave_to_expire(store, 150).await;
     let name = unique_name("one-expiring");
-    let sent = clock::now();
-    let holder = claim(&name, short);
-    let grant = expect_grant(store, &holder).await;
+    let (grant, sent) = expect_short_grant(store, &mut short_claim(store, &name, 150)).await;
     let trusted = crate::store::lease::valid_until(sent, grant.ttl);
     let waiter = claim(&name, TTL);
     while !matches!(submit(store, &waiter).await.expect("acquire failed"), Acquired::Granted(_)) {
@@ -40,7 +38,7 @@ pub async fn one_holder(store: &dyn Store) {
     }
     assert!(clock::now() >= trusted, "granted again while the first lease was still valid");
 
-    races::acquiring_is_atomic(store).await;
+    races::acquiring_is_atomic(store, &unwatched).await;
 }
 
 /// Clause 2: resending a claim yields the same grant and token.
@@ -80,10 +78,10 @@ pub async fn releasing_again_is_not_an_error(store: &dyn Store) {
     let held = Held::new(&mine, &expect_grant(store, &mine).await);
     unlock(store, &held).await;
     assert_eq!(release(store, &held).await, Released::NotHeld);
-    let short = store.guarantees().least_ttl.max(Duration::from_millis(50));
-    let brief = claim(&name, short);
-    let held = Held::new(&brief, &expect_grant(store, &brief).await);
-    wait_for_expiry(store, &name, short).await;
+    let mut short = short_claim(store, &name, 50);
+    let (grant, _) = expect_short_grant(store, &mut short).await;
+    let held = Held::new(&short, &grant);
+    wait_for_expiry(store, &name, short.ttl).await;
     assert_eq!(release(store, &held).await, Released::NotHeld);
     let next = claim(&name, TTL);
     let _ = expect_grant(store, &next).await;
@@ -93,9 +91,9 @@ pub async fn releasing_again_is_not_an_error(store: &dyn Store) {
 /// Clause 5: an unrenewed lock becomes free within its TTL plus the store's slack.
 pub async fn an_unrenewed_claim_becomes_free(store: &dyn Store) {
     let name = unique_name("unrenewed");
-    let short = store.guarantees().least_ttl.max(Duration::from_secs(1));
-    let _ = expect_grant(store, &claim(&name, short)).await;
-    wait_for_expiry(store, &name, short).await;
+    let mut short = short_claim(store, &name, 1000);
+    expect_short_grant(store, &mut short).await;
+    wait_for_expiry(store, &name, short.ttl).await;
 }
 
 /// Clause 6: a renewal never restores a lost lock and never shortens a lease.
@@ -199,10 +197,9 @@ pub async fn leases_are_bounded_and_counted_from_before(store: &dyn Store) {
 
 /// The lock stays held for the granted TTL, counted from before the request.
 async fn lease_counts_from_before(store: &dyn Store, name: &Name) {
-    let short = store.guarantees().least_ttl.max(Duration::from_millis(120));
-    let sent = clock::now();
-    let grant = expect_grant(store, &claim(name, short)).await;
-    wait_for_expiry(store, name, short).await;
+    let mut short = short_claim(store, name, 120);
+    let (grant, sent) = expect_short_grant(store, &mut short).await;
+    wait_for_expiry(store, name, short.ttl).await;
     let held_for = clock::now().since(sent);
     assert!(
         held_for.saturating_add(crate::store::lease::drift(grant.ttl)) >= grant.ttl,

@@ -8,7 +8,7 @@ use super::helpers::{TTL, claim, clean_up, unique_name};
 use crate::clock::{self, Instant};
 use crate::store::Store;
 use crate::store::lease::valid_until;
-use crate::types::{Acquired, Claim, Held, Renewal};
+use crate::types::{Acquired, Binding, Claim, Held, Renewal, Revoked};
 
 const FIRST_TTL: Duration = Duration::from_millis(400);
 const LONGEST_REPEAT: Duration = Duration::from_secs(5);
@@ -20,11 +20,13 @@ enum Reply {
     ResentClaim,
     Extension,
     Confirmation,
+    Revocation,
 }
 
 /// No rival is granted a lock before the end of a lease that the store has reported.
 pub(super) async fn reported_leases_are_kept(store: &dyn Store) {
-    let replies = [Reply::Grant, Reply::ResentClaim, Reply::Extension, Reply::Confirmation];
+    let replies =
+        [Reply::Grant, Reply::ResentClaim, Reply::Extension, Reply::Confirmation, Reply::Revocation];
     join_all(replies.map(|reply| check(store, reply))).await;
 }
 
@@ -59,6 +61,13 @@ async fn reported_end(store: &dyn Store, holder: &Claim, reply: Reply) -> Option
     if let Reply::ResentClaim = reply {
         let Ok(Acquired::Granted(again)) = store.acquire(holder).await else { return None };
         return (again.token == grant.token).then(|| valid_until(sent, again.ttl));
+    }
+    if let Reply::Revocation = reply {
+        let by = claim(&holder.name, holder.ttl).with_binding(Binding::Expiry);
+        let Ok(Revoked::Revoked(lease)) = store.revoke(&Held::new(holder, &grant), &by).await else {
+            return None;
+        };
+        return Some(valid_until(sent, lease));
     }
     let extend = matches!(reply, Reply::Extension).then_some(holder.ttl);
     match store.renew(&[Held { extend, ..Held::new(holder, &grant) }]).await[..] {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::helpers::{
-    GRACE, TTL, claim, expect_busy, expect_grant, poll_interval, release, renew, submit, unique_name, unlock,
-    view,
+    GRACE, TTL, claim, expect_busy, expect_grant, expect_short_grant, poll_interval, release, renew,
+    short_claim, submit, unique_name, unlock, view,
 };
 use crate::clock;
 use crate::store::{Store, Woken};
@@ -116,22 +116,20 @@ pub async fn modes_keep_holders_apart(store: &dyn Store) {
 
 /// Clause 20: a holder's expiry frees only its own share, and a released lease does not outlast the others.
 pub async fn modes_expire_holders_separately(store: &dyn Store) {
-    let ttl = store.guarantees().least_ttl.max(Duration::from_millis(500));
-    let limit = store.guarantees().free_after(ttl) + GRACE;
     let check = async |mode: Mode, next: Mode| {
         let Some(lock) = Lock::new(store, "expiry") else { return };
         let long = claim(&lock.name, 4 * TTL).with_mode(mode);
         let long = Held::new(&long, &expect_grant(store, &long).await);
-        let (short, sent) = (claim(&lock.name, ttl).with_mode(mode), clock::now());
-        let grant = expect_grant(store, &short).await;
+        let mut short = short_claim(store, &lock.name, 500).with_mode(mode);
+        let (grant, sent) = expect_short_grant(store, &mut short).await;
         if next != mode {
             unlock(store, &long).await;
         }
         let waiter = Waiter { claim: lock.claim(next).with_queue(true), ticket: None };
-        let admitted = waiter.admitted(store, limit).await;
+        let admitted = waiter.admitted(store, store.guarantees().free_after(short.ttl) + GRACE).await;
         assert!(clock::now().since(sent) >= grant.ttl * 9 / 10, "admitted before the expiry");
         // A request may time out after a third of the TTL that it asks for.
-        let expired = Held { extend: Some(ttl.max(TTL / 5)), ..Held::new(&short, &grant) };
+        let expired = Held { extend: Some(short.ttl.max(TTL / 5)), ..Held::new(&short, &grant) };
         assert_eq!(renew(store, &expired).await, Renewal::Lost);
         if next == mode {
             lock.expect_busy(mode).await;

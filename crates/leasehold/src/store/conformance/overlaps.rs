@@ -1,23 +1,21 @@
 //! Clauses about calls that overlap, are cancelled, or are not polled.
 
-use std::time::Duration;
-
 use futures_util::FutureExt as _;
 use futures_util::future::join;
 
 use super::helpers::{
-    BRIEF_WAIT, GRACE, TTL, claim, expect_grant, release, renew, submit, unique_name, unlock, view,
-    wait_for_expiry, wait_for_hand_off,
+    BRIEF_WAIT, GRACE, TTL, claim, expect_grant, release, renew, short_claim, submit_short, unique_name,
+    unlock, view, wait_for_expiry, wait_for_hand_off,
 };
 use crate::clock;
 use crate::store::{Store, Woken};
 use crate::types::{Acquired, Claim, Held, Name, Renewal, Ticket};
 
 /// Queues a claim behind a new holder, and returns that holder and the ticket, if the store has a queue.
-async fn queued_behind(store: &dyn Store, waiter: &Claim) -> (Held, Option<Ticket>) {
+async fn queued_behind(store: &dyn Store, waiter: &mut Claim) -> (Held, Option<Ticket>) {
     let holder = claim(&waiter.name, TTL);
     let held = Held::new(&holder, &expect_grant(store, &holder).await);
-    match submit(store, waiter).await.expect("acquire failed") {
+    match submit_short(store, waiter).await.0 {
         Acquired::Queued(ticket) => (held, Some(ticket)),
         Acquired::Busy(_) => (held, None),
         Acquired::Granted(_) => panic!("{} was granted twice", waiter.name),
@@ -69,8 +67,8 @@ pub async fn overlapping_calls_leave_nothing(store: &dyn Store) {
 
 /// Clause 25: the news of a hand-off, however late, neither lengthens the lease nor ends it.
 pub async fn a_late_hand_off_changes_no_lease(store: &dyn Store) {
-    let waiter = claim(&unique_name("late-hand-off"), TTL).with_queue(true);
-    let (holder, ticket) = queued_behind(store, &waiter).await;
+    let mut waiter = claim(&unique_name("late-hand-off"), TTL).with_queue(true);
+    let (holder, ticket) = queued_behind(store, &mut waiter).await;
     unlock(store, &holder).await;
     clock::sleep(BRIEF_WAIT * 5).await;
     if let Some(ticket) = ticket
@@ -88,13 +86,12 @@ pub async fn a_late_hand_off_changes_no_lease(store: &dyn Store) {
 
 /// Clause 26: a waiter that is no longer polled delays the others by at most one lease.
 pub async fn an_unpolled_waiter_loses_its_place(store: &dyn Store) {
-    let ttl = store.guarantees().least_ttl.max(Duration::from_millis(600));
-    let waiter = claim(&unique_name("unpolled"), ttl).with_queue(true).with_renewals(true);
-    let (holder, ticket) = queued_behind(store, &waiter).await;
+    let mut waiter = short_claim(store, &unique_name("unpolled"), 600).with_queue(true).with_renewals(true);
+    let (holder, ticket) = queued_behind(store, &mut waiter).await;
     let mut hung = ticket.as_ref().map(|ticket| store.wait_for_grant(ticket));
     drop(hung.as_mut().map(futures_util::FutureExt::now_or_never));
     unlock(store, &holder).await;
-    wait_for_expiry(store, &waiter.name, ttl * 2).await;
+    wait_for_expiry(store, &waiter.name, waiter.ttl * 2).await;
     drop(hung);
     release(store, &Held::unanswered(&waiter)).await;
 }

@@ -7,21 +7,30 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::join;
 
-use super::helpers::{TTL, claim, clean_up, expect_grant, unique_name};
+use super::helpers::{TTL, claim, clean_up, expect_grant, expect_short_grant, short_claim, unique_name};
 use crate::clock;
 use crate::store::Store;
 use crate::store::lease::valid_until;
-use crate::types::{Acquired, Binding, Claim, Held, Renewal, Revoked};
+use crate::types::{Acquired, Binding, Claim, Held, Name, Renewal, Revoked};
 
 const ROUNDS: u64 = 8;
 
+/// Takes one lock for each round. Nobody looks at them, so the store may not notice their expiry before the race.
+pub(super) async fn leave_to_expire(store: &dyn Store, millis: u64) -> Vec<Name> {
+    let names: Vec<_> = (0..ROUNDS).map(|_| unique_name("expired")).collect();
+    for name in &names {
+        expect_short_grant(store, &mut short_claim(store, name, millis)).await;
+    }
+    names
+}
+
 /// Of two simultaneous claims, at most one is granted.
-pub(super) async fn acquiring_is_atomic(store: &dyn Store) {
-    for round in 0..ROUNDS {
-        let name = unique_name("race");
-        // A store may insert a new name, but update one that it knows.
-        for _ in 0..2 {
-            let (one, other) = (claim(&name, TTL), claim(&name, TTL));
+pub(super) async fn acquiring_is_atomic(store: &dyn Store, expired: &[Name]) {
+    for (round, expired) in (0..).zip(expired) {
+        let fresh = unique_name("race");
+        // A store may use different statements for a new name, a released one and an expired one.
+        for name in [&fresh, &fresh, expired] {
+            let (one, other) = (claim(name, TTL), claim(name, TTL));
             let sent = clock::now();
             let replies = race(round, store.acquire(&one), store.acquire(&other)).await;
             if let (Ok(Acquired::Granted(one)), Ok(Acquired::Granted(other))) = replies {
@@ -63,6 +72,18 @@ pub(super) async fn renewing_is_atomic(store: &dyn Store) {
             assert!(!is_restored, "renew is not atomic: it took {} back from the next holder", held.name);
         }
         clean_up(store, [&holder, &by]).await;
+    }
+}
+
+/// Of two simultaneous revocations of one grant, at most one succeeds.
+pub(super) async fn revoking_is_atomic(store: &dyn Store) {
+    for round in 0..ROUNDS {
+        let (holder, held, one) = hold_and_revoker(store).await;
+        let other = Claim { id: clock::claim_id(), ..one.clone() };
+        let replies = race(round, store.revoke(&held, &one), store.revoke(&held, &other)).await;
+        let both_hold = matches!(replies, (Ok(Revoked::Revoked(_)), Ok(Revoked::Revoked(_))));
+        assert!(!both_hold, "revoke is not atomic: two claims took {} from one grant", held.name);
+        clean_up(store, [&holder, &one, &other]).await;
     }
 }
 

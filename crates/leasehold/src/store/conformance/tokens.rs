@@ -1,10 +1,8 @@
 //! The clause about fencing tokens.
 
-use std::time::Duration;
-
 use super::helpers::{
-    TTL, claim, expect_busy, expect_grant, is_slow, release, renew, unique_name, unlock, wait_for_expiry,
-    wait_for_hand_off,
+    TTL, claim, expect_busy, expect_grant, expect_short_grant, is_slow, release, renew, short_claim,
+    unique_name, unlock, wait_for_expiry, wait_for_hand_off,
 };
 use crate::store::Store;
 use crate::types::{ErrorKind, FencingToken, Held, Renewal};
@@ -12,30 +10,28 @@ use crate::types::{ErrorKind, FencingToken, Held, Renewal};
 /// Clause 7: each grant of a name has a larger token than every earlier one.
 pub async fn tokens_grow(store: &dyn Store) {
     let (name, other) = (unique_name("tokens"), unique_name("other-tokens"));
-    // Long enough for a busy machine: a store may abandon an acquire that leaves little of the lease.
-    let short = store.guarantees().least_ttl.max(Duration::from_millis(100));
     let mut last = FencingToken::new(0);
     for round in 0..if is_slow(store) { 5 } else { 12 } {
         // Mix releases and expiries, with grants of another name in between.
         let expires = round % 4 == 3;
-        let mine = claim(&name, if expires { short } else { TTL });
-        let grant = expect_grant(store, &mine).await;
+        let mut mine = if expires { short_claim(store, &name, 100) } else { claim(&name, TTL) };
+        let (grant, _) = expect_short_grant(store, &mut mine).await;
         assert!(grant.token > last, "{} after {last}", grant.token);
         assert!(grant.token.get() <= FencingToken::MAX);
         last = grant.token;
         if expires {
-            let grant = wait_for_expiry(store, &name, short).await;
+            let grant = wait_for_expiry(store, &name, mine.ttl).await;
             assert!(grant.token > last);
             last = grant.token;
         } else {
             unlock(store, &Held::new(&mine, &grant)).await;
         }
-        let in_between = claim(&other, short);
-        let grant = expect_grant(store, &in_between).await;
+        let mut in_between = short_claim(store, &other, 100);
+        let (grant, _) = expect_short_grant(store, &mut in_between).await;
         if is_slow(store) {
             unlock(store, &Held::new(&in_between, &grant)).await;
         } else {
-            wait_for_expiry(store, &other, short).await;
+            wait_for_expiry(store, &other, in_between.ttl).await;
         }
     }
     if store.guarantees().takes_ballots {

@@ -1,11 +1,10 @@
 //! Clauses about queues and withdrawn claims.
 
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use super::helpers::{
-    BRIEF_WAIT, TTL, claim, expect_busy, expect_grant, release, renew, submit, unique_name, unlock, view,
-    wait_for_expiry, wait_for_hand_off,
+    BRIEF_WAIT, TTL, claim, expect_busy, expect_grant, release, renew, short_claim, submit, submit_short,
+    unique_name, unlock, view, wait_for_expiry, wait_for_hand_off,
 };
 use crate::clock;
 use crate::store::Store;
@@ -208,21 +207,23 @@ pub async fn a_late_request_creates_nothing(store: &dyn Store) {
 
 /// Clause 13: dead waiters, even a hundred of them, delay the others by at most one lease.
 pub async fn a_dead_waiter_delays_nobody_for_long(store: &dyn Store) {
-    for dead in [1, 100] {
+    for count in [1, 100] {
         let name = unique_name("dead-waiter");
-        let short = store.guarantees().least_ttl.max(Duration::from_millis(100));
-        let holder = claim(&name, TTL);
+        let mut dead = short_claim(store, &name, 100).with_queue(true);
+        // It must outlast a hundred calls to a slow store.
+        let holder = claim(&name, (TTL * 10).min(store.guarantees().most_ttl));
         let grant = expect_grant(store, &holder).await;
-        for number in 0..dead {
+        for number in 0..count {
             // Each claim is sent and never refreshed.
-            let dead = claim(&name, short).with_queue(true);
-            expect_busy(store, &dead).await;
+            dead.id = clock::claim_id();
+            let (reply, _) = submit_short(store, &mut dead).await;
+            assert!(!matches!(reply, Acquired::Granted(_)), "{name} was granted twice");
             if number == 0 {
                 let mut forgotten = Box::pin(store.acquire(&dead));
                 let _ = forgotten.as_mut().poll(&mut Context::from_waker(Waker::noop()));
             }
         }
         release(store, &Held::new(&holder, &grant)).await;
-        wait_for_expiry(store, &name, short * 2).await;
+        wait_for_expiry(store, &name, dead.ttl * 2).await;
     }
 }
