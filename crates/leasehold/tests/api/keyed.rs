@@ -241,4 +241,7 @@ async fn injected_locks_take_strings_in_a_spawned_task() {
         locks.release(key).await.unwrap()
     });
     assert_eq!(task.await.unwrap(), Released::Released);
+
+    let with_bounds: Arc<dyn KeyedMutex + Send + Sync> = Arc::new(keyed());
+    with_bounds.acquire("tenant:7").await.unwrap();
 }

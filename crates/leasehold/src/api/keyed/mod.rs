@@ -138,7 +138,7 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
 /// # Ok(()) }
 /// ```
 // Inherent methods would need no import, but would make `<dyn KeyedMutex>::acquire` ambiguous.
-pub trait KeyedMutexExt: Deref<Target = dyn KeyedMutex> {
+pub trait KeyedMutexExt: Deref<Target: KeyedMutex> {
     /// See [`KeyedMutex::acquire`].
     fn acquire(&self, key: impl fmt::Display) -> KeyedFuture<'_, FencingToken> {
         KeyedMutex::acquire(&**self, format_args!("{key}"))
@@ -162,6 +162,8 @@ pub trait KeyedMutexExt: Deref<Target = dyn KeyedMutex> {
 
 impl KeyedMutexExt for Arc<dyn KeyedMutex> {}
 impl KeyedMutexExt for Box<dyn KeyedMutex> {}
+impl KeyedMutexExt for Arc<dyn KeyedMutex + Send + Sync> {}
+impl KeyedMutexExt for Box<dyn KeyedMutex + Send + Sync> {}
 
 /// Locks by key over any store; see [`KeyedMutex`].
 ///
