@@ -19,7 +19,7 @@ use generator::{Generator, Gn};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-use crate::checks::{Trouble, trouble};
+use crate::checks::{Trouble, delaying_replies, trouble};
 use crate::machine::{self, Machine, Role, elapsed};
 use crate::plan::plan;
 use crate::random::{chance, span};
@@ -178,14 +178,14 @@ pub(crate) fn preempt() {
         if pause > Duration::from_millis(1) {
             trouble(Trouble::Standstill, Machine::current(), pause);
         }
-        suspend(Step::Suspended(pause));
+        delaying_replies(|| suspend(Step::Suspended(pause)));
     }
 }
 
 /// Suspends the running poll while another has the mutex that it needs.
 pub(crate) fn block() {
     let (times, may_preempt) = (TIMES_BLOCKED.get(), MAY_PREEMPT.get());
-    suspend(Step::Suspended(Duration::from_micros(10 << times.min(7))));
+    delaying_replies(|| suspend(Step::Suspended(Duration::from_micros(10 << times.min(7)))));
     TIMES_BLOCKED.set(times + 1);
     MAY_PREEMPT.set(may_preempt);
 }

@@ -74,6 +74,17 @@ pub(super) fn saw_in_use(name: &Name) {
     STATE.with_borrow_mut(|state| state.uses.insert((Machine::current(), name.clone()), elapsed()));
 }
 
+/// Suspends the running poll. A reply that it has just read reaches the other calls of its process only afterwards.
+pub(crate) fn delaying_replies(suspend: impl FnOnce()) {
+    let read: Vec<_> = STATE.with_borrow(|state| {
+        let just_now =
+            state.uses.iter().filter(|((by, _), at)| *by == Machine::current() && **at == elapsed());
+        just_now.map(|((_, name), _)| name.clone()).collect()
+    });
+    suspend();
+    read.iter().for_each(saw_in_use);
+}
+
 pub(crate) fn count_grant() {
     let has_had_grace = STATE.with_borrow(|state| !state.refusals.is_empty());
     report::update(|report| {
