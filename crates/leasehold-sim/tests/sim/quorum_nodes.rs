@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leasehold::admin::Broken;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::{ErrorKind, Guard};
 use leasehold_sim::backend::Backend as _;
@@ -262,6 +263,26 @@ fn claim_that_a_node_applies_after_its_ttl_is_still_released() {
             take_down(nodes[2].machine, ms(19_900));
             it.store.release(&held).await.unwrap();
             sleep(secs(25)).await;
+            assert_eq!(nodes[2].holds(&name()), []);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn break_frees_a_node_that_was_away() {
+    scripted(async {
+        let nodes = nodes::<3>();
+        let holder = Process::start(quorum(0)).await;
+        let held = holder.run(async |it| take(&*it.store, &claim("a", secs(3600))).await).await;
+        sleep(secs(1)).await;
+        crash(holder.machine);
+        on(quorum(0), async move |it| {
+            take_down(nodes[2].machine, secs(5));
+            let outcome = it.locks.break_lock("a", held.token.unwrap(), "a test", secs(1)).await.unwrap();
+            assert!(matches!(outcome, Broken::Broken { .. }), "{outcome:?}");
+            assert_eq!(holders(&*nodes[2], &name()), [held.id]);
+            sleep(secs(10)).await;
             assert_eq!(nodes[2].holds(&name()), []);
         })
         .await;

@@ -157,7 +157,8 @@ impl Quorum {
     }
 }
 
-fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Released>> {
+/// Releases a claim that no attempt tracks. It waits for a node that is away, and one that refuses is asked until `until`.
+pub(super) fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Released>> {
     Call::with(node, |node| async move {
         let reply = if node.is_in_service() {
             node.release(&held).await

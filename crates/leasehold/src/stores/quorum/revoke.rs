@@ -12,13 +12,14 @@ use super::guarantees::require_exclusive;
 use super::node::Node;
 use super::outcomes::grouped;
 use super::race::Call;
+use super::release::release_at;
 use super::state::Quorum;
 use super::tally::{most_common, nth_largest};
 use crate::clock;
 use crate::store::{check_ttl_of, drift};
 use crate::types::{Acquired, Claim, ClaimId, Error, FencingToken, Held, Holder, Query, Result, Revoked};
 
-/// How long writing a tombstone for the revoked claim is retried.
+/// How long a tombstone for the revoked claim is offered to a node that refuses it.
 const TOMBSTONE_RETRY_WINDOW: Duration = Duration::from_secs(60);
 
 /// The holder found on one node.
@@ -202,10 +203,25 @@ impl Quorum {
         let calls: Vec<_> =
             part.map(|((index, _), seen)| revoke_at(&self.nodes[*index], *seen, &target, &by)).collect();
         let (asked, mut count) = (calls.len(), RevokeTally::default());
+        let mut untaken: Vec<_> = self.nodes.iter().collect();
         for (index, reply) in self.gather(calls, started).await {
+            if matches!(reply, Ok(Revoked::Revoked(_))) {
+                untaken.retain(|node| node.index != index);
+            }
             count.record(&self.nodes[index], reply);
         }
-        count.verdict(asked, self.majority, by.ttl, clock::now().since(started))
+        let verdict = count.verdict(asked, self.majority, by.ttl, clock::now().since(started))?;
+        // The old holder may be dead, and would keep the other nodes for its whole lease. An old version of a note stays,
+        // because readers count it while a later replacement is under way.
+        if matches!(verdict, Revoked::Revoked(_)) && !held.name.is_note() {
+            let until = clock::now().plus(TOMBSTONE_RETRY_WINDOW);
+            drop(
+                self.race(
+                    untaken.into_iter().map(|node| release_at(node, tombstone(&target), until)).collect(),
+                ),
+            );
+        }
+        Ok(verdict)
     }
 
     /// Fails unless a majority among these nodes is known to be outside a grace. Revoking on fewer would cost
@@ -222,6 +238,11 @@ impl Quorum {
         let refusal = errors.filter(|it| it.grace_left().is_some()).min_by_key(|it| it.grace_left()).cloned();
         self.require_majority(replies).map(drop).map_err(|error| refusal.unwrap_or(error))
     }
+}
+
+/// The release of a revoked claim. A late request may just have queued it behind its revoker.
+fn tombstone(held: &Held) -> Held {
+    Held { suspect: true, waiting: true, ..held.clone() }
 }
 
 /// Transfers the lock to `by` on one node, and then writes a tombstone for the revoked claim.
@@ -241,8 +262,7 @@ fn revoke_at(node: &Arc<Node>, seen: Seen, held: &Held, by: &Claim) -> Call<Resu
             Seen::Mine | Seen::Other(_) | Seen::Outdated(_) => node.revoke(&held, &by).await,
         };
         if matches!(reply, Ok(Revoked::Revoked(_))) {
-            // A late request may just have queued the claim behind its revoker.
-            let tombstone = Held { suspect: true, waiting: true, ..held };
+            let tombstone = tombstone(&held);
             if node.release(&tombstone).await.is_err() {
                 node.defer_release(tombstone, clock::now().plus(TOMBSTONE_RETRY_WINDOW), Arc::default());
             }
