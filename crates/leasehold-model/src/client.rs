@@ -172,11 +172,20 @@ pub fn renew<const C: usize, const N: usize>(state: &mut State<C, N>, client: us
     }
 }
 
-/// Resubmits the claim, with its token, to a node that missed or lost the grant.
-pub fn top_up<const C: usize, const N: usize>(state: &mut State<C, N>, client: usize, site: usize) {
+/// Resubmits the claim, with its token, to a node that missed or lost the grant. It may queue there, as in [`insist`].
+pub fn top_up<const C: usize, const N: usize>(
+    setting: &Setting<C, N>,
+    state: &mut State<C, N>,
+    client: usize,
+    site: usize,
+) {
     state.clients[client].top_ups += 1;
     let (claim, ballot) = (claim(state, client), state.clients[client].ballot);
-    state.sites[site].network.push(Message::Acquire { claim, ballot, age: 0 });
+    let network = &mut state.sites[site].network;
+    network.push(Message::Acquire { claim, ballot, age: 0 });
+    if setting.insists[client] {
+        network.push(Message::Acquire { claim, ballot: 0, age: 0 });
+    }
 }
 
 /// Releases the claim after an unlock, loss or failure, on all nodes including those that never replied.

@@ -79,7 +79,7 @@ impl<const CLIENTS: usize, const NODES: usize> Quorum<CLIENTS, NODES> {
             Step::SecondRound(client) => client::second_round(state, client),
             Step::Insist(client) => client::insist(state, client),
             Step::Renew(client) => client::renew(state, client),
-            Step::TopUp(client, site) => client::top_up(state, client, site),
+            Step::TopUp(client, site) => client::top_up(setting, state, client, site),
             Step::End(client) => client::end(setting, state, client),
             Step::Arrive(site, index) => return self.arrive(state, site, index),
             Step::Expire(site) => node::expire(setting, &mut state.sites[site].node),

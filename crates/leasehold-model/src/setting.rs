@@ -55,7 +55,7 @@ pub struct Setting<const CLIENTS: usize, const NODES: usize> {
     /// Whether top-ups are also allowed before winning: the client keeps its grants and retries missing
     /// nodes.
     pub retry_missing: bool,
-    /// Which clients may also hold a second round without a majority, and then queue on the missing nodes.
+    /// Which clients queue on the nodes that they lack: in a second round without a majority, and in a top-up.
     pub insists: [bool; CLIENTS],
     /// The total number of restarts with data loss.
     pub restarts: u8,

@@ -113,6 +113,16 @@ fn leader_that_queues_on_the_missing_nodes_is_safe() {
 
 #[test]
 #[ignore = "millions of states: scripts/test long"]
+fn holder_that_queues_on_a_missing_node_is_safe() {
+    let setting = Setting { insists: [true, false], top_ups: 1, message_life: Some(1), ..renewed() };
+    let setting = Setting { second_rounds: 0, ..setting };
+    for wall in [[0, 5], [5, 0]] {
+        holds("queued top-up", Setting { wall, ..setting }, &[FAILED, RENEWED, TOPPED_UP]);
+    }
+}
+
+#[test]
+#[ignore = "millions of states: scripts/test long"]
 fn tokens_grow_over_several_claims() {
     holds("three claims of two clients", in_sequence(), &[ONE_ROUND, SECOND_ROUND, FAILED, LATE_KEPT]);
 }
