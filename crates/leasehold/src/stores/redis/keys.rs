@@ -177,14 +177,11 @@ fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc, byte| crc16_with(crc, *byte))
 }
 
-/// Extends a checksum by one byte.
+/// Extends a checksum by one byte, by dividing by x¹⁶ + x¹² + x⁵ + 1.
 fn crc16_with(crc: u16, byte: u8) -> u16 {
-    (0..8).fold(
-        crc ^ (u16::from(byte) << 8),
-        |crc: u16, _| {
-            if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 }
-        },
-    )
+    let leading = (crc >> 8) ^ u16::from(byte);
+    let quotient = leading ^ (leading >> 4);
+    (crc << 8) ^ (quotient << 12) ^ (quotient << 5) ^ quotient
 }
 
 /// The smallest decimal number that hashes to the slot.
