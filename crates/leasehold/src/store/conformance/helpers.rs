@@ -12,6 +12,8 @@ use crate::types::{
 pub(super) const TTL: Duration = Duration::from_secs(30);
 /// A TTL that leaves a working store enough time to answer.
 const AMPLE_TTL: Duration = Duration::from_secs(3);
+/// How long a claim with an unknown outcome is resent. It covers several timeouts of a store.
+const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a waiter stays queued before it is cancelled. Much shorter than a lease.
 pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(100);
 
@@ -29,7 +31,7 @@ pub(super) fn claim(name: &Name, ttl: Duration) -> Claim {
 
 /// Sends a claim, resending it while the outcome is unknown (clause 10).
 pub(super) async fn submit(store: &dyn Store, claim: &Claim) -> Result<Acquired> {
-    let deadline = clock::now().plus(GRACE);
+    let deadline = clock::now().plus(RESEND_TIMEOUT);
     loop {
         match store.acquire(claim).await {
             Err(error) if error.kind() == ErrorKind::Unknown && clock::now() < deadline => {}
@@ -39,7 +41,7 @@ pub(super) async fn submit(store: &dyn Store, claim: &Claim) -> Result<Acquired>
 }
 
 pub(super) async fn expect_grant(store: &dyn Store, claim: &Claim) -> Grant {
-    let deadline = clock::now().plus(GRACE);
+    let deadline = clock::now().plus(RESEND_TIMEOUT);
     let mut is_unknown = false;
     loop {
         match store.acquire(claim).await {
