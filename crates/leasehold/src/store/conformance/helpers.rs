@@ -1,5 +1,6 @@
 //! Helpers shared by the checks.
 
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -166,6 +167,22 @@ pub(super) async fn wait_for_hand_off(store: &dyn Store, claim: &Claim) -> Grant
 
 pub(super) async fn view(store: &dyn Store, name: &Name) -> LockView {
     store.inspect(&Query::One(name.clone())).await.expect("request failed").items.remove(0)
+}
+
+/// Asserts an answer. A quorum is asked again for a moment, because its calls return before the slower nodes have answered.
+pub(super) async fn expect_settled<T, F>(store: &dyn Store, expected: T, ask: impl Fn() -> F)
+where
+    T: Debug + PartialEq,
+    F: Future<Output = T>,
+{
+    let deadline = clock::now().plus(GRACE);
+    while store.guarantees().is_quorum && clock::now() < deadline {
+        if ask().await == expected {
+            return;
+        }
+        clock::sleep(poll_interval(store, 5)).await;
+    }
+    assert_eq!(ask().await, expected);
 }
 
 /// Releases claims whatever their outcome. If that fails, they expire.

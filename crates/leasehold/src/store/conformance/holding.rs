@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::helpers::{
-    TTL, claim, expect_busy, expect_grant, expect_short_grant, poll_interval, release, renew, short_claim,
-    submit, unique_name, unlock, view, wait_for_expiry,
+    TTL, claim, expect_busy, expect_grant, expect_settled, expect_short_grant, poll_interval, release, renew,
+    short_claim, submit, unique_name, unlock, view, wait_for_expiry,
 };
 use super::{leases, races};
 use crate::clock;
@@ -85,7 +85,7 @@ pub async fn releasing_again_is_not_an_error(store: &dyn Store) {
     assert_eq!(release(store, &held).await, Released::NotHeld);
     let next = claim(&name, TTL);
     let _ = expect_grant(store, &next).await;
-    assert_eq!(release(store, &held).await, Released::HeldByOther);
+    expect_settled(store, Released::HeldByOther, || release(store, &held)).await;
 }
 
 /// Clause 5: an unrenewed lock becomes free within its TTL plus the store's slack.

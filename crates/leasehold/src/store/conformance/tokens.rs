@@ -2,7 +2,7 @@
 
 use super::helpers::{
     TTL, claim, expect_busy, expect_grant, expect_short_grant, is_slow, release, renew, short_claim,
-    unique_name, unlock, wait_for_expiry, wait_for_hand_off,
+    unique_name, unlock, view, wait_for_expiry, wait_for_hand_off,
 };
 use crate::store::Store;
 use crate::types::{ErrorKind, FencingToken, Held, Renewal};
@@ -88,7 +88,11 @@ async fn ballots_are_accepted(store: &dyn Store) {
             let stays = expect_grant(store, &mine.clone().with_ballot(FencingToken::new(rejected))).await;
             assert_eq!(stays.token, raised.token, "{rejected} was proposed");
         }
-        let holder = expect_busy(store, &claim(&name, TTL)).await;
+        let mut holder = expect_busy(store, &claim(&name, TTL)).await;
+        if store.guarantees().is_quorum {
+            // The first nodes to refuse a claim may have missed the raise.
+            holder = view(store, &name).await.holder;
+        }
         assert!(holder.is_none_or(|holder| holder.token == Some(raised.token)));
         unlock(store, &held).await;
         last = raised.token;

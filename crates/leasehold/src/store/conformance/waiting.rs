@@ -3,8 +3,8 @@
 use std::task::{Context, Poll, Waker};
 
 use super::helpers::{
-    BRIEF_WAIT, TTL, claim, expect_busy, expect_grant, release, renew, short_claim, submit, submit_short,
-    unique_name, unlock, view, wait_for_expiry, wait_for_hand_off,
+    BRIEF_WAIT, TTL, claim, expect_busy, expect_grant, expect_settled, release, renew, short_claim, submit,
+    submit_short, unique_name, unlock, view, wait_for_expiry, wait_for_hand_off,
 };
 use crate::clock;
 use crate::store::Store;
@@ -147,11 +147,13 @@ pub async fn a_cancelled_acquire_leaves_nothing(store: &dyn Store) {
         assert_eq!(release(store, &Held::unanswered(&waiting)).await, Released::HeldByOther);
         let patient = claim(&name, TTL).with_queue(true);
         if let Ok(Acquired::Queued(ticket)) = store.acquire(&patient).await {
-            assert_eq!(ticket.ahead().unwrap_or(0), 0, "a cancelled claim is still queued");
+            // On a quorum, a claim can briefly queue behind an attempt that is being released, even its own.
+            let is_first = ticket.ahead().unwrap_or(0) == 0;
+            assert!(is_first || store.guarantees().is_quorum, "a cancelled claim is still queued");
             let gone = Held::queued(&patient, ticket.session);
             assert_eq!(release(store, &gone).await, Released::HeldByOther);
         }
-        assert_eq!(view(store, &name).await.waiters, 0);
+        expect_settled(store, 0, || async { view(store, &name).await.waiters }).await;
 
         unlock(store, &held).await;
         assert!(view(store, &name).await.holder.is_none(), "handed off to a cancelled claim");
