@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leasehold::admin::Broken;
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::{ErrorKind, Guard};
+use leasehold::{ErrorKind, Guard, Released};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Fate::Late;
@@ -286,6 +286,22 @@ fn break_frees_a_node_that_was_away() {
             assert_eq!(nodes[2].holds(&name()), []);
         })
         .await;
+    });
+}
+
+#[test]
+fn late_release_finds_a_holder_whose_majority_includes_a_slower_node() {
+    with_fleet(3, async |fleet| {
+        let (client, holder) = (client_at(&fleet, [0, 0, 20]).await, fleet.client().await);
+        let held = client.run(async |it| take(&*it.store, &claim("a", secs(1))).await).await;
+        sleep(secs(2)).await;
+        holder.run(async |it| take(&*it.store, &claim("a", secs(30))).await).await;
+        sleep(ms(10)).await;
+        fleet.nodes[1].flush();
+        assert_eq!(
+            client.run(async move |it| it.store.release(&held).await.unwrap()).await,
+            Released::HeldByOther
+        );
     });
 }
 

@@ -56,6 +56,7 @@ impl Quorum {
             ReleaseTally { uninvolved: nodes - wait_for - by_other, by_other, ..ReleaseTally::default() };
         let mut race = Race::new(calls, &self.runtime, started.plus(NODE_TIMEOUT));
         let mut deadline = started.plus(NEEDED_NODE_TIMEOUT);
+        let mut stragglers_due = deadline;
         let mut missing = self.majority.min(wait_for);
         while let Some((index, reply)) = race.next_before(deadline).await {
             missing = missing.saturating_sub(usize::from(reply.is_ok()));
@@ -66,7 +67,11 @@ impl Quorum {
             }
             if missing == 0 {
                 let now = clock::now();
-                deadline = deadline.min(now.plus(now.since(started)).plus(STRAGGLER_GRACE));
+                stragglers_due = stragglers_due.min(now.plus(now.since(started)).plus(STRAGGLER_GRACE));
+                deadline = stragglers_due;
+                if count.is_split(race.unanswered().count()) {
+                    deadline = deadline.max(started.plus(NODE_TIMEOUT));
+                }
             }
         }
         count.failed.extend(race.unanswered().map(|index| (index, timed_out())));
@@ -195,6 +200,13 @@ impl ReleaseTally {
 
     fn known(&self) -> usize {
         self.uninvolved + self.released + self.not_held + self.by_other
+    }
+
+    /// Whether the nodes disagree about another holder, and the `pending` replies can still decide that.
+    fn is_split(&self, pending: usize) -> bool {
+        self.released == 0
+            && self.by_other.min(self.not_held) > 0
+            && self.by_other.abs_diff(self.not_held) <= pending
     }
 
     fn verdict(self, quorum: &Quorum) -> Result<Released> {
