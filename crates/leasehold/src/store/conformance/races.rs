@@ -75,11 +75,11 @@ pub(super) async fn renewing_is_atomic(store: &dyn Store) {
     }
 }
 
-/// Of two simultaneous revocations of one grant, at most one succeeds.
+/// Of two simultaneous take-overs of one grant, at most one succeeds.
 pub(super) async fn revoking_is_atomic(store: &dyn Store) {
     for round in 0..ROUNDS {
-        let (holder, held, one) = hold_and_revoker(store).await;
-        let other = Claim { id: clock::claim_id(), ..one.clone() };
+        let (holder, held, _) = hold_and_revoker(store).await;
+        let [one, other] = [(); 2].map(|()| claim(&held.name, TTL).with_renewals(true));
         let replies = race(round, store.revoke(&held, &one), store.revoke(&held, &other)).await;
         let both_hold = matches!(replies, (Ok(Revoked::Revoked(_)), Ok(Revoked::Revoked(_))));
         assert!(!both_hold, "revoke is not atomic: two claims took {} from one grant", held.name);
