@@ -447,3 +447,32 @@ fn waiter_that_queued_again_after_a_missed_grant_leaves_the_queue() {
         assert_eq!(cluster.waiters(&name()), []);
     });
 }
+
+#[test]
+fn demoted_master_does_not_judge_a_lock_that_it_has_not_received() {
+    for call in ["renew", "release", "take over"] {
+        scripted(async move {
+            let sentinel = Sentinel::start();
+            let layout = add(sentinel.clone());
+            let stale = Process::start(layout.clone()).await;
+            sleep(ms(100)).await;
+            // It does not hear of the failover.
+            for server in sentinel.servers().into_iter().skip(1) {
+                network::cut(stale.machine, server, secs(100));
+            }
+            sentinel.promote(1);
+            sentinel.demote();
+            sentinel.announce();
+            sentinel.shard.stall_replication();
+            sleep(ms(500)).await;
+            let fresh = Process::start(layout).await;
+            let handle = fresh.run(async |it| lock(it).await.hand_over().await.unwrap()).await;
+            let ask = async move |it: Rc<Process>| match call {
+                "renew" => it.locks.renew(&handle, secs(60)).await.map(drop),
+                "release" => it.locks.release(&handle).await.map(drop),
+                _ => it.locks.mutex("a").take_over(&handle).await.map(drop),
+            };
+            assert_eq!(stale.run(ask).await.unwrap_err().kind(), ErrorKind::Unavailable, "{call}");
+        });
+    }
+}

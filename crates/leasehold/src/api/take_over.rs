@@ -91,7 +91,7 @@ impl Mutex {
             return Err(Error::invalid("taking a lock over cannot wait for replicas"));
         }
         // This also connects a lazy store, whose range of TTLs is unknown until then.
-        if breaking::hold_of(&**store, &old.name, old.id).await?.is_none() {
+        if breaking::hold_of(&**store, &old.name, old.id).await?.is_none() && is_lost(&**store, old).await? {
             return Ok(None);
         }
         let Terms { ttl, renew, max_hold, uncut_ttl } = self.options.terms(&old.name, &store.guarantees())?;
@@ -114,6 +114,12 @@ impl Mutex {
         std::mem::forget(armed);
         Ok(Some(LockRef::new(self.keeper.clone(), lock, grant.token)))
     }
+}
+
+/// Asks by a renewal that extends nothing. Unlike a read, that is refused by a replica, which may lag.
+async fn is_lost(store: &dyn Store, old: &Held) -> Result<bool> {
+    let reply = store.renew(std::slice::from_ref(old)).await.pop();
+    Ok(reply.ok_or_else(|| Error::unknown("the store did not reply"))?? == Renewal::Lost)
 }
 
 /// Reads the token of a revoker's claim, and proves by a renewal that the store holds the lock under it.

@@ -186,6 +186,11 @@ fn renew_call(keyspace: &Keyspace, batch: &[Renewable<'_>], can_batch: bool, by:
             call.write_arg(&[format!("{} ", item.ttl).into_bytes(), item.keys.fence()].concat());
         }
     }
+    if let [only] = batch
+        && only.held.is_handle
+    {
+        call.write_arg(&only.keys.fence());
+    }
     if let Some(length) = keyspace.grace {
         keyspace.with_grace(length).add_to(&mut call);
     }

@@ -3,6 +3,7 @@
 -- KEYS: the locks, then the index (omitted in a cluster, and behind a proxy).
 -- ARGV: the length of the key prefix; then for each lock its grant (or prefix, if the token is unknown) and the TTL in
 -- ms, where 0 only confirms. For a reader or permit holder whose key has braces, a space and the fence follow the TTL.
+-- A single lock that is renewed by its handle has its fence as a further argument.
 --
 -- Returns, for each lock: its remaining ms, `Reply.LOST`, or an error.
 local Grace = require 'server.grace'
@@ -20,7 +21,8 @@ local Value = require 'format.value'
 -- This starts the grace as soon as a holder reaches a promoted replica, and not only with the first claim.
 if GRACE_MS then Grace.left() end
 
-local count, name_start = (#ARGV - 1) / 2, ARGV[1] + 1
+local fence_of_handle = #ARGV == 4 and ARGV[4]
+local count, name_start = fence_of_handle and 1 or (#ARGV - 1) / 2, ARGV[1] + 1
 -- By lock: the groups found so far, and the plans to extend their members, which are saved together.
 local groups, plans = {}, {}
 -- For `Index.add`.
@@ -72,6 +74,8 @@ end
 for key, group in pairs(groups) do list(key, Leases.save(group, plans[key])) end
 
 local refusal = only_read and Replica.refusal(only_read)
+-- A replica may not have received a handle's grant yet. A guard works on after an error, so it is told of a loss.
+if fence_of_handle and replies[1] == Reply.LOST then refusal = Replica.refusal_beside(fence_of_handle) end
 if refusal then return refusal end
 -- An error of the index must not fail a renewal.
 if held[1] and KEYS[count + 1] then Index.add(redis.pcall, KEYS[count + 1], Time.read_ms(), held) end

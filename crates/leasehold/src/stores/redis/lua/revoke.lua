@@ -14,6 +14,7 @@ local Lifetime = require 'format.lifetime'
 local Lock = require 'lock.lock'
 local Members = require 'group.members'
 local Mode = require 'format.mode'
+local Replica = require 'server.replica'
 local Reply = require 'server.reply'
 local Token = require 'format.token'
 local Tombstone = require 'lock.tombstone'
@@ -98,7 +99,7 @@ local function revoke_member(value)
   return tonumber(ttl)
 end
 
-local refusal = GRACE_MS and Grace.refusal()
+local refusal = GRACE_MS and Grace.refusal() or Replica.refusal_beside(fence_key)
 if refusal then return refusal end
 
 local value = redis.pcall('GET', lock_key)

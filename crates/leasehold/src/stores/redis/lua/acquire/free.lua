@@ -1,6 +1,7 @@
 -- Grants a lock that nobody holds.
 local Fence = require 'format.fence'
 local Fencing = require 'lock.fencing'
+local Replica = require 'server.replica'
 local Reply = require 'server.reply'
 local Token = require 'format.token'
 local Value = require 'format.value'
@@ -15,7 +16,9 @@ function Free.grant(claim, lock)
   local token = Fencing.choose(floor, lock.now, claim.ballot)
   local highest = Token.last_of_block(token, claim.options.tokens)
   if highest > Token.MAX or token % 1 ~= 0 then return redis.error_reply(Reply.CORRUPT_FENCE) end
-  if lock.value then return nil end
+  -- A claim that waits writes when it joins the queue.
+  if lock.value and claim.options.wait then return nil end
+  if lock.value then return Replica.refusal_beside(lock.fence_key) end
 
   local value = Value.new(claim.id, Fence.has_queue(lock.marks), Token.text(token, lock), claim.record)
   local set = redis.pcall('SET', lock.key, value, 'NX', 'PX', claim.ttl)

@@ -1,4 +1,5 @@
 -- Two checks that only readers and claims for permits must pass.
+local Replica = require 'server.replica'
 local Reply = require 'server.reply'
 local Reservation = require 'lock.reservation'
 
@@ -19,7 +20,7 @@ function Sharing.respect_reservation(claim, lock)
   lock.is_reserved = Reservation.excludes(lock.fence_key, lock.last_token, claim.options.mode)
   if not lock.is_reserved then return nil end
   lock.value = lock.value or redis.pcall('GET', lock.key)
-  if not lock.value then return {} end
+  if not lock.value then return Replica.refusal_beside(lock.fence_key) or {} end
 end
 
 return Sharing

@@ -5,6 +5,7 @@ local Keys = require 'format.keys'
 local Lock = require 'lock.lock'
 local Outcome = require 'release.outcome'
 local Queue = require 'queue.queue'
+local Replica = require 'server.replica'
 local Reply = require 'server.reply'
 local Rules = require 'release.rules'
 local Tombstone = require 'lock.tombstone'
@@ -45,6 +46,12 @@ end
 -- @deferred
 local function leave_queue(claim) Front.leave(Queue.open(Lock.new(claim.lock_key, claim.fence_key)), claim.id) end
 
+local function release_on_master(changes, claim, value)
+  local outcome = Rules.release(changes, claim, value)
+  if outcome == Outcome.RELEASED then return outcome end
+  return Replica.refusal_beside(claim.fence_key) or outcome
+end
+
 -- `value` is from the MGET before the first claim.
 local function release_next(changes, claim, value)
   -- MGET reports a key of another type as missing, and an earlier claim may have handed the lock to this one.
@@ -53,7 +60,7 @@ local function release_next(changes, claim, value)
   end
   -- Leave first, or the claim could be handed the lock that it is releasing.
   if claim.is_waiting then leave_queue(claim) end
-  return Rules.release(changes, claim, value)
+  return release_on_master(changes, claim, value)
 end
 
 -- @deferred
@@ -85,7 +92,7 @@ end
 function Batch.release(count, value)
   local changes, claim = Rules.begin(), read_claim(1)
   if count > 1 or claim.is_waiting or claim.needs_tombstone then return release_each(changes, count, claim) end
-  local reply = Rules.release(changes, claim, value)
+  local reply = release_on_master(changes, claim, value)
   Rules.finish(changes)
   return reply
 end

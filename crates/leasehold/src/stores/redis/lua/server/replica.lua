@@ -1,13 +1,24 @@
 -- A client may still be talking to a master that a failover has made a replica. That copy can show a grant that has
--- ended, and its clock differs, so it must not confirm a lease.
+-- ended or lack a new one, and its clock differs. So it must not confirm a lease, or say that a lock is busy or gone.
+--
+-- Only a write reveals a read-only replica. Each function tries one that changes nothing, and returns its refusal.
+local Keys = require 'format.keys'
 local Reply = require 'server.reply'
 
 local Replica = {}
 
--- Returns an error on a read-only replica. Only a write reveals one. This write changes nothing, if the lock is held.
-function Replica.refusal(lock_key)
-  local probe = redis.pcall('SET', lock_key, '', 'NX', 'PX', '1')
+local function try_write(...)
+  local probe = redis.pcall(...)
   if Reply.is_error(probe) and string.find(probe.err, 'READONLY', 1, true) then return probe end
+end
+
+-- For a lock that is held.
+function Replica.refusal(lock_key) return try_write('SET', lock_key, '', 'NX', 'PX', '1') end
+
+-- For a lock in any state. This key never exists, because no claim has an empty id.
+-- @deferred
+function Replica.refusal_beside(fence_key)
+  return try_write('SET', Keys.beside(fence_key)(Keys.TOMBSTONE, ''), '', 'XX')
 end
 
 return Replica
