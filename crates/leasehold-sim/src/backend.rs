@@ -120,31 +120,6 @@ impl Layout {
         !self.is_held(&|node| !has(node))
     }
 
-    /// Like [`is_held`](Self::is_held), but also counts the nodes whose loss is admitted. A ring releases the
-    /// rest of the lock once such losses cost it one side. One node `keeps` the attempt that another has lost.
-    pub(crate) fn is_backed(
-        &self,
-        [has, admits]: [&dyn Fn(usize) -> bool; 2],
-        keeps: &dyn Fn(usize, usize) -> bool,
-    ) -> bool {
-        let is_backed = |part: &Self| part.is_backed([has, admits], keeps);
-        let is_lost =
-            |part: &Self| part.any_node(&|loser| admits(loser) && !part.is_held(&|node| keeps(node, loser)));
-        match self {
-            Self::Node(node) => has(*node) || admits(*node),
-            Self::Quorum(parts) => parts.iter().filter(|part| is_backed(part)).count() > parts.len() / 2,
-            Self::Ring(old, new) => is_backed(old) && is_backed(new) || is_lost(old) || is_lost(new),
-        }
-    }
-
-    fn any_node(&self, is: &dyn Fn(usize) -> bool) -> bool {
-        match self {
-            Self::Node(node) => is(*node),
-            Self::Quorum(parts) => parts.iter().any(|part| part.any_node(is)),
-            Self::Ring(old, new) => old.any_node(is) || new.any_node(is),
-        }
-    }
-
     pub(crate) fn open<'a>(&'a self, runtime: &'a Handle) -> LocalBoxFuture<'a, Result<Arc<dyn Store>>> {
         Box::pin(async move {
             Ok(match self {

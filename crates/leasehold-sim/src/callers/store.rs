@@ -121,11 +121,18 @@ async fn hold(process: &Process, claim: &Claim, held: &mut Held, grant: &Grant, 
                 };
                 left
             }
-            1 => match renew(process, held).await {
-                Some(Renewal::Renewed(left)) => left,
-                Some(Renewal::Lost) => return,
-                None => continue,
-            },
+            1 => {
+                // This call releases the rest of a lock that it finds lost, before it returns.
+                let may_release = matches!(process.layout, Layout::Ring(..)) && plan.grace.is_none();
+                if may_release {
+                    believed.until(sent);
+                }
+                match renew(process, held).await {
+                    Some(Renewal::Renewed(left)) => left,
+                    None if !may_release => continue,
+                    _ => return,
+                }
+            }
             _ => continue,
         };
         until = trusted_until(sent, left);

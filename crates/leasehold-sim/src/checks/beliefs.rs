@@ -12,7 +12,7 @@ use leasehold::store::{ClaimId, Name};
 use leasehold::{FencingToken, Guard, Mode};
 
 use super::claims::stem;
-use super::{forgotten, ghosts, handles, tokens};
+use super::{forgotten, ghosts, tokens};
 use crate::backend::{Hold, Layout, backends};
 use crate::machine::{Machine, elapsed};
 use crate::plan::plan;
@@ -63,6 +63,11 @@ pub fn servers_changed() {
     live_beliefs().iter().for_each(Reliance::check_backing);
 }
 
+/// Ends the belief of a guard that shows a loss, although its task may not have looked yet.
+pub(super) fn guard_is_lost(id: ClaimId) {
+    STATE.with_borrow_mut(|state| state.beliefs.retain(|_, it| it.belief.id != id));
+}
+
 fn live_beliefs() -> Vec<Reliance> {
     STATE.with_borrow(|state| state.beliefs.values().filter(|it| it.is_live()).cloned().collect())
 }
@@ -100,14 +105,8 @@ impl Reliance {
 
     fn check_backing(&self) {
         let Belief { layout, name, id, .. } = &self.belief;
-        let keeps = |node, loser| {
-            !self.has_ghost(node)
-                && self.has_hold(node, |hold| {
-                    ghosts::is_latest(loser, hold.id) && !handles::is_refused(node, hold.id)
-                })
-        };
-        let has = |node| self.has_hold(node, |_| true) || self.is_forgotten(node);
-        if !layout.is_backed([&has, &|node| self.has_ghost(node)], &keeps) {
+        let backs = |node| self.has_hold(node, |_| true) || self.is_forgotten(node) || self.has_ghost(node);
+        if !layout.is_held(&backs) {
             let (machine, left) = (self.machine, self.until().saturating_sub(elapsed()));
             let holds: Vec<_> = backends().iter().map(|backend| backend.holds(name)).collect();
             let detail =

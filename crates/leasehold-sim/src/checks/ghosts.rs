@@ -234,14 +234,6 @@ pub(super) fn lasts(node: usize, id: ClaimId, until: Duration) -> bool {
     })
 }
 
-/// Whether this is the attempt of its claim that a node has lost last.
-pub(super) fn is_latest(node: usize, id: ClaimId) -> bool {
-    STATE.with_borrow(|state| {
-        let attempts = state.ghosts.iter().filter(|((other, at), _)| (stem(*other), *at) == (stem(id), node));
-        attempts.max_by_key(|(_, ghost)| ghost.since).is_some_and(|((other, _), _)| *other == id)
-    })
-}
-
 /// Whether the claim has had a ghost since its last confirmed renewal.
 pub(super) fn explains_loss(id: ClaimId) -> bool {
     STATE.with_borrow(|state| state.ghosts.keys().any(|(other, _)| stem(*other) == stem(id)))

@@ -1,7 +1,7 @@
 //! The token that each node has granted to a claim. Only the nodes with a handle's token count for that handle.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use leasehold::FencingToken;
 use leasehold::store::ClaimId;
@@ -11,31 +11,14 @@ use super::claims::{Stem, stem};
 thread_local! {
     /// By node and claim: the token of the last grant that was answered.
     static TOKENS: RefCell<BTreeMap<(usize, Stem), FencingToken>> = RefCell::default();
-    /// The nodes and attempts whose last answer was not a grant.
-    static REFUSED: RefCell<BTreeSet<(usize, ClaimId)>> = RefCell::default();
 }
 
 pub(super) fn reset() {
     TOKENS.take();
-    REFUSED.take();
 }
 
 pub(super) fn granted(node: usize, id: ClaimId, token: FencingToken) {
     TOKENS.with_borrow_mut(|tokens| tokens.insert((node, stem(id)), token));
-    handed_off(node, id);
-}
-
-pub(super) fn handed_off(node: usize, id: ClaimId) {
-    REFUSED.with_borrow_mut(|refused| refused.remove(&(node, id)));
-}
-
-pub(super) fn refused(node: usize, id: ClaimId) {
-    REFUSED.with_borrow_mut(|refused| refused.insert((node, id)));
-}
-
-/// If so, its client cannot count that node, even if it has been handed it since.
-pub(super) fn is_refused(node: usize, id: ClaimId) -> bool {
-    REFUSED.with_borrow(|refused| refused.contains(&(node, id)))
 }
 
 /// For a node that has lost the hold. If it gets it back by a grant, that tells the token.

@@ -12,7 +12,7 @@ use leasehold::store::{
 use leasehold::{Error, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
-use super::{claims, forgotten, ghosts, grace, handles, leaks};
+use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks};
 use crate::backend::Layout;
 use crate::machine::elapsed;
 use crate::plan::plan;
@@ -50,10 +50,8 @@ impl Watched {
     }
 
     fn served(&self, claim: &Claim, sent: Duration, reply: &Acquired) {
-        match (&self.level, reply) {
-            (Level::Node(node), Acquired::Granted(grant)) => handles::granted(*node, claim.id, grant.token),
-            (Level::Node(node), _) => handles::refused(*node, claim.id),
-            (Level::Process(_), _) => {}
+        if let (Level::Node(node), Acquired::Granted(grant)) = (&self.level, reply) {
+            handles::granted(*node, claim.id, grant.token);
         }
         // A grant counts too, for the calls of this process that wait behind it.
         if matches!(
@@ -168,11 +166,7 @@ impl Store for Watched {
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        let woken = self.store.wait_for_grant(ticket).await;
-        if let (Level::Node(node), Woken::Granted { .. }) = (&self.level, &woken) {
-            handles::handed_off(*node, ticket.id);
-        }
-        woken
+        self.store.wait_for_grant(ticket).await
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
@@ -216,6 +210,13 @@ impl Store for Watched {
         let page = self.store.inspect(query).await?;
         page.items.iter().filter_map(|view| view.grace_left).for_each(grace::shown);
         Ok(page)
+    }
+
+    async fn release_lost(&self, held: &Held) {
+        if let Level::Process(Layout::Ring(..)) = self.level {
+            beliefs::guard_is_lost(held.id);
+        }
+        self.store.release_lost(held).await;
     }
 
     async fn flush_releases(&self) {

@@ -523,7 +523,7 @@ fn quorum_releases_a_ring_that_has_reported_a_loss() {
         on(Layout::Quorum(vec![ring(0), ring(2), ring(4)]), async move |process| {
             let held = take(&*process.store, &claim("a", secs(60))).await;
             sleep(ms(50)).await;
-            // The first ring loses its old node, and then fails to release the new one.
+            // The first ring loses its old node, and keeps the new one. The first release there fails.
             nodes[0].release(&held).await.unwrap();
             script(nodes[1].machine, [Delivered, Refused]);
             assert!(matches!(

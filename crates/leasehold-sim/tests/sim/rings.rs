@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use futures_util::future::join;
 use leasehold::clock::sleep;
-use leasehold::store::Name;
+use leasehold::store::{Held, Name, Renewal, Store as _};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, Locks};
+use leasehold::{ErrorKind, Locks, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::{set_distance, take_down};
 use leasehold_sim::process::Process;
@@ -75,6 +75,48 @@ fn dead_node_fails_only_its_own_names() {
                 failures += u32::from(has_failed);
             }
             assert!((1..40).contains(&failures));
+        })
+        .await;
+    });
+}
+
+#[test]
+fn guard_shows_its_loss_before_the_other_node_is_released() {
+    scripted(async {
+        let [old, new] = nodes();
+        on(ring(0), async move |it| {
+            let guard = it.locks.mutex("a").ttl(secs(60)).lock().await.unwrap();
+            set_distance(it.machine, new.machine, ms(50));
+            let mut held = Held::unanswered(&claim("a", secs(60)));
+            held.id = guard.claim_id();
+            assert_eq!(old.release(&held).await.unwrap(), Released::Released);
+            let watch = async {
+                for _ in 0..1000 {
+                    assert!(guard.status() == Status::Lost || new.holds(guard.name()).len() == 1);
+                    sleep(ms(1)).await;
+                }
+            };
+            assert_eq!(join(guard.extend(secs(60)), watch).await.0.unwrap_err().kind(), ErrorKind::Lost);
+            assert_eq!(new.holds(guard.name()), []);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn renewal_of_a_lost_handle_releases_nothing() {
+    scripted(async {
+        let [old, new] = nodes();
+        on(ring(0), async move |it| {
+            let guard = it.locks.mutex("a").ttl(secs(60)).lock().await.unwrap();
+            let mut held = Held::unanswered(&claim("a", secs(60)));
+            held.id = guard.claim_id();
+            let handle = guard.hand_over().await.unwrap();
+            assert_eq!(old.release(&held).await.unwrap(), Released::Released);
+            assert_eq!(it.locks.renew(&handle, secs(60)).await.unwrap(), Renewal::Lost);
+            assert_eq!(new.holds(&held.name).len(), 1);
+            assert_eq!(it.locks.release(&handle).await.unwrap(), Released::NotHeld);
+            assert_eq!(new.holds(&held.name), []);
         })
         .await;
     });

@@ -348,7 +348,8 @@ impl Locks {
     }
 
     /// Extends a lock that another process handed over ([`Guard::hand_over`](crate::Guard::hand_over)) to at
-    /// least `ttl` from now. It is not renewed in the background.
+    /// least `ttl` from now. It is not renewed in the background. After [`Renewal::Lost`], stop the work and
+    /// [`release`](Self::release) the handle: some nodes of a quorum or ring may still have the lock.
     ///
     /// # Errors
     /// `Invalid` for a TTL outside the store's range, or any store error.

@@ -309,6 +309,10 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         self.disturbed().await;
     }
 
+    /// Releases what a changing ring still has of a lost lock. The keeper calls it once the guard shows the loss.
+    #[doc(hidden)]
+    async fn release_lost(&self, _held: &Held) {}
+
     /// Sends the releases that a quorum still owes its slower nodes, because the process may be about to exit.
     #[doc(hidden)]
     async fn flush_releases(&self) {}

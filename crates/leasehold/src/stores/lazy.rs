@@ -175,6 +175,12 @@ impl Store for LazyStore {
         self.store().await?.inspect(query).await
     }
 
+    async fn release_lost(&self, held: &Held) {
+        if let Some(store) = self.store.get() {
+            store.release_lost(held).await;
+        }
+    }
+
     async fn flush_releases(&self) {
         if let Some(store) = self.store.get() {
             store.flush_releases().await;

@@ -111,6 +111,7 @@ impl Handle {
             is_unattended: false,
             is_handle: true,
             is_renewed: false,
+            is_relied_on: true,
             session: 0,
             suspect: self.is_suspect,
             // Once the hold has ended, a late request may have queued the claim again.

@@ -50,6 +50,8 @@ pub struct Held {
     pub(crate) is_handle: bool,
     /// Whether further renewals will follow by themselves, so that a store may put one off.
     pub(crate) is_renewed: bool,
+    /// For a renewal: work goes on meanwhile, so the store must release nothing. See `Store::release_lost`.
+    pub(crate) is_relied_on: bool,
 }
 
 impl Held {
@@ -81,6 +83,7 @@ impl Held {
             is_unattended: false,
             is_handle: false,
             is_renewed: claim.renewed,
+            is_relied_on: false,
         }
     }
 

@@ -96,7 +96,8 @@ impl Lock {
     /// What to send to a node. A reclaim after that node's lease would not count, but a handle would count its hold.
     fn request(&self, index: usize) -> Held {
         let has_lapsed = self.attempt.as_ref().is_some_and(|attempt| attempt.has_lapsed(index));
-        Held { tenure: self.held.tenure.clone().filter(|_| !has_lapsed), ..self.held.clone() }
+        let tenure = self.held.tenure.clone().filter(|_| !has_lapsed);
+        Held { tenure, is_relied_on: true, ..self.held.clone() }
     }
 
     /// The lock as one node knows it, if that node may have it.

@@ -210,19 +210,6 @@ impl RingStore {
         let lacking = self.nodes.iter().find(|node| !node.store.guarantees().all_modes);
         lacking.map_or(Ok(()), |node| Err(Error::only_exclusive().for_name(name).on_store(&node.identity)))
     }
-
-    /// Releases migrating locks that were lost on one node but may still be held on the other.
-    async fn release_lost(&self, lost: Vec<Held>) {
-        let releases = lost.iter().filter_map(|held| match self.placement(&held.name) {
-            Placement::Migrating(from, to) => Some(self.migrations.release(self.pair(from, to), held)),
-            Placement::At(_) => None,
-        });
-        for reply in join_all(releases.collect()).await {
-            if let Err(error) = reply {
-                tracing::debug!(%error, "could not release the rest of a lost lock; it will expire");
-            }
-        }
-    }
 }
 
 /// The ring's URL: `ring:?node=URL&node=URL`.
@@ -337,16 +324,27 @@ impl Store for RingStore {
             let reply = migration::merge_renewals(replies);
             if matches!(self.placement(&item.name), Placement::Migrating(..))
                 && self.migrations.renewed(item, &reply)
+                && !item.is_relied_on
             {
-                lost.push(item.clone());
+                lost.push(item);
             }
             all.push(reply);
         }
-        // A grace protects a forgotten lease until its end. Its caller relies on the other node too.
-        if !lost.is_empty() && !self.guarantees().has_any_grace() {
-            self.release_lost(lost).await;
-        }
+        join_all(lost.into_iter().map(|held| self.release_lost(held)).collect()).await;
         all
+    }
+
+    async fn release_lost(&self, held: &Held) {
+        match self.placement(&held.name) {
+            Placement::At(node) => self.nodes[node].store.release_lost(held).await,
+            // A grace protects a forgotten lease until its end. Its caller relies on the other node too.
+            Placement::Migrating(..) if self.guarantees().has_any_grace() => {}
+            Placement::Migrating(from, to) => {
+                if let Err(error) = self.migrations.release(self.pair(from, to), held).await {
+                    tracing::debug!(%error, "could not release the rest of a lost lock; it will expire");
+                }
+            }
+        }
     }
 
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {

@@ -35,6 +35,7 @@ pub(crate) fn overdue_claim(name: &Name, id: ClaimId, mode: Mode, token: Option<
         tenure: None,
         beyond_grace: false,
         is_unattended: false,
+        is_relied_on: false,
         is_handle: false,
         is_renewed: false,
         mode,
