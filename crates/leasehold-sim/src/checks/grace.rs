@@ -85,6 +85,13 @@ pub(crate) fn delaying_replies(suspend: impl FnOnce()) {
     read.iter().for_each(saw_in_use);
 }
 
+/// A ring or quorum passes its nodes' answers on later. That counts if one has shown the lock in use since `sent`.
+pub(super) fn relayed_use(name: &Name, sent: Duration) {
+    if STATE.with_borrow(|state| state.uses.get(&(Machine::current(), name.clone())) >= Some(&sent)) {
+        saw_in_use(name);
+    }
+}
+
 pub(crate) fn count_grant() {
     let has_had_grace = STATE.with_borrow(|state| !state.refusals.is_empty());
     report::update(|report| {

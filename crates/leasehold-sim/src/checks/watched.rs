@@ -50,16 +50,11 @@ impl Watched {
     }
 
     fn served(&self, claim: &Claim, sent: Duration, reply: &Acquired) {
-        if let (Level::Node(node), Acquired::Granted(grant)) = (&self.level, reply) {
-            handles::granted(*node, claim.id, grant.token);
-        }
-        // A grant counts too, for the calls of this process that wait behind it.
-        if matches!(
-            (&self.level, reply),
-            (Level::Process(_), Acquired::Granted(_))
-                | (Level::Node(_), Acquired::Busy(_) | Acquired::Queued(_))
-        ) {
-            grace::saw_in_use(&claim.name);
+        match (&self.level, reply) {
+            (Level::Node(node), Acquired::Granted(grant)) => handles::granted(*node, claim.id, grant.token),
+            // A grant counts too, for the calls of this process that wait behind it.
+            (Level::Node(_), _) | (Level::Process(_), Acquired::Granted(_)) => grace::saw_in_use(&claim.name),
+            (Level::Process(_), _) => grace::relayed_use(&claim.name, sent),
         }
         // Notes are exempt from the grace.
         if plan().grace.is_none() || !super::names().contains(&claim.name) {
