@@ -21,8 +21,7 @@ local Value = require 'format.value'
 -- This starts the grace as soon as a holder reaches a promoted replica, and not only with the first claim.
 if GRACE_MS then Grace.left() end
 
-local fence_of_handle = #ARGV == 4 and ARGV[4]
-local count, name_start = fence_of_handle and 1 or (#ARGV - 1) / 2, ARGV[1] + 1
+local count, name_start = math.floor((#ARGV - 1) / 2), ARGV[1] + 1
 -- By lock: the groups found so far, and the plans to extend their members, which are saved together.
 local groups, plans = {}, {}
 -- For `Index.add`.
@@ -64,6 +63,13 @@ local function renew(key, grant, ttl, ttl_text, fence_key)
   return Leases.extend(groups[key], plans[key], grant, ttl) or Reply.LOST
 end
 
+-- A replica may not have received a handle's grant yet. A guard works on after an error, so it is told of a loss.
+local function refusal_of_replica(first_reply)
+  local fence_of_handle = ARGV[2 * count + 2]
+  if fence_of_handle and first_reply == Reply.LOST then return Replica.refusal_beside(fence_of_handle) end
+  return only_read and Replica.refusal(only_read)
+end
+
 local replies = {}
 for i = 1, count do
   local ttl_text, fence_key = ARGV[2 * i + 1], nil
@@ -73,9 +79,7 @@ for i = 1, count do
 end
 for key, group in pairs(groups) do list(key, Leases.save(group, plans[key])) end
 
-local refusal = only_read and Replica.refusal(only_read)
--- A replica may not have received a handle's grant yet. A guard works on after an error, so it is told of a loss.
-if fence_of_handle and replies[1] == Reply.LOST then refusal = Replica.refusal_beside(fence_of_handle) end
+local refusal = refusal_of_replica(replies[1])
 if refusal then return refusal end
 -- An error of the index must not fail a renewal.
 if held[1] and KEYS[count + 1] then Index.add(redis.pcall, KEYS[count + 1], Time.read_ms(), held) end
