@@ -192,7 +192,12 @@ pub(super) fn revokers_of(victim: ClaimId) -> Vec<ClaimId> {
 
 /// Announces that the attempt to break a lock can no longer take effect.
 pub fn done_breaking(id: ClaimId) {
-    STATE.with_borrow_mut(|state| state.breaking.retain(|(_, other)| *other != id));
+    STATE.with_borrow_mut(|state| {
+        // A second attempt on the same claim may have begun.
+        if let Some(first) = state.breaking.iter().position(|(_, other)| *other == id) {
+            state.breaking.remove(first);
+        }
+    });
 }
 
 pub(super) fn extending(id: ClaimId, lease: Duration) {
