@@ -72,6 +72,29 @@ fn call_that_waits_into_the_next_period_belongs_to_its_own() {
 }
 
 #[test]
+fn slow_waiter_does_not_repeat_its_tick_after_the_next_has_failed() {
+    on_memory(async |_, process| {
+        let mut calls = Vec::new();
+        for time in [59_500, 60_500, 119_500] {
+            until(ms(time)).await;
+            calls.push(now());
+        }
+        // All get the lock in one period, so their records replace each other.
+        until(secs(130)).await;
+        let mut have_run = Vec::new();
+        for (called, code) in [(calls[0], 0), (calls[2], 1), (calls[1], 0)] {
+            let guard = process.locks.mutex("a").lock().await.unwrap();
+            let turn = Turn::check_since(&period().retry_failed(true), &guard, called).await.unwrap();
+            have_run.push(matches!(turn, Turn::Pending(_)));
+            if let Turn::Pending(run) = turn {
+                run.record(&guard, code).await.unwrap();
+            }
+        }
+        assert_eq!(have_run, [true, true, false]);
+    });
+}
+
+#[test]
 fn look_up_starts_over_after_an_outage_that_outlasts_the_lease() {
     on_memory(async |node, process| {
         let job = process.locks.mutex("a").ttl(secs(2)).wait_for_store(true);

@@ -126,7 +126,9 @@ impl PeriodCall {
         }
     }
 
+    /// Whether this call came at the period's first boundary, and the run's at its last. They are then two ticks, and
+    /// the later one may have replaced the record of the earlier.
     fn is_overtaken_by(&self, run: &Run) -> bool {
-        run.called() > Some(self.at + self.window) && run.counts_for() >= Some(self.period.end)
+        self.at < self.period.start + self.window && run.called() >= Some(self.period.end - self.window)
     }
 }

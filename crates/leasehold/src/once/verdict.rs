@@ -114,6 +114,8 @@ mod tests {
             ("early", 599, 599, vec![ran(500, 500, 500, 3)], Some(6), Some(6)),
             ("too early", 594, 594, vec![ran(500, 500, 500, 0)], None, None),
             ("overtaken", 599, 710, vec![ran(699, 699, 699, 3)], None, None),
+            ("overtaken by an early call", 501, 610, vec![ran(599, 599, 605, 3)], None, None),
+            ("a waiter behind a late failure", 550, 610, vec![ran(599, 599, 605, 3)], None, Some(5)),
             ("a clock set back", 550, 550, vec![ran(510, 510, 510, 3), of_0_1_1(650, 1)], None, None),
             ("version 0.1.1, same tick", 599, 599, vec![of_0_1_1(598, 0)], None, None),
             ("version 0.1.1, late takeover", 600, 600, vec![of_0_1_1(598, 0)], Some(6), Some(6)),
