@@ -99,11 +99,16 @@ local function revoke_member(value)
   return tonumber(ttl)
 end
 
-local refusal = GRACE_MS and Grace.refusal() or Replica.refusal_beside(fence_key)
+local function revoke()
+  local value = redis.pcall('GET', lock_key)
+  if not value then return NOT_HELD end
+  if Reply.is_error(value) then return Reply.is_wrong_type(value) and HELD_BY_OTHER or value end
+  if Value.mode(value) == Mode.GROUP then return revoke_member(value) end
+  return revoke_only_holder(value)
+end
+
+local refusal = GRACE_MS and Grace.refusal()
 if refusal then return refusal end
 
-local value = redis.pcall('GET', lock_key)
-if not value then return NOT_HELD end
-if Reply.is_error(value) then return Reply.is_wrong_type(value) and HELD_BY_OTHER or value end
-if Value.mode(value) == Mode.GROUP then return revoke_member(value) end
-return revoke_only_holder(value)
+local reply = revoke()
+return Replica.refusal_beside(fence_key) or reply
