@@ -109,6 +109,8 @@ fn terminal_is_restored_however_top_exits() {
     let env = TestEnv::new();
     let holding = env.hold_listed(&["x"]);
     let terminal = Tmux::new(&env);
+    // A line that is typed before the prompt appears twice, and the first line must not scroll away.
+    terminal.resize(80, 60);
     terminal.type_line("stty -g > before; echo first''line");
     terminal.wait_for("firstline");
     let signal = |signal| move |terminal: &Tmux| send(terminal.job(), signal);
