@@ -9,7 +9,7 @@ use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::{ErrorKind, Guard, Released};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::machine::elapsed;
-use leasehold_sim::network::Fate::Late;
+use leasehold_sim::network::Fate::{Late, Slow};
 use leasehold_sim::network::{crash, script, set_distance, take_down};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, pick, secs};
@@ -70,6 +70,33 @@ fn split_vote_has_one_winner_before_a_lagging_node_answers() {
         assert_eq!(guards.iter().filter(|it| it.as_ref().unwrap().is_some()).count(), 1);
         assert!(elapsed() < began + ms(60));
     });
+}
+
+#[test]
+fn claim_that_overtakes_its_clients_release_needs_a_lagging_node_only_if_that_stays_away() {
+    for (delay, most) in [(ms(20), ms(60)), (ms(900), ms(450))] {
+        scripted(async move {
+            let [lagging, _, late] = nodes();
+            on(quorum(0), async move |it| {
+                set_distance(it.machine, lagging.machine, ms(100));
+                let mutex = it.locks.mutex("a").ttl(secs(600));
+                for _ in 0..6 {
+                    mutex.lock().await.unwrap().unlock().await.unwrap();
+                    sleep(secs(1)).await;
+                }
+                let guard = mutex.lock().await.unwrap();
+                sleep(secs(1)).await;
+                script(late.machine, [Slow(delay)]);
+                let _unlocking = it.run(async |_| guard.unlock().await.unwrap());
+                sleep(ms(5)).await;
+                assert_eq!(late.holds(&name()).len(), 1);
+                let began = elapsed();
+                assert!(mutex.try_lock().await.unwrap().is_some());
+                assert!(elapsed() < began + most, "{delay:?}");
+            })
+            .await;
+        });
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::attempt::{Attempt, Request};
 use super::claims::{Place, Progress};
+use super::contention::REACTION_TIME;
 use super::race::{Call, Race};
 use super::release::STRAGGLER_GRACE;
 use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
@@ -116,6 +117,13 @@ impl<'a> Voting<'a> {
         !self.lagging.is_empty() && self.tally.awaits_only(&self.lagging) && !self.tally.has_winner()
     }
 
+    /// Whether this client's releases can still be expected to free the prompt nodes before a lagging one answers.
+    fn expects_prompt_releases(&self) -> bool {
+        !self.lagging.is_empty()
+            && self.tally.awaits_only(&self.lagging)
+            && clock::now().since(self.started) < REACTION_TIME
+    }
+
     /// Whether the call could end with a grant or a holder, even if no other node replied.
     fn has_reply_for_caller(&self) -> bool {
         self.tally.agreed().is_some() || !self.claim.queue && self.tally.majority_holder().is_some()
@@ -160,6 +168,9 @@ impl<'a> Voting<'a> {
     pub(super) async fn poll_missing(&mut self) {
         let mut requests = self.to_all(Request::Propose(self.ballot));
         requests.retain(|(node, _)| !self.tally.has_granted(*node));
+        if self.is_open() && self.expects_prompt_releases() {
+            requests.retain(|(node, _)| !self.lagging.contains(node));
+        }
         self.ask(&requests, Self::is_complete).await;
     }
 
@@ -222,7 +233,9 @@ impl<'a> Voting<'a> {
         let soft_deadline = sent.plus(capped_timeout(timeout, self.claim.ttl));
         let hard_deadline = sent.plus(capped_timeout(NEEDED_NODE_TIMEOUT, self.claim.ttl));
         // Behind leftovers, a later reply may still name the real holder.
-        let is_done = |this: &Self| is_decided(this) && !this.tally.is_blocked_by_leftovers();
+        let is_done = |this: &Self| {
+            is_decided(this) && (!this.tally.is_blocked_by_leftovers() || this.expects_prompt_releases())
+        };
         while !is_done(self) {
             let mut deadline = if self.tally.is_responsive() && !self.needs_lagging_node() {
                 soft_deadline
