@@ -126,9 +126,11 @@ impl PeriodCall {
         }
     }
 
-    /// Whether this call came at the period's first boundary, and the run's at its last. They are then two ticks, and
-    /// the later one may have replaced the record of the earlier.
     fn is_overtaken_by(&self, run: &Run) -> bool {
-        self.at < self.period.start + self.window && run.called() >= Some(self.period.end - self.window)
+        // Calls at the two ends of a period are two ticks, and the later may have replaced the earlier one's record.
+        let spans_period =
+            self.at < self.period.start + self.window && run.called() >= Some(self.period.end - self.window);
+        spans_period
+            || run.called() > Some(self.at + self.window) && run.counts_for() >= Some(self.period.end)
     }
 }
