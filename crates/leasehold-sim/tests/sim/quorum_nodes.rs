@@ -74,7 +74,9 @@ fn split_vote_has_one_winner_before_a_lagging_node_answers() {
 
 #[test]
 fn claim_that_overtakes_its_clients_release_needs_a_lagging_node_only_if_that_stays_away() {
-    for (delay, most) in [(ms(20), ms(60)), (ms(900), ms(450))] {
+    for (delay, ttl, most) in
+        [(ms(20), secs(30), ms(60)), (ms(900), secs(30), ms(450)), (ms(900), ms(900), ms(250))]
+    {
         scripted(async move {
             let [lagging, _, late] = nodes();
             on(quorum(0), async move |it| {
@@ -91,8 +93,8 @@ fn claim_that_overtakes_its_clients_release_needs_a_lagging_node_only_if_that_st
                 sleep(ms(5)).await;
                 assert_eq!(late.holds(&name()).len(), 1);
                 let began = elapsed();
-                assert!(mutex.try_lock().await.unwrap().is_some());
-                assert!(elapsed() < began + most, "{delay:?}");
+                assert!(mutex.ttl(ttl).try_lock().await.unwrap().is_some());
+                assert!(elapsed() < began + most, "{delay:?}, {ttl:?}");
             })
             .await;
         });

@@ -118,8 +118,10 @@ impl<'a> Voting<'a> {
     }
 
     /// Whether this client's releases can still be expected to free the prompt nodes before a lagging one answers.
+    /// If they do not, that node must answer twice within one round, so the TTL has to allow for that.
     fn expects_prompt_releases(&self) -> bool {
-        !self.lagging.is_empty()
+        let lag = self.lagging.iter().map(|node| self.quorum.pace.round_trip(*node)).max();
+        lag.is_some_and(|lag| lag * 2 + REACTION_TIME < capped_timeout(NEEDED_NODE_TIMEOUT, self.claim.ttl))
             && self.tally.awaits_only(&self.lagging)
             && clock::now().since(self.started) < REACTION_TIME
     }
@@ -236,7 +238,8 @@ impl<'a> Voting<'a> {
         let is_done = |this: &Self| {
             is_decided(this) && (!this.tally.is_blocked_by_leftovers() || this.expects_prompt_releases())
         };
-        while !is_done(self) {
+        let mut in_time = is_done(self);
+        while !in_time {
             let mut deadline = if self.tally.is_responsive() && !self.needs_lagging_node() {
                 soft_deadline
             } else {
@@ -251,8 +254,8 @@ impl<'a> Voting<'a> {
             if let Some(token) = Tally::holder(&self.tally.votes[node]).and_then(|holder| holder.token) {
                 quorum.ballots.observe(token);
             }
+            in_time = is_done(self);
         }
-        let in_time = is_done(self);
         self.tally.close(in_time);
         self.round_trip = clock::now().since(sent);
         // A node that is set aside was only asked as a last resort, so assume that it would not have replied.
