@@ -518,26 +518,30 @@ fn holder_that_resends_its_claim_keeps_its_token_although_a_node_has_another() {
 
 #[test]
 fn quorum_releases_a_ring_that_has_reported_a_loss() {
-    scripted(async {
-        let nodes = nodes::<6>();
-        on(Layout::Quorum(vec![ring(0), ring(2), ring(4)]), async move |process| {
-            let held = take(&*process.store, &claim("a", secs(60))).await;
-            sleep(ms(50)).await;
-            // The first ring loses its old node, and keeps the new one. The first release there fails.
-            nodes[0].release(&held).await.unwrap();
-            script(nodes[1].machine, [Delivered, Refused]);
-            assert!(matches!(
-                process.store.renew(std::slice::from_ref(&held)).await[..],
-                [Ok(Renewal::Renewed(_))]
-            ));
-            sleep(ms(50)).await;
-            assert_eq!(nodes[1].holds(&held.name).len(), 1);
-            process.store.release(&held).await.unwrap();
-            sleep(secs(1)).await;
-            checks::nothing_is_left(|_| false);
-        })
-        .await;
-    });
+    // An extension also sends the claim to that ring again, which is another reason to release it there.
+    for extend in [Some(secs(60)), None] {
+        scripted(async move {
+            let nodes = nodes::<6>();
+            on(Layout::Quorum(vec![ring(0), ring(2), ring(4)]), async move |process| {
+                let mut held = take(&*process.store, &claim("a", secs(60))).await;
+                held.extend = extend;
+                sleep(ms(50)).await;
+                // The first ring loses its old node, and keeps the new one. The first release there fails.
+                nodes[0].release(&held).await.unwrap();
+                script(nodes[1].machine, [Delivered, Refused]);
+                assert!(matches!(
+                    process.store.renew(std::slice::from_ref(&held)).await[..],
+                    [Ok(Renewal::Renewed(_))]
+                ));
+                sleep(ms(50)).await;
+                assert_eq!(nodes[1].holds(&held.name).len(), 1);
+                process.store.release(&held).await.unwrap();
+                sleep(secs(1)).await;
+                checks::nothing_is_left(|_| false);
+            })
+            .await;
+        });
+    }
 }
 
 #[test]
@@ -625,7 +629,7 @@ fn quorum_does_not_rely_on_a_ring_whose_token_may_still_change() {
                 }
                 sleep(ms(100)).await;
             }
-            assert!(renewals < 20);
+            assert_eq!(renewals, 0);
         })
         .await;
     });
