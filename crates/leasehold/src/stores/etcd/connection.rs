@@ -434,7 +434,16 @@ impl Client {
         reads: Vec<RequestOp>,
         deadline: Instant,
     ) -> Result<TxnResponse, CallError> {
-        self.call(TXN, TxnRequest::unconditional(reads), Effect::Reads, deadline).await
+        self.read_if(TxnRequest::unconditional(reads), deadline).await
+    }
+
+    /// Runs a transaction that only reads.
+    pub(super) async fn read_if(
+        self: &Arc<Self>,
+        request: TxnRequest,
+        deadline: Instant,
+    ) -> Result<TxnResponse, CallError> {
+        self.call(TXN, request, Effect::Reads, deadline).await
     }
 
     pub(super) async fn write(
