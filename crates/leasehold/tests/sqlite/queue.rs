@@ -15,7 +15,7 @@ use leasehold::{
 use pollster::block_on;
 use rustix::process::Signal;
 
-use crate::common::{LONG, open, temp_path, until};
+use crate::common::{LONG, execute, is_lost, open, temp_path, until};
 use crate::support::own_process::test_path;
 use crate::support::processes::{Process, WAIT_TIMEOUT, send_to_parent};
 
@@ -238,6 +238,39 @@ fn handed_off_lease_is_short_and_counts_from_before_the_hand_off() {
     assert!(sent.boot.plus(grant.ttl) <= clock::now().plus(remaining), "trusted for longer than it is kept");
     let renewed = block_on(other.renew(&[Held::new(&mine, &grant)])).pop().unwrap().unwrap();
     assert!(matches!(renewed, Renewal::Renewed(left) if left == LONG), "{renewed:?}");
+}
+
+/// A process can stall between reading the clock for a hand-off and committing it. Meanwhile, the waiter still reads
+/// that it is queued. The test writes that late commit itself.
+#[test]
+fn lease_of_a_hand_off_that_commits_late_ends_before_the_store_frees_the_lock() {
+    let (_directory, path) = temp_path();
+    let (store, other) = (open(&path), open(&path));
+    let (held, first) = (take(&store), claim(LONG));
+    assert_eq!(enqueue(&store, &first), 0);
+    let ticket = ticket(&other, &claim(LONG));
+    let woken = || {
+        block_on(clock::timeout_at(clock::now().plus(WAIT_TIMEOUT), other.wait_for_grant(&ticket))).unwrap()
+    };
+    // The renewal stores the time at which the hand-off begins, plus `LONG`.
+    assert!(!is_lost(&store, &held));
+    let stored_until = clock::now().plus(HAND_OFF_TTL);
+
+    block_on(store.release(&Held::queued(&first, 0))).unwrap();
+    assert!(matches!(woken(), Woken::Waiting(ticket) if ticket.ahead() == Some(0)));
+
+    let shortened_by = LONG.saturating_sub(HAND_OFF_TTL).as_micros();
+    let hand_off = format!(
+        "BEGIN IMMEDIATE;
+         UPDATE locks SET (claim, lifeline) = (SELECT claim, lifeline FROM queue), token = token + 1,
+           expires = expires - {shortened_by};
+         DELETE FROM queue;
+         COMMIT"
+    );
+    execute(&path, &hand_off);
+    let Woken::Granted { grant, sent } = woken() else { panic!("not granted") };
+    let excess = sent.boot.plus(grant.ttl).since(stored_until);
+    assert_eq!(excess, Duration::ZERO, "trusted for longer than it is kept");
 }
 
 #[test]

@@ -167,12 +167,13 @@ impl Database {
     fn on_wake(&mut self, claims: &[ClaimId]) {
         for id in claims {
             let Some(claim) = self.claim(*id) else { continue };
+            let before = clock::read();
             let hold = self.ensure_open(IfMissing::Fail).and_then(|()| {
                 let liveness = LivenessCache::new(&self.processes);
                 self.read(|| self.holders(&claim.name, &liveness)?.get(claim.id))
             });
             match hold {
-                Ok(Some(live)) => self.accept(&claim, &live),
+                Ok(Some(live)) => self.accept(&claim, &live, before),
                 Ok(None) => {}
                 Err(error) => log(|| tracing::debug!(%error, "cannot check a hand-off")),
             }
@@ -184,12 +185,23 @@ impl Database {
         self.waiters.lock().get(id).map(|waiter| waiter.data.claim.clone())
     }
 
-    /// Accepts a hand-off to one of our waiters.
-    fn accept(&mut self, claim: &Claim, live: &LiveHold) {
+    /// Accepts a hand-off to one of our waiters, which a read that began at `before` has found.
+    fn accept(&mut self, claim: &Claim, live: &LiveHold, before: Now) {
         if live.process == Some(self.processes.id()) {
             self.bound.insert(claim.name.clone());
         }
         let ttl = claim.ttl.min(HAND_OFF_TTL);
+        // The lease must count from no later than the stored one. Otherwise:
+        // 1. another process reads the clock for the hand-off, and stalls before its commit;
+        // 2. we read without the gate, still find the claim queued, and count from that read;
+        // 3. the stored hold expires while our guard is valid.
+        let age = ttl.saturating_sub(live.hold.remaining);
+        let began = Now { boot: before.boot.minus(age), wall: before.wall.saturating_sub(age) };
+        self.waiters.lock().update(claim.id, |waiter| {
+            if began.boot < waiter.data.seen.boot {
+                waiter.data.seen = began;
+            }
+        });
         hand_to(
             &self.waiters,
             &claim.name,
@@ -375,7 +387,7 @@ impl Database {
                 if waiters.lock().abandon_if_unwanted(id, before.boot).is_some() {
                     abandoned.push(claim);
                 } else {
-                    self.accept(&claim, live);
+                    self.accept(&claim, live, before);
                 }
             } else if let Some(&position) = snapshot.positions.get(&id) {
                 first = first.min(position);

@@ -12,7 +12,8 @@ pub(super) type Waiters = SharedTable<Table<Queued, Polling>>;
 #[derive(Debug)]
 pub(super) struct Queued {
     pub(super) claim: Claim,
-    /// A time before the last read that found the claim queued. A handed-off lease counts from here.
+    /// A time before the last read that found the claim queued, or the start of its hold if that is earlier.
+    /// A handed-off lease counts from here.
     pub(super) seen: Now,
 }
 
