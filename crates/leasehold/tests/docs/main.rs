@@ -4,6 +4,7 @@
 mod support;
 
 mod architecture;
+mod arguments;
 mod citations;
 mod doc_examples;
 mod examples;
