@@ -42,7 +42,7 @@ jobs:
       - run: bash .ci/run
       - run: |
           status=0
-          for part in lint compatibility deep kubernetes month cron; do
+          for part in lint compatibility deep kubernetes restores month cron; do
             scripts/test "$part" || status=1
           done
           scripts/test platforms types features posix && exit "$status"

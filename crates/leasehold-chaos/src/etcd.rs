@@ -414,6 +414,31 @@ impl EtcdServer {
         self.launch();
     }
 
+    /// Saves a snapshot for [`restore`](Self::restore).
+    #[track_caller]
+    pub fn back_up(&self) {
+        self.etcdctl(&["snapshot", "save", &self.folder.path().join("backup").to_string_lossy()]);
+    }
+
+    /// Kills a single member, and restarts it from the last [backup](Self::back_up), or empty if there is none.
+    /// Its revisions then repeat. Waits until it is healthy.
+    #[track_caller]
+    pub fn restore(&mut self) {
+        self.kill9();
+        let path = |name: &str| self.folder.path().join(name).to_string_lossy().into_owned();
+        std::fs::remove_dir_all(path("member")).expect("the member has data");
+        if Path::new(&path("backup")).exists() {
+            let (name, peer) = self.all.split_once('=').expect("a name and a URL");
+            let member =
+                ["--name", name, "--initial-advertise-peer-urls", peer, "--initial-cluster", &self.all];
+            let restore = ["snapshot", "restore", &path("backup"), "--data-dir", &path("restored")];
+            self.etcdctl(&[&restore[..], &member].concat());
+            std::fs::rename(path("restored/member"), path("member")).expect("etcdctl has written the data");
+        }
+        self.launch();
+        self.wait_until_healthy();
+    }
+
     /// Runs `etcdctl` against this member, as root if authentication is on. Returns stdout without the final
     /// newline.
     #[track_caller]

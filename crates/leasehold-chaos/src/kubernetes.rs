@@ -272,6 +272,20 @@ impl ApiServer {
         process::retry_port_conflicts("kube-apiserver", || self.launch());
     }
 
+    /// Saves a snapshot of its etcd for [`restore`](Self::restore).
+    #[track_caller]
+    pub fn back_up(&self) {
+        self.own_etcd.as_ref().expect("the server has its own etcd").back_up();
+    }
+
+    /// Kills it, restores its etcd from the last [backup](Self::back_up), and restarts it.
+    #[track_caller]
+    pub fn restore(&mut self) {
+        self.kill9();
+        self.own_etcd.as_mut().expect("the server has its own etcd").restore();
+        self.restart();
+    }
+
     /// Sends SIGSTOP.
     pub fn pause(&self) {
         self.process.as_ref().expect("the server is running").pause();

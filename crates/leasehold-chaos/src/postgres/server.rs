@@ -297,6 +297,28 @@ impl PostgresServer {
         }
     }
 
+    /// Takes a base backup for [`restore`](Self::restore), which replaces any earlier one.
+    #[track_caller]
+    pub fn back_up(&self) {
+        let _ = fs::remove_dir_all(self.folder().join("backup"));
+        run(Command::new(self.bin.join("pg_basebackup"))
+            .args(["--checkpoint=fast", "--wal-method=fetch", "--no-sync", "--no-manifest"])
+            .args(["-D", "backup", "-U", "tester", "-p", &self.port.to_string(), "-h"])
+            .arg(self.folder())
+            .current_dir(self.folder()));
+    }
+
+    /// Kills the server, and restarts it from the last [backup](Self::back_up).
+    #[track_caller]
+    pub fn restore(&mut self) {
+        self.kill9();
+        let data = self.folder().join("data");
+        fs::remove_dir_all(&data).expect("the server has data");
+        fs::rename(self.folder().join("backup"), &data).expect("there is a backup");
+        give_to_ordinary_user(&data);
+        self.restart();
+    }
+
     /// Sends SIGSTOP to all of the server's processes and waits until they have stopped.
     pub fn pause(&self) {
         self.running().pause();

@@ -18,6 +18,7 @@ mod probe;
 mod program_order;
 mod proxied;
 mod recovery;
+mod restores;
 mod revoke_etcd_consul;
 mod revoke_redis;
 mod tls;
