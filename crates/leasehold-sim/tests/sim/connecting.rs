@@ -234,6 +234,22 @@ fn etcd_connects_during_an_election() {
 }
 
 #[test]
+fn etcd_connects_while_the_database_is_full() {
+    on_one(
+        || Etcd::with_members(3),
+        async move |etcd, process| {
+            etcd.set_full(true);
+            let backend = etcd.clone();
+            process
+                .run(async move |_| backend.open(Executor::Keeper.runtime()).await.map(drop))
+                .await
+                .unwrap();
+            etcd.set_full(false);
+        },
+    );
+}
+
+#[test]
 fn etcd_connects_although_the_first_member_goes_silent_at_any_step() {
     for millis in (20..300).step_by(20) {
         on_one(

@@ -1,13 +1,13 @@
 //! Requests that etcd rejects: wrong passwords, missing permissions, expired auth tokens and a full database.
 
-use leasehold::{ErrorKind, Locks, Loss, Owner, Released, Status, clock};
+use leasehold::{ErrorKind, Finding, Locks, Loss, Owner, Released, Severity, Status, clock};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use pollster::block_on;
 
 use crate::common::{Tokens, compact, keys, url_via, wait_for_renewal, wait_until_free, warm_up};
-use crate::support::faults::{abandon, connect, lock, lock_soon, ms, unlock};
+use crate::support::faults::{Waiter, abandon, connect, lock, lock_soon, ms, unlock};
 use crate::waiting::{runtime, wait_in_order};
 
 /// Starts a server with authentication. Also returns the URL of the user who may access `locks/`.
@@ -146,6 +146,50 @@ fn client_logs_in_again_after_a_restart_and_keeps_its_locks() {
 }
 
 #[test]
+fn holders_and_waiters_continue_when_authentication_is_switched_on_and_off() {
+    for (builder, has_certificate) in [
+        (EtcdServer::builder().version(Version::V3_4), false),
+        (EtcdServer::builder(), false),
+        // Without a login, etcd takes the name in the certificate for the user.
+        (EtcdServer::builder().client_certificates(), true),
+    ] {
+        let (server, url) = start_with_auth(builder);
+        let mut url = format!("{url}?timeout=30s");
+        if has_certificate {
+            let [ca, cert, key] = [server.ca_certificate(), server.certificate(), server.key()];
+            let files = format!("&ca={}&cert={}&key={}", ca.display(), cert.display(), key.display());
+            url = url.replacen("etcd:", "etcds:", 1) + &files;
+        }
+        server.etcdctl(&["auth", "disable"]);
+        let mutex = || connect(&url).mutex("a").ttl(ms(20_000));
+        let (first, second, idle) = (mutex(), mutex(), mutex());
+        for switch in ["enable", "disable"] {
+            let guard = lock(&first);
+            let waiter = Waiter::start(&second);
+            server.etcdctl(&["auth", switch]);
+            assert!(block_on(idle.try_lock()).unwrap().is_none());
+            wait_for_renewal(&guard);
+            unlock(guard);
+            let guard = waiter.guard();
+            // Its stream of watches dates from before the switch.
+            let next = Waiter::start(&second);
+            unlock(guard);
+            unlock(next.guard());
+        }
+    }
+}
+
+#[test]
+fn running_client_without_a_user_is_told_to_give_one() {
+    let mut server = EtcdServer::start();
+    let locks = connect(&server.url());
+    server.enable_auth("locks/");
+    let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
+    assert!(error.to_string().contains("give a user and its password"), "{error}");
+}
+
+#[test]
 fn stalled_future_does_not_block_the_login() {
     let (server, _) = start_with_auth(EtcdServer::builder());
     let proxies = [GrpcProxy::start(server.port())];
@@ -217,5 +261,48 @@ fn full_server_rejects_new_locks_but_renews_and_releases() {
         tokens.record(&next);
         unlock(next);
         wait_until_free(&server, "b");
+    }
+}
+
+fn finding_of(url: &str, check: &str) -> Option<Finding> {
+    block_on(leasehold::diagnose(url)).into_iter().find(|finding| finding.check == check)
+}
+
+#[test]
+fn client_that_connects_to_a_full_server_reads_and_releases() {
+    for version in [Version::V3_4, Version::V3_5] {
+        // The minimum TTL is 3 s, which the client cannot find out.
+        let options = ["--quota-backend-bytes", "2000000", "--election-timeout", "2000"];
+        let server = EtcdServer::builder().version(version).args(options).start();
+        let url = format!("{}?timeout=30s", server.url());
+        let handle = block_on(lock(&connect(&url).mutex("a").ttl(ms(600_000))).hand_over()).unwrap();
+        let filling = "x".repeat(100_000);
+        eventually("the server is full", || server.try_etcdctl(&["put", "filling", &filling]).is_err());
+
+        let locks = block_on(leasehold::connect(&url)).unwrap();
+        assert_eq!(locks.guarantees().least_ttl, ms(2_000));
+        assert!(block_on(locks.show("a")).unwrap().holder.is_some());
+        assert_eq!(block_on(locks.release(&handle)).unwrap(), Released::Released);
+        assert_eq!(keys(&server, "a"), []);
+        assert_eq!(block_on(locks.mutex("a").try_lock()).unwrap_err().kind(), ErrorKind::Rejected);
+        assert_eq!(finding_of(&url, "alarms").unwrap().severity, Severity::Failure);
+        assert!(finding_of(&url, "least TTL").is_none());
+
+        server.etcdctl(&["del", "filling"]);
+        compact(&server);
+        server.etcdctl(&["defrag"]);
+        server.etcdctl(&["alarm", "disarm"]);
+        drop(lock_soon(&locks.mutex("a").ttl(ms(2_000))));
+        let findings = block_on(locks.diagnose());
+        assert!(findings.iter().any(|it| it.check == "least TTL" && it.found == "3 s"), "{findings:?}");
+    }
+}
+
+#[test]
+fn doctor_warns_of_a_low_limit_on_transactions() {
+    for (limit, severity) in [("127", Severity::Warning), ("128", Severity::Good)] {
+        let (_server, url) = start_with_auth(EtcdServer::builder().args(["--max-txn-ops", limit]));
+        let finding = finding_of(&format!("{url}?timeout=30s"), "transactions").unwrap();
+        assert_eq!(finding.severity, severity, "{finding:?}");
     }
 }

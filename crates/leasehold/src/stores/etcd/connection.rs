@@ -41,7 +41,9 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 pub(super) const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
-/// Keys per read transaction. A server accepts up to 128 operations in one.
+/// The default of `--max-txn-ops`, which a server must not lower.
+pub(super) const MAX_OPERATIONS: usize = 128;
+/// Keys per read transaction. The rest of [`MAX_OPERATIONS`] is left for other operations.
 pub(super) const MAX_BATCH: usize = 100;
 /// The pause after every member has failed. Jitter makes it up to four times as long.
 const REDIAL_PAUSE: Duration = Duration::from_millis(50);
@@ -405,7 +407,7 @@ impl Client {
 
     /// Recovers from the error that closed a stream.
     pub(super) async fn recover(self: &Arc<Self>, connection: &Arc<Connection>, status: Status) {
-        match classify(status, self.user().as_deref()) {
+        match self.failure_of(status, connection.token().as_ref()) {
             Failure::Unauthenticated(_) => {
                 let until = clock::now().plus(self.timeout);
                 if let Err(error) = self.refresh_token(connection, connection.token().as_ref(), until).await {
@@ -486,7 +488,7 @@ impl Client {
             let reply = unary::<Req, Reply>(&connection.transport, token.as_ref(), path, request.clone());
             let failure = match clock::timeout_at(deadline, reply).await {
                 Some(Ok(reply)) => return Ok(reply),
-                Some(Err(status)) => classify(status, self.user().as_deref()),
+                Some(Err(status)) => self.failure_of(status, token.as_ref()),
                 None => Failure::Unknown(Error::unknown("etcd did not reply in time")),
             };
             let may_retry = attempts <= 2 && clock::now() < deadline;
@@ -524,6 +526,18 @@ impl Client {
                 failure => return Err(self.with_location(failure.into_error())),
             };
             return Err(self.with_location(error.into()));
+        }
+    }
+
+    /// Classifies the error of a request that was sent with `token`.
+    fn failure_of(&self, status: Status, token: Option<&MetadataValue<Ascii>>) -> Failure {
+        let user = self.user();
+        match classify(status, user.as_deref()) {
+            // Authentication was enabled after we connected, and etcd took our TLS certificate for the user.
+            Failure::Final(CallError::Denied(error)) if user.is_some() && token.is_none() => {
+                Failure::Unauthenticated(error)
+            }
+            failure => failure,
         }
     }
 

@@ -1,12 +1,13 @@
 //! Health and configuration checks for `leasehold doctor`.
 
 use super::EtcdStore;
-use super::connection::{Effect, STATUS};
-use super::error::CallError;
+use super::connection::{Effect, MAX_OPERATIONS, STATUS};
+use super::error::{CallError, TOO_MANY_OPERATIONS};
 use super::messages::{
     AlarmMember, AlarmResponse, Compare, Empty, MemberListResponse, RangeRequest, RequestOp, StatusResponse,
     TxnRequest,
 };
+use super::startup::least_ttl;
 use crate::clock;
 use crate::stores::round_trip;
 use crate::types::{Check, Finding, Name, Result, Severity};
@@ -42,11 +43,14 @@ impl EtcdStore {
             ),
             Err(error) => Check("rights").failure(error, "locks cannot be acquired"),
         });
-        let min_ttl = self.guarantees.least_ttl;
-        findings.push(Check("least TTL").note(
-            format!("{} s", min_ttl.as_secs()),
-            "leases are counted in whole seconds and last at least 1.5 election timeouts",
-        ));
+        findings.extend(self.transactions().await);
+        // Measured again, because a store that connected to a full database has only assumed its minimum.
+        if let Ok(min_ttl) = least_ttl(&self.leases, self.client.deadline(None)).await {
+            findings.push(Check("least TTL").note(
+                format!("{} s", min_ttl.as_secs()),
+                "leases are counted in whole seconds and last at least 1.5 election timeouts",
+            ));
+        }
         findings
     }
 
@@ -118,6 +122,25 @@ impl EtcdStore {
     async fn round_trip(&self) -> Result<Finding> {
         let name = Name::new("leasehold-probe")?;
         round_trip::check(|| self.read_keys(&name, self.client.deadline(None))).await
+    }
+
+    /// Tries the largest transaction that etcd accepts by default. Other checks report why reads fail.
+    async fn transactions(&self) -> Option<Finding> {
+        let reads = vec![RangeRequest::one(&self.keyspace.absent()).into(); MAX_OPERATIONS];
+        let check = Check("transactions");
+        match self.client.read_all(reads, self.client.deadline(None)).await {
+            Ok(_) => Some(check.good(
+                format!("{MAX_OPERATIONS} operations are accepted in one"),
+                "locks can be renewed in batches",
+            )),
+            Err(CallError::Failed(error)) if error.to_string().contains(TOO_MANY_OPERATIONS) => {
+                Some(check.warning(
+                    format!("--max-txn-ops is below its default of {MAX_OPERATIONS}"),
+                    "a process with many locks loses them, and long queues can fail: restore the default",
+                ))
+            }
+            Err(_) => None,
+        }
     }
 
     /// Creates a key the way a lock does, then deletes it.

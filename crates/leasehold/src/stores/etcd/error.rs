@@ -69,6 +69,10 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'st
 
 const MAJORITY_ADVICE: &str = "is a majority of the members up, and can they reach each other?";
 
+/// Part of etcd's message for a transaction that exceeds `--max-txn-ops`.
+pub(super) const TOO_MANY_OPERATIONS: &str = "too many operations";
+const MAX_OPERATIONS_ADVICE: &str = "set --max-txn-ops to at least 128, which is the default";
+
 /// Classifies an error by its message, which is part of etcd's API.
 pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
     let text = status.message().to_owned();
@@ -108,6 +112,10 @@ pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
         let (is_full, is_denied) = (has("space exceeded"), status.code() == Code::PermissionDenied);
         let error = Error::rejected(message).caused_by(Reason(status)).advise(advice);
         let error = error.passing_if(is_full || has("authentication failed"));
+        // Authentication may have been enabled since the client connected.
+        if has("user name is empty") {
+            return Failure::Unauthenticated(error);
+        }
         return Failure::Final(match (is_full, is_denied) {
             (true, _) => CallError::Full(error),
             (_, true) => CallError::Denied(error),
@@ -137,6 +145,7 @@ fn rejection(status: &Status, user: Option<&str>) -> Option<(String, &'static st
         _ if has("user name is empty") || has("authentication failed") || has("user name not found") => {
             ("etcd rejected the login", "give a user and its password in the URL or the environment")
         }
+        _ if has(TOO_MANY_OPERATIONS) => ("etcd rejected the request", MAX_OPERATIONS_ADVICE),
         _ if has("corrupt") => ("etcd's data is corrupt", "see `etcdctl alarm list`"),
         Code::Unimplemented => {
             ("the server does not implement this request", "use the client port of etcd 3.4 or later")
@@ -199,7 +208,9 @@ mod tests {
             (Code::InvalidArgument, "etcdserver: user name is empty", "password"),
             (Code::Unimplemented, "unknown service", "3.4"),
         ] {
-            let Failure::Final(error) = of(code, text) else { panic!("{text}") };
+            let failure = of(code, text);
+            assert_eq!(matches!(failure, Failure::Final(_)), !text.contains("user name"), "{text}");
+            let error = failure.into_error();
             assert_eq!(matches!(error, CallError::Full(_)), text.contains("space"), "{text}");
             assert_eq!(matches!(error, CallError::Denied(_)), text.contains("permission"), "{text}");
             let error = Error::from(error);

@@ -10,6 +10,8 @@ use crate::types::{Error, Result};
 
 /// The pause between attempts. An election takes a second or two.
 const PAUSE: Duration = Duration::from_millis(200);
+/// The minimum TTL with etcd's default election timeout.
+const DEFAULT_LEAST_TTL: Duration = Duration::from_secs(2);
 
 /// Returns the member's version and the cluster's minimum TTL.
 ///
@@ -24,6 +26,9 @@ pub(super) async fn probe(client: &Arc<Client>, leases: &Leases) -> Result<(Opti
         let error = match client.connection(limit).await {
             Ok(connection) => match least_ttl(leases, client.deadline(None).min(limit)).await {
                 Ok(ttl) => return Ok((connection.version.clone(), ttl)),
+                // A full database grants no lease, but locks can still be read and released. If the default is
+                // too low, etcd lengthens the leases that it grants later, so no holder outlives its key.
+                Err(error) if is_full(&error) => return Ok((connection.version.clone(), DEFAULT_LEAST_TTL)),
                 Err(error) => error,
             },
             // A login hangs until the members have noticed that their leader is gone.
@@ -49,10 +54,14 @@ pub(super) async fn probe(client: &Arc<Client>, leases: &Leases) -> Result<(Opti
 }
 
 /// etcd rounds a TTL up to 1.5 election timeouts, so a one-second lease reveals the minimum.
-async fn least_ttl(leases: &Leases, deadline: Instant) -> Result<Duration> {
+pub(super) async fn least_ttl(leases: &Leases, deadline: Instant) -> Result<Duration> {
     let lease = leases.grant(Duration::from_secs(1), deadline).await?;
     leases.revoke(&lease);
     Ok(lease.ttl())
+}
+
+fn is_full(error: &Error) -> bool {
+    error.to_string().contains("space exceeded")
 }
 
 /// Whether any member gave that reason. etcd's messages are part of its API.
