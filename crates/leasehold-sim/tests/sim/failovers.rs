@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use leasehold::clock::host::Branch;
-use leasehold::clock::{claim_id, sleep};
+use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name, Revoked, Woken};
 use leasehold::{ErrorKind, Guard, Mode, Released, Status};
 use leasehold_sim::backend::{Backend, add};
@@ -13,6 +13,8 @@ use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::redis::{Cluster, Sentinel, Shard, slot_of};
 use leasehold_sim::{network, scripted};
+
+use crate::setup::{enqueue, holders};
 
 fn name() -> Name {
     Name::new("a").unwrap()
@@ -475,4 +477,36 @@ fn demoted_master_does_not_judge_a_lock_that_it_has_not_received() {
             assert_eq!(stale.run(ask).await.unwrap_err().kind(), ErrorKind::Unavailable, "{call}");
         });
     }
+}
+
+#[test]
+fn waiter_at_a_demoted_master_hears_of_no_grant_that_was_taken_back() {
+    scripted(async {
+        let sentinel = Sentinel::start();
+        let layout = add(sentinel.clone());
+        for server in &sentinel.shard.servers {
+            server.forbids_pubsub.set(true);
+        }
+        let (stale, fresh) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        let claim = || Claim::new(name(), claim_id(), secs(60)).with_queue(true);
+        let (first, mine) = (take(&fresh, claim()).await, claim());
+        let ticket = stale.run(async move |it| enqueue(&*it.store, &mine).await).await;
+        sleep(ms(100)).await;
+        // The waiter does not hear of the failover, and stays subscribed at the old master.
+        for server in sentinel.servers().into_iter().skip(1) {
+            network::cut(stale.machine, server, secs(100));
+        }
+        sentinel.promote(1);
+        sentinel.demote();
+        sentinel.announce();
+        sleep(ms(500)).await;
+        fresh.run(async move |it| it.store.release(&first).await.map(drop).unwrap()).await;
+        let next = take(&fresh, claim()).await;
+        let wait = async move |it: Rc<Process>| {
+            timeout_at(now().plus(ms(500)), it.store.wait_for_grant(&ticket)).await
+        };
+        let woken = stale.run(wait).await;
+        assert_eq!(holders(&*sentinel, &name()), [next.id]);
+        assert!(!matches!(woken, Some(Woken::Granted { .. })), "{woken:?}");
+    });
 }

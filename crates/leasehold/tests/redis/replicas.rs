@@ -251,3 +251,24 @@ fn replicas_on_disk_works_where_waitaof_exists() {
     }
     assert!(supported >= NEWER.len(), "only {supported} servers support WAITAOF");
 }
+
+#[test]
+fn grant_message_stays_on_a_master_that_may_not_count_subscribers() {
+    let (master, replicas, locks) = replicated_master();
+    master.cli(&["ACL", "SETUSER", "default", "-pubsub"]);
+    let mut connection = redis::Client::open(replicas[0].url()).unwrap().get_connection().unwrap();
+    let mut subscriber = connection.as_pubsub();
+    subscriber.set_read_timeout(Some(ms(60_000))).unwrap();
+    subscriber.psubscribe("leasehold:*").unwrap();
+    let holder = lock(&locks.mutex("a").ttl(HOUR));
+    let waiter = Waiter::start(&locks.mutex("a").ttl(HOUR));
+    unlock(holder);
+    let guard = waiter.guard();
+    master.cli(&["PUBLISH", "leasehold:end", ""]);
+    assert_eq!(subscriber.get_message().unwrap().get_channel_name(), "leasehold:end");
+    assert!(
+        replicas[0].cli(&["GET", "a"]).contains(&guard.claim_id().to_string()),
+        "the grant is replicated"
+    );
+    unlock(guard);
+}

@@ -18,6 +18,8 @@ function redis.call(...)
   return reply
 end
 function redis.error_reply(text) return {err = text} end
+redis.REPL_NONE, redis.REPL_ALL, replication = 0, 3, 3
+function redis.set_repl(targets) replication = targets end
 function redis.acl_check_cmd() return true end";
 
 thread_local! {
@@ -122,6 +124,11 @@ pub(super) fn name(digest: &[u8]) -> &'static str {
 
 pub(super) fn source(digest: &[u8]) -> Bytes {
     SCRIPTS.with_borrow(|scripts| scripts[digest].2.clone())
+}
+
+/// Whether the running script's commands reach the replicas. The stand-in applies that only to messages.
+pub(super) fn is_replicated() -> bool {
+    LUA.with(|lua| lua.globals().get::<u8>("replication")).expect("a number") != 0
 }
 
 fn word(value: &Value) -> Bytes {

@@ -58,6 +58,8 @@ pub struct Server {
     pub(super) keyspace: RefCell<Keyspace>,
     /// Whether it has reached its limit of memory.
     pub is_full: Cell<bool>,
+    /// Whether its users lack the permission for `PUBSUB`.
+    pub forbids_pubsub: Cell<bool>,
     /// The name that it gives in its reply to `HELLO`.
     pub product: Cell<&'static str>,
     pub(super) duty: Cell<Duty>,
@@ -100,6 +102,7 @@ impl Server {
                 address,
                 keyspace,
                 is_full,
+                forbids_pubsub: false.into(),
                 product: "redis".into(),
                 duty,
                 view,
@@ -397,6 +400,9 @@ impl Server {
                 Some(view) => view.describe(&command[1]),
                 None => Reply::Error("ERR This instance has cluster support disabled".into()),
             },
+            b"PUBSUB" if self.forbids_pubsub.get() => {
+                Reply::Error("NOPERM no permission for 'pubsub'".into())
+            }
             b"PUBSUB" => {
                 let kind = if command[1] == b"SHARDNUMSUB" { Kind::Sharded } else { Kind::Plain };
                 let count = self.subscribers.borrow().of(kind, &command[2]).count();
@@ -412,7 +418,8 @@ impl Server {
     fn publish(&self, kind: Kind, channel: &[u8], text: &[u8], request: &mut Request) -> Reply {
         trace!("   publishes {}", lossy(text));
         let is_broadcast = kind == Kind::Plain && self.view.borrow().is_some();
-        for peer in self.peers().iter().filter(|peer| is_broadcast || peer.follows(self)) {
+        let is_replicated = scripts::is_replicated();
+        for peer in self.peers().iter().filter(|peer| is_broadcast || is_replicated && peer.follows(self)) {
             if network::cut_for(self.machine, peer.machine).is_zero() {
                 request.messages.extend(peer.subscribers.borrow().deliveries(kind, channel, text));
             }

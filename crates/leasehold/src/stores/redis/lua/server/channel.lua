@@ -4,6 +4,9 @@ local Channel = {}
 local SHARDED = 'leasehold:shard:'
 local OF_SINGLE_SERVER = 'leasehold:push:'
 
+-- Whether the server has refused to count subscribers, so that a message may go to a process that has none here.
+local is_blind = nil
+
 local function is_sharded(process) return string.sub(process, 1, #SHARDED) == SHARDED end
 
 function Channel.is_in_cluster(process) return string.sub(process, 1, #OF_SINGLE_SERVER) ~= OF_SINGLE_SERVER end
@@ -11,12 +14,17 @@ function Channel.is_in_cluster(process) return string.sub(process, 1, #OF_SINGLE
 -- True or false; or nil if the user may not ask.
 function Channel.is_subscribed(process)
   local count = redis.pcall('PUBSUB', is_sharded(process) and 'SHARDNUMSUB' or 'NUMSUB', process)[2]
+  if not count then is_blind = true end
   return count and count > 0
 end
 
--- Returns whether the message had a receiver.
+-- Returns whether the message had a receiver. Replicas deliver messages too, and their receivers are not counted. So a
+-- process that still listens at a demoted master could use a grant that the caller takes back.
 function Channel.publish(process, message)
+  local stays_here = is_blind and redis.set_repl
+  if stays_here then redis.set_repl(redis.REPL_NONE) end
   local receivers = redis.pcall(is_sharded(process) and 'SPUBLISH' or 'PUBLISH', process, message)
+  if stays_here then redis.set_repl(redis.REPL_ALL) end
   return type(receivers) == 'number' and receivers > 0
 end
 
