@@ -1,5 +1,6 @@
 //! Rings: who is reported as the holder, and what an outage of one node means.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join;
@@ -117,6 +118,31 @@ fn renewal_of_a_lost_handle_releases_nothing() {
             assert_eq!(new.holds(&held.name).len(), 1);
             assert_eq!(it.locks.release(&handle).await.unwrap(), Released::NotHeld);
             assert_eq!(new.holds(&held.name), []);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn handle_is_not_renewed_by_a_later_grant_to_its_claim() {
+    scripted(async {
+        let [old, _new] = nodes();
+        let hand_over = async |it: Rc<Process>| {
+            it.locks.mutex("a").ttl(secs(60)).lock().await.unwrap().hand_over().await.unwrap()
+        };
+        let handle = Process::start(ring(0)).await.run(hand_over).await;
+        on(ring(0), async move |it| {
+            assert!(matches!(it.locks.renew(&handle, secs(60)).await, Ok(Renewal::Renewed(_))));
+            let mut again = claim("a", secs(60));
+            again.id = handle.claim_id();
+            let mut lost = Held::unanswered(&again);
+            lost.suspect = false;
+            assert_eq!(old.release(&lost).await.unwrap(), Released::Released);
+            // A rival uses the old node alone. Then that node grants the claim anew, as a restored queue can.
+            let rival = take(&*old, &claim("a", secs(60))).await;
+            old.release(&rival).await.unwrap();
+            take(&*old, &again).await;
+            assert_eq!(it.locks.renew(&handle, secs(60)).await.unwrap(), Renewal::Lost);
         })
         .await;
     });
