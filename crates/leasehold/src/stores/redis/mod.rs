@@ -1,7 +1,7 @@
 //! Stores for Redis and Valkey: a single server, a master found through Sentinel, or a cluster.
 //!
 //! A lock is a plain string key, written with `SET .. NX PX` and removed by compare-and-delete. Many
-//! libraries do the same, so they and Leasehold exclude each other. See `internals.md`.
+//! libraries do the same, so they and Leasehold exclude each other. See `README.md`.
 
 mod acknowledge;
 mod acquire;
