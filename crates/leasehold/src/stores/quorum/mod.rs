@@ -1,6 +1,6 @@
 //! Locks held on a majority of independent stores (Redlock), with a single fencing token.
 //!
-//! `protocol.md` beside this file describes the protocol and explains why it is safe.
+//! `README.md` beside this file explains why it is safe, and `protocol.md` describes the protocol.
 
 mod acquire;
 mod admission;

@@ -2,7 +2,7 @@
 //!
 //! All nodes are inspected first. Then, in parallel, the exact grant seen is revoked on the holder's nodes,
 //! and the revoker's claim is submitted to the free ones. Finally, tombstones keep late requests of the old
-//! claim from rebuilding a majority. `protocol.md` explains why this is sufficient.
+//! claim from rebuilding a majority. `README.md` explains why this is sufficient.
 
 use std::sync::Arc;
 use std::time::Duration;
