@@ -64,6 +64,39 @@ fn token_grows_across_a_deletion_within_the_same_second() {
 }
 
 #[test]
+fn holder_from_before_a_restore_overwrites_no_later_grant() {
+    for extends in [false, true] {
+        scripted(async move {
+            let (cluster, old, new) = start().await;
+            let lock = async |it: Rc<Process>| {
+                let guard = it.locks.mutex("a").ttl(secs(3600)).lock().await.unwrap();
+                // The first renewal comes soon, and the second only after minutes.
+                sleep(secs(3)).await;
+                guard
+            };
+            old.run(async move |old| lock(old).await.unlock().await.unwrap()).await;
+            let backup = cluster.backup();
+            let forgotten = old.run(lock).await;
+            cluster.restore(backup);
+            sleep(secs(10)).await;
+            // This hold reaches the same version as the forgotten one.
+            let guard = new.run(lock).await;
+            let end = old.run(async move |_| {
+                if extends {
+                    forgotten.extend(secs(3600)).await.unwrap_err();
+                }
+                forgotten.unlock().await
+            });
+            let ended = end.await;
+            let third = old.run(async |old| old.locks.mutex("a").try_lock().await.unwrap().is_some());
+            assert!(!third.await, "two holders that were both granted after the restore");
+            assert!(!matches!(ended, Ok(Released::Released)));
+            assert_eq!(new.run(async |_| guard.unlock().await.unwrap()).await, Released::Released);
+        });
+    }
+}
+
+#[test]
 fn renewal_that_meets_a_clock_jump_fails_and_the_next_one_holds() {
     scripted(async {
         let (cluster, process, _) = start().await;

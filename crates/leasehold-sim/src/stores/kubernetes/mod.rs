@@ -147,6 +147,24 @@ impl Kubernetes {
         self.apply(&Request::new("DELETE", name, Value::Null));
     }
 
+    /// A snapshot of the cluster's etcd.
+    pub fn backup(&self) -> Model {
+        self.model.borrow().clone()
+    }
+
+    /// Goes back to a snapshot, so that the versions after it are used again. Holders that it lacks become ghosts.
+    pub fn restore(&self, backup: Model) {
+        trace!("a backup is restored");
+        checks::losing_holds(|| {
+            for (name, claims) in self.claims.borrow_mut().iter_mut() {
+                *claims = backup.get(name).map(Claims::of).unwrap_or_default();
+            }
+        });
+        self.leaders.borrow_mut().clear();
+        self.model.replace(backup);
+        self.changed.notify_waiters();
+    }
+
     /// Overwrites fields of a Lease's `spec`, as a manifest or client-go's late release does. `Null` removes them
     /// all. No hold ends by that.
     pub fn reset_spec(&self, name: &str, fields: &Value) {

@@ -49,7 +49,7 @@ fn listed(object: &Value) -> Value {
 }
 
 /// The objects and their history.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Model {
     objects: BTreeMap<String, Value>,
     version: u64,

@@ -15,7 +15,7 @@ use crate::clock::{self, Instant};
 use crate::store::swept::Swept;
 use crate::types::{ClaimId, Name, Result};
 
-/// How long the last reading of a held Lease is kept. It saves its release a request.
+/// How long the last reading of a held Lease is kept. It shows who holds it, and since when another program has.
 const RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

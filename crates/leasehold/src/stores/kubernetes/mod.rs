@@ -2,7 +2,7 @@
 //!
 //! A lock is a Lease. An annotation has its state, and every change is conditional on the version that it is based
 //! on. The `spec` shows the holder, so Leasehold and client-go's leader election exclude each other. See
-//! `protocol.md`.
+//! `README.md` for why that is safe, and `protocol.md` for the formats.
 
 mod census;
 mod config;

@@ -20,8 +20,11 @@ use crate::types::{ClaimId, Error, Result};
 const MAX_TURN_WAIT: Duration = Duration::from_secs(1);
 /// The random pause after a conflict starts below the first of these, and doubles up to the second.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(4), Duration::from_millis(250)];
-/// An older reading tells the server's time too vaguely to set a deadline by it.
-const MAX_CLOCK_AGE: Duration = Duration::from_secs(10);
+/// No write is based on an older reading, which also tells the server's time too vaguely. Otherwise:
+/// 1. the cluster's etcd is restored, and loses our hold;
+/// 2. a rival is granted, and its write gets the version that we remember;
+/// 3. our release overwrites that grant, and a third claim gets the lock too.
+const MAX_GUESS_AGE: Duration = Duration::from_secs(10);
 /// How many connections a renewal can try within its timeout.
 const CONNECTIONS_PER_RENEWAL: u32 = 4;
 
@@ -33,7 +36,7 @@ pub(super) enum Purpose {
         wanted_until: Instant,
     },
     Other,
-    /// These start from the latest reading, if it shows that the claim holds the lock.
+    /// These start from the latest reading, if it is recent and shows that the claim holds the lock.
     Renewal(ClaimId),
     Release(ClaimId),
 }
@@ -137,7 +140,7 @@ impl Transaction {
     }
 
     async fn take_turn(&self) -> (MutexGuard<'_, ()>, Option<MutexGuard<'_, ()>>) {
-        let is_holder = self.lock.latest().is_some_and(|reading| self.is_good_guess(&reading));
+        let is_holder = self.lock.latest().is_some_and(|reading| self.is_holder_in(&reading));
         loop {
             let entered = clock::now();
             let lobby = if is_holder { None } else { Some(self.lock.lobby.lock().await) };
@@ -167,14 +170,14 @@ impl Transaction {
     }
 
     fn is_good_guess(&self, reading: &Reading) -> bool {
-        let now = clock::now();
-        let holds =
-            |claim| reading.lease.find(claim).is_some_and(|it| it.until > reading.time.at(now).earliest);
-        match self.purpose {
-            Purpose::Claim { .. } | Purpose::Other => false,
-            Purpose::Renewal(claim) => holds(claim) && now.since(reading.time.sent) < MAX_CLOCK_AGE,
-            Purpose::Release(claim) => holds(claim),
-        }
+        let is_recent = clock::now().since(reading.time.sent) < MAX_GUESS_AGE;
+        is_recent && self.is_holder_in(reading)
+    }
+
+    /// Whether this renews or releases a hold that `reading` shows, and that has not ended yet.
+    fn is_holder_in(&self, reading: &Reading) -> bool {
+        let (Purpose::Renewal(claim) | Purpose::Release(claim)) = self.purpose else { return false };
+        reading.lease.find(claim).is_some_and(|it| it.until > reading.time.at(clock::now()).earliest)
     }
 
     async fn call(&self, method: Method, body: Option<Json>) -> Result<Reply> {
