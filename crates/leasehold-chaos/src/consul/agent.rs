@@ -19,7 +19,7 @@ use crate::{WAIT_TIMEOUT, tls, within};
 pub const MASTER_TOKEN: &str = "6f0d6c5e-5c3a-4f0e-9b5e-1d6a0c0ffee0";
 
 /// The timeout for an agent to find a leader and accept writes. Elections are randomized and may repeat.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The path of the `consul` binary.
 #[track_caller]
@@ -37,6 +37,7 @@ enum Tls {
 
 /// Options for an agent. By default it keeps its data in memory and uses neither TLS nor ACLs.
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct Builder {
     place: Place,
     persistent: bool,
@@ -45,6 +46,8 @@ pub struct Builder {
     session_ttl_min: Option<Duration>,
     settings: Vec<String>,
     is_client: bool,
+    /// Whether it listens for the servers of other datacenters.
+    pub(super) is_federated: bool,
 }
 
 impl Builder {
@@ -136,12 +139,14 @@ struct Ports {
     http: u16,
     https: u16,
     serf_lan: u16,
+    serf_wan: u16,
     server: u16,
 }
 
 impl Ports {
     fn find(at: &Place) -> Self {
-        Self { http: at.port(8500), https: at.port(8501), serf_lan: at.port(8301), server: at.port(8300) }
+        let [http, https, serf_lan, serf_wan, server] = [8500, 8501, 8301, 8302, 8300].map(|it| at.port(it));
+        Self { http, https, serf_lan, serf_wan, server }
     }
 }
 
@@ -215,7 +220,8 @@ impl ConsulAgent {
     }
 
     fn configuration(&self, join: &[SocketAddr]) -> String {
-        let Ports { http, https, serf_lan, server } = self.ports;
+        let Ports { http, https, serf_lan, serf_wan, server } = self.ports;
+        let serf_wan = if self.builder.is_federated { i32::from(serf_wan) } else { -1 };
         let https = if self.builder.tls == Tls::Off { -1 } else { i32::from(https) };
         let path = |file: &str| self.file(file).to_string_lossy().into_owned();
         let (listen, ip, node) = (self.builder.place.listen_ip(), self.builder.place.ip(), self.node());
@@ -224,7 +230,7 @@ impl ConsulAgent {
             "\"bind_addr\": \"{listen}\", \"client_addr\": \"{listen}\", \"advertise_addr\": \"{ip}\", \
              \"node_name\": \"{node}\", \
              \"ports\": {{\"http\": {http}, \"https\": {https}, \"dns\": -1, \"grpc\": -1, \
-             \"serf_lan\": {serf_lan}, \"serf_wan\": -1, \"server\": {server}}}, \
+             \"serf_lan\": {serf_lan}, \"serf_wan\": {serf_wan}, \"server\": {server}}}, \
              \"disable_update_check\": true, \"disable_host_node_id\": true"
         ));
         if self.builder.is_client {
@@ -333,6 +339,10 @@ impl ConsulAgent {
 
     fn control(&self) -> SocketAddr {
         self.builder.place.control(self.ports.http)
+    }
+
+    pub(super) fn wan_port(&self) -> u16 {
+        self.ports.serf_wan
     }
 
     /// The HTTPS port, if TLS is enabled.

@@ -1,6 +1,7 @@
 //! Real Consul agents, and the real `consul lock`.
 
 mod agent;
+mod datacenters;
 mod lock;
 
 pub use agent::{Builder, ConsulAgent, ConsulCluster, MASTER_TOKEN, program};

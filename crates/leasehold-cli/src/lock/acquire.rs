@@ -277,6 +277,7 @@ async fn wait(
     {
         reporter.progress(&warning);
     }
+    let is_free = view.as_ref().is_some_and(|view| view.holder.is_none());
     let holder = view.and_then(|view| view.holder);
     let announce = || reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
     let mut announces_when_queued = false;
@@ -287,6 +288,7 @@ async fn wait(
         Some(error) if error.grace_left().is_none() && locks.guarantees().grace.is_some() => {
             reporter.waiting_for_store(&error);
         }
+        Some(error) if is_free => reporter.waiting_for_store(&error),
         // The queue may be full.
         None if lock.max_queue.is_some() && locks.guarantees().has_queue() => announces_when_queued = true,
         _ => announce(),
@@ -364,8 +366,8 @@ pub(crate) fn long_ttl_warning(locks: &Locks, ttl: Duration) -> Option<String> {
     ))
 }
 
-/// The first busy lock, its state, and a description of holder and store. Errors are ignored, because a wait
-/// goes on without them.
+/// The first busy lock, its state, and a description of holder and store. If all locks are free, the state is
+/// that of the last one. Errors are ignored, because a wait goes on without them.
 async fn find_holder(
     locks: &Locks,
     names: &[Name],
@@ -373,6 +375,7 @@ async fn find_holder(
     reporter: &Reporter,
 ) -> (String, Option<LockView>, String) {
     let (until, store) = (clock::now().plus(FIND_HOLDER_TIMEOUT), text::store(locks));
+    let mut free = None;
     for name in names {
         let view = match clock::timeout_at(until, locks.show(name.as_bytes())).await {
             Some(Ok(view)) => view,
@@ -380,7 +383,7 @@ async fn find_holder(
                 let description = format!("another process, as far as is known ({store} is unavailable)");
                 return (text::names(names), None, description);
             }
-            _ => break,
+            _ => return (text::names(names), None, format!("another process ({store})")),
         };
         if let Some(warning) =
             view.holder.as_ref().and_then(|holder| holder.data_key_warning(&locks.location()))
@@ -391,8 +394,9 @@ async fn find_holder(
         if let Some(obstacle) = describe_obstacle(&view.without_values(), mode) {
             return (name.to_string(), Some(view), format!("{obstacle} ({store})"));
         }
+        free = Some(view).filter(|view| view.holder.is_none());
     }
-    (text::names(names), None, format!("another process ({store})"))
+    (text::names(names), free, format!("another process ({store})"))
 }
 
 /// Describes the holders, if a claim of this mode has to wait.

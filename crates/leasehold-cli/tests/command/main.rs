@@ -11,6 +11,7 @@ mod campaign;
 mod common;
 mod config;
 mod consul;
+mod consul_datacenters;
 mod contended;
 mod cron;
 mod dashboard;

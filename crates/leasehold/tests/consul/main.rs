@@ -13,6 +13,7 @@ mod lazy;
 mod modes;
 mod modes_acl;
 mod modes_faults;
+mod names;
 mod newer_versions;
 mod peers;
 mod requests;

@@ -76,6 +76,21 @@ fn queue_of_a_name_rejected_in_paths_is_polled() {
 }
 
 #[test]
+fn client_agent_that_refuses_another_datacenter_is_not_an_outage() {
+    let agent = ConsulAgent::start();
+    let (ingress, locks) = behind_ingress(&agent, "");
+    ingress.set_filter(Some(|request| {
+        let why = "cross datacenter lock must be created at server agent";
+        request.contains("/v1/session/create").then_some(("500 Internal Server Error", why))
+    }));
+    let error = block_on(locks.mutex("a").try_lock()).unwrap_err();
+    assert!(
+        error.kind() == ErrorKind::Rejected && error.to_string().contains("durable_sessions=yes"),
+        "{error}"
+    );
+}
+
+#[test]
 fn rate_limited_writes_are_retried_with_backoff() {
     let agent = ConsulAgent::start();
     let (ingress, locks) = behind_ingress(&agent, "");

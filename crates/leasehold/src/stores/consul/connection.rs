@@ -14,10 +14,11 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::addresses::Resolver;
+use super::agent;
 use super::config::ConsulConfig;
 use super::error::{
-    Effect, is_missing_node, is_permission_error, is_rate_limited, is_unknown_token, permission_denied,
-    status_error, transport_error,
+    Effect, is_missing_node, is_permission_error, is_rate_limited, is_unknown_token, needs_server_agent,
+    permission_denied, refused_session, status_error, transport_error,
 };
 use super::messages::{Entry, Op, Txn, TxnError};
 use super::throttle::Throttle;
@@ -526,7 +527,7 @@ impl Client {
         for keys in keys.chunks(MAX_TXN_OPS) {
             let ops: Vec<_> = keys.iter().map(|key| Op::new("lock", key).session(NO_SESSION)).collect();
             if let Txn::Conflict(errors) = self.write(&ops, timeout).await? {
-                let delays = errors.iter().filter(|error| error.message.contains("lock delay"));
+                let delays = errors.iter().filter(|error| error.mentions("lock delay"));
                 delayed.extend(delays.filter_map(|error| keys.get(error.op_index).cloned()));
             }
         }
@@ -569,14 +570,32 @@ impl Client {
                 self.register_node(timeout).await?;
                 self.call(request()?, Effect::Writes, timeout).await?
             }
-            reply => reply?,
+            Err(error) => return Err(self.explain_refusal(error).await),
+            Ok(reply) => reply,
         };
         reply.json::<SessionId>().map(|session| session.id).map_err(|error| error.on_store(&self.location))
     }
 
+    /// Adds advice if a session was refused that may be for another datacenter than the agent's.
+    async fn explain_refusal(&self, error: Error) -> Error {
+        if needs_server_agent(&error) {
+            return refused_session(error, true).on_store(&self.location);
+        }
+        let Some(wanted) = self.datacenter.as_ref().filter(|_| is_missing_node(&error)) else { return error };
+        match agent::datacenter(self).await {
+            // An agent that has just joined is not in its own catalog yet.
+            Some(own) if own.eq_ignore_ascii_case(wanted) => error,
+            own => refused_session(error, own.is_some()).on_store(&self.location),
+        }
+    }
+
     /// Adds [`SESSION_NODE`] to the catalog. An existing node stays as it is.
     async fn register_node(&self, timeout: Duration) -> Result<()> {
-        let node = serde_json::json!({"Node": SESSION_NODE, "SkipNodeUpdate": true});
+        let mut node = serde_json::json!({"Node": SESSION_NODE, "SkipNodeUpdate": true});
+        // This endpoint ignores the parameter `dc`.
+        if let Some(datacenter) = &self.datacenter {
+            node["Datacenter"] = datacenter.as_str().into();
+        }
         match self.call(self.put(&["catalog", "register"], &node)?, Effect::Writes, timeout).await {
             Err(error) if is_permission_error(&error.to_string()) => {
                 let message =

@@ -4,7 +4,7 @@
 use reqwest::StatusCode;
 
 use super::keys::SEMAPHORE_FLAGS;
-use super::messages::Entry;
+use super::messages::{Entry, unquoted};
 use crate::store::tls;
 use crate::stores::http::with_causes;
 use crate::types::{Error, ErrorKind};
@@ -48,18 +48,30 @@ const NO_EFFECT_ERRORS: [&str; 7] = [
 ];
 
 pub(super) fn is_permission_error(text: &str) -> bool {
-    let text = text.to_ascii_lowercase();
-    text.contains("permission denied") || text.contains("acl not found")
+    unquoted(text).to_ascii_lowercase().contains("permission denied") || is_unknown_token(text)
 }
 
 /// Whether the token has expired, was deleted or never existed.
 pub(super) fn is_unknown_token(text: &str) -> bool {
-    text.to_ascii_lowercase().contains("acl not found")
+    unquoted(text).to_ascii_lowercase().contains("acl not found")
 }
 
 /// Whether a session was refused because its node is not in the catalog.
 pub(super) fn is_missing_node(error: &Error) -> bool {
     error.to_string().to_ascii_lowercase().contains("missing node registration")
+}
+
+/// Whether a client agent refused to create a session in another datacenter, as newer versions do.
+pub(super) fn needs_server_agent(error: &Error) -> bool {
+    error.to_string().contains("must be created at server agent")
+}
+
+/// The error for a refused session, which is permanent if its datacenter is known not to be the agent's.
+pub(super) fn refused_session(cause: Error, is_remote: bool) -> Error {
+    let kind = if is_remote { ErrorKind::Rejected } else { ErrorKind::Unavailable };
+    Error::new(kind, "Consul refused to create a session")
+        .caused_by(cause)
+        .advise("locks in another datacenter than the agent's need durable_sessions=yes and a server agent")
 }
 
 /// The error for a missing ACL permission on the resource type `resource`.

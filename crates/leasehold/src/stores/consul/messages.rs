@@ -123,6 +123,27 @@ pub(super) struct TxnError {
     pub(super) message: String,
 }
 
+impl TxnError {
+    /// Whether the reason contains `text`. The quoted key is not part of the reason.
+    pub(super) fn mentions(&self, text: &str) -> bool {
+        unquoted(&self.message).contains(text)
+    }
+}
+
 pub(super) fn mentions(errors: &[TxnError], text: &str) -> bool {
-    errors.iter().any(|error| error.message.contains(text))
+    errors.iter().any(|error| error.mentions(text))
+}
+
+/// Removes the strings that Consul quotes in an error message. They include keys, which may contain any words.
+pub(super) fn unquoted(message: &str) -> String {
+    let (mut rest, mut is_quoted, mut chars) = (String::new(), false, message.chars());
+    while let Some(c) = chars.next() {
+        match c {
+            '"' => is_quoted = !is_quoted,
+            '\\' if is_quoted => drop(chars.next()),
+            _ if is_quoted => {}
+            _ => rest.push(c),
+        }
+    }
+    rest
 }
