@@ -117,6 +117,25 @@ fn lost_holder_does_not_release_its_successor_on_the_same_session() {
 }
 
 #[test]
+fn lost_holder_does_not_release_a_successor_whose_value_was_overwritten() {
+    on_one(start, async |consul, process| {
+        let (store, first) = (&*process.store, renewed(Exclusive));
+        let lost = take(store, &first).await;
+        consul.destroy_holder(&lost.name);
+        sleep(secs(50)).await;
+        assert!(is_busy(store, &first).await);
+        sleep(secs(11)).await;
+        // It reads the free key and gets a new session, but its next request fails.
+        script(consul.servers()[0], [Delivered, Delivered, Delivered, Delivered, Refused]);
+        store.acquire(&first).await.unwrap_err();
+        take(store, &renewed(Exclusive)).await;
+        consul.clear_value(&lost.name);
+        store.release(&lost).await.unwrap();
+        assert!(consul.keys().contains(&"locks/a/.lock".to_owned()));
+    });
+}
+
+#[test]
 fn sweep_leaves_a_lock_during_its_lock_delay() {
     for mode in MODES {
         on_one(start, async move |consul, process| {

@@ -147,6 +147,22 @@ impl Consul {
         }
     }
 
+    /// The cluster's present state, for [`rebuild`](Self::rebuild).
+    pub fn backup(&self) -> Model {
+        self.model.borrow().clone()
+    }
+
+    /// Replaces the cluster by one that starts from `backup`, so that the indexes since then repeat.
+    pub fn rebuild(&self, backup: &Model) {
+        checks::losing_holds(|| self.model.borrow_mut().go_back(backup, self.now()));
+        self.changed.notify_waiters();
+    }
+
+    /// The index of the latest write.
+    pub fn index(&self) -> u64 {
+        self.model.borrow().index
+    }
+
     /// Like an agent that leaves the cluster, and joins it again. That ends all sessions of its node.
     pub fn end_all_sessions(&self) {
         let sessions = self.model.borrow().sessions_of_agent();

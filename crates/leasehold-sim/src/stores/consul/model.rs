@@ -82,7 +82,7 @@ impl Reply {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Session {
     ttl: Duration,
     lock_delay: Duration,
@@ -92,7 +92,7 @@ struct Session {
 }
 
 /// Times count from any fixed moment, by the leader's clock.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Model {
     pub(super) keys: Keys,
     sessions: BTreeMap<String, Session>,
@@ -101,7 +101,7 @@ pub struct Model {
     /// Until when each key cannot be locked.
     delays: BTreeMap<String, Duration>,
     /// The index of the latest write. Only its order matters.
-    index: u64,
+    pub(super) index: u64,
     sessions_created: u64,
     /// Consul promises 100, and gives 200.
     lifetime: u32,
@@ -153,6 +153,13 @@ impl Model {
     /// A new leader gives every session its full time.
     pub(super) fn elect(&mut self, now: Duration) {
         self.sessions.values_mut().for_each(|session| session.renewed = now);
+    }
+
+    /// Goes back to an earlier state, including its index. The IDs of sessions do not repeat.
+    pub(super) fn go_back(&mut self, backup: &Self, now: Duration) {
+        *self = Self { sessions_created: self.sessions_created, ..backup.clone() };
+        self.forget_delays();
+        self.elect(now);
     }
 
     /// Answers at once. For a [blocking query](Request::blocks), the caller asks again after each change.

@@ -6,6 +6,9 @@
 //! - A session's members change only together with a check-and-set of its session key.
 //!
 //! So the readers of different processes conflict only when a process starts or stops reading.
+//!
+//! Indexes repeat in a rebuilt cluster, but the IDs of sessions and claims do not. So a change that is not built from a
+//! fresh read also requires one of the snapshot's sessions, or the key of one of its members.
 
 use std::collections::BTreeMap;
 
@@ -39,6 +42,8 @@ pub(super) struct Edit<'a> {
     pub(super) remove: Option<&'a str>,
     /// The key of a waiter.
     pub(super) dequeue: Option<&'a str>,
+    /// A key that must still be on its session. See [`Snapshot::witness`].
+    pub(super) witness: Option<&'a Entry>,
     /// Leave the pruning to a remaining holder, so that a removal need not win a race for the document.
     pub(super) is_contended: bool,
 }
@@ -59,6 +64,9 @@ pub(super) struct Change(Vec<Step>);
 impl Change {
     pub(super) fn of(snapshot: &Snapshot, edit: Edit<'_>) -> Self {
         let mut change = Self::default();
+        if let Some(entry) = edit.witness {
+            change.require_held(&entry.key, entry.session());
+        }
         let waiter = snapshot.queue().rfind(|waiter| Some(&*waiter.key) != edit.dequeue);
         let member = edit.remove.filter(|key| *key != snapshot.key).and_then(|key| snapshot.entry(key));
         let sessions = member.and_then(|entry| snapshot.listed_sessions(entry)).unwrap_or_default();

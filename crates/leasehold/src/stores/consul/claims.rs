@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::connection::Client;
+use super::keys::Value;
 use super::leases::{Consul, Session};
 use super::messages::{Entry, Op, Txn, Version};
 use crate::clock::collections::HashMap;
@@ -89,12 +90,13 @@ impl ClaimView {
         self.tenancy.leases().chain(self.former.iter().map(Seat::lease))
     }
 
-    /// The session of this claim that holds the key, regardless of the key's value.
+    /// The session of this claim that holds a key whose value does not name the claim.
     pub(super) fn session_of(&self, entry: &Entry) -> Option<&Arc<Session>> {
         let session = self.find(entry.session()?)?;
         // A shared session may hold the key for another claim. So may a foreign one, which its creator reuses.
+        // In a rebuilt cluster, that claim's key can even have the same version.
         let is_own = !(session.is_shared || session.is_foreign)
-            || self.granted.is_some_and(|granted| granted.version.matches(entry));
+            || (Value::of(entry).is_none() && self.granted.is_some_and(|it| it.version.matches(entry)));
         is_own.then_some(session)
     }
 
@@ -205,6 +207,7 @@ impl Claims {
                 self.start_lease(tracked, session.ttl());
             }
         }
+        tracked.session().record_index(granted.version.index);
         self.view_of(held.id, tracked)
     }
 
@@ -322,7 +325,18 @@ impl Attempt<'_> {
     /// Sends a transaction that could take the lock.
     pub(super) async fn write(&self, client: &Client, ops: &[Op<'_>], timeout: Duration) -> Result<Txn> {
         self.check_live()?;
-        client.write(ops, timeout).await
+        let known = self.session.highest_index();
+        let reply = client.write(ops, timeout).await?;
+        // Close the session if the indexes have gone back, so that its claims are released after a read. Otherwise:
+        // 1. a claim is granted after a backup, and the cluster is rebuilt from that backup;
+        // 2. this claim gets the same lock, with the same session and index;
+        // 3. the release of the first claim deletes this one's key.
+        if let Txn::Done(entries) = &reply
+            && entries.iter().all(|entry| entry.modify_index <= known)
+        {
+            self.session.close();
+        }
+        Ok(reply)
     }
 
     /// Like [`write`](Self::write), where the last operation checks the claim's tombstone. A token for single
@@ -373,6 +387,7 @@ impl Attempt<'_> {
 
     /// Ends an attempt that was granted `lease`, which counts from `started`.
     pub(super) fn granted(self, granted: Granted, lease: Duration, started: Instant) -> Grant {
+        self.session.record_index(granted.version.index);
         let limited = self.claims.with(&self.key.0, self.key.1, |tracked| {
             tracked.granted = Some(granted);
             tracked.tenancy.limit(lease, started)

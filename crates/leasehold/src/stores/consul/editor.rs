@@ -21,6 +21,9 @@ use crate::types::{Error, Result};
 
 /// An operation without progress for this long loses its turn. Its caller may have stopped polling it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A snapshot is dropped after this long without a reply. The cluster may have been rebuilt from a backup meanwhile,
+/// with the same sessions, and with other holders at the same indexes. No condition detects that.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// After this many conflicts, an operation avoids the race for the document if it can.
 const CONTENDED_AFTER: u32 = 3;
 const MAX_CONFLICTS: u32 = 64;
@@ -77,7 +80,9 @@ impl SnapshotCache {
                 }
             } else if let Some(permit) = permit {
                 turns.record_reply();
-                let snapshot = state.snapshot.take().unwrap_or_else(|| Snapshot::new(&self.key, []));
+                let is_recent = clock::now().since(state.last_reply) < MAX_SILENCE;
+                let snapshot = state.snapshot.take().filter(|_| is_recent);
+                let snapshot = snapshot.unwrap_or_else(|| Snapshot::new(&self.key, []));
                 let cache = self;
                 return Ok(Editor {
                     snapshot,
@@ -230,6 +235,9 @@ impl Editor<'_> {
 
     /// Marks the lock's key if there are waiters. If it keeps changing, their watcher tries again.
     pub(super) async fn mark_queue(&mut self) -> Result<()> {
+        if Change::mark(&self.snapshot).is_some() {
+            self.refresh().await?;
+        }
         for _ in 0..CONTENDED_AFTER {
             let Some(change) = Change::mark(&self.snapshot) else { break };
             self.commit(&change).await?;

@@ -152,8 +152,10 @@ impl Join<'_> {
             };
             let needs_read = if can_enter {
                 // Only the first waiter changes the lock's key, so no condition detects later ones.
-                place.is_none()
-                    && (snapshot.is_marked() || group.has_waiters() || snapshot.queue().next().is_some())
+                let has_queue =
+                    snapshot.is_marked() || group.has_waiters() || snapshot.queue().next().is_some();
+                let has_only_index = snapshot.lock().is_some() && snapshot.witness(None).is_none();
+                place.is_none() && (has_queue || has_only_index)
             } else {
                 // If the claim waits needlessly, the watcher wakes it. An earlier attempt may have succeeded.
                 !(claim.queue && snapshot.is_large() && group.is_watched() && self.attempt.is_none())
@@ -235,7 +237,9 @@ impl Join<'_> {
         self.extra.fill(editor.client, claim.mode, session.ttl()).await?;
         self.extra.may_hold = true;
         let new = store.new_holder(&self.key, claim, None, &session, &self.extra);
-        let change = Change::of(&editor.snapshot, Edit { add: Some(&new), dequeue, ..Edit::default() });
+        let witness = editor.snapshot.witness(dequeue).filter(|_| !editor.is_fresh());
+        let change =
+            Change::of(&editor.snapshot, Edit { add: Some(&new), dequeue, witness, ..Edit::default() });
         let tombstone = new.tombstone;
         let reply = attempt.write(editor.client, &change.ops(), editor.timeout).await?;
         let errors = editor.record(&change, reply)?;

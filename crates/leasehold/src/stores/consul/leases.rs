@@ -3,7 +3,7 @@
 //! Renewed claims with the same TTL share one session, except for permits. Every other claim gets a dedicated
 //! session, which is kept for reuse afterwards.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -42,6 +42,8 @@ pub(super) enum Purpose {
 #[derive(Debug, Default)]
 pub(super) struct Consul {
     tombstones: AtomicUsize,
+    /// The highest index that a claim on the session remembers for its key.
+    highest_index: AtomicU64,
 }
 
 impl LeaseKind for Consul {
@@ -78,6 +80,14 @@ impl Session {
         timeout: Duration,
     ) -> Result<bool> {
         Ok(self.remaining(now) >= self.ttl() / 2 || self.renew(client, timeout).await?)
+    }
+
+    pub(super) fn highest_index(&self) -> u64 {
+        self.kind.highest_index.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_index(&self, index: u64) {
+        self.kind.highest_index.fetch_max(index, Ordering::Relaxed);
     }
 
     pub(super) fn record_tombstone(&self) {

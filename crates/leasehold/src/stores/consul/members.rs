@@ -143,8 +143,8 @@ impl ConsulStore {
                 return Ok((released, None));
             }
             let remove = entry.as_ref().map(|entry| &*entry.key);
-            let change =
-                Change::of(snapshot, Edit { remove, is_contended: editor.is_contended(), ..Edit::default() });
+            let (witness, is_contended) = (snapshot.locked(), editor.is_contended());
+            let change = Change::of(snapshot, Edit { remove, witness, is_contended, ..Edit::default() });
             if editor.commit(&change).await? {
                 group.wake_admitted(&editor.snapshot);
                 if let Some(entry) = &entry {

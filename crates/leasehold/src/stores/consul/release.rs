@@ -29,7 +29,9 @@ impl ConsulStore {
         let released = if let Some(view) = &view
             && let Some(granted) = view.granted
             && (view.is_clean && !held.suspect && !view.session().is_foreign)
-            && self.delete_if_unchanged(held, granted.version).await?
+            // The index may have repeated on a closed session: see `Attempt::write`.
+            && view.session().is_open()
+            && self.delete_if_unchanged(held, granted.version, &view.session().id).await?
         {
             self.claims.forget(&held.name, held.id);
             self.sessions.recycle(view.session().clone());
@@ -56,14 +58,17 @@ impl ConsulStore {
         Ok(())
     }
 
-    /// The condition keeps a late or duplicate request from affecting a later holder.
-    async fn delete_if_unchanged(&self, held: &Held, version: Version) -> Result<bool> {
+    /// The index keeps a late or duplicate request from affecting a later holder. Indexes repeat in a rebuilt
+    /// cluster, so the key must also be on `session`.
+    async fn delete_if_unchanged(&self, held: &Held, version: Version, session: &str) -> Result<bool> {
         if is_member(held.mode) || version.has_queue {
-            let is_unchanged = |entry: &Entry| entry.modify_index == version.index;
+            let is_unchanged =
+                |entry: &Entry| entry.modify_index == version.index && entry.session() == Some(session);
             return Ok(self.remove_holder(held, &is_unchanged).await?.0 == Released::Released);
         }
         let key = &self.keyspace.key(&held.name);
-        let ops = [Op::new("check-index", key).at(version.index), Op::new("delete", key)];
+        let on_session = Op::new("check-session", key).session(session);
+        let ops = [Op::new("check-index", key).at(version.index), on_session, Op::new("delete", key)];
         Ok(matches!(self.release_client.write(&ops, self.client.timeout).await?, Txn::Done(_)))
     }
 
@@ -155,7 +160,8 @@ impl ConsulStore {
                 };
                 return Ok((released, None));
             }
-            if self.delete_if_unchanged(held, version_of(&entry)).await? {
+            if self.delete_if_unchanged(held, version_of(&entry), entry.session().unwrap_or_default()).await?
+            {
                 return Ok((Released::Released, Some(entry)));
             }
         }

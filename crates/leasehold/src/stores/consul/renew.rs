@@ -13,7 +13,7 @@ use super::extra_sessions::renew_extra;
 use super::keys::{Occupant, Value, encode_value, has_queue, holder_value, is_member, transfer, version_of};
 use super::leases::{Consul, Purpose, Session, whole_millis};
 use super::members::Documents;
-use super::messages::{Entry, Txn, mentions};
+use super::messages::{Entry, Txn};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
@@ -261,7 +261,12 @@ impl ConsulStore {
         timeout: Duration,
     ) -> Result<Renewal> {
         check_ttl(&self.guarantees, ttl)?;
+        let started = clock::now();
         let mut target = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
+        if lacks_time(held, &target, started) {
+            // If this idle session has ended, the move finds that out.
+            target.renew(&self.renew_client, timeout).await.map_err(|error| no_target().caused_by(error))?;
+        }
         for is_replacement in [false, true] {
             if is_replacement {
                 target = self.sessions.create(&self.renew_client, ttl, Purpose::OneLock, timeout).await?;
@@ -307,7 +312,7 @@ impl ConsulStore {
                 Ok(Some(Renewal::Renewed(new.remaining(clock::now()))))
             }
             Ok(Txn::Conflict(errors))
-                if mentions(&errors, "invalid session") && mentions(&errors, &new.id) =>
+                if errors.iter().any(|it| it.mentions("invalid session") && it.message.contains(&new.id)) =>
             {
                 self.claims.cancel_move(held, &new);
                 Ok(None)
@@ -338,9 +343,15 @@ fn no_target() -> Error {
     Error::unavailable("could not get a session to move the lock to")
 }
 
+/// Whether a guard or a handle asks for more than `session` has left, and no later renewal makes up for that.
+fn lacks_time(held: &Held, session: &Session, started: Instant) -> bool {
+    let wanted = held.extend.filter(|_| held.is_relied_on && !held.is_renewed);
+    wanted.is_some_and(|wanted| session.remaining(started) < whole_millis(wanted))
+}
+
 fn action(held: &Held, tenancy: &Tenancy<Consul>, started: Instant) -> Action {
     let is_due = |session: &Session| match held.extend {
-        Some(_) => session.age(started) >= session.ttl() / 3,
+        Some(_) => session.age(started) >= session.ttl() / 3 || lacks_time(held, session, started),
         None => session.remaining(started).is_zero(),
     };
     let session = tenancy.lease();

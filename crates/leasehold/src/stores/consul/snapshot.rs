@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::error::not_a_lock;
 use super::keys::{
     KeyKind, LOCK_FLAGS, MEMBER, Occupant, SEMAPHORE_FLAGS, SESSION, Value, WAITER, has_queue, is_member,
-    lock_delay_holder, orphan_kind, placeholder,
+    lock_delay_holder, orphan_kind, placeholder, session_key,
 };
 use super::messages::Entry;
 use crate::clock::Instant;
@@ -204,6 +204,13 @@ impl Snapshot {
     /// The lock's key, if its single holder's session has ended. That holder may be `consul lock`.
     pub(super) fn orphaned(&self) -> Option<&Entry> {
         self.lock().filter(|entry| entry.session().is_none() && entry.flags == LOCK_FLAGS)
+    }
+
+    /// A held key that a cluster which has lost its data cannot have on the same session: that of the waiter
+    /// `own`, or else the session key of a member.
+    pub(super) fn witness(&self, own: Option<&str>) -> Option<&Entry> {
+        let of_member = || self.uses.keys().find_map(|session| self.entry(&session_key(&self.key, session)));
+        own.and_then(|key| self.entry(key)).or_else(of_member)
     }
 
     /// Whether there is a document that no holder, lock-delay or waiter needs.

@@ -1,0 +1,145 @@
+//! A cluster that is replaced by an empty or a restored one, whose indexes repeat those that clients remember.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use leasehold::Mode::{self, Exclusive, Shared};
+use leasehold::Released;
+use leasehold::clock::{now, sleep};
+use leasehold::store::{Acquired, Claim, Renewal, Store};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::secs;
+use leasehold_sim::stores::consul::Consul;
+
+use crate::claims::{claim, take};
+use crate::setup::{enqueue, holders, on_one};
+
+const ONE_OF_TWO: Mode = Mode::Permit { count: 1, of: 2 };
+const TTL: Duration = Duration::from_secs(60);
+
+fn start() -> Rc<Consul> {
+    Consul::with_query("")
+}
+
+fn renewed(name: &str) -> Claim {
+    claim(name, TTL).with_renewals(true)
+}
+
+fn fixed(mode: Mode) -> Claim {
+    claim("a", TTL).with_mode(mode)
+}
+
+async fn is_busy(store: &dyn Store, claim: &Claim) -> bool {
+    matches!(store.acquire(claim).await.unwrap(), Acquired::Busy(_))
+}
+
+#[test]
+fn release_leaves_a_later_holder_that_has_the_same_index() {
+    on_one(start, async |consul, process| {
+        let (other, empty) = (Process::start(process.layout.clone()).await, consul.backup());
+        let old = take(&*process.store, &renewed("a")).await;
+        consul.rebuild(&empty);
+        let new = take(&*other.store, &renewed("a")).await;
+        assert_eq!(new.token, old.token);
+        assert_eq!(process.store.release(&old).await.unwrap(), Released::HeldByOther);
+        assert_eq!(holders(&*consul, &new.name), [new.id]);
+    });
+}
+
+#[test]
+fn release_to_a_queue_leaves_a_later_holder_that_has_the_same_index() {
+    for reads_again in [false, true] {
+        on_one(start, async move |consul, process| {
+            let (other, empty) = (Process::start(process.layout.clone()).await, consul.backup());
+            let old = take(&*process.store, &renewed("a")).await;
+            enqueue(&*process.store, &fixed(Shared).with_queue(true)).await;
+            // The renewal finds the waiter's mark.
+            process.store.renew(std::slice::from_ref(&old)).await;
+            consul.rebuild(&empty);
+            let new = take(&*other.store, &renewed("a")).await;
+            enqueue(&*other.store, &fixed(Shared).with_queue(true)).await;
+            if reads_again {
+                assert!(is_busy(&*process.store, &fixed(Shared)).await);
+            }
+            assert_eq!(process.store.release(&old).await.unwrap(), Released::HeldByOther);
+            assert_eq!(holders(&*consul, &new.name), [new.id]);
+        });
+    }
+}
+
+#[test]
+fn lost_holder_leaves_a_later_one_that_has_the_same_index_and_session() {
+    for renews in [false, true] {
+        on_one(start, async move |consul, process| {
+            let store = &*process.store;
+            take(store, &renewed("creates the session")).await;
+            let backup = consul.backup();
+            let old = take(store, &renewed("a")).await;
+            consul.rebuild(&backup);
+            let new = take(store, &renewed("a")).await;
+            assert_eq!(new.token, old.token);
+            if renews {
+                let replies = store.renew(std::slice::from_ref(&old)).await;
+                assert!(matches!(replies[..], [Ok(Renewal::Lost)]), "{replies:?}");
+            }
+            assert_eq!(store.release(&old).await.unwrap(), Released::HeldByOther);
+            assert_eq!(holders(&*consul, &new.name), [new.id]);
+        });
+    }
+}
+
+#[test]
+fn permit_does_not_replace_a_later_holder_whose_key_has_the_remembered_index() {
+    for mode in [Exclusive, Shared, Mode::Permit { count: 2, of: 2 }] {
+        on_one(start, async move |consul, process| {
+            let (other, empty) = (Process::start(process.layout.clone()).await, consul.backup());
+            let old = take(&*process.store, &fixed(ONE_OF_TWO)).await;
+            consul.rebuild(&empty);
+            assert_eq!(take(&*other.store, &fixed(mode)).await.token, old.token);
+            assert!(is_busy(&*process.store, &fixed(ONE_OF_TWO)).await, "{mode}");
+        });
+    }
+}
+
+#[test]
+fn permit_counts_the_holders_of_a_restored_cluster_although_its_sessions_have_survived() {
+    on_one(start, async |consul, process| {
+        let (store, other) = (&*process.store, Process::start(process.layout.clone()).await);
+        take(store, &fixed(ONE_OF_TWO)).await;
+        // This leaves an idle session in the backup, which the later claims of the process reuse.
+        store.release(&take(store, &fixed(ONE_OF_TWO)).await).await.unwrap();
+        let backup = consul.backup();
+        store.release(&take(store, &fixed(ONE_OF_TWO)).await).await.unwrap();
+        let remembered = consul.index();
+        sleep(secs(6)).await;
+        consul.rebuild(&backup);
+        // The other process first guesses that the lock is free, and that request uses up an index.
+        assert_eq!(take(&*other.store, &fixed(ONE_OF_TWO)).await.token.unwrap().get(), remembered);
+        assert!(is_busy(store, &fixed(ONE_OF_TWO)).await);
+    });
+}
+
+#[test]
+fn waiters_are_served_after_the_indexes_have_gone_back() {
+    on_one(start, async |consul, process| {
+        let (other, empty) = (Process::start(process.layout.clone()).await, consul.backup());
+        for _ in 0..50 {
+            other.store.release(&take(&*other.store, &renewed("b")).await).await.unwrap();
+        }
+        take(&*other.store, &renewed("a")).await;
+        let waiters = (0..12).map(async |_| {
+            process.locks.mutex("a").lock().await.unwrap().unlock().await.unwrap();
+            now()
+        });
+        let rebuild = async {
+            sleep(secs(1)).await;
+            consul.rebuild(&empty);
+            now()
+        };
+        let (served, rebuilt) = join(join_all(waiters), rebuild).await;
+        // A blocking query for an index that is too high runs until its timeout.
+        let took = served.iter().max().unwrap().since(rebuilt);
+        assert!(took < secs(15), "{took:?}");
+    });
+}
