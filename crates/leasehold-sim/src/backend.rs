@@ -46,6 +46,11 @@ pub trait Backend: Debug {
         Duration::ZERO
     }
 
+    /// Whether a holder goes on renewing if a backup shows it as a waiter.
+    fn renews_restored_waiters(&self) -> bool {
+        false
+    }
+
     /// Suffers one random fault, such as a restart or a failover, and returns when that is over.
     fn disturb(&self) -> LocalBoxFuture<'_, ()>;
 }

@@ -231,6 +231,18 @@ pub(super) fn renewed(id: ClaimId, sent: Duration, lease: Duration) {
     });
 }
 
+/// Extends the ghost of a holder that a restore has put back into the queue, where its key is still renewed.
+pub(super) fn renewed_in_queue(held: &Held, lease: Duration) {
+    for (node, backend) in backends().iter().enumerate() {
+        if backend.renews_restored_waiters()
+            && is_at(node, held.id)
+            && backend.waiters(&held.name).contains(&held.id)
+        {
+            remember(node, held.id, elapsed() + lease);
+        }
+    }
+}
+
 /// Whether a node has a ghost of the claim that lasts until this time.
 pub(super) fn lasts(node: usize, id: ClaimId, until: Duration) -> bool {
     STATE.with_borrow(|state| {

@@ -132,6 +132,9 @@ impl Store for Watched {
         }
         let replies = self.store.renew(held).await;
         for (held, reply) in held.iter().zip(&replies) {
+            if let Ok(Renewal::Renewed(lease)) = reply {
+                ghosts::renewed_in_queue(held, *lease);
+            }
             match reply {
                 Ok(Renewal::Lost) => claims::told_of_loss(held.id),
                 // A replaced master knows nothing of the loss.

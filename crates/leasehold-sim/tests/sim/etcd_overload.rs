@@ -176,7 +176,7 @@ fn grant_costs_no_more_in_a_long_queue() {
 }
 
 #[test]
-fn grant_costs_no_more_if_the_release_overtakes_the_holder_hint() {
+fn grant_costs_no_more_after_a_brief_hold() {
     let (brief, slow) = (cost_of_a_grant(50, Duration::ZERO), cost_of_a_grant(50, ms(5)));
     assert!(brief <= slow, "{brief} and {slow}");
 }

@@ -44,10 +44,6 @@ fn guard_gets_the_full_time() {
 #[test]
 fn guard_gets_the_full_time_although_an_earlier_lock_has_left_a_lease_of_that_length() {
     on_each_store(async |store, process| {
-        // etcd moves the lock to the idle lease without renewing that.
-        if store == "etcd" {
-            return;
-        }
         for _ in 0..2 {
             let guard = process.locks.mutex("a").ttl(TTL / 2).lock().await.unwrap();
             assert_full(store, guard.extend(TTL).await.unwrap(), TTL);

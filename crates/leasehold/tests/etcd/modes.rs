@@ -343,7 +343,9 @@ async fn freed_permit_wakes_one_waiter_through_one_watch() {
     }
     let scans = env.proxy.count(reads_queue);
     assert!(scans <= 5, "the queue was read {scans} times");
-    assert_eq!(env.proxy.count(|message| message.method == "Range") - scans, 61, "one read per hand-off");
+    assert_eq!(env.proxy.count(|message| message.method == "Range"), scans, "no key is read on its own");
+    let proofs = env.proxy.count(|message| message.method == "Txn" && message.has("jobs0"));
+    assert_eq!(proofs, 61, "one read per hand-off");
     join_all(holders.iter().map(|held| release(&env.store, held))).await;
     env.assert_nothing_left();
 }

@@ -20,7 +20,7 @@ use crate::random::{chance, ms, pick};
 use crate::report::{Violation, fail, short};
 use crate::{checks, trace};
 
-const FIRST_TERM: u64 = 2;
+pub(super) const FIRST_TERM: u64 = 2;
 
 /// Whether the database has room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,11 @@ pub(super) struct Cluster {
     pub(super) model: RefCell<Model>,
     /// The member whose clock times the leases.
     leader: Cell<Machine>,
-    raft_term: Cell<u64>,
+    pub(super) raft_term: Cell<u64>,
+    /// How often the cluster has been restored.
+    pub(super) restores: Cell<u32>,
+    /// The claims whose deleted keys a restore has brought back.
+    pub(super) returned: RefCell<BTreeSet<ClaimId>>,
     /// How long after the next grant its member hears of it.
     pub(super) grant_lag: Cell<Duration>,
     /// The members on which keep-alives hang, because they are forwarded to a leader that has stalled.
@@ -61,6 +65,8 @@ impl Cluster {
             leader: Cell::new(members[0]),
             members,
             raft_term: Cell::new(FIRST_TERM),
+            restores: Cell::default(),
+            returned: RefCell::default(),
             grant_lag: Cell::default(),
             stuck: RefCell::default(),
             model: RefCell::new(Model::new(version, revision)),
@@ -169,7 +175,7 @@ impl Cluster {
     /// Takes a client's command through the current member. Commands overtake each other on the way, and take
     /// effect even if their clients have gone.
     pub(super) async fn propose(&self, command: &Command) -> Result<Reply, Refusal> {
-        let (plan, member) = (plan(), Machine::current());
+        let (plan, member, restores) = (plan(), Machine::current(), self.restores.get());
         if !self.has_leader(member) {
             return Err(Refusal::NoLeader);
         }
@@ -181,17 +187,21 @@ impl Cluster {
         while !self.has_leader(member) {
             sleep(ms(100)).await;
         }
+        if self.restores.get() != restores {
+            return Err(Refusal::TimedOut);
+        }
         // A new leader may or may not have the proposals of the old one.
         let reply =
             if is_in_time || fastrand::bool() { self.commit(command) } else { Err(Refusal::TimedOut) };
         if is_in_time { reply } else { pick(&[reply, Err(Refusal::TimedOut)]) }
     }
 
-    /// Fails if a claim has two keys, because its release deletes only one.
+    /// Fails if a claim has two keys, because its release deletes only one. A restore may bring back an earlier key.
     fn check_keys(&self) {
         let (model, mut seen) = (self.model.borrow(), BTreeSet::new());
         let mut ids = model.keyspace.within(b"locks/", b"locks0").filter_map(|kv| claim_in(&kv.value));
-        if let Some(id) = ids.find(|id| !seen.insert(*id.as_bytes())) {
+        if let Some(id) = ids.find(|id| !seen.insert(*id.as_bytes()) && !self.returned.borrow().contains(id))
+        {
             fail(Violation::Leak, format!("{} has two keys", short(id)));
         }
     }

@@ -5,9 +5,11 @@ use std::rc::Rc;
 use futures_util::future::join;
 use leasehold::clock::sleep;
 
-use super::cluster::{Cluster, Space};
-use super::messages::{RequestOp, TxnRequest, WatchResponse};
+use super::cluster::{Cluster, FIRST_TERM, Space};
+use super::messages::{Compare, RequestOp, TxnRequest, WatchResponse};
 use super::model::Command;
+use super::recording;
+use super::restore::{Backup, go_back};
 use super::service::{new_lease_id, unwatch};
 use crate::checks;
 use crate::machine::Machine;
@@ -18,7 +20,7 @@ use crate::{network, trace};
 
 /// Suffers one random fault.
 pub(super) async fn disturb(cluster: &Rc<Cluster>) {
-    match plan().server_fault(15) {
+    match plan().server_fault(18) {
         0 | 1 => restart(cluster, pick(&cluster.members)).await,
         2 => hold_election(cluster, pick(&cluster.members)).await,
         3 => isolate(cluster, pick(&cluster.members)).await,
@@ -28,6 +30,8 @@ pub(super) async fn disturb(cluster: &Rc<Cluster>) {
         8 => delete_a_key(cluster),
         9 | 10 => stall_leader(cluster).await,
         11 => hang_keep_alives(cluster).await,
+        // A recording is replayed on one real server, which cannot go back.
+        12..15 if recording::origin().is_none() => lose_recent_data(cluster).await,
         _ => spawn(Machine::HARNESS, crowd_in(cluster.clone())),
     }
 }
@@ -80,6 +84,26 @@ async fn isolate(cluster: &Cluster, member: Machine) {
         cluster.leaderless.replace(vec![member]);
         sleep(plan().long_delay()).await;
         cluster.leaderless.take();
+    }
+}
+
+/// Restores a recent backup or starts empty, often while the clients have read a long queue.
+async fn lose_recent_data(cluster: &Rc<Cluster>) {
+    let (plan, backup) = (plan(), chance(0.7).then(|| Backup::of(cluster)));
+    if fastrand::bool() {
+        spawn(Machine::HARNESS, crowd_in(cluster.clone()));
+    }
+    sleep(plan.long_delay()).await;
+    let (term, outage) = (pick(&[FIRST_TERM, cluster.raft_term.get() + 1]), plan.long_delay() / 2);
+    let returned = go_back(cluster, backup, term, outage);
+    sleep(outage + plan.long_delay() / 2).await;
+    // Such a key may be on a lease that a process still renews. The manual has the operator restart all clients,
+    // which would also end the waits that this fault is to test.
+    for kv in returned {
+        trace!("an operator deletes a restored key");
+        let is_unchanged = Compare::modified_at(&kv.key, kv.mod_revision);
+        let delete = Command::Txn(TxnRequest::guarded(is_unchanged, RequestOp::delete(&kv.key)));
+        checks::losing_holds(|| drop(cluster.apply(&delete)));
     }
 }
 

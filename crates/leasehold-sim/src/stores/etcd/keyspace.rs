@@ -1,6 +1,6 @@
 //! etcd's keys and their history: ranges, comparisons and transactions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use super::messages::{
@@ -46,10 +46,20 @@ pub(super) fn is_in(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     }
 }
 
+fn branch(request: &TxnRequest, succeeded: bool) -> impl Iterator<Item = &Request> {
+    let operations = if succeeded { &request.success } else { &request.failure };
+    operations.iter().map(|operation| operation.request.as_ref().expect("an operation"))
+}
+
 impl Keyspace {
     pub(super) fn new(version: Version, revision: i64) -> Self {
         let (keys, changes, deletions) = Default::default();
         Self { version, revision, compacted: 0, keys, changes, deletions }
+    }
+
+    /// A copy without the history.
+    pub(super) fn compacted_copy(&self) -> Self {
+        Self { compacted: self.revision, keys: self.keys.clone(), ..Self::new(self.version, self.revision) }
     }
 
     /// The current keys of a range, in key order.
@@ -124,22 +134,21 @@ impl Keyspace {
         found.all(holds_for)
     }
 
-    /// Lists the operations that will run, and whether each is nested. etcd makes all comparisons before any write.
+    /// Makes all comparisons, also the nested ones, and lists the operations that will run. etcd does so before any write.
     fn choose<'a>(
         &self,
         request: &'a TxnRequest,
-        is_nested: bool,
-        chosen: &mut Vec<(&'a Request, bool)>,
-    ) -> bool {
+        outcomes: &mut VecDeque<bool>,
+        chosen: &mut Vec<&'a Request>,
+    ) {
         let succeeded = request.compare.iter().all(|compare| self.satisfies(compare));
-        for operation in if succeeded { &request.success } else { &request.failure } {
-            let operation = operation.request.as_ref().expect("an operation");
-            chosen.push((operation, is_nested));
+        outcomes.push_back(succeeded);
+        for operation in branch(request, succeeded) {
+            chosen.push(operation);
             if let Request::Txn(nested) = operation {
-                self.choose(nested, true, chosen);
+                self.choose(nested, outcomes, chosen);
             }
         }
-        succeeded
     }
 
     /// Runs a transaction. All its writes get the same revision.
@@ -148,9 +157,9 @@ impl Keyspace {
         request: &TxnRequest,
         has_lease: impl Fn(i64) -> bool,
     ) -> Result<TxnResponse, Refusal> {
-        let mut operations = Vec::new();
-        let succeeded = self.choose(request, false, &mut operations);
-        for (operation, _) in &operations {
+        let (mut outcomes, mut operations) = Default::default();
+        self.choose(request, &mut outcomes, &mut operations);
+        for operation in operations {
             match operation {
                 Request::Range(range) => self.check_revision(range.revision)?,
                 Request::Put(put) if put.lease != 0 && !has_lease(put.lease) => return Err(Refusal::NoLease),
@@ -160,20 +169,27 @@ impl Keyspace {
                 Request::Put(_) | Request::Delete(_) | Request::Txn(_) => {}
             }
         }
-        let (revision, mut responses) = (self.revision + 1, Vec::new());
-        for (operation, is_nested) in operations {
+        let response = self.run(request, &mut outcomes, self.revision + 1)?;
+        Ok(TxnResponse { header: Some(self.header()), ..response })
+    }
+
+    fn run(
+        &mut self,
+        request: &TxnRequest,
+        outcomes: &mut VecDeque<bool>,
+        revision: i64,
+    ) -> Result<TxnResponse, Refusal> {
+        let (succeeded, mut responses) = (outcomes.pop_front().expect("an outcome"), Vec::new());
+        for operation in branch(request, succeeded) {
             let response = match operation {
-                Request::Range(range) => Some(Response::Range(self.range(range)?)),
-                Request::Put(put) => Some(Response::Put(self.put(put, revision))),
-                Request::Delete(delete) => Some(Response::Delete(self.delete(&delete.key, revision))),
-                // The client does not decode it.
-                Request::Txn(_) => None,
+                Request::Range(range) => Response::Range(self.range(range)?),
+                Request::Put(put) => Response::Put(self.put(put, revision)),
+                Request::Delete(delete) => Response::Delete(self.delete(&delete.key, revision)),
+                Request::Txn(nested) => Response::Txn(self.run(nested, outcomes, revision)?),
             };
-            if !is_nested {
-                responses.push(ResponseOp { response });
-            }
+            responses.push(ResponseOp { response: Some(response) });
         }
-        Ok(TxnResponse { header: Some(self.header()), succeeded, responses })
+        Ok(TxnResponse { header: Some(Header::default()), succeeded, responses })
     }
 
     fn put(&mut self, request: &PutRequest, revision: i64) -> PutResponse {

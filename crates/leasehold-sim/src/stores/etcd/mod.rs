@@ -10,6 +10,7 @@ mod messages;
 mod model;
 pub mod recording;
 mod refusal;
+mod restore;
 mod service;
 mod summary;
 
@@ -36,6 +37,7 @@ pub use keyspace::Version;
 use messages::{RequestOp, TxnRequest};
 use model::Command;
 use recording::Origin;
+pub use restore::Backup;
 
 /// One member, or three.
 #[derive(Debug)]
@@ -141,6 +143,22 @@ impl Etcd {
         self.cluster.stuck.replace(members.to_vec());
     }
 
+    /// Saves the keys and leases, like `etcdctl snapshot save`.
+    pub fn backup(&self) -> Backup {
+        Backup::of(&self.cluster)
+    }
+
+    /// Stops all members, which are back after `outage` with this backup, or else empty. Their Raft terms repeat.
+    pub fn restore(&self, backup: Option<Backup>, outage: Duration) {
+        restore::go_back(&self.cluster, backup, cluster::FIRST_TERM, outage);
+    }
+
+    /// Advances the revision by this many writes to an unrelated key.
+    pub fn write_elsewhere(&self, count: usize) {
+        let put = TxnRequest::unconditional(vec![RequestOp::put(b"other".into(), Vec::new(), 0)]);
+        (0..count).for_each(|_| drop(self.cluster.apply(&Command::Txn(put.clone()))));
+    }
+
     /// Loses all further events of the present watches.
     pub fn mute_watches(&self) {
         self.cluster.watchers.take();
@@ -208,6 +226,15 @@ impl Backend for Etcd {
 
     fn waiters(&self, name: &Name) -> Vec<ClaimId> {
         self.queue(name).1.into_iter().filter_map(|place| place.id).collect()
+    }
+
+    fn token_lag(&self) -> Duration {
+        // A token is a revision, and has nothing to do with the time.
+        Duration::MAX
+    }
+
+    fn renews_restored_waiters(&self) -> bool {
+        self.cluster.restores.get() > 0
     }
 
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {

@@ -97,6 +97,12 @@ impl Model {
         Self { keyspace, leases: BTreeMap::new(), watches: BTreeMap::new(), is_full: false }
     }
 
+    /// A copy of the keys and leases.
+    pub(super) fn backup(&self) -> Self {
+        let (keyspace, leases) = (self.keyspace.compacted_copy(), self.leases.clone());
+        Self { keyspace, leases, watches: BTreeMap::new(), is_full: false }
+    }
+
     pub(super) fn apply(&mut self, command: &Command, now: Duration) -> Result<Reply, Refusal> {
         if self.is_full && command.needs_space() {
             return Err(Refusal::NoSpace);

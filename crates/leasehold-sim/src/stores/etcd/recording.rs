@@ -108,21 +108,26 @@ pub fn revision_in(reply: &[u8]) -> i64 {
     decode::<TxnResponse>(reply).revision()
 }
 
+fn anonymize(header: &mut Option<Header>) {
+    *header = header.take().map(|Header { revision, .. }| Header { revision, ..Header::default() });
+}
+
+fn anonymize_all(txn: &mut TxnResponse) {
+    anonymize(&mut txn.header);
+    for response in &mut txn.responses {
+        match &mut response.response {
+            Some(Response::Range(range)) => anonymize(&mut range.header),
+            Some(Response::Txn(nested)) => anonymize_all(nested),
+            _ => {}
+        }
+    }
+}
+
 /// Removes what depends on the server's identity or clock.
 fn normalized(mut reply: Reply) -> Reply {
-    let anonymize = |header: &mut Option<Header>| {
-        *header = header.take().map(|Header { revision, .. }| Header { revision, ..Header::default() });
-    };
     match &mut reply {
         Reply::Range(range) => anonymize(&mut range.header),
-        Reply::Txn(txn) => {
-            anonymize(&mut txn.header);
-            for response in &mut txn.responses {
-                if let Some(Response::Range(range)) = &mut response.response {
-                    anonymize(&mut range.header);
-                }
-            }
-        }
+        Reply::Txn(txn) => anonymize_all(txn),
         Reply::Grant(LeaseGrantResponse { header, ttl, .. }) => {
             *header = None;
             *ttl = 0;

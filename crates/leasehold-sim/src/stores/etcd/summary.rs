@@ -78,6 +78,7 @@ pub(super) fn summary(command: &Command, reply: &Result<Reply, Refusal>) -> Stri
         Ok(Reply::Txn(txn)) => {
             let reads = list(&txn.responses, |it| match &it.response {
                 Some(Response::Range(range)) => found(range),
+                Some(Response::Txn(nested)) => list(&nested.clone().into_keys(), |kv| key(&kv.key)),
                 _ => "ok".into(),
             });
             format!("{} at {} {reads}", txn.succeeded, txn.revision())

@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::EtcdStore;
-use super::claims::{Basis, Entry, HolderHint};
+use super::claims::{Basis, Entry};
 use super::create::{Arrival, Setback};
 use super::error::CallError;
 use super::keys::{Position, holder, token};
 use super::leases::{Etcd, Lease};
-use super::placement::{Glimpse, Placement, Precision};
-use super::queue::MAX_TRACKED;
+use super::placement::{Glimpse, Precision};
+use super::proof::Proof;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, check_mode, check_record, check_ttl};
 use crate::stores::shared_lease::Seat;
 use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Result, Ticket};
 
-/// An attempt is repeated if its lease expired or the keys of nested names interfered.
+/// An attempt is repeated if its lease expired, its proof failed, or the keys of nested names interfered.
 const MAX_ATTEMPTS: usize = 8;
 
 /// A shared lease's remaining time is rounded down to a multiple of its TTL divided by this.
@@ -58,14 +58,11 @@ impl EtcdStore {
         let (entry, deadline) = (self.claims.get_or_insert(claim), self.client.deadline(Some(ttl)));
         entry.extend(started.plus(ttl)).ok_or_else(Error::spent_claim)?;
         let submission = Submission { store: self, claim, entry, ttl, started, deadline };
-        let (reply, has_key) = match submission.arrive().await {
-            Ok((arrival, basis)) => {
-                let reply = submission.reply(arrival, &basis).await;
-                let has_key = matches!(reply, Ok(Acquired::Granted(_) | Acquired::Queued(_)));
-                (reply, has_key)
-            }
+        let reply = submission.run().await;
+        let has_key = match &reply {
+            Ok(reply) => !matches!(reply, Acquired::Busy(_)),
             // A resubmitted claim still has its key, which nothing would delete if it were forgotten.
-            Err(error) => (Err(error), submission.entry.created().is_some()),
+            Err(_) => submission.entry.created().is_some(),
         };
         if !has_key && !reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unknown) {
             self.forget_unless_doubtful(&submission.entry);
@@ -76,13 +73,13 @@ impl EtcdStore {
 
 /// Creating the key.
 impl Submission<'_> {
-    /// Submits the claim on a live lease, until it has arrived at the lock.
-    async fn arrive(&self) -> Result<(Arrival, Basis)> {
+    /// Submits the claim on a live lease, until it has a definite answer.
+    async fn run(&self) -> Result<Acquired> {
         for _ in 0..MAX_ATTEMPTS {
             let basis = self.live_lease().await?;
             self.check_live()?;
-            match self.send(&basis.lease).await {
-                Ok(arrival) => return Ok((arrival, basis)),
+            match self.attempt(&basis).await {
+                Ok(reply) => return Ok(reply),
                 Err(setback) => self.recover(setback, &basis.lease).await?,
             }
         }
@@ -178,30 +175,35 @@ impl Submission<'_> {
     }
 
     async fn withdraw(&self) -> Result<()> {
-        self.store.retract(&self.entry, self.deadline).await
+        self.store.retract(&self.entry, self.deadline).await?;
+        self.entry.lose_place();
+        Ok(())
     }
 }
 
 /// Replying to the caller.
 impl Submission<'_> {
-    async fn reply(&self, arrival: Arrival, basis: &Basis) -> Result<Acquired> {
+    async fn attempt(&self, basis: &Basis) -> Result<Acquired, Setback> {
+        let arrival = self.send(&basis.lease).await?;
         let granted = self.entry.progress().place.granted();
         match arrival {
             Arrival::Busy(first) => Ok(Acquired::Busy(holder(&first))),
-            Arrival::Holds(created) => self.grant(basis, created),
-            // A holder remains one, and must not be withdrawn because the queue cannot be read.
-            Arrival::Queued(created, _) if granted == Some(created) => self.grant(basis, created),
-            Arrival::Queued(created, glimpse) => self.reply_from_queue(basis, created, glimpse).await,
+            Arrival::Holds(proof) => Ok(self.grant(basis, &proof)?),
+            // A backup may show a holder's key still waiting. But a holder is not withdrawn because a read fails.
+            Arrival::Queued(own, _) if granted == Some(own.created) => {
+                self.grant_if_proved(basis, self.store.prove(&self.entry, own, basis).await?)
+            }
+            Arrival::Queued(own, glimpse) => self.reply_from_queue(basis, own, glimpse).await,
         }
     }
 
-    async fn reply_from_queue(&self, basis: &Basis, created: i64, glimpse: Glimpse) -> Result<Acquired> {
+    async fn reply_from_queue(
+        &self,
+        basis: &Basis,
+        own: Position,
+        glimpse: Glimpse,
+    ) -> Result<Acquired, Setback> {
         let Self { store, claim, entry, deadline, .. } = self;
-        let own = {
-            let mut progress = entry.progress();
-            progress.place.found(created);
-            progress.position().ok_or_else(Error::spent_claim)?
-        };
         let ticket = Ticket::new(claim).with_session(basis.lease.id.cast_unsigned());
         let is_member_try = !claim.queue && !entry.mode.is_exclusive();
         let placement = if is_member_try {
@@ -211,27 +213,41 @@ impl Submission<'_> {
         };
         let placement = match placement {
             Ok(placement) => placement,
-            // The claim is queued even though its position is unknown.
-            Err(error) if error.is_transient() && claim.queue => return Ok(Acquired::Queued(ticket)),
-            // The key must not stay behind on a lease that other claims keep alive.
-            Err(error) => return self.withdraw().await.and(Err(error)),
+            Err(error) => return self.reply_without_place(ticket, error).await,
         };
         let holder = placement.holder.as_ref().map(holder);
         match placement.waiters.map(|waiters| waiters as u64) {
-            // The claims ahead are compatible, or have left in the meantime.
-            None => self.grant(basis, created),
+            // The claims ahead seem to be compatible, or to have left in the meantime.
+            None => match store.prove(entry, own, basis).await {
+                Ok(proof) => self.grant_if_proved(basis, proof),
+                Err(error) => self.reply_without_place(ticket, error).await,
+            },
             Some(_) if is_member_try => Ok(Acquired::Busy(holder.unwrap_or_default())),
             Some(waiters) if claim.queue_limit.is_some_and(|limit| waiters >= u64::from(limit)) => {
-                self.withdraw().await.and(Err(Error::queue_full(waiters)))
+                self.withdraw().await?;
+                Err(Error::queue_full(waiters).into())
             }
             Some(_) if !claim.queue => {
-                self.withdraw().await.map(|()| Acquired::Busy(holder.unwrap_or_default()))
+                self.withdraw().await?;
+                Ok(Acquired::Busy(holder.unwrap_or_default()))
             }
             Some(waiters) => {
-                self.prepare_to_wait(own, placement);
+                if entry.mode.is_exclusive() {
+                    entry.progress().place.wait_behind(own.created, placement.ahead);
+                }
                 Ok(Acquired::Queued(ticket.with_ahead(waiters).with_holder(holder)))
             }
         }
+    }
+
+    /// Replies for a claim that has a key, but could not read the queue.
+    async fn reply_without_place(&self, ticket: Ticket, error: Error) -> Result<Acquired, Setback> {
+        if error.is_transient() && self.claim.queue {
+            return Ok(Acquired::Queued(ticket));
+        }
+        // The key must not stay behind on a lease that other claims keep alive.
+        self.withdraw().await?;
+        Err(error.into())
     }
 
     fn precision(&self) -> Precision {
@@ -243,27 +259,20 @@ impl Submission<'_> {
         }
     }
 
-    fn prepare_to_wait(&self, own: Position, placement: Placement) {
-        if !self.entry.mode.is_exclusive() {
-            return;
+    /// Starts over if the server has contradicted the snapshot by which the claim seemed to hold the lock.
+    fn grant_if_proved(&self, basis: &Basis, proof: Option<Proof>) -> Result<Acquired, Setback> {
+        if let Some(proof) = proof.filter(|proof| self.entry.owns(basis, proof.key())) {
+            return Ok(self.grant(basis, &proof)?);
         }
-        let mut progress = self.entry.progress();
-        progress.place.wait_behind(own.created, placement.ahead);
-        if progress.holder_hint != HolderHint::Written {
-            let is_long = placement.before >= MAX_TRACKED;
-            progress.holder_hint = if is_long { HolderHint::Wanted } else { HolderHint::Unneeded };
-        }
+        self.entry.discard_queue();
+        Err(Setback::Stale)
     }
 
     /// Builds the grant for a claim that holds the lock. Resubmitting a claim does not extend its lease.
-    fn grant(&self, Basis { lease, term }: &Basis, created: i64) -> Result<Acquired> {
-        let limit = {
-            let mut progress = self.entry.progress();
-            progress.place.found(created);
-            progress.place.hold(created);
-            progress.life.extend(term.end()).ok_or_else(Error::spent_claim)?;
-            progress.limit(Duration::MAX, self.started)
-        };
+    fn grant(&self, basis: &Basis, proof: &Proof) -> Result<Acquired> {
+        self.entry.accept(proof, basis).ok_or_else(Error::spent_claim)?;
+        let (Basis { lease, term }, created) = (basis, proof.key().create_revision);
+        let limit = self.entry.progress().limit(Duration::MAX, self.started);
         let remaining = term.rest(self.started);
         // Round down, so that locks acquired in quick succession get the same TTL and are renewed together.
         let step = u64::try_from((term.ttl / GRANT_STEPS).as_nanos()).unwrap_or(u64::MAX).max(1);

@@ -12,19 +12,19 @@ use futures_util::future::{join_all, select_all};
 use tokio::sync::{mpsc, watch};
 
 use super::EtcdStore;
+use super::cache::{Subscriber, Subscription};
 use super::claims::Entry;
 use super::connection::MAX_BATCH;
 use super::holders::LiveQueue;
 use super::keys::Position;
-use super::messages::RangeRequest;
-use super::queue::{Queue, Subscriber, Subscription};
-use super::waiting::{hand_off, next_poll, own_lease, pause_before_retry};
+use super::queue::Queue;
+use super::waiting::{hand_off, next_poll, pause_before_retry};
 use super::watches::Watch;
 use crate::clock;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::store::Woken;
 use crate::store::flight::runtime_shut_down;
-use crate::types::{Error, Mode, Name, Result};
+use crate::types::{Mode, Name, Result};
 
 /// A waiter is far from the head if the waiters ahead outnumber the keys that it would watch by this factor.
 const FAR: usize = 2;
@@ -53,19 +53,14 @@ impl EtcdStore {
             entry.progress().place.subscribe(subscription.clone());
             let basis = entry.basis()?;
             if let Ok(found) = self.poller.read(&self.client, key.clone()).await {
-                own_lease(entry, own, &basis, found)?;
+                found.filter(|kv| entry.owns(&basis, kv))?;
             }
         }
-        // Events can be late, so confirm that the key still exists.
         loop {
             let basis = entry.basis()?;
-            let deadline = self.client.deadline(Some(basis.lease.ttl()));
-            match self.client.read(RangeRequest::one(&key), deadline).await.map_err(Error::from) {
+            match self.prove(entry, own, &basis).await {
                 Err(error) if error.is_transient() => pause_before_retry().await,
-                reply => {
-                    let lease = own_lease(entry, own, &basis, reply.ok()?.into_first())?;
-                    return Some(hand_off(entry, own, lease, basis.term));
-                }
+                proof => return hand_off(entry, &proof.ok()??, &basis),
             }
         }
     }
@@ -244,7 +239,7 @@ impl QueueWatcher {
         Ok(Ended::Interrupted)
     }
 
-    /// Wakes the waiters that hold the lock, and returns the first of the others.
+    /// Wakes the waiters that seem to hold the lock, and returns the first of the others.
     fn first_waiter(&mut self) -> Option<Position> {
         self.waiters.extend(std::iter::from_fn(|| self.inbox.try_recv().ok()));
         self.wake_holders();
@@ -284,7 +279,7 @@ impl QueueWatcher {
         self.reload().await.map(|()| i64::MAX)
     }
 
-    /// Wakes the waiters that hold the lock.
+    /// Wakes the waiters that seem to hold the lock. Each then needs its proof.
     fn wake_holders(&mut self) {
         let queue = locked(&self.queue);
         let mut unblocked = Vec::new();

@@ -5,11 +5,12 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::attention::{Attention, Response};
+use super::cache::{QueueCache, Queues};
 use super::keys::{self, Keyspace, Position};
 use super::leases::{Etcd, Lease, foreign_lease, seconds};
 use super::messages::KeyValue;
 use super::place::Place;
-use super::queue::{QueueCache, Queues};
+use super::proof::Proof;
 use super::suffix;
 use crate::clock::collections::HashMap;
 use crate::clock::host::{self, Branch};
@@ -39,7 +40,6 @@ pub(super) struct Progress {
     /// The tasks that wait for the grant.
     waiters: Vec<Arc<Attention>>,
     pub(super) queue: Option<Arc<QueueCache>>,
-    pub(super) holder_hint: HolderHint,
     pub(super) wait_key: Option<WaitKey>,
 }
 
@@ -62,16 +62,6 @@ pub(super) struct Basis {
     pub(super) term: Term,
 }
 
-/// The claim's [`Keyspace::holder`] key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HolderHint {
-    Unneeded,
-    /// The claim joined a long queue, so it writes the hint when it is granted.
-    Wanted,
-    /// The write has been sent, or is about to be. The release deletes the hint.
-    Written,
-}
-
 /// The claim's [`Keyspace::wait`] key, which the release deletes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct WaitKey {
@@ -84,8 +74,7 @@ pub(super) struct WaitKey {
 
 impl Progress {
     fn new(key: Option<Key>, place: Place, life: Life) -> Mutex<Self> {
-        let (waiters, holder_hint) = (Vec::new(), HolderHint::Unneeded);
-        Mutex::new(Self { key, place, life, waiters, queue: None, holder_hint, wait_key: None })
+        Mutex::new(Self { key, place, life, waiters: Vec::new(), queue: None, wait_key: None })
     }
 
     pub(super) fn suffix(&self) -> Option<i64> {
@@ -118,6 +107,16 @@ impl Progress {
         self.key.as_mut().filter(|_| self.place.created() == Some(seen.create_revision))
     }
 
+    /// Drops what the claim and its process have cached about the queue, which a restore may have made wrong.
+    fn discard_queue(&mut self) {
+        if let Some(cache) = self.queue.take() {
+            cache.discard();
+        }
+        if let Some(created) = self.place.created() {
+            self.place = Place::Created { created };
+        }
+    }
+
     fn extend_by_one_lease(&mut self, now: Instant) {
         self.life.extend(now.plus(self.lease().map_or(Duration::ZERO, |lease| lease.ttl())));
     }
@@ -143,6 +142,11 @@ impl Entry {
         Some(keyspace.key(&self.name, suffix))
     }
 
+    /// The claim's wait key, if it may have been written.
+    pub(super) fn wait_key(&self) -> Option<Vec<u8>> {
+        self.progress().wait_key.as_ref().map(|wait| wait.key.clone())
+    }
+
     /// The key's create revision, once known.
     pub(super) fn created(&self) -> Option<i64> {
         self.progress().place.created()
@@ -162,13 +166,54 @@ impl Entry {
         self.progress().lease().map(|lease| Basis { lease: lease.clone(), term: lease.term() })
     }
 
-    /// Whether `lease` is that of `basis`, or one to which this store has moved the key, or is moving it.
-    pub(super) fn is_own_lease(&self, basis: &Basis, lease: i64) -> bool {
-        basis.lease.id == lease || self.progress().leases().any(|it| it.id == lease && !it.is_foreign)
+    /// Whether a key's value names this claim. A member's slot follows from its ID, so another process may have
+    /// created the key for the same claim.
+    pub(super) fn is_named_by(&self, kv: &KeyValue) -> bool {
+        if self.mode.is_exclusive() {
+            keys::claim_in(&kv.value) == Some(self.id)
+        } else {
+            kv.value == self.value
+        }
+    }
+
+    /// Whether `lease` is the one that the key had `before` a request, or one to which this store has moved the key
+    /// since, or is moving it.
+    pub(super) fn is_own_lease(&self, before: i64, lease: i64) -> bool {
+        before == lease || self.progress().leases().any(|it| it.id == lease && !it.is_foreign)
+    }
+
+    /// Whether a key that was read after `basis` was taken is the claim's own, on its own lease.
+    pub(super) fn owns(&self, basis: &Basis, kv: &KeyValue) -> bool {
+        self.created() == Some(kv.create_revision)
+            && self.is_named_by(kv)
+            && self.is_own_lease(basis.lease.id, kv.lease)
+    }
+
+    /// Makes the claim a holder. `basis` must have been taken before the request that gave the proof.
+    ///
+    /// Returns `None` if the key belongs to another claim or is on an unknown lease, or if the claim's life is over.
+    pub(super) fn accept(&self, proof: &Proof, basis: &Basis) -> Option<()> {
+        if !self.owns(basis, proof.key()) {
+            return None;
+        }
+        let mut progress = self.progress();
+        progress.life.extend(basis.term.end())?;
+        progress.place.hold(proof);
+        Some(())
     }
 
     pub(super) fn queue(&self, queues: &Queues) -> Arc<QueueCache> {
         self.progress().queue.get_or_insert_with(|| queues.of(&self.name)).clone()
+    }
+
+    /// Call it when the server has contradicted the cached queue.
+    pub(super) fn discard_queue(&self) {
+        self.progress().discard_queue();
+    }
+
+    /// Records that the claim's key has been deleted.
+    pub(super) fn lose_place(&self) {
+        drop(self.start_over());
     }
 
     /// Prepares to create the key again, at the back of the queue.
@@ -210,14 +255,19 @@ impl Entry {
         }
     }
 
-    /// Records the key that a submission has created or found. Returns false if that is a new key on a lease which
-    /// the claim has abandoned since the request that created it.
-    pub(super) fn accept_key(&self, created: i64, lease: i64) -> bool {
-        let mut progress = self.progress();
-        let is_known = progress.place.created() == Some(created);
-        let Some(key) = &mut progress.key else { return true };
-        key.modified = key.modified.max(created);
-        is_known || key.tenancy.lease().id == lease
+    /// Records a key that no earlier reply has shown. Returns false if it is on a lease which the claim has abandoned
+    /// since the request that created it.
+    pub(super) fn accept_new_key(&self, found: &KeyValue) -> bool {
+        let mut progress = self.start_over();
+        progress.discard_queue();
+        if let Some(key) = &mut progress.key {
+            if key.tenancy.lease().id != found.lease {
+                return false;
+            }
+            key.modified = found.mod_revision;
+        }
+        progress.place = Place::Created { created: found.create_revision };
+        true
     }
 
     /// Records a reply that shows the key, unless a newer one has. Returns the leases that it can no longer be on.

@@ -1,26 +1,37 @@
 //! The transaction that creates a claim's key, and its forms for an exclusive claim. Members use `join`.
 
-use std::sync::Arc;
-
 use super::EtcdStore;
 use super::claims::Entry;
 use super::error::CallError;
-use super::keys::claim_in;
+use super::keys::Position;
 use super::messages::{Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest};
 use super::placement::{Extent, Glimpse, PREVIEW_KEYS};
-use super::queue::Queue;
+use super::proof::{Evidence, Proof};
 use crate::clock::Instant;
 use crate::types::Error;
 
 /// What a claim finds at the lock.
 #[derive(Debug)]
 pub(super) enum Arrival {
-    /// Its key, created at this revision, holds the lock.
-    Holds(i64),
-    /// Its key, created at this revision, is behind others. A member may still be able to join them.
-    Queued(i64, Glimpse),
+    /// Its key holds the lock.
+    Holds(Proof),
+    /// Its key may be behind others. A member may still be able to join them.
+    Queued(Position, Glimpse),
     /// This other key holds the lock, and none was created.
     Busy(KeyValue),
+}
+
+impl Arrival {
+    /// Judges a reply that has shown the whole queue.
+    pub(super) fn in_queue(evidence: Evidence<'_>, own: Position) -> Self {
+        if let Some(proof) = evidence.prove(own) {
+            return Self::Holds(proof);
+        }
+        Self::Queued(
+            own,
+            Glimpse { revision: evidence.queue.revision, extent: Extent::Whole(evidence.queue) },
+        )
+    }
 }
 
 /// Why a transaction ended without an [`Arrival`].
@@ -30,7 +41,7 @@ pub(super) enum Setback {
     Withdrawn,
     /// Another claim owns the key, so this one needs a different lease or slot.
     KeyInUse,
-    /// The key was created on a lease that the claim has abandoned since.
+    /// The key was created on a lease that the claim has abandoned since, or it does not hold the lock after all.
     Stale,
     /// The keys of nested names hide the lock's state.
     Obscured,
@@ -55,8 +66,8 @@ pub(super) struct Creation {
 
 /// The reply to a [`Creation`].
 pub(super) struct Created {
-    /// The create revision of the claim's key, which an earlier request may have created.
-    pub(super) own: Option<i64>,
+    /// The claim's key, which an earlier request may have created.
+    pub(super) own: Option<(Position, KeyValue)>,
     pub(super) is_new: bool,
     pub(super) revision: i64,
     /// The oldest key, if it was read and does not belong to a nested name.
@@ -85,27 +96,27 @@ impl EtcdStore {
             failure.push(RangeRequest::oldest_first(self.keyspace.span(&entry.name)).at_most(1).into());
         }
         failure.extend(reads.iter().cloned());
-        let success = [RequestOp::put(key, entry.value.clone(), lease)].into_iter().chain(reads).collect();
+        let put = RequestOp::put(key.clone(), entry.value.clone(), lease);
+        let success = [put].into_iter().chain(reads).collect();
 
         let reply = self.client.claim(TxnRequest { compare, success, failure }, deadline).await?;
         let (is_new, revision) = (reply.succeeded, reply.revision());
         let mut reads = reply.into_ranges().collect::<Vec<_>>().into_iter();
-        if is_new && !entry.accept_key(revision, lease) {
-            return Err(Setback::Stale);
-        }
-        if is_new {
-            return Ok(Created { own: Some(revision), is_new, revision, oldest: None, reads });
-        }
         let mut next = || reads.next().and_then(RangeResponse::into_first);
-        let own = match (next(), next()) {
-            (Some(_tombstone), _) => return Err(Setback::Withdrawn),
-            (None, Some(own)) if !is_key_of(entry, &own) => return Err(Setback::KeyInUse),
-            (None, Some(own)) if !entry.accept_key(own.create_revision, own.lease) => {
-                return Err(Setback::Stale);
-            }
-            (None, own) => own.map(|own| own.create_revision),
+        let own = if is_new {
+            let value = entry.value.clone();
+            Some(KeyValue { key, create_revision: revision, mod_revision: revision, value, lease })
+        } else if next().is_some() {
+            return Err(Setback::Withdrawn);
+        } else {
+            next()
         };
-        let oldest = reads_oldest.then(next).flatten().filter(|kv| self.keyspace.is_of(&entry.name, &kv.key));
+        if let Some(own) = &own {
+            check_key(entry, own, is_new, lease)?;
+        }
+        let own = own.map(|own| (Position { created: own.create_revision, suffix }, own));
+        let oldest = (reads_oldest && !is_new).then(next).flatten();
+        let oldest = oldest.filter(|kv| self.keyspace.is_of(&entry.name, &kv.key));
         Ok(Created { own, is_new, revision, oldest, reads })
     }
 
@@ -114,15 +125,11 @@ impl EtcdStore {
         let preview = RangeRequest::all(self.keyspace.span(&entry.name)).at_most(PREVIEW_KEYS);
         let creation = Creation { reads: vec![preview.into()], ..Creation::default() };
         let Created { own, revision, mut reads, .. } = self.create_key(entry, creation, deadline).await?;
-        let (created, preview) = (own.ok_or(Setback::Obscured)?, reads.next().unwrap_or_default());
+        let ((own, _), preview) = (own.ok_or(Setback::Obscured)?, reads.next().unwrap_or_default());
         if preview.more {
-            return Ok(Arrival::Queued(created, Glimpse { revision, extent: Extent::Count(preview.count) }));
+            return Ok(Arrival::Queued(own, Glimpse { revision, extent: Extent::Count(preview.count) }));
         }
-        let queue = Queue::new(&self.keyspace, &entry.name, &preview.kvs, revision);
-        if queue.count_before(created) == 0 {
-            return Ok(Arrival::Holds(created));
-        }
-        Ok(Arrival::Queued(created, Glimpse { revision, extent: Extent::Whole(Arc::new(queue)) }))
+        Ok(Arrival::in_queue(Evidence::new(&self.keyspace, &entry.name, preview.kvs, revision), own))
     }
 
     /// Creates the key only if the lock has no other.
@@ -142,27 +149,41 @@ impl EtcdStore {
     async fn acquire_if_no_key_after(
         &self,
         entry: &Entry,
-        revision: i64,
+        after: i64,
         deadline: Instant,
     ) -> Result<Arrival, Setback> {
-        let conditions = vec![Compare::all_created_before(self.keyspace.span(&entry.name), revision + 1)];
-        let creation = Creation { conditions, reads_oldest: true, ..Creation::default() };
-        let Created { own, is_new, revision, oldest, .. } =
+        let span = self.keyspace.span(&entry.name);
+        // Only the condition that there is no key at all proves anything, because a restore may have followed the read
+        // that gave `after`. So the other form reads the keys again.
+        let keys = (after > 0).then(|| RangeRequest::all(span.clone()).without_values().into());
+        let conditions = vec![Compare::all_created_before(span, after + 1)];
+        let creation = Creation { conditions, reads: Vec::from_iter(keys), reads_oldest: true };
+        let Created { own, is_new, revision, oldest, reads } =
             self.create_key(entry, creation, deadline).await?;
-        match (own, oldest) {
-            (Some(created), _) if is_new => Ok(Arrival::Holds(created)),
-            (Some(created), Some(oldest)) if oldest.create_revision == created => Ok(Arrival::Holds(created)),
-            // Without a count, the queue is read.
-            (Some(created), _) => {
-                Ok(Arrival::Queued(created, Glimpse { revision, extent: Extent::Count(0) }))
+        let Some((own, key)) = own else { return oldest.map(Arrival::Busy).ok_or(Setback::Obscured) };
+        if is_new || oldest.as_ref() == Some(&key) {
+            let keys = [key].into_iter().chain(reads.flat_map(|range| range.kvs)).collect();
+            if let Some(proof) = Evidence::new(&self.keyspace, &entry.name, keys, revision).prove(own) {
+                return Ok(Arrival::Holds(proof));
             }
-            (None, Some(oldest)) => Ok(Arrival::Busy(oldest)),
-            (None, None) => Err(Setback::Obscured),
         }
+        // Without a count, the queue is read.
+        Ok(Arrival::Queued(own, Glimpse { revision, extent: Extent::Count(0) }))
     }
 }
 
-/// A member's slot follows from its ID, so another process may have created the key for the same claim.
-fn is_key_of(entry: &Entry, kv: &KeyValue) -> bool {
-    if entry.mode.is_exclusive() { claim_in(&kv.value) == Some(entry.id) } else { kv.value == entry.value }
+/// Checks the key that a transaction has created or found, and records it. `lease` is the one that it was sent with.
+fn check_key(entry: &Entry, key: &KeyValue, is_new: bool, lease: i64) -> Result<(), Setback> {
+    if !entry.is_named_by(key) {
+        return Err(Setback::KeyInUse);
+    }
+    // After a restore, a new key can get the revision of the old one.
+    if is_new || entry.created() != Some(key.create_revision) {
+        return if entry.accept_new_key(key) { Ok(()) } else { Err(Setback::Stale) };
+    }
+    // Another process has moved the key, or a restore has undone a move, so the end of its lease is unknown.
+    if !entry.is_own_lease(lease, key.lease) {
+        return Err(Error::spent_claim().into());
+    }
+    Ok(())
 }

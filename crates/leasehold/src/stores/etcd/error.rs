@@ -99,8 +99,8 @@ pub(super) fn classify(status: Status, user: Option<&str>) -> Failure {
         let error = Error::unknown("etcd did not reply to the request");
         return Failure::Unknown(error.caused_by(Reason(status)));
     }
-    if has("has been compacted") {
-        let message = "etcd has compacted the requested revision";
+    if has("has been compacted") || has("is a future revision") {
+        let message = "etcd no longer has the requested revision";
         return Failure::Final(Error::unavailable(message).caused_by(Reason(status)).into());
     }
     if has("too many requests") {

@@ -1,7 +1,7 @@
 //! Which keys hold a lock: the longest prefix of the queue in which each key can join those before it.
 //!
 //! Keys join only at the back, and deleting one never blocks another. So a holder remains one until its key is
-//! deleted, and a view that misses deletions never admits a claim too early.
+//! deleted, unless a restore brings back older keys.
 
 use std::collections::BTreeSet;
 

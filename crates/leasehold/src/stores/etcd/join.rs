@@ -1,14 +1,12 @@
 //! Acquiring a read lock or permits: one transaction creates the key and reads the keys of other modes.
 
-use std::sync::Arc;
-
 use super::EtcdStore;
 use super::claims::Entry;
 use super::create::{Arrival, Created, Creation, Setback};
 use super::keys::{Position, mode_of};
 use super::messages::{Compare, KeyValue, RangeRequest, RangeResponse};
 use super::placement::{Extent, Glimpse, Placement};
-use super::queue::Queue;
+use super::proof::{Evidence, Proof};
 use crate::clock::Instant;
 use crate::types::{Claim, Mode, Result};
 
@@ -31,7 +29,7 @@ impl EtcdStore {
             let Created { own, is_new, revision, .. } =
                 self.create_key(entry, Creation::default(), deadline).await?;
             let extent = if is_new { Extent::Earlier(crowd) } else { Extent::Uncounted };
-            return Ok(Arrival::Queued(own.ok_or(Setback::Obscured)?, Glimpse { revision, extent }));
+            return Ok(Arrival::Queued(own.ok_or(Setback::Obscured)?.0, Glimpse { revision, extent }));
         }
         if entry.mode == Mode::Shared && !claim.queue {
             match self.send_join(entry, true, deadline).await {
@@ -70,11 +68,14 @@ impl EtcdStore {
         let is_claim = |kv: &KeyValue| self.keyspace.is_of(&entry.name, &kv.key);
         let others = before.kvs.iter().chain(&after.kvs);
         let other_modes: Vec<Mode> = others.filter(|kv| is_claim(kv)).map(|kv| mode_of(&kv.key)).collect();
-        let Some(created) = own else {
+        let Some((own, key)) = own else {
             return oldest.filter(|_| !other_modes.is_empty()).map(Arrival::Busy).ok_or(Setback::Obscured);
         };
-        if !before.more && !after.more && all_hold(entry.mode, peers.count, &other_modes) {
-            return Ok(Arrival::Holds(created));
+        if !before.more
+            && !after.more
+            && let Some(proof) = Proof::by_count(key, peers.count, &other_modes)
+        {
+            return Ok(Arrival::Holds(proof));
         }
         let extent = if entry.mode == Mode::Shared {
             Extent::Uncounted
@@ -82,9 +83,9 @@ impl EtcdStore {
             Extent::Count(before.count + peers.count + after.count)
         } else {
             let kvs = [before.kvs, peers.kvs, after.kvs].concat();
-            Extent::Whole(Arc::new(Queue::new(&self.keyspace, &entry.name, &kvs, revision)))
+            return Ok(Arrival::in_queue(Evidence::new(&self.keyspace, &entry.name, kvs, revision), own));
         };
-        Ok(Arrival::Queued(created, Glimpse { revision, extent }))
+        Ok(Arrival::Queued(own, Glimpse { revision, extent }))
     }
 
     /// Deletes the key of a member that does not wait, unless it holds the lock by then.
@@ -102,7 +103,7 @@ impl EtcdStore {
         loop {
             let queue = match glimpse.extent {
                 Extent::Whole(queue) => queue,
-                _ => self.queue_at(&entry.queue(&self.queues), glimpse.revision, deadline).await?,
+                _ => self.queue_with(entry, own, glimpse.revision, deadline).await?,
             };
             let placement = Placement::in_queue(&queue, own);
             if queue.holds(own) {
@@ -118,17 +119,4 @@ impl EtcdStore {
             rechecks += 1;
         }
     }
-}
-
-/// Whether `peers` claims of a member's `mode` and the `others` all hold the lock, whatever their order.
-fn all_hold(mode: Mode, peers: i64, others: &[Mode]) -> bool {
-    if mode == Mode::Shared {
-        return others.is_empty();
-    }
-    let permits = |mode: &Mode| i64::from(mode.permits());
-    let taken = peers * permits(&mode) + others.iter().map(permits).sum::<i64>();
-    others
-        .iter()
-        .chain([&mode])
-        .all(|mode| matches!(mode, Mode::Permit { of, .. } if taken <= i64::from(*of)))
 }

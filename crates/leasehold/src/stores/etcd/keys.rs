@@ -11,7 +11,7 @@ use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, RESERVED_
 const MAX_SHOWN_BYTES: usize = 64;
 /// The length of `lh1:<claim ID in hex>:`.
 const HEAD_BYTES: usize = 37;
-/// Separates the prefix from the name in the key of a holder hint.
+/// Separates the prefix from the name in a holder hint, which clients up to version 0.1.6 write.
 const HOLDER: &[u8] = b"/leasehold:holder/";
 /// Follows the TTL in the value of a claim that took the key over by revocation.
 const REVOKER: char = 'r';
@@ -67,6 +67,11 @@ impl Keyspace {
         keys.iter().map(|key| Compare::created_at(&self.key_at(name, *key), key.created)).collect()
     }
 
+    /// The condition that all these keys have been deleted.
+    pub(super) fn are_gone(&self, name: &Name, keys: &[Position]) -> Vec<Compare> {
+        keys.iter().map(|key| Compare::is_gone(&self.key_at(name, *key), key.created)).collect()
+    }
+
     /// The range of the keys of all names that start with `names`.
     pub(super) fn span_of_all(&self, names: &[u8]) -> Span {
         prefix_span([&*self.prefix, names].concat())
@@ -80,11 +85,6 @@ impl Keyspace {
     /// A key that never exists. It is among the tombstones, which every user may write.
     pub(super) fn absent(&self) -> Vec<u8> {
         [&*self.prefix, RESERVED_PREFIX, b"gone/-"].concat()
-    }
-
-    /// The holder hint: a key with the holder's [`Position`], written only when the queue is long.
-    pub(super) fn holder(&self, name: &Name) -> Vec<u8> {
-        [&*self.prefix, &HOLDER[1..], name.as_bytes()].concat()
     }
 
     /// The key that records that a claim of `owner` is waiting. Its value is a [`Wait`].
@@ -124,8 +124,8 @@ impl Keyspace {
         self.key(name, position.suffix)
     }
 
-    /// The lock that `key` is a claim on, if any. Excludes [`holder`](Self::holder) hints under a longer
-    /// prefix, which can look like claims.
+    /// The lock that `key` is a claim on, if any. Excludes holder hints under a longer prefix, which can
+    /// look like claims.
     pub(super) fn name_of(&self, key: &[u8]) -> Option<Name> {
         let is_holder = key.windows(HOLDER.len()).any(|part| part == HOLDER);
         self.split(key).filter(|_| !is_holder).and_then(Name::stored)

@@ -213,7 +213,6 @@ pub(super) enum Request {
     Put(PutRequest),
     #[prost(message, tag = "3")]
     Delete(DeleteRequest),
-    /// Its response is not decoded.
     #[prost(message, tag = "4")]
     Txn(TxnRequest),
 }
@@ -232,11 +231,13 @@ pub(super) enum Response {
     Put(PutResponse),
     #[prost(message, tag = "3")]
     Delete(DeleteResponse),
+    #[prost(message, tag = "4")]
+    Txn(TxnResponse),
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ResponseOp {
-    #[prost(oneof = "Response", tags = "1, 2, 3")]
+    #[prost(oneof = "Response", tags = "1, 2, 3, 4")]
     pub(super) response: Option<Response>,
 }
 
@@ -413,6 +414,20 @@ impl TxnResponse {
             Some(Response::Range(range)) => Some(range),
             _ => None,
         })
+    }
+
+    /// The keys that the transaction's reads have found, followed by those of its nested transactions.
+    pub(super) fn into_keys(self) -> Vec<KeyValue> {
+        let (mut keys, mut nested) = (Vec::new(), Vec::new());
+        for response in self.responses.into_iter().filter_map(|op| op.response) {
+            match response {
+                Response::Range(range) => keys.extend(range.kvs),
+                Response::Txn(txn) => nested.extend(txn.into_keys()),
+                Response::Put(_) | Response::Delete(_) => {}
+            }
+        }
+        keys.append(&mut nested);
+        keys
     }
 
     /// The first key found by each of the transaction's reads, in order.

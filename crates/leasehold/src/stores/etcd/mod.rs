@@ -1,11 +1,12 @@
 //! The etcd store. It follows etcd's lock recipe, so it and `etcdctl lock` exclude each other.
 //!
 //! A claim is a key under the lock's name. The oldest key holds the lock, together with the readers or permit
-//! claims (*members*) that can join it. The others wait in order of creation. See `internals.md`.
+//! claims (*members*) that can join it. The others wait in order of creation. `README.md` says why that is safe.
 
 mod acquire;
 mod admission;
 mod attention;
+mod cache;
 mod claims;
 mod config;
 mod connection;
@@ -29,6 +30,7 @@ mod pace;
 mod place;
 mod placement;
 mod polling;
+mod proof;
 mod queue;
 mod raft_term;
 mod read;
@@ -36,6 +38,7 @@ mod release;
 mod renew;
 mod revoke;
 mod rush;
+mod search;
 mod startup;
 mod stream;
 mod suffix;
@@ -59,12 +62,12 @@ use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released, Renewal,
     Result, Revoked, Ticket, Withdrawal,
 };
+use cache::Queues;
 use claims::Claims;
 use connection::Client;
 use keys::Keyspace;
 use leases::Leases;
 use polling::Poller;
-use queue::Queues;
 use watches::Watches;
 
 pub use config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};

@@ -84,6 +84,7 @@ impl EtcdStore {
 
     /// Finds a lease for each move that lasts as long as anything that the key's holder has been promised.
     async fn prepare_targets(&self, batch: &[Move<'_>]) -> Result<Vec<Option<Arc<Lease>>>> {
+        let started = clock::now();
         self.leases.close_retired();
         let group = match batch.iter().find(|it| it.to == Destination::Shared) {
             Some(&Move { ttl, .. }) if batch.len() == MOVES_PER_BATCH => {
@@ -98,8 +99,11 @@ impl EtcdStore {
         let outlasts = |it: &Move<'_>, target: &Lease| {
             target.term().sent.boot >= begun || it.from.had_expired_at(begun.plus(target.remaining(begun)))
         };
+        // A lease from the pool may be partly used up, but an extension promises the full TTL.
+        let is_enough =
+            |it: &Move<'_>, target: &Lease| target.term().sent.boot >= started && outlasts(it, target);
         let too_short = batch.iter().zip(&targets);
-        let too_short = too_short.filter_map(|(it, target)| target.clone().filter(|to| !outlasts(it, to)));
+        let too_short = too_short.filter_map(|(it, target)| target.clone().filter(|to| !is_enough(it, to)));
         self.refresh(too_short.collect()).await?;
         for (it, target) in batch.iter().zip(&mut targets) {
             target.take_if(|target| !outlasts(it, target));

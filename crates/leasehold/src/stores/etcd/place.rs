@@ -7,13 +7,14 @@
 //!       Behind or Subscribed
 //! ```
 //!
-//! A key with another create revision starts over at `Created`. A step that was decided for an earlier key
-//! has no effect, and neither has one that would make a holder wait: a key holds the lock until it is
-//! deleted.
+//! A step that was decided for an earlier key has no effect, and neither has one that would make a holder wait.
+//! The claim starts over at `Created` if it has a new key, or if a proof fails.
 
 use std::sync::Arc;
 
-use super::queue::{Ahead, Subscription};
+use super::cache::Subscription;
+use super::proof::Proof;
+use super::queue::Ahead;
 use super::watches::Watch;
 use crate::clock::Instant;
 
@@ -58,8 +59,13 @@ impl Place {
         if let Self::Holding { created } = self { Some(*created) } else { None }
     }
 
-    pub(super) fn ahead(&self) -> Option<&Ahead> {
-        if let Self::Behind { ahead, .. } = self { Some(ahead) } else { None }
+    /// The keys that an exclusive claim believes to be ahead of it.
+    pub(super) fn ahead(&self) -> Option<Ahead> {
+        match self {
+            Self::Behind { ahead, .. } => Some(ahead.clone()),
+            Self::Holding { .. } => Some(Ahead::empty()),
+            _ => None,
+        }
     }
 
     pub(super) fn watching(&self) -> Option<Watching> {
@@ -68,13 +74,6 @@ impl Place {
 
     pub(super) fn subscription(&self) -> Option<Subscription> {
         if let Self::Subscribed(subscription) = self { Some(subscription.clone()) } else { None }
-    }
-
-    /// Records that a reply has shown the key.
-    pub(super) fn found(&mut self, created: i64) {
-        if self.created() != Some(created) {
-            *self = Self::Created { created };
-        }
     }
 
     /// Keeps a watch that it already has.
@@ -103,8 +102,8 @@ impl Place {
         }
     }
 
-    pub(super) fn hold(&mut self, created: i64) {
-        self.advance(Self::Holding { created });
+    pub(super) fn hold(&mut self, proof: &Proof) {
+        self.advance(Self::Holding { created: proof.key().create_revision });
     }
 
     fn advance(&mut self, next: Self) {
@@ -116,22 +115,24 @@ impl Place {
 
 #[cfg(test)]
 mod tests {
+    use super::super::messages::KeyValue;
     use super::*;
 
     #[test]
     fn holder_stays_one_and_steps_for_an_earlier_key_are_ignored() {
+        let key = KeyValue { key: b"a/e000000000000001".into(), create_revision: 5, ..KeyValue::default() };
+        let proof = Proof::by_count(key, 1, &[]).unwrap();
         let mut place = Place::Unknown;
-        place.hold(5);
+        place.hold(&proof);
         assert_eq!(place.created(), None);
-        place.found(5);
-        place.hold(5);
-        place.found(5);
+        place = Place::Created { created: 5 };
+        place.hold(&proof);
         place.wait_behind(5, Ahead::empty());
         place.forget_blockers();
         assert_eq!(place.granted(), Some(5));
-        place.found(9);
+        place = Place::Created { created: 9 };
         place.wait_behind(5, Ahead::empty());
-        place.hold(5);
+        place.hold(&proof);
         assert!(matches!(place, Place::Created { created: 9 }), "{place:?}");
     }
 }

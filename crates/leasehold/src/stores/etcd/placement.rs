@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use super::EtcdStore;
+use super::cache::QueueCache;
 use super::claims::Entry;
 use super::keys::Position;
 use super::messages::{KeyValue, RangeRequest};
-use super::queue::{Ahead, Queue, QueueCache};
+use super::queue::{Ahead, Queue};
 use crate::clock::Instant;
 use crate::types::Result;
 
@@ -47,7 +48,7 @@ pub(super) enum Precision {
 pub(super) struct Placement {
     /// The number of claims ahead, including the holders.
     pub(super) before: usize,
-    /// The number of waiters ahead, or `None` if the claim holds the lock.
+    /// The number of waiters ahead, or `None` if the claim seems to hold the lock.
     pub(super) waiters: Option<usize>,
     pub(super) holder: Option<KeyValue>,
     pub(super) ahead: Ahead,
@@ -114,7 +115,7 @@ impl EtcdStore {
         {
             return Ok(estimate);
         }
-        let queue = self.queue_at(&cache, revision, deadline).await?;
+        let queue = self.queue_with(entry, own, revision, deadline).await?;
         Ok(Placement::in_queue(&queue, own))
     }
 

@@ -4,25 +4,13 @@
 //! ever join at the back, so one snapshot serves every claim that was queued when it was taken, for as long
 //! as it waits. After that a claim reads only individual keys: its own and a few ahead of it.
 
-use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
-
-use tokio::sync::{mpsc, watch};
-
 use super::holders::{LiveQueue, blockers, count_holders, queue_blockers};
 use super::keys::{Keyspace, Position};
 use super::messages::KeyValue;
-use crate::clock::collections::HashMap;
-use crate::clock::task::locked;
-use crate::clock::{self, Instant};
 use crate::types::Name;
 
 /// How many of the keys directly ahead a waiter tracks.
-pub(super) const MAX_TRACKED: usize = 8;
-/// How long a cached holder is reported to claims that join a long queue.
-const HOLDER_CACHE_TTL: Duration = Duration::from_secs(1);
-/// How long a lock counts as overloaded after a member has timed out.
-const OVERLOAD_MEMORY: Duration = Duration::from_secs(1);
+const MAX_TRACKED: usize = 8;
 
 /// A snapshot of a queue.
 #[derive(Debug)]
@@ -42,11 +30,14 @@ impl Queue {
     /// Builds a snapshot from all keys under the name.
     pub(super) fn new(keyspace: &Keyspace, name: &Name, kvs: &[KeyValue], revision: i64) -> Self {
         let mut positions: Vec<Position> = kvs.iter().filter_map(|kv| keyspace.position(name, kv)).collect();
+        let strays = kvs.len() - positions.len();
         positions.sort_unstable();
+        // The reads of one transaction may overlap.
+        positions.dedup();
         let holder = positions.first().map(|first| keyspace.key_at(name, *first));
         let holder = holder.and_then(|key| kvs.iter().find(|kv| kv.key == key).cloned());
         let holders = count_holders(positions.iter().map(|position| position.mode()));
-        Self { revision, strays: kvs.len() - positions.len(), positions, holders, holder }
+        Self { revision, strays, positions, holders, holder }
     }
 
     pub(super) fn positions(&self) -> &[Position] {
@@ -55,6 +46,10 @@ impl Queue {
 
     pub(super) fn holders(&self) -> &[Position] {
         &self.positions[..self.holders]
+    }
+
+    pub(super) fn contains(&self, position: Position) -> bool {
+        self.positions.binary_search(&position).is_ok()
     }
 
     pub(super) fn holds(&self, position: Position) -> bool {
@@ -143,153 +138,18 @@ impl Ahead {
         self.near.first().copied().filter(|_| self.is_direct)
     }
 
-    /// Whether it is certain that no key is ahead.
-    pub(super) fn is_known_empty(&self) -> bool {
-        self.near.is_empty() && self.is_complete
+    /// Whether the snapshot had the waiter's own key, so that the waiter may be next once these keys are gone.
+    pub(super) fn is_direct(&self) -> bool {
+        self.is_direct
     }
 
     pub(super) fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// Takes into account that `head` was once the first key, so that none is older.
-    pub(super) fn start_at(&mut self, head: Position) {
-        if let Some(at) = self.near.iter().position(|position| *position == head) {
-            self.near.truncate(at + 1);
-            (self.first, self.is_complete) = (None, self.is_direct);
-        }
-    }
-
     pub(super) fn retain(&mut self, exists: impl Fn(Position) -> bool) {
         self.near.retain(|position| exists(*position));
         self.first = self.first.filter(|position| exists(*position));
-    }
-}
-
-/// A waiting member, and where to report its admission. Dropping the sender makes it resubmit its claim.
-pub(super) type Subscriber = (Position, watch::Sender<bool>);
-
-/// A member's registration with the task that watches its queue.
-#[derive(Clone, Debug)]
-pub(super) struct Subscription {
-    pub(super) position: Position,
-    pub(super) is_admitted: watch::Receiver<bool>,
-    /// When to check that the member's key still exists.
-    pub(super) poll_at: Instant,
-    /// Keeps the task running.
-    pub(super) _watcher: mpsc::UnboundedSender<Subscriber>,
-}
-
-type Table = Mutex<HashMap<Name, Weak<QueueCache>>>;
-
-/// One cache per queue, kept for as long as a claim uses it.
-#[derive(Debug, Default)]
-pub(super) struct Queues(Arc<Table>);
-
-#[derive(Debug)]
-pub(super) struct QueueCache {
-    pub(super) name: Name,
-    queues: Weak<Table>,
-    /// The latest snapshot, and when its holder was last confirmed.
-    last: Mutex<Option<(Arc<Queue>, Instant)>>,
-    /// The key of this process that was last handed the lock exclusively.
-    pub(super) head: Mutex<Option<Position>>,
-    /// When a member of this process last timed out.
-    timed_out: Mutex<Option<Instant>>,
-    /// Held while the queue is being read.
-    pub(super) reading: tokio::sync::Mutex<()>,
-    /// The inbox of the task that watches the queue while members wait.
-    pub(super) watcher: Mutex<Option<mpsc::WeakUnboundedSender<Subscriber>>>,
-    /// That task's copy of the queue. Each task has its own, because one that is ending may overlap the next.
-    pub(super) live: Mutex<Arc<Mutex<LiveQueue>>>,
-}
-
-impl Queues {
-    pub(super) fn of(&self, name: &Name) -> Arc<QueueCache> {
-        let mut queues = locked(&self.0);
-        if let Some(known) = queues.get(name).and_then(Weak::upgrade) {
-            return known;
-        }
-        let new = Arc::new(QueueCache {
-            name: name.clone(),
-            queues: Arc::downgrade(&self.0),
-            last: Mutex::default(),
-            head: Mutex::default(),
-            timed_out: Mutex::default(),
-            reading: tokio::sync::Mutex::default(),
-            watcher: Mutex::default(),
-            live: Mutex::default(),
-        });
-        queues.insert(name.clone(), Arc::downgrade(&new));
-        new
-    }
-
-    /// The cache, if a claim is using it.
-    pub(super) fn get(&self, name: &Name) -> Option<Arc<QueueCache>> {
-        locked(&self.0).get(name).and_then(Weak::upgrade)
-    }
-
-    pub(super) fn count(&self) -> usize {
-        locked(&self.0).len()
-    }
-}
-
-impl Drop for QueueCache {
-    fn drop(&mut self) {
-        let Some(queues) = self.queues.upgrade() else { return };
-        let mut queues = locked(&queues);
-        // A new cache may have replaced this one.
-        if queues.get(&self.name).is_some_and(|known| known.strong_count() == 0) {
-            queues.remove(&self.name);
-        }
-    }
-}
-
-impl QueueCache {
-    pub(super) fn last(&self) -> Option<Arc<Queue>> {
-        locked(&self.last).as_ref().map(|(queue, _)| queue.clone())
-    }
-
-    pub(super) fn update(&self, queue: Arc<Queue>) {
-        *locked(&self.last) = Some((queue, clock::now()));
-    }
-
-    pub(super) fn live(&self) -> Arc<Mutex<LiveQueue>> {
-        locked(&self.live).clone()
-    }
-
-    pub(super) fn record_timeout(&self) {
-        *locked(&self.timed_out) = Some(clock::now());
-    }
-
-    /// Whether members of this process are timing out in a long queue.
-    pub(super) fn is_overloaded(&self) -> bool {
-        let timed_out = *locked(&self.timed_out);
-        timed_out.is_some_and(|at| clock::now().since(at) < OVERLOAD_MEMORY)
-            && self.last().is_some_and(|queue| queue.is_long() && queue.has_waiters())
-    }
-
-    /// A recent snapshot, if the lock is overloaded and members of this process still wait for it.
-    pub(super) fn crowd(&self) -> Option<Arc<Queue>> {
-        let has_waiters = locked(&self.watcher).as_ref().is_some_and(|inbox| inbox.strong_count() > 0);
-        let (queue, seen) = locked(&self.last).clone()?;
-        (has_waiters && clock::now().since(seen) < HOLDER_CACHE_TTL && self.is_overloaded()).then_some(queue)
-    }
-
-    /// The holder, if it was confirmed within [`HOLDER_CACHE_TTL`].
-    pub(super) fn recent_holder(&self) -> Option<KeyValue> {
-        let last = locked(&self.last);
-        let (queue, seen) = last.as_ref()?;
-        queue.holder.clone().filter(|_| clock::now().since(*seen) < HOLDER_CACHE_TTL)
-    }
-
-    /// Records that `holder` holds the lock now.
-    pub(super) fn confirm_holder(&self, holder: &KeyValue) {
-        if let Some((queue, seen)) = &mut *locked(&self.last)
-            && queue.holder.as_ref().is_some_and(|known| known.create_revision == holder.create_revision)
-        {
-            *seen = clock::now();
-        }
     }
 }
 
@@ -309,6 +169,10 @@ mod tests {
         Queue::new(&keyspace, &name, &kvs, revision)
     }
 
+    fn seems_first(ahead: &Ahead) -> bool {
+        ahead.next().is_none() && ahead.is_complete()
+    }
+
     #[test]
     fn waiter_tracks_the_nearest_keys_and_the_head() {
         let ahead = queue(1..=30, 30).ahead_of(21);
@@ -317,11 +181,11 @@ mod tests {
             [20, 19, 18, 17, 16, 15, 14, 13, 1]
         );
         assert_eq!(ahead.direct().map(|position| position.created), Some(20));
-        assert!(!ahead.is_complete() && !ahead.is_known_empty());
+        assert!(!ahead.is_complete());
         // A claim that joined after the snapshot may have unknown keys directly ahead.
         assert_eq!(queue(1..=30, 30).ahead_of(35).direct(), None);
-        assert!(queue(1..=30, 30).ahead_of(1).is_known_empty());
-        assert!(!queue([], 30).ahead_of(31).is_known_empty(), "later arrivals are unknown");
+        assert!(seems_first(&queue(1..=30, 30).ahead_of(1)));
+        assert!(!seems_first(&queue([], 30).ahead_of(31)), "later arrivals are unknown");
     }
 
     #[test]
@@ -336,37 +200,21 @@ mod tests {
                 (own, queue(1..=revision, revision).ahead_of(own))
             };
             let mut waiting: HashMap<i64, Ahead> = queued.iter().map(|own| read(*own)).collect();
-            while let Some(head) = queue(queued.first().copied(), count).first() {
+            while !queued.is_empty() {
                 let is_in_order = random.bool();
                 let left = queued.remove(if is_in_order { 0 } else { random.usize(..queued.len()) });
                 waiting.remove(&left);
                 for (own, ahead) in &mut waiting {
-                    if random.bool() {
-                        ahead.start_at(head);
-                    }
                     ahead.retain(|position| queued.contains(&position.created));
                     let is_first = queued[0] == *own;
-                    assert!(is_first || !ahead.is_known_empty(), "round {round}: {own} among {queued:?}");
-                    if ahead.next().is_none() && !ahead.is_known_empty() {
+                    assert!(is_first || !seems_first(ahead), "round {round}: {own} among {queued:?}");
+                    if ahead.next().is_none() && !seems_first(ahead) {
                         *ahead = queue(queued.iter().copied(), count).ahead_of(*own);
                     }
-                    assert_eq!(ahead.is_known_empty(), is_first, "round {round}: {own} among {queued:?}");
+                    assert_eq!(seems_first(ahead), is_first, "round {round}: {own} among {queued:?}");
                     assert!(ahead.next().is_none_or(|next| next.created < *own));
                 }
             }
         }
-    }
-
-    #[test]
-    fn unused_queue_cache_is_dropped() {
-        let queues = Queues::default();
-        let (a, b) = (Name::new("a").unwrap(), Name::new("b").unwrap());
-        let (first, second) = (queues.of(&a), queues.of(&a));
-        assert!(Arc::ptr_eq(&first, &second));
-        let other = queues.of(&b);
-        drop((first, other));
-        assert_eq!(queues.count(), 1);
-        drop(second);
-        assert_eq!(queues.count(), 0);
     }
 }

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use super::EtcdStore;
+use super::cache::QueueCache;
 use super::claims::Entry;
-use super::error::CallError;
-use super::keys::{Position, claim_in};
+use super::keys::{Position, claim_in, token};
 use super::leases::foreign_lease;
-use super::messages::{KeyValue, RangeRequest, RequestOp, TxnResponse};
-use super::queue::{Queue, QueueCache};
+use super::messages::{KeyValue, RangeRequest, RequestOp};
+use super::proof::Evidence;
+use super::queue::Queue;
 use crate::clock::task::spawn_on;
 use crate::clock::{self, Instant};
 use crate::store::flight::runtime_shut_down;
@@ -32,17 +33,62 @@ impl EtcdStore {
         if let Some(entry) = self.claims.get(&held.name, held.id) {
             return Ok(Some(entry));
         }
-        let request = RangeRequest::oldest_first(self.keyspace.span(&held.name));
-        let request = match held.token.and_then(|token| i64::try_from(token.get()).ok()) {
-            Some(created) => request.created_at(created),
-            None => request,
-        };
+        let request = RangeRequest::all(self.keyspace.span(&held.name)).created_at(created_of(held));
         let reply = self.client.read(request, deadline).await?;
-        let is_own =
-            |kv: &KeyValue| self.keyspace.is_of(&held.name, &kv.key) && claim_in(&kv.value) == Some(held.id);
-        let Some(found) = reply.kvs.into_iter().find(is_own) else { return Ok(None) };
-        let lease = foreign_lease(found.lease);
-        Ok(Some(self.claims.adopt(&held.name, held.id, found, lease)))
+        let found = reply.kvs.iter().find(|kv| self.is_key_of(held, kv));
+        Ok(found.map(|found| self.adopt(held, found)))
+    }
+
+    /// Like [`entry_of`](Self::entry_of), but returns only a claim that has been proved to hold the lock.
+    ///
+    /// A handle is proved every time that it is used, because a backup may show its key still waiting.
+    pub(super) async fn holder_of(&self, held: &Held, deadline: Instant) -> Result<Option<Arc<Entry>>> {
+        let known = self.claims.get(&held.name, held.id);
+        let known = known.filter(|entry| entry.progress().place.granted().is_some());
+        if known.is_some() && !held.is_handle {
+            return Ok(known);
+        }
+        let request = RangeRequest::all(self.keyspace.span(&held.name)).created_up_to(created_of(held));
+        let reply = self.client.read(request, deadline).await?;
+        let found = reply.kvs.iter().find(|kv| self.is_key_of(held, kv));
+        let Some(own) = found.and_then(|kv| self.keyspace.position(&held.name, kv)) else {
+            // The renewal finds the key gone too, and forgets the claim.
+            return Ok(known);
+        };
+        let revision = reply.header.map_or(0, |header| header.revision);
+        Ok(Evidence::new(&self.keyspace, &held.name, reply.kvs, revision).prove(own).map(|proof| {
+            let entry = self.adopt(held, proof.key());
+            entry.progress().place.hold(&proof);
+            entry
+        }))
+    }
+
+    fn is_key_of(&self, held: &Held, kv: &KeyValue) -> bool {
+        held.token.is_none_or(|held| held == token(kv.create_revision))
+            && self.keyspace.is_of(&held.name, &kv.key)
+            && claim_in(&kv.value) == Some(held.id)
+    }
+
+    fn adopt(&self, held: &Held, found: &KeyValue) -> Arc<Entry> {
+        self.claims.adopt(&held.name, held.id, found.clone(), foreign_lease(found.lease))
+    }
+
+    /// Returns a snapshot taken at `revision` or later, when the claim had its key at `own`.
+    ///
+    /// A cached snapshot that lacks that key may be from before a restore, so the queue is then read again.
+    pub(super) async fn queue_with(
+        &self,
+        entry: &Entry,
+        own: Position,
+        revision: i64,
+        deadline: Instant,
+    ) -> Result<Arc<Queue>> {
+        let queue = self.queue_at(&entry.queue(&self.queues), revision, deadline).await?;
+        if queue.contains(own) {
+            return Ok(queue);
+        }
+        entry.discard_queue();
+        self.queue_at(&entry.queue(&self.queues), revision, deadline).await
     }
 
     /// Returns a snapshot taken at `revision` or later. Concurrent callers share one read. It is spawned
@@ -71,50 +117,19 @@ impl EtcdStore {
         read.await.map_err(|_| runtime_shut_down())?
     }
 
-    /// Tries to find the holder's key without reading the queue: either `held`, an earlier holder, or the key
-    /// that the holder hint points to. A key that once headed the queue does so until it is deleted. Also
-    /// returns the revision of the read.
+    /// Reads the key that once headed the queue. If it still exists, it is the holder's. Also returns the revision of
+    /// the read.
     pub(super) async fn known_holder(
         &self,
         name: &Name,
         held: Option<Position>,
         deadline: Instant,
     ) -> Result<(Option<KeyValue>, i64)> {
-        let reads = held.map(|held| RangeRequest::one(&self.keyspace.key_at(name, held)).into());
-        let holder = RangeRequest::one(&self.keyspace.holder(name));
-        let reply = self.read_with_holder(reads.into_iter().collect(), Some(holder), deadline).await?;
+        let read = held.map(|held| RangeRequest::one(&self.keyspace.key_at(name, held)).into());
+        let reply = self.client.read_all(Vec::from_iter(read), deadline).await?;
         let revision = reply.revision();
-        let mut reads = reply.into_reads();
-        let previous = held.and_then(|_| reads.next().flatten());
-        let hint = reads.next().flatten();
-        let is_at = |position: Option<Position>| {
-            move |kv: &KeyValue| position.is_some_and(|position| position.created == kv.create_revision)
-        };
-        if let Some(kv) = previous.filter(is_at(held)) {
-            return Ok((Some(kv), revision));
-        }
-        let Some(hint) = hint.and_then(|kv| Position::decode(&kv.value)) else { return Ok((None, revision)) };
-        let request = RangeRequest::one(&self.keyspace.key_at(name, hint));
-        let reply = self.client.read(request, deadline).await?;
-        Ok((reply.into_first().filter(is_at(Some(hint))), revision))
-    }
-
-    /// Runs `reads`, followed by the optional read of the [`holder`](super::keys::Keyspace::holder) hint. The
-    /// hint is omitted from the reply if the user has access to lock keys only.
-    pub(super) async fn read_with_holder(
-        &self,
-        reads: Vec<RequestOp>,
-        holder: Option<RangeRequest>,
-        deadline: Instant,
-    ) -> Result<TxnResponse> {
-        if let Some(holder) = holder {
-            let reads = reads.iter().cloned().chain([holder.into()]).collect();
-            match self.client.read_all(reads, deadline).await {
-                Err(CallError::Denied(_)) => {}
-                reply => return Ok(reply?),
-            }
-        }
-        Ok(self.client.read_all(reads, deadline).await?)
+        let is_same = |kv: &KeyValue| held.is_some_and(|held| held.created == kv.create_revision);
+        Ok((reply.into_keys().pop().filter(is_same), revision))
     }
 
     /// The operations that read these keys, without their values.
@@ -157,4 +172,9 @@ impl EtcdStore {
         }
         Ok(queue)
     }
+}
+
+/// The create revision that the token of `held` names, or 0 for any.
+fn created_of(held: &Held) -> i64 {
+    held.token.and_then(|token| i64::try_from(token.get()).ok()).unwrap_or_default()
 }

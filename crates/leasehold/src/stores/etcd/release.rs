@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::EtcdStore;
-use super::claims::{Entry, HolderHint};
+use super::claims::Entry;
 use super::connection::MAX_BATCH;
 use super::error::CallError;
 use super::keys::{Position, suffix_of};
@@ -227,7 +227,7 @@ impl EtcdStore {
         }
     }
 
-    /// Deletes the key and its hint keys if `compare` holds.
+    /// Deletes the key and its wait key if `compare` holds.
     async fn delete_if(
         &self,
         entry: &Entry,
@@ -255,8 +255,8 @@ impl EtcdStore {
                 Reads::None => Vec::new(),
             };
             success.push(RequestOp::delete(key));
-            let hints = self.hint_keys(entry);
-            success.extend(hints.iter().map(|hint| RequestOp::delete(hint)));
+            let wait_key = entry.wait_key();
+            success.extend(wait_key.as_deref().map(RequestOp::delete));
             if is_suspect {
                 let put = match self.put_tombstone(entry.id, deadline).await {
                     Ok(put) => put,
@@ -275,20 +275,11 @@ impl EtcdStore {
                     // A tombstone needs space but a deletion does not. Delete now; the release is retried.
                     return self.retract(entry, deadline).await.and(Err(error));
                 }
-                Err(CallError::Denied(_)) if !hints.is_empty() => {
-                    // The user may have access to lock keys only, in which case no hints were written.
-                    let mut progress = entry.progress();
-                    (progress.wait_key, progress.holder_hint) = (None, HolderHint::Unneeded);
-                }
+                // The user may have access to lock keys only, in which case the wait key was not written.
+                Err(CallError::Denied(_)) if wait_key.is_some() => entry.progress().wait_key = None,
                 Err(CallError::Denied(error) | CallError::Failed(error)) => return Err(error),
             }
         }
-    }
-
-    pub(super) fn hint_keys(&self, entry: &Entry) -> Vec<Vec<u8>> {
-        let progress = entry.progress();
-        let holder = (progress.holder_hint == HolderHint::Written).then(|| self.keyspace.holder(&entry.name));
-        progress.wait_key.iter().map(|wait| wait.key.clone()).chain(holder).collect()
     }
 
     /// Derives the result of a release from the key that was `first` before it.

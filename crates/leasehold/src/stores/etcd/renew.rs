@@ -69,7 +69,7 @@ impl EtcdStore {
             Some(ttl) if held.is_handle => Need::Handle(ttl),
             Some(ttl) => Need::Time(ttl, held.binding),
         };
-        let entry = self.entry_of(held, self.renewal_deadline(held.extend)).await?;
+        let entry = self.holder_of(held, self.renewal_deadline(held.extend)).await?;
         let item = entry.and_then(|entry| self.item(entry, need));
         Ok(item.filter(|item| held.token.is_none_or(|held| held == token(item.created))))
     }

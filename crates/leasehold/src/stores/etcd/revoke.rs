@@ -8,7 +8,8 @@ use super::error::CallError;
 use super::holders::holders_in;
 use super::keys::{claim_in, revoker_value, token, value};
 use super::leases::{Lease, seconds};
-use super::messages::{Compare, KeyValue, RequestOp, TxnRequest};
+use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
+use super::proof::Evidence;
 use crate::clock::{self, Instant};
 use crate::stores::shared_lease::Term;
 use crate::types::{Claim, Error, ErrorKind, Held, Renewal, Result, Revoked};
@@ -114,7 +115,7 @@ impl EtcdStore {
     }
 
     /// Gives the key the revoker's value and lease, which detaches it from the holder's lease. Returns false
-    /// if the key has changed or the revoker's claim was withdrawn.
+    /// if the key has changed or no longer holds the lock, or if the revoker's claim was withdrawn.
     async fn overwrite(
         &self,
         by: &Claim,
@@ -125,7 +126,10 @@ impl EtcdStore {
         // A claim that goes on with the work keeps the token, by which an operator can break it in turn.
         let encode = if by.renewed { value } else { revoker_value };
         let value = encode(by.id, clock::wall().as_micros(), seconds(by.ttl), &by.record);
-        let put = RequestOp::put(found.key.clone(), value.clone(), lease.id);
+        let Some(own) = self.keyspace.position(&by.name, found) else { return Ok(false) };
+        let mut success = vec![RequestOp::put(found.key.clone(), value, lease.id)];
+        success.push(RangeRequest::one(&found.key).into());
+        success.extend(self.rival_reads(&by.name, &[own]));
         let request = TxnRequest {
             // Compare the value, because the holder may move the key to another lease in the meantime. A late
             // request has no effect.
@@ -134,17 +138,22 @@ impl EtcdStore {
                 Compare::has_value(&found.key, &found.value),
                 Compare::created_at(&self.keyspace.tombstone(by.id), 0),
             ],
-            success: vec![put],
+            success,
             failure: Vec::new(),
         };
         let reply = self.client.claim(request, deadline).await?;
-        if reply.succeeded && by.name.is_note() {
+        let revision = reply.revision();
+        let Some(proof) = Evidence::new(&self.keyspace, &by.name, reply.into_keys(), revision).prove(own)
+        else {
+            return Ok(false);
+        };
+        if by.name.is_note() {
             // A note has a lease of its own. Nobody releases it, so that would stay for the whole TTL.
             self.leases.revoke_id(found.lease);
-        } else if reply.succeeded {
-            let kv = KeyValue { value, lease: lease.id, ..found.clone() };
-            self.claims.adopt(&by.name, by.id, kv, lease.clone());
+        } else {
+            let entry = self.claims.adopt(&by.name, by.id, proof.key().clone(), lease.clone());
+            entry.progress().place.hold(&proof);
         }
-        Ok(reply.succeeded)
+        Ok(true)
     }
 }

@@ -7,17 +7,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::EtcdStore;
-use super::claims::{Basis, Entry, HolderHint};
-use super::error::CallError;
+use super::claims::{Basis, Entry};
 use super::keys::{Position, token};
-use super::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
-use super::queue::Ahead;
+use super::messages::{RangeRequest, RequestOp, TxnRequest};
+use super::proof::{Evidence, Proof};
+use super::queue::{Ahead, Queue};
 use super::watches::Watch;
-use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::Woken;
-use crate::stores::shared_lease::Term;
-use crate::types::{Error, Grant, Result, Ticket};
+use crate::types::{Grant, Result, Ticket};
 
 /// Waiters poll because the server can lose events. Jitter makes the interval up to twice as long.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
@@ -32,29 +30,22 @@ pub(super) fn next_poll() -> Instant {
     clock::now().plus(POLL_INTERVAL + clock::jitter(POLL_INTERVAL))
 }
 
-/// The lease of a waiter's key as a read has `found` it, or `None` if the key is gone or has been revoked.
-pub(super) fn own_lease(entry: &Entry, own: Position, basis: &Basis, found: Option<KeyValue>) -> Option<i64> {
-    let lease = found.filter(|kv| kv.create_revision == own.created)?.lease;
-    entry.is_own_lease(basis, lease).then_some(lease)
-}
-
-/// Hands the lock to a waiter. A read that began after `term` was taken has found its key on `lease`.
-pub(super) fn hand_off(entry: &Entry, own: Position, lease: i64, term: Term) -> Woken {
-    let mut progress = entry.progress();
-    if progress.life.extend(term.end()).is_none() {
-        return Woken::Look;
-    }
-    progress.place.hold(own.created);
-    let ttl = progress.limit(term.ttl, term.sent.boot);
-    let grant = Grant { token: token(own.created), ttl, session: lease.cast_unsigned() };
-    Woken::Granted { grant, sent: term.sent }
+/// Hands the lock to a waiter. Returns `None` if its claim must be resubmitted.
+pub(super) fn hand_off(entry: &Entry, proof: &Proof, basis: &Basis) -> Option<Woken> {
+    entry.accept(proof, basis)?;
+    let (key, term) = (proof.key(), basis.term);
+    let ttl = entry.progress().limit(term.ttl, term.sent.boot);
+    let grant = Grant { token: token(key.create_revision), ttl, session: key.lease.cast_unsigned() };
+    Some(Woken::Granted { grant, sent: term.sent })
 }
 
 /// The result of reading a waiter's key and those ahead of it.
-struct Observation {
-    own: Option<KeyValue>,
-    ahead: Ahead,
-    revision: i64,
+enum Observation {
+    Holds(Proof),
+    /// These keys were still ahead at this revision.
+    Behind(Ahead, i64),
+    /// The waiter's key is gone, or has been revoked.
+    Missing,
 }
 
 impl EtcdStore {
@@ -67,11 +58,13 @@ impl EtcdStore {
         self.announce_owner(&entry);
         let mut woken = pin!(async {
             if entry.mode.is_exclusive() {
-                return self.wait_for_turn(&entry).await;
+                return self.wait_for_turn(&entry).await.unwrap_or(Woken::Look);
             }
-            let woken = self.wait_for_admission(&entry).await;
-            entry.progress().place.forget_blockers();
-            woken.unwrap_or(Woken::Look)
+            self.wait_for_admission(&entry).await.unwrap_or_else(|| {
+                // The process's copy of the queue may lack the member's key, or a key that blocks it.
+                entry.discard_queue();
+                Woken::Look
+            })
         });
         poll_fn(|cx| match guard.polled(cx.waker()) {
             Some(waker) => woken.as_mut().poll(&mut Context::from_waker(&waker)),
@@ -80,25 +73,25 @@ impl EtcdStore {
         .await
     }
 
-    /// Waits until no key is ahead of an exclusive claim.
-    async fn wait_for_turn(&self, entry: &Arc<Entry>) -> Woken {
+    /// Waits until no key is ahead of an exclusive claim. Returns `None` if the claim must be resubmitted.
+    async fn wait_for_turn(&self, entry: &Arc<Entry>) -> Option<Woken> {
         // The minimum revision of the next snapshot.
         let mut read_from = 0;
         loop {
-            let Some(own) = entry.progress().position() else { return Woken::Look };
+            let own = entry.progress().position()?;
             let created = own.created;
             let watch = self.wait_for_change(entry, own).await;
-            let deleted = watch.as_ref().and_then(|watch| Some((watch.key.clone(), watch.deleted()?)));
-            let Some(basis) = entry.basis() else { return Woken::Look };
+            let basis = entry.basis()?;
             let deadline = self.client.deadline(Some(basis.lease.ttl()));
             let seen = async {
-                let known = entry.progress().place.ahead().cloned();
+                let known = entry.progress().place.ahead();
                 let ahead = if let Some(ahead) = known {
                     ahead
                 } else {
-                    let cache = entry.queue(&self.queues);
-                    let ahead =
-                        self.queue_at(&cache, created.max(read_from), deadline).await?.ahead_of(created);
+                    let ahead = self
+                        .queue_with(entry, own, created.max(read_from), deadline)
+                        .await?
+                        .ahead_of(created);
                     if !ahead.is_complete() && ahead.direct().is_some() {
                         // Far from the head, it is enough to read the keys once the watch is established.
                         entry.progress().place.wait_behind(created, ahead);
@@ -106,34 +99,30 @@ impl EtcdStore {
                     }
                     ahead
                 };
-                self.read_ahead(entry, own, ahead, deleted, deadline).await.map(Some)
+                self.read_ahead(entry, own, &basis, ahead, deadline).await.map(Some)
             };
-            let seen = match seen.await {
-                Ok(Some(seen)) => seen,
+            let (ahead, revision) = match seen.await {
+                Ok(Some(Observation::Holds(proof))) => return hand_off(entry, &proof, &basis),
+                Ok(Some(Observation::Behind(ahead, revision))) => (ahead, revision),
                 Ok(None) => continue,
                 Err(error) if error.is_transient() => {
                     pause_before_retry().await;
                     continue;
                 }
                 // Resubmitting the claim reports the error.
-                Err(_) => return Woken::Look,
+                Ok(Some(Observation::Missing)) | Err(_) => return None,
             };
-            let Some(lease) = own_lease(entry, own, &basis, seen.own) else { return Woken::Look };
-            if seen.ahead.is_known_empty() {
-                self.write_holder_hint(entry, own, lease);
-                return hand_off(entry, own, lease, basis.term);
-            }
-            let Some(next) = seen.ahead.next() else {
-                // All tracked keys are gone, but there may be others.
+            let Some(next) = ahead.next() else {
+                // All tracked keys are gone, but others may have joined after them.
                 entry.progress().place.forget_blockers();
-                read_from = seen.revision;
+                read_from = revision;
                 continue;
             };
             let next = self.keyspace.key_at(&entry.name, next);
             let reusable = watch.filter(|watch| watch.key == next && watch.is_active());
             let watching = reusable.unwrap_or_else(|| Arc::new(self.watches.watch(&next)));
             let place = &mut entry.progress().place;
-            place.wait_behind(created, seen.ahead);
+            place.wait_behind(created, ahead);
             place.set_watching(created, Some((watching, next_poll())));
         }
     }
@@ -145,7 +134,7 @@ impl EtcdStore {
             let (ahead, watching) = {
                 let progress = entry.progress();
                 let ahead = progress.place.ahead().filter(|_| progress.position() == Some(own))?;
-                (ahead.clone(), progress.place.watching())
+                (ahead, progress.place.watching())
             };
             let (watch, poll_at) = if let Some(watching) = watching {
                 watching
@@ -190,81 +179,50 @@ impl EtcdStore {
         let Some(basis) = entry.basis() else { return false };
         let read = |position| self.poller.read(&self.client, self.keyspace.key_at(&entry.name, position));
         let (own_read, direct_read) = (read(own), read(direct));
-        own_lease(entry, own, &basis, own_read.await.ok().flatten()).is_some()
+        own_read.await.ok().flatten().is_some_and(|kv| entry.owns(&basis, &kv))
             && direct_read.await.ok().flatten().is_some_and(|kv| kv.create_revision == direct.created)
     }
 
-    /// Reads the claim's key and the tracked keys ahead. `deleted` is the key and revision of a delete event.
+    /// Reads the claim's key and the tracked keys ahead. If those were directly ahead and are all gone, the same request
+    /// searches the queue instead, which gives either the proof or the next keys to track.
     async fn read_ahead(
         &self,
         entry: &Entry,
         own: Position,
+        basis: &Basis,
         mut ahead: Ahead,
-        deleted: Option<(Vec<u8>, i64)>,
         deadline: Instant,
     ) -> Result<Observation> {
-        let (name, cache) = (&entry.name, entry.queue(&self.queues));
-        // After a brief hold, the release overtakes the holder hint. This then saves reading the whole queue.
-        if let Some(head) = *locked(&cache.head) {
-            ahead.start_at(head);
+        let (name, known) = (&entry.name, Vec::from_iter(ahead.known()));
+        let with_own_key = |reads: Vec<RequestOp>| {
+            [RangeRequest::one(&self.keyspace.key_at(name, own)).into()].into_iter().chain(reads).collect()
+        };
+        let checks = with_own_key(self.key_reads(name, &known));
+        let request = if ahead.is_direct() {
+            let success = with_own_key(self.rival_reads(name, &[own]));
+            TxnRequest { compare: self.keyspace.are_gone(name, &known), success, failure: checks }
+        } else {
+            TxnRequest::unconditional(checks)
+        };
+        let reply = self.client.read_if(request, deadline).await?;
+        let (has_searched, revision) = (ahead.is_direct() && reply.succeeded, reply.revision());
+        let keys = reply.into_keys();
+        if !keys.first().is_some_and(|kv| kv.create_revision == own.created && entry.owns(basis, kv)) {
+            return Ok(Observation::Missing);
         }
-        let known: Vec<Position> = ahead.known().collect();
-        let read = |position| RangeRequest::one(&self.keyspace.key_at(name, position));
-        let others = known.iter().map(|position| read(*position).without_values());
-        // Only the lease of the claim's own key matters.
-        let reads: Vec<_> = [read(own)].into_iter().chain(others).map(RequestOp::from).collect();
-        // If the hint shows that the deleted key directly ahead held the lock, no other key is ahead.
-        let departed = ahead.direct().filter(|_| !ahead.is_complete()).zip(deleted);
-        let departed = departed.filter(|(direct, (key, _))| self.keyspace.key_at(name, *direct) == *key);
-        let holder = departed.as_ref().map(|(_, (_, revision))| {
-            RangeRequest::one(&self.keyspace.holder(name)).at_revision(revision - 1)
-        });
-        let reply = self.read_with_holder(reads, holder, deadline).await?;
-        let revision = reply.revision();
-        let mut found = reply.into_reads();
-        let own_key = found.next().flatten();
-        let existing: Vec<Position> = known
-            .into_iter()
-            .zip(found.by_ref())
-            .filter(|(position, kv)| kv.as_ref().is_some_and(|kv| kv.create_revision == position.created))
-            .map(|(position, _)| position)
-            .collect();
-        ahead.retain(|position| existing.contains(&position));
-        let held = found.next().flatten().and_then(|kv| Position::decode(&kv.value));
-        if departed.is_some_and(|(direct, _)| held == Some(direct) && !existing.contains(&direct)) {
-            ahead = Ahead::empty();
+        if !has_searched {
+            let found = Queue::new(&self.keyspace, name, &keys, revision);
+            ahead.retain(|position| found.contains(position));
+            return Ok(Observation::Behind(ahead, revision));
         }
-        if ahead.is_known_empty() {
-            *locked(&cache.head) = Some(own);
+        let evidence = Evidence::new(&self.keyspace, name, keys, revision);
+        if let Some(proof) = evidence.prove(own) {
+            return Ok(Observation::Holds(proof));
         }
-        Ok(Observation { own: own_key, ahead, revision })
-    }
-
-    /// After a long queue, writes the holder hint in the background, so that the next waiter and deadlock
-    /// detection need not read the queue.
-    pub(super) fn write_holder_hint(&self, entry: &Arc<Entry>, own: Position, lease: i64) {
-        {
-            let mut progress = entry.progress();
-            if progress.holder_hint == HolderHint::Unneeded {
-                return;
-            }
-            progress.holder_hint = HolderHint::Written;
+        if ahead.is_complete() {
+            // Only a restore can put a key ahead that the snapshot lacked.
+            entry.discard_queue();
         }
-        let put = RequestOp::put(self.keyspace.holder(&entry.name), own.encode().into_bytes(), lease);
-        let request = TxnRequest::guarded(
-            Compare::created_at(&self.keyspace.key_at(&entry.name, own), own.created),
-            put,
-        );
-        let (client, entry) = (self.client.clone(), entry.clone());
-        spawn_boxed(&self.client.runtime, async move {
-            let deadline = client.deadline(None);
-            if let Err(error) = client.write(request, deadline).await {
-                if matches!(error, CallError::Denied(_)) {
-                    // The hint was not written, and a release that tried to delete it would be denied too.
-                    entry.progress().holder_hint = HolderHint::Wanted;
-                }
-                tracing::debug!(error = %Error::from(error), "could not write a lock's holder hint");
-            }
-        });
+        Ok(Observation::Behind(evidence.queue.ahead_of(own.created), revision))
     }
 }

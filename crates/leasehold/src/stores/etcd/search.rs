@@ -1,0 +1,63 @@
+//! Reads that search the queue for a claim's rivals, in order to [prove](super::proof) that it holds the lock.
+
+use tokio::sync::oneshot;
+
+use super::EtcdStore;
+use super::cache::{ProofRequest, QueueCache};
+use super::claims::{Basis, Entry};
+use super::connection::MAX_BATCH;
+use super::keys::Position;
+use super::messages::{RangeRequest, RequestOp};
+use super::proof::{Evidence, Proof};
+use crate::clock::task::{locked, spawn_boxed};
+use crate::store::flight::runtime_shut_down;
+use crate::types::{Mode, Name, Result};
+
+impl EtcdStore {
+    /// The operations that read every key that can block one of these claims. Readers skip the other readers.
+    pub(super) fn rival_reads(&self, name: &Name, claims: &[Position]) -> Vec<RequestOp> {
+        let spans = if claims.iter().all(|claim| claim.mode() == Mode::Shared) {
+            self.keyspace.partition(name, Mode::Shared).1.to_vec()
+        } else {
+            vec![self.keyspace.span(name)]
+        };
+        let newest = claims.iter().map(|claim| claim.created).max().unwrap_or_default();
+        let read = |span| RangeRequest::all(span).without_values().created_up_to(newest).into();
+        spans.into_iter().map(read).collect()
+    }
+
+    /// Reads the proof for a claim that seems to hold the lock. Returns `None` if its key waits or is gone.
+    ///
+    /// The read begins after this call does. Claims that are admitted together share it, because it searches the queue.
+    pub(super) async fn prove(&self, entry: &Entry, own: Position, basis: &Basis) -> Result<Option<Proof>> {
+        let store = self.this.upgrade().ok_or_else(runtime_shut_down)?;
+        let (cache, (reply, proof)) = (entry.queue(&self.queues), oneshot::channel());
+        locked(&cache.unproved).push(ProofRequest { own, ttl: basis.lease.ttl(), reply });
+        // Spawned because other claims wait for the read even if this caller is no longer polled.
+        spawn_boxed(&self.client.runtime, async move { store.prove_batch(&cache).await });
+        proof.await.map_err(|_| runtime_shut_down())?
+    }
+
+    async fn prove_batch(&self, cache: &QueueCache) {
+        let _turn = cache.proving.acquire().await;
+        let mut batch: Vec<_> = {
+            let mut unproved = locked(&cache.unproved);
+            let count = unproved.len().min(MAX_BATCH);
+            unproved.drain(..count).collect()
+        };
+        batch.retain(|request| !request.reply.is_closed());
+        let Some(ttl) = batch.iter().map(|request| request.ttl).max() else { return };
+        let (name, claims) = (&cache.name, Vec::from_iter(batch.iter().map(|request| request.own)));
+        let own_reads = claims.iter().map(|own| RangeRequest::one(&self.keyspace.key_at(name, *own)).into());
+        let reads = own_reads.chain(self.rival_reads(name, &claims)).collect();
+        let reply = self.client.read_all(reads, self.client.deadline(Some(ttl))).await;
+        let evidence = reply.map(|reply| {
+            let revision = reply.revision();
+            Evidence::new(&self.keyspace, name, reply.into_keys(), revision)
+        });
+        for ProofRequest { own, reply, .. } in batch {
+            let proof = evidence.as_ref().map(|evidence| evidence.prove(own));
+            let _ = reply.send(proof.map_err(|error| error.clone().into()));
+        }
+    }
+}
