@@ -7,7 +7,9 @@ use futures_util::future::{join, join_all};
 use leasehold::Mode::{self, Exclusive, Shared};
 use leasehold::Released;
 use leasehold::clock::{now, sleep};
-use leasehold::store::{Acquired, Claim, Renewal, Store};
+use leasehold::store::{Acquired, Binding, Claim, Held, Renewal, Store};
+use leasehold_sim::backend::Backend as _;
+use leasehold_sim::network::{Fate, script};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::secs;
 use leasehold_sim::stores::consul::Consul;
@@ -32,6 +34,16 @@ fn fixed(mode: Mode) -> Claim {
 
 async fn is_busy(store: &dyn Store, claim: &Claim) -> bool {
     matches!(store.acquire(claim).await.unwrap(), Acquired::Busy(_))
+}
+
+/// Returns the lease that is reported.
+async fn renew(store: &dyn Store, held: &Held, extend: Option<Duration>) -> Duration {
+    let mut held = held.clone();
+    held.extend = extend;
+    match store.renew(&[held]).await[..] {
+        [Ok(Renewal::Renewed(lease))] => lease,
+        ref replies => panic!("{replies:?}"),
+    }
 }
 
 #[test]
@@ -87,6 +99,71 @@ fn lost_holder_leaves_a_later_one_that_has_the_same_index_and_session() {
             assert_eq!(holders(&*consul, &new.name), [new.id]);
         });
     }
+}
+
+#[test]
+fn lost_holder_leaves_a_later_one_that_was_granted_by_a_read() {
+    on_one(start, async |consul, process| {
+        let (store, resent) = (&*process.store, renewed("a"));
+        take(store, &renewed("creates the session")).await;
+        let backup = consul.backup();
+        let old = take(store, &renewed("a")).await;
+        consul.rebuild(&backup);
+        script(consul.servers()[0], [Fate::ReplyLost]);
+        store.acquire(&resent).await.unwrap_err();
+        let new = take(store, &resent).await;
+        assert_eq!(new.token, old.token);
+        assert_eq!(store.release(&old).await.unwrap(), Released::HeldByOther);
+        assert_eq!(holders(&*consul, &new.name), [new.id]);
+    });
+}
+
+/// Another process releases a handle that a backup shows on its first session. `is_moved` says whether the lock has
+/// left that session by an extension, before it became a handle, or else by its release.
+fn release_restored_handle(is_moved: bool) {
+    on_one(start, async move |consul, process| {
+        let (store, other) = (&*process.store, Process::start(process.layout.clone()).await);
+        let mut handle = take(store, &fixed(Exclusive)).await;
+        let backup = consul.backup();
+        if is_moved {
+            renew(store, &handle, Some(TTL * 2)).await;
+        }
+        handle.binding = Binding::Expiry;
+        renew(store, &handle, None).await;
+        if !is_moved {
+            store.release(&handle).await.unwrap();
+        }
+        sleep(secs(3)).await;
+        consul.rebuild(&backup);
+        let later = take(store, &claim("b", TTL)).await;
+        assert_eq!(other.store.release(&handle).await.unwrap(), Released::Released);
+        sleep(secs(3)).await;
+        renew(store, &later, None).await;
+    });
+}
+
+#[test]
+fn release_of_a_restored_handle_that_had_moved_ends_no_other_lock() {
+    release_restored_handle(true);
+}
+
+#[test]
+fn second_release_of_a_restored_handle_ends_no_other_lock() {
+    release_restored_handle(false);
+}
+
+#[test]
+fn renewal_reports_the_session_that_a_restored_key_is_on() {
+    on_one(start, async |consul, process| {
+        let store = &*process.store;
+        let held = take(store, &fixed(Exclusive)).await;
+        let backup = consul.backup();
+        assert!(renew(store, &held, Some(TTL * 10)).await > TTL);
+        sleep(secs(3)).await;
+        consul.rebuild(&backup);
+        let lease = renew(store, &held, None).await;
+        assert!(lease <= TTL, "{lease:?}");
+    });
 }
 
 #[test]

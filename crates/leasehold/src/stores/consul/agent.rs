@@ -30,12 +30,6 @@ pub(super) async fn describe(client: &Client) -> Result<Option<Json>> {
     }
 }
 
-/// The agent's own datacenter, or `None` if the agent does not tell.
-pub(super) async fn datacenter(client: &Client) -> Option<String> {
-    let agent = describe(client).await.ok()??;
-    Some(agent.pointer("/Config/Datacenter")?.as_str()?.to_owned())
-}
-
 /// The leader's address, empty if there is none.
 pub(super) async fn leader(client: &Client) -> Result<String> {
     client.get(&["status", "leader"], &[]).await?.json()

@@ -3,16 +3,16 @@
 //! The ledger is read while the table is locked. A release enters the ledger first and reads the table second,
 //! so it sees every session that a live claim has recorded.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::connection::Client;
-use super::keys::Value;
+use super::keys::{Value, is_member};
 use super::leases::{Consul, Session};
 use super::messages::{Entry, Op, Txn, Version};
-use crate::clock::collections::HashMap;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
@@ -31,7 +31,7 @@ pub(super) struct Claims {
     pub(super) new_shared_claim: Arc<Notify>,
 }
 
-type Table = Swept<HashMap<(Name, ClaimId), Tracked>>;
+type Table = Swept<BTreeMap<(Name, ClaimId), Tracked>>;
 
 #[derive(Debug)]
 struct Tracked {
@@ -62,6 +62,8 @@ pub(super) struct ClaimView {
     pub(super) granted: Option<Granted>,
     /// Whether every request of the claim has been answered.
     pub(super) is_clean: bool,
+    /// Whether the lock was left to expire or handed over.
+    pub(super) is_detached: bool,
 }
 
 /// An overdue claim on a shared session.
@@ -164,6 +166,7 @@ impl Claims {
             former: tracked.former.clone(),
             granted: tracked.granted,
             is_clean: tracked.has_one_session() && !self.ledger.state(id).is_suspect(),
+            is_detached: tracked.is_detached,
         }
     }
 
@@ -178,21 +181,46 @@ impl Claims {
         })?
     }
 
+    /// Whether another claim has been granted the same key on `session`. It may even have the same index:
+    /// 1. `held` is granted after a backup, and the cluster is rebuilt from that backup;
+    /// 2. the other claim gets the lock, with the same session and a repeated index.
+    pub(super) fn has_rival(&self, held: &Held, session: &Session) -> bool {
+        let [first, last] = [0, u8::MAX].map(|byte| (held.name.clone(), ClaimId::from_bytes([byte; 16])));
+        !is_member(held.mode)
+            && locked(&self.table).range(first..=last).any(|((_, id), it)| {
+                *id != held.id && it.granted.is_some() && !is_member(it.mode) && it.session().id == session.id
+            })
+    }
+
     /// Forgets a claim that was released or lost.
     pub(super) fn forget(&self, name: &Name, id: ClaimId) {
         locked(&self.table).remove(&(name.clone(), id));
     }
 
-    /// Records that `session` holds the lock for the claim, unless a later version is known. A session that the
-    /// claim has not recorded counts as foreign.
-    pub(super) fn adopt(&self, held: &Held, granted: Granted, session: &Session) -> ClaimView {
+    /// The latest known version of the claim's key.
+    pub(super) fn version(&self, held: &Held) -> Option<Version> {
+        self.with(&held.name, held.id, |tracked| Some(tracked.granted?.version))?
+    }
+
+    /// Records that `session` holds the lock for the claim. A session that the claim has not recorded counts as foreign.
+    ///
+    /// `before` is the [`version`](Self::version) from before the request. Only a later version that was recorded
+    /// since then outdates the reply, because a restore can put an earlier one back.
+    pub(super) fn adopt(
+        &self,
+        held: &Held,
+        granted: Granted,
+        session: &Session,
+        before: Option<Version>,
+    ) -> ClaimView {
         let mut table = locked(&self.table);
         self.sweep(&mut table);
         let unknown = || Seat::new(Session::foreign(session.id.clone(), session.ttl(), session.is_shared));
         let fresh = || Tracked::new(held.mode, unknown());
         let tracked = table.entry((held.name.clone(), held.id)).or_insert_with(fresh);
         tracked.is_detached |= held.binding == Binding::Expiry;
-        if tracked.granted.is_none_or(|known| known.version.index <= granted.version.index) {
+        let newer = tracked.granted.filter(|known| Some(known.version) != before);
+        if newer.is_none_or(|known| known.version.index <= granted.version.index) {
             tracked.granted = Some(granted);
             if tracked.session().id != session.id {
                 let Tracked { tenancy, former, .. } = tracked;
@@ -207,7 +235,6 @@ impl Claims {
                 self.start_lease(tracked, session.ttl());
             }
         }
-        tracked.session().record_index(granted.version.index);
         self.view_of(held.id, tracked)
     }
 
@@ -325,18 +352,7 @@ impl Attempt<'_> {
     /// Sends a transaction that could take the lock.
     pub(super) async fn write(&self, client: &Client, ops: &[Op<'_>], timeout: Duration) -> Result<Txn> {
         self.check_live()?;
-        let known = self.session.highest_index();
-        let reply = client.write(ops, timeout).await?;
-        // Close the session if the indexes have gone back, so that its claims are released after a read. Otherwise:
-        // 1. a claim is granted after a backup, and the cluster is rebuilt from that backup;
-        // 2. this claim gets the same lock, with the same session and index;
-        // 3. the release of the first claim deletes this one's key.
-        if let Txn::Done(entries) = &reply
-            && entries.iter().all(|entry| entry.modify_index <= known)
-        {
-            self.session.close();
-        }
-        Ok(reply)
+        client.write(ops, timeout).await
     }
 
     /// Like [`write`](Self::write), where the last operation checks the claim's tombstone. A token for single
@@ -387,7 +403,6 @@ impl Attempt<'_> {
 
     /// Ends an attempt that was granted `lease`, which counts from `started`.
     pub(super) fn granted(self, granted: Granted, lease: Duration, started: Instant) -> Grant {
-        self.session.record_index(granted.version.index);
         let limited = self.claims.with(&self.key.0, self.key.1, |tracked| {
             tracked.granted = Some(granted);
             tracked.tenancy.limit(lease, started)
@@ -423,7 +438,7 @@ mod tests {
         assert!(claims.expire(&held).is_some());
         let entry: Entry = serde_json::from_str(r#"{"Key": "a", "ModifyIndex": 7}"#).unwrap();
         let granted = Granted { token: FencingToken::new(7), version: entry.version() };
-        claims.adopt(&held, granted, &Session::foreign("theirs".into(), ttl, false));
+        claims.adopt(&held, granted, &Session::foreign("theirs".into(), ttl, false), None);
         assert!(claims.expire(&held).is_none());
     }
 }

@@ -14,7 +14,6 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::addresses::Resolver;
-use super::agent;
 use super::config::ConsulConfig;
 use super::error::{
     Effect, is_missing_node, is_permission_error, is_rate_limited, is_unknown_token, needs_server_agent,
@@ -582,11 +581,17 @@ impl Client {
             return refused_session(error, true).on_store(&self.location);
         }
         let Some(wanted) = self.datacenter.as_ref().filter(|_| is_missing_node(&error)) else { return error };
-        match agent::datacenter(self).await {
+        match self.agent_datacenter().await {
             // An agent that has just joined is not in its own catalog yet.
             Some(own) if own.eq_ignore_ascii_case(wanted) => error,
             own => refused_session(error, own.is_some()).on_store(&self.location),
         }
+    }
+
+    /// The agent's own datacenter, or `None` if the agent does not tell.
+    async fn agent_datacenter(&self) -> Option<String> {
+        let agent: serde_json::Value = self.get(&["agent", "self"], &[]).await.ok()?.json().ok()?;
+        Some(agent.pointer("/Config/Datacenter")?.as_str()?.to_owned())
     }
 
     /// Adds [`SESSION_NODE`] to the catalog. An existing node stays as it is.

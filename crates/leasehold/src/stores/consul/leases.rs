@@ -1,9 +1,9 @@
 //! Sessions, which are Consul's leases.
 //!
 //! Renewed claims with the same TTL share one session, except for permits. Every other claim gets a dedicated
-//! session, which is kept for reuse afterwards.
+//! session, which is kept for reuse afterwards, unless it is [retired](Sessions::retire).
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -42,8 +42,6 @@ pub(super) enum Purpose {
 #[derive(Debug, Default)]
 pub(super) struct Consul {
     tombstones: AtomicUsize,
-    /// The highest index that a claim on the session remembers for its key.
-    highest_index: AtomicU64,
 }
 
 impl LeaseKind for Consul {
@@ -80,14 +78,6 @@ impl Session {
         timeout: Duration,
     ) -> Result<bool> {
         Ok(self.remaining(now) >= self.ttl() / 2 || self.renew(client, timeout).await?)
-    }
-
-    pub(super) fn highest_index(&self) -> u64 {
-        self.kind.highest_index.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn record_index(&self, index: u64) {
-        self.kind.highest_index.fetch_max(index, Ordering::Relaxed);
     }
 
     pub(super) fn record_tombstone(&self) {
@@ -176,7 +166,8 @@ impl Pool {
             destroy.extend(sessions.extract_if(.., |session| {
                 more_recent -= 1;
                 let is_warm = more_recent < MAX_WARM && session.is_recently_used(now);
-                more_recent >= MAX_IDLE || (session.due() < now && !is_warm)
+                let is_retired = session.is_empty() && !session.is_open();
+                is_retired || more_recent >= MAX_IDLE || (session.due() < now && !is_warm)
             }));
             kept.extend_from_slice(sessions);
             !sessions.is_empty()
@@ -327,6 +318,15 @@ impl Sessions {
         } else {
             self.keep(session);
         }
+    }
+
+    /// Like [`recycle`](Self::recycle), for a session that a backup may show with the key of a handle. Whoever
+    /// releases or moves that handle after a restore destroys the session, so no other lock may get it.
+    pub(super) fn retire(self: &Arc<Self>, session: Arc<Session>) {
+        if !session.is_shared {
+            session.close();
+        }
+        self.recycle(session);
     }
 
     /// If this fails, the session expires.

@@ -8,7 +8,7 @@ use super::leases::Session;
 use super::messages::{Entry, Op, Txn, Version, mentions};
 use super::{ConsulStore, MAX_ATTEMPTS};
 use crate::clock::host::{self, Branch};
-use crate::types::{ClaimId, Error, ErrorKind, Held, Released, Result};
+use crate::types::{Binding, ClaimId, Error, ErrorKind, Held, Released, Result};
 
 /// Which sessions a claim's key may be released from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,12 +29,15 @@ impl ConsulStore {
         let released = if let Some(view) = &view
             && let Some(granted) = view.granted
             && (view.is_clean && !held.suspect && !view.session().is_foreign)
-            // The index may have repeated on a closed session: see `Attempt::write`.
-            && view.session().is_open()
+            && !self.claims.has_rival(held, view.session())
             && self.delete_if_unchanged(held, granted.version, &view.session().id).await?
         {
             self.claims.forget(&held.name, held.id);
-            self.sessions.recycle(view.session().clone());
+            if view.is_detached || held.binding == Binding::Expiry {
+                self.sessions.retire(view.session().clone());
+            } else {
+                self.sessions.recycle(view.session().clone());
+            }
             Released::Released
         } else {
             self.release_any(held, view.as_ref(), Scope::AnySession).await?

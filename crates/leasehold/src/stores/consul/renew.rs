@@ -13,7 +13,7 @@ use super::extra_sessions::renew_extra;
 use super::keys::{Occupant, Value, encode_value, has_queue, holder_value, is_member, transfer, version_of};
 use super::leases::{Consul, Purpose, Session, whole_millis};
 use super::members::Documents;
-use super::messages::{Entry, Txn};
+use super::messages::{Entry, Txn, Version};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
@@ -66,16 +66,17 @@ impl ConsulStore {
         timeout: Duration,
     ) -> Vec<Result<Option<Confirmed>>> {
         let keys: Vec<_> = held.iter().map(|it| self.keyspace.holder_key(&it.name, it.id, it.mode)).collect();
+        let versions: Vec<_> = held.iter().map(|held| self.claims.version(held)).collect();
         let entries = self.read_batch(&keys, timeout).await;
         let mut confirmed = Vec::with_capacity(held.len());
-        for (held, entry) in held.iter().zip(entries) {
+        for ((held, before), entry) in held.iter().zip(versions).zip(entries) {
             let entry = match entry {
                 Ok(Some(entry)) if is_member(held.mode) => {
                     self.if_listed(held, entry, documents, timeout).await
                 }
                 entry => entry,
             };
-            confirmed.push(entry.map(|entry| self.confirm(held, entry)));
+            confirmed.push(entry.map(|entry| self.confirm(held, entry, before)));
         }
         confirmed
     }
@@ -84,8 +85,8 @@ impl ConsulStore {
         self.renew_client.entries(keys, timeout).await.unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
-    /// Returns `None` if `entry` shows that the lock is lost.
-    fn confirm(&self, held: &Held, entry: Option<Entry>) -> Option<Confirmed> {
+    /// Returns `None` if `entry` shows that the lock is lost. `before` was the known version before the read.
+    fn confirm(&self, held: &Held, entry: Option<Entry>, before: Option<Version>) -> Option<Confirmed> {
         let entry = entry.filter(|entry| entry.session().is_some());
         let known = self.claims.view(&held.name, held.id);
         let ours = match (Occupant::of(entry.as_ref()), &entry) {
@@ -107,7 +108,7 @@ impl ConsulStore {
         };
         // An unknown session belongs to the process that handed the claim over.
         let session = Session::foreign(entry.session().unwrap_or_default().to_owned(), ttl, is_shared);
-        let view = self.claims.adopt(held, Granted { token, version: version_of(&entry) }, &session);
+        let view = self.claims.adopt(held, Granted { token, version: version_of(&entry) }, &session, before);
         Some(Confirmed { entry, token, view, record })
     }
 
@@ -263,9 +264,12 @@ impl ConsulStore {
         check_ttl(&self.guarantees, ttl)?;
         let started = clock::now();
         let mut target = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
-        if lacks_time(held, &target, started) {
-            // If this idle session has ended, the move finds that out.
-            target.renew(&self.renew_client, timeout).await.map_err(|error| no_target().caused_by(error))?;
+        // If this idle session has ended, the move finds that out.
+        if lacks_time(held, &target, started)
+            && let Err(error) = target.renew(&self.renew_client, timeout).await
+        {
+            self.sessions.recycle(target);
+            return Err(no_target().caused_by(error));
         }
         for is_replacement in [false, true] {
             if is_replacement {
@@ -295,17 +299,19 @@ impl ConsulStore {
             return Ok(Some(Renewal::Lost));
         }
         host::reached(Branch::ConsulMovedSession);
+        let before = self.claims.version(held);
         match self.write_move(held, confirmed, &new, timeout).await {
             Ok(Txn::Done(entries)) => {
                 if self.claims.extend(held, clock::now().plus(ttl)).is_none() {
                     return Ok(Some(Renewal::Lost));
                 }
                 let version = entries.last().map_or(confirmed.entry.version(), Entry::version);
-                self.claims.adopt(held, Granted { token: confirmed.token, version }, &new);
+                self.claims.adopt(held, Granted { token: confirmed.token, version }, &new, before);
                 // If a request on the old session may be in flight, keep tracking it so the release destroys
                 // it.
                 if confirmed.view.is_clean {
-                    self.sessions.recycle(old.clone());
+                    // Any lock may yet become a handle.
+                    self.sessions.retire(old.clone());
                 } else {
                     self.claims.keep_session(held, old);
                 }
@@ -322,7 +328,7 @@ impl ConsulStore {
                 self.sessions.destroy_in_background(&new.id);
                 // Most likely the lock was broken since it was read. That is a loss, and no outage.
                 let entry = self.renew_client.entry(&confirmed.entry.key, timeout).await?;
-                if self.confirm(held, entry).is_none() {
+                if self.confirm(held, entry, before).is_none() {
                     return Ok(Some(Renewal::Lost));
                 }
                 Err(Error::unavailable("the key changed while the lock was being moved to another session"))
