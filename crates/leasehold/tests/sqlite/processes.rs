@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::common::{LONG, open, temp_path};
+use crate::common::{LONG, beside, open, temp_path};
 use crate::support::own_process::test_path;
 use crate::support::processes::{Process, WAIT_TIMEOUT, send_to_parent};
 
@@ -62,6 +63,7 @@ fn another_process() {
         "fill" => fill(&path),
         "fill and diagnose" => fill_and_diagnose(&path),
         "leave" => leave(&path, ttl),
+        "snapshot" => snapshot(&path),
         "open" => match SqliteStore::open(&path, &Options::default()) {
             Ok(_) => send_to_parent("opened"),
             Err(error) => say_error(&error),
@@ -274,6 +276,30 @@ fn on_a_disk(mounts: &str, task: &str) -> (TempDir, Process) {
     let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", &script, &at];
     let process = Process::start_in(&wrapper, OTHER, task, &directory.path().join("locks.db"), LONG);
     (directory, process)
+}
+
+/// Covers an open store's disk with another, on which its liveness file has the same inode number, as in a snapshot.
+fn snapshot(path: &Path) {
+    let (store, directory) = (open(path), beside(path, "-live"));
+    let file = fs::read_dir(&directory).unwrap().next().unwrap().unwrap().path();
+    let inode = fs::metadata(&file).unwrap().ino();
+    let mount = Command::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(path.parent().unwrap()).status();
+    assert!(mount.unwrap().success());
+    fs::create_dir(&directory).unwrap();
+    let has_same_inode = |_| {
+        let _ = fs::remove_file(&file);
+        fs::File::create(&file).unwrap().metadata().unwrap().ino() == inode
+    };
+    assert!((0..inode).any(has_same_inode), "each tmpfs counts its inodes from 1, since Linux 5.9");
+    let grants = [attempt(&store), attempt(&open(path))];
+    send_to_parent(&format!("{} granted", grants.iter().flatten().count()));
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn holder_does_not_look_dead_in_a_snapshot_of_its_disk() {
+    let (_directory, mut process) = on_a_disk("mount -t tmpfs tmpfs \"$0\"", "snapshot");
+    assert_eq!(process.line(), "1 granted");
 }
 
 #[test]

@@ -1,18 +1,19 @@
 //! After the files are deleted or replaced, holders lose their locks and a store does what a new process would.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold::store::Store;
-use leasehold::stores::sqlite::{Options, SqliteStore};
+use leasehold::stores::sqlite::{Options, SqliteStore, suspend_for_fork};
 use leasehold::{Binding, ErrorKind, Locks, Name, Query, Severity, clock};
 use pollster::block_on;
 
 use crate::common::{LONG, beside, claim, execute, is_busy, is_lost, is_open, open, take, temp_path, until};
 use crate::processes::OTHER;
+use crate::support::own_process::{is_isolated, test_path};
 use crate::support::processes::{Process, WAIT_TIMEOUT};
 
 #[track_caller]
@@ -79,6 +80,31 @@ fn holder_loses_its_lock_even_if_the_replacement_has_it() {
     fs::rename(&copy, &path).unwrap();
     assert!(is_busy(&store, "a"));
     assert!(is_lost(&store, &held));
+}
+
+#[test]
+fn store_follows_a_link_once_it_leads_to_another_database() {
+    if !is_isolated(test_path!("store_follows_a_link_once_it_leads_to_another_database")) {
+        return;
+    }
+    for is_forking in [false, true] {
+        let (directory, _) = temp_path();
+        let [old, restored, link] = ["old", "restored", "current"].map(|name| directory.path().join(name));
+        fs::create_dir(&old).unwrap();
+        symlink(&old, &link).unwrap();
+        let path = link.join("locks.db");
+        let store = open(&path);
+        let held = take(&store, &claim("a"));
+        fs::remove_file(&link).unwrap();
+        assert!(!is_lost(&store, &held), "no other process can get the lock yet");
+        if is_forking {
+            drop(suspend_for_fork());
+        }
+        let other = open(&restored.join("locks.db"));
+        symlink(&restored, &link).unwrap();
+        let _new = take(&store, &claim("b"));
+        assert!(is_busy(&other, "b") && is_lost(&store, &held));
+    }
 }
 
 #[test]

@@ -201,6 +201,11 @@ impl Incarnation {
         platform::id_at(path)
             .is_ok_and(|id| fs::metadata(path).is_ok_and(|found| Self::new(id, &found) == self))
     }
+
+    /// Whether `path` leads to a file, and that is another one.
+    pub(super) fn is_replaced_at(self, path: &Path) -> bool {
+        platform::id_at(path).is_ok_and(|id| id != self.0)
+    }
 }
 
 /// Detects when the files of the open database are deleted or replaced.

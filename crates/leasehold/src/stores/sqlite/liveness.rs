@@ -9,7 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{files, platform};
+use super::files;
+use super::platform::{self, FileId};
 use crate::clock;
 use crate::clock::collections::HashMap;
 use crate::types::{Error, Result};
@@ -65,6 +66,8 @@ pub(super) struct Processes {
     directory: PathBuf,
     id: LivenessId,
     own: Arc<File>,
+    /// Read through the path, because some file systems report another device for a descriptor.
+    own_at_path: Option<FileId>,
 }
 
 impl Processes {
@@ -82,7 +85,8 @@ impl Processes {
                 .caused_by(e)
                 .advise("the file system does not support flock: use another path")
         })?;
-        Ok(Self { directory, id: LivenessId::new(random, inode), own: Arc::new(own) })
+        let own_at_path = platform::id_at(&path).ok().filter(|found| found.number == inode);
+        Ok(Self { directory, id: LivenessId::new(random, inode), own: Arc::new(own), own_at_path })
     }
 
     pub(super) fn id(&self) -> LivenessId {
@@ -93,9 +97,9 @@ impl Processes {
         self.own.clone()
     }
 
-    /// Whether our file is still at its path.
+    /// Whether our file is still at its path. A snapshot has the same inode number, but another device.
     pub(super) fn in_place(&self) -> bool {
-        platform::id_at(&self.path(self.id)).is_ok_and(|found| found.number == self.id.inode())
+        platform::id_at(&self.path(self.id)).is_ok_and(|found| Some(found) == self.own_at_path)
     }
 
     fn path(&self, id: LivenessId) -> PathBuf {
@@ -106,7 +110,7 @@ impl Processes {
         files::beside(&self.path(id), PIPE_SUFFIX)
     }
 
-    /// A missing, replaced or unreadable file proves nothing.
+    /// A file that is missing, unreadable or has another inode number proves nothing.
     pub(super) fn liveness(&self, id: LivenessId) -> Liveness {
         if id == self.id {
             return Liveness::Alive;

@@ -74,10 +74,17 @@ impl Database {
 
     /// No transaction may be open.
     pub(super) fn close_if_replaced(&mut self) {
-        if self.link.as_ref().is_some_and(|link| !link.identity.is_in_place()) {
+        if self.link.as_ref().is_some_and(|link| !link.identity.is_in_place()) || self.is_redirected() {
             self.link = None;
             self.forget_files();
         }
+    }
+
+    /// Whether a symbolic link now leads new processes to another database. A link can be missing for a moment while
+    /// it is recreated, which changes nothing.
+    fn is_redirected(&self) -> bool {
+        self.given_path != self.path
+            && self.incarnation.is_some_and(|known| known.is_replaced_at(&self.given_path))
     }
 
     /// Ends the session: its holds are lost, and its waiters must submit their claims again.
