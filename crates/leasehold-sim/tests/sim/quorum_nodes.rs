@@ -3,17 +3,19 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use leasehold::admin::Broken;
 use leasehold::clock::{now, sleep, timeout_at};
+use leasehold::store::{Held, Renewal, Store as _};
 use leasehold::{ErrorKind, Guard, Released};
-use leasehold_sim::backend::Backend as _;
+use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::machine::elapsed;
-use leasehold_sim::network::Fate::{Late, Slow};
+use leasehold_sim::network::Fate::{Delivered, Late, Slow, SlowReply};
 use leasehold_sim::network::{crash, script, set_distance, take_down};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, pick, secs};
-use leasehold_sim::scripted;
+use leasehold_sim::stores::redis::Redis;
+use leasehold_sim::{scripted, scripted_with_grace};
 
 use crate::claims::{claim, nodes, on, quorum, take};
 use crate::fleet::{Fleet, name, with_fleet};
@@ -344,5 +346,84 @@ fn failed_release_names_the_silent_nodes() {
             assert!(error.contains("2 are needed; b, e: timed out"), "{error}");
         });
         script.await;
+    });
+}
+
+#[test]
+fn take_over_fails_if_a_rival_has_had_the_lock_since_it_read_the_nodes() {
+    for has_rival in [false, true] {
+        scripted(async move {
+            let [kept, expiring, free] = nodes();
+            on(quorum(0), async move |it| {
+                let mutex = it.locks.mutex("a").ttl(secs(10));
+                let handle = mutex.lock().await.unwrap().hand_over().await.unwrap();
+                let mut own = claim("a", secs(60));
+                own.id = handle.claim_id();
+                let mut held = Held::unanswered(&own);
+                (held.suspect, held.extend) = (false, Some(secs(60)));
+                sleep(ms(20)).await;
+                assert_eq!(free.release(&held).await.unwrap(), Released::Released);
+                // A renewal that failed has reached one node.
+                assert_ne!(kept.renew(&[held]).await.remove(0).unwrap(), Renewal::Lost);
+                sleep(if has_rival { ms(9_900) } else { secs(5) }).await;
+                script(kept.machine, [Delivered, SlowReply(ms(200))]);
+                let rival = async {
+                    sleep(ms(150)).await;
+                    let rival = claim("a", secs(10));
+                    for node in [&expiring, &free].into_iter().filter(|_| has_rival) {
+                        node.release(&take(&**node, &rival).await).await.unwrap();
+                    }
+                };
+                let (taken, ()) = join(mutex.take_over(&handle), rival).await;
+                let error = taken.as_ref().err().map(leasehold::Error::kind);
+                assert_eq!(error, has_rival.then_some(ErrorKind::Unknown));
+                sleep(secs(1)).await;
+                for node in [kept, expiring, free] {
+                    assert_eq!(holders(&*node, &name()), Vec::from_iter(taken.iter().map(Guard::claim_id)));
+                }
+            })
+            .await;
+        });
+    }
+}
+
+#[test]
+fn take_over_needs_no_node_that_is_down_or_slow() {
+    for is_down in [false, true] {
+        scripted(async move {
+            let [away, _, _] = nodes();
+            on(quorum(0), async move |it| {
+                let mutex = it.locks.mutex("a").ttl(secs(30));
+                let handle = mutex.lock().await.unwrap().hand_over().await.unwrap();
+                if is_down {
+                    take_down(away.machine, secs(60));
+                } else {
+                    script(away.machine, [Delivered, Delivered, Slow(secs(5))]);
+                }
+                assert!(mutex.take_over(&handle).await.unwrap().fencing_token() > handle.fencing_token());
+            })
+            .await;
+        });
+    }
+}
+
+#[test]
+fn take_over_does_not_fail_on_the_grace_of_a_node_that_has_its_token() {
+    scripted_with_grace(secs(10), async {
+        let [_, restarted, free] = [(); 3].map(|()| Redis::start()).map(|node| (add(node.clone()), node));
+        let [taker, on_free] = [Process::start(quorum(0)).await, Process::start(free.0).await];
+        sleep(secs(11)).await;
+        let handle = hold(&Process::start(quorum(0)).await, secs(10)).await.hand_over().await.unwrap();
+        let copy = handle.clone();
+        sleep(ms(20)).await;
+        assert_eq!(
+            on_free.run(async move |it| it.locks.release(&copy).await.unwrap()).await,
+            Released::Released
+        );
+        restarted.1.restart_from(restarted.1.snapshot(), Duration::ZERO);
+        sleep(secs(1)).await;
+        taker
+            .run(async move |it| drop(it.locks.mutex("a").ttl(secs(10)).take_over(&handle).await.unwrap()))
+            .await;
     });
 }

@@ -45,6 +45,11 @@ impl Seen {
             Some(holder) => Self::Other(holder.id),
         }
     }
+
+    /// Whether no rival can have had the node since it granted `token`.
+    fn proves(self, token: FencingToken) -> bool {
+        self == Self::Theirs(Some(token)) || self == Self::Mine
+    }
 }
 
 /// Marks the nodes that have an older version of a note than the one to be replaced. Left alone, they would stay
@@ -97,7 +102,7 @@ fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<Fencing
 
 /// Why a take-over must not proceed. Only a majority with the handle's token proves that no rival has had the lock.
 fn doubt(seen: &[Seen], nodes: usize, majority: usize, token: FencingToken) -> Option<Decision> {
-    let proofs = seen.iter().filter(|seen| [Seen::Theirs(Some(token)), Seen::Mine].contains(seen)).count();
+    let proofs = seen.iter().filter(|seen| seen.proves(token)).count();
     if proofs + nodes - seen.len() < majority {
         let is_held = is_held_by_other(seen, majority);
         return Some(Decision::Return(if is_held { Revoked::HeldByOther } else { Revoked::NotHeld }));
@@ -119,7 +124,7 @@ fn reported_token(seen: &[Seen]) -> Option<FencingToken> {
 /// The nodes' replies to a revocation.
 #[derive(Debug, Default)]
 struct RevokeTally {
-    /// The revoker's remaining lease on each node that it took.
+    /// The revoker's remaining lease on each node that it took, and that counts.
     left: Vec<Duration>,
     not_held: usize,
     by_other: usize,
@@ -177,10 +182,8 @@ impl Quorum {
             mark_outdated(&mut seen, holders(), self.majority);
         }
         // Of all revokers, only a take-over renews its claim.
-        let doubt = held
-            .token
-            .filter(|_| by.renewed)
-            .and_then(|token| doubt(&seen, self.nodes.len(), self.majority, token));
+        let handle = held.token.filter(|_| by.renewed);
+        let doubt = handle.and_then(|token| doubt(&seen, self.nodes.len(), self.majority, token));
         match doubt.unwrap_or_else(|| decide(&seen, self.nodes.len(), self.majority, held.token)) {
             Decision::Proceed => {}
             Decision::Return(reply) => return Ok(reply),
@@ -196,8 +199,11 @@ impl Quorum {
         let by = by.clone().with_queue(false).with_ballot(FencingToken::new(ballot));
         let target = Held { id, session: 0, suspect: false, waiting: false, ..held.clone() };
         let part = pages.iter().zip(&seen).filter(|(_, seen)| !matches!(seen, Seen::Other(_)));
+        // A take-over counts only the nodes with its token: a rival may have used the others since the inspection.
+        let counts = |seen: &Seen| handle.is_none_or(|token| seen.proves(token));
+        let counted: Vec<_> = part.clone().filter(|(_, seen)| counts(seen)).map(|(page, _)| page.0).collect();
         if self.guarantees().has_any_grace() && !held.name.is_note() {
-            self.check_graces(part.clone().map(|((index, _), _)| *index).collect(), &target, &by).await?;
+            self.check_graces(counted.clone(), &target, &by).await?;
         }
         let started = clock::now();
         let calls: Vec<_> =
@@ -208,7 +214,9 @@ impl Quorum {
             if matches!(reply, Ok(Revoked::Revoked(_))) {
                 untaken.retain(|node| node.index != index);
             }
-            count.record(&self.nodes[index], reply);
+            if counted.contains(&index) || !matches!(reply, Ok(Revoked::Revoked(_))) {
+                count.record(&self.nodes[index], reply);
+            }
         }
         let verdict = count.verdict(asked, self.majority, by.ttl, clock::now().since(started))?;
         // The old holder may be dead, and would keep the other nodes for its whole lease. An old version of a note stays,
