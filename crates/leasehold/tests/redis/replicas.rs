@@ -273,3 +273,21 @@ fn grant_message_stays_on_a_master_that_may_not_count_subscribers() {
     );
     unlock(guard);
 }
+
+#[test]
+fn grant_message_is_sent_by_a_server_whose_set_repl_fails() {
+    // Garnet has the function, but it raises an error.
+    let script = format!(
+        "local redis = {{set_repl = function() error('not supported') end, pcall = redis.pcall}}
+         local Channel = (function() {} end)()
+         assert(Channel.is_subscribed('process') == nil)
+         return tostring(Channel.publish('process', 'grant'))",
+        include_str!("../../src/stores/redis/lua/server/channel.lua")
+    );
+    let server = RedisServer::start();
+    let mut connection = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
+    let mut subscriber = connection.as_pubsub();
+    subscriber.subscribe("process").unwrap();
+    server.cli(&["ACL", "SETUSER", "default", "-pubsub"]);
+    assert_eq!(server.cli(&["EVAL", &script, "0"]), "true");
+}

@@ -21,8 +21,8 @@ end
 -- Returns whether the message had a receiver. Replicas deliver messages too, and their receivers are not counted. So a
 -- process that still listens at a demoted master could use a grant that the caller takes back.
 function Channel.publish(process, message)
-  local stays_here = is_blind and redis.set_repl
-  if stays_here then redis.set_repl(redis.REPL_NONE) end
+  -- On Garnet, set_repl exists but raises an error.
+  local stays_here = is_blind and redis.set_repl and pcall(redis.set_repl, redis.REPL_NONE)
   local receivers = redis.pcall(is_sharded(process) and 'SPUBLISH' or 'PUBLISH', process, message)
   if stays_here then redis.set_repl(redis.REPL_ALL) end
   return type(receivers) == 'number' and receivers > 0
