@@ -7,7 +7,7 @@ use futures_util::future::join;
 use leasehold::clock::sleep;
 use leasehold::store::{Held, Name, Renewal, Store as _};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, Locks, Released, Status};
+use leasehold::{ErrorKind, FencingToken, Locks, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::{set_distance, take_down};
 use leasehold_sim::process::Process;
@@ -16,8 +16,8 @@ use leasehold_sim::scheduler::Executor;
 use leasehold_sim::scripted;
 use leasehold_sim::stores::redis::Redis;
 
-use crate::claims::{claim, nodes, on, ring, take};
-use crate::setup::enqueue;
+use crate::claims::{claim, nodes, on, quorum, ring, take};
+use crate::setup::{enqueue, holders};
 
 #[test]
 fn waiters_that_have_only_the_old_nodes_split_no_vote() {
@@ -145,5 +145,32 @@ fn handle_is_not_renewed_by_a_later_grant_to_its_claim() {
             assert_eq!(it.locks.renew(&handle, secs(60)).await.unwrap(), Renewal::Lost);
         })
         .await;
+    });
+}
+
+#[test]
+fn handle_of_a_moving_lock_does_not_count_a_member_that_got_the_lock_late() {
+    scripted(async {
+        let [_, down, late, _] = nodes();
+        let layout = Layout::ring(quorum(0), Layout::Node(3));
+        let (holder, heir) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        let hand_over = async move |it: Rc<Process>| {
+            let first = take(&*late, &claim("a", secs(60))).await;
+            let guard = it.locks.mutex("a").ttl(secs(60)).lock().await.unwrap();
+            // The member's last token overtakes the guard's.
+            let ballot = FencingToken::new(guard.fencing_token().get() + 1);
+            let _ = late.revoke(&first, &claim("a", ms(100)).with_ballot(ballot)).await.unwrap();
+            sleep(secs(45)).await;
+            assert_eq!(holders(&*late, &Name::new("a").unwrap()), [guard.claim_id()]);
+            take_down(down.machine, secs(5));
+            guard.hand_over().await.unwrap()
+        };
+        let handle = holder.run(hand_over).await;
+        let renew = async move |it: Rc<Process>| {
+            assert_eq!(it.locks.renew(&handle, secs(60)).await.unwrap_err().kind(), ErrorKind::Unknown);
+            sleep(secs(15)).await;
+            assert!(matches!(it.locks.renew(&handle, secs(60)).await, Ok(Renewal::Renewed(_))));
+        };
+        heir.run(renew).await;
     });
 }
