@@ -13,9 +13,9 @@ use leasehold_sim::backend::Backend as _;
 use leasehold_sim::checks::Belief;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
-use leasehold_sim::report;
 use leasehold_sim::stores::etcd::recording::{Origin, record};
 use leasehold_sim::stores::etcd::{Backup, Etcd, Version};
+use leasehold_sim::{network, report};
 
 use crate::claims::{claim, take};
 use crate::etcd::name;
@@ -248,6 +248,50 @@ fn holder_that_is_resent_is_not_granted_on_a_lease_that_it_has_left() {
         restore(&etcd, Some(backup)).await;
         assert!(store.acquire(&own).await.unwrap_err().needs_new_claim());
     });
+}
+
+/// The client takes the earlier lease for unused, and would revoke it.
+#[test]
+fn holder_that_moves_while_it_is_resent_is_not_granted_on_the_earlier_lease() {
+    on_one(start, async |etcd, process| {
+        let (store, own) = (&*process.store, claim("a", secs(60)).with_renewals(true));
+        let mut held = take(store, &own).await;
+        let backup = etcd.backup();
+        network::take_down(etcd.servers()[0], Duration::ZERO);
+        sleep(ms(50)).await;
+        // The call notes the claim's lease, and waits for a connection.
+        let mut resent = store.acquire(&own);
+        assert!((&mut resent).now_or_never().is_none());
+        held.extend = Some(secs(600));
+        assert!(matches!(store.renew(&[held]).await[..], [Ok(Renewal::Renewed(_))]));
+        restore(&etcd, Some(backup)).await;
+        assert!(resent.await.unwrap_err().needs_new_claim());
+    });
+}
+
+#[test]
+fn move_that_spans_a_restore_leaves_another_claim_with_the_same_key_and_revision_alone() {
+    for replies in 1..=4 {
+        on_one(start, async move |etcd, process| {
+            let store = &*process.store;
+            let renewed = |name, ttl| claim(name, secs(ttl)).with_renewals(true);
+            take(store, &renewed("shares-the-lease", 60)).await;
+            take(store, &renewed("has-the-target", 600)).await;
+            let backup = etcd.backup();
+            let mut earlier = take(store, &renewed("a", 60)).await;
+            earlier.extend = Some(secs(600));
+            let mut moving = store.renew(std::slice::from_ref(&earlier));
+            for _ in 0..replies {
+                assert!((&mut moving).now_or_never().is_none());
+                sleep(ms(50)).await;
+            }
+            store.release(&earlier).await.unwrap();
+            restore(&etcd, Some(backup)).await;
+            assert_eq!(take(store, &renewed("a", 60)).await.token, earlier.token);
+            drop(moving.await);
+            assert!(etcd.holds(&name())[0].until < secs(300), "it has moved after {replies} replies");
+        });
+    }
 }
 
 #[test]

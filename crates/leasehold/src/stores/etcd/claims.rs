@@ -191,12 +191,16 @@ impl Entry {
 
     /// Makes the claim a holder. `basis` must have been taken before the request that gave the proof.
     ///
-    /// Returns `None` if the key belongs to another claim or is on an unknown lease, or if the claim's life is over.
+    /// Returns `None` if the key belongs to another claim or is on a lease that the claim has left, or if the claim's life is over.
     pub(super) fn accept(&self, proof: &Proof, basis: &Basis) -> Option<()> {
         if !self.owns(basis, proof.key()) {
             return None;
         }
         let mut progress = self.progress();
+        // This store may revoke a lease that the key has left, although a restore has put the key back on it.
+        if progress.leases().all(|lease| lease.id != proof.key().lease) {
+            return None;
+        }
         progress.life.extend(basis.term.end())?;
         progress.place.hold(proof);
         Some(())

@@ -168,9 +168,12 @@ fn transaction(moves: &[(&Move<'_>, &Arc<Lease>)]) -> TxnRequest {
             PutRequest { key: seen.key.clone(), lease: target.id, ignore_value: true, value: Vec::new() };
         // This branch never runs. It subjects the request to etcd's quota, which overlooks nested writes.
         request.failure = vec![put.clone().into()];
-        // Of several moves in flight, only one takes effect.
-        let is_unchanged = Compare::modified_at(&seen.key, seen.mod_revision);
-        request.success.push(RequestOp::branch(vec![is_unchanged], vec![put.into()], Vec::new()));
+        // Of several moves in flight, only one takes effect. After a restore, another claim's key can have that revision.
+        let is_unchanged = vec![
+            Compare::modified_at(&seen.key, seen.mod_revision),
+            Compare::has_value(&seen.key, &seen.value),
+        ];
+        request.success.push(RequestOp::branch(is_unchanged, vec![put.into()], Vec::new()));
         request.success.push(RangeRequest::one(&seen.key).into());
     }
     request

@@ -13,7 +13,7 @@ use super::queue::Queue;
 use crate::clock::task::spawn_on;
 use crate::clock::{self, Instant};
 use crate::store::flight::runtime_shut_down;
-use crate::types::{Error, Held, Name, Result};
+use crate::types::{Error, Held, Mode, Name, Result};
 
 /// Keys per page. A key can be up to a kilobyte long.
 const PAGE_SIZE: i64 = 10_000;
@@ -48,15 +48,23 @@ impl EtcdStore {
         if known.is_some() && !held.is_handle {
             return Ok(known);
         }
-        let request = RangeRequest::all(self.keyspace.span(&held.name)).created_up_to(created_of(held));
-        let reply = self.client.read(request, deadline).await?;
-        let found = reply.kvs.iter().find(|kv| self.is_key_of(held, kv));
-        let Some(own) = found.and_then(|kv| self.keyspace.position(&held.name, kv)) else {
-            // The renewal finds the key gone too, and forgets the claim.
-            return Ok(known);
+        let (name, created) = (&held.name, created_of(held));
+        let mut reads = vec![RangeRequest::all(self.keyspace.span(name)).created_at(created).into()];
+        reads.extend(self.rival_reads(name, held.mode, created));
+        let reply = self.client.read_all(reads, deadline).await?;
+        let (revision, keys) = (reply.revision(), reply.into_keys());
+        let found = keys.iter().find(|kv| self.is_key_of(held, kv));
+        let Some(own) = found.and_then(|kv| self.keyspace.position(name, kv)) else {
+            if let Some(entry) = known.filter(|entry| created == 0 || entry.created() == Some(created)) {
+                self.forget_unless_doubtful(&entry);
+            }
+            return Ok(None);
         };
-        let revision = reply.header.map_or(0, |header| header.revision);
-        Ok(Evidence::new(&self.keyspace, &held.name, reply.kvs, revision).prove(own).map(|proof| {
+        if held.mode == Mode::Shared && own.mode() != Mode::Shared {
+            // The search has skipped the readers, which can block this key.
+            return Ok(None);
+        }
+        Ok(Evidence::new(&self.keyspace, name, keys, revision).prove(own).map(|proof| {
             let entry = self.adopt(held, proof.key());
             entry.progress().place.hold(&proof);
             entry

@@ -129,7 +129,7 @@ impl EtcdStore {
         let Some(own) = self.keyspace.position(&by.name, found) else { return Ok(false) };
         let mut success = vec![RequestOp::put(found.key.clone(), value, lease.id)];
         success.push(RangeRequest::one(&found.key).into());
-        success.extend(self.rival_reads(&by.name, &[own]));
+        success.extend(self.rival_reads(&by.name, own.mode(), own.created));
         let request = TxnRequest {
             // Compare the value, because the holder may move the key to another lease in the meantime. A late
             // request has no effect.

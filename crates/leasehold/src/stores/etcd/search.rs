@@ -14,14 +14,14 @@ use crate::store::flight::runtime_shut_down;
 use crate::types::{Mode, Name, Result};
 
 impl EtcdStore {
-    /// The operations that read every key that can block one of these claims. Readers skip the other readers.
-    pub(super) fn rival_reads(&self, name: &Name, claims: &[Position]) -> Vec<RequestOp> {
-        let spans = if claims.iter().all(|claim| claim.mode() == Mode::Shared) {
-            self.keyspace.partition(name, Mode::Shared).1.to_vec()
+    /// The operations that read every key that can block a claim of this mode, whose key was created at `newest` or
+    /// before. Readers skip the other readers.
+    pub(super) fn rival_reads(&self, name: &Name, mode: Mode, newest: i64) -> Vec<RequestOp> {
+        let spans = if mode == Mode::Shared {
+            self.keyspace.partition(name, mode).1.to_vec()
         } else {
             vec![self.keyspace.span(name)]
         };
-        let newest = claims.iter().map(|claim| claim.created).max().unwrap_or_default();
         let read = |span| RangeRequest::all(span).without_values().created_up_to(newest).into();
         spans.into_iter().map(read).collect()
     }
@@ -49,7 +49,10 @@ impl EtcdStore {
         let Some(ttl) = batch.iter().map(|request| request.ttl).max() else { return };
         let (name, claims) = (&cache.name, Vec::from_iter(batch.iter().map(|request| request.own)));
         let own_reads = claims.iter().map(|own| RangeRequest::one(&self.keyspace.key_at(name, *own)).into());
-        let reads = own_reads.chain(self.rival_reads(name, &claims)).collect();
+        let newest = claims.iter().map(|own| own.created).max().unwrap_or_default();
+        let mode =
+            claims.iter().map(|own| own.mode()).find(|mode| *mode != Mode::Shared).unwrap_or(Mode::Shared);
+        let reads = own_reads.chain(self.rival_reads(name, mode, newest)).collect();
         let reply = self.client.read_all(reads, self.client.deadline(Some(ttl))).await;
         let evidence = reply.map(|reply| {
             let revision = reply.revision();

@@ -199,7 +199,7 @@ impl EtcdStore {
         };
         let checks = with_own_key(self.key_reads(name, &known));
         let request = if ahead.is_direct() {
-            let success = with_own_key(self.rival_reads(name, &[own]));
+            let success = with_own_key(self.rival_reads(name, entry.mode, own.created));
             TxnRequest { compare: self.keyspace.are_gone(name, &known), success, failure: checks }
         } else {
             TxnRequest::unconditional(checks)

@@ -169,7 +169,7 @@ impl Departure<'_> {
     }
 
     fn search(&self) -> Vec<RequestOp> {
-        self.store.rival_reads(&self.entry.name, &[self.own])
+        self.store.rival_reads(&self.entry.name, self.entry.mode, self.own.created)
     }
 
     fn deletion(&self) -> Vec<RequestOp> {
