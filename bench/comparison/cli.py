@@ -32,6 +32,8 @@ OPEN_LOOP = {
     "durable-rush",
     "durable-waiting",
     "etcd-crowd",
+    "etcd-long-queue",
+    "etcd-queues",
     "overload-distant",
     "overload",
     "overload-postgres",
@@ -137,7 +139,7 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         for client in plan[name]
     }
     needed.update(plan.get("command", []))
-    if {"overload-etcd", "overload-distant", "etcd-crowd", "peers"} & set(plan):
+    if any("etcd" in name or name in ("overload-distant", "peers") for name in plan):
         needed.add("etcdctl")
     features = [FEATURES[name] for name in plan if name in FEATURES]
     if (OPEN_LOOP | CONSUL) & set(plan):

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from . import measure
-from .clients import Client
+from .clients import Client, library_of
 from .processes import wait_until_idle
 from .results import P50, PER_GRANT, Metrics
 from .run import Run
@@ -20,9 +20,14 @@ PROCESSES = 4
 HAND_OFF_DELAY = 0.02
 # Seconds after which a peer's remaining waiters are abandoned.
 MAX_DRAIN = 5
+# Leasehold serves every waiter, which takes minutes for the longest queue on etcd.
+MAX_OWN_DRAIN = 600
 
 # The number of grants, and the milliseconds for each.
 Timing = tuple[float, float]
+# How many wait, and whether they are "waiters" for a mutex or "readers".
+Crowd = tuple[int, str]
+CROWDS = ((100, "waiters"), (1000, "waiters"))
 
 
 def start(store: str, folder: Path, stack: ExitStack) -> Sequence[Server]:
@@ -78,26 +83,29 @@ def drain(holder: Client, clients: list[Client]) -> Timing:
     for client in clients:
         client.send(f"drain {MAX_DRAIN}" if is_peer else "stop")
     released = holder.ask("release", 0.02)
-    replies = [client.receive() for client in clients]
+    replies = [client.receive(MAX_OWN_DRAIN) for client in clients]
     took = time.monotonic() - released
     # Waiters that poll a quorum can split every vote. The figures are then a lower bound.
     grants = max(1, sum(reply if is_peer else sum(map(len, reply)) for reply in replies))
     return grants, took * 1e3 / grants
 
 
-def turn(run: Run, store: str, name: str, servers: Sequence[Server]) -> None:
+def turn(run: Run, store: str, name: str, servers: Sequence[Server], crowds: Sequence[Crowd]) -> None:
     urls = run.urls(name, servers)
     # New processes for each crowd, because abandoned waiters go on.
-    for count in (0, 100, 1000):
+    for count, kind in ((0, ""), *crowds):
         with ExitStack() as stack:
             variant = ":default" if name == "redsync" else ""
             holder, *clients = (
                 stack.enter_context(Client(name, urls, variant=variant)) for _ in range(PROCESSES + 1)
             )
             measure.warm_up([holder, *clients])
+            if kind == "readers":
+                for client in clients:
+                    client.ask("mode", "shared")
             if count:
                 line_up(holder, clients, count)
-                cases = {f"{count:,} waiters": partial(drain, holder, clients)}
+                cases = {f"{count:,} {kind}": partial(drain, holder, clients)}
             else:
                 cases = {
                     "free lock": partial(free, clients[0], run.seconds),
@@ -107,11 +115,24 @@ def turn(run: Run, store: str, name: str, servers: Sequence[Server]) -> None:
                 run.record(f"{store}, {case}", name, costs(servers, clients, work))
 
 
+def take_turns(run: Run, store: str, crowds: Sequence[Crowd], own_crowds: Sequence[Crowd] = ()) -> None:
+    """Only Leasehold gets `own_crowds`."""
+    for name in run.turns([name for name in run.names if library_of(name) in ("leasehold", PEERS[store])]):
+        # New servers too, or the sessions of one client would expire during the turn of the next.
+        with tempfile.TemporaryDirectory(dir=run.folder) as folder, ExitStack() as stack:
+            chosen = crowds if name == PEERS[store] else (*crowds, *own_crowds)
+            turn(run, store, name, start(store, Path(folder), stack), chosen)
+
+
 def compare(run: Run) -> None:
     for store, peer in PEERS.items():
-        if peer not in run.names:
-            continue
-        for name in run.turns([name for name in run.names if name in ("leasehold", peer)]):
-            # New servers too, or the sessions of one client would expire during the turn of the next.
-            with tempfile.TemporaryDirectory(dir=run.folder) as folder, ExitStack() as stack:
-                turn(run, store, name, start(store, Path(folder), stack))
+        if peer in run.names:
+            take_turns(run, store, CROWDS)
+
+
+def etcd_queues(run: Run) -> None:
+    take_turns(run, "etcd", CROWDS, [(1000, "readers")])
+
+
+def long_etcd_queue(run: Run) -> None:
+    take_turns(run, "etcd", [(10_000, "waiters")])

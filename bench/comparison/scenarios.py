@@ -246,6 +246,7 @@ OURS = ("leasehold",)
 ON_REDIS = tuple(
     name for name in LIBRARIES if name not in ("etcd-concurrency", "consul-api", "advisory", *durable.PEERS)
 )
+ON_ETCD = (*OURS, peers.PEERS["etcd"])
 MODES = ("leasehold", "redisson")
 # Redisson only takes part in the scenarios for modes, because a JVM needs a long warm-up.
 FREE = tuple(name for name in ON_REDIS if name not in ("redisson", "pyleasehold"))
@@ -321,6 +322,12 @@ SCENARIOS = {
     "quorum-commands": Scenario("Quorum of 3, new processes", "queue node", distances.commands, OURS, 1, 5),
     "quorum-burst": Scenario("Quorum of 5, a burst", "callers", quorum.burst, OURS, 1, 20),
     "consul-loop": Scenario("A looping worker on Consul", "waiter", consul.looping, OURS, 1, 10),
+    "etcd-queues": Scenario(
+        "Queues on etcd, for each grant", "store, case", peers.etcd_queues, ON_ETCD, 5, 0.5
+    ),
+    "etcd-long-queue": Scenario(
+        "10,000 waiters on etcd", "store, case", peers.long_etcd_queue, ON_ETCD, 1, 0.5
+    ),
     "peers": Scenario(
         "Other stores, for each grant", "store, case", peers.compare, (*OURS, *peers.PEERS.values()), 3, 0.5
     ),
