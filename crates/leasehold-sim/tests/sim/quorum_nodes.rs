@@ -379,7 +379,10 @@ fn take_over_fails_if_a_rival_has_had_the_lock_since_it_read_the_nodes() {
                 assert_eq!(error, has_rival.then_some(ErrorKind::Unknown));
                 sleep(secs(1)).await;
                 for node in [kept, expiring, free] {
-                    assert_eq!(holders(&*node, &name()), Vec::from_iter(taken.iter().map(Guard::claim_id)));
+                    assert_eq!(
+                        holders(&*node, &name()),
+                        taken.iter().map(Guard::claim_id).collect::<Vec<_>>()
+                    );
                 }
             })
             .await;

@@ -37,7 +37,7 @@ impl Queue {
         let holder = positions.first().map(|first| keyspace.key_at(name, *first));
         let holder = holder.and_then(|key| kvs.iter().find(|kv| kv.key == key).cloned());
         let holders = count_holders(positions.iter().map(|position| position.mode()));
-        Self { revision, strays, positions, holders, holder }
+        Self { revision, positions, holders, strays, holder }
     }
 
     pub(super) fn positions(&self) -> &[Position] {

@@ -47,7 +47,8 @@ impl EtcdStore {
         };
         batch.retain(|request| !request.reply.is_closed());
         let Some(ttl) = batch.iter().map(|request| request.ttl).max() else { return };
-        let (name, claims) = (&cache.name, Vec::from_iter(batch.iter().map(|request| request.own)));
+        let name = &cache.name;
+        let claims: Vec<_> = batch.iter().map(|request| request.own).collect();
         let own_reads = claims.iter().map(|own| RangeRequest::one(&self.keyspace.key_at(name, *own)).into());
         let newest = claims.iter().map(|own| own.created).max().unwrap_or_default();
         let mode =

@@ -193,7 +193,8 @@ impl EtcdStore {
         mut ahead: Ahead,
         deadline: Instant,
     ) -> Result<Observation> {
-        let (name, known) = (&entry.name, Vec::from_iter(ahead.known()));
+        let name = &entry.name;
+        let known: Vec<_> = ahead.known().collect();
         let with_own_key = |reads: Vec<RequestOp>| {
             [RangeRequest::one(&self.keyspace.key_at(name, own)).into()].into_iter().chain(reads).collect()
         };

@@ -98,7 +98,8 @@ impl Departure<'_> {
             let is_first = Compare::none_created_before(store.keyspace.span(&entry.name), own.created);
             vec![RequestOp::branch(vec![is_first], Vec::new(), self.deletion())]
         };
-        let are_gone = self.are_gone(&Vec::from_iter(ahead.iter().flat_map(Ahead::known)));
+        let known: Vec<_> = ahead.iter().flat_map(Ahead::known).collect();
+        let are_gone = self.are_gone(&known);
         self.send(vec![RequestOp::branch(are_gone, unless_first, self.deletion())], &[]).await
     }
 
