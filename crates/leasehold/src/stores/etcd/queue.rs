@@ -156,6 +156,7 @@ impl Ahead {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::collections::HashMap;
 
     /// A queue of keys with these create revisions.
     fn queue(created: impl IntoIterator<Item = i64>, revision: i64) -> Queue {
