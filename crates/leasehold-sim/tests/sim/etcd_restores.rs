@@ -39,7 +39,8 @@ async fn restore(etcd: &Etcd, backup: Option<Backup>) {
 }
 
 /// The cluster loses a long queue. Its waiters must queue again and take turns, with a few requests each.
-fn crowd_takes_turns(modes: &'static [Mode], processes: usize, has_backup: bool) {
+/// `writes` precede their return. The lost keys had the revisions from 202 on.
+fn crowd_takes_turns(modes: &'static [Mode], processes: usize, has_backup: bool, writes: usize) {
     let run = || {
         on_one(start, async move |etcd, first| {
             report::set_tracing(false);
@@ -59,29 +60,36 @@ fn crowd_takes_turns(modes: &'static [Mode], processes: usize, has_backup: bool)
                 sleep(ms(50)).await;
             }
             assert_eq!(etcd.waiters(&name()).len(), WAITERS);
-            restore(&etcd, backup).await;
+            etcd.restore(backup, Duration::ZERO);
+            etcd.write_elsewhere(writes);
             assert!(timeout_at(now().plus(secs(15)), join_all(turns)).await.is_some(), "{modes:?} stall");
         });
     };
-    let requests = record(Origin { version: Version::V3_5, revision: 1 }, run).len() - 200;
+    let requests = record(Origin { version: Version::V3_5, revision: 1 }, run).len() - 200 - writes;
     assert!(requests < 50 * WAITERS, "{requests} requests for {modes:?}");
 }
 
 #[test]
 fn processes_take_turns_after_the_cluster_is_rebuilt() {
-    crowd_takes_turns(&[Exclusive], WAITERS, false);
+    crowd_takes_turns(&[Exclusive], WAITERS, false, 0);
 }
 
 #[test]
 fn tasks_take_turns_after_a_restore() {
-    crowd_takes_turns(&[Exclusive], 1, true);
+    crowd_takes_turns(&[Exclusive], 1, true, 0);
+}
+
+/// By the earlier queue, the first waiter is then behind more keys than it tracks.
+#[test]
+fn tasks_take_turns_if_they_return_at_the_revisions_of_the_lost_queue() {
+    crowd_takes_turns(&[Exclusive], 1, false, 210);
 }
 
 #[test]
 fn readers_writers_and_permits_take_turns_after_a_restore() {
     for processes in [1, WAITERS] {
-        crowd_takes_turns(&[Exclusive, Shared, Shared], processes, true);
-        crowd_takes_turns(&[ONE_OF_THREE], processes, false);
+        crowd_takes_turns(&[Exclusive, Shared, Shared], processes, true, 0);
+        crowd_takes_turns(&[ONE_OF_THREE], processes, false, 0);
     }
 }
 
