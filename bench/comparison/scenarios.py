@@ -325,9 +325,7 @@ SCENARIOS = {
     "etcd-queues": Scenario(
         "Queues on etcd, for each grant", "store, case", peers.etcd_queues, ON_ETCD, 5, 0.5
     ),
-    "etcd-long-queue": Scenario(
-        "10,000 waiters on etcd", "store, case", peers.long_etcd_queue, ON_ETCD, 1, 0.5
-    ),
+    "etcd-long-queue": Scenario("10,000 waiters on etcd", "store, case", peers.long_etcd_queue, OURS, 1, 0.5),
     "peers": Scenario(
         "Other stores, for each grant", "store, case", peers.compare, (*OURS, *peers.PEERS.values()), 3, 0.5
     ),

@@ -12,7 +12,7 @@ use leasehold::store::{Claim, Held, Store, Withdrawal, Woken};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network::Direction::Down;
 use leasehold_sim::random::{ms, secs};
-use leasehold_sim::stores::etcd::recording::{Origin, record};
+use leasehold_sim::stores::etcd::recording::{Origin, Step, record};
 use leasehold_sim::stores::etcd::{Etcd, Version};
 use leasehold_sim::{network, report, scripted};
 
@@ -110,6 +110,36 @@ fn waiter_behind_others_leaves_in_one_round_trip_although_the_holders_have_chang
         assert_eq!(store.withdraw(&last).await.unwrap(), Withdrawal::Left);
         assert!(now().since(began) < ms(60));
     });
+}
+
+/// In a crowd, this is how most permit claims time out, and a search of the queue holds up all of etcd's writes.
+#[test]
+fn member_whose_key_is_kept_although_it_waits_leaves_without_a_search() {
+    let searches = |withdraws: bool| {
+        let run = || {
+            on_one(start, async move |etcd, process| {
+                let store = &*process.store;
+                let mut ahead = Vec::new();
+                for _ in 0..3 {
+                    ahead.push(take(store, &waiter(ONE_OF_THREE)).await);
+                }
+                for _ in 0..3 {
+                    let claim = waiter(ONE_OF_THREE);
+                    ahead.push(Held::queued(&claim, enqueue(store, &claim).await.session));
+                }
+                let last = queued(store, ONE_OF_THREE).await;
+                sleep(ms(50)).await;
+                etcd.mute_watches();
+                // The first holder and the waiter that stands in for it leave.
+                join_all([&ahead[0], &ahead[3]].map(|held| store.release(held))).await;
+                if withdraws {
+                    assert_eq!(store.withdraw(&last).await.unwrap(), Withdrawal::Left);
+                }
+            });
+        };
+        record(Origin { version: Version::V3_5, revision: 1 }, run).iter().map(Step::searches).sum::<usize>()
+    };
+    assert_eq!(searches(true), searches(false));
 }
 
 /// The requests and watch messages for each grant, if `length` claims queue one by one.

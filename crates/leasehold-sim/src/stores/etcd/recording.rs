@@ -155,6 +155,23 @@ impl Step {
         }
     }
 
+    /// How many of the reads that have run cover more than one key.
+    pub fn searches(&self) -> usize {
+        fn searches_in(txn: &TxnResponse) -> usize {
+            let count = |response: &Response| match response {
+                Response::Range(range) => usize::from(range.count > 1),
+                Response::Txn(nested) => searches_in(nested),
+                Response::Put(_) | Response::Delete(_) => 0,
+            };
+            txn.responses.iter().filter_map(|it| it.response.as_ref()).map(count).sum()
+        }
+        match &self.reply {
+            Ok(Reply::Range(range)) => usize::from(range.count > 1),
+            Ok(Reply::Txn(txn)) => searches_in(txn),
+            _ => 0,
+        }
+    }
+
     /// How many messages the watches get.
     pub fn events(&self) -> usize {
         self.events.len()

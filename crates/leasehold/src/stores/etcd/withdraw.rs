@@ -1,13 +1,13 @@
 //! Leaving the queue, unless the claim holds the lock.
 //!
 //! The deletion is conditional on older keys that block the claim. Keys join only at the back, so once the claim holds
-//! the lock, that condition is false for good, however late the request arrives. Every branch that keeps the key
-//! searches the queue instead, which gives either the proof or the keys for another attempt.
+//! the lock, that condition is false for good, however late the request arrives. A key that is kept is granted only by
+//! a proof. Searching the queue for that is expensive, so a crowd of waiters that merely time out must not do it.
 
 use std::sync::Arc;
 
 use super::EtcdStore;
-use super::claims::Entry;
+use super::claims::{Basis, Entry};
 use super::holders::obstacles;
 use super::keys::Position;
 use super::messages::{Compare, RangeRequest, RequestOp, TxnRequest};
@@ -21,15 +21,23 @@ use crate::types::{Error, Grant, Held, Mode, Result, Withdrawal};
 
 /// How many older keys a member's transaction compares, and reads. etcd accepts 128 operations along a nested path.
 const MAX_KEYS: usize = 48;
-/// A member that knows so many older keys does not read any of them.
+/// Up to so many older keys are read one by one, over several transactions, instead of with the whole queue.
 const MAX_KNOWN: usize = 4 * MAX_KEYS;
+
+/// Which older keys a transaction reads.
+#[derive(Clone, Copy)]
+enum Older<'a> {
+    These(&'a [Position]),
+    /// Every branch that keeps the key searches the queue for its rivals.
+    Rivals,
+}
 
 /// What a transaction has found.
 enum Outcome {
     Deleted,
     Holds(Proof),
-    /// The key was kept because the claim's view was out of date. It still waits behind the keys of this queue.
-    Waits(Arc<Queue>),
+    /// The key still exists, but has no proof. The queue has the keys that were read.
+    Kept(Arc<Queue>),
     /// The key has expired, or was deleted or revoked.
     Missing,
 }
@@ -61,23 +69,19 @@ impl Departure<'_> {
     async fn run(&self) -> Result<Option<Withdrawal>> {
         let Self { store, entry, .. } = *self;
         let Some(basis) = entry.basis() else { return Ok(None) };
-        let (started, mut searched) = (clock::now(), None);
-        // This ends, because each further attempt follows the deletion of an older key.
-        let proof = loop {
-            let outcome = if entry.mode.is_exclusive() {
-                self.leave_as_exclusive(searched.as_deref()).await?
-            } else {
-                self.leave_as_member(searched.as_deref()).await?
-            };
-            match outcome {
-                Outcome::Missing => return Ok(None),
-                Outcome::Deleted => {
-                    store.forget(entry);
-                    return Ok(Some(Withdrawal::Left));
-                }
-                Outcome::Waits(queue) => searched = Some(queue),
-                Outcome::Holds(proof) => break proof,
+        let started = clock::now();
+        let outcome = if entry.mode.is_exclusive() {
+            self.leave_as_exclusive().await?
+        } else {
+            self.leave_as_member(&basis).await?
+        };
+        let proof = match outcome {
+            Outcome::Holds(proof) => proof,
+            Outcome::Deleted => {
+                store.forget(entry);
+                return Ok(Some(Withdrawal::Left));
             }
+            Outcome::Kept(_) | Outcome::Missing => return Ok(None),
         };
         let Some(Woken::Granted { grant, .. }) = hand_off(entry, &proof, &basis) else {
             return Err(Error::spent_claim());
@@ -87,84 +91,123 @@ impl Departure<'_> {
     }
 
     /// Deletes the key if there is an older one. The server searches the queue only if all the known ones are gone.
-    async fn leave_as_exclusive(&self, searched: Option<&Queue>) -> Result<Outcome> {
+    async fn leave_as_exclusive(&self) -> Result<Outcome> {
         let Self { store, entry, own, .. } = *self;
-        let ahead =
-            searched.map(|queue| queue.ahead_of(own.created)).or_else(|| entry.progress().place.ahead());
-        let unless_first = if ahead.as_ref().is_some_and(Ahead::is_complete) {
-            self.search()
-        } else {
-            // This condition is itself the search: if it holds, the claim has no rival to read.
-            let is_first = Compare::none_created_before(store.keyspace.span(&entry.name), own.created);
-            vec![RequestOp::branch(vec![is_first], Vec::new(), self.deletion())]
-        };
-        let known: Vec<_> = ahead.iter().flat_map(Ahead::known).collect();
-        let are_gone = self.are_gone(&known);
-        self.send(vec![RequestOp::branch(are_gone, unless_first, self.deletion())], &[]).await
+        let mut ahead = entry.progress().place.ahead();
+        loop {
+            let unless_first = if ahead.as_ref().is_some_and(Ahead::is_complete) {
+                self.search()
+            } else {
+                // This condition is itself the search: if it holds, the claim has no rival to read.
+                let is_first = Compare::none_created_before(store.keyspace.span(&entry.name), own.created);
+                vec![RequestOp::branch(vec![is_first], Vec::new(), self.deletion())]
+            };
+            let known: Vec<_> = ahead.iter().flat_map(Ahead::known).collect();
+            let deletion = RequestOp::branch(self.are_gone(&known), unless_first, self.deletion());
+            let outcome = self.send(vec![deletion], Older::Rivals).await?;
+            let Outcome::Kept(queue) = &outcome else { return Ok(outcome) };
+            // A restore has brought back older keys.
+            ahead = Some(queue.ahead_of(own.created));
+        }
     }
 
-    /// Deletes the key if the older keys that the member knows still block it. etcd cannot make a write depend on a count.
-    async fn leave_as_member(&self, searched: Option<&Queue>) -> Result<Outcome> {
-        let cache = self.entry.queue(&self.store.queues);
-        cache.record_timeout();
-        let (older, checked) = match searched {
-            Some(queue) => (queue.before(self.own.created).to_vec(), 0),
-            None => self.known_keys(),
-        };
-        let unless_gone =
-            |deletion, set: Vec<_>| vec![RequestOp::branch(self.are_gone(&set), self.search(), deletion)];
-        let deletion = match obstacles(self.entry.mode, &older, MAX_KEYS) {
-            Some(sets) => sets.into_iter().fold(self.deletion(), unless_gone),
-            // Too many holders to compare. Among so many, a permit that is passed on unused costs little.
-            None if searched.is_some() => self.deletion(),
-            // Nested like the other searches, so that the read of the claim's own key comes first in the reply.
-            None => vec![RequestOp::branch(Vec::new(), self.search(), Vec::new())],
-        };
-        self.send(deletion, &older[..checked]).await
+    /// Deletes the key unless it holds the lock.
+    ///
+    /// etcd cannot make a write depend on a count, so the key may be kept although it waits. The claim then tries again
+    /// with what it has read. That ends, because each further attempt follows the deletion of an older key.
+    async fn leave_as_member(&self, basis: &Basis) -> Result<Outcome> {
+        let Self { store, entry, own, .. } = *self;
+        entry.queue(&store.queues).record_timeout();
+        let (mut older, mut is_complete) = self.known_keys();
+        let mut is_confirmed = false;
+        loop {
+            let unless_gone =
+                |deletion, set: Vec<_>| vec![RequestOp::branch(self.are_gone(&set), Vec::new(), deletion)];
+            let deletion = match obstacles(entry.mode, &older, MAX_KEYS) {
+                Some(sets) => sets.into_iter().fold(self.deletion(), unless_gone),
+                // Too many holders to compare. Among so many, a permit that is passed on unused costs little.
+                None if is_confirmed => self.deletion(),
+                None => Vec::new(),
+            };
+            let (request, reads, unread) = if deletion.is_empty() {
+                // The search is nested, so that the read of the claim's own key comes first in the reply.
+                (vec![RequestOp::branch(Vec::new(), self.search(), Vec::new())], Older::Rivals, Some(&[][..]))
+            } else if is_complete {
+                let (read, unread) = older.split_at(older.len().min(MAX_KEYS));
+                (deletion, Older::These(read), Some(unread))
+            } else {
+                // First see whether the deletion succeeds.
+                (deletion, Older::These(&[]), None)
+            };
+            let outcome = self.send(request, reads).await?;
+            let Outcome::Kept(queue) = &outcome else { return Ok(outcome) };
+            is_confirmed = unread.is_some_and(<[Position]>::is_empty);
+            if is_confirmed && queue.holds(own) {
+                if let Some(proof) = store.prove(entry, own, basis).await? {
+                    return Ok(Outcome::Holds(proof));
+                }
+                // The next attempt finds the keys that a restore has brought back, or that its own key is gone.
+                (older, is_confirmed) = (Vec::new(), false);
+                continue;
+            }
+            // If none of the keys that it has read is gone, reading them again would show nothing new.
+            let found = queue.before(own.created);
+            let unread = unread.filter(|_| is_confirmed || found.len() < MAX_KEYS);
+            is_complete = unread.is_some();
+            older = unread.map(|unread| [found, unread].concat()).unwrap_or_default();
+        }
     }
 
-    /// The oldest keys in this process's copy of the queue, and how many of them to read again.
-    fn known_keys(&self) -> (Vec<Position>, usize) {
+    /// The oldest keys in this process's copy of the queue, and whether no other key can be ahead of the member.
+    fn known_keys(&self) -> (Vec<Position>, bool) {
         let live = self.entry.queue(&self.store.queues).live();
         let live = locked(&live);
         let older: Vec<_> = live.before(self.own).take(MAX_KNOWN).collect();
         let is_complete = live.covers(self.own) && older.len() < MAX_KNOWN;
-        let checked = if is_complete { older.len().min(MAX_KEYS) } else { 0 };
-        (older, checked)
+        (older, is_complete)
     }
 
     /// Updates that copy, which gets no events while the process's waiters are far from the head.
-    fn share(&self, checked: &[Position], has_searched: bool, found: &Queue) {
+    fn share(&self, asked: Older<'_>, found: &[Position]) {
         let live = self.entry.queue(&self.store.queues).live();
         let mut live = locked(&live);
-        let mut asked = checked.to_vec();
-        if has_searched {
-            let is_rival = |key: &Position| (self.entry.mode, key.mode()) != (Mode::Shared, Mode::Shared);
-            asked.extend(live.before(self.own).filter(is_rival));
-        }
-        live.apply_read(&asked, found.positions());
+        let is_rival = |key: &Position| (self.entry.mode, key.mode()) != (Mode::Shared, Mode::Shared);
+        let asked = match asked {
+            Older::These(keys) => keys.to_vec(),
+            Older::Rivals => live.before(self.own).filter(is_rival).collect(),
+        };
+        live.apply_read(&asked, found);
     }
 
-    /// Runs `deletion` if the key is still the claim's. Then reads that key, and the `checked` ones.
-    async fn send(&self, deletion: Vec<RequestOp>, checked: &[Position]) -> Result<Outcome> {
+    /// Runs `deletion` if the key is still the claim's, and then reads that key.
+    async fn send(&self, deletion: Vec<RequestOp>, older: Older<'_>) -> Result<Outcome> {
         let Self { store, entry, own, deadline } = *self;
         let key = self.key();
         let compare = vec![Compare::has_value(&key, &entry.value), Compare::created_at(&key, own.created)];
         let mut success = deletion;
         success.push(RangeRequest::one(&key).into());
-        success.extend(store.key_reads(&entry.name, checked));
+        if let Older::These(keys) = older {
+            success.extend(store.key_reads(&entry.name, keys));
+        }
         let reply =
             store.client.write(TxnRequest { compare, success, failure: Vec::new() }, deadline).await?;
         if !reply.succeeded {
             return Ok(Outcome::Missing);
         }
-        let revision = reply.revision();
-        let evidence = Evidence::new(&store.keyspace, &entry.name, reply.into_keys(), revision);
-        let is_kept = evidence.queue.contains(own);
-        self.share(checked, is_kept, &evidence.queue);
-        Ok(match evidence.prove(own) {
+        let (revision, keys) = (reply.revision(), reply.into_keys());
+        let (proof, queue) = match older {
+            Older::These(_) => (None, Arc::new(Queue::new(&store.keyspace, &entry.name, &keys, revision))),
+            Older::Rivals => {
+                let evidence = Evidence::new(&store.keyspace, &entry.name, keys, revision);
+                (evidence.prove(own), evidence.queue)
+            }
+        };
+        if !entry.mode.is_exclusive() {
+            self.share(older, queue.positions());
+        }
+        Ok(match proof {
             Some(proof) => Outcome::Holds(proof),
-            None if is_kept => Outcome::Waits(evidence.queue),
+            None if queue.contains(own) => Outcome::Kept(queue),
             None => Outcome::Deleted,
         })
     }
