@@ -123,15 +123,15 @@ fn member_whose_key_is_kept_although_it_waits_leaves_without_a_search() {
                 for _ in 0..3 {
                     ahead.push(take(store, &waiter(ONE_OF_THREE)).await);
                 }
-                for _ in 0..3 {
+                for _ in 0..27 {
                     let claim = waiter(ONE_OF_THREE);
                     ahead.push(Held::queued(&claim, enqueue(store, &claim).await.session));
                 }
                 let last = queued(store, ONE_OF_THREE).await;
                 sleep(ms(50)).await;
                 etcd.mute_watches();
-                // The first holder and the waiter that stands in for it leave.
-                join_all([&ahead[0], &ahead[3]].map(|held| store.release(held))).await;
+                // The first holder and the waiters that stand in for it leave.
+                join_all(ahead.iter().step_by(3).map(|held| store.release(held))).await;
                 if withdraws {
                     assert_eq!(store.withdraw(&last).await.unwrap(), Withdrawal::Left);
                 }

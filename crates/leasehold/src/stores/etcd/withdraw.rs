@@ -24,12 +24,16 @@ const MAX_KEYS: usize = 48;
 /// Up to so many older keys are read one by one, over several transactions, instead of with the whole queue.
 const MAX_KNOWN: usize = 4 * MAX_KEYS;
 
+/// Behind so few known keys, a member whose key is kept probably holds the lock, so that branch searches the queue.
+/// Behind more, its copy of the queue is usually out of date, and it still waits.
+const FEW_KEYS: usize = MAX_KEYS / 2;
+
 /// Which older keys a transaction reads.
 #[derive(Clone, Copy)]
-enum Older<'a> {
-    These(&'a [Position]),
-    /// Every branch that keeps the key searches the queue for its rivals.
-    Rivals,
+struct Reads<'a> {
+    keys: &'a [Position],
+    /// Whether every branch that keeps the claim's key searches the queue for its rivals.
+    has_search: bool,
 }
 
 /// What a transaction has found.
@@ -104,7 +108,7 @@ impl Departure<'_> {
             };
             let known: Vec<_> = ahead.iter().flat_map(Ahead::known).collect();
             let deletion = RequestOp::branch(self.are_gone(&known), unless_first, self.deletion());
-            let outcome = self.send(vec![deletion], Older::Rivals).await?;
+            let outcome = self.send(vec![deletion], Reads { keys: &[], has_search: true }).await?;
             let Outcome::Kept(queue) = &outcome else { return Ok(outcome) };
             // A restore has brought back older keys.
             ahead = Some(queue.ahead_of(own.created));
@@ -121,8 +125,10 @@ impl Departure<'_> {
         let (mut older, mut is_complete) = self.known_keys();
         let mut is_confirmed = false;
         loop {
+            let is_near = is_complete && older.len() <= FEW_KEYS;
+            let if_kept = || if is_near { self.search() } else { Vec::new() };
             let unless_gone =
-                |deletion, set: Vec<_>| vec![RequestOp::branch(self.are_gone(&set), Vec::new(), deletion)];
+                |deletion, set: Vec<_>| vec![RequestOp::branch(self.are_gone(&set), if_kept(), deletion)];
             let deletion = match obstacles(entry.mode, &older, MAX_KEYS) {
                 Some(sets) => sets.into_iter().fold(self.deletion(), unless_gone),
                 // Too many holders to compare. Among so many, a permit that is passed on unused costs little.
@@ -131,13 +137,14 @@ impl Departure<'_> {
             };
             let (request, reads, unread) = if deletion.is_empty() {
                 // The search is nested, so that the read of the claim's own key comes first in the reply.
-                (vec![RequestOp::branch(Vec::new(), self.search(), Vec::new())], Older::Rivals, Some(&[][..]))
+                let search = RequestOp::branch(Vec::new(), self.search(), Vec::new());
+                (vec![search], Reads { keys: &[], has_search: true }, Some(&[][..]))
             } else if is_complete {
-                let (read, unread) = older.split_at(older.len().min(MAX_KEYS));
-                (deletion, Older::These(read), Some(unread))
+                let (keys, unread) = older.split_at(older.len().min(MAX_KEYS));
+                (deletion, Reads { keys, has_search: is_near }, Some(unread))
             } else {
                 // First see whether the deletion succeeds.
-                (deletion, Older::These(&[]), None)
+                (deletion, Reads { keys: &[], has_search: false }, None)
             };
             let outcome = self.send(request, reads).await?;
             let Outcome::Kept(queue) = &outcome else { return Ok(outcome) };
@@ -168,46 +175,42 @@ impl Departure<'_> {
     }
 
     /// Updates that copy, which gets no events while the process's waiters are far from the head.
-    fn share(&self, asked: Older<'_>, found: &[Position]) {
+    fn share(&self, asked: &[Position], has_searched: bool, found: &[Position]) {
         let live = self.entry.queue(&self.store.queues).live();
         let mut live = locked(&live);
         let is_rival = |key: &Position| (self.entry.mode, key.mode()) != (Mode::Shared, Mode::Shared);
-        let asked = match asked {
-            Older::These(keys) => keys.to_vec(),
-            Older::Rivals => live.before(self.own).filter(is_rival).collect(),
-        };
+        let mut asked = asked.to_vec();
+        if has_searched {
+            asked.extend(live.before(self.own).filter(is_rival));
+        }
         live.apply_read(&asked, found);
     }
 
-    /// Runs `deletion` if the key is still the claim's, and then reads that key.
-    async fn send(&self, deletion: Vec<RequestOp>, older: Older<'_>) -> Result<Outcome> {
+    /// Runs `deletion` if the key is still the claim's. Then reads that key, and the older ones.
+    async fn send(&self, deletion: Vec<RequestOp>, reads: Reads<'_>) -> Result<Outcome> {
         let Self { store, entry, own, deadline } = *self;
         let key = self.key();
         let compare = vec![Compare::has_value(&key, &entry.value), Compare::created_at(&key, own.created)];
         let mut success = deletion;
         success.push(RangeRequest::one(&key).into());
-        if let Older::These(keys) = older {
-            success.extend(store.key_reads(&entry.name, keys));
-        }
+        success.extend(store.key_reads(&entry.name, reads.keys));
         let reply =
             store.client.write(TxnRequest { compare, success, failure: Vec::new() }, deadline).await?;
         if !reply.succeeded {
             return Ok(Outcome::Missing);
         }
         let (revision, keys) = (reply.revision(), reply.into_keys());
-        let (proof, queue) = match older {
-            Older::These(_) => (None, Arc::new(Queue::new(&store.keyspace, &entry.name, &keys, revision))),
-            Older::Rivals => {
-                let evidence = Evidence::new(&store.keyspace, &entry.name, keys, revision);
-                (evidence.prove(own), evidence.queue)
-            }
+        let (proof, queue) = if reads.has_search {
+            let evidence = Evidence::new(&store.keyspace, &entry.name, keys, revision);
+            (evidence.prove(own), evidence.queue)
+        } else {
+            (None, Arc::new(Queue::new(&store.keyspace, &entry.name, &keys, revision)))
         };
-        if !entry.mode.is_exclusive() {
-            self.share(older, queue.positions());
-        }
+        let is_kept = queue.contains(own);
+        self.share(reads.keys, reads.has_search && is_kept, queue.positions());
         Ok(match proof {
             Some(proof) => Outcome::Holds(proof),
-            None if queue.contains(own) => Outcome::Kept(queue),
+            None if is_kept => Outcome::Kept(queue),
             None => Outcome::Deleted,
         })
     }
