@@ -67,15 +67,15 @@ def prepare() -> None:
         return
     _prepared_in = os.getpid()
     forward_logs()
-    # A child of `multiprocessing` skips `atexit`, and forgets its parent's finalizers.
+    # A child of `multiprocessing` can skip `atexit`, and forgets its parent's finalizers.
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing and multiprocessing.parent_process():
         from multiprocessing.util import Finalize
 
         Finalize(None, _at_exit, exitpriority=-100)
-        # A spawned child goes on to run its exit handlers.
-        if multiprocessing.get_start_method(allow_none=True) != "spawn":
-            Finalize(None, _withdraw_after_threads, exitpriority=-101)
+        # Other children, such as joblib's, exit like any program, and run the handler at the end of this file.
+        if multiprocessing.get_start_method(allow_none=True) in ("fork", "forkserver"):
+            Finalize(None, _withdraw_last, exitpriority=-101)
 
 
 def _at_exit() -> None:
@@ -107,19 +107,29 @@ def _withdraw_waits() -> None:
         call.wait(False)
 
 
-def _withdraw_after_threads() -> None:
-    """A child of `multiprocessing` joins its threads only after its finalizers."""
+def _withdraw_last() -> None:
+    """Makes the withdrawal the last step of a forked child of `multiprocessing`.
+
+    Any earlier, the child could join a thread whose wait will never end. Even a daemon thread is joined if it
+    belongs to a pool.
+    """
     import threading
 
-    def withdraw() -> None:
-        while threads := _awaited_threads():
-            threads[0].join()
-        _withdraw_waits()
+    if not threading.main_thread().is_alive():
+        # Since Python 3.13, the threads are joined first, and `atexit` runs the finalizers among its handlers.
+        atexit.register(_ExitHandler(called_in=os.getpid()))
+        return
 
-    if _awaited_threads():
-        threading.Thread(target=withdraw, daemon=False).start()
-    else:
-        _withdraw_waits()
+    # Older versions join the threads after the finalizers, and have no hook between that and `os._exit`.
+    join_threads = vars(threading)["_shutdown"]
+
+    def shutdown() -> None:
+        try:
+            join_threads()
+        finally:
+            _withdraw_waits()
+
+    vars(threading)["_shutdown"] = shutdown
 
 
 class _ExitHandler:
@@ -128,8 +138,9 @@ class _ExitHandler:
     Any earlier, a handler that was registered before this one could join a thread whose wait will never end.
     """
 
-    # A forked child may drop the handlers without calling them.
-    called_in = 0
+    def __init__(self, called_in: int = 0) -> None:
+        # A forked child may drop the handlers without calling them.
+        self.called_in = called_in
 
     def __call__(self) -> None:
         self.called_in = os.getpid()

@@ -16,6 +16,7 @@ Process = subprocess.Popen[bytes]
 Start = Callable[..., Process]
 STORES = ["REDIS", "POSTGRES", "ETCD"]
 on_every_store = pytest.mark.parametrize("url", STORES, indirect=True)
+on_every_start_method = pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 
 
 @pytest.fixture
@@ -88,6 +89,105 @@ def test_exit_handler_can_join_a_waiting_thread(url: str, name: str, start: Star
         assert line(waiter) == "joining"
     assert (line(waiter), waiter.wait(TIMEOUT)) == ("worked", 0)
     assert_unused(url, name)
+
+
+def start_child(start: Start, url: str, name: str, folder: Path, method: str, code: str) -> Process:
+    """Runs the `main` of `code` in a child of `multiprocessing`. The parent exits with the child's status."""
+    before = "import atexit, concurrent.futures.thread, multiprocessing, threading"
+    (folder / "child.py").write_text(program(url, name, code, before)[-1])
+    parent = f"""
+        import child, multiprocessing
+        {"import joblib" if method == "loky" else ""}
+        process = multiprocessing.get_context({method!r}).Process(target=child.main)
+        process.start()
+        process.join()
+        sys.exit(process.exitcode)
+    """
+    return start("env", "PYTHONUNBUFFERED=1", *program(url, name, parent), stderr=subprocess.PIPE)
+
+
+def assert_exits(process: Process, output: bytes) -> None:
+    assert (process.communicate(timeout=TIMEOUT), process.returncode) == ((output, b""), 0)
+
+
+@on_every_start_method
+def test_child_finishes_the_jobs_of_a_pool_that_a_daemon_thread_feeds(
+    url: str, name: str, start: Start, tmp_path: Path, method: str
+) -> None:
+    code = """
+        def main():
+            pool, began, exiting = concurrent.futures.ThreadPoolExecutor(), threading.Event(), threading.Event()
+            @locks.mutex(name)
+            def job():
+                began.set()
+                exiting.wait()
+                with locks.mutex(name + "2"): print("worked")
+            threading._register_atexit(exiting.set)  # runs just before the pool is joined
+            feeder = threading.Thread(target=pool.submit, args=[job], daemon=True)
+            feeder.start()
+            feeder.join()
+            began.wait()
+    """
+    assert_exits(start_child(start, url, name, tmp_path, method, code), b"worked\n")
+    assert_unused(url, name)
+
+
+@on_every_start_method
+def test_thread_of_a_child_can_join_all_others(
+    url: str, name: str, start: Start, tmp_path: Path, method: str
+) -> None:
+    code = """
+        def join_all():
+            threading.main_thread().join()
+            for thread in threading.enumerate():
+                if thread is not threading.current_thread() and not thread.daemon: thread.join()
+            print("joined")
+        def main():
+            with locks.mutex(name): threading.Thread(target=join_all).start()
+    """
+    assert_exits(start_child(start, url, name, tmp_path, method, code), b"joined\n")
+
+
+@on_every_start_method
+def test_child_withdraws_a_wait_that_began_after_its_target_returned(
+    url: str, name: str, start: Start, tmp_path: Path, method: str
+) -> None:
+    os.mkfifo(gate := tmp_path / "gate")
+    code = f"""
+        def linger():
+            threading.main_thread().join()
+            threading.Thread(target=locks.mutex(name).acquire, daemon=True).start()
+            with open({str(gate)!r}) as gate: gate.read(1)
+        def main():
+            with locks.mutex(name + "2"): threading.Thread(target=linger).start()
+    """
+    with pyleasehold.connect(url).mutex(name), gate.open("r+b", buffering=0) as opener:
+        parent = start_child(start, url, name, tmp_path, method, code)
+        eventually(lambda: waiters(url, name))
+        opener.write(b".")
+        assert_exits(parent, b"")
+        assert waiters(url, name) == 0
+
+
+@pytest.mark.parametrize(
+    "method", ["spawn", "loky", *(["fork", "forkserver"] * (sys.version_info >= (3, 13)))]
+)
+def test_exit_handler_of_a_child_can_join_a_thread_that_locks(
+    url: str, name: str, start: Start, tmp_path: Path, method: str
+) -> None:
+    """Before Python 3.13, a forked child runs no exit handlers."""
+    code = """
+        def main():
+            exiting = threading.Event()
+            def work():
+                exiting.wait()
+                with locks.mutex(name): print("worked")
+            thread = threading.Thread(target=work, daemon=True)
+            with locks.mutex(name): thread.start()
+            atexit.register(lambda: (exiting.set(), thread.join()))
+            multiprocessing.get_logger()  # moves the finalizers ahead of that handler
+    """
+    assert_exits(start_child(start, url, name, tmp_path, method, code), b"worked\n")
 
 
 def serve(start: Start, code: str) -> tuple[Process, tuple[str, int]]:
