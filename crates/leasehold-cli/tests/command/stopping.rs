@@ -126,6 +126,45 @@ fn process_that_has_had_its_term_is_still_stopped_when_renewals_end() {
     assert_eq!(lines(&env, "terms"), 2);
 }
 
+/// Starts a run whose script prints `$$ $PPID`, and records how each process sends signals and opens files.
+#[cfg(not(leasehold_posix))]
+fn start_traced(env: &TestEnv, arguments: &str) -> Running {
+    let strace = "strace -ff -o trace -e trace=kill,pidfd_send_signal,/^open";
+    Running::start(env.shell(&format!("exec {strace} $L run {arguments}")))
+}
+
+/// Waits for such a run to exit. Returns the command's pid and the guardian's system calls.
+#[cfg(not(leasehold_posix))]
+fn finish_traced(env: &TestEnv, run: Running, code: i32) -> (i32, String) {
+    let (command, guardian) = run.first_line.split_once(' ').unwrap();
+    let (command, trace) = (parse_pid(command), env.path(&format!("trace.{guardian}")));
+    run.exits(code);
+    (command, fs::read_to_string(trace).unwrap())
+}
+
+#[test]
+#[cfg(not(leasehold_posix))]
+#[ignore = "needs strace"]
+fn group_is_killed_before_any_process_is_looked_up() {
+    let env = TestEnv::new();
+    let script = "sleep 100 & setsid sleep 100 & echo $$ $PPID; wait";
+    let run = start_traced(&env, &format!("--ttl 10s --on-lost kill x -c '{script}'"));
+    env.remove_lock();
+    let (command, calls) = finish_traced(&env, run, 123);
+    let first = calls.lines().find(|call| call.contains("SIGKILL") || call.contains("/task")).unwrap();
+    assert!(first.starts_with(&format!("kill(-{command}, SIGKILL)")), "{calls}");
+}
+
+#[test]
+#[cfg(not(leasehold_posix))]
+#[ignore = "needs strace"]
+fn group_of_a_reaped_command_is_not_killed_because_its_id_can_be_reused() {
+    let env = TestEnv::new();
+    let run = start_traced(&env, r#"--kill-after 100ms x -c 'trap "" TERM; sleep 100 & echo $$ $PPID'"#);
+    let (_, calls) = finish_traced(&env, run, 0);
+    assert!(calls.contains("SIGKILL") && !calls.contains("kill(-"), "{calls}");
+}
+
 /// Calls `test` with the URL of a Redis, a PostgreSQL and an etcd server.
 pub(crate) fn on_three_servers(mut test: impl FnMut(String)) {
     test(RedisServer::start().url());

@@ -1,11 +1,25 @@
 //! Reads process information from `/proc`.
 
 use std::fs;
+use std::sync::LazyLock;
 
 use rustix::process::getpid;
 
 pub(super) fn own_pid() -> i32 {
     getpid().as_raw_nonzero().get()
+}
+
+/// Whether `/proc` belongs to an enclosing pid namespace, as after `unshare --pid` without a new mount. Its pids then
+/// mean other processes than ours do, so this module reports no parents, children or groups.
+pub(super) fn is_foreign() -> bool {
+    static IS_FOREIGN: LazyLock<bool> = LazyLock::new(|| {
+        let status = fs::read("/proc/self/status").unwrap_or_default();
+        let status = String::from_utf8_lossy(&status);
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
+        // `NSpid` has our pid in each namespace, from that of `/proc` inwards. Some kernels lack it.
+        field("NSpid:").or_else(|| field("Pid:")).is_some_and(|pids| pids.trim().parse() != Ok(own_pid()))
+    });
+    *IS_FOREIGN
 }
 
 pub(super) struct Stat {
@@ -17,6 +31,9 @@ pub(super) struct Stat {
 }
 
 pub(super) fn stat(pid: i32) -> Option<Stat> {
+    if is_foreign() {
+        return None;
+    }
     let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = fields(&text)?.skip(1).map(str::parse::<i32>);
     let mut next = || fields.next()?.ok();
@@ -58,6 +75,9 @@ fn fields(stat: &[u8]) -> Option<std::str::SplitAsciiWhitespace<'_>> {
 
 pub(super) fn children_of(pid: i32) -> Vec<i32> {
     let mut children = Vec::new();
+    if is_foreign() {
+        return children;
+    }
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return children };
     for thread in threads.flatten() {
         match fs::read_to_string(thread.path().join("children")) {

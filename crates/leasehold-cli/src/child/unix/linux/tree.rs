@@ -2,22 +2,28 @@
 //!
 //! As a subreaper, this process remains the ancestor of orphans and of processes that leave the command's
 //! group or session.
+//!
+//! `/proc` does not always show them:
+//! - With `hidepid`, it hides processes that are not dumpable, but still lists them as children of visible ones.
+//!   Such a process is signalled once it is our own child, which it becomes when its ancestors have been killed.
+//! - If it belongs to another pid namespace, only the command, the hooks and their groups are signalled.
 
-use std::cell::RefCell;
-use std::collections::HashSet;
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
 
 use leasehold::clock::Instant;
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
+use nix::unistd::{self, getpgid};
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitOptions, WaitStatus, getpid, kill_process, pidfd_open, pidfd_send_signal,
-    wait,
+    Pid, PidfdFlags, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, pidfd_open,
+    pidfd_send_signal, wait,
 };
 
 use super::identity::signal_target;
-use super::procfs::{Stat, children_of, name, own_pid, processes, start_time, stat};
+use super::procfs::{Stat, children_of, is_foreign, name, own_pid, processes, start_time, stat};
 use crate::child::policy::StopPolicy;
 use crate::child::protocol::SignalTarget;
 use crate::child::unix::wait::NoChildren;
@@ -26,8 +32,12 @@ use crate::child::unix::wait::NoChildren;
 #[derive(Debug)]
 pub(crate) struct ProcessTree {
     excluded: HashSet<i32>,
-    /// The members that were forwarded a SIGTERM, with their start times, because pids are reused.
-    had_term: RefCell<HashSet<(i32, Option<u64>)>>,
+    /// The command, and then the hooks. They may have been reaped.
+    started: RefCell<Vec<i32>>,
+    /// The members that were forwarded a SIGTERM, with their start times if visible, because pids are reused.
+    had_term: RefCell<HashMap<i32, Option<u64>>>,
+    /// A group that was forwarded a SIGTERM while `/proc` did not show all of its members.
+    group_had_term: Cell<Option<i32>>,
 }
 
 impl ProcessTree {
@@ -40,12 +50,23 @@ impl ProcessTree {
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
         // On some kernels, listing children means reading every process in /proc.
         let inherited = if may_have_children() { children_of(own_pid()) } else { Vec::new() };
-        Self { excluded: inherited.into_iter().collect(), had_term: RefCell::default() }
+        Self {
+            excluded: inherited.into_iter().collect(),
+            started: RefCell::default(),
+            had_term: RefCell::default(),
+            group_had_term: Cell::default(),
+        }
     }
 
-    /// Every descendant is a member already.
-    #[expect(clippy::unused_self, reason = "the signature that macOS needs")]
-    pub(crate) fn adopt(&self, _: i32) {}
+    /// Remembers a child, so that it can be signalled without `/proc`. The first child is the command.
+    pub(crate) fn adopt(&self, child: i32) {
+        self.started.borrow_mut().push(child);
+    }
+
+    /// The command's group, if the command leads it and is unreaped. Until then, no other group can have that id.
+    fn command_group(&self) -> Option<i32> {
+        self.started.borrow().first().copied().filter(|&pid| is_child(pid) && group_of(pid) == Some(pid))
+    }
 
     /// The command shares the front's process group, and so has the terminal already.
     #[expect(clippy::unused_self, reason = "the signature that macOS needs")]
@@ -83,10 +104,14 @@ impl ProcessTree {
 
     /// Like `members`, without the subtree rooted at `other`.
     fn members_except(&self, other: Option<i32>) -> Vec<i32> {
+        self.members_from(children_of(own_pid()), other)
+    }
+
+    /// Like `members_except`, given the children of this process.
+    fn members_from(&self, mut next: Vec<i32>, other: Option<i32>) -> Vec<i32> {
         let mut found = Vec::new();
         let mut seen = self.excluded.clone();
         seen.extend(other);
-        let mut next = children_of(own_pid());
         while let Some(pid) = next.pop() {
             if seen.insert(pid) {
                 found.push(pid);
@@ -112,20 +137,48 @@ impl ProcessTree {
 
     /// Sends a signal to all members, or to those of one process group.
     pub(crate) fn signal(&self, signal: Signal, group: Option<i32>) {
-        self.signal_chosen(signal, |_, stat| group.is_none_or(|group| group == stat.group));
+        self.signal_chosen(signal, |_, its_group| group.is_none_or(|group| group == its_group));
     }
 
-    /// Sends a signal to the members that `is_chosen` accepts.
-    fn signal_chosen(&self, signal: Signal, is_chosen: impl Fn(i32, &Stat) -> bool) {
-        let members = self.members();
+    /// Sends a signal to the members whose pid and group `is_chosen` accepts.
+    fn signal_chosen(&self, signal: Signal, is_chosen: impl Fn(i32, i32) -> bool) {
+        if is_foreign() {
+            return self.signal_started(signal, is_chosen);
+        }
+        let children = children_of(own_pid());
+        let members = self.members_from(children.clone(), None);
         let known: HashSet<i32> = members.iter().copied().chain([own_pid()]).collect();
         for pid in members {
-            signal_if(pid, signal, |stat| known.contains(&stat.parent) && is_chosen(pid, stat));
+            signal_if(pid, signal, || match stat(pid) {
+                Some(stat) => known.contains(&stat.parent) && is_chosen(pid, stat.group),
+                // A hidden process cannot be identified, but the pid of an unreaped child cannot be reused.
+                None => children.contains(&pid) && group_of(pid).is_some_and(|group| is_chosen(pid, group)),
+            });
+        }
+    }
+
+    /// Like `signal_chosen`, but only for the children that were started here, and the groups that they have formed.
+    fn signal_started(&self, signal: Signal, is_chosen: impl Fn(i32, i32) -> bool) {
+        for &pid in self.started.borrow().iter() {
+            let Some(number) = Pid::from_raw(pid) else { continue };
+            // Even without its leader, a group keeps its id while an unreaped child is in it.
+            if peek(Id::PGid(unistd::Pid::from_raw(pid))).is_ok() && is_chosen(pid, pid) {
+                let _ = kill_process_group(number, signal);
+            }
+            if is_child(pid) && group_of(pid).is_some_and(|group| group != pid && is_chosen(pid, group)) {
+                let _ = kill_process(number, signal);
+            }
         }
     }
 
     /// Sends a terminating signal, and resumes stopped processes so that they receive it.
     pub(crate) fn terminate(&self, signal: Signal, _kill_at: Instant) {
+        // Finding the members takes many system calls, for which a busy job may leave us no processor time.
+        if signal == Signal::KILL
+            && let Some(group) = self.command_group().and_then(Pid::from_raw)
+        {
+            let _ = kill_process_group(group, signal);
+        }
         self.signal(signal, None);
         if signal != Signal::KILL {
             self.signal(Signal::CONT, None);
@@ -134,9 +187,20 @@ impl ProcessTree {
 
     /// Remembers the members that a SIGTERM to this process group is about to reach, also through inner runs.
     pub(crate) fn note_term(&self, group: i32) {
-        let members: Vec<_> = self.members().into_iter().filter_map(|pid| Some((pid, stat(pid)?))).collect();
+        let (mut members, mut hidden) = (Vec::new(), Vec::new());
+        for pid in self.members() {
+            match stat(pid) {
+                Some(stat) => members.push((pid, stat)),
+                None => hidden.extend(group_of(pid).map(|group| (pid, group))),
+            }
+        }
+        // The kernel's signal to a group also reaches the descendants of hidden members, which cannot be listed.
+        if is_foreign() || !hidden.is_empty() && self.command_group() == Some(group) {
+            self.group_had_term.set(Some(group));
+        }
         let in_group = |group| members.iter().filter(move |(_, it)| it.group == group).map(|&(pid, _)| pid);
         let mut reached: HashSet<i32> = in_group(group).collect();
+        reached.extend(hidden.iter().filter(|&&(pid, it)| it == group && is_child(pid)).map(|&(pid, _)| pid));
         // Parents come first, so runs can be nested to any depth.
         for &(pid, Stat { parent, group, session, .. }) in &members {
             // An inner command leads a group, and is its runner's grandchild. A daemon also leads a session.
@@ -153,7 +217,13 @@ impl ProcessTree {
 
     /// Like `terminate` with SIGTERM, but spares the members that have had one.
     pub(crate) fn clean_up(&self, _kill_at: Instant) {
-        self.signal_chosen(Signal::TERM, |pid, _| !self.had_term.borrow().contains(&(pid, start_time(pid))));
+        // A process may have become hidden or visible since then.
+        let is_same =
+            |pid, then: Option<u64>| then.zip(start_time(pid)).is_none_or(|(then, now)| then == now);
+        self.signal_chosen(Signal::TERM, |pid, group| {
+            self.group_had_term.get() != Some(group)
+                && !self.had_term.borrow().get(&pid).is_some_and(|&then| is_same(pid, then))
+        });
         self.signal(Signal::CONT, None);
     }
 
@@ -172,9 +242,10 @@ impl ProcessTree {
 
     /// Kills and reaps all members. Returns the status of `main` if this call reaped it.
     pub(crate) fn destroy(&self, main: Option<i32>) -> Option<WaitStatus> {
+        self.started.borrow_mut().extend(main);
         let mut main_status = None;
         loop {
-            self.signal(Signal::KILL, None);
+            self.terminate(Signal::KILL, Instant::FAR);
             loop {
                 match self.reap() {
                     Ok(Some((pid, status))) if Some(pid) == main => main_status = Some(status),
@@ -190,17 +261,30 @@ impl ProcessTree {
 
 /// False if the kernel confirms that this process has no children, not even zombies. Reaps nothing.
 fn may_have_children() -> bool {
-    let peek = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
-    waitid(Id::All, peek) != Err(nix::Error::ECHILD)
+    peek(Id::All) != Err(nix::Error::ECHILD)
+}
+
+/// True if the kernel confirms that the process is an unreaped child of this one.
+fn is_child(pid: i32) -> bool {
+    peek(Id::Pid(unistd::Pid::from_raw(pid))).is_ok()
+}
+
+/// Succeeds if an unreaped child matches. Reaps nothing.
+fn peek(children: Id<'_>) -> nix::Result<()> {
+    let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
+    waitid(children, flags).map(drop)
+}
+
+/// The group of a process, even of a hidden one.
+fn group_of(pid: i32) -> Option<i32> {
+    getpgid(Some(unistd::Pid::from_raw(pid))).ok().map(unistd::Pid::as_raw)
 }
 
 /// Signals a process after checking its identity, because pids are reused.
-fn signal_if(pid: i32, signal: Signal, is_target: impl Fn(&Stat) -> bool) {
+fn signal_if(pid: i32, signal: Signal, is_target: impl Fn() -> bool) {
     let Some(number) = Pid::from_raw(pid) else { return };
     let handle = pidfd_open(number, PidfdFlags::empty());
-    if handle.as_ref().is_err_and(|error| *error == Errno::SRCH)
-        || !stat(pid).is_some_and(|stat| is_target(&stat))
-    {
+    if handle.as_ref().is_err_and(|error| *error == Errno::SRCH) || !is_target() {
         return;
     }
     let sent = handle.and_then(|handle| pidfd_send_signal(&handle, signal));
