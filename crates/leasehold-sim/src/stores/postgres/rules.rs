@@ -41,6 +41,8 @@ pub(super) struct Transaction<'a> {
     /// The process id of its session, if that is direct.
     session: Option<u32>,
     open_sessions: &'a [u32],
+    /// When the server started.
+    started: i64,
     /// The lock that is open.
     name: Bytes,
     pub(super) rows: Vec<Vec<Value>>,
@@ -103,12 +105,14 @@ impl<'a> Transaction<'a> {
         now: i64,
         session: Option<u32>,
         open_sessions: &'a [u32],
+        started: i64,
     ) -> Self {
         Self {
             tables,
             now,
             session,
             open_sessions,
+            started,
             name: Bytes::default(),
             rows: Vec::new(),
             needs_flush: false,
@@ -282,7 +286,9 @@ impl<'a> Transaction<'a> {
         while let Some(waiter) = self.lock().waiters.get(skipped).cloned() {
             let own = caller.filter(|caller| caller.id == waiter.claim.id);
             let is_closed = waiter.contact.session.is_some_and(|pid| !self.open_sessions.contains(&pid));
+            let is_from_before_the_start = waiter.last_heard() < self.started && self.started <= self.now;
             if is_closed
+                && !is_from_before_the_start
                 && waiter.is_alive(self.now)
                 && own.is_none()
                 && channel != Some(&waiter.contact.channel)

@@ -242,7 +242,7 @@ impl Session {
                     ("has_shortcut", Bool),
                     ("may_upgrade", Bool),
                 ],
-                &[&int4(1), &[1], &[1], &int8(1), &int4(5), &[u8::from(cluster.has_shortcut.get())], &[1]],
+                &[&int4(1), &[1], &[1], &int8(1), &int4(6), &[u8::from(cluster.has_shortcut.get())], &[1]],
             ),
             _ if sql.starts_with(GRACE_STATE) => {
                 Table::of_row(&[("may_upgrade", Bool), ("is_outdated", Bool)], &[&[1], &[0]])
@@ -311,7 +311,8 @@ impl Session {
         let Call { function: call, length, is_skipped_in_grace } = Call::parse(call);
         let table = self.cluster.commit(|tables| {
             let session = self.is_direct.get().then_some(self.pid);
-            let mut transaction = Transaction::new(tables, now, session, &exchange.open_sessions);
+            let mut transaction =
+                Transaction::new(tables, now, session, &exchange.open_sessions, exchange.started);
             let left = length
                 .map_or(0, |length| transaction.grace_left(exchange.timeline, exchange.started, length));
             let table = match call {

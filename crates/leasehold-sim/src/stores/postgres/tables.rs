@@ -48,6 +48,11 @@ impl Waiter {
     pub(super) fn is_alive(&self, now: i64) -> bool {
         (now + 1..=now + 10 * SECOND).contains(&self.contact.alive_until)
     }
+
+    /// The time of its latest request.
+    pub(super) fn last_heard(&self) -> i64 {
+        self.contact.alive_until - self.claim.ttl.clamp(9_000, 9 * SECOND) * 5 / 6
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -51,6 +51,8 @@ const CONTROLS: &str = "
       'random() * 64 < cardinality(replies)', '(SELECT last_value = 1 FROM cleans_up)'); END $$;
     DO $$ BEGIN EXECUTE replace(pg_get_functiondef('shortcut'::regproc), 'random() * 64 < served',
       'served = cardinality(requests) AND (SELECT last_value = 1 FROM leasehold.cleans_up)'); END $$;
+    DO $$ BEGIN EXECUTE replace(pg_get_functiondef('is_alive(text, bigint, bigint)'::regprocedure),
+      'date_part(''epoch'', pg_postmaster_start_time()) * 1000000', 'SELECT last_value FROM leasehold.started'); END $$;
     SELECT nextval('flushes')";
 const RESET: &str = "DELETE FROM lock; DELETE FROM holder; DELETE FROM tombstone; \
     DELETE FROM waiter; DELETE FROM grace; UPDATE cleanup SET token_floor = 0";

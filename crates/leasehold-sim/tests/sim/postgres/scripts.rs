@@ -96,6 +96,24 @@ fn release_skips_a_waiter_whose_connection_has_closed() {
 }
 
 #[test]
+fn release_after_a_restart_serves_a_waiter_that_has_not_reconnected() {
+    scripted(async {
+        let (postgres, holder, waiter) = start(Replication::None).await;
+        let held = take(&holder, &claim(secs(60))).await;
+        let [first, next] = [(); 2].map(|()| claim(secs(60)).with_queue(true));
+        for (process, claim) in [(&waiter, &first), (&holder, &next)] {
+            assert!(matches!(acquire(process, claim).await, Ok(Acquired::Queued(_))));
+        }
+        sleep(secs(1)).await;
+        waiter.machine.pause(secs(4));
+        postgres.cluster.restart(secs(1));
+        sleep(secs(2)).await;
+        release(&holder, held).await;
+        assert_eq!(postgres.holds(&first.name)[0].id, first.id);
+    });
+}
+
+#[test]
 fn grant_that_the_synchronous_standby_lacks_is_not_reported() {
     let report = scripted(async {
         let (postgres, process, other) = start(Replication::Synchronous).await;

@@ -1,6 +1,7 @@
 //! Waiters whose sessions have closed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use leasehold::store::Mode;
 use leasehold::stores::postgres::PostgresStore;
@@ -91,4 +92,75 @@ async fn waiter_counts_as_alive_if_either_role_may_not_use_advisory_locks() {
     for (releaser, role) in [("app", "tester"), ("tester", "app")] {
         counts_as_alive(&server, &Proxy::start_postgres(server.port()), releaser, role).await;
     }
+}
+
+/// Stops the clock at this many milliseconds after the server's start.
+fn set_clock(server: &PostgresServer, millis: i64) {
+    let now = server
+        .sql(&format!("SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000 + {millis}) * 1000"));
+    server.sql(&format!(
+        "CREATE OR REPLACE FUNCTION leasehold.clock() RETURNS bigint LANGUAGE sql AS 'SELECT {now}::bigint'"
+    ));
+}
+
+/// Queues `first` and another waiter, and ends the session of `first`. Returns whether a release serves it.
+/// The times are those of its last request and of the release, as in [`set_clock`].
+async fn is_served(server: &PostgresServer, first: &Claim, [heard, released]: [i64; 2], role: &str) -> bool {
+    let proxy = Proxy::start_postgres(server.port());
+    let (store, doomed) = (connect(&server.url_as(role)).await, connect_through(&proxy, role).await);
+    set_clock(server, heard);
+    let held = hold(&store, &claim(first.name.as_bytes())).await;
+    let next = claim(first.name.as_bytes()).with_queue(true);
+    queued(&doomed, first).await;
+    cut_off(server, &proxy);
+    set_clock(server, released);
+    queued(&store, &next).await;
+    release(&store, &held).await;
+    let holders = holders(&store, first).await;
+    assert!(holders == [first.id] || holders == [next.id], "{holders:?}");
+    holders == [first.id]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn waiter_from_before_the_servers_start_is_served_until_its_heartbeat_expires() {
+    let server = PostgresServer::start();
+    for (mode, ttl) in [(Mode::Exclusive, 60), (Mode::Shared, 3)] {
+        for (times, expected) in [([-1, 1000], true), ([1, 1000], false), ([-1, 7500], false)] {
+            let mut first = waiter(&format!("{ttl} {times:?}")).with_mode(mode);
+            first.ttl = Duration::from_secs(ttl);
+            assert_eq!(is_served(&server, &first, times, "tester").await, expected, "{mode:?} {times:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn waiter_is_skipped_if_the_role_may_not_ask_when_the_server_started() {
+    let server = PostgresServer::start();
+    add_app_role(&server);
+    server.sql("REVOKE ALL ON FUNCTION pg_postmaster_start_time FROM PUBLIC");
+    assert!(!is_served(&server, &waiter("a"), [-1, 1000], "app").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn upgrade_from_0_1_6_serves_a_waiter_from_before_the_servers_start() {
+    let server = PostgresServer::start();
+    server.sql(include_str!("schema-0.1.6.sql"));
+    server.sql(
+        "CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA leasehold TO app;
+         GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA leasehold TO app;
+         ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC",
+    );
+    // The role may not upgrade the functions, so the old ones decide, and write the rows below.
+    assert!(!is_served(&server, &waiter("a"), [-1, 1000], "app").await);
+    let proxy = Proxy::start_postgres(server.port());
+    let (store, doomed) = (connect(&server.url_as("app")).await, connect_through(&proxy, "app").await);
+    set_clock(&server, -1);
+    let (held, first) = (hold(&store, &claim("b")).await, waiter("b"));
+    queued(&doomed, &first).await;
+    cut_off(&server, &proxy);
+
+    connect(&server.url()).await;
+    set_clock(&server, 1000);
+    release(&store, &held).await;
+    assert_eq!(holders(&store, &first).await, [first.id]);
 }

@@ -42,7 +42,8 @@ COMMENT ON FUNCTION submit(json, regclass) IS 'Revision {revision}';
 
 -- A function that an upgrade adds gets the callers of the others and, if possible, their owner.
 FOR existing IN SELECT signature, proowner::regrole AS owner, coalesce(proacl, acldefault('f', proowner)) AS acl
-  FROM pg_proc, unnest(ARRAY['shortcut(text[], bytea[], bytea[], bigint[], bytea[])', 'is_alive(text)']) signature
+  FROM pg_proc, unnest(ARRAY['shortcut(text[], bytea[], bytea[], bigint[], bytea[])', 'is_alive(text)',
+                             'is_alive(text, bigint, bigint)']) signature
   WHERE oid = entry_point
 LOOP
   EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', existing.signature);

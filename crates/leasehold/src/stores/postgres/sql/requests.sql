@@ -48,7 +48,8 @@ BEGIN
       now := clock();
       SELECT queue.length, held.mode, held.taken,
              (SELECT w.mode FROM waiter w
-                WHERE held.mode <> 'x' AND w.name = r.name AND is_alive(w.alive_until, now) AND is_alive(w.channel)
+                WHERE held.mode <> 'x' AND w.name = r.name AND is_alive(w.alive_until, now)
+                  AND is_alive(w.channel, w.alive_until, w.ttl)
                 ORDER BY w.place LIMIT 1)
         INTO waiting, held_mode, held_permits, next_mode
         FROM (SELECT count(*) FILTER (WHERE is_alive(alive_until, now)) AS length FROM waiter WHERE name = r.name

@@ -26,6 +26,18 @@ BEGIN
   RETURN NOT pg_try_advisory_xact_lock_shared({session_lock}, pid);
 END $$;
 
+-- The same, except that a session which ended with the previous server says nothing about its process. A waiter
+-- was last heard of `store::alive_for(ttl)` before `alive_until`. A start in the future shows a clock set back.
+CREATE OR REPLACE FUNCTION is_alive(channel text, alive_until bigint, ttl bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  started bigint;
+BEGIN
+  IF is_alive(channel) THEN RETURN true; END IF;
+  IF NOT has_function_privilege('pg_postmaster_start_time()', 'EXECUTE') THEN RETURN false; END IF;
+  started := (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint;
+  RETURN alive_until - least(greatest(ttl, 9000), seconds(9)) * 5 / 6 < started AND started <= clock();
+END $$;
+
 CREATE OR REPLACE FUNCTION permits(mode text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
   SELECT CASE WHEN mode LIKE 'p%' THEN split_part(substr(mode, 2), '-', 1)::bigint ELSE 0 END
 $$;
@@ -125,7 +137,8 @@ BEGIN
     is_waiting := is_alive(w.alive_until, now) OR w.claim IS NOT DISTINCT FROM caller.claim;
     -- A disconnected waiter keeps its place, in case its process reconnects, as the caller's may just have done.
     CONTINUE WHEN is_waiting AND held IS DISTINCT FROM 'x' AND w.claim IS DISTINCT FROM caller.claim
-      AND split_part(w.channel, ' ', 1) IS DISTINCT FROM caller.channel AND NOT is_alive(w.channel);
+      AND split_part(w.channel, ' ', 1) IS DISTINCT FROM caller.channel
+      AND NOT is_alive(w.channel, w.alive_until, w.ttl);
     is_blocked := held IS NOT DISTINCT FROM 'x' OR is_waiting AND NOT can_join(w.mode, held, taken);
     EXIT WHEN is_blocked;
     -- Not by its key: after a vacuum of the empty table, the planner may search the other index by name alone.

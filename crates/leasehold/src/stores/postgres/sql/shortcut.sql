@@ -57,7 +57,8 @@ BEGIN
         SELECT ctid, *, least(ttl, seconds(30)) AS first_ttl INTO w
           FROM waiter WHERE name = lock_name ORDER BY place LIMIT 1;
         EXIT WHEN (w.mode = 'x' AND w.tokens = 1
-                   AND w.alive_until - now BETWEEN 1 AND seconds(10) AND is_alive(w.channel)) IS NOT TRUE;
+                   AND w.alive_until - now BETWEEN 1 AND seconds(10)
+                   AND is_alive(w.channel, w.alive_until, w.ttl)) IS NOT TRUE;
         UPDATE holder
           SET claim = w.claim, token = now, since = now, expires = now + w.first_ttl, record = w.record
           WHERE name = lock_name AND claim = id AND mode = 'x' AND expires > now;
