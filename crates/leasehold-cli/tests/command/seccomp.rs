@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::process::{Child, Command, Stdio};
 
+use leasehold_chaos::servers::RedisServer;
 use nix::libc;
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
@@ -112,4 +113,23 @@ fn missing_exit_status_is_an_error() {
     let output = start_denying([(libc::SYS_wait4, vec![rule])].into(), command).wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(125), "{output:?}");
     assert!(text(&output.stderr).contains("did not report the exit status"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn store_is_reached_although_a_tcp_option_is_refused() {
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
+    let argument_is = |index, value: libc::c_int| {
+        let value = value.cast_unsigned().into();
+        SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value).unwrap()
+    };
+    for option in [libc::TCP_USER_TIMEOUT, libc::TCP_KEEPIDLE, libc::TCP_NODELAY] {
+        let mut command = env.leasehold(["run", "-n", "x", "--", "true"]);
+        command.stderr(Stdio::piped());
+        let rule = SeccompRule::new(vec![argument_is(1, libc::IPPROTO_TCP), argument_is(2, option)]).unwrap();
+        let child = start_denying([(libc::SYS_setsockopt, vec![rule])].into(), command);
+        let output = child.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(0), "option {option}: {output:?}");
+    }
 }

@@ -46,14 +46,15 @@ pub(crate) fn connect_unix(_: impl AsRef<Path>) -> std::future::Ready<io::Result
 }
 
 /// Turns on keepalive, and turns off Nagle's algorithm, under which a small request would wait for the previous reply.
-fn set_options(stream: &tokio::net::TcpStream) -> io::Result<()> {
+///
+/// A connection works without any of these options, and some kernels refuse one, so errors are ignored.
+fn set_options(stream: &tokio::net::TcpStream) {
     let socket = SockRef::from(stream);
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-    socket.set_tcp_keepalive(
-        &TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL),
-    )?;
-    stream.set_nodelay(true)
+    let _ = socket.set_tcp_user_timeout(Some(USER_TIMEOUT));
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
+    let _ = socket.set_tcp_keepalive(&keepalive);
+    let _ = stream.set_nodelay(true);
 }
 
 /// An HTTP client whose sockets have the options of [`set_options`].
@@ -80,7 +81,7 @@ impl TcpStream {
             return Ok(Self::Simulated(dialling.await?));
         }
         let stream = tokio::net::TcpStream::connect(address).await?;
-        set_options(&stream)?;
+        set_options(&stream);
         Ok(Self::System(stream))
     }
 
