@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use leasehold::admin::Query;
 use leasehold::clock::sleep;
 use leasehold::store::{Acquired, Held, Withdrawal};
 use leasehold::{ErrorKind, Guard, Result};
@@ -376,6 +377,55 @@ fn queue_limit_does_not_stop_the_winner_of_a_split_vote() {
         join(occupy(1, ms(100)), occupy(2, ms(100))).await;
         client.run(async |it| it.locks.mutex("a").max_queue(0).lock().await.map(drop)).await.unwrap();
     });
+}
+
+/// Takes the lock while a dead claim has the queue node, and waits until the holder has queued there.
+async fn hold_without_the_queue_node(fleet: &Rc<Fleet>) -> (Rc<Process>, Guard) {
+    let holder = fleet.client().await;
+    occupy(0, FOREVER).await;
+    let guard = try_lock(&holder).await.unwrap().unwrap();
+    sleep(secs(15)).await;
+    assert_eq!(fleet.nodes[0].waiters(&name()).len(), 1);
+    (holder, guard)
+}
+
+#[test]
+fn holder_that_lacks_the_queue_node_is_not_listed_as_a_waiter() {
+    with_fleet(3, async |fleet| {
+        let (_held, client) = (hold_without_the_queue_node(&fleet).await, fleet.client().await);
+        let listed = || {
+            client.run(async |it| {
+                let query = Query::Prefix { prefix: b"a".to_vec(), after: None, limit: 10 };
+                it.locks.inspect(&query).await.unwrap().items[0].waiters
+            })
+        };
+        assert_eq!(listed().await, 0);
+        let _call = fleet.call(&client, secs(30));
+        sleep(ms(100)).await;
+        assert_eq!(listed().await, 1);
+    });
+}
+
+#[test]
+fn holder_that_lacks_the_queue_node_does_not_count_towards_the_queue_limit() {
+    for limit in 0..3 {
+        with_fleet(3, async move |fleet| {
+            let ((holder, guard), client) = (hold_without_the_queue_node(&fleet).await, fleet.client().await);
+            let mut calls = Vec::new();
+            for _ in 0..=limit {
+                calls.push(client.run(async move |it| {
+                    let locked = it.locks.mutex("a").max_queue(limit).lock_for(secs(60)).await;
+                    locked.map(|guard| guard.is_some()).map_err(|error| error.kind())
+                }));
+                sleep(ms(20)).await;
+            }
+            assert_eq!(calls.pop().unwrap().await, Err(ErrorKind::QueueFull));
+            holder.run(async |_| guard.unlock().await.unwrap()).await;
+            for served in join_all(calls).await {
+                assert_eq!(served, Ok(true), "with a limit of {limit}");
+            }
+        });
+    }
 }
 
 #[test]

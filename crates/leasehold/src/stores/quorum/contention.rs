@@ -91,6 +91,11 @@ impl Contention {
         entry.outsider.map_or(Duration::ZERO, |(_, since)| entry.observed.since(since))
     }
 
+    /// The latest round's [outsider](Tally::outsider).
+    pub(super) fn outsider(&self, name: &Name) -> Option<ClaimId> {
+        locked(&self.0).get(name)?.outsider.map(|(id, _)| id)
+    }
+
     /// Whether `holder` had no majority in the latest round, and it was too early to tell whether it has stalled.
     pub(super) fn is_in_doubt(&self, name: &Name, holder: ClaimId) -> bool {
         locked(&self.0).get(name).is_some_and(|entry| {

@@ -77,6 +77,10 @@ fn by_majority(same: &[&&Holder], majority: usize) -> Holder {
     holder
 }
 
+fn holder_id(view: &LockView) -> Option<ClaimId> {
+    view.holder.as_ref()?.id
+}
+
 impl Quorum {
     pub(super) async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         let mut race = self.race(self.inspect_calls(query));
@@ -85,8 +89,43 @@ impl Quorum {
         while let Some(reply) = race.next_before(deadline).await {
             replies.push(reply);
         }
-        let pages = self.require_majority(replies)?.into_iter().map(|(_, page)| page);
-        Ok(self.merge_pages(query, pages.collect()))
+        let pages = self.require_majority(replies)?;
+        let mut queues = Vec::new();
+        for (node, page) in &pages {
+            let unnamed = page.items.iter().filter(|view| view.waiters > 0 && view.queue.is_empty());
+            queues.extend(unnamed.map(|view| (*node, view.name.clone(), holder_id(view))));
+        }
+        let mut merged = self.merge_pages(query, pages.into_iter().map(|(_, page)| page).collect());
+        self.discount_holders(&mut merged.items, &queues).await;
+        Ok(merged)
+    }
+
+    /// A listing counts waiters without naming them, so [`merge`] cannot leave out a holder that queues on a node
+    /// that it lacks. `queues` has the node, the lock and that node's holder for each such count.
+    async fn discount_holders(&self, views: &mut [LockView], queues: &[(usize, Name, Option<ClaimId>)]) {
+        let calls = queues.iter().filter_map(|(node, name, on_node)| {
+            let view = views.iter().find(|view| view.name == *name)?;
+            let holder = holder_id(view).filter(|holder| Some(*holder) != *on_node)?;
+            Some(self.find_in_queue(*node, name, holder))
+        });
+        let mut race = self.race(calls.collect());
+        let deadline = clock::now().plus(NODE_TIMEOUT * 4);
+        while let Some((_, found)) = race.next_before(deadline).await {
+            if let Some(view) = views.iter_mut().find(|view| Some(&view.name) == found.as_ref()) {
+                view.waiters = view.waiters.saturating_sub(1);
+            }
+        }
+    }
+
+    /// Returns `name` if a node reports that claim among the lock's waiters.
+    pub(super) fn find_in_queue(&self, node: usize, name: &Name, id: ClaimId) -> Call<Option<Name>> {
+        let query = Query::One(name.clone());
+        let call = Call::with(&self.nodes[node], |node| async move {
+            let view = node.inspect(&query).await.ok()?.items.pop()?;
+            view.queue.iter().any(|waiter| waiter.id == id).then_some(view.name)
+        });
+        // A listing can start many of these at once.
+        call.untimed()
     }
 
     pub(super) fn inspect_calls(&self, query: &Query) -> Vec<Call<Result<Page<LockView>>>> {

@@ -14,7 +14,7 @@ use super::tally::{Tally, Vote};
 use crate::clock::{self, Instant};
 use crate::store::drift;
 use crate::store::lease::capped_timeout;
-use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Released, Result, Ticket};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Released, Result, Ticket};
 
 /// The maximum number of additional rounds for agreeing on a token.
 const MAX_RAISES: usize = 3;
@@ -176,8 +176,29 @@ impl<'a> Voting<'a> {
         self.ask(&requests, Self::is_complete).await;
     }
 
+    /// Joins one node's queue, and returns that node's vote. A holder that lacks the node is in that queue too, but
+    /// does not count towards the claim's queue limit.
+    pub(super) async fn join(&mut self, node: usize) -> Vote {
+        let vote = self.enqueue(node).await;
+        let is_full = matches!(&vote, Vote::Failed(error) if error.kind() == ErrorKind::QueueFull);
+        let Some(limit) = self.claim.queue_limit.filter(|limit| is_full && *limit > 0) else { return vote };
+        let (quorum, name) = (self.quorum, &self.claim.name);
+        let Some(holder) = quorum.contention.outsider(name) else { return vote };
+        let mut search = quorum.race(vec![quorum.find_in_queue(node, name, holder)]);
+        let deadline = clock::now().plus(NODE_TIMEOUT.min(self.claim.time_left / 2));
+        if !matches!(search.next_before(deadline).await, Some((_, Some(_)))) {
+            // The next caller holds a round, so that an outdated outsider does not cost every refusal a search.
+            quorum.contention.set_queue(name, None);
+            return vote;
+        }
+        self.restart();
+        let request = Request::Enqueue(Some(limit.saturating_add(1)));
+        self.ask(&[(node, request)], |this| this.tally.pending() == 0).await;
+        self.tally.votes[node].clone()
+    }
+
     /// Joins one node's queue or keeps the place there, and returns that node's vote.
-    pub(super) async fn enqueue(&mut self, node: usize) -> Vote {
+    async fn enqueue(&mut self, node: usize) -> Vote {
         if self.tally.votes[node].is_responsive() {
             let request = Request::Enqueue(self.claim.queue_limit);
             self.ask(&[(node, request)], |this| this.tally.pending() == 0).await;
