@@ -252,3 +252,29 @@ fn works_lazily_and_as_a_node_of_a_ring_or_quorum() {
         block_on(use_lock(&locks, "a"));
     }
 }
+
+#[test]
+fn refusal_to_tell_who_the_server_is_leaves_no_error_in_its_log() {
+    let server = PostgresServer::start();
+    connect(&server.url(), "").unwrap();
+    server.sql(
+        "CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA leasehold TO app;
+         GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA leasehold TO app",
+    );
+    let (pooler, before) = (PgBouncer::start(&server), server.printed().len());
+    for change in [
+        "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC",
+        "GRANT USAGE ON LANGUAGE plpgsql TO PUBLIC; REVOKE ALL ON FUNCTION pg_current_wal_lsn FROM PUBLIC",
+        // Aurora is reported to refuse the function whatever the role's privileges are.
+        "ALTER FUNCTION pg_current_wal_lsn RENAME TO original;
+         CREATE FUNCTION pg_catalog.pg_current_wal_lsn() RETURNS pg_lsn LANGUAGE plpgsql
+           AS 'BEGIN RAISE object_not_in_prerequisite_state; END'",
+    ] {
+        server.sql(change);
+        for url in [server.url_as("app"), pooler.url_as("app")] {
+            block_on(use_lock(&connect(&url, "").unwrap(), "a"));
+        }
+        let log = server.printed().split_off(before);
+        assert!(!log.contains("ERROR"), "after {change}: {log}");
+    }
+}

@@ -33,7 +33,7 @@ const GRACE_LENGTH: &str = "SELECT length AS span FROM \"leasehold\".grace";
 const PROBE: &str = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_channels()) AS is_listening";
 const NOTIFY: &str = "SELECT count(pg_notify(channel, message)) FROM unnest($1, $2) n (channel, message)";
 const SETUP: &str = "SELECT pg_is_in_recovery() AS standby,";
-const IDENTITY: &str = "SELECT system_identifier || ";
+const IDENTITY: &str = "SELECT current_setting('leasehold.identity', true)";
 const SETTINGS: &str = "SELECT split_part(current_setting('server_version'), ' ', 1) AS version,";
 const SUBMIT: &str = "submit($1::json, $2::regclass)";
 const SHORTCUT: &str = "shortcut($1, $2, $3, $4, $5)";
@@ -221,7 +221,7 @@ impl Session {
             "COMMIT" if std::mem::replace(&mut self.status, b'I') == b'E' => {
                 return Ok(completion("ROLLBACK"));
             }
-            "COMMIT" | "SET" => {}
+            "COMMIT" | "SET" | "DO" => {}
             "LISTEN" | "UNLISTEN" => self.process(|process| process.channel = channel)?,
             _ => return Ok(self.select(sql, &request.parameters, exchange).encode(request.kind)),
         }
@@ -267,12 +267,12 @@ impl Session {
                 let role = Some(vec![if is_standby { b't' } else { b'f' }]);
                 self.is_direct.set(!cluster.is_pooled && sql.contains("'leasehold.is_direct', 'on'"));
                 let direct = (!cluster.is_pooled).then(|| vec![b't']);
-                let columns = &[("standby", Bool), ("read_only", Bool), ("direct", Bool)];
-                Table { columns, rows: vec![vec![role.clone(), role, direct]] }
+                let columns = &[("standby", Bool), ("read_only", Bool), ("direct", Bool), ("plpgsql", Bool)];
+                Table { columns, rows: vec![vec![role.clone(), role, direct, Some(vec![b't'])]] }
             }
             _ if sql.starts_with(IDENTITY) => {
                 let identity = format!("1/{:08X}", cluster.timeline.get());
-                Table::of_row(&[("?column?", Text)], &[identity.as_bytes()])
+                Table::of_row(&[("current_setting", Text)], &[identity.as_bytes()])
             }
             _ if sql.starts_with(SETTINGS) => Table::of_row(
                 &[("version", Text), ("fsync", Bool), ("is_asynchronous", Bool)],

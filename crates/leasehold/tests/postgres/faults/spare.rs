@@ -72,3 +72,21 @@ fn slow_renewal_succeeds_behind_a_full_pooler() {
     proxy.forget();
     renew_slowly(&proxy, guard, || proxy.count(|it| it.contains("pg_is_in_recovery() AS standby")) > 0);
 }
+
+/// With a host name in the URL, a spare connection opens only if the server has told who it is.
+#[test]
+fn server_is_recognised_by_name_with_and_without_the_right_to_use_plpgsql() {
+    let server = PostgresServer::start();
+    add_app_role(&server);
+    for setup in ["SELECT 1", "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC; DELETE FROM leasehold.holder"] {
+        server.sql(setup);
+        let proxy = Proxy::start_postgres(server.port());
+        let locks = connect(&format!("postgres://app@localhost:{}/postgres?timeout=60s", proxy.port()));
+        let guard = lock(&mutex(&locks, "a"));
+        let granted = guard.valid_until();
+        eventually("the first renewal", || guard.valid_until() > granted);
+        proxy.silence_open_connections();
+        block_on(guard.extend(ms(600))).unwrap();
+        proxy.cut_all();
+    }
+}

@@ -3,8 +3,23 @@
 use std::fmt;
 
 /// The control file's timeline would lag until the first checkpoint after a promotion.
-pub(super) const QUERY: &str = "SELECT system_identifier || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8) \
+const QUERY: &str = "SELECT system_identifier || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8) \
     FROM pg_control_system()";
+
+/// The SQL that asks a server for its identity. If the role may use PL/pgSQL, a refusal is caught there, which keeps
+/// it out of the server's log. The classes of `error::is_temporary` are no refusal.
+pub(super) fn query(has_plpgsql: bool) -> String {
+    if !has_plpgsql {
+        return QUERY.to_owned();
+    }
+    format!(
+        "DO $$ BEGIN PERFORM set_config('leasehold.identity', ({QUERY}), true);\n\
+         EXCEPTION WHEN connection_exception OR transaction_rollback OR insufficient_resources \
+           OR operator_intervention OR system_error THEN RAISE;\n\
+         WHEN OTHERS THEN NULL;\n\
+         END $$; SELECT current_setting('leasehold.identity', true)"
+    )
+}
 
 /// A primary, across its restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +31,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Reads the reply to [`QUERY`].
+    /// Reads the reply to [`query`].
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (system, timeline) = text.split_once('/')?;
         Some(Self { system: system.parse().ok()?, timeline: u32::from_str_radix(timeline, 16).ok()? })

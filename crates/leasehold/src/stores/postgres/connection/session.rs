@@ -33,6 +33,8 @@ pub(super) struct Session {
     pub(super) round_trip: Duration,
     pub(super) cancel_request: Vec<u8>,
     pub(super) identity: Option<Identity>,
+    /// Whether the role may run a `DO` block.
+    has_plpgsql: bool,
 }
 
 impl Session {
@@ -70,13 +72,15 @@ impl Session {
             );
         }
         let round_trip = clock::now().since(sent);
-        Ok(Self { client, driver, is_pooled: !is("direct"), round_trip, cancel_request, identity: None })
+        let (is_pooled, has_plpgsql) = (!is("direct"), is("plpgsql"));
+        Ok(Self { client, driver, is_pooled, round_trip, cancel_request, identity: None, has_plpgsql })
     }
 
     /// Asks who the server is. A missing privilege fails a whole statement, so this cannot be part of the set-up.
     pub(super) async fn identify(&mut self, deadline: Instant) -> Result<()> {
         let sent = clock::now();
-        self.identity = self.ask(identity::QUERY, deadline).await?.as_deref().and_then(Identity::parse);
+        let sql = identity::query(self.has_plpgsql);
+        self.identity = self.ask(&sql, deadline).await?.as_deref().and_then(Identity::parse);
         self.round_trip = self.round_trip.min(clock::now().since(sent));
         Ok(())
     }
@@ -143,7 +147,8 @@ fn setup(announced_pid: i32, timeout: Duration) -> String {
              set_config('default_transaction_isolation', 'read committed', false), \
              set_config('statement_timeout', '{}', false), \
              set_config('leasehold.is_direct', 'on', false), \
-             set_config('lock_timeout', '0', false)) <> '' END AS direct",
+             set_config('lock_timeout', '0', false)) <> '' END AS direct, \
+           has_language_privilege('plpgsql', 'USAGE') AS plpgsql",
         server_timeout_millis(timeout)
     )
 }
