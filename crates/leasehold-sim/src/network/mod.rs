@@ -11,7 +11,7 @@ pub(crate) use names::resolve;
 pub use names::{Lookup, set_name};
 pub(crate) use routes::added_delay;
 pub use routes::{Fate, cut, cut_for, is_down, set_distance};
-pub use tcp::{Connection, Direction, Gate, connections, dial, listen, swap_addresses};
+pub use tcp::{Connection, Direction, Gate, connections, dial, fail_dials, listen, swap_addresses};
 
 use std::time::Duration;
 

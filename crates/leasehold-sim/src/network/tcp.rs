@@ -117,11 +117,13 @@ type Accept = Rc<dyn Fn(Connection)>;
 thread_local! {
     static WIRES: RefCell<Vec<Wire>> = RefCell::default();
     static LISTENERS: RefCell<BTreeMap<SocketAddr, (Machine, Accept)>> = RefCell::default();
+    static DIAL_ERRORS: RefCell<BTreeMap<SocketAddr, io::ErrorKind>> = RefCell::default();
 }
 
 pub(super) fn reset() {
     drop(LISTENERS.take());
     drop(WIRES.take());
+    drop(DIAL_ERRORS.take());
 }
 
 /// Gives `server` an address, and calls `accept` for each connection to it.
@@ -143,8 +145,16 @@ pub fn swap_addresses(one: SocketAddr, other: SocketAddr) {
     });
 }
 
+/// Makes every attempt to connect to `address` fail immediately with this error.
+pub fn fail_dials(address: SocketAddr, error: io::ErrorKind) {
+    DIAL_ERRORS.with_borrow_mut(|errors| errors.insert(address, error));
+}
+
 /// Connects the current machine to a listener.
 pub async fn dial(address: SocketAddr) -> io::Result<Connection> {
+    if let Some(error) = DIAL_ERRORS.with_borrow(|errors| errors.get(&address).copied()) {
+        return Err(error.into());
+    }
     let (client, refused) = (Machine::current(), || io::Error::from(io::ErrorKind::ConnectionRefused));
     let server = LISTENERS.with_borrow(|listeners| listeners.get(&address).map(|it| it.0));
     let server = server.ok_or_else(refused)?;

@@ -1,5 +1,6 @@
 //! One bad connection, one bad server, or no DNS: on PostgreSQL, etcd and Kubernetes.
 
+use std::io::ErrorKind::{AddrNotAvailable, HostUnreachable, NetworkUnreachable, TimedOut};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -145,6 +146,46 @@ fn postgres_takes_an_old_primary_only_if_the_name_has_no_other_address() {
         })
         .await;
     });
+}
+
+/// Stops the new primary, and expects a running process to use the old one or not. `layout` gives the addresses
+/// of the URL's two names: `o` is the old primary, `n` the new one, and `4` and `6` fail with `error`.
+fn returns_to_the_old_primary(layout: [&'static str; 2], error: std::io::ErrorKind, expected: bool) {
+    scripted(async move {
+        let [(new, first), (_old, second)] = new_and_old_primary().await;
+        let [v4, v6] = ["192.0.2.1:5432", "[2001:db8::1]:5432"].map(|it| it.parse().unwrap());
+        let addresses = [('n', first), ('o', second), ('4', v4), ('6', v6)];
+        on(named(&new, first, "postgres://app@db,other/locks?sslmode=disable"), async move |process| {
+            network::fail_dials(v4, error);
+            network::fail_dials(v6, error);
+            for (name, keys) in ["db", "other"].into_iter().zip(layout) {
+                let found = addresses.iter().filter(|(key, _)| keys.contains(*key)).map(|it| it.1);
+                set_name(name, Lookup::Finds(found.collect()));
+            }
+            network::take_down(new.cluster.primary(), secs(600));
+            sleep(secs(5)).await;
+            let outcome = process.locks.mutex("b").try_lock().await;
+            assert_eq!(outcome.is_ok(), expected, "{layout:?}, {error:?}: {outcome:?}");
+        })
+        .await;
+    });
+}
+
+#[test]
+fn postgres_takes_an_old_primary_despite_an_address_family_without_a_route() {
+    for error in [AddrNotAvailable, NetworkUnreachable] {
+        returns_to_the_old_primary(["o6", "o"], error, true);
+        returns_to_the_old_primary(["o6", "n6"], error, true);
+    }
+}
+
+#[test]
+fn postgres_takes_no_old_primary_while_an_unreachable_address_may_hide_a_newer_one() {
+    returns_to_the_old_primary(["o6", "n"], TimedOut, false);
+    returns_to_the_old_primary(["o6", "n"], HostUnreachable, false);
+    for layout in [["o4", "n"], ["o", "6"], ["o", "46"]] {
+        returns_to_the_old_primary(layout, NetworkUnreachable, false);
+    }
 }
 
 #[test]

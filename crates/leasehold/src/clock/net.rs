@@ -34,6 +34,21 @@ pub(crate) async fn resolve(name: &str, port: u16) -> io::Result<Vec<SocketAddr>
     Ok(tokio::net::lookup_host((name, port)).await?.collect())
 }
 
+/// Whether a connection failed because the system has no route, no source address or no sockets for its address.
+#[cfg(feature = "postgres-plain")]
+pub(crate) fn has_no_route(error: &io::Error) -> bool {
+    // `EAFNOSUPPORT`, which has no `ErrorKind`.
+    const UNSUPPORTED_FAMILY: i32 = if cfg!(windows) {
+        10047
+    } else if cfg!(any(target_os = "linux", target_os = "android")) {
+        97
+    } else {
+        47
+    };
+    matches!(error.kind(), io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable)
+        || error.raw_os_error() == Some(UNSUPPORTED_FAMILY)
+}
+
 #[cfg(unix)]
 pub(crate) async fn connect_unix(path: impl AsRef<Path>) -> io::Result<tokio::net::UnixStream> {
     tokio::net::UnixStream::connect(path).await

@@ -42,7 +42,7 @@ pub(super) async fn primary<'a>(
     let is_deposed = |session: &Session| {
         session.identity.zip(previous).is_some_and(|(it, previous)| it.is_superseded_by(previous))
     };
-    let mut hosts = config.hosts.clone();
+    let (mut hosts, mut is_by_address) = (config.hosts.clone(), false);
     loop {
         let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
         for (index, opening) in hosts.iter().cloned().map(&open).enumerate() {
@@ -63,8 +63,11 @@ pub(super) async fn primary<'a>(
                 Err(error) => error,
             });
         }
-        let is_settled = errors.iter().all(|error| error.as_ref().is_some_and(rules_out_a_newer_primary));
-        let Some(deposed) = deposed.filter(|_| is_settled) else {
+        let is_settled = rule_out_a_newer_primary(&hosts, &errors);
+        // A name reports the error of only one of its addresses.
+        let may_settle = !is_by_address
+            && errors.iter().all(|it| it.as_ref().is_some_and(|it| is_answer(it) || is_local(it)));
+        let Some(deposed) = deposed.filter(|_| is_settled || may_settle) else {
             let errors = errors
                 .into_iter()
                 .zip(&hosts)
@@ -75,10 +78,10 @@ pub(super) async fn primary<'a>(
         // One address has answered for each name, and the newer primary may be at another.
         let each = clock::timeout_at(deadline, by_address(&hosts, resolver)).await;
         let each = each.ok_or_else(error::connect_timed_out)??;
-        if each.len() == hosts.len() {
+        if is_settled && each.len() == hosts.len() {
             return Ok(deposed);
         }
-        hosts = each;
+        (hosts, is_by_address) = (each, true);
     }
 }
 
@@ -100,11 +103,41 @@ fn at_address(host: &Host, address: SocketAddr) -> Host {
     Host { address: Some(address.ip()), port: address.port(), ..host.clone() }
 }
 
-/// A host that is silent, unreachable, full or starting may still have one.
-fn rules_out_a_newer_primary(error: &Error) -> bool {
-    let cause = error.cause().and_then(|cause| cause.downcast_ref::<io::Error>());
+/// Whether every host has answered. One that is silent, unreachable, full or starting may still have a newer primary.
+///
+/// A name can list each server under IPv4 and IPv6, of which this machine may be able to use only one. So an address
+/// that fails locally is ignored if its name has answered in the other family, and only there.
+fn rule_out_a_newer_primary(hosts: &[Host], errors: &[Option<Error>]) -> bool {
+    let outcomes = || hosts.iter().zip(errors);
+    let has_answered = |name: &str, is_ipv4: bool| {
+        outcomes().any(|(host, error)| {
+            host.name == name
+                && host.address.is_some_and(|it| it.is_ipv4() == is_ipv4)
+                && error.as_ref().is_some_and(is_answer)
+        })
+    };
+    let is_in_unusable_family = |host: &Host| {
+        host.address.is_some_and(|it| {
+            has_answered(&host.name, !it.is_ipv4()) && !has_answered(&host.name, it.is_ipv4())
+        })
+    };
+    outcomes().all(|(host, error)| {
+        error.as_ref().is_some_and(|error| is_answer(error) || is_local(error) && is_in_unusable_family(host))
+    })
+}
+
+/// Whether the host has a standby, an older primary, or no running server.
+fn is_answer(error: &Error) -> bool {
     matches!(error.advice(), Some(STANDBY_ADVICE | DEPOSED_ADVICE))
-        || cause.is_some_and(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
+        || io_cause(error).is_some_and(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+fn is_local(error: &Error) -> bool {
+    io_cause(error).is_some_and(net::has_no_route)
+}
+
+fn io_cause(error: &Error) -> Option<&io::Error> {
+    error.cause()?.downcast_ref()
 }
 
 fn no_primary(hosts: &[Host], errors: &[Error]) -> Error {
