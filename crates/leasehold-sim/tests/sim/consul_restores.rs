@@ -9,9 +9,10 @@ use leasehold::Released;
 use leasehold::clock::{now, sleep};
 use leasehold::store::{Acquired, Binding, Claim, Held, Renewal, Store};
 use leasehold_sim::backend::Backend as _;
-use leasehold_sim::network::{Fate, script};
+use leasehold_sim::network::{Fate, script, set_distance};
 use leasehold_sim::process::Process;
-use leasehold_sim::random::secs;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::report;
 use leasehold_sim::stores::consul::Consul;
 
 use crate::claims::{claim, take};
@@ -218,5 +219,24 @@ fn waiters_are_served_after_the_indexes_have_gone_back() {
         // A blocking query for an index that is too high runs until its timeout.
         let took = served.iter().max().unwrap().since(rebuilt);
         assert!(took < secs(15), "{took:?}");
+    });
+}
+
+#[test]
+fn sessions_of_released_handles_do_not_pile_up() {
+    on_one(start, async |consul, process| {
+        report::set_tracing(false);
+        set_distance(process.machine, consul.servers()[0], ms(100));
+        let (store, end) = (&*process.store, now().plus(secs(30)));
+        let take_turns = async |task: usize| {
+            while now() < end {
+                let mut handle = take(store, &claim(&task.to_string(), TTL)).await;
+                handle.binding = Binding::Expiry;
+                store.release(&handle).await.unwrap();
+            }
+        };
+        join_all((0..10).map(take_turns)).await;
+        let idle = consul.destroy_idle_sessions();
+        assert!(idle < 100, "{idle} sessions");
     });
 }

@@ -361,9 +361,9 @@ async fn maintain(sessions: Weak<Sessions>) {
             }
         });
         join_all(renewals).await;
+        // Not one at a time, because concurrent callers would retire sessions faster than that.
         for session in &sweep.destroy {
-            // If this fails, the session expires.
-            let _ = client.destroy_session(&session.id, client.timeout).await;
+            sessions.destroy_in_background(&session.id);
         }
         next = sweep.next;
         let mut is_maintained = locked(&sessions.is_maintained);
