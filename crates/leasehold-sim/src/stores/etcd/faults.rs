@@ -54,11 +54,14 @@ async fn do_without(cluster: &Cluster, member: Machine) {
 /// The leader is replaced while it stalls. It returns long after the cluster has recovered.
 async fn stall_leader(cluster: &Rc<Cluster>) {
     trace!("the leader stalls");
-    let (timers, returning) = (cluster.timers(), cluster.clone());
+    let (timers, returning, restores) = (cluster.timers(), cluster.clone(), cluster.restores.get());
     do_without(cluster, cluster.leader()).await;
     spawn(Machine::HARNESS, async move {
         sleep(plan().ttl.mul_f64(0.5 + fastrand::f64())).await;
-        returning.revoke_by(timers);
+        // A restore replaces the stalled member too.
+        if returning.restores.get() == restores {
+            returning.revoke_by(timers);
+        }
     });
 }
 
