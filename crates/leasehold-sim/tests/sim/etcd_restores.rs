@@ -79,10 +79,10 @@ fn tasks_take_turns_after_a_restore() {
     crowd_takes_turns(&[Exclusive], 1, true, 0);
 }
 
-/// By the earlier queue, the first waiter is then behind more keys than it tracks.
+/// By the earlier queue, the ninth waiter is then behind more keys than it tracks, and no later one reads a new queue.
 #[test]
 fn tasks_take_turns_if_they_return_at_the_revisions_of_the_lost_queue() {
-    crowd_takes_turns(&[Exclusive], 1, false, 210);
+    crowd_takes_turns(&[Exclusive], 1, false, 201);
 }
 
 #[test]
