@@ -246,12 +246,12 @@ fn upgrades_postgres_while_locks_are_held_and_awaited() {
         || server.sql("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'").parse::<u32>().unwrap();
     let are_known =
         "SELECT bool_and(channel LIKE '% %') FROM (TABLE leasehold.waiter ORDER BY place LIMIT 1) head";
-    eventually("today's waiters have used the new functions", || {
-        sessions() == 3 && server.sql(are_known) == "t"
+    eventually("the waiters of both versions have marked their sessions", || {
+        sessions() == 5 && server.sql(are_known) == "t"
     });
     let claim = server.sql("SELECT claim FROM leasehold.waiter ORDER BY place LIMIT 1");
     killed.kill().and_then(|()| killed.wait()).unwrap();
-    eventually("its session has ended", || sessions() == 2);
+    eventually("its session has ended", || sessions() == 4);
     let mut tokens = vec![finish(holder)];
     assert_ne!(server.sql("SELECT claim FROM leasehold.holder WHERE name = 'x'"), claim);
     tokens.extend([first, second, third, fourth].map(|waiter| finish(Running::of(waiter))));
