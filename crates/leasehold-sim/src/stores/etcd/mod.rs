@@ -4,7 +4,7 @@ mod cluster;
 mod faults;
 pub mod grpc;
 mod keyspace;
-#[path = "../../../../leasehold/src/stores/etcd/messages.rs"]
+#[path = "../../../../leasehold/src/stores/etcd/format/messages.rs"]
 #[expect(dead_code, reason = "the client's definitions, of which a server needs only some")]
 mod messages;
 mod model;

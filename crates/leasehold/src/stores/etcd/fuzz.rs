@@ -1,8 +1,8 @@
 //! Fuzz checks of the parsers for etcd. Each panics if a property does not hold.
 
-use super::keys::{self, Keyspace, Position, Value, Wait};
-use super::messages::KeyValue;
-use super::queue::Queue;
+use super::format::keys::{self, Keyspace, Position, Value, Wait};
+use super::format::messages::KeyValue;
+use super::state::queue::Queue;
 use crate::store::check_mode;
 use crate::store::fuzz::{assert_valid_holder, encoded};
 use crate::types::Name;

@@ -3,49 +3,15 @@
 //! A claim is a key under the lock's name. The oldest key holds the lock, together with the readers or permit
 //! claims (*members*) that can join it. The others wait in order of creation. `README.md` says why that is safe.
 
-mod acquire;
-mod admission;
-mod attention;
-mod cache;
-mod claims;
-mod config;
-mod connection;
-mod create;
-mod diagnose;
-mod error;
-mod extend;
+mod client;
+mod format;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod holders;
-mod join;
-mod keep_alive;
-mod keys;
-mod leases;
-mod list;
-mod maintenance;
-mod messages;
-mod moves;
-mod owners;
-mod pace;
-mod place;
-mod placement;
-mod polling;
-mod proof;
-mod queue;
-mod raft_term;
-mod read;
-mod release;
-mod renew;
-mod revoke;
-mod rush;
-mod search;
+mod inspect;
+mod lock;
+mod renewal;
 mod startup;
-mod stream;
-mod suffix;
-mod transport;
-mod waiting;
-mod watches;
-mod withdraw;
+mod state;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -62,15 +28,16 @@ use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released, Renewal,
     Result, Revoked, Ticket, Withdrawal,
 };
-use cache::Queues;
-use claims::Claims;
-use connection::Client;
-use keys::Keyspace;
-use leases::Leases;
-use polling::Poller;
-use watches::Watches;
+use client::backpressure;
+use client::connection::Client;
+use format::keys::Keyspace;
+use state::cache::Queues;
+use state::claims::Claims;
+use state::leases::Leases;
+use state::polling::Poller;
+use state::watches::Watches;
 
-pub use config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};
+pub use client::config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};
 
 /// So many calls of one kind and lock are sent by their callers, and as many again by the store's runtime.
 const MAX_CALLS_PER_LOCK: usize = 16;
@@ -108,7 +75,7 @@ pub struct EtcdStore {
     arrivals: LimitPerLock,
     readers: LimitPerLock,
     departures: LimitPerLock,
-    pace: pace::Pace,
+    pace: backpressure::Pace,
     guarantees: Guarantees,
     /// How long expired claims are tracked.
     retention: Duration,
@@ -154,7 +121,7 @@ impl EtcdStore {
             poller: Poller::default(),
             arrivals: LimitPerLock::new(MAX_CALLS_PER_LOCK),
             readers: LimitPerLock::new(MAX_READERS_PER_LOCK),
-            pace: pace::Pace::new(),
+            pace: backpressure::Pace::new(),
             departures: LimitPerLock::new(MAX_CALLS_PER_LOCK),
             guarantees,
             retention: config.retention,

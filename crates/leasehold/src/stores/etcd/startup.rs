@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::connection::Client;
-use super::leases::Leases;
+use super::client::connection::Client;
+use super::state::leases::Leases;
 use crate::clock::{self, Instant};
 use crate::types::{Error, Result};
 
