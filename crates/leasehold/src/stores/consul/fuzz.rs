@@ -4,11 +4,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::json;
 
-use super::agent::parse_duration;
-use super::error::not_a_lock;
-use super::keys::{self, Keyspace, LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, Value};
-use super::messages::Entry;
-use super::snapshot::Snapshot;
+use super::client::agent::parse_duration;
+use super::client::error::not_a_lock;
+use super::format::keys::{self, Keyspace, LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, Value};
+use super::format::messages::Entry;
+use super::group::snapshot::Snapshot;
 use crate::store::fuzz::{assert_valid_error, assert_valid_holder, encoded};
 use crate::types::{Mode, Name};
 

@@ -5,39 +5,15 @@
 //! key of its own, and `NAME/.lock` is the *document* of `consul lock -n`, which lists their sessions. See
 //! `internals.md`.
 
-mod acquire;
-mod addresses;
-mod agent;
-mod change;
-mod claims;
-mod config;
-mod connection;
-mod diagnose;
-mod editor;
-mod error;
-mod extra_sessions;
+mod cleanup;
+mod client;
+mod format;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod groups;
-mod join;
-mod keys;
-mod leases;
-mod leftover;
-mod list;
-mod maintenance;
-mod members;
-mod messages;
-mod notes;
-mod orphans;
-mod queue;
-mod release;
-mod renew;
-mod revoke;
-mod snapshot;
-mod streaks;
-mod sweep;
-mod throttle;
-mod waiting;
+mod group;
+mod inspect;
+mod lock;
+mod state;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,17 +30,18 @@ use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released,
     Renewal, Result, Revoked, Ticket, Withdrawal,
 };
-use claims::Claims;
-use connection::Client;
-use groups::Groups;
-use keys::Keyspace;
-use leases::Sessions;
-use orphans::Orphans;
-use streaks::Streaks;
-use sweep::Sweeper;
-use waiting::Waiting;
+use cleanup::expired_notes::Sweeper;
+use cleanup::orphans::Orphans;
+use client::agent;
+use client::connection::{self, Client};
+use format::keys::Keyspace;
+use lock::groups::Groups;
+use lock::streaks::Streaks;
+use lock::waiting::Waiting;
+use state::claims::{self, Claims};
+use state::leases::Sessions;
 
-pub use config::{ConsulConfig, DEFAULT_TIMEOUT, MAX_LOCK_DELAY, MOST_LOCK_DELAY, TOKEN_VARIABLE};
+pub use client::config::{ConsulConfig, DEFAULT_TIMEOUT, MAX_LOCK_DELAY, MOST_LOCK_DELAY, TOKEN_VARIABLE};
 
 /// An operation is repeated if the key changes between two of its requests.
 const MAX_ATTEMPTS: usize = 4;

@@ -1,0 +1,4 @@
+//! Defines the stored keys and values, and Consul's messages.
+
+pub(super) mod keys;
+pub(super) mod messages;

@@ -1,0 +1,244 @@
+//! Acquiring a lock: one transaction locks the key, and a read identifies the holder if that fails.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::{self, Instant};
+use crate::store::{check_mode, check_record, check_ttl};
+use crate::stores::consul::client::error::{missing_entry, not_a_lock};
+use crate::stores::consul::format::keys::{
+    LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, encode_value, has_queue, holder_value, is_member,
+    lock_delay_holder, version_of,
+};
+use crate::stores::consul::format::messages::{Entry, Op, Txn, mentions};
+use crate::stores::consul::group::change::MAX_PERMITS_PER_CLAIM;
+use crate::stores::consul::state::claims::{Attempt, Granted};
+use crate::stores::consul::state::extra_sessions::renew_extra;
+use crate::stores::consul::state::leases::{Session, whole_millis};
+use crate::stores::consul::{ConsulStore, MAX_ATTEMPTS};
+use crate::stores::shared_lease::Seat;
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
+
+/// What a claim finds at the lock.
+pub(crate) enum Arrival {
+    /// It holds the lock, for this long.
+    Granted(Granted, Duration),
+    /// The holder, and the index of its key.
+    Busy(Holder, u64),
+    /// The lock is free, but its lock-delay has not elapsed.
+    Delayed,
+    /// The lock has a group or a queue.
+    Group,
+}
+
+impl ConsulStore {
+    /// Validates a claim without any I/O, and returns its session TTL.
+    pub(crate) fn validate(&self, claim: &Claim) -> Result<Duration> {
+        check_ttl(&self.guarantees, claim.ttl)?;
+        check_record(claim)?;
+        check_mode(claim.mode)?;
+        if claim.mode.permits() as usize > MAX_PERMITS_PER_CLAIM {
+            let message = format!("on Consul a claim takes at most {MAX_PERMITS_PER_CLAIM} permits at once");
+            return Err(
+                Error::new(ErrorKind::Unsupported, message).advise("let a permit stand for a larger unit")
+            );
+        }
+        if claim.tokens > 1 {
+            let message = "Consul issues one fencing token per grant and cannot reserve a block of them";
+            return Err(Error::new(ErrorKind::Unsupported, message)
+                .advise("use the default fairness: this store does not support hand-offs within a process"));
+        }
+        Ok(whole_millis(claim.ttl))
+    }
+
+    pub(crate) async fn acquire_claim(&self, claim: &Claim) -> Result<Acquired> {
+        let ttl = self.validate(claim)?;
+        if let Some(orphans) = &self.orphans {
+            orphans.before_claim(claim).await;
+        }
+        if is_member(claim.mode)
+            || self.groups.find(&claim.name).is_some_and(|it| it.touch(claim.id).is_some())
+        {
+            return self.join(claim).await;
+        }
+        self.streaks.pause(claim).await;
+        let started = clock::now();
+        let timeout = self.client.timeout_for(ttl);
+        let key = self.keyspace.key(&claim.name);
+        let mut attempt = self.begin_attempt(claim, timeout).await?;
+        let locking = self.lock_key(&key, claim, &mut attempt, started, timeout);
+        let arrival = self.arrivals.enter(&claim.name).in_turn(timeout, locking).await;
+        if let Ok(Arrival::Granted(granted, lease)) = arrival {
+            let grant = attempt.granted(granted, lease, started);
+            self.streaks.granted(&claim.name, claim.id, started);
+            self.waiting.granted(&claim.name, claim.id, grant.token.get());
+            return Ok(Acquired::Granted(grant));
+        }
+        self.end_attempt(attempt, arrival.as_ref().err());
+        match arrival? {
+            Arrival::Group => self.join(claim).await,
+            Arrival::Busy(holder, index) if claim.queue => {
+                self.waiting.busy(&claim.name, claim.id, index);
+                Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(holder))))
+            }
+            Arrival::Delayed if claim.queue => {
+                self.waiting.delayed(&claim.name, claim.id, self.sessions.lock_delay.for_ttl(ttl));
+                Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(lock_delay_holder()))))
+            }
+            Arrival::Busy(holder, _) => Ok(Acquired::Busy(holder)),
+            Arrival::Delayed | Arrival::Granted(..) => Ok(Acquired::Busy(lock_delay_holder())),
+        }
+    }
+
+    pub(crate) async fn begin_attempt(&self, claim: &Claim, timeout: Duration) -> Result<Attempt<'_>> {
+        if let Some(attempt) = self.claims.resume(claim)? {
+            return Ok(attempt);
+        }
+        let seat = self.sessions.for_claim(claim, timeout).await?;
+        let offered = seat.lease().clone();
+        let attempt = self.claims.begin(claim, seat);
+        // The claim was rejected, or got another session in the meantime.
+        if attempt.as_ref().ok().is_none_or(|attempt| !Arc::ptr_eq(&attempt.session, &offered)) {
+            self.sessions.recycle(offered);
+        }
+        attempt
+    }
+
+    /// Ends an attempt that was not granted.
+    pub(crate) fn end_attempt(&self, attempt: Attempt<'_>, error: Option<&Error>) {
+        // A foreign session that holds nothing for this claim is left to its creator.
+        if let Some(session) = attempt.not_granted(error).filter(|session| !session.is_foreign) {
+            self.sessions.recycle(session);
+        }
+    }
+
+    /// Replaces a session that Consul has invalidated.
+    pub(crate) async fn replace_session(&self, attempt: &mut Attempt<'_>, timeout: Duration) -> Result<()> {
+        let session = attempt.session.clone();
+        attempt.replace(if session.is_shared {
+            self.sessions.forget(&session);
+            self.sessions.shared(session.ttl(), timeout).await?
+        } else {
+            Seat::new(self.sessions.create(&self.client, session.ttl(), session.purpose(), timeout).await?)
+        });
+        Ok(())
+    }
+
+    /// Tries to lock the key. Each request is conditional on the state last seen, so a late or duplicate
+    /// request has no effect.
+    async fn lock_key(
+        &self,
+        key: &str,
+        claim: &Claim,
+        attempt: &mut Attempt<'_>,
+        started: Instant,
+        timeout: Duration,
+    ) -> Result<Arrival> {
+        let (mut unlocked, mut is_replaced): (Option<u64>, bool) = (None, false);
+        for _ in 0..MAX_ATTEMPTS {
+            if attempt.session.is_foreign {
+                // Its creator may destroy it at any time, so it may keep a lock but must not take one.
+                let entry = self.client.entry(key, timeout).await?;
+                if let Some(arrival) =
+                    self.judge_occupant(entry.as_ref(), claim, attempt, started, timeout).await?
+                {
+                    return Ok(arrival);
+                }
+                unlocked = entry.map(|entry| entry.modify_index);
+                attempt.replace(self.sessions.for_claim(claim, timeout).await?);
+            }
+            let session = attempt.session.clone();
+            session.renew_if_old(&self.client, started, timeout).await?;
+            let value = encode_value(claim.id, session.ttl(), session.is_shared, None, &claim.record);
+            let value = holder_value(claim.mode, &[], value);
+            let mut ops = match unlocked {
+                None => vec![Op::new("check-not-exists", key)],
+                // Each grant needs a new create index, or the lost holder could take the key for its own.
+                Some(index) => vec![Op::new("check-index", key).at(index), Op::new("delete", key)],
+            };
+            let tombstone = self.keyspace.tombstone(claim.id, &session.id);
+            let lock = Op::new("lock", key).session(&session.id).with(&value, LOCK_FLAGS);
+            ops.extend([lock, Op::new("check-not-exists", &tombstone)]);
+            let errors = match attempt.write_unless_withdrawn(&self.client, &ops, timeout).await? {
+                Txn::Conflict(errors) => errors,
+                Txn::Done(entries) => {
+                    let version = entries.last().map(Entry::version).ok_or_else(missing_entry)?;
+                    let granted = Granted { token: FencingToken::new(version.index), version };
+                    return Ok(Arrival::Granted(granted, session.remaining(started)));
+                }
+            };
+            if errors.iter().any(|error| error.op_index == ops.len() - 1) {
+                return Err(Error::withdrawn_claim());
+            }
+            if mentions(&errors, "lock delay") {
+                return Ok(Arrival::Delayed);
+            }
+            let entry = self.client.entry(key, timeout).await?;
+            if let Some(arrival) =
+                self.judge_occupant(entry.as_ref(), claim, attempt, started, timeout).await?
+            {
+                return Ok(arrival);
+            }
+            unlocked = entry.map(|entry| entry.modify_index);
+            self.streaks.pause(claim).await;
+            if mentions(&errors, "invalid session") {
+                if std::mem::replace(&mut is_replaced, true) {
+                    return Err(Error::unavailable(
+                        "Consul invalidates sessions as soon as they are created",
+                    ));
+                }
+                self.replace_session(attempt, timeout).await?;
+            }
+        }
+        // On every attempt the lock was held, but released before its holder could be read.
+        Ok(Arrival::Busy(Holder::default(), 0))
+    }
+
+    /// Interprets a key that could not be locked. Returns `None` if the lock is free.
+    pub(crate) async fn judge_occupant(
+        &self,
+        entry: Option<&Entry>,
+        claim: &Claim,
+        attempt: &mut Attempt<'_>,
+        started: Instant,
+        timeout: Duration,
+    ) -> Result<Option<Arrival>> {
+        let Some(entry) = entry else { return Ok(None) };
+        if entry.flags == SEMAPHORE_FLAGS {
+            return Ok(Some(Arrival::Group));
+        }
+        if entry.flags != LOCK_FLAGS {
+            return Err(not_a_lock(entry));
+        }
+        let Some(session) = entry.session() else { return Ok(has_queue(entry).then_some(Arrival::Group)) };
+        match Occupant::of(Some(entry)) {
+            Occupant::Claim { value, token } if value.id == claim.id => {
+                if session != attempt.session.id {
+                    attempt.switch_to(Session::foreign(session.to_owned(), value.ttl, value.is_shared));
+                }
+                let (session, granted) =
+                    (attempt.session.clone(), Granted { token, version: version_of(entry) });
+                if session.is_foreign && session.is_shared {
+                    // Its creator will expire the claim at an unknown time. The next renewal moves the lock.
+                    return Ok(Some(Arrival::Granted(granted, Duration::ZERO)));
+                }
+                if !session.renew_if_old(&self.client, started, timeout).await? {
+                    return Ok(None);
+                }
+                // A claim that has lost one of its permits has no lease.
+                let is_whole = renew_extra(&self.client, &value.extra_sessions, timeout).await?;
+                let remaining = if is_whole { session.remaining(started) } else { Duration::ZERO };
+                Ok(Some(Arrival::Granted(granted, remaining)))
+            }
+            _ if claim.queue && has_queue(entry) => Ok(Some(Arrival::Group)),
+            occupant => {
+                let remaining = match &occupant {
+                    Occupant::Claim { value, .. } => self.claims.remaining(&claim.name, value.id),
+                    _ => None,
+                };
+                let holder = occupant.into_holder(remaining).unwrap_or_default();
+                Ok(Some(Arrival::Busy(holder, entry.modify_index)))
+            }
+        }
+    }
+}

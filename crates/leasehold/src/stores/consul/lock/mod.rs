@@ -1,0 +1,13 @@
+//! Acquires, awaits, renews, releases and revokes locks.
+
+mod acquire;
+pub(super) mod groups;
+mod join;
+mod members;
+pub(super) mod notes;
+mod queue;
+pub(super) mod release;
+mod renew;
+mod revoke;
+pub(super) mod streaks;
+pub(super) mod waiting;
