@@ -6,9 +6,10 @@ use std::time::Duration;
 use redis::{RedisWrite, Value};
 
 use super::client::Client;
-use super::format::parse_token;
-use super::script::{self, ScriptRef};
-use super::{error, keys};
+use super::client::error;
+use super::format::keys;
+use super::format::script::{self, ScriptRef};
+use super::format::values::parse_token;
 use crate::clock::task::RemoteTask;
 use crate::store::fence::StaleToken;
 use crate::types::{Error, FencingToken, Result};

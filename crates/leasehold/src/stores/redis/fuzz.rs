@@ -2,12 +2,14 @@
 
 use redis::Value;
 
+use super::client::error::{Rejection, unexpected};
+use super::client::guarantees::ServerInfo;
+use super::client::sentinel::client::parse_host;
 use super::cluster::fuzz::check_routing;
-use super::error::{Rejection, unexpected};
-use super::format::{GrantMessage, LockValue, parse_token, parse_waiter};
-use super::guarantees::ServerInfo;
-use super::sentinel::client::parse_host;
-use super::{heartbeat, list, members, replicate, reply};
+use super::format::reply;
+use super::format::values::{GrantMessage, LockValue, parse_token, parse_waiter};
+use super::inspect::{list, members};
+use super::lock::{heartbeat, replicate};
 use crate::store::check_mode;
 use crate::store::fuzz::{assert_valid_error, assert_valid_holder, encoded};
 use crate::types::{FencingToken, Holder, Name};

@@ -3,50 +3,18 @@
 //! A lock is a plain string key, written with `SET .. NX PX` and removed by compare-and-delete. Many
 //! libraries do the same, so they and Leasehold exclude each other. See `README.md`.
 
-mod acknowledge;
-mod acquire;
-mod address;
-#[cfg(test)]
-mod arbitrary;
-mod batch;
 mod client;
 mod cluster;
 mod config;
-mod connection;
-mod diagnose;
-mod error;
-mod failover;
 mod fence;
 mod format;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod grace;
-mod guarantees;
-mod heartbeat;
-mod identity;
-mod index;
-mod job_index;
-mod keys;
-mod limits;
-mod list;
-mod members;
-mod parameters;
-mod recent_releases;
-mod refresh;
-mod release;
-mod renew;
-mod replicate;
-mod reply;
-mod reserve;
-mod revoke;
-mod script;
-mod sentinel;
-mod shared;
+mod inspect;
+mod lock;
+mod state;
 mod store;
-mod unattended;
-mod vocabulary;
-mod waiting;
-mod withdraw;
 
 use std::sync::Arc;
 
@@ -60,16 +28,19 @@ use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released, Renewal,
     Replication, Result, Revoked, Ticket, Withdrawal,
 };
-use acquire::Routing;
+use client::{guarantees, sentinel};
+use inspect::{diagnose, job_index, list};
+use lock::acquire::{self, Routing};
+use lock::{failover, release, renew, revoke, withdraw};
 
-pub use address::{SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE};
 pub use cluster::{ClusterConfig, ClusterStore};
+pub use config::address::{SENTINEL_PASSWORD_VARIABLE, SENTINEL_USERNAME_VARIABLE};
 pub use config::{DEFAULT_TIMEOUT, PASSWORD_VARIABLE, RedisConfig, USERNAME_VARIABLE};
 pub use fence::{FENCED_SET, RedisFence};
 #[doc(hidden)]
-pub use keys::{KeyNames, key_names};
+pub use format::keys::{KeyNames, key_names};
 #[doc(hidden)]
-pub use script::{acquire_script, release_script};
+pub use format::script::{acquire_script, release_script};
 pub use store::RedisStore;
 
 impl RedisStore {

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use super::client::Client;
+use super::client::connection::context::ServerContext;
 use super::config::RedisConfig;
-use super::connection::context::ServerContext;
 use super::fence::RedisFence;
-use super::index::Index;
-use super::refresh;
-use super::replicate::ReplicaWaits;
-use super::shared::StoreContext;
-use super::waiting::Waiters;
+use super::inspect::index::Index;
+use super::lock::refresh;
+use super::lock::replicate::ReplicaWaits;
+use super::state::shared::StoreContext;
+use super::state::waiting::Waiters;
 use crate::clock::task::{RemoteTask, spawn_on};
 use crate::types::Guarantees;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::store::address::UrlSyntax;
-use crate::stores::redis::address::{Address, Endpoint};
+use crate::stores::redis::client::error::grace_on_cluster;
 use crate::stores::redis::config::RedisConfig;
-use crate::stores::redis::error::grace_on_cluster;
-use crate::stores::redis::keys::Keyspace;
+use crate::stores::redis::config::address::{Address, Endpoint};
+use crate::stores::redis::format::keys::Keyspace;
 use crate::types::Result;
 
 const FORM: UrlSyntax = UrlSyntax {

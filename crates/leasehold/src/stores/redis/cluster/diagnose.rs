@@ -7,11 +7,13 @@ use redis::Value;
 use super::ClusterStore;
 use super::nodes::Node;
 use crate::clock;
-use crate::stores::redis::connection::subscription::PushSupport;
-use crate::stores::redis::error::Rejection;
-use crate::stores::redis::guarantees::{ServerInfo, setting};
-use crate::stores::redis::keys::{SLOTS, slot_tag};
-use crate::stores::redis::{diagnose, grace, reply};
+use crate::stores::redis::client::connection::subscription::PushSupport;
+use crate::stores::redis::client::error::Rejection;
+use crate::stores::redis::client::guarantees::{ServerInfo, setting};
+use crate::stores::redis::format::keys::{SLOTS, slot_tag};
+use crate::stores::redis::format::reply;
+use crate::stores::redis::grace;
+use crate::stores::redis::inspect::diagnose;
 use crate::stores::round_trip;
 use crate::types::{Check, Finding, Name, Result, Severity};
 

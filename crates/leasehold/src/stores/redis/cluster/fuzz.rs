@@ -3,9 +3,9 @@
 use redis::Value;
 
 use super::map::{Redirect, SlotMap};
-use crate::stores::redis::address::Endpoint;
-use crate::stores::redis::error::Rejection;
-use crate::stores::redis::keys::SLOTS;
+use crate::stores::redis::client::error::Rejection;
+use crate::stores::redis::config::address::Endpoint;
+use crate::stores::redis::format::keys::SLOTS;
 
 /// Reads `reply` as a slot map, and its parts as redirects.
 pub(in crate::stores::redis) fn check_routing(reply: &Value) {

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use super::ClusterStore;
 use crate::store::grace::{Reading, Reclaim, Reclaimer};
 use crate::store::ledger::Ledger;
-use crate::stores::redis::error::grace_on_cluster;
+use crate::stores::redis::client::error::grace_on_cluster;
 use crate::stores::redis::grace;
 use crate::stores::redis::store::RedisStore;
 use crate::types::{Error, Result};

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use super::map::{Redirect, not_routed};
 use super::{ClusterStore, MAX_HOPS};
 use crate::clock::collections::HashMap;
-use crate::stores::redis::address::Endpoint;
-use crate::stores::redis::list::{self, MAX_PAGE, WaiterFilter, paginate, waits_for};
+use crate::stores::redis::config::address::Endpoint;
+use crate::stores::redis::format::keys;
+use crate::stores::redis::inspect::job_index;
+use crate::stores::redis::inspect::list::{self, MAX_PAGE, WaiterFilter, paginate, waits_for};
 use crate::stores::redis::store::RedisStore;
-use crate::stores::redis::{job_index, keys};
 use crate::types::{Claim, LockView, Name, Page, Query, Result};
 
 impl ClusterStore {

@@ -2,10 +2,10 @@
 
 use redis::Value;
 
-use crate::stores::redis::address::Endpoint;
-use crate::stores::redis::error::Rejection;
-use crate::stores::redis::keys::SLOTS;
-use crate::stores::redis::reply;
+use crate::stores::redis::client::error::Rejection;
+use crate::stores::redis::config::address::Endpoint;
+use crate::stores::redis::format::keys::SLOTS;
+use crate::stores::redis::format::reply;
 use crate::types::{Error, ErrorKind};
 
 impl Endpoint {
@@ -176,7 +176,7 @@ pub(super) fn not_routed(error: Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stores::redis::arbitrary::{bulk, mutated_reply};
+    use crate::stores::redis::format::arbitrary::{bulk, mutated_reply};
     use crate::types::arbitrary::{check, mutated_text};
 
     fn endpoint(port: u16) -> Endpoint {

@@ -21,12 +21,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
-use super::acquire::{self, Routing};
-use super::job_index;
-use super::keys::{self, Keyspace};
-use super::list::announce;
+use super::client::guarantees;
+use super::format::keys::{self, Keyspace};
+use super::inspect::job_index;
+use super::inspect::list::announce;
+use super::lock::acquire::{self, Routing};
+use super::lock::{release, revoke, withdraw};
 use super::store::RedisStore;
-use super::{guarantees, release, revoke, withdraw};
 use crate::clock::collections::HashSet;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{self, locked};

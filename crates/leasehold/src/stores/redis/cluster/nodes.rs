@@ -14,11 +14,11 @@ use crate::clock::task::{locked, spawn_boxed, spawn_on};
 use crate::clock::{self, Instant};
 use crate::store::dial::Staggered;
 use crate::store::flight::Flight;
-use crate::stores::redis::address::Endpoint;
-use crate::stores::redis::connection::identify::Identified;
-use crate::stores::redis::identity::{NodeIds, info_call, not_a_member, run_id};
-use crate::stores::redis::keys::SLOTS;
-use crate::stores::redis::shared::StoreContext;
+use crate::stores::redis::client::connection::identify::Identified;
+use crate::stores::redis::config::address::Endpoint;
+use crate::stores::redis::format::keys::SLOTS;
+use crate::stores::redis::state::identity::{NodeIds, info_call, not_a_member, run_id};
+use crate::stores::redis::state::shared::StoreContext;
 use crate::stores::redis::store::RedisStore;
 use crate::types::{ClaimId, Error, Result};
 

@@ -8,12 +8,12 @@ use redis::{Pipeline, Value};
 
 use super::map::SlotMap;
 use crate::clock;
-use crate::stores::redis::address::Endpoint;
 use crate::stores::redis::client::Client;
-use crate::stores::redis::connection::Connection;
-use crate::stores::redis::error::{self, Rejection};
-use crate::stores::redis::identity::NodeIds;
-use crate::stores::redis::reply;
+use crate::stores::redis::client::connection::Connection;
+use crate::stores::redis::client::error::{self, Rejection};
+use crate::stores::redis::config::address::Endpoint;
+use crate::stores::redis::format::reply;
+use crate::stores::redis::state::identity::NodeIds;
 use crate::types::{Error, Result};
 
 /// What one node says about its cluster.

@@ -14,8 +14,8 @@ use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::ledger::Ledger;
 use crate::store::swept::Swept;
-use crate::stores::redis::address::Endpoint;
-use crate::stores::redis::release::send_release;
+use crate::stores::redis::config::address::Endpoint;
+use crate::stores::redis::lock::release::send_release;
 use crate::stores::redis::store::RedisStore;
 use crate::types::{ClaimId, ErrorKind, Held, Released};
 

@@ -6,11 +6,12 @@ use async_trait::async_trait;
 use redis::{RedisWrite, Value};
 
 use super::client::Client;
+use super::client::error;
+use super::client::guarantees::ServerInfo;
 use super::config::RedisConfig;
-use super::guarantees::ServerInfo;
-use super::keys::{slot_tag, value_prefix};
-use super::script::{self, Script};
-use super::{error, reply};
+use super::format::keys::{slot_tag, value_prefix};
+use super::format::reply;
+use super::format::script::{self, Script};
 use crate::store::grace::{self, Reading, Reclaim, Reclaimer};
 use crate::store::lease::DEFAULT_TTL;
 use crate::store::ledger::Ledger;

@@ -1,0 +1,241 @@
+//! The checks of `leasehold doctor` for sentinels and replicas.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{ProtocolVersion, Value};
+
+use super::client::{connect_error, not_reached, open, query, timed_out};
+use crate::clock;
+use crate::clock::collections::HashMap;
+use crate::clock::task::{join_all, spawn_on};
+use crate::stores::redis::client::connection::Connection;
+use crate::stores::redis::client::connection::context::ServerContext;
+use crate::stores::redis::client::error;
+use crate::stores::redis::client::guarantees::{ServerInfo, setting};
+use crate::stores::redis::config::address::Endpoint;
+use crate::stores::redis::format::reply::{self, server_time};
+use crate::types::{Check, Error, Finding, Result};
+
+/// The tolerated clock skew between servers, which NTP easily achieves.
+const MAX_SKEW: Duration = Duration::from_millis(100);
+/// A master measures the lag in whole seconds, once a second, so it can stop this much after its limit.
+const LAG_MARGIN_SECS: u64 = 2;
+const MIN_REPLICAS: &str = "min-replicas-to-write";
+const MAX_LAG: &str = "min-replicas-max-lag";
+const DOWN_AFTER: &str = "down-after-milliseconds";
+
+/// Checks each sentinel and replica, on the store's runtime. `master` is `None` if it is unreachable.
+pub(crate) async fn check_sentinels(
+    context: &Arc<ServerContext>,
+    master: Option<(Arc<Connection>, ServerInfo)>,
+) -> Vec<Finding> {
+    if context.sentinels().is_none() {
+        return Vec::new();
+    }
+    let this = context.clone();
+    let task = spawn_on(&context.runtime, async move {
+        let (mut findings, replicas, down_after) = sentinels(&this).await;
+        if let Some((connection, info)) = master {
+            let required = setting(&this, &connection, MIN_REPLICAS).await;
+            findings.push(min_replicas(required.as_deref(), &info));
+            if required.is_some_and(|count| count != "0") {
+                let lag = setting(&this, &connection, MAX_LAG).await.and_then(|lag| lag.parse().ok());
+                findings.extend(lag.zip(down_after).map(|(lag, down_after)| max_lag(lag, down_after)));
+            }
+            findings.extend(clocks(&this, &connection, replicas).await);
+        }
+        findings
+    });
+    task.await.unwrap_or_default()
+}
+
+/// A finding for each sentinel, the replicas that one of them reports, and how soon any declares a master down.
+async fn sentinels(
+    context: &Arc<ServerContext>,
+) -> (Vec<Finding>, Vec<HashMap<String, String>>, Option<Duration>) {
+    let hosts = context.sentinels().map_or(&[][..], |sentinels| &sentinels.hosts);
+    let replies = join_all((0..hosts.len()).map(|number| query_sentinel(context, number)).collect()).await;
+    let (mut findings, mut replicas) = (Vec::new(), Vec::new());
+    let down_after = |report: &Report| report.master.get(DOWN_AFTER)?.parse().ok();
+    let slowest = replies.iter().flatten().filter_map(down_after).max().map(Duration::from_millis);
+    let quickest = replies.iter().flatten().filter_map(down_after).min().map(Duration::from_millis);
+    for (host, reply) in hosts.iter().zip(replies) {
+        let check = Check(&format!("sentinel {host}"));
+        match reply {
+            Ok(report) => {
+                findings.push(assess(check, &report));
+                if replicas.is_empty() {
+                    replicas = report.replicas;
+                }
+            }
+            Err(error) => {
+                let meaning = "the others are asked instead; with too few of them no failover can happen";
+                findings.push(check.warning(error, meaning));
+            }
+        }
+    }
+    findings.extend(slowest.and_then(|slowest| slow_detection(context, slowest)));
+    (findings, replicas, quickest)
+}
+
+/// A warning if leases can end before a dead master is replaced.
+fn slow_detection(context: &ServerContext, down_after: Duration) -> Option<Finding> {
+    let ttl = context.config.expected_ttl();
+    (down_after > ttl / 2).then(|| {
+        Check(DOWN_AFTER).warning(
+            format!("{}, which is more than half the TTL of {ttl:?}", down_after.as_millis()),
+            format!(
+                "if the master dies, holders lose their locks before it is replaced: set it to {} on every \
+                 sentinel, or raise the TTL",
+                (ttl / 6).as_millis()
+            ),
+        )
+    })
+}
+
+struct Report {
+    master: HashMap<String, String>,
+    replicas: Vec<HashMap<String, String>>,
+    /// Why a failover is currently impossible.
+    obstacle: Option<Error>,
+}
+
+async fn query_sentinel(context: &ServerContext, number: usize) -> Result<Report> {
+    let name = context.sentinels().map_or("", |sentinels| sentinels.master.as_str());
+    let deadline = context.dial_deadline(context.timeout());
+    let opened = open(context, number, ProtocolVersion::RESP2, None, deadline).await?;
+    let mut connection = opened.map_err(|error| connect_error(&error))?;
+    let master = reply::fields(&query(&mut connection, &["MASTER", name], deadline).await?);
+    let replicas = match query(&mut connection, &["REPLICAS", name], deadline).await {
+        Ok(Value::Array(replicas)) => replicas.iter().map(reply::fields).collect(),
+        _ => Vec::new(),
+    };
+    let obstacle = query(&mut connection, &["CKQUORUM", name], deadline).await.err();
+    Ok(Report { master, replicas, obstacle })
+}
+
+fn assess(check: Check<'_>, report: &Report) -> Finding {
+    let of = |key: &str| report.master.get(key).map_or("?", String::as_str);
+    let found = format!(
+        "reports {}:{} ({}); {} replicas, {} other sentinels, quorum {}, down after {} ms",
+        of("ip"),
+        of("port"),
+        of("flags"),
+        of("num-slaves"),
+        of("num-other-sentinels"),
+        of("quorum"),
+        of(DOWN_AFTER),
+    );
+    match &report.obstacle {
+        Some(obstacle) => check.warning(format!("{found}; {obstacle}"), "no failover can happen now: if the master fails, locks are unavailable until this is fixed"),
+        None if of("num-slaves") == "0" => check.warning(found, "there is no replica to fail over to: if the master fails, locks are unavailable until it returns"),
+        None => check.good(found, "enough sentinels agree to fail over"),
+    }
+}
+
+fn min_replicas(required: Option<&str>, info: &ServerInfo) -> Finding {
+    let check = Check(MIN_REPLICAS);
+    match required {
+        None => {
+            check.note("not reported by the server", "grant CONFIG GET to see it")
+        }
+        Some("0") => check.warning("0", "a master that is cut off from its replicas keeps granting locks that its successor does not know: set it to 1, and min-replicas-max-lag to a few seconds"),
+        Some(count) if info.ignores_min_replicas() => check.warning(format!("{count}, which the scripts of {} ignore", info.server()), "a master that is cut off from its replicas keeps granting locks: upgrade to 6.2.7 or later"),
+        Some(count) => check.good(count, "a master that is cut off from its replicas soon stops granting locks"),
+    }
+}
+
+/// Whether an isolated master stops writing by the time that the sentinels replace it. A `lag` of 0 is no limit.
+fn max_lag(lag: u64, down_after: Duration) -> Finding {
+    let most = down_after.as_secs().saturating_sub(LAG_MARGIN_SECS);
+    let found = format!("{lag} s, and a master counts as down after {} ms", down_after.as_millis());
+    if (1..=most).contains(&lag) {
+        return Check(MAX_LAG)
+            .good(found, "a master that is cut off stops granting locks about when a failover begins");
+    }
+    // Replicas report once a second, so a limit of 1 s would refuse writes on a healthy network.
+    let remedy = if most < 2 { format!("3, and {DOWN_AFTER} to 5000") } else { most.to_string() };
+    let risk = "a master that is cut off can still grant and renew locks after it has been replaced";
+    Check(MAX_LAG).warning(found, format!("{risk}: set it to {remedy}"))
+}
+
+/// How far each replica's clock is from the master's.
+async fn clocks(
+    context: &Arc<ServerContext>,
+    connection: &Arc<Connection>,
+    replicas: Vec<HashMap<String, String>>,
+) -> Vec<Finding> {
+    let Ok(master) = ahead_by(context, connection).await else { return Vec::new() };
+    let mut queries = Vec::new();
+    for replica in replicas {
+        let name = replica.get("ip").cloned().unwrap_or_default();
+        let port = replica.get("port").and_then(|port| port.parse().ok()).unwrap_or_default();
+        queries.push(async move {
+            let host = Endpoint { host: name, port };
+            let ahead = replica_ahead_by(context, &host).await;
+            clock_finding(&host, ahead.map(|ahead| ahead - master))
+        });
+    }
+    let mut findings = join_all(queries).await;
+    findings.sort_by(|one, other| one.check.cmp(&other.check));
+    findings
+}
+
+async fn replica_ahead_by(context: &Arc<ServerContext>, host: &Endpoint) -> Result<i128> {
+    let Some(sentinels) = context.sentinels() else { return Err(timed_out()) };
+    let address = sentinels.address_of(host);
+    let deadline = context.dial_deadline(context.timeout());
+    let connection = clock::timeout_at(deadline, Connection::open(context, &address, None))
+        .await
+        .ok_or_else(|| not_reached(context, host))??;
+    ahead_by(context, &connection).await
+}
+
+/// By how many microseconds a server's clock is ahead of this machine's.
+async fn ahead_by(context: &ServerContext, connection: &Arc<Connection>) -> Result<i128> {
+    let deadline = context.deadline();
+    let before = clock::wall();
+    let reply = connection.send(&redis::cmd("TIME"), deadline).await?;
+    let here = before + clock::wall().saturating_sub(before) / 2;
+    let there = server_time(&reply).ok_or_else(|| error::unexpected(&reply))?;
+    let micros = |time: Duration| i128::try_from(time.as_micros()).unwrap_or(i128::MAX);
+    Ok(micros(there) - micros(here))
+}
+
+fn clock_finding(host: &Endpoint, ahead: Result<i128>) -> Finding {
+    let check = Check(&format!("clock of replica {host}"));
+    let ahead = match ahead {
+        Ok(ahead) => ahead,
+        Err(error) => {
+            return check.warning(error, "could not check whether locks stay correct if it is promoted");
+        }
+    };
+    let millis = ahead.unsigned_abs() / 1000;
+    let found = format!("{millis} ms {} the master's", if ahead < 0 { "behind" } else { "ahead of" });
+    let max_skew = MAX_SKEW.as_millis();
+    match (millis <= max_skew, ahead < 0) {
+        (true, _) => {
+            check.good(found, "leases and tokens are unaffected if it is promoted")
+        }
+        (false, true) => check.warning(found, "if it is promoted, leases last that much longer, and unreplicated tokens can be issued again: synchronize it with NTP"),
+        (false, false) => check.warning(found, "if it is promoted, leases expire earlier than their holders expect: synchronize it with NTP"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Severity;
+
+    #[test]
+    fn clock_skew_is_reported_with_its_direction() {
+        let host = Endpoint { host: "h".into(), port: 1 };
+        let found = |ahead| clock_finding(&host, Ok(ahead));
+        assert_eq!(found(-99_000).severity, Severity::Good);
+        let (behind, ahead) = (found(-5_000_000), found(5_000_000));
+        assert_eq!((behind.severity, ahead.severity), (Severity::Warning, Severity::Warning));
+        assert!(behind.found.starts_with("5000 ms behind") && behind.meaning.contains("tokens"));
+        assert!(ahead.found.starts_with("5000 ms ahead") && ahead.meaning.contains("expire earlier"));
+    }
+}

@@ -1,0 +1,238 @@
+//! Finds the master and connects to it.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use redis::{ProtocolVersion, Value};
+
+use super::client::{connect_error, not_reached, open, query_master};
+use super::tracker::{Master, outdated};
+use crate::clock::collections::{HashMap, HashSet};
+use crate::clock::{self, Instant};
+use crate::stores::redis::client::connection::Connection;
+use crate::stores::redis::client::connection::context::ServerContext;
+use crate::stores::redis::client::connection::identify::Identified;
+use crate::stores::redis::client::error::Rejection;
+use crate::stores::redis::config::address::{Address, Endpoint, Sentinels};
+use crate::stores::redis::format::reply;
+use crate::stores::redis::state::identity::{info_call, run_id};
+use crate::types::{Error, ErrorKind, Escaped, Result};
+
+/// How often the sentinels are queried while connecting: the master may be frozen and get replaced.
+const QUERY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The result of one concurrent part of a discovery.
+enum Step {
+    /// The reply of the sentinel with this index.
+    Reported(usize, Result<Master>),
+    Connected(Endpoint, Result<Identified>),
+}
+
+/// A search for the master in progress.
+struct Discovery<'a> {
+    context: &'a Arc<ServerContext>,
+    sentinels: &'a Sentinels,
+    steps: FuturesUnordered<BoxFuture<'static, Step>>,
+    /// Sentinels with a query in flight.
+    pending: HashSet<usize>,
+    reports: HashMap<usize, Result<Master>>,
+    /// The latest epoch seen.
+    epoch: u64,
+    /// The servers tried, each with its epoch and, once it has failed, the error.
+    servers: HashMap<Endpoint, (u64, Option<Error>)>,
+    /// A master that has taken the last one's address, until a sentinel reports it.
+    unconfirmed: Option<(Endpoint, Identified)>,
+    deadline: Instant,
+}
+
+/// Queries all sentinels concurrently, connects to the servers they report, and returns the first that
+/// confirms it is a master, unless a later epoch is known. Unresponsive hosts do not delay the others.
+pub(crate) async fn discover(
+    context: &Arc<ServerContext>,
+    sentinels: &Sentinels,
+    deadline: Instant,
+) -> Result<Identified> {
+    let mut discovery = Discovery {
+        context,
+        sentinels,
+        steps: FuturesUnordered::new(),
+        pending: HashSet::default(),
+        reports: HashMap::default(),
+        epoch: 0,
+        servers: HashMap::default(),
+        unconfirmed: None,
+        deadline,
+    };
+    // The subscribed sentinel may know of a failover before the others.
+    if let Some(master) = context.latest_master() {
+        discovery.try_server(&master);
+    }
+    let mut query_at = clock::now();
+    loop {
+        if clock::now() >= query_at {
+            discovery.query_all();
+            query_at = clock::now().plus(QUERY_INTERVAL);
+        }
+        match clock::timeout_at(query_at.min(discovery.deadline), discovery.steps.next()).await {
+            // All queries and connection attempts have finished.
+            Some(None) => break,
+            Some(Some(step)) => {
+                if let Some(connection) = discovery.take(step) {
+                    return Ok(connection);
+                }
+            }
+            None if clock::now() >= discovery.deadline => break,
+            None => {}
+        }
+    }
+    Err(no_master(&discovery))
+}
+
+impl Discovery<'_> {
+    fn query_all(&mut self) {
+        for number in 0..self.sentinels.hosts.len() {
+            if self.pending.insert(number) {
+                let (context, deadline) = (self.context.clone(), self.deadline);
+                let step =
+                    async move { Step::Reported(number, query_sentinel(&context, number, deadline).await) };
+                self.steps.push(step.boxed());
+            }
+        }
+    }
+
+    fn try_server(&mut self, master: &Master) {
+        if !self.context.tracker().allows(master) {
+            let outvoted = Error::unavailable("most sentinels report another master");
+            self.servers.entry(master.host.clone()).or_insert((master.epoch, Some(outvoted)));
+            return;
+        }
+        self.epoch = self.epoch.max(master.epoch);
+        let is_connecting = matches!(self.servers.get(&master.host), Some((_, None)));
+        if master.epoch < self.epoch || is_connecting {
+            return;
+        }
+        self.servers.insert(master.host.clone(), (master.epoch, None));
+        let (context, host, deadline) = (self.context.clone(), master.host.clone(), self.deadline);
+        let address = self.sentinels.address_of(&host);
+        let step = async move {
+            let outcome = clock::timeout_at(deadline, connect_to_master(&context, &address)).await;
+            let outcome = outcome.unwrap_or_else(|| Err(not_reached(&context, &host)));
+            Step::Connected(host, outcome)
+        };
+        self.steps.push(step.boxed());
+    }
+
+    /// Whether another process answers at the last master's address, and only this client's memory leads there.
+    fn may_be_stranger(&self, host: &Endpoint, master: &Identified) -> bool {
+        let is_other = |(at, id): &(Endpoint, String)| at == host && master.run_id.as_ref() != Some(id);
+        let is_reported = self.reports.values().flatten().any(|report| report.host == *host);
+        !is_reported && self.context.tracker().connected.as_ref().is_some_and(is_other)
+    }
+
+    /// Returns the connection if this step completes the discovery.
+    fn take(&mut self, step: Step) -> Option<Identified> {
+        match step {
+            Step::Reported(number, reply) => {
+                self.pending.remove(&number);
+                if let Ok(master) = &reply {
+                    self.try_server(master);
+                }
+                self.reports.insert(number, reply);
+                let (host, master) = self.unconfirmed.take()?;
+                return self.take(Step::Connected(host, Ok(master)));
+            }
+            Step::Connected(host, outcome) => {
+                // A failover may have been reported in the meantime.
+                if let Some(master) = self.context.latest_master() {
+                    self.try_server(&master);
+                }
+                let epoch = self.servers.get(&host).map_or(0, |(epoch, _)| *epoch);
+                match outcome {
+                    Ok(master) if self.may_be_stranger(&host, &master) => {
+                        self.unconfirmed = Some((host, master));
+                    }
+                    Ok(master) if epoch >= self.epoch => {
+                        master.connection.epoch.store(epoch, Ordering::Relaxed);
+                        self.context.tracker().connected = master.run_id.clone().map(|id| (host, id));
+                        return Some(master);
+                    }
+                    Ok(_) => {
+                        let later = Error::unavailable("a newer master was reported");
+                        self.servers.insert(host, (epoch, Some(later)));
+                    }
+                    Err(error) => drop(self.servers.insert(host, (epoch, Some(error)))),
+                }
+            }
+        }
+        None
+    }
+}
+
+/// The error for a failed discovery, with each sentinel's reply.
+fn no_master(discovery: &Discovery<'_>) -> Error {
+    let Discovery { context, sentinels, reports, servers, epoch, .. } = discovery;
+    let mut message = format!("no master {} was found:", sentinels.master);
+    let mut rejections = 0;
+    for (number, sentinel) in sentinels.hosts.iter().enumerate() {
+        let mark = if number == 0 { "" } else { ";" };
+        let _ = write!(message, "{mark} sentinel {sentinel} ");
+        let _ = match reports.get(&number) {
+            // An unfinished step reads the same as one whose own timer fired first.
+            None => write!(message, "failed: {}", not_reached(context, sentinel)),
+            Some(Err(error)) => {
+                rejections += usize::from(!error.is_transient());
+                write!(message, "failed: {error}")
+            }
+            Some(Ok(Master { host, .. })) => match servers.get(host) {
+                Some((_, Some(error))) => write!(message, "reports {host}, which failed: {error}"),
+                Some(_) => write!(message, "reports {host}, which failed: {}", not_reached(context, host)),
+                None => write!(message, "reports {host}, {}", outdated(*epoch)),
+            },
+        };
+    }
+    // Retrying outlasts a failover, but cannot fix a rejected login.
+    let is_rejected = servers
+        .values()
+        .any(|(_, error)| error.as_ref().is_some_and(|error| error.kind() == ErrorKind::Rejected));
+    let kind = if rejections == sentinels.hosts.len() || is_rejected {
+        ErrorKind::Rejected
+    } else {
+        ErrorKind::Unavailable
+    };
+    let of_sentinels = reports.values().filter_map(|report| report.as_ref().err());
+    let mut errors = servers.values().filter_map(|(_, error)| error.as_ref()).chain(of_sentinels);
+    Error::new(kind, message).passing_if(errors.any(Error::has_passing_cause))
+}
+
+/// Connects to a server and verifies that it is a master.
+async fn connect_to_master(context: &Arc<ServerContext>, address: &Address) -> Result<Identified> {
+    let connection = Connection::open(context, address, None).await?;
+    let mut replies = connection.ask(redis::pipe().cmd("ROLE").add_command(info_call())).await?.into_iter();
+    let reply = replies.next().unwrap_or_default();
+    let role = match &reply {
+        Value::Array(parts) => parts.first().and_then(reply::text),
+        Value::ServerError(error) if Rejection::of(error).is_not_master() => Some(error.code().to_owned()),
+        Value::ServerError(error) => return Err(Rejection::of(error).into_error(None)),
+        _ => None,
+    };
+    match role.as_deref() {
+        Some("master") => Ok(Identified { connection, run_id: replies.next().as_ref().and_then(run_id) }),
+        role => {
+            let role = Escaped(role.unwrap_or("something else").as_bytes()).to_string();
+            Err(Error::unavailable(format!("it is not a master: its role is {role}")))
+        }
+    }
+}
+
+/// Queries one sentinel on a new connection.
+async fn query_sentinel(context: &Arc<ServerContext>, number: usize, deadline: Instant) -> Result<Master> {
+    let mut connection = open(context, number, ProtocolVersion::RESP2, None, deadline)
+        .await?
+        .map_err(|error| connect_error(&error))?;
+    query_master(context, &mut connection, deadline).await
+}

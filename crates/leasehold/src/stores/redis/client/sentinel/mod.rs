@@ -1,0 +1,7 @@
+//! Finds the master through Sentinel on every connect, and watches for failovers.
+
+pub(crate) mod client;
+pub(crate) mod diagnose;
+pub(crate) mod discover;
+pub(crate) mod tracker;
+pub(crate) mod watch;

@@ -1,0 +1,390 @@
+//! The checks of `leasehold doctor` for one server.
+
+use std::sync::Arc;
+
+use redis::{Cmd, Pipeline, Value};
+
+use crate::clock;
+use crate::stores::redis::client::Client;
+use crate::stores::redis::client::connection::Connection;
+use crate::stores::redis::client::error::Rejection;
+use crate::stores::redis::client::guarantees::ServerInfo;
+use crate::stores::redis::client::sentinel::diagnose::check_sentinels;
+use crate::stores::redis::format::keys::{SLOTS, slot_tag};
+use crate::stores::redis::format::reply::{self, server_time};
+use crate::stores::round_trip;
+use crate::types::{Check, Finding, Name, Persistence, Result};
+
+const SAMPLED_SLOTS: usize = 256;
+
+pub(crate) async fn findings(client: &Client) -> Vec<Finding> {
+    let (mut findings, master) = match check_server(client).await {
+        Ok((findings, connection, info)) => (findings, Some((connection, info))),
+        Err(error) => (round_trip::unreachable(error), None),
+    };
+    findings.extend(check_sentinels(&client.context, master).await);
+    findings
+}
+
+async fn check_server(client: &Client) -> Result<(Vec<Finding>, Arc<Connection>, ServerInfo)> {
+    let deadline = client.deadline(None);
+    let connection = client.connector.connection(deadline).await?;
+    let mut findings = vec![Check("reach").good(&*client.context.location, "the server responds")];
+    findings.push(login(client, &connection).await?);
+    let info = ServerInfo::fetch(&client.connector).await?;
+    findings.extend([version(&info), role(&info)]);
+    findings.extend(storage(&info, client.context.config.grace.is_some()));
+    findings.extend(crate::stores::redis::grace::findings(client, &info).await);
+    findings.extend(slots(client, &connection, &info).await?);
+    findings.extend(proxy(&info));
+    findings.push(clock_skew(client, &connection).await?);
+    let ping = redis::cmd("PING");
+    findings.push(round_trip::check(|| connection.send(&ping, client.deadline(None))).await?);
+    let id = clock::claim_id();
+    let name = Name::new(format!("leasehold-probe-{id}"))?;
+    let index = [client.keyspace.index(), b":probe-", id.to_string().as_bytes()].concat();
+    findings.extend(permissions(client, &connection, &name, &index).await?);
+    findings.push(extras(client, &connection).await?);
+    Ok((findings, connection, info))
+}
+
+/// If the endpoint is a cluster node, checks that it serves every slot. A probe lock tries only one.
+async fn slots(client: &Client, connection: &Arc<Connection>, info: &ServerInfo) -> Result<Option<Finding>> {
+    if info.field("cluster_enabled") == Some("0") {
+        return Ok(None);
+    }
+    let mut reads = Pipeline::new();
+    for slot in (0..SLOTS).step_by(usize::from(SLOTS) / SAMPLED_SLOTS) {
+        reads.cmd("EXISTS").arg(format!("leasehold:{{{}}}:probe", slot_tag(slot)));
+    }
+    let replies = connection.send_all(&reads, client.deadline(None)).await?;
+    let is_elsewhere = |reply| Rejection::matches(reply, |rejection| rejection.code == "MOVED");
+    Ok(replies.iter().any(is_elsewhere).then(|| {
+        let meaning = "most names cannot be locked here: connect to the cluster with redis+cluster://";
+        Check("slots").failure("this cluster node serves only some of them", meaning)
+    }))
+}
+
+fn proxy(info: &ServerInfo) -> Option<Finding> {
+    if !info.may_be_proxy {
+        return None;
+    }
+    let found = "the endpoint does not identify itself as a Redis server, so each lock gets its own command";
+    let meaning = "if it is a sharding proxy, listings that scan (`jobs records`, `jobs ls --scan`) may be incomplete, \
+                   and a client of 0.1.4 or earlier can give a lock two holders: upgrade every client";
+    Some(if info.is_standalone() {
+        // Probably a server on which HELLO is disabled.
+        Check("proxy").note(found, meaning)
+    } else {
+        Check("proxy").warning(found, meaning)
+    })
+}
+
+async fn login(client: &Client, connection: &Arc<Connection>) -> Result<Finding> {
+    let reply = connection.send(redis::cmd("ACL").arg("WHOAMI"), client.deadline(None)).await?;
+    let user = reply::text(&reply).or_else(|| client.context.user()).unwrap_or_else(|| "default".into());
+    Ok(Check("login").good(format!("user {user}"), "the server accepted the login"))
+}
+
+/// Reports optional commands. Version numbers are not comparable across Redis variants, so the server is
+/// asked.
+async fn extras(client: &Client, connection: &Arc<Connection>) -> Result<Finding> {
+    let reply =
+        connection.send(redis::cmd("COMMAND").arg("INFO").arg(&EXTRAS[..]), client.deadline(None)).await?;
+    let Value::Array(replies) = reply else {
+        let meaning = "grant COMMAND INFO to see which; no lock needs any of these commands";
+        return Ok(Check("extras").note("not reported by the server", meaning));
+    };
+    let is_known = |reply: &Value| matches!(reply, Value::Array(about) if !about.is_empty());
+    let mut found = Vec::new();
+    if connection.can_push && !client.context.shared.has_unmarked_messages() {
+        found.push("messages on the command connection (RESP3)");
+    }
+    found.extend(EXTRAS.into_iter().zip(&replies).filter(|(_, reply)| is_known(reply)).map(|(name, _)| name));
+    let found = if found.is_empty() { "none".into() } else { found.join(", ") };
+    Ok(Check("extras").note(found, "no lock needs any of these commands"))
+}
+
+async fn clock_skew(client: &Client, connection: &Arc<Connection>) -> Result<Finding> {
+    let before = clock::wall();
+    let reply = connection.send(&redis::cmd("TIME"), client.deadline(None)).await?;
+    let after = clock::wall();
+    let Some(server) = server_time(&reply) else {
+        return Ok(Check("clock").note(
+            "not reported by the server",
+            "the clocks were not compared; locks do not depend on that",
+        ));
+    };
+    let here = before + after.saturating_sub(before) / 2;
+    let direction = if server > here { "ahead of" } else { "behind" };
+    Ok(Check("clock").note(
+        format!("the server's clock is {} ms {direction} this machine's", server.abs_diff(here).as_millis()),
+        "locks do not compare the two, but a jump of the server's clock makes leases expire early or late",
+    ))
+}
+
+/// Reports anything that prevents queueing.
+async fn push_messages(client: &Client, connection: &Arc<Connection>) -> Result<Vec<Finding>> {
+    if !client.context.config.queue {
+        let meaning = "waiters poll according to their retry policy, so other libraries are not starved";
+        return Ok(vec![Check("waiting").note("no queue: the URL has line=no", meaning)]);
+    }
+    if !connection.can_push || client.context.shared.has_unmarked_messages() {
+        let meaning = "there is no queue: waiters poll according to their retry policy";
+        let found = if connection.can_push {
+            "the server's messages cannot be told from its replies"
+        } else {
+            "the server does not speak RESP3"
+        };
+        return Ok(vec![Check("waiting").note(found, meaning)]);
+    }
+    let mut findings = Vec::new();
+    for (command, scope) in [("SUBSCRIBE", " on the channels leasehold:*"), ("UNSUBSCRIBE", "")] {
+        let probe = redis::cmd(command).arg("leasehold:push:probe").to_owned();
+        if let Value::ServerError(_) = connection.send(&probe, client.deadline(None)).await? {
+            let found = format!("missing permission: {command}{scope}");
+            let meaning = "there is no queue without it: waiters poll according to their retry policy";
+            findings.push(Check("rights").failure(found, meaning));
+        }
+    }
+    Ok(findings)
+}
+
+/// Tests each permission on temporary keys.
+pub(crate) async fn permissions(
+    client: &Client,
+    connection: &Arc<Connection>,
+    name: &Name,
+    index: &[u8],
+) -> Result<Vec<Finding>> {
+    let keys = client.keyspace.keys(name)?;
+    let probes = probes(&keys.lock(), &keys.fence(), index);
+    let mut calls = Pipeline::with_capacity(probes.len());
+    for (_, call) in &probes {
+        calls.add_command(call.clone());
+    }
+    let replies = connection.send_all(&calls, client.deadline(None)).await?;
+    let mut findings = push_messages(client, connection).await?;
+    let mut refusal = None;
+    for ((permission, _), reply) in probes.iter().zip(&replies) {
+        let Value::ServerError(error) = reply else { continue };
+        let rejection = Rejection::of(error);
+        if rejection.suggests_replacement() {
+            refusal = Some(rejection);
+        } else if let Some((_, meaning)) =
+            OPTIONAL_PERMISSIONS.iter().find(|(optional, _)| optional == permission)
+        {
+            let found = format!("missing permission: {permission}");
+            findings.push(Check("rights").note(found, *meaning));
+        } else if rejection.is_missing_permission() {
+            findings.push(Check("rights").failure(format!("missing permission: {permission}"), "it is needed to acquire, renew or show locks: grant it with ACL SETUSER; see \"Redis and Valkey\" in the manual"));
+        } else if rejection.is_unknown_command() {
+            findings.push(Check("rights").failure(
+                format!("the server lacks the command: {permission}"),
+                "it is needed to acquire, renew or show locks: is it renamed or disabled?",
+            ));
+        } else if !rejection.is_unknown_script() {
+            findings.push(
+                Check("rights")
+                    .warning(format!("{permission}: {rejection}"), "the permission could not be verified"),
+            );
+        }
+    }
+    if let Some(refusal) = refusal {
+        let meaning = "the server rejects all writes, so the permissions for them could not be verified";
+        findings.push(Check("rights").warning(refusal.to_string(), meaning));
+    }
+    if findings.is_empty() {
+        let permissions = probes.iter().map(|(permission, _)| *permission).collect::<Vec<_>>().join(", ");
+        findings.push(Check("rights").good(permissions, "each was tested on temporary keys"));
+    }
+    Ok(findings)
+}
+
+/// Optional commands for replication and compare-and-delete.
+const EXTRAS: [&str; 4] = ["WAIT", "WAITAOF", "DELIFEQ", "DELEX"];
+
+/// Permissions that exclusive locks can do without, and the consequence.
+const OPTIONAL_PERMISSIONS: [(&str, &str); 6] = [
+    ("HDEL", "only exclusive locks work: readers and permits need it"),
+    ("ZSCORE", "only exclusive locks work: readers and permits need it"),
+    ("ZRANGE", "only exclusive locks work: readers and permits need it"),
+    ("ZRANK", "queue positions are known up to 1,000"),
+    ("ZCARD", "the length of a queue is known up to 10,000"),
+    ("PUBSUB NUMSUB", "a waiter that just died is skipped slightly later"),
+];
+
+/// One probe for each command that the scripts use. Together they leave no keys behind.
+fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
+    let call = |args: &[&[u8]]| {
+        let mut call = Cmd::new();
+        call.arg(args);
+        call
+    };
+    let unknown = b"0000000000000000000000000000000000000000";
+    vec![
+        ("EVALSHA", call(&[b"EVALSHA", unknown, b"0"])),
+        ("EVAL", call(&[b"EVAL", b"return 1", b"0"])),
+        ("TIME", call(&[b"TIME"])),
+        ("SET on the lock's key", call(&[b"SET", lock, b"probe", b"NX", b"PX", b"5000"])),
+        ("SET on the keys leasehold:*", call(&[b"SET", side, b"0", b"NX", b"PX", b"5000"])),
+        ("GET", call(&[b"GET", lock])),
+        ("MGET", call(&[b"MGET", lock, side])),
+        ("EXISTS", call(&[b"EXISTS", lock])),
+        ("TYPE", call(&[b"TYPE", lock])),
+        ("PTTL", call(&[b"PTTL", lock])),
+        ("PEXPIRE", call(&[b"PEXPIRE", lock, b"5000"])),
+        ("DEL", call(&[b"DEL", lock])),
+        ("DEL on the keys leasehold:*", call(&[b"DEL", side])),
+        ("ZADD", call(&[b"ZADD", index, b"0", b"probe"])),
+        ("ZRANGEBYSCORE", call(&[b"ZRANGEBYSCORE", index, b"-inf", b"+inf", b"LIMIT", b"0", b"1"])),
+        ("ZREM", call(&[b"ZREM", index, b"probe"])),
+        ("ZRANK", call(&[b"ZRANK", index, b"probe"])),
+        ("ZSCORE", call(&[b"ZSCORE", index, b"probe"])),
+        ("ZRANGE", call(&[b"ZRANGE", index, b"0", b"0"])),
+        ("ZCARD", call(&[b"ZCARD", index])),
+        ("PUBSUB NUMSUB", call(&[b"PUBSUB", b"NUMSUB", b"leasehold:push:probe"])),
+        ("SETRANGE", call(&[b"SETRANGE", side, b"0", b"0"])),
+        ("DEL", call(&[b"DEL", side])),
+        ("HSET", call(&[b"HSET", side, b"n", b"1"])),
+        ("HGET", call(&[b"HGET", side, b"n"])),
+        ("HKEYS", call(&[b"HKEYS", side])),
+        ("HDEL", call(&[b"HDEL", side, b"n"])),
+        ("DEL", call(&[b"DEL", side])),
+        ("RPUSH", call(&[b"RPUSH", side, b"0", b"1"])),
+        ("LPUSH", call(&[b"LPUSH", side, b"2", b"3"])),
+        ("LLEN", call(&[b"LLEN", side])),
+        ("LRANGE", call(&[b"LRANGE", side, b"0", b"-1"])),
+        ("LREM", call(&[b"LREM", side, b"1", b"0"])),
+        ("LPOP", call(&[b"LPOP", side])),
+        ("RPOP", call(&[b"RPOP", side])),
+        ("DEL", call(&[b"DEL", side])),
+        ("PUBLISH on the channels leasehold:*", call(&[b"PUBLISH", b"leasehold:push:probe", b"0"])),
+    ]
+}
+
+pub(crate) fn version(info: &ServerInfo) -> Finding {
+    if info.field("garnet_version").is_some() {
+        let meaning = "its scripts are not atomic by default, so a lock can have two holders, and Leasehold is \
+                       not tested with --lua-transaction-mode: use Redis or Valkey";
+        return Check("version").warning(info.server(), meaning);
+    }
+    if info.ignores_min_replicas() {
+        let meaning = "scripts ignore min-replicas-to-write up to 6.2.6, so a master that is cut off from its \
+                       replicas keeps granting locks: upgrade if the server can fail over";
+        return Check("version").warning(info.server(), meaning);
+    }
+    Check("version").good(info.server(), "locks need Redis 6.2 or later, Valkey or Kvrocks")
+}
+
+/// Whether the server can lose locks in a restart, or when it is full.
+pub(crate) fn storage(info: &ServerInfo, has_grace: bool) -> Vec<Finding> {
+    if info.is_kvrocks() {
+        let meaning = "a crash of the machine can lose recent locks unless rocksdb.write_options.sync is yes";
+        return vec![Check("persistence").note("RocksDB, which evicts nothing", meaning)];
+    }
+    vec![persistence(info, has_grace), eviction(info), memory(info)]
+}
+
+fn role(info: &ServerInfo) -> Finding {
+    let check = Check("role");
+    match (info.field("role"), info.replicas()) {
+        (Some("master"), Some(0)) => check.good(
+            "master without replicas",
+            "no failover can lose a lock; while the server is down there are no locks",
+        ),
+        (Some("master"), Some(replicas)) => check.note(
+            format!("master with {replicas} replicas"),
+            "replication is asynchronous: a failover can lose the last grants; let the resource check tokens",
+        ),
+        (Some(role), _) if role != "master" => check.failure(
+            format!("a replica ({role})"),
+            "a replica is read-only and cannot grant locks: connect to the master",
+        ),
+        _ => check.note(
+            "not reported by the server (INFO)",
+            "grant INFO to see whether a failover can lose a lock, and to let holders reconnect while DNS is down",
+        ),
+    }
+}
+
+fn persistence(info: &ServerInfo, has_grace: bool) -> Finding {
+    let check = Check("persistence");
+    let lost = if has_grace {
+        "pauses and finished runs of jobs, which a grace does not protect"
+    } else {
+        "locks, so two jobs can run at once, and also pauses and finished runs"
+    };
+    let mut finding = match info.persistence() {
+        Persistence::Durable => check.good("append-only file, fsync always", "locks survive a restart"),
+        Persistence::Log => check
+            .good("append-only file, fsync every second", "a crash can lose the locks of the last second"),
+        Persistence::Snapshot if info.has_log() == Some(true) => check.warning(
+            "append-only file, appendfsync no",
+            format!("a crash forgets recent {lost}: set appendfsync everysec"),
+        ),
+        Persistence::Snapshot => check.warning(
+            "snapshots only",
+            format!("a crash forgets recent {lost}: set appendonly yes and appendfsync everysec"),
+        ),
+        Persistence::None => {
+            check.warning("none", format!("a restart forgets all {lost}: set appendonly yes"))
+        }
+        Persistence::Unknown if info.has_log() == Some(true) => check.note(
+            "append-only file, fsync policy not reported",
+            "locks survive a restart; check that appendfsync is everysec or always to limit what a crash loses",
+        ),
+        Persistence::Unknown if info.has_log() == Some(false) => check.warning(
+            "no append-only file, snapshots not reported",
+            format!("a crash forgets recent or all {lost}: set appendonly yes"),
+        ),
+        Persistence::Unknown => check
+            .note("not reported by the server", "grant INFO and CONFIG GET to see what survives a restart"),
+    };
+    if let Some(error) = &info.config_error {
+        finding.found = format!("{} (CONFIG GET: {error})", finding.found);
+    }
+    finding
+}
+
+fn eviction(info: &ServerInfo) -> Finding {
+    let policy = info.field("maxmemory_policy").or(info.setting("maxmemory-policy")).unwrap_or("unknown");
+    if info.may_evict() {
+        Check("eviction policy").warning(policy, "when memory is full the server may delete a lock that is held: set maxmemory-policy noeviction, or use another server")
+    } else {
+        Check("eviction policy").good(policy, "no held lock is deleted to make room")
+    }
+}
+
+fn memory(info: &ServerInfo) -> Finding {
+    let check = Check("memory");
+    match (info.number("used_memory"), info.number("maxmemory")) {
+        (Some(used), Some(0)) => {
+            check.good(format!("{} KiB, no limit set", used / 1024), "there is room for locks")
+        }
+        (Some(used), Some(max)) => {
+            let percent = used.saturating_mul(100) / max;
+            let found = format!("{} of {} KiB ({percent} %)", used / 1024, max / 1024);
+            match percent {
+                0..90 => check.good(found, "there is room for locks"),
+                90..100 => check.warning(found, "once it is full, locks cannot be acquired: raise maxmemory"),
+                _ => check.failure(found, "locks cannot be acquired: raise maxmemory, or free some"),
+            }
+        }
+        _ => check.note("not reported by the server", "grant INFO to see whether it is nearly full"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Severity;
+
+    #[test]
+    fn garnet_gets_a_warning() {
+        let of = |info: &str| version(&ServerInfo::parse(&[Value::BulkString(info.into())]));
+        assert_eq!(of("redis_version:7.4.3").severity, Severity::Good);
+        let garnet = of("garnet_version:2.1.0\r\nredis_version:7.4.3");
+        assert_eq!((garnet.severity, garnet.found.as_str()), (Severity::Warning, "Garnet 2.1.0"));
+    }
+}

@@ -1,0 +1,7 @@
+//! Reads locks and the server's health for `ls` and `doctor`, and maintains the indexes for listings.
+
+pub(super) mod diagnose;
+pub(super) mod index;
+pub(super) mod job_index;
+pub(super) mod list;
+pub(super) mod members;

@@ -1,0 +1,69 @@
+//! Takes a lock away from its holder.
+
+use std::time::Duration;
+
+use redis::{Cmd, RedisWrite, Value};
+
+use crate::stores::redis::client::Client;
+use crate::stores::redis::client::error;
+use crate::stores::redis::format::keys::{Keys, Variant, add_holder, value_prefix};
+use crate::stores::redis::format::limits::check_record;
+use crate::stores::redis::format::script::{self, ScriptRef};
+use crate::types::{Claim, Error, Held, Result, Revoked};
+
+// The replies of `revoke.lua`, other than the remaining time.
+const NOT_HELD: i64 = 0;
+const HELD_BY_OTHER: i64 = -1;
+
+pub(crate) async fn revoke(client: &Client, held: &Held, by: &Claim, asking: bool) -> Result<Revoked> {
+    let ttl = client.checked_ttl(&held.name, by.ttl, by.beyond_grace)?;
+    check_record(by)?;
+    let keys = client.keyspace.keys(&held.name)?;
+    // The reply would not tell a new hold from one that a failover has brought back.
+    if client.context.shared.recent_releases.may_be_revived(by.id) {
+        return Err(Error::spent_claim());
+    }
+    let variant = client.keyspace.variant_of(&keys);
+    let by = &by.clone().with_record(client.record(by).into());
+    // The full timeout, as for a release: the caller has no lease that could expire meanwhile.
+    let reply = client.run(asking, |script| revoke_call(&keys, variant, held, by, ttl, script)).await?;
+    match reply {
+        Value::Int(NOT_HELD) => Ok(Revoked::NotHeld),
+        Value::Int(HELD_BY_OTHER) => Ok(Revoked::HeldByOther),
+        Value::Int(left) => {
+            let left = u64::try_from(left).map_err(|_| error::unexpected(&reply))?;
+            Ok(Revoked::Revoked(Duration::from_millis(left)))
+        }
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+fn revoke_call(
+    keys: &Keys<'_>,
+    variant: Variant,
+    held: &Held,
+    by: &Claim,
+    ttl: u64,
+    script: ScriptRef,
+) -> Cmd {
+    let mut call =
+        script::REVOKE.using(variant).call(script, 2, 6, 2 * keys.max_len() + by.record.len() + 160);
+    keys.add_lock_and_fence(&mut call);
+    add_holder(&mut call, held);
+    call.write_arg(&value_prefix(by.id));
+    call.write_arg(by.record.as_bytes());
+    call.write_arg_fmt(ttl);
+    call.write_arg_fmt(by.tokens.max(1));
+    if let Some(ballot) = by.ballot {
+        call.write_arg_fmt(ballot);
+    } else if by.on_node {
+        call.write_arg(b"0");
+    } else if by.is_lasting() {
+        call.write_arg(b"");
+    }
+    if by.is_lasting() {
+        call.write_arg(b"lasting");
+    }
+    variant.add_to(&mut call);
+    call
+}

@@ -1,0 +1,46 @@
+//! What tells one server, or one cluster, from another. No I/O.
+
+use std::collections::BTreeSet;
+
+use redis::{Cmd, Value};
+
+use crate::stores::redis::format::reply;
+use crate::types::Error;
+
+/// The command whose reply has the [`run_id`].
+pub(crate) fn info_call() -> Cmd {
+    redis::cmd("INFO").arg("server").to_owned()
+}
+
+/// The id that a server draws at each start.
+pub(crate) fn run_id(info: &Value) -> Option<String> {
+    reply::text(info)?.lines().find_map(|line| line.strip_prefix("run_id:")).map(str::to_owned)
+}
+
+/// The ids of a cluster's nodes. A cluster has no id of its own, but no node belongs to two.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeIds(BTreeSet<String>);
+
+impl NodeIds {
+    /// Reads them from the reply to `CLUSTER SLOTS`, which every user of a cluster may call.
+    pub(crate) fn of(slots: &Value) -> Self {
+        let ranges = slots.as_sequence().unwrap_or_default().iter().filter_map(Value::as_sequence);
+        let ids = ranges.flatten().filter_map(|node| reply::text(node.as_sequence()?.get(2)?));
+        Self(ids.filter(|id| !id.is_empty()).collect())
+    }
+
+    /// False before the first slot map, and for a server that reports no ids.
+    pub(crate) fn are_known(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Whether a node that reports `other` belongs to this cluster, as far as that is known.
+    pub(crate) fn admit(&self, other: &Self) -> bool {
+        !self.are_known() || !self.0.is_disjoint(&other.0)
+    }
+}
+
+pub(crate) fn not_a_member() -> Error {
+    Error::unavailable("the server at this address does not belong to the cluster")
+        .advise("a rebuilt cluster is accepted once most hosts in the URL lead to it")
+}

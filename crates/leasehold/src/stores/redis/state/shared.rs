@@ -1,0 +1,60 @@
+//! What all connections of one store have in common.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::Notify;
+
+use super::identity::NodeIds;
+use super::recent_releases::RecentReleases;
+use crate::store::ledger::Ledger;
+use crate::store::login::LatestAccount;
+use crate::store::tls;
+
+/// State shared by all connections of a store, across all nodes of a cluster.
+#[derive(Debug, Default)]
+pub(crate) struct StoreContext {
+    pub(crate) ledger: Arc<Ledger>,
+    /// The number of connections opened so far.
+    pub(crate) generations: AtomicU64,
+    /// Signalled when a connection breaks or is replaced.
+    revalidate: Notify,
+    /// Signalled when the slot map may be stale: in the same cases, and after a node's errors.
+    pub(crate) map_stale: Notify,
+    pub(crate) is_cluster: bool,
+    /// Those in the current slot map.
+    pub(crate) node_ids: Mutex<NodeIds>,
+    unmarked_messages: AtomicBool,
+    pub(crate) recent_releases: RecentReleases,
+    pub(crate) account: LatestAccount,
+    pub(crate) sentinel_account: LatestAccount,
+    /// Set by the first connection that needs it.
+    pub(crate) tls: Mutex<Option<tls::Client>>,
+}
+
+impl StoreContext {
+    pub(crate) fn for_cluster() -> Self {
+        Self { is_cluster: true, ..Self::default() }
+    }
+
+    /// Whether the server sends messages as ordinary arrays even in RESP3, as Kvrocks does. No connection may
+    /// subscribe then: a message would pass for a reply, and each later reply would reach the wrong caller.
+    pub(crate) fn has_unmarked_messages(&self) -> bool {
+        self.unmarked_messages.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn expect_unmarked_messages(&self) {
+        self.unmarked_messages.store(true, Ordering::Relaxed);
+    }
+
+    /// Requests immediate revalidation of all held locks.
+    pub(crate) fn request_revalidation(&self) {
+        self.revalidate.notify_one();
+        self.map_stale.notify_one();
+    }
+
+    /// Resolves after a disconnect, a reconnect or a slot move.
+    pub(crate) async fn revalidation_needed(&self) {
+        self.revalidate.notified().await;
+    }
+}

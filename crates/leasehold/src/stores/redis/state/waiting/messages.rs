@@ -1,0 +1,128 @@
+//! Follows where grant messages arrive, and decides what each one proves.
+
+use std::sync::Arc;
+
+use super::{Book, HANDED_OFF, Inbox, Waiters};
+use crate::clock::host::{self, Branch};
+use crate::clock::{self, Instant};
+use crate::stores::redis::format::values::GrantMessage;
+use crate::stores::waiters::{News, Phase};
+use crate::types::{ClaimId, Grant, Name};
+
+impl Inbox {
+    fn receives_on(&self, generation: u64) -> bool {
+        self.session == generation || self.listener == Some(generation)
+    }
+}
+
+impl Book {
+    fn refresh_all(&mut self, now: Instant) {
+        self.table.locks_mut().for_each(|queue| self.agenda.refresh_by(queue, now));
+    }
+}
+
+impl Waiters {
+    /// The current push channel.
+    pub(crate) fn channel(&self) -> Arc<str> {
+        self.book.lock().inbox.channel.clone()
+    }
+
+    /// Returns the current channel and records that the claim is being submitted with it.
+    pub(crate) fn channel_of(&self, id: ClaimId) -> Arc<str> {
+        let Book { table, inbox, .. } = &mut *self.book.lock();
+        table.update(id, |waiter| waiter.data.channel = Some(inbox.channel.clone()));
+        inbox.channel.clone()
+    }
+
+    /// Switches to a channel subscribed for connection `session`. Claims queued with another one must
+    /// resubmit.
+    pub(crate) fn set_channel(&self, session: u64, channel: Arc<str>) {
+        let Book { table, inbox, .. } = &mut *self.book.lock();
+        // A late call for an older connection must not override the newest.
+        if inbox.session == session && inbox.channel != channel {
+            table.update_all(|waiter| {
+                if waiter.data.channel.as_ref().is_some_and(|used| *used != channel) {
+                    waiter.learn(News::Unsure);
+                }
+            });
+            inbox.channel = channel;
+        }
+    }
+
+    /// Records the listener that receives messages for connection `session`.
+    pub(crate) fn set_listener(&self, session: u64, generation: u64) {
+        let inbox = &mut self.book.lock().inbox;
+        // Ignore a slow listener of an older connection.
+        if inbox.session == session {
+            inbox.listener = Some(generation);
+        }
+    }
+
+    pub(crate) fn remove_listener(&self, generation: u64) {
+        self.book.lock().inbox.listener.take_if(|listener| *listener == generation);
+    }
+
+    /// Switches to a new connection and refreshes all waiters. The old one may have broken unnoticed.
+    pub(crate) fn connected(&self, session: u64) {
+        let mut book = self.book.lock();
+        (book.inbox.session, book.inbox.listener) = (session, None);
+        book.refresh_all(clock::now());
+    }
+
+    /// Handles a disconnect: messages may have been lost, so all waiters are refreshed. Returns true for the
+    /// command connection, whose loss also affects holders.
+    pub(crate) fn disconnected(&self, generation: u64) -> bool {
+        let mut book = self.book.lock();
+        if book.inbox.receives_on(generation) {
+            book.refresh_all(clock::now());
+        }
+        book.inbox.listener.take_if(|listener| *listener == generation);
+        book.inbox.session == generation
+    }
+
+    /// Refreshes all waiters immediately.
+    pub(crate) fn refresh_all(&self) {
+        self.book.lock().refresh_all(clock::now());
+    }
+
+    /// Handles a grant message received on the connection or listener `generation`.
+    pub(crate) fn pushed(&self, prefix: &[u8], generation: u64, message: &[u8]) {
+        let Some(push) = GrantMessage::parse(prefix, message) else {
+            return tracing::debug!("ignored a message of an unknown version");
+        };
+        let (now, book) = (clock::now(), &mut *self.book.lock());
+        // On an older connection it is only a hint: the newer one may have delivered this grant already.
+        let mut proven = None;
+        if book.inbox.receives_on(generation) {
+            book.table.abandon_if_unwanted(push.id, now);
+            let Some(waiter) = book.table.get(push.id).filter(|waiter| waiter.is_wanted(now)) else {
+                return self.add_orphan(book, &push.name, push.id);
+            };
+            let session = waiter.ticket.session | HANDED_OFF;
+            let is_current = push.attempt >= waiter.data.acknowledged;
+            proven = is_current.then_some(Grant { token: push.token, ttl: push.ttl, session });
+        }
+        let Some(queue) = book.table.lock_mut(&push.name) else { return };
+        let sent = queue.sent_at(push.attempt).filter(|sent| now.since(sent.boot) < push.ttl / 2);
+        match proven.zip(sent) {
+            Some((grant, sent)) => book.table.tell(push.id, News::Granted(grant, sent)),
+            // The message may be stale, or under half the lease is left. A refresh gets one of known age.
+            None => book.agenda.refresh_by(queue, now),
+        }
+    }
+
+    /// Records that a released claim holds the lock.
+    pub(crate) fn orphaned(&self, name: &Name, id: ClaimId) {
+        self.add_orphan(&mut self.book.lock(), name, id);
+    }
+
+    /// Schedules the release of a grant that no waiter wants, if the ledger agrees. The news of it may be stale.
+    fn add_orphan(&self, book: &mut Book, name: &Name, id: ClaimId) {
+        let is_abandoned = book.table.get(id).is_some_and(|it| matches!(it.phase(), Phase::Abandoned));
+        if self.ledger.reap(id, is_abandoned) {
+            book.agenda.release(name, id);
+        } else {
+            host::reached(Branch::StaleMessage);
+        }
+    }
+}
