@@ -2,32 +2,11 @@
 //!
 //! `README.md` beside this file explains why it is safe, and `protocol.md` describes the protocol.
 
-mod acquire;
-mod admission;
-mod attempt;
-mod claims;
-mod contention;
-mod decision;
-mod diagnose;
-mod guarantees;
-mod hand_over;
-mod leftovers;
-mod list;
-mod node;
-mod outage;
-mod outcomes;
-mod pace;
-mod postponed;
-mod race;
-mod release;
-mod renew;
-mod revoke;
+mod client;
+mod inspect;
+mod lock;
+mod renewal;
 mod state;
-mod tally;
-mod top_up;
-mod turns;
-mod voting;
-mod waiting;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,8 +23,9 @@ use crate::types::{
     Reachability, Released, Renewal, Result, Revoked, Ticket, Withdrawal,
 };
 use state::Quorum;
+use state::attempt;
 
-pub use node::{NodeSource, Opening};
+pub use client::node::{NodeSource, Opening};
 pub use state::{MIN_NODES, NEEDED_NODE_TIMEOUT, NODE_TIMEOUT};
 
 #[doc(hidden)]

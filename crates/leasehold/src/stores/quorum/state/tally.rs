@@ -2,24 +2,24 @@
 
 use std::sync::Arc;
 
-use super::outcomes::grouped;
 use crate::clock::Instant;
+use crate::stores::quorum::client::outcomes::grouped;
 use crate::types::{Acquired, ClaimId, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
 /// The `n`-th largest value, counting from 0.
-pub(super) fn nth_largest<T: Ord + Copy>(values: &[T], n: usize) -> Option<T> {
+pub(crate) fn nth_largest<T: Ord + Copy>(values: &[T], n: usize) -> Option<T> {
     values.iter().filter(|value| values.iter().filter(|other| other >= value).count() > n).max().copied()
 }
 
 /// The most frequent token. The larger one wins a tie.
-pub(super) fn most_common(tokens: impl Iterator<Item = FencingToken>) -> Option<FencingToken> {
+pub(crate) fn most_common(tokens: impl Iterator<Item = FencingToken>) -> Option<FencingToken> {
     let tokens: Vec<_> = tokens.collect();
     tokens.iter().copied().max_by_key(|token| (tokens.iter().filter(|other| *other == token).count(), *token))
 }
 
 /// The result of a claim on one node.
 #[derive(Clone, Debug)]
-pub(super) enum Vote {
+pub(crate) enum Vote {
     /// Skipped, because the node is set aside for this reason.
     SetAside(String),
     Pending,
@@ -42,28 +42,28 @@ impl Vote {
     }
 
     /// A node that was not awaited is assumed to be.
-    pub(super) fn is_responsive(&self) -> bool {
+    pub(crate) fn is_responsive(&self) -> bool {
         self.is_answer() || matches!(self, Self::NotAwaited)
     }
 }
 
 /// The votes of all nodes, by index.
 #[derive(Clone, Debug)]
-pub(super) struct Tally {
-    pub(super) votes: Vec<Vote>,
+pub(crate) struct Tally {
+    pub(crate) votes: Vec<Vote>,
     majority: usize,
     /// What this client had released before the call, and the call's own earlier attempts. None can be the holder.
     leftovers: Vec<ClaimId>,
 }
 
 impl Tally {
-    pub(super) fn new(votes: Vec<Vote>) -> Self {
+    pub(crate) fn new(votes: Vec<Vote>) -> Self {
         let majority = votes.len() / 2 + 1;
         Self { votes, majority, leftovers: Vec::new() }
     }
 
     /// Records the reply to a request sent at `sent`.
-    pub(super) fn record(&mut self, index: usize, reply: Result<Acquired>, sent: Instant) {
+    pub(crate) fn record(&mut self, index: usize, reply: Result<Acquired>, sent: Instant) {
         self.votes[index] = match reply {
             Ok(Acquired::Granted(grant)) => Vote::Granted(grant.token, sent.plus(grant.ttl)),
             Ok(Acquired::Busy(holder)) => Vote::Busy(Box::new(holder)),
@@ -73,7 +73,7 @@ impl Tally {
     }
 
     /// Ends a round, which was either decided `in_time` or timed out.
-    pub(super) fn close(&mut self, in_time: bool) {
+    pub(crate) fn close(&mut self, in_time: bool) {
         for vote in &mut self.votes {
             if matches!(vote, Vote::Pending) {
                 *vote = if in_time { Vote::NotAwaited } else { Vote::TimedOut };
@@ -82,20 +82,20 @@ impl Tally {
     }
 
     /// Treats a node that was not awaited as timed out.
-    pub(super) fn assume_timed_out(&mut self, index: usize) {
+    pub(crate) fn assume_timed_out(&mut self, index: usize) {
         if matches!(self.votes[index], Vote::NotAwaited) {
             self.votes[index] = Vote::TimedOut;
         }
     }
 
     /// Makes sure that the grants of one attempt never count for another.
-    pub(super) fn mark_grants_as_free(&mut self) {
+    pub(crate) fn mark_grants_as_free(&mut self) {
         for vote in self.votes.iter_mut().filter(|vote| matches!(vote, Vote::Granted(..))) {
             *vote = Vote::Free;
         }
     }
 
-    pub(super) fn add_leftovers(&mut self, released: impl IntoIterator<Item = ClaimId>) {
+    pub(crate) fn add_leftovers(&mut self, released: impl IntoIterator<Item = ClaimId>) {
         self.leftovers.extend(released);
     }
 
@@ -103,13 +103,13 @@ impl Tally {
         holder.id.is_some_and(|id| self.leftovers.contains(&id))
     }
 
-    pub(super) fn nodes_with_leftovers(&self) -> Vec<usize> {
+    pub(crate) fn nodes_with_leftovers(&self) -> Vec<usize> {
         self.nodes_where(|vote| Self::holder(vote).is_some_and(|holder| self.is_leftover(holder)))
     }
 
     /// Whether the only holders that were reported are leftovers, and a majority is lacking but would be possible
     /// without them.
-    pub(super) fn is_blocked_by_leftovers(&self) -> bool {
+    pub(crate) fn is_blocked_by_leftovers(&self) -> bool {
         self.has_only_leftovers() && !self.has_majority() && self.may_be_responsive()
     }
 
@@ -119,7 +119,7 @@ impl Tally {
     }
 
     /// Counts the busy nodes as failed if they have only leftovers, unless a grace explains the defeat anyway.
-    pub(super) fn blame_leftovers(&mut self) {
+    pub(crate) fn blame_leftovers(&mut self) {
         if !self.has_only_leftovers() || self.decisive_grace().is_some() {
             return;
         }
@@ -132,16 +132,16 @@ impl Tally {
         self.votes.iter().filter(|vote| is(vote)).count()
     }
 
-    pub(super) fn granted(&self) -> usize {
+    pub(crate) fn granted(&self) -> usize {
         self.count(|vote| matches!(vote, Vote::Granted(..)))
     }
 
-    pub(super) fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         self.count(|vote| matches!(vote, Vote::Pending))
     }
 
     /// The nodes that granted the claim, or may have because they were not awaited.
-    pub(super) fn grantors(&self) -> Vec<usize> {
+    pub(crate) fn grantors(&self) -> Vec<usize> {
         self.nodes_where(|vote| matches!(vote, Vote::Granted(..) | Vote::NotAwaited))
     }
 
@@ -149,28 +149,28 @@ impl Tally {
         self.votes.iter().enumerate().filter(|(_, vote)| is(vote)).map(|(index, _)| index).collect()
     }
 
-    pub(super) fn has_granted(&self, index: usize) -> bool {
+    pub(crate) fn has_granted(&self, index: usize) -> bool {
         matches!(self.votes[index], Vote::Granted(..))
     }
 
-    pub(super) fn responsive_nodes(&self) -> Vec<usize> {
+    pub(crate) fn responsive_nodes(&self) -> Vec<usize> {
         self.nodes_where(Vote::is_responsive)
     }
 
-    pub(super) fn is_busy(&self, index: usize) -> bool {
+    pub(crate) fn is_busy(&self, index: usize) -> bool {
         matches!(self.votes[index], Vote::Busy(_) | Vote::Queued(_))
     }
 
-    pub(super) fn has_majority(&self) -> bool {
+    pub(crate) fn has_majority(&self) -> bool {
         self.granted() >= self.majority
     }
 
-    pub(super) fn has_majority_of(&self, is: impl Fn(&Vote) -> bool) -> bool {
+    pub(crate) fn has_majority_of(&self, is: impl Fn(&Vote) -> bool) -> bool {
         self.count(is) >= self.majority
     }
 
     /// Whether a majority has granted, including the first node of `ranking` that responds.
-    pub(super) fn is_clear_win(&self, ranking: &[usize]) -> bool {
+    pub(crate) fn is_clear_win(&self, ranking: &[usize]) -> bool {
         let first = ranking.iter().find(|node| self.votes[**node].is_responsive());
         self.has_majority() && first.is_none_or(|node| self.has_granted(*node))
     }
@@ -179,7 +179,7 @@ impl Tally {
     /// ranks no lower than the first node of whoever has the majority. Otherwise:
     /// 1. a claim hears that a rival has a majority, and reports a busy lock;
     /// 2. it was granted the queue node, so that rival yields to a leader that has left.
-    pub(super) fn is_complete(&self, ranking: &[usize]) -> bool {
+    pub(crate) fn is_complete(&self, ranking: &[usize]) -> bool {
         let knows_queue_node = |is_of_majority: &dyn Fn(&Vote) -> bool| {
             let mut above =
                 ranking.iter().map(|node| &self.votes[*node]).take_while(|it| !is_of_majority(it));
@@ -195,7 +195,7 @@ impl Tally {
     }
 
     /// Whether a majority has answered, all rivals there can yield, and only nodes among `others` have yet to answer.
-    pub(super) fn awaits_only(&self, others: &[usize]) -> bool {
+    pub(crate) fn awaits_only(&self, others: &[usize]) -> bool {
         let is_awaited = |(node, vote)| matches!(vote, &Vote::Pending) && !others.contains(&node);
         !self.votes.iter().enumerate().any(is_awaited)
             && self.has_majority_of(Vote::is_answer)
@@ -203,7 +203,7 @@ impl Tally {
     }
 
     /// Whether a majority has granted the claim or its scout, or has named one rival.
-    pub(super) fn has_winner(&self) -> bool {
+    pub(crate) fn has_winner(&self) -> bool {
         self.has_majority_of(|vote| matches!(vote, Vote::Granted(..) | Vote::Free))
             || self.majority_holder().is_some()
     }
@@ -214,18 +214,18 @@ impl Tally {
     }
 
     /// Like [`is_decided`](Self::is_decided), but a majority with different tokens waits for the other nodes.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.is_decided() && (!self.has_majority() || self.agreed().is_some() || self.pending() == 0)
     }
 
     /// Whether a majority stores exactly `token`, or all nodes have replied.
-    pub(super) fn is_agreed_or_split(&self, token: FencingToken) -> bool {
+    pub(crate) fn is_agreed_or_split(&self, token: FencingToken) -> bool {
         let exact = self.count(|vote| matches!(vote, Vote::Granted(other, _) if *other == token));
         exact >= self.majority || self.pending() == 0
     }
 
     /// The token that a majority stores, and the expiry of that majority's lease.
-    pub(super) fn agreed(&self) -> Option<(FencingToken, Instant)> {
+    pub(crate) fn agreed(&self) -> Option<(FencingToken, Instant)> {
         self.votes.iter().find_map(|vote| {
             let Vote::Granted(token, _) = vote else { return None };
             let until: Vec<Instant> = self
@@ -241,7 +241,7 @@ impl Tally {
     }
 
     /// The largest granted token after discarding the `spare` largest.
-    pub(super) fn largest_but(&self, spare: usize) -> u64 {
+    pub(crate) fn largest_but(&self, spare: usize) -> u64 {
         let token = |vote: &Vote| match vote {
             Vote::Granted(token, _) => Some(token.get()),
             _ => None,
@@ -251,7 +251,7 @@ impl Tally {
     }
 
     /// The competing holder that a node reported.
-    pub(super) fn holder(vote: &Vote) -> Option<&Holder> {
+    pub(crate) fn holder(vote: &Vote) -> Option<&Holder> {
         match vote {
             Vote::Busy(holder) => Some(holder),
             Vote::Queued(ticket) => ticket.holder(),
@@ -261,7 +261,7 @@ impl Tally {
 
     /// The holder's id, if it may be a quorum's claim. Readers, permits and other libraries' locks never yield to a
     /// leader, and all count as one rival.
-    pub(super) fn contender(holder: &Holder) -> Option<ClaimId> {
+    pub(crate) fn contender(holder: &Holder) -> Option<ClaimId> {
         holder.id.filter(|_| holder.mode.is_exclusive())
     }
 
@@ -270,7 +270,7 @@ impl Tally {
     }
 
     /// The busy nodes and their holders, except for leftovers.
-    pub(super) fn rivals(&self) -> impl Iterator<Item = (usize, &Holder)> {
+    pub(crate) fn rivals(&self) -> impl Iterator<Item = (usize, &Holder)> {
         let holders = self.votes.iter().enumerate().filter_map(|(node, it)| Some((node, Self::holder(it)?)));
         holders.filter(|(_, holder)| !self.is_leftover(holder))
     }
@@ -283,18 +283,18 @@ impl Tally {
     }
 
     /// The rival that a majority reported.
-    pub(super) fn majority_holder(&self) -> Option<&Holder> {
+    pub(crate) fn majority_holder(&self) -> Option<&Holder> {
         self.most_reported().filter(|holder| self.has_majority_of(|vote| Self::names(vote, holder)))
     }
 
     /// The rival that has a majority, if it lacks the first node of `ranking` that has answered.
-    pub(super) fn outsider(&self, ranking: &[usize]) -> Option<ClaimId> {
+    pub(crate) fn outsider(&self, ranking: &[usize]) -> Option<ClaimId> {
         let first = ranking.iter().map(|node| &self.votes[*node]).find(|vote| vote.is_answer())?;
         self.majority_holder().filter(|holder| !Self::names(first, holder))?.id
     }
 
     /// Whether a rival would have a majority if it had all nodes that did not answer.
-    pub(super) fn may_have_majority(&self, holder: &Holder) -> bool {
+    pub(crate) fn may_have_majority(&self, holder: &Holder) -> bool {
         self.has_majority_of(|vote| Self::names(vote, holder) || !vote.is_answer())
     }
 
@@ -307,12 +307,12 @@ impl Tally {
     }
 
     /// Whether a majority is responsive.
-    pub(super) fn is_responsive(&self) -> bool {
+    pub(crate) fn is_responsive(&self) -> bool {
         self.responsive() >= self.majority
     }
 
     /// The result for a claim that was not granted. `may_hold` is set if earlier rounds may have left grants.
-    pub(super) fn verdict(&self, nodes: &[Arc<str>], may_hold: bool) -> Result<Acquired> {
+    pub(crate) fn verdict(&self, nodes: &[Arc<str>], may_hold: bool) -> Result<Acquired> {
         let failure = |vote: &Vote| match vote {
             Vote::Failed(error) if !error.is_transient() => Some(error.clone()),
             _ => None,
@@ -371,7 +371,7 @@ impl Tally {
     }
 
     /// Counts the answers, and lists the nodes by their votes.
-    pub(super) fn describe(&self, nodes: &[Arc<str>]) -> String {
+    pub(crate) fn describe(&self, nodes: &[Arc<str>]) -> String {
         let outcomes = self.votes.iter().map(|vote| match vote {
             Vote::SetAside(reason) => format!("set aside ({reason})"),
             Vote::NotAwaited => "not waited for".into(),

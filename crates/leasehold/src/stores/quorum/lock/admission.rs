@@ -9,15 +9,15 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::state::Quorum;
 use crate::clock::{self, task::locked};
+use crate::stores::quorum::state::Quorum;
 use crate::types::{Acquired, Claim, Error, ErrorKind, Holder, Result};
 
 /// The calls in line fail if none ahead of them is answered for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Quorum {
-    pub(super) async fn acquire_in_turn(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
+    pub(crate) async fn acquire_in_turn(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
         let is_queued = self.claims.queued(claim.id).is_some();
         if self.claims.handed_off(claim.id).is_some() || self.claims.held(claim.id).is_some() {
             return self.acquire(claim).await;

@@ -26,7 +26,7 @@ use crate::types::{
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for opening a node, in case its store has none. A distant PostgreSQL server takes 7 s.
-pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of deferred releases per node. Further locks are left to expire.
 const MAX_BACKLOG: usize = 100_000;
 /// How many of them are sent at once.
@@ -35,7 +35,7 @@ const FLUSH_BATCH: usize = 64;
 /// A future that opens a node's store.
 pub type Opening = Pin<Box<dyn Future<Output = Result<Arc<dyn Store>>> + Send>>;
 
-pub(super) fn timed_out() -> Error {
+pub(crate) fn timed_out() -> Error {
     Error::unavailable("timed out")
 }
 
@@ -61,8 +61,8 @@ fn unsuitable(store: &dyn Store) -> Option<(&'static str, &'static str)> {
 /// # let _ = node;
 /// ```
 pub struct NodeSource {
-    pub(super) location: Arc<str>,
-    pub(super) open: Box<dyn Fn() -> Opening + Send + Sync>,
+    pub(crate) location: Arc<str>,
+    pub(crate) open: Box<dyn Fn() -> Opening + Send + Sync>,
 }
 
 impl NodeSource {
@@ -88,9 +88,9 @@ impl fmt::Debug for NodeSource {
 }
 
 #[derive(Debug)]
-pub(super) struct Node {
+pub(crate) struct Node {
     /// The position in the quorum's list of nodes.
-    pub(super) index: usize,
+    pub(crate) index: usize,
     source: NodeSource,
     runtime: Handle,
     store: OnceLock<Arc<dyn Store>>,
@@ -103,14 +103,14 @@ pub(super) struct Node {
     answered: AtomicU64,
     recovery: Mutex<Recovery>,
     /// Notified when the node is set aside, returns to service, or may have lost its connection.
-    pub(super) changed: Notify,
+    pub(crate) changed: Notify,
     /// Shared by all nodes, and notified when held locks must be revalidated.
     revalidate: Arc<Notify>,
 }
 
 /// The place of a call among all calls to its node.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CallNumber(u64);
+pub(crate) struct CallNumber(u64);
 
 /// What it takes to bring a node back into service.
 #[derive(Debug, Default)]
@@ -123,7 +123,7 @@ struct Recovery {
 }
 
 impl Node {
-    pub(super) fn new(
+    pub(crate) fn new(
         index: usize,
         source: NodeSource,
         runtime: Handle,
@@ -149,34 +149,34 @@ impl Node {
         locked(&self.recovery)
     }
 
-    pub(super) fn location(&self) -> &Arc<str> {
+    pub(crate) fn location(&self) -> &Arc<str> {
         &self.source.location
     }
 
-    pub(super) fn opened(&self) -> Option<&Arc<dyn Store>> {
+    pub(crate) fn opened(&self) -> Option<&Arc<dyn Store>> {
         self.store.get()
     }
 
-    pub(super) fn is_in_service(&self) -> bool {
+    pub(crate) fn is_in_service(&self) -> bool {
         self.in_service.load(Ordering::Acquire)
     }
 
     /// Why the node is set aside.
-    pub(super) fn reason(&self) -> Error {
+    pub(crate) fn reason(&self) -> Error {
         self.recovery().reason.clone().unwrap_or_else(timed_out)
     }
 
     /// The number of deferred releases.
-    pub(super) fn backlog(&self) -> usize {
+    pub(crate) fn backlog(&self) -> usize {
         self.recovery().backlog.len()
     }
 
-    pub(super) fn unsupported(&self) -> Option<&Error> {
+    pub(crate) fn unsupported(&self) -> Option<&Error> {
         self.unsupported.get()
     }
 
     /// Returns the store, opening it if necessary.
-    pub(super) async fn store(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
+    pub(crate) async fn store(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
         if let Some(store) = self.store.get() {
             return Ok(store.clone());
         }
@@ -221,12 +221,12 @@ impl Node {
         });
     }
 
-    pub(super) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
+    pub(crate) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
         self.track_health(self.begin_call(), async { self.store().await?.acquire(claim).await }.await)
     }
 
     /// Sends nothing if the claim `has_ended` while the node was being opened. Its process may be about to exit.
-    pub(super) async fn acquire_unless(
+    pub(crate) async fn acquire_unless(
         self: &Arc<Self>,
         claim: &Claim,
         has_ended: impl Fn() -> bool,
@@ -240,23 +240,23 @@ impl Node {
         self.acquire(claim).await
     }
 
-    pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
+    pub(crate) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
         self.track_health(self.begin_call(), async { self.store().await?.release(held).await }.await)
     }
 
-    pub(super) async fn withdraw(self: &Arc<Self>, held: &Held) -> Result<Withdrawal> {
+    pub(crate) async fn withdraw(self: &Arc<Self>, held: &Held) -> Result<Withdrawal> {
         self.track_health(self.begin_call(), async { self.store().await?.withdraw(held).await }.await)
     }
 
-    pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
+    pub(crate) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
         self.track_health(self.begin_call(), async { self.store().await?.revoke(held, by).await }.await)
     }
 
-    pub(super) async fn inspect(self: &Arc<Self>, query: &Query) -> Result<Page<LockView>> {
+    pub(crate) async fn inspect(self: &Arc<Self>, query: &Query) -> Result<Page<LockView>> {
         self.track_health(self.begin_call(), async { self.store().await?.inspect(query).await }.await)
     }
 
-    pub(super) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
+    pub(crate) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
         let call = self.begin_call();
         let replies = match self.store().await {
             Ok(store) => store.renew(held).await,
@@ -267,12 +267,12 @@ impl Node {
         replies
     }
 
-    pub(super) fn begin_call(&self) -> CallNumber {
+    pub(crate) fn begin_call(&self) -> CallNumber {
         CallNumber(self.called.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     /// Updates the node's health from the result of a call, and passes the result on.
-    pub(super) fn track_health<T>(self: &Arc<Self>, call: CallNumber, result: Result<T>) -> Result<T> {
+    pub(crate) fn track_health<T>(self: &Arc<Self>, call: CallNumber, result: Result<T>) -> Result<T> {
         self.update_health(call, result.as_ref().err());
         result
     }
@@ -306,14 +306,14 @@ impl Node {
 
     /// Sets the node aside, unless it has answered a later call. A future that was not polled for a while
     /// reports the failure of an outage that is long over.
-    pub(super) fn record_failure(self: &Arc<Self>, call: CallNumber, reason: &Error) {
+    pub(crate) fn record_failure(self: &Arc<Self>, call: CallNumber, reason: &Error) {
         if self.answered.load(Ordering::Relaxed) < call.0 {
             self.set_aside(reason);
         }
     }
 
     /// Takes the node out of service until it responds again.
-    pub(super) fn set_aside(self: &Arc<Self>, reason: &Error) {
+    pub(crate) fn set_aside(self: &Arc<Self>, reason: &Error) {
         let was = self.in_service.swap(false, Ordering::AcqRel);
         self.recovery().reason = Some(reason.clone());
         if was {
@@ -337,7 +337,7 @@ impl Node {
     }
 
     /// Retries a failed release in the background until `until`.
-    pub(super) fn defer_release(self: &Arc<Self>, held: Held, until: Instant, listing: Listing) {
+    pub(crate) fn defer_release(self: &Arc<Self>, held: Held, until: Instant, listing: Listing) {
         host::reached(Branch::DeferredRelease);
         {
             let mut recovery = self.recovery();
@@ -371,7 +371,7 @@ impl Node {
     }
 
     /// Sends the releases that have been deferred so far. Returns `false` if the node stops responding.
-    pub(super) async fn flush_backlog(self: &Arc<Self>) -> bool {
+    pub(crate) async fn flush_backlog(self: &Arc<Self>) -> bool {
         let Some(store) = self.opened() else { return false };
         let batches = {
             let (now, mut recovery) = (clock::now(), self.recovery());

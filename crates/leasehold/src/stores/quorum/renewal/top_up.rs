@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::attempt::{Attempt, Request};
-use super::node::Node;
-use super::race::Call;
-use super::state::{NODE_TIMEOUT, Quorum};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, refresh_interval};
+use crate::stores::quorum::client::node::Node;
+use crate::stores::quorum::client::race::Call;
+use crate::stores::quorum::state::attempt::{Attempt, Request};
+use crate::stores::quorum::state::{NODE_TIMEOUT, Quorum};
 use crate::types::{Acquired, Claim, ClaimId, FencingToken, LockView, Page, Query, Record, Result};
 
 /// The milliseconds before each of a new holder's requests to a busy node. Its renewals take over from there.
@@ -22,16 +22,16 @@ const PAUSES: [u64; 5] = [1, 4, 16, 64, 256];
 
 /// A lock that a majority has just renewed but some nodes lack.
 #[derive(Debug)]
-pub(super) struct TopUp {
+pub(crate) struct TopUp {
     /// The claim as the nodes know it, with the majority's token as its ballot. The record is filled in
     /// later.
-    pub(super) claim: Claim,
+    pub(crate) claim: Claim,
     /// A node that has the lock.
-    pub(super) known_at: usize,
+    pub(crate) known_at: usize,
     /// The nodes that lack the lock.
-    pub(super) nodes: Vec<usize>,
+    pub(crate) nodes: Vec<usize>,
     /// The expiry of the majority's lease. The claim must not be sent after that.
-    pub(super) valid_until: Instant,
+    pub(crate) valid_until: Instant,
 }
 
 impl TopUp {
@@ -49,7 +49,7 @@ impl TopUp {
 impl Quorum {
     /// If the claim has just won without this node, takes it in the background once its rival has let go. Until
     /// then, the failure of a single node could end the hold.
-    pub(super) fn take_when_free(self: &Arc<Self>, id: ClaimId, index: usize) {
+    pub(crate) fn take_when_free(self: &Arc<Self>, id: ClaimId, index: usize) {
         let Some((attempt, _)) = self.claims.held(id).filter(|(it, _)| it.claim.renewed) else { return };
         let quorum = self.clone();
         spawn_boxed(&self.runtime, async move {
@@ -71,7 +71,7 @@ impl Quorum {
     /// 1. a node restarts, and a rival takes it;
     /// 2. other rivals queue there, and pass it on from one to the next;
     /// 3. the holder never finds it free, and loses the lock when the next node restarts.
-    pub(super) fn regain(
+    pub(crate) fn regain(
         self: &Arc<Self>,
         attempt: &Arc<Attempt>,
         node: &Arc<Node>,
@@ -109,7 +109,7 @@ impl Quorum {
     }
 
     /// Sends the top-ups and waits for them, because a process that only renews exits right afterwards.
-    pub(super) async fn top_up(self: &Arc<Self>, mut top_ups: Vec<TopUp>) {
+    pub(crate) async fn top_up(self: &Arc<Self>, mut top_ups: Vec<TopUp>) {
         if top_ups.is_empty() {
             return;
         }

@@ -11,24 +11,24 @@ use crate::types::ClaimId;
 type Key = (ClaimId, usize);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Postponed(Arc<Mutex<BTreeMap<Key, Arc<Attempt>>>>);
+pub(crate) struct Postponed(Arc<Mutex<BTreeMap<Key, Arc<Attempt>>>>);
 
 impl Postponed {
     /// Lists a release until the result is dropped.
-    pub(super) fn add(&self, attempt: &Arc<Attempt>, node: usize) -> Entry {
+    pub(crate) fn add(&self, attempt: &Arc<Attempt>, node: usize) -> Entry {
         let key = (attempt.claim.id, node);
         locked(&self.0).insert(key, attempt.clone());
         Entry { all: self.clone(), key }
     }
 
     /// Each attempt, and its node.
-    pub(super) fn take(&self) -> impl Iterator<Item = (Arc<Attempt>, usize)> + use<> {
+    pub(crate) fn take(&self) -> impl Iterator<Item = (Arc<Attempt>, usize)> + use<> {
         let all = std::mem::take(&mut *locked(&self.0));
         all.into_iter().map(|((_, node), attempt)| (attempt, node))
     }
 }
 
-pub(super) struct Entry {
+pub(crate) struct Entry {
     all: Postponed,
     key: Key,
 }

@@ -5,15 +5,15 @@
 
 use std::time::Duration;
 
-use super::contention::{REACTION_TIME, STALL_TIMEOUT};
-use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT};
-use super::tally::{Tally, Vote};
 use crate::store::HAND_OFF_TTL;
+use crate::stores::quorum::state::contention::{REACTION_TIME, STALL_TIMEOUT};
+use crate::stores::quorum::state::tally::{Tally, Vote};
+use crate::stores::quorum::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT};
 use crate::types::Claim;
 
 /// How a claim has come to this round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(crate) enum Role {
     Newcomer,
     /// It waits in this node's queue. The other votes are those of its scout.
     QueuedAt(usize),
@@ -22,7 +22,7 @@ pub(super) enum Role {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     /// Agree on a token with the majority.
     Win,
     /// Keep the grants, and ask to be next on the busy nodes.
@@ -43,30 +43,30 @@ pub(super) enum Step {
 
 /// All that the decision depends on.
 #[derive(Debug)]
-pub(super) struct Situation<'a> {
-    pub(super) claim: &'a Claim,
-    pub(super) role: Role,
+pub(crate) struct Situation<'a> {
+    pub(crate) claim: &'a Claim,
+    pub(crate) role: Role,
     /// Whether an earlier call has queued the claim.
-    pub(super) has_waited: bool,
-    pub(super) tally: &'a Tally,
+    pub(crate) has_waited: bool,
+    pub(crate) tally: &'a Tally,
     /// Whether nobody is known to have a majority, and a lagging node has yet to answer.
-    pub(super) is_open: bool,
+    pub(crate) is_open: bool,
     /// The nodes, from the highest rank for this name to the lowest. Empty for a note.
-    pub(super) ranking: &'a [usize],
+    pub(crate) ranking: &'a [usize],
     /// The busy nodes whose holders have no majority, and are not collecting one.
-    pub(super) stalled: Vec<usize>,
+    pub(crate) stalled: Vec<usize>,
     /// The nodes that have passed from one rival to another since the round before.
-    pub(super) changed_hands: Vec<usize>,
+    pub(crate) changed_hands: Vec<usize>,
     /// The time since the call began.
-    pub(super) elapsed: Duration,
+    pub(crate) elapsed: Duration,
     /// The time since then, or since a node last changed hands. Earlier calls count if they met the same holder
     /// without the queue node.
-    pub(super) standstill: Duration,
-    pub(super) round_trip: Duration,
+    pub(crate) standstill: Duration,
+    pub(crate) round_trip: Duration,
 }
 
 impl Situation<'_> {
-    pub(super) fn decide(&self) -> Step {
+    pub(crate) fn decide(&self) -> Step {
         if !self.tally.is_responsive() {
             return Step::Lose;
         }
@@ -109,7 +109,7 @@ impl Situation<'_> {
     }
 
     /// The highest-ranked node that answers and is not stalled.
-    pub(super) fn queue_node(&self) -> Option<usize> {
+    pub(crate) fn queue_node(&self) -> Option<usize> {
         let is_usable =
             |node: &usize| self.tally.votes[*node].is_responsive() && !self.stalled.contains(node);
         self.ranking.iter().copied().find(is_usable)

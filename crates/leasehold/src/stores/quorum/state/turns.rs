@@ -16,12 +16,12 @@ use crate::types::{ClaimId, Error, Result};
 
 /// Claims are spread over several mutexes, so that they rarely wait for each other.
 #[derive(Debug, Default)]
-pub(super) struct Turns([Arc<Mutex<()>>; 32]);
+pub(crate) struct Turns([Arc<Mutex<()>>; 32]);
 
 impl Turns {
     /// Runs `work` on `runtime`, so that only the final result crosses threads, not each node's reply.
     /// If the future is dropped, the last poll of `work` ends before the next call for `claim` starts.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         runtime: &Handle,
         claim: ClaimId,

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::claims::Place;
-use super::contention::STALL_TIMEOUT;
-use super::race::Call;
-use super::state::{NODE_TIMEOUT, Quorum};
 use crate::clock::{self, Instant};
 use crate::store::Woken;
+use crate::stores::quorum::client::race::Call;
+use crate::stores::quorum::state::claims::Place;
+use crate::stores::quorum::state::contention::STALL_TIMEOUT;
+use crate::stores::quorum::state::{NODE_TIMEOUT, Quorum};
 use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Result, Ticket, Withdrawal};
 
 /// How often a waiter resubmits its claim, in case a release never reached the node where it is queued.
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Quorum {
     /// When a waiter that has got this ticket from its node checks whether the queue has stalled.
-    pub(super) fn next_check(&self, ticket: &Ticket) -> Instant {
+    pub(crate) fn next_check(&self, ticket: &Ticket) -> Instant {
         let holder = ticket.holder().and_then(|holder| holder.id);
         let is_in_doubt = holder.is_some_and(|holder| self.contention.is_in_doubt(&ticket.name, holder));
         // Half, or a holder that was seen collecting its nodes and then releasing them would seem to have stalled.
@@ -25,7 +25,7 @@ impl Quorum {
     }
 
     /// Waits at the node where the claim is queued.
-    pub(super) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+    pub(crate) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         let Some((attempt, mut place)) = self.claims.queued(ticket.id) else { return Woken::Look };
         let node = &self.nodes[place.node];
         let Some(store) = node.opened() else { return Woken::Look };
@@ -71,7 +71,7 @@ impl Quorum {
     }
 
     /// Listens to the node of a waiter whose check is held up. Returns whether it has been handed that node.
-    pub(super) async fn await_hand_off(&self, id: ClaimId) -> bool {
+    pub(crate) async fn await_hand_off(&self, id: ClaimId) -> bool {
         while let Some((attempt, place)) = self.claims.queued(id) {
             let Some(store) = self.nodes[place.node].opened() else { break };
             match store.wait_for_grant(&place.ticket).await {
@@ -103,7 +103,7 @@ impl Quorum {
     }
 
     /// Leaves the queue. A waiter that has been handed its node tries for a majority instead, like `try_lock`.
-    pub(super) async fn withdraw(self: &Arc<Self>, held: &Held) -> Result<Withdrawal> {
+    pub(crate) async fn withdraw(self: &Arc<Self>, held: &Held) -> Result<Withdrawal> {
         if let Some((attempt, place)) = self.claims.queued(held.id) {
             let call = Call::with(&self.nodes[place.node], |node| attempt.clone().withdraw(node));
             let reply = self.race(vec![call]).next_before(self.overdue_at(place.node)).await;

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::claims::{Place, Progress};
-use super::contention::STALL_TIMEOUT;
 use super::decision::{Role, Situation, Step};
-use super::guarantees::require_exclusive;
-use super::state::Quorum;
-use super::tally::Vote;
 use super::voting::Voting;
 use crate::clock::{self, Instant};
 use crate::store::check_ttl_of;
+use crate::stores::quorum::client::guarantees::require_exclusive;
+use crate::stores::quorum::state::Quorum;
+use crate::stores::quorum::state::claims::{Place, Progress};
+use crate::stores::quorum::state::contention::STALL_TIMEOUT;
+use crate::stores::quorum::state::tally::Vote;
 use crate::types::{Acquired, Claim, ClaimId, ErrorKind, Result, Ticket};
 
 /// How often one call tries to join a queue. After that, its caller backs off.
@@ -21,7 +21,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(32);
 
 impl Quorum {
-    pub(super) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
+    pub(crate) async fn acquire(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
         require_exclusive(claim)?;
         check_ttl_of(&self.guarantees(), &claim.name, claim.ttl, claim.beyond_grace)?;
         // A release that has already looked for the claim's attempt would miss a new one.
@@ -30,7 +30,7 @@ impl Quorum {
     }
 
     /// Takes a claim on from where its last call left it.
-    pub(super) async fn submit(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
+    pub(crate) async fn submit(self: &Arc<Self>, claim: &Claim) -> Result<Acquired> {
         let place = self.claims.queued(claim.id).map(|(_, place)| place);
         let (mut voting, progress) = Voting::begin(self, claim);
         let opening = match progress {
@@ -60,7 +60,7 @@ impl Quorum {
     }
 
     /// Gives up a waiter's place at a node that does not answer, and tries for a majority of the others.
-    pub(super) async fn submit_without(self: &Arc<Self>, claim: &Claim, silent: usize) -> Result<Acquired> {
+    pub(crate) async fn submit_without(self: &Arc<Self>, claim: &Claim, silent: usize) -> Result<Acquired> {
         let (mut voting, _) = Voting::begin(self, claim);
         voting.tally.votes[silent] = Vote::TimedOut;
         let mut contest = Contest::new(voting, Opening::Decide);

@@ -16,7 +16,7 @@ use crate::clock::{self, Instant};
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A call to one node.
-pub(super) struct Call<T> {
+pub(crate) struct Call<T> {
     node: Arc<Node>,
     number: CallNumber,
     work: Pin<Box<dyn Future<Output = T> + Send>>,
@@ -26,25 +26,25 @@ pub(super) struct Call<T> {
 
 impl<T> Call<T> {
     /// Like [`new`](Self::new), for work that needs to own the node.
-    pub(super) fn with<F>(node: &Arc<Node>, work: impl FnOnce(Arc<Node>) -> F) -> Self
+    pub(crate) fn with<F>(node: &Arc<Node>, work: impl FnOnce(Arc<Node>) -> F) -> Self
     where
         F: Future<Output = T> + Send + 'static,
     {
         Self::new(node, work(node.clone()))
     }
 
-    pub(super) fn new(node: &Arc<Node>, work: impl Future<Output = T> + Send + 'static) -> Self {
+    pub(crate) fn new(node: &Arc<Node>, work: impl Future<Output = T> + Send + 'static) -> Self {
         Self { node: node.clone(), number: node.begin_call(), work: Box::pin(work), is_timed: true }
     }
 
     /// For work that first waits for another call, so that its duration says nothing about the node.
-    pub(super) fn untimed(self) -> Self {
+    pub(crate) fn untimed(self) -> Self {
         Self { is_timed: false, ..self }
     }
 }
 
 /// Calls in flight. On drop, unfinished calls continue in the background, and slow nodes are set aside.
-pub(super) struct Race<T: Send + 'static> {
+pub(crate) struct Race<T: Send + 'static> {
     calls: Vec<Call<T>>,
     runtime: Handle,
     slow_at: Instant,
@@ -53,22 +53,22 @@ pub(super) struct Race<T: Send + 'static> {
 impl<T: Send + 'static> Race<T> {
     /// The calls start when first polled. After a drop, nodes that have not replied by `slow_at` are set
     /// aside.
-    pub(super) fn new(calls: Vec<Call<T>>, runtime: &Handle, slow_at: Instant) -> Self {
+    pub(crate) fn new(calls: Vec<Call<T>>, runtime: &Handle, slow_at: Instant) -> Self {
         Self { calls, runtime: runtime.clone(), slow_at }
     }
 
     /// The next reply and its node's index, or `None` once all nodes have replied.
-    pub(super) async fn next(&mut self) -> Option<(usize, T)> {
+    pub(crate) async fn next(&mut self) -> Option<(usize, T)> {
         std::future::poll_fn(|cx| poll_any(&mut self.calls, cx)).await
     }
 
     /// The nodes that have not replied yet.
-    pub(super) fn unanswered(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn unanswered(&self) -> impl Iterator<Item = usize> {
         self.calls.iter().map(|call| call.node.index)
     }
 
     /// Like [`next`](Self::next), but returns `None` at `deadline`.
-    pub(super) async fn next_before(&mut self, deadline: Instant) -> Option<(usize, T)> {
+    pub(crate) async fn next_before(&mut self, deadline: Instant) -> Option<(usize, T)> {
         clock::timeout_at(deadline, self.next()).await.flatten()
     }
 }

@@ -12,16 +12,16 @@ use crate::types::{ClaimId, FencingToken, Name};
 
 /// A claim without a majority has stalled if it keeps one token for this long. One that is collecting a majority
 /// raises its token in every round, and this is time for two rounds.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// What a prompt rival needs to give up a node, besides its round trips.
-pub(super) const REACTION_TIME: Duration = Duration::from_millis(50);
+pub(crate) const REACTION_TIME: Duration = Duration::from_millis(50);
 /// For how long after a round has met a queue new waiters join it without a round of their own.
 const QUEUE_MEMORY: Duration = Duration::from_secs(1);
 /// The least time for which a name is remembered.
 const RETENTION: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct Contention(Mutex<Swept<HashMap<Name, Entry>>>);
+pub(crate) struct Contention(Mutex<Swept<HashMap<Name, Entry>>>);
 
 #[derive(Debug)]
 struct Entry {
@@ -52,7 +52,7 @@ impl Entry {
 impl Contention {
     /// Records a round. Returns the busy nodes whose holders have no majority, and are not collecting one.
     /// A round that `is_open` lacks a reply that is on its way, so it can only cast doubt on a holder.
-    pub(super) fn observe(&self, name: &Name, tally: &Tally, is_open: bool, now: Instant) -> Vec<usize> {
+    pub(crate) fn observe(&self, name: &Name, tally: &Tally, is_open: bool, now: Instant) -> Vec<usize> {
         let mut entries = locked(&self.0);
         entries.sweep(|all| all.retain(|_, entry| now.since(entry.observed) < RETENTION));
         let entry = entries.entry(name.clone()).or_insert(Entry {
@@ -82,7 +82,7 @@ impl Contention {
     }
 
     /// Records the latest round's [outsider](Tally::outsider), and returns for how long it has been one.
-    pub(super) fn observe_outsider(&self, name: &Name, outsider: Option<ClaimId>) -> Duration {
+    pub(crate) fn observe_outsider(&self, name: &Name, outsider: Option<ClaimId>) -> Duration {
         let mut entries = locked(&self.0);
         let Some(entry) = entries.get_mut(name) else { return Duration::ZERO };
         if entry.outsider.map(|(id, _)| id) != outsider {
@@ -92,46 +92,46 @@ impl Contention {
     }
 
     /// The latest round's [outsider](Tally::outsider).
-    pub(super) fn outsider(&self, name: &Name) -> Option<ClaimId> {
+    pub(crate) fn outsider(&self, name: &Name) -> Option<ClaimId> {
         locked(&self.0).get(name)?.outsider.map(|(id, _)| id)
     }
 
     /// Whether `holder` had no majority in the latest round, and it was too early to tell whether it has stalled.
-    pub(super) fn is_in_doubt(&self, name: &Name, holder: ClaimId) -> bool {
+    pub(crate) fn is_in_doubt(&self, name: &Name, holder: ClaimId) -> bool {
         locked(&self.0).get(name).is_some_and(|entry| {
             entry.partial.iter().any(|(hold, since)| hold.id == holder && !entry.has_stalled(*since))
         })
     }
 
     /// Whether a holder without a known majority has neither yielded nor asked again, as a prompt one would have.
-    pub(super) fn has_lasting_split(&self, name: &Name) -> bool {
+    pub(crate) fn has_lasting_split(&self, name: &Name) -> bool {
         locked(&self.0).get(name).is_some_and(|entry| {
             entry.partial.iter().any(|(_, since)| entry.observed.since(*since) >= REACTION_TIME)
         })
     }
 
     /// Records where the latest round has met a queue, or that there is none.
-    pub(super) fn set_queue(&self, name: &Name, node: Option<usize>) {
+    pub(crate) fn set_queue(&self, name: &Name, node: Option<usize>) {
         if let Some(entry) = locked(&self.0).get_mut(name) {
             entry.queue = node.map(|node| (node, entry.observed));
         }
     }
 
     /// Records that the latest round has given the lock to a waiter of this node.
-    pub(super) fn set_served(&self, name: &Name, node: usize) {
+    pub(crate) fn set_served(&self, name: &Name, node: usize) {
         if let Some(entry) = locked(&self.0).get_mut(name) {
             entry.served = Some((node, entry.observed));
         }
     }
 
     /// Whether that was a moment ago, so that this node's queue needs no check.
-    pub(super) fn is_serving(&self, name: &Name, node: usize, now: Instant) -> bool {
+    pub(crate) fn is_serving(&self, name: &Name, node: usize, now: Instant) -> bool {
         let served = locked(&self.0).get(name).and_then(|entry| entry.served);
         served.is_some_and(|(other, at)| other == node && now.since(at) < QUEUE_MEMORY)
     }
 
     /// The queue node, if its queue was in use a moment ago.
-    pub(super) fn recent_queue(&self, name: &Name, now: Instant) -> Option<usize> {
+    pub(crate) fn recent_queue(&self, name: &Name, now: Instant) -> Option<usize> {
         let (node, seen) = locked(&self.0).get(name)?.queue?;
         (now.since(seen) < QUEUE_MEMORY).then_some(node)
     }

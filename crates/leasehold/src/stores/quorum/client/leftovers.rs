@@ -15,11 +15,11 @@ const MAX_PER_NAME: usize = 64;
 
 /// The ids of the leftovers of each name, as the nodes know them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Leftovers(Arc<Mutex<HashMap<Name, VecDeque<ClaimId>>>>);
+pub(crate) struct Leftovers(Arc<Mutex<HashMap<Name, VecDeque<ClaimId>>>>);
 
 impl Leftovers {
     /// Lists `claim` until the result is dropped.
-    pub(super) fn add(&self, claim: &Claim) -> Leftover {
+    pub(crate) fn add(&self, claim: &Claim) -> Leftover {
         let mut by_name = locked(&self.0);
         let ids = by_name.entry(claim.name.clone()).or_default();
         if ids.len() == MAX_PER_NAME {
@@ -29,17 +29,17 @@ impl Leftovers {
         Leftover { all: self.clone(), name: claim.name.clone(), id: claim.id }
     }
 
-    pub(super) fn of(&self, name: &Name) -> VecDeque<ClaimId> {
+    pub(crate) fn of(&self, name: &Name) -> VecDeque<ClaimId> {
         locked(&self.0).get(name).cloned().unwrap_or_default()
     }
 }
 
 /// The entry of one attempt, once it has one. The attempt shares it with its deferred releases.
-pub(super) type Listing = Arc<OnceLock<Leftover>>;
+pub(crate) type Listing = Arc<OnceLock<Leftover>>;
 
 /// See [`Leftovers::add`].
 #[derive(Debug)]
-pub(super) struct Leftover {
+pub(crate) struct Leftover {
     all: Leftovers,
     name: Name,
     id: ClaimId,

@@ -7,16 +7,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::attempt_id;
-use super::guarantees::require_exclusive;
-use super::node::Node;
-use super::outcomes::grouped;
-use super::race::Call;
 use super::release::release_at;
-use super::state::Quorum;
-use super::tally::{most_common, nth_largest};
 use crate::clock;
 use crate::store::{check_ttl_of, drift};
+use crate::stores::quorum::client::guarantees::require_exclusive;
+use crate::stores::quorum::client::node::Node;
+use crate::stores::quorum::client::outcomes::grouped;
+use crate::stores::quorum::client::race::Call;
+use crate::stores::quorum::state::Quorum;
+use crate::stores::quorum::state::attempt::attempt_id;
+use crate::stores::quorum::state::tally::{most_common, nth_largest};
 use crate::types::{Acquired, Claim, ClaimId, Error, FencingToken, Held, Holder, Query, Result, Revoked};
 
 /// How long a tombstone for the revoked claim is offered to a node that refuses it.
@@ -169,7 +169,7 @@ impl RevokeTally {
 }
 
 impl Quorum {
-    pub(super) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
+    pub(crate) async fn revoke(self: &Arc<Self>, held: &Held, by: &Claim) -> Result<Revoked> {
         require_exclusive(by)?;
         check_ttl_of(&self.guarantees(), &by.name, by.ttl, by.beyond_grace)?;
         let id = attempt_id(held.id, held.session);

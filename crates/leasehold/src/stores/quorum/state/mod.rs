@@ -1,5 +1,12 @@
 //! The nodes and state that all operations of a quorum share.
 
+pub(super) mod attempt;
+pub(super) mod claims;
+pub(super) mod contention;
+mod postponed;
+pub(super) mod tally;
+mod turns;
+
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,20 +15,20 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::claims::ClaimTable;
-use super::contention::Contention;
-use super::guarantees::weakest;
-use super::leftovers::Leftovers;
-use super::node::{Node, NodeSource, OPEN_TIMEOUT, timed_out};
-use super::outcomes::grouped;
-use super::pace::Pace;
-use super::postponed::Postponed;
-use super::race::{Call, Race};
-use super::turns::Turns;
+use super::client::guarantees::weakest;
+use super::client::lag::Pace;
+use super::client::leftovers::Leftovers;
+use super::client::node::{Node, NodeSource, OPEN_TIMEOUT, timed_out};
+use super::client::outcomes::grouped;
+use super::client::race::{Call, Race};
 use crate::clock::{self, Instant, task::locked};
 use crate::store::ledger::Ledger;
 use crate::stores::limiter::LimitPerLock;
 use crate::types::{BALLOT_AHEAD, ClaimId, Error, FencingToken, Guarantees, Name, Result, stable_hash};
+use claims::ClaimTable;
+use contention::Contention;
+use postponed::Postponed;
+use turns::Turns;
 
 /// How long to wait for a node's reply. A slower node is set aside and probed about once a second.
 pub const NODE_TIMEOUT: Duration = Duration::from_millis(250);

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use super::node::{Node, timed_out};
-use super::race::Call;
-use super::state::{NEEDED_NODE_TIMEOUT, Quorum};
 use crate::clock;
+use crate::stores::quorum::client::node::{Node, timed_out};
+use crate::stores::quorum::client::race::Call;
+use crate::stores::quorum::state::{NEEDED_NODE_TIMEOUT, Quorum};
 use crate::types::{Error, Name, Reachability, Result};
 
 impl Quorum {
     /// `Down` without a majority. Never `Silent`, because the return of any one node may end the outage.
-    pub(super) fn reachability(&self, name: &Name) -> Reachability {
+    pub(crate) fn reachability(&self, name: &Name) -> Reachability {
         if self.nodes.iter().filter(|node| node.is_in_service()).count() >= self.majority {
             return Reachability::Connected;
         }
@@ -27,7 +27,7 @@ impl Quorum {
     }
 
     /// Learns whether lost connections mean an outage. A waiter hears only from its queue node, which may be the last one alive.
-    pub(super) async fn check_connections(&self, name: &Name) {
+    pub(crate) async fn check_connections(&self, name: &Name) {
         let stores = self.nodes.iter().filter_map(|node| node.opened());
         if stores.filter(|store| store.reachability(name).is_connected()).count() < self.majority {
             let _recorded = self.reconnect(name).await;
@@ -35,7 +35,7 @@ impl Quorum {
     }
 
     /// Waits until a majority is connected, for as long as three rounds of votes could take.
-    pub(super) async fn reconnect(&self, name: &Name) -> Result<()> {
+    pub(crate) async fn reconnect(&self, name: &Name) -> Result<()> {
         let connect = |node: &Arc<Node>| {
             let name = name.clone();
             Call::with(node, |node| async move {

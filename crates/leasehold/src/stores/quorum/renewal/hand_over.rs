@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use super::attempt::{Attempt, Request};
-use super::race::Call;
 use super::renew::confirm_at;
-use super::state::Quorum;
-use super::tally::{most_common, nth_largest};
 use crate::clock;
+use crate::stores::quorum::client::race::Call;
+use crate::stores::quorum::state::Quorum;
+use crate::stores::quorum::state::attempt::{Attempt, Request};
+use crate::stores::quorum::state::tally::{most_common, nth_largest};
 use crate::types::{Acquired, Error, FencingToken, Held, Result};
 
 /// A node, and the token that it has confirmed.
@@ -21,7 +21,7 @@ fn confirmed(replies: &[Reply]) -> impl Iterator<Item = (usize, FencingToken)> {
 }
 
 impl Quorum {
-    pub(super) async fn token_for_handle(self: &Arc<Self>, held: &Held) -> Result<Option<FencingToken>> {
+    pub(crate) async fn token_for_handle(self: &Arc<Self>, held: &Held) -> Result<Option<FencingToken>> {
         let Some((attempt, token)) = self.claims.held(held.id) else { return Ok(held.token) };
         if !attempt.has_token_other_than(token) {
             attempt.record_hand_over(token);

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::attempt::{Attempt, Request};
-use super::claims::{Place, Progress};
-use super::contention::REACTION_TIME;
-use super::race::{Call, Race};
 use super::release::STRAGGLER_GRACE;
-use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
-use super::tally::{Tally, Vote};
 use crate::clock::{self, Instant};
 use crate::store::drift;
 use crate::store::lease::capped_timeout;
+use crate::stores::quorum::client::race::{Call, Race};
+use crate::stores::quorum::state::attempt::{Attempt, Request};
+use crate::stores::quorum::state::claims::{Place, Progress};
+use crate::stores::quorum::state::contention::REACTION_TIME;
+use crate::stores::quorum::state::tally::{Tally, Vote};
+use crate::stores::quorum::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Released, Result, Ticket};
 
 /// The maximum number of additional rounds for agreeing on a token.
@@ -24,27 +24,27 @@ const MAX_RELEASE_WAIT: Duration = Duration::from_millis(50);
 const SCOUT_TTL: Duration = Duration::from_secs(3);
 
 /// The state of one call to `acquire`.
-pub(super) struct Voting<'a> {
-    pub(super) quorum: &'a Arc<Quorum>,
-    pub(super) claim: &'a Claim,
+pub(crate) struct Voting<'a> {
+    pub(crate) quorum: &'a Arc<Quorum>,
+    pub(crate) claim: &'a Claim,
     attempt: Arc<Attempt>,
     /// Each node's latest vote. A node that has failed is not asked again in this call.
-    pub(super) tally: Tally,
-    pub(super) ranking: Vec<usize>,
+    pub(crate) tally: Tally,
+    pub(crate) ranking: Vec<usize>,
     /// The nodes that are much slower than a majority.
     lagging: Vec<usize>,
     /// When to stop waiting for a node at the latest.
     cut_off: Instant,
     /// The lease counts from this instant.
-    pub(super) started: Instant,
+    pub(crate) started: Instant,
     /// The duration of the latest round.
-    pub(super) round_trip: Duration,
-    pub(super) has_insisted: bool,
+    pub(crate) round_trip: Duration,
+    pub(crate) has_insisted: bool,
     ballot: FencingToken,
 }
 
 impl<'a> Voting<'a> {
-    pub(super) fn begin(quorum: &'a Arc<Quorum>, claim: &'a Claim) -> (Self, Progress) {
+    pub(crate) fn begin(quorum: &'a Arc<Quorum>, claim: &'a Claim) -> (Self, Progress) {
         let started = clock::now();
         let start = quorum.claims.begin(claim, quorum.nodes.len(), started);
         if let Some(replaced) = &start.replaced {
@@ -84,7 +84,7 @@ impl<'a> Voting<'a> {
     }
 
     /// The queue that a new waiter can join without a round.
-    pub(super) fn known_queue(&self) -> Option<usize> {
+    pub(crate) fn known_queue(&self) -> Option<usize> {
         if !self.claim.queue {
             return None;
         }
@@ -107,7 +107,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Whether the latest round has ended without a winner, and without the reply of a lagging node.
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.lagging.iter().any(|node| matches!(self.tally.votes[*node], Vote::NotAwaited))
             && !self.tally.has_winner()
     }
@@ -132,7 +132,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Asks all nodes.
-    pub(super) async fn propose(&mut self) {
+    pub(crate) async fn propose(&mut self) {
         let request = Request::Propose(self.next_ballot());
         self.contend(&self.attempt.clone(), &self.to_all(request)).await;
     }
@@ -148,7 +148,7 @@ impl<'a> Voting<'a> {
     }
 
     /// The same for a holder. It waits for the nodes that have its token, because another round would change it.
-    pub(super) async fn confirm(&mut self, token: FencingToken) {
+    pub(crate) async fn confirm(&mut self, token: FencingToken) {
         self.ballot = self.claim.ballot.unwrap_or(token);
         self.ask(&self.to_all(Request::Propose(self.ballot)), |this| this.tally.is_settled()).await;
     }
@@ -156,7 +156,7 @@ impl<'a> Voting<'a> {
     /// Asks all nodes, and queues on the busy ones. Mere polling would starve the leader of a hot lock:
     /// 1. a newcomer takes a free node, learns that it does not lead, and releases it;
     /// 2. the next newcomer takes that node before the leader asks again.
-    pub(super) async fn insist(&mut self) {
+    pub(crate) async fn insist(&mut self) {
         let ballot = self.next_ballot();
         let mut requests = self.to_all(Request::Propose(ballot));
         for (_, request) in requests.iter_mut().filter(|(node, _)| self.tally.is_busy(*node)) {
@@ -167,7 +167,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Asks the nodes that have not granted.
-    pub(super) async fn poll_missing(&mut self) {
+    pub(crate) async fn poll_missing(&mut self) {
         let mut requests = self.to_all(Request::Propose(self.ballot));
         requests.retain(|(node, _)| !self.tally.has_granted(*node));
         if self.is_open() && self.expects_prompt_releases() {
@@ -178,7 +178,7 @@ impl<'a> Voting<'a> {
 
     /// Joins one node's queue, and returns that node's vote. A holder that lacks the node is in that queue too, but
     /// does not count towards the claim's queue limit.
-    pub(super) async fn join(&mut self, node: usize) -> Vote {
+    pub(crate) async fn join(&mut self, node: usize) -> Vote {
         let vote = self.enqueue(node).await;
         let is_full = matches!(&vote, Vote::Failed(error) if error.kind() == ErrorKind::QueueFull);
         let Some(limit) = self.claim.queue_limit.filter(|limit| is_full && *limit > 0) else { return vote };
@@ -207,7 +207,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Like [`enqueue`](Self::enqueue), for a waiter. At its limit, a silent node must leave it time to ask the others.
-    pub(super) async fn confirm_place(&mut self, node: usize) -> Vote {
+    pub(crate) async fn confirm_place(&mut self, node: usize) -> Vote {
         self.cut_off = self.started.plus(self.claim.time_left).max(self.quorum.overdue_at(node));
         let vote = self.enqueue(node).await;
         self.cut_off = Instant::FAR;
@@ -216,7 +216,7 @@ impl<'a> Voting<'a> {
 
     /// Asks the other nodes on behalf of a waiter, with a separate attempt that is released right away. The waiter's
     /// own attempt could not give up a grant without giving up its place too.
-    pub(super) async fn scout(&mut self, queued_at: usize) {
+    pub(crate) async fn scout(&mut self, queued_at: usize) {
         let Self { quorum, claim, .. } = *self;
         let ttl = claim.ttl.min(SCOUT_TTL.max(quorum.guarantees().least_ttl));
         let attempt = Attempt::another(&Claim { ttl, ..claim.clone() }, quorum.nodes.len());
@@ -311,7 +311,7 @@ impl<'a> Voting<'a> {
 
     /// After a majority has granted, raises the ballot until a majority stores the same token. Nodes that were not
     /// awaited take part too, since one of the first majority may be faulty.
-    pub(super) async fn win(&mut self) -> Result<Acquired> {
+    pub(crate) async fn win(&mut self) -> Result<Acquired> {
         for round in 0..=MAX_RAISES {
             if let Some((token, until)) = self.tally.agreed() {
                 return self.grant(token, until);
@@ -355,7 +355,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Ends the call of a claim that `node` has queued. It checks the queue again no later than `check_by`.
-    pub(super) fn wait_at(&self, node: usize, check_by: Instant) -> Acquired {
+    pub(crate) fn wait_at(&self, node: usize, check_by: Instant) -> Acquired {
         let Vote::Queued(ticket) = self.tally.votes[node].clone() else {
             unreachable!("the node has queued it")
         };
@@ -368,7 +368,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Releases all grants, and reports the holder or why the claim failed.
-    pub(super) async fn lose(&mut self) -> Result<Acquired> {
+    pub(crate) async fn lose(&mut self) -> Result<Acquired> {
         if self.attempt.has_ended() {
             return Err(Error::withdrawn_claim());
         }
@@ -380,7 +380,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Like [`lose`](Self::lose), when no rival has a majority either.
-    pub(super) async fn draw(&mut self) -> Result<Acquired> {
+    pub(crate) async fn draw(&mut self) -> Result<Acquired> {
         let _busy = self.lose().await?;
         let votes = self.tally.describe(&self.quorum.locations());
         Err(Error::unknown(format!("the nodes are split between claims, and none has a majority: {votes}"))
@@ -388,13 +388,13 @@ impl<'a> Voting<'a> {
     }
 
     /// Ends the attempt, and releases it in the background.
-    pub(super) fn abandon(&self) {
+    pub(crate) fn abandon(&self) {
         drop(self.quorum.abandon(self.claim, &self.attempt));
     }
 
     /// Goes on with a new attempt if the current one left anything on a node, and returns the releases of that. A
     /// claim that was released keeps its attempt, so that nothing more is sent.
-    pub(super) fn restart(&mut self) -> Option<Race<Result<Released>>> {
+    pub(crate) fn restart(&mut self) -> Option<Race<Result<Released>>> {
         self.tally.mark_grants_as_free();
         self.has_insisted = false;
         if self.attempt.is_blank() || self.attempt.has_ended() {
@@ -408,7 +408,7 @@ impl<'a> Voting<'a> {
     }
 
     /// Like [`restart`](Self::restart), and waits briefly for the releases.
-    pub(super) async fn release_grants(&mut self) {
+    pub(crate) async fn release_grants(&mut self) {
         if let Some(releases) = self.restart() {
             self.await_briefly(releases).await;
         }

@@ -11,7 +11,7 @@ const TYPICAL_TTL: Duration = Duration::from_secs(30);
 const MIN_TTL: Duration = Duration::from_millis(200);
 
 /// Combines the guarantees of the nodes.
-pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
+pub(crate) fn weakest(nodes: &[Guarantees]) -> Guarantees {
     let all = nodes.iter().cloned().reduce(|all, node| all.weaker(&node)).unwrap_or_else(|| Guarantees {
         fencing: Fencing::Process,
         persistence: Persistence::Unknown,
@@ -32,7 +32,7 @@ pub(super) fn weakest(nodes: &[Guarantees]) -> Guarantees {
 }
 
 /// Rejects readers and permits.
-pub(super) fn require_exclusive(claim: &Claim) -> Result<()> {
+pub(crate) fn require_exclusive(claim: &Claim) -> Result<()> {
     if claim.mode.is_exclusive() { Ok(()) } else { Err(Error::only_exclusive()) }
 }
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::outcomes::grouped;
-use super::race::Call;
-use super::state::{NODE_TIMEOUT, Quorum};
-use super::tally::{most_common, nth_largest};
 use crate::clock;
+use crate::stores::quorum::client::outcomes::grouped;
+use crate::stores::quorum::client::race::Call;
+use crate::stores::quorum::state::tally::{most_common, nth_largest};
+use crate::stores::quorum::state::{NODE_TIMEOUT, Quorum};
 use crate::types::{
     ClaimId, Error, FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Waiter,
 };
@@ -82,7 +82,7 @@ fn holder_id(view: &LockView) -> Option<ClaimId> {
 }
 
 impl Quorum {
-    pub(super) async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
+    pub(crate) async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         let mut race = self.race(self.inspect_calls(query));
         let deadline = clock::now().plus(NODE_TIMEOUT * 4);
         let mut replies = Vec::new();
@@ -118,7 +118,7 @@ impl Quorum {
     }
 
     /// Returns `name` if a node reports that claim among the lock's waiters.
-    pub(super) fn find_in_queue(&self, node: usize, name: &Name, id: ClaimId) -> Call<Option<Name>> {
+    pub(crate) fn find_in_queue(&self, node: usize, name: &Name, id: ClaimId) -> Call<Option<Name>> {
         let query = Query::One(name.clone());
         let call = Call::with(&self.nodes[node], |node| async move {
             let view = node.inspect(&query).await.ok()?.items.pop()?;
@@ -128,7 +128,7 @@ impl Quorum {
         call.untimed()
     }
 
-    pub(super) fn inspect_calls(&self, query: &Query) -> Vec<Call<Result<Page<LockView>>>> {
+    pub(crate) fn inspect_calls(&self, query: &Query) -> Vec<Call<Result<Page<LockView>>>> {
         let call = |index: usize| {
             let mut query = query.clone();
             if let Query::Prefix { prefix, limit, .. } = &mut query
@@ -142,7 +142,7 @@ impl Quorum {
     }
 
     /// Returns the successful replies to an inspection, or an error if they are not a majority.
-    pub(super) fn require_majority<T>(&self, replies: Vec<(usize, Result<T>)>) -> Result<Vec<(usize, T)>> {
+    pub(crate) fn require_majority<T>(&self, replies: Vec<(usize, Result<T>)>) -> Result<Vec<(usize, T)>> {
         let missing = self.nodes.iter().filter(|node| replies.iter().all(|(index, _)| *index != node.index));
         let mut failures: Vec<_> = missing.map(|node| (node.location(), node.reason().brief())).collect();
         let mut pages = Vec::new();

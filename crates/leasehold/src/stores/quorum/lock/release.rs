@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::{Attempt, EXPIRY_MARGIN, attempt_id};
-use super::node::{Node, timed_out};
-use super::outcomes::grouped;
-use super::race::{Call, Race};
-use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use crate::clock::task::{locked, spawn_on};
 use crate::clock::{self, Instant};
+use crate::stores::quorum::client::node::{Node, timed_out};
+use crate::stores::quorum::client::outcomes::grouped;
+use crate::stores::quorum::client::race::{Call, Race};
+use crate::stores::quorum::state::attempt::{Attempt, EXPIRY_MARGIN, attempt_id};
+use crate::stores::quorum::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use crate::types::{Binding, Claim, ClaimId, Error, Held, Released, Result};
 
 /// Extra time to wait for releases on slower nodes, on top of the time the majority took, so that a process
 /// that exits right away leaves nothing behind.
-pub(super) const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
+pub(crate) const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 /// How long a release is retried if the claim's TTL is unknown.
 const UNKNOWN_LEASE: Duration = Duration::from_secs(60);
 
 impl Quorum {
-    pub(super) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
+    pub(crate) async fn release(self: &Arc<Self>, held: &Held) -> Result<Released> {
         let is_unsent = locked(&self.unsent).remove(&held.id);
         if is_unsent && held.token.is_none() && !self.claims.contains(held.id) {
             return Ok(Released::NotHeld);
@@ -81,7 +81,7 @@ impl Quorum {
     }
 
     /// Sends the releases that wait for a node's reply or return, and gives the nodes one timeout to answer.
-    pub(super) async fn flush_releases(&self) {
+    pub(crate) async fn flush_releases(&self) {
         let mut calls: Vec<_> =
             self.postponed.take().filter_map(|(attempt, index)| self.overtake(&attempt, index)).collect();
         for node in self.nodes.iter().filter(|node| node.backlog() > 0) {
@@ -122,7 +122,7 @@ impl Quorum {
     }
 
     /// Ends an attempt and returns its releases, which continue in the background if dropped.
-    pub(super) fn abandon(self: &Arc<Self>, claim: &Claim, attempt: &Arc<Attempt>) -> Race<Result<Released>> {
+    pub(crate) fn abandon(self: &Arc<Self>, claim: &Claim, attempt: &Arc<Attempt>) -> Race<Result<Released>> {
         self.claims.end_attempt(claim.id, attempt);
         attempt.list_in(&self.leftovers);
         let until = clock::now().plus(claim.ttl).plus(EXPIRY_MARGIN);
@@ -163,7 +163,7 @@ impl Quorum {
 }
 
 /// Releases a claim that no attempt tracks. It waits for a node that is away, and one that refuses is asked until `until`.
-pub(super) fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Released>> {
+pub(crate) fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Released>> {
     Call::with(node, |node| async move {
         let reply = if node.is_in_service() {
             node.release(&held).await

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 /// Lists each outcome once, after the locations of the nodes that had it.
-pub(super) fn grouped<'a>(outcomes: impl IntoIterator<Item = (&'a Arc<str>, String)>) -> String {
+pub(crate) fn grouped<'a>(outcomes: impl IntoIterator<Item = (&'a Arc<str>, String)>) -> String {
     let mut groups: Vec<(Vec<&str>, String)> = Vec::new();
     for (node, outcome) in outcomes {
         match groups.iter_mut().find(|(_, other)| *other == outcome) {

@@ -9,22 +9,22 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::leftovers::{Leftovers, Listing};
-use super::node::Node;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::lease::valid_until;
 use crate::store::ledger::{ClaimState, Standing};
+use crate::stores::quorum::client::leftovers::{Leftovers, Listing};
+use crate::stores::quorum::client::node::Node;
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Released, Result, Withdrawal,
 };
 
 /// How much later than calculated a lease may expire on a node, because requests take time to arrive.
-pub(super) const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+pub(crate) const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 
 /// The id that the nodes see for attempt `number` of a claim. Attempt 0 uses the claim's id.
-pub(super) fn attempt_id(id: ClaimId, number: u64) -> ClaimId {
+pub(crate) fn attempt_id(id: ClaimId, number: u64) -> ClaimId {
     let mut bytes = *id.as_bytes();
     for (byte, change) in bytes[8..].iter_mut().zip(number.to_be_bytes()) {
         *byte ^= change;
@@ -73,7 +73,7 @@ struct Legs {
 
 /// How an attempt is submitted to a node.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Request {
+pub(crate) enum Request {
     /// Propose this token, without queueing.
     Propose(FencingToken),
     /// Propose this token, and queue if the lock is busy.
@@ -84,21 +84,21 @@ pub(super) enum Request {
 
 /// One attempt to acquire a lock, and the resulting hold.
 #[derive(Debug)]
-pub(super) struct Attempt {
+pub(crate) struct Attempt {
     /// The claim as the nodes see it.
-    pub(super) claim: Claim,
-    pub(super) number: u64,
+    pub(crate) claim: Claim,
+    pub(crate) number: u64,
     legs: Mutex<Legs>,
     settled: Notify,
     listing: Listing,
 }
 
 impl Attempt {
-    pub(super) fn first(claim: &Claim, nodes: usize) -> Arc<Self> {
+    pub(crate) fn first(claim: &Claim, nodes: usize) -> Arc<Self> {
         Self::new(claim, 0, nodes)
     }
 
-    pub(super) fn another(claim: &Claim, nodes: usize) -> Arc<Self> {
+    pub(crate) fn another(claim: &Claim, nodes: usize) -> Arc<Self> {
         host::reached(Branch::NewAttempt);
         let random = *clock::claim_id().as_bytes().last_chunk().expect("16 bytes");
         Self::new(claim, u64::from_be_bytes(random).max(1), nodes)
@@ -124,24 +124,24 @@ impl Attempt {
     }
 
     /// The nodes that may have a grant or queue entry for this attempt, now or once a request arrives.
-    pub(super) fn involved(&self) -> Vec<usize> {
+    pub(crate) fn involved(&self) -> Vec<usize> {
         self.nodes_where(|leg| !leg.state.is_clear())
     }
 
     /// Whether a majority is known not to have it, and the releases for the other nodes are in their backlogs.
-    pub(super) fn is_released(&self) -> bool {
+    pub(crate) fn is_released(&self) -> bool {
         let legs = &self.legs().by_node;
         let deferred = legs.iter().filter(|leg| leg.is_deferred).count();
         legs.iter().all(|leg| leg.state.is_clear()) && deferred * 2 < legs.len()
     }
 
     /// The nodes that are known to have no grant that could be renewed.
-    pub(super) fn lacking(&self) -> Vec<usize> {
+    pub(crate) fn lacking(&self) -> Vec<usize> {
         self.nodes_where(|leg| leg.token().is_none() && !leg.state.is_suspect())
     }
 
     /// The nodes with nothing to renew, and no request in flight.
-    pub(super) fn to_top_up(&self) -> Vec<usize> {
+    pub(crate) fn to_top_up(&self) -> Vec<usize> {
         let handed_over = self.handed_over();
         self.nodes_where(|leg| {
             let has_missed_a_raise = leg.token().is_some() && leg.token() < handed_over;
@@ -152,39 +152,39 @@ impl Attempt {
     }
 
     /// The nodes whose reply to the latest request named another holder.
-    pub(super) fn refused(&self) -> Vec<usize> {
+    pub(crate) fn refused(&self) -> Vec<usize> {
         self.nodes_where(|leg| leg.by_other && leg.is_final() && leg.token().is_none())
     }
 
     /// The number of nodes that reported another holder. Excludes `involved`, whose release replies count
     /// instead.
-    pub(super) fn busy_count(&self, involved: &[usize]) -> usize {
+    pub(crate) fn busy_count(&self, involved: &[usize]) -> usize {
         self.nodes_where(|leg| leg.by_other).iter().filter(|index| !involved.contains(index)).count()
     }
 
     /// Lists the attempt as a leftover for as long as the claim table or a release refers to it.
-    pub(super) fn list_in(&self, leftovers: &Leftovers) {
+    pub(crate) fn list_in(&self, leftovers: &Leftovers) {
         self.listing.get_or_init(|| leftovers.add(&self.claim));
     }
 
     /// Sends nothing from now on but releases, and returns the nodes that need one.
-    pub(super) fn end(&self) -> Vec<usize> {
+    pub(crate) fn end(&self) -> Vec<usize> {
         self.legs().has_ended = true;
         // A repeated release must not count a node that may still have the lock as free.
         self.nodes_where(|leg| !leg.state.is_clear() || leg.is_deferred)
     }
 
-    pub(super) fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.legs().has_ended
     }
 
     /// Records that a node is sent a release that this attempt does not track.
-    pub(super) fn retire_at(&self, index: usize) {
+    pub(crate) fn retire_at(&self, index: usize) {
         self.legs().by_node[index].state.retire();
     }
 
     /// A release that may overtake the request in flight to a node, unless that node is known to have nothing.
-    pub(super) fn overtaking_release(&self, index: usize) -> Option<Held> {
+    pub(crate) fn overtaking_release(&self, index: usize) -> Option<Held> {
         let state = &mut self.legs().by_node[index].state;
         let held = state.to_release(&self.claim)?;
         state.retire();
@@ -192,28 +192,28 @@ impl Attempt {
     }
 
     /// Whether every node may be sent the attempt again.
-    pub(super) fn is_resumable(&self) -> bool {
+    pub(crate) fn is_resumable(&self) -> bool {
         let legs = self.legs();
         !legs.has_ended && legs.by_node.iter().all(|leg| leg.state.is_live())
     }
 
     /// Whether nothing with this attempt's id is on a node or on its way there.
-    pub(super) fn is_blank(&self) -> bool {
+    pub(crate) fn is_blank(&self) -> bool {
         self.legs().by_node.iter().all(|leg| leg.state.is_blank())
     }
 
     /// Whether no acquire request is in flight, so that no release has to wait for one.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         !self.legs().by_node.iter().any(|leg| leg.state.is_in_flight())
     }
 
     /// Whether an acquire request to the node is in flight.
-    pub(super) fn is_in_flight(&self, index: usize) -> bool {
+    pub(crate) fn is_in_flight(&self, index: usize) -> bool {
         self.legs().by_node[index].state.is_in_flight()
     }
 
     /// The renewal to send to a node, if it has a final grant that is not being released. Records the requested expiry.
-    pub(super) fn renewable(&self, index: usize, held: &Held) -> Option<Held> {
+    pub(crate) fn renewable(&self, index: usize, held: &Held) -> Option<Held> {
         let mut legs = self.legs();
         let (has_ended, handed_over, leg) = (legs.has_ended, legs.handed_over, &mut legs.by_node[index]);
         let counts = handed_over.is_none() || handed_over == leg.token();
@@ -223,49 +223,49 @@ impl Attempt {
     }
 
     /// Whether a node has granted the attempt with a different token.
-    pub(super) fn has_token_other_than(&self, token: FencingToken) -> bool {
+    pub(crate) fn has_token_other_than(&self, token: FencingToken) -> bool {
         self.legs().by_node.iter().any(|leg| leg.token().is_some_and(|other| other != token))
     }
 
     /// Whether a later request may have replaced this token on a node.
-    pub(super) fn may_have_raised(&self, index: usize, token: Option<FencingToken>) -> bool {
+    pub(crate) fn may_have_raised(&self, index: usize, token: Option<FencingToken>) -> bool {
         let leg = self.legs().by_node[index];
         leg.token().is_some() && (leg.token() != token || !leg.is_final())
     }
 
-    pub(super) fn record_hand_over(&self, token: FencingToken) {
+    pub(crate) fn record_hand_over(&self, token: FencingToken) {
         self.legs().handed_over = Some(token);
     }
 
     /// The number of nodes whose token will never be that of its handle.
-    pub(super) fn hidden_from_handle(&self) -> usize {
+    pub(crate) fn hidden_from_handle(&self) -> usize {
         let Some(token) = self.handed_over() else { return 0 };
         self.nodes_where(|leg| leg.is_final() && leg.token() > Some(token)).len()
     }
 
-    pub(super) fn handed_over(&self) -> Option<FencingToken> {
+    pub(crate) fn handed_over(&self) -> Option<FencingToken> {
         self.legs().handed_over
     }
 
-    pub(super) fn record_loss(&self, index: usize, token: Option<FencingToken>) {
+    pub(crate) fn record_loss(&self, index: usize, token: Option<FencingToken>) {
         self.legs().by_node[index].state.lost(token);
     }
 
     /// Whether the lease that a node has confirmed is over. Another claim may then have been granted that node.
-    pub(super) fn has_lapsed(&self, index: usize) -> bool {
+    pub(crate) fn has_lapsed(&self, index: usize) -> bool {
         self.legs().by_node[index].valid_until.is_none_or(|end| end <= clock::now())
     }
 
-    pub(super) fn record_lease(&self, index: usize, sent: Instant, ttl: Duration) {
+    pub(crate) fn record_lease(&self, index: usize, sent: Instant, ttl: Duration) {
         self.legs().by_node[index].valid_until = Some(valid_until(sent, ttl));
     }
 
-    pub(super) fn record_hand_off(&self, index: usize, grant: &Grant) {
+    pub(crate) fn record_hand_off(&self, index: usize, grant: &Grant) {
         self.legs().by_node[index].state.handed_off(grant);
     }
 
     /// Waits until no acquire request to the node is in flight.
-    pub(super) async fn wait_until_settled(&self, index: usize) {
+    pub(crate) async fn wait_until_settled(&self, index: usize) {
         loop {
             let settled = self.settled.notified();
             tokio::pin!(settled);
@@ -279,7 +279,7 @@ impl Attempt {
 
     /// Submits the attempt to one node, after the reply to any earlier request. If there is none, the request
     /// counts as in flight even before the future is polled.
-    pub(super) fn submit(
+    pub(crate) fn submit(
         self: &Arc<Self>,
         node: &Arc<Node>,
         request: Request,
@@ -325,7 +325,7 @@ impl Attempt {
     }
 
     /// Leaves a node's queue, unless the attempt has been handed that node. Returns `None` if it must be released.
-    pub(super) async fn withdraw(self: Arc<Self>, node: Arc<Node>) -> Option<Withdrawal> {
+    pub(crate) async fn withdraw(self: Arc<Self>, node: Arc<Node>) -> Option<Withdrawal> {
         let held = {
             let state = &mut self.legs().by_node[node.index].state;
             let held =
@@ -345,7 +345,7 @@ impl Attempt {
     /// Releases an attempt that has ended on one node, once no acquire request to it is in flight. If that
     /// fails, or the node is set aside and `force` is false, the release is retried until `until` or the end of
     /// an extended lease.
-    pub(super) async fn release(&self, node: &Arc<Node>, until: Instant, force: bool) -> Result<Released> {
+    pub(crate) async fn release(&self, node: &Arc<Node>, until: Instant, force: bool) -> Result<Released> {
         self.wait_until_settled(node.index).await;
         let (held, Leg { kept_until, is_deferred, .. }) = {
             let mut legs = self.legs();

@@ -14,7 +14,7 @@ const MIN_REPLIES: u32 = 5;
 const MIN_SPAN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct Pace(Mutex<Vec<Timing>>);
+pub(crate) struct Pace(Mutex<Vec<Timing>>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Timing {
@@ -25,12 +25,12 @@ struct Timing {
 }
 
 impl Pace {
-    pub(super) fn new(nodes: usize) -> Self {
+    pub(crate) fn new(nodes: usize) -> Self {
         Self(Mutex::new(vec![Timing::default(); nodes]))
     }
 
     /// Records a node's reply to a request that takes one round trip. Only nodes that are up can be part of the majority.
-    pub(super) fn record(&self, node: usize, sent: Instant, now: Instant, is_up: impl Fn(usize) -> bool) {
+    pub(crate) fn record(&self, node: usize, sent: Instant, now: Instant, is_up: impl Fn(usize) -> bool) {
         let (mut all, took) = (locked(&self.0), now.since(sent));
         all[node].round_trip = Some(took);
         let is_much_faster = |other: Duration| took > other * LAG_FACTOR && took > other + MIN_LAG;
@@ -46,13 +46,13 @@ impl Pace {
         timing.streak = (is_late != timing.lags).then_some((replies, since));
     }
 
-    pub(super) fn lagging(&self) -> Vec<usize> {
+    pub(crate) fn lagging(&self) -> Vec<usize> {
         let all = locked(&self.0);
         (0..all.len()).filter(|node| all[*node].lags).collect()
     }
 
     /// The node's latest round trip, or else the longest of any.
-    pub(super) fn round_trip(&self, node: usize) -> Duration {
+    pub(crate) fn round_trip(&self, node: usize) -> Duration {
         let all = locked(&self.0);
         all[node].round_trip.or_else(|| all.iter().filter_map(|it| it.round_trip).max()).unwrap_or_default()
     }

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::{Attempt, attempt_id};
-use super::node::Node;
-use super::outcomes::grouped;
-use super::race::{Call, Race};
-use super::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
-use super::tally::nth_largest;
 use super::top_up::TopUp;
 use crate::clock::{self, Instant};
 use crate::store::drift;
 use crate::store::lease::capped_timeout;
+use crate::stores::quorum::client::node::Node;
+use crate::stores::quorum::client::outcomes::grouped;
+use crate::stores::quorum::client::race::{Call, Race};
+use crate::stores::quorum::state::attempt::{Attempt, attempt_id};
+use crate::stores::quorum::state::tally::nth_largest;
+use crate::stores::quorum::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
 use crate::types::{Binding, Claim, Error, FencingToken, Held, Renewal, Result, Stage};
 
 /// The replies for one lock in a batch of renewals.
@@ -149,7 +149,7 @@ async fn renew_once_granted(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Re
 }
 
 /// Renews a lock on one node, and returns its token there.
-pub(super) async fn confirm_at(node: Arc<Node>, attempt: Arc<Attempt>, held: Held) -> Result<FencingToken> {
+pub(crate) async fn confirm_at(node: Arc<Node>, attempt: Arc<Attempt>, held: Held) -> Result<FencingToken> {
     let missing = || Error::unknown("the node does not have the lock");
     attempt.wait_until_settled(node.index).await;
     let lock = Lock { at: 0, attempt: Some(attempt), held };
@@ -162,7 +162,7 @@ pub(super) async fn confirm_at(node: Arc<Node>, attempt: Arc<Attempt>, held: Hel
 }
 
 impl Quorum {
-    pub(super) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
+    pub(crate) async fn renew(self: &Arc<Self>, held: &[Held]) -> Vec<Result<Renewal>> {
         let started = clock::now();
         let mut items: Vec<RenewalTally> = held.iter().map(|held| self.renewal(held)).collect();
         let asked = self.targets();

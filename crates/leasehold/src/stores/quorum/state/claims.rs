@@ -30,12 +30,12 @@ enum Phase {
 
 /// Where a claim waits.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
-    pub(super) node: usize,
+pub(crate) struct Place {
+    pub(crate) node: usize,
     /// That node's ticket.
-    pub(super) ticket: Box<Ticket>,
+    pub(crate) ticket: Box<Ticket>,
     /// When to resubmit the claim if no hand-off has come.
-    pub(super) check_at: Instant,
+    pub(crate) check_at: Instant,
 }
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ struct Entry {
 
 /// What an attempt has achieved in earlier calls.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Progress {
+pub(crate) enum Progress {
     None,
     Holds(FencingToken),
     QueuedAt(usize),
@@ -58,16 +58,16 @@ pub(super) enum Progress {
 
 /// The state from which a call to `acquire` starts.
 #[derive(Debug)]
-pub(super) struct Start {
-    pub(super) attempt: Arc<Attempt>,
-    pub(super) progress: Progress,
+pub(crate) struct Start {
+    pub(crate) attempt: Arc<Attempt>,
+    pub(crate) progress: Progress,
     /// An earlier attempt that the caller must release.
-    pub(super) replaced: Option<Arc<Attempt>>,
+    pub(crate) replaced: Option<Arc<Attempt>>,
 }
 
 /// All claims that are being submitted, held, queued or being released.
 #[derive(Debug, Default)]
-pub(super) struct ClaimTable(Mutex<Entries>);
+pub(crate) struct ClaimTable(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
@@ -91,16 +91,16 @@ impl ClaimTable {
         locked(&self.0)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.entries().by_claim.len()
     }
 
-    pub(super) fn contains(&self, id: ClaimId) -> bool {
+    pub(crate) fn contains(&self, id: ClaimId) -> bool {
         self.entries().by_claim.contains_key(&id)
     }
 
     /// Resumes the claim's current attempt if it is still usable, and starts a new one otherwise.
-    pub(super) fn begin(&self, claim: &Claim, nodes: usize, now: Instant) -> Start {
+    pub(crate) fn begin(&self, claim: &Claim, nodes: usize, now: Instant) -> Start {
         let mut entries = self.entries();
         entries.by_claim.sweep(|all| all.retain(|_, entry| entry.expires > now));
         let expires = now.plus(claim.ttl).plus(RETENTION);
@@ -124,7 +124,7 @@ impl ClaimTable {
     }
 
     /// Replaces the current attempt, which the caller must release, with a new one.
-    pub(super) fn begin_again(&self, claim: &Claim, nodes: usize) -> Arc<Attempt> {
+    pub(crate) fn begin_again(&self, claim: &Claim, nodes: usize) -> Arc<Attempt> {
         let next = Attempt::another(claim, nodes);
         let expires = clock::now().plus(claim.ttl).plus(RETENTION);
         self.entries().open(claim.id, next.clone(), expires);
@@ -132,7 +132,7 @@ impl ClaimTable {
     }
 
     /// Returns `false` if the attempt was released in the meantime.
-    pub(super) fn mark_held(
+    pub(crate) fn mark_held(
         &self,
         id: ClaimId,
         attempt: &Arc<Attempt>,
@@ -143,7 +143,7 @@ impl ClaimTable {
     }
 
     /// Returns `false` if the attempt was released in the meantime.
-    pub(super) fn mark_queued(&self, id: ClaimId, attempt: &Arc<Attempt>, place: Place) -> bool {
+    pub(crate) fn mark_queued(&self, id: ClaimId, attempt: &Arc<Attempt>, place: Place) -> bool {
         self.advance(id, attempt, Phase::Queued(place), clock::now().plus(QUEUED_RETENTION))
     }
 
@@ -158,7 +158,7 @@ impl ClaimTable {
     }
 
     /// The attempt and place of a queued claim. Extends the entry's retention.
-    pub(super) fn queued(&self, id: ClaimId) -> Option<(Arc<Attempt>, Place)> {
+    pub(crate) fn queued(&self, id: ClaimId) -> Option<(Arc<Attempt>, Place)> {
         let mut entries = self.entries();
         let entry = entries.by_claim.get_mut(&id)?;
         let Phase::Queued(place) = &entry.phase else { return None };
@@ -167,7 +167,7 @@ impl ClaimTable {
     }
 
     /// Records a hand-off by `node`, if the attempt is still queued.
-    pub(super) fn mark_handed_off(&self, id: ClaimId, attempt: &Arc<Attempt>, node: usize, grant: &Grant) {
+    pub(crate) fn mark_handed_off(&self, id: ClaimId, attempt: &Arc<Attempt>, node: usize, grant: &Grant) {
         let mut entries = self.entries();
         let Some(entry) = entries.entry(id, attempt) else { return };
         if matches!(entry.phase, Phase::Queued(..)) {
@@ -177,7 +177,7 @@ impl ClaimTable {
     }
 
     /// The attempt of a claim that has been handed a node, and has not asked the others yet.
-    pub(super) fn handed_off(&self, id: ClaimId) -> Option<Arc<Attempt>> {
+    pub(crate) fn handed_off(&self, id: ClaimId) -> Option<Arc<Attempt>> {
         match self.entries().by_claim.get(&id)? {
             Entry { attempt, phase: Phase::HandedOff, .. } => Some(attempt.clone()),
             _ => None,
@@ -185,7 +185,7 @@ impl ClaimTable {
     }
 
     /// If the hold is valid, calls `work` with the table locked, which excludes a concurrent release.
-    pub(super) fn while_valid<T>(
+    pub(crate) fn while_valid<T>(
         &self,
         id: ClaimId,
         attempt: &Arc<Attempt>,
@@ -199,7 +199,7 @@ impl ClaimTable {
     }
 
     /// The attempt and token of a claim that holds its lock through this store.
-    pub(super) fn held(&self, id: ClaimId) -> Option<(Arc<Attempt>, FencingToken)> {
+    pub(crate) fn held(&self, id: ClaimId) -> Option<(Arc<Attempt>, FencingToken)> {
         match self.entries().by_claim.get(&id)? {
             Entry { attempt, phase: Phase::Held(token, _), .. } => Some((attempt.clone(), *token)),
             _ => None,
@@ -208,7 +208,7 @@ impl ClaimTable {
 
     /// Records a renewal. If the hold is still valid, calls `while_valid` with the table locked, which
     /// excludes a concurrent release.
-    pub(super) fn renewed(
+    pub(crate) fn renewed(
         &self,
         id: ClaimId,
         attempt: &Arc<Attempt>,
@@ -227,14 +227,14 @@ impl ClaimTable {
     }
 
     /// Ends a claim, if `attempt` is still its current one.
-    pub(super) fn end_attempt(&self, id: ClaimId, attempt: &Arc<Attempt>) {
+    pub(crate) fn end_attempt(&self, id: ClaimId, attempt: &Arc<Attempt>) {
         if let Some(entry) = self.entries().entry(id, attempt) {
             entry.phase = Phase::Ended;
         }
     }
 
     /// Ends a claim and returns its attempt, or `None` if it is unknown.
-    pub(super) fn end(&self, id: ClaimId) -> Option<Arc<Attempt>> {
+    pub(crate) fn end(&self, id: ClaimId) -> Option<Arc<Attempt>> {
         let mut entries = self.entries();
         let entry = entries.by_claim.get_mut(&id)?;
         entry.phase = Phase::Ended;
@@ -243,7 +243,7 @@ impl ClaimTable {
 
     /// Removes a claim that has ended and been released. An unknown claim starts with its own id, so the first
     /// attempt must have left nothing in flight. A release that failed must find its attempt again.
-    pub(super) fn forget(&self, id: ClaimId) {
+    pub(crate) fn forget(&self, id: ClaimId) {
         let mut entries = self.entries();
         if let Some(Entry { attempt, first, phase: Phase::Ended, .. }) = entries.by_claim.get(&id)
             && first.is_blank()

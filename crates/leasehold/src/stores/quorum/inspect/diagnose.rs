@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::node::{Node, OPEN_TIMEOUT};
-use super::race::{Call, Race};
-use super::state::{MIN_NODES, Quorum};
 use crate::clock;
+use crate::stores::quorum::client::node::{Node, OPEN_TIMEOUT};
+use crate::stores::quorum::client::race::{Call, Race};
+use crate::stores::quorum::state::{MIN_NODES, Quorum};
 use crate::types::{Check, Finding, Result, Severity};
 
 /// How long to wait for a node that is set aside. One in service may just be distant, and gets as long as to open.
@@ -14,7 +14,7 @@ const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Quorum {
     /// Diagnoses the quorum and each of its nodes.
-    pub(super) async fn diagnose(self: &Arc<Self>) -> Vec<Finding> {
+    pub(crate) async fn diagnose(self: &Arc<Self>) -> Vec<Finding> {
         let calls = self
             .nodes
             .iter()

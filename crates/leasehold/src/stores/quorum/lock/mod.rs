@@ -1,0 +1,9 @@
+//! Acquires, awaits, releases and revokes a lock on a majority of the nodes.
+
+mod acquire;
+mod admission;
+mod decision;
+mod release;
+mod revoke;
+mod voting;
+mod waiting;
