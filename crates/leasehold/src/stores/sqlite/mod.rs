@@ -2,32 +2,13 @@
 //!
 //! `docs/reference/stores/sqlite.md` describes its guarantees.
 
-mod backlog;
-mod barrier;
-mod boot;
-mod cleanup;
 mod config;
-mod connection;
-mod diagnose;
 mod error;
 mod files;
-mod gate;
-mod group;
-mod holders;
-mod list;
-mod liveness;
-mod monitor;
-mod open;
-mod pairing;
-mod per_process;
+mod fork;
+mod inspect;
 mod platform;
-mod registry;
-mod reopen;
-mod rows;
-mod schedule;
-mod schema;
-mod transaction;
-mod waiting;
+mod state;
 mod worker;
 
 use std::fs::File;
@@ -45,13 +26,14 @@ use crate::types::{
     Acquired, Claim, Error, Fencing, Finding, Guarantees, Held, LockView, Page, Persistence, Query, Released,
     Renewal, Result, Revoked, Ticket, Withdrawal,
 };
-use backlog::Lane;
-pub use barrier::{Suspended, suspend_for_fork};
 pub(crate) use config::home;
 pub use config::{Options, default_path};
-use connection::{Database, IfMissing};
-use waiting::Waiters;
+pub use fork::barrier::{Suspended, suspend_for_fork};
+use inspect::{diagnose, list};
+use state::waiting::{self, Waiters};
 use worker::Worker;
+use worker::backlog::Lane;
+use worker::connection::{Database, IfMissing};
 #[doc(hidden)]
 pub use worker::wait_until_closed;
 

@@ -6,21 +6,21 @@ use std::time::Duration;
 use rusqlite::{Connection, OptionalExtension, Params, Row};
 
 use super::boot::{Boot, micros};
-use super::error::failure;
-use super::liveness::{Liveness, LivenessId};
 use crate::clock;
 use crate::store::alive_for;
 use crate::stores::engine::Hold;
+use crate::stores::sqlite::error::failure;
+use crate::stores::sqlite::files::liveness::{Liveness, LivenessId};
 use crate::types::{ClaimId, FencingToken, Mode, Name, Record, Result, Waiter};
 
 /// The boot id of a note, which expires by the wall clock so that it survives a reboot.
-pub(super) const BY_WALL_CLOCK: [u8; 16] = [0; 16];
+pub(crate) const BY_WALL_CLOCK: [u8; 16] = [0; 16];
 
 /// The claim of a row of `locks` that stands for a group of readers or permit holders.
-pub(super) const GROUP: ClaimId = ClaimId::from_bytes(*b"leasehold:group1");
+pub(crate) const GROUP: ClaimId = ClaimId::from_bytes(*b"leasehold:group1");
 
 /// The columns that [`LockRow::read`] expects.
-pub(super) const LOCK_COLUMNS: &str =
+pub(crate) const LOCK_COLUMNS: &str =
     "name, token, claim, boot, expires, lifeline, granted, record, line, spare, began, permits";
 
 /// A query for [`QueueRow::read`].
@@ -41,7 +41,7 @@ const WAITERS_OF_OWNER: &str = select_waiters!(
        ORDER BY +q.name, q.seq"#
 );
 
-pub(super) fn query_one<T>(
+pub(crate) fn query_one<T>(
     connection: &Connection,
     sql: &str,
     values: impl Params,
@@ -51,7 +51,7 @@ pub(super) fn query_one<T>(
     statement.and_then(|mut it| it.query_row(values, read).optional()).map_err(|e| failure("read", e))
 }
 
-pub(super) fn query_all<T>(
+pub(crate) fn query_all<T>(
     connection: &Connection,
     sql: &str,
     values: impl Params,
@@ -62,57 +62,57 @@ pub(super) fn query_all<T>(
 }
 
 /// Returns the number of rows changed.
-pub(super) fn write(connection: &Connection, sql: &str, values: impl Params) -> Result<usize> {
+pub(crate) fn write(connection: &Connection, sql: &str, values: impl Params) -> Result<usize> {
     let statement = connection.prepare_cached(sql);
     statement.and_then(|mut it| it.execute(values)).map_err(|e| failure("write to", e))
 }
 
 /// A missing or unknown mode is exclusive.
-pub(super) fn read_mode(row: &Row<'_>, column: usize) -> rusqlite::Result<Mode> {
+pub(crate) fn read_mode(row: &Row<'_>, column: usize) -> rusqlite::Result<Mode> {
     Ok(row.get_ref(column)?.as_str_or_null()?.and_then(Mode::decode).unwrap_or_default())
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct LiveHold {
-    pub(super) hold: Hold,
+pub(crate) struct LiveHold {
+    pub(crate) hold: Hold,
     /// The process that it is bound to.
-    pub(super) process: Option<LivenessId>,
+    pub(crate) process: Option<LivenessId>,
 }
 
 #[derive(Debug)]
-pub(super) struct LockRow {
-    pub(super) name: Vec<u8>,
-    pub(super) last_token: FencingToken,
-    pub(super) may_have_waiters: bool,
+pub(crate) struct LockRow {
+    pub(crate) name: Vec<u8>,
+    pub(crate) last_token: FencingToken,
+    pub(crate) may_have_waiters: bool,
     /// May have expired, or belong to a dead process.
-    pub(super) hold: Option<HoldRow>,
+    pub(crate) hold: Option<HoldRow>,
 }
 
 /// The holder's columns, which `schema` describes.
 #[derive(Debug)]
-pub(super) struct HoldRow {
-    pub(super) claim: ClaimId,
+pub(crate) struct HoldRow {
+    pub(crate) claim: ClaimId,
     /// The first token of the grant.
-    pub(super) token: FencingToken,
-    pub(super) boot: Vec<u8>,
-    pub(super) expires: i64,
+    pub(crate) token: FencingToken,
+    pub(crate) boot: Vec<u8>,
+    pub(crate) expires: i64,
     /// The early 0.1.0 does not write this, so it can be missing or left over from an earlier grant.
-    pub(super) began: Option<i64>,
-    pub(super) process: Option<LivenessId>,
-    pub(super) granted: i64,
+    pub(crate) began: Option<i64>,
+    pub(crate) process: Option<LivenessId>,
+    pub(crate) granted: i64,
     /// Valid only for a group.
-    pub(super) permits: u32,
+    pub(crate) permits: u32,
     record: Arc<str>,
 }
 
 impl LockRow {
-    pub(super) fn find(connection: &Connection, name: &Name) -> Result<Option<Self>> {
+    pub(crate) fn find(connection: &Connection, name: &Name) -> Result<Option<Self>> {
         static SQL: LazyLock<String> =
             LazyLock::new(|| format!("SELECT {LOCK_COLUMNS} FROM locks WHERE name = ?1"));
         query_one(connection, &SQL, [name.as_bytes()], Self::read)
     }
 
-    pub(super) fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
+    pub(crate) fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
         let token = row.get::<_, i64>(1)?.cast_unsigned();
         let hold = match row.get(2)? {
             None => None,
@@ -136,13 +136,13 @@ impl LockRow {
         })
     }
 
-    pub(super) fn has_group(&self) -> bool {
+    pub(crate) fn has_group(&self) -> bool {
         self.hold.as_ref().is_some_and(HoldRow::is_group)
     }
 }
 
 impl HoldRow {
-    pub(super) fn is_group(&self) -> bool {
+    pub(crate) fn is_group(&self) -> bool {
         self.claim == GROUP
     }
 
@@ -150,7 +150,7 @@ impl HoldRow {
     ///
     /// LXC and systemd-nspawn give each container its own boot id, so a running process shares our clock
     /// whatever its id. Any other hold from another boot can only be judged by the wall clock.
-    pub(super) fn is_live(
+    pub(crate) fn is_live(
         &self,
         boot: &Boot,
         now: i64,
@@ -168,7 +168,7 @@ impl HoldRow {
     }
 
     /// Converts `now` to the clock that `expires` refers to.
-    pub(super) fn own_time(&self, boot: &Boot, now: i64) -> i64 {
+    pub(crate) fn own_time(&self, boot: &Boot, now: i64) -> i64 {
         if self.boot == boot.id() {
             return now;
         }
@@ -186,7 +186,7 @@ impl HoldRow {
         Duration::from_micros(u64::try_from(left).unwrap_or(0))
     }
 
-    pub(super) fn to_hold(&self, boot: &Boot, now: i64) -> Hold {
+    pub(crate) fn to_hold(&self, boot: &Boot, now: i64) -> Hold {
         Hold {
             claim: self.claim,
             mode: Mode::Exclusive,
@@ -199,27 +199,27 @@ impl HoldRow {
 }
 
 #[derive(Debug)]
-pub(super) struct QueueRow {
-    pub(super) seq: i64,
-    pub(super) claim: ClaimId,
-    pub(super) mode: Mode,
-    pub(super) process: LivenessId,
-    pub(super) bound: bool,
-    pub(super) ttl: Duration,
-    pub(super) tokens: u32,
+pub(crate) struct QueueRow {
+    pub(crate) seq: i64,
+    pub(crate) claim: ClaimId,
+    pub(crate) mode: Mode,
+    pub(crate) process: LivenessId,
+    pub(crate) bound: bool,
+    pub(crate) ttl: Duration,
+    pub(crate) tokens: u32,
     since: i64,
-    pub(super) record: Arc<str>,
+    pub(crate) record: Arc<str>,
     /// The boot and time of its process's last refresh.
     refreshed: Option<(Vec<u8>, i64)>,
 }
 
 impl QueueRow {
-    pub(super) fn all(connection: &Connection, name: &Name) -> Result<Vec<Self>> {
+    pub(crate) fn all(connection: &Connection, name: &Name) -> Result<Vec<Self>> {
         query_all(connection, select_waiters!("q.name = ?1 ORDER BY q.seq"), [name.as_bytes()], Self::read)
     }
 
     /// Reads the queue lazily: the head, which is usually enough, and then one page at a time.
-    pub(super) fn stream(connection: &Connection, name: &Name) -> impl Iterator<Item = Result<Self>> {
+    pub(crate) fn stream(connection: &Connection, name: &Name) -> impl Iterator<Item = Result<Self>> {
         const HEAD: &str = select_waiters!("q.name = ?1 AND q.seq > ?2 ORDER BY q.seq LIMIT 1");
         const PAGE: &str = select_waiters!("q.name = ?1 AND q.seq > ?2 ORDER BY q.seq LIMIT 64");
         let mut next = Some((HEAD, i64::MIN));
@@ -237,7 +237,7 @@ impl QueueRow {
     }
 
     /// The waiters whose record has `text` at its first `"owner":`, with the names of their locks.
-    pub(super) fn of_owner(connection: &Connection, text: &str) -> Result<Vec<(Vec<u8>, Self)>> {
+    pub(crate) fn of_owner(connection: &Connection, text: &str) -> Result<Vec<(Vec<u8>, Self)>> {
         query_all(connection, WAITERS_OF_OWNER, [text], |row| Ok((row.get(10)?, Self::read(row)?)))
     }
 
@@ -259,14 +259,14 @@ impl QueueRow {
     }
 
     /// Requires a recent refresh, so that a stopped process is not handed the lock again and again.
-    pub(super) fn is_alive(&self, boot: &Boot, now: i64, liveness: Liveness) -> bool {
+    pub(crate) fn is_alive(&self, boot: &Boot, now: i64, liveness: Liveness) -> bool {
         let Some((its_boot, refreshed)) = &self.refreshed else { return false };
         let may_run =
             if its_boot == boot.id() { liveness != Liveness::Dead } else { liveness == Liveness::Alive };
         may_run && refreshed.saturating_add(micros(alive_for(self.ttl))) > now
     }
 
-    pub(super) fn view(&self) -> Waiter {
+    pub(crate) fn view(&self) -> Waiter {
         Waiter::new(self.claim, u64::try_from(self.since).ok(), Record::decode(self.record.as_bytes()))
             .with_mode(self.mode)
     }
@@ -282,7 +282,7 @@ mod tests {
     fn waiters_of_an_owner_are_found_without_reading_the_others() {
         let directory = tempfile::tempdir().unwrap();
         let connection = Connection::open(directory.path().join("locks.db")).unwrap();
-        super::super::schema::prepare(&connection).unwrap();
+        crate::stores::sqlite::files::schema::prepare(&connection).unwrap();
         let fill = r#"
             WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 1000)
             INSERT INTO queue (name, claim, lifeline, bound, ttl, tokens, since, record)

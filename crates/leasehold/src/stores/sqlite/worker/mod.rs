@@ -1,5 +1,11 @@
 //! The thread that does a store's blocking work, so that no caller's executor waits for a disk or a lock.
 
+pub(super) mod backlog;
+pub(super) mod connection;
+mod monitor;
+mod reopen;
+mod schedule;
+
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -8,15 +14,16 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::backlog::{Backlog, Lane};
-use super::barrier::{self, Alert};
-use super::connection::{Database, IfMissing};
-use super::per_process::PerProcess;
-use super::schedule::Events;
-use super::{Options, open};
+use super::Options;
+use super::files::open;
+use super::fork::barrier::{self, Alert};
+use super::fork::per_process::PerProcess;
 use crate::clock::task::{catch_panic, locked};
 use crate::clock::{self, Instant};
 use crate::types::{Error, ErrorKind, Result, ULIMIT_ADVICE};
+use backlog::{Backlog, Lane};
+use connection::{Database, IfMissing};
+use schedule::Events;
 
 /// Requests per turn at the gate, which bounds how long other processes wait.
 const MAX_BATCH: usize = 32;

@@ -9,10 +9,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::files;
-use super::platform::{self, FileId};
 use crate::clock;
 use crate::clock::collections::HashMap;
+use crate::stores::sqlite::files;
+use crate::stores::sqlite::platform::{self, FileId};
 use crate::types::{Error, Result};
 
 const PIPE_SUFFIX: &str = ".bell";
@@ -21,7 +21,7 @@ const PIPE_SUFFIX: &str = ".bell";
 ///
 /// The inode prevents an unlocked copy, such as a restored backup, from being mistaken for a dead process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct LivenessId([u8; 24]);
+pub(crate) struct LivenessId([u8; 24]);
 
 impl LivenessId {
     fn new(random: [u8; 16], inode: u64) -> Self {
@@ -31,11 +31,11 @@ impl LivenessId {
         Self(id)
     }
 
-    pub(super) fn as_bytes(&self) -> &[u8; 24] {
+    pub(crate) fn as_bytes(&self) -> &[u8; 24] {
         &self.0
     }
 
-    pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
@@ -49,7 +49,7 @@ impl LivenessId {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Liveness {
+pub(crate) enum Liveness {
     /// The process and all children that inherited its file have exited.
     Dead,
     /// One of them is running on this kernel.
@@ -59,7 +59,7 @@ pub(super) enum Liveness {
 
 /// The directory of liveness files beside a database, including our own.
 #[derive(Debug)]
-pub(super) struct Processes {
+pub(crate) struct Processes {
     directory: PathBuf,
     id: LivenessId,
     own: Arc<File>,
@@ -69,7 +69,7 @@ pub(super) struct Processes {
 
 impl Processes {
     /// Creates our file. The gate must be held, or a cleanup could see the file before it is locked.
-    pub(super) fn create(database: &Path, found: &Metadata) -> Result<Self> {
+    pub(crate) fn create(database: &Path, found: &Metadata) -> Result<Self> {
         let directory = files::beside(database, "-live");
         files::private_directory(&directory, found)?;
         let random = *clock::claim_id().as_bytes();
@@ -86,16 +86,16 @@ impl Processes {
         Ok(Self { directory, id: LivenessId::new(random, inode), own: Arc::new(own), own_at_path })
     }
 
-    pub(super) fn id(&self) -> LivenessId {
+    pub(crate) fn id(&self) -> LivenessId {
         self.id
     }
 
-    pub(super) fn file(&self) -> Arc<File> {
+    pub(crate) fn file(&self) -> Arc<File> {
         self.own.clone()
     }
 
     /// Whether our file is still at its path. A snapshot has the same inode number, but another device.
-    pub(super) fn in_place(&self) -> bool {
+    pub(crate) fn in_place(&self) -> bool {
         platform::id_at(&self.path(self.id)).is_ok_and(|found| Some(found) == self.own_at_path)
     }
 
@@ -103,12 +103,12 @@ impl Processes {
         self.directory.join(id.file_name())
     }
 
-    pub(super) fn pipe_path(&self, id: LivenessId) -> PathBuf {
+    pub(crate) fn pipe_path(&self, id: LivenessId) -> PathBuf {
         files::beside(&self.path(id), PIPE_SUFFIX)
     }
 
     /// A file that is missing, unreadable or has another inode number proves nothing.
-    pub(super) fn liveness(&self, id: LivenessId) -> Liveness {
+    pub(crate) fn liveness(&self, id: LivenessId) -> Liveness {
         if id == self.id {
             return Liveness::Alive;
         }
@@ -118,19 +118,19 @@ impl Processes {
         }
     }
 
-    pub(super) fn is_dead(&self, id: LivenessId) -> bool {
+    pub(crate) fn is_dead(&self, id: LivenessId) -> bool {
         self.liveness(id) == Liveness::Dead
     }
 
     /// Removes the files of a process that has no rows left.
-    pub(super) fn remove_files(&self, id: LivenessId) {
+    pub(crate) fn remove_files(&self, id: LivenessId) {
         // The pipe goes first: after a failure, a later cleanup finds it through the liveness file.
         let _ = fs::remove_file(self.pipe_path(id));
         let _ = fs::remove_file(self.path(id));
     }
 
     /// Returns up to `limit` dead processes. The gate must be held, so that no file is seen before it is locked.
-    pub(super) fn dead(&self, limit: usize) -> Vec<LivenessId> {
+    pub(crate) fn dead(&self, limit: usize) -> Vec<LivenessId> {
         let Ok(entries) = fs::read_dir(&self.directory) else { return Vec::new() };
         let known = |entry: fs::DirEntry| {
             let random = parse_file_name(&entry.file_name().to_string_lossy())?;
@@ -142,29 +142,29 @@ impl Processes {
 }
 
 /// Checks each process at most once, so that all answers within a request agree.
-pub(super) struct LivenessCache<'a> {
+pub(crate) struct LivenessCache<'a> {
     processes: &'a Processes,
     seen: RefCell<HashMap<LivenessId, Liveness>>,
 }
 
 impl<'a> LivenessCache<'a> {
-    pub(super) fn new(processes: &'a Processes) -> Self {
+    pub(crate) fn new(processes: &'a Processes) -> Self {
         Self { processes, seen: RefCell::default() }
     }
 
-    pub(super) fn of(&self, id: LivenessId) -> Liveness {
+    pub(crate) fn of(&self, id: LivenessId) -> Liveness {
         if id == self.processes.id {
             return Liveness::Alive;
         }
         *self.seen.borrow_mut().entry(id).or_insert_with(|| self.processes.liveness(id))
     }
 
-    pub(super) fn mark_dead(&self, dead: &[LivenessId]) {
+    pub(crate) fn mark_dead(&self, dead: &[LivenessId]) {
         self.seen.borrow_mut().extend(dead.iter().map(|id| (*id, Liveness::Dead)));
     }
 
     /// The processes found dead so far.
-    pub(super) fn dead(&self) -> Vec<LivenessId> {
+    pub(crate) fn dead(&self) -> Vec<LivenessId> {
         self.seen.borrow().iter().filter(|(_, it)| **it == Liveness::Dead).map(|(id, _)| *id).collect()
     }
 }
@@ -184,7 +184,7 @@ fn parse_file_name(name: &str) -> Option<[u8; 16]> {
 }
 
 /// The number of liveness files beside `database`.
-pub(super) fn count(database: &Path) -> io::Result<usize> {
+pub(crate) fn count(database: &Path) -> io::Result<usize> {
     let is_pipe =
         |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().ends_with(PIPE_SUFFIX.as_bytes());
     fs::read_dir(files::beside(database, "-live"))

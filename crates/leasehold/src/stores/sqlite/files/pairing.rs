@@ -8,8 +8,8 @@ use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use super::files::beside;
-use super::platform;
+use super::beside;
+use crate::stores::sqlite::platform;
 
 /// The database's file number, the log's, and the log's time of creation, because numbers are reused.
 type Pairing = [[u8; 8]; 3];
@@ -31,7 +31,7 @@ fn recorded(mut gate: &File) -> Option<Pairing> {
 }
 
 /// Records the files that have just been opened. If that fails, their log is never taken for another file's.
-pub(super) fn record(mut gate: &File, path: &Path) {
+pub(crate) fn record(mut gate: &File, path: &Path) {
     // In a shared directory, somebody could have linked another file to the gate's name.
     let is_gate = gate.metadata().is_ok_and(|it| [0, size_of::<Pairing>() as u64].contains(&it.len()));
     if let Some(pairing) = found(path).filter(|pairing| is_gate && recorded(gate) != Some(*pairing)) {
@@ -40,7 +40,7 @@ pub(super) fn record(mut gate: &File, path: &Path) {
 }
 
 /// Removes the log if it belongs to a database that has been replaced.
-pub(super) fn remove_foreign_log(gate: &File, path: &Path) -> std::io::Result<()> {
+pub(crate) fn remove_foreign_log(gate: &File, path: &Path) -> std::io::Result<()> {
     match found(path).zip(recorded(gate)) {
         Some(([database, log @ ..], [owner, owned @ ..])) if log == owned && database != owner => {
             fs::remove_file(beside(path, "-wal"))

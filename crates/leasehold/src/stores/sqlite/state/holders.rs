@@ -1,19 +1,19 @@
 //! The live holders of one lock, whichever table they are in.
 
 use super::group::{Context, Group};
-use super::liveness::LivenessId;
 use super::rows::{LiveHold, LockRow};
 use crate::stores::engine::{self, Hold};
+use crate::stores::sqlite::files::liveness::LivenessId;
 use crate::types::{ClaimId, Result};
 
-pub(super) enum Holders<'a> {
+pub(crate) enum Holders<'a> {
     /// The holder in `locks`. The early 0.1.0 puts any waiter there, which then holds exclusively.
     Exclusive(Option<LiveHold>),
     Group(Group<'a>),
 }
 
 impl<'a> Holders<'a> {
-    pub(super) fn load(context: Context<'a>, lock: Option<&LockRow>) -> Result<Self> {
+    pub(crate) fn load(context: Context<'a>, lock: Option<&LockRow>) -> Result<Self> {
         let Context { boot, liveness, now, .. } = context;
         Ok(match lock.and_then(|lock| lock.hold.as_ref()) {
             Some(row) if row.is_group() => Self::Group(Group::load(context, row)?),
@@ -24,21 +24,21 @@ impl<'a> Holders<'a> {
         })
     }
 
-    pub(super) fn get(&self, claim: ClaimId) -> Result<Option<LiveHold>> {
+    pub(crate) fn get(&self, claim: ClaimId) -> Result<Option<LiveHold>> {
         match self {
             Self::Exclusive(live) => Ok(live.clone().filter(|live| live.hold.claim == claim)),
             Self::Group(group) => group.find(claim),
         }
     }
 
-    pub(super) fn next_to_expire(&self, except: Option<ClaimId>) -> Result<Option<LiveHold>> {
+    pub(crate) fn next_to_expire(&self, except: Option<ClaimId>) -> Result<Option<LiveHold>> {
         match self {
             Self::Exclusive(live) => Ok(live.clone().filter(|live| Some(live.hold.claim) != except)),
             Self::Group(group) => group.next_to_expire(except),
         }
     }
 
-    pub(super) fn all(self) -> Result<Vec<LiveHold>> {
+    pub(crate) fn all(self) -> Result<Vec<LiveHold>> {
         match self {
             Self::Exclusive(live) => Ok(live.into_iter().collect()),
             Self::Group(group) => group.all(),
@@ -46,7 +46,7 @@ impl<'a> Holders<'a> {
     }
 
     /// At most `limit` of the processes that holders are bound to.
-    pub(super) fn processes(&self, limit: usize) -> Result<Vec<LivenessId>> {
+    pub(crate) fn processes(&self, limit: usize) -> Result<Vec<LivenessId>> {
         match self {
             Self::Exclusive(live) => Ok(live.iter().filter_map(|live| live.process).take(limit).collect()),
             Self::Group(group) => group.processes(limit),

@@ -7,46 +7,47 @@ use std::sync::{Arc, Mutex};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
-use super::barrier::Pass;
-use super::error::{failure, unusable_file, with_cause};
-use super::files::{self, Identity, Incarnation};
 use super::gate::Gate;
 use super::pairing;
-use super::per_process::PerProcess;
-use super::platform::{self, FileId, Pins};
 use super::registry::{self, Registration};
 use super::schema::{BUSY_TIMEOUT, check_identity, prepare};
+use super::{Identity, Incarnation};
 use crate::clock::task::locked;
+use crate::stores::sqlite::error::{failure, unusable_file, with_cause};
+use crate::stores::sqlite::files::{self};
+use crate::stores::sqlite::fork::barrier::Pass;
+use crate::stores::sqlite::fork::per_process::PerProcess;
+use crate::stores::sqlite::platform::{self, FileId, Pins};
 use crate::types::{Error, Result};
 
-pub(super) fn location(path: &Path) -> Arc<str> {
+pub(crate) fn location(path: &Path) -> Arc<str> {
     format!("sqlite:{}", path.display()).into()
 }
 
 /// A connection, and all that must last as long as it does. The fields are dropped in this order.
 #[derive(Debug)]
-pub(super) struct Link {
-    pub(super) connection: Connection,
-    pub(super) pins: Pins,
+pub(crate) struct Link {
+    pub(crate) connection: Connection,
+    pub(crate) pins: Pins,
     _registration: Registration,
-    pub(super) gate: Gate,
+    pub(crate) gate: Gate,
     _pass: Pass,
     /// The canonical path.
-    pub(super) path: PathBuf,
-    pub(super) found: Metadata,
-    pub(super) incarnation: Incarnation,
-    pub(super) identity: Identity,
+    pub(crate) path: PathBuf,
+    pub(crate) found: Metadata,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) identity: Identity,
 }
 
 impl Link {
     /// Blocks until the database is open and the gate is held, or `is_wanted` returns false.
-    pub(super) fn open(path: &Path, create: bool, is_wanted: &dyn Fn() -> bool) -> Result<Self> {
+    pub(crate) fn open(path: &Path, create: bool, is_wanted: &dyn Fn() -> bool) -> Result<Self> {
         let pass = Pass::take();
         Self::at(pass, &resolve(path, create)?, is_wanted)
     }
 
     /// The same for a canonical path that was accepted before.
-    pub(super) fn reopen(path: &Path) -> Result<Self> {
+    pub(crate) fn reopen(path: &Path) -> Result<Self> {
         Self::at(Pass::take(), path, &|| true)
     }
 
@@ -98,7 +99,7 @@ impl Link {
     }
 
     /// Does the part of closing that waits for other processes.
-    pub(super) fn prepare_to_close(&mut self) {
+    pub(crate) fn prepare_to_close(&mut self) {
         // The last connection to close locks the file for a checkpoint. Other processes should wait for that
         // at the gate, but we close even without it.
         if self.identity.is_in_place() {

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use pollster::block_on;
 
-use super::barrier;
-use super::files::Identity;
-use super::per_process::PerProcess;
-use super::platform::FileId;
+use super::Identity;
 use crate::clock;
+use crate::stores::sqlite::fork::barrier;
+use crate::stores::sqlite::fork::per_process::PerProcess;
+use crate::stores::sqlite::platform::FileId;
 use crate::types::{Error, Result};
 
 /// How long opening waits for other stores to close files that are gone.
@@ -31,11 +31,11 @@ struct Entry {
 
 /// Lists a connection from before it is opened until after it is closed.
 #[derive(Debug)]
-pub(super) struct Registration(Arc<Entry>);
+pub(crate) struct Registration(Arc<Entry>);
 
 impl Registration {
     /// Fails if a connection to `database` would be unsafe.
-    pub(super) fn new(database: FileId) -> Result<Self> {
+    pub(crate) fn new(database: FileId) -> Result<Self> {
         if is_inherited(database) {
             return Err(Error::rejected("the lock database was open when this process was forked").advise(
                 "SQLite cannot lock it here: call leasehold::stores::sqlite::suspend_for_fork before the fork, \
@@ -52,7 +52,7 @@ impl Registration {
     }
 
     /// Notes the files that the connection has opened.
-    pub(super) fn opened(&self, identity: Identity) {
+    pub(crate) fn opened(&self, identity: Identity) {
         let _ = self.0.identity.set(identity);
     }
 }
@@ -78,7 +78,7 @@ fn is_outdated(database: FileId) -> bool {
 
 /// Makes the other stores close `database` if its files are gone, and waits a while for that. They may need the
 /// gate.
-pub(super) fn close_outdated(database: FileId) {
+pub(crate) fn close_outdated(database: FileId) {
     if !is_outdated(database) {
         return;
     }

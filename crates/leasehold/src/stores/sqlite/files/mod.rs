@@ -1,5 +1,12 @@
 //! Locates, validates and creates the files of a database, and detects when they are replaced.
 
+mod gate;
+pub(super) mod liveness;
+pub(super) mod open;
+mod pairing;
+mod registry;
+pub(super) mod schema;
+
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write as _};

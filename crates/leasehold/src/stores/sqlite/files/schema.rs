@@ -5,12 +5,12 @@ use std::time::Duration;
 use pollster::block_on;
 use rusqlite::{Connection, ErrorCode};
 
-use super::error::failure;
 use crate::clock;
+use crate::stores::sqlite::error::failure;
 use crate::types::{Error, Result};
 
 /// How long to wait for a program that locks the database without the gate, such as the `sqlite3` shell.
-pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 const BUSY_PAUSE: Duration = Duration::from_millis(2);
 
 /// Identifies our files in the SQLite header.
@@ -120,13 +120,13 @@ const CHECKED_PAGES: i64 = 256;
 /// The size in bytes to which the write-ahead log is truncated after a burst.
 const LOG_LIMIT: i64 = 8 << 20;
 
-pub(super) fn pragma(connection: &Connection, name: &str) -> Result<i64> {
+pub(crate) fn pragma(connection: &Connection, name: &str) -> Result<i64> {
     connection.pragma_query_value(None, name, |row| row.get(0)).map_err(|e| failure("read", e))
 }
 
 /// Fails unless the file is ours or empty. A failure spoils the connection. Reads in one transaction, because
 /// another process may be creating the schema.
-pub(super) fn check_identity(connection: &Connection) -> Result<()> {
+pub(crate) fn check_identity(connection: &Connection) -> Result<()> {
     connection.execute_batch("BEGIN").map_err(|e| failure("read", e))?;
     recognise(connection)?;
     connection.execute_batch("ROLLBACK").map_err(|e| failure("read", e))
@@ -148,7 +148,10 @@ fn recognise(connection: &Connection) -> Result<Found> {
         .query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))
         .map_err(|e| failure("read", e))?;
     if connection.is_readonly(rusqlite::MAIN_DB).map_err(|e| failure("read", e))? {
-        return rejected("the lock database cannot be written".into(), super::platform::PERMISSION_ADVICE);
+        return rejected(
+            "the lock database cannot be written".into(),
+            crate::stores::sqlite::platform::PERMISSION_ADVICE,
+        );
     }
     if application == 0 && version == 0 && objects == 0 {
         return Ok(Found::Empty);
@@ -174,7 +177,7 @@ fn recognise(connection: &Connection) -> Result<Found> {
 }
 
 /// Configures the connection, and creates or migrates the schema. The gate must be held.
-pub(super) fn prepare(connection: &Connection) -> Result<()> {
+pub(crate) fn prepare(connection: &Connection) -> Result<()> {
     let failed = |e| failure("configure", e);
     let mode = enter_wal_mode(connection).map_err(failed)?;
     if !mode.eq_ignore_ascii_case("wal") {
@@ -249,6 +252,6 @@ fn check(connection: &Connection) -> Result<()> {
 }
 
 /// `ok`, or the first damage that SQLite finds.
-pub(super) fn quick_check(connection: &Connection) -> Result<String> {
+pub(crate) fn quick_check(connection: &Connection) -> Result<String> {
     connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(|e| failure("check", e))
 }

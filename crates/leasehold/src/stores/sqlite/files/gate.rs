@@ -11,19 +11,19 @@ use std::time::Duration;
 
 use pollster::block_on;
 
-use super::error::unusable_file;
-use super::files;
-use super::per_process::PerProcess;
-use super::platform::{self, FileId};
 use crate::clock;
 use crate::clock::task::locked;
+use crate::stores::sqlite::error::unusable_file;
+use crate::stores::sqlite::files;
+use crate::stores::sqlite::fork::per_process::PerProcess;
+use crate::stores::sqlite::platform::{self, FileId};
 use crate::types::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Unlocked explicitly on drop: closing is not enough if a forked process has a copy of the descriptor.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(crate) struct Gate {
     file: File,
     path: PathBuf,
     is_held: bool,
@@ -31,22 +31,22 @@ pub(super) struct Gate {
 
 impl Gate {
     /// Opens or creates the gate and takes it, or gives up once `is_wanted` returns false.
-    pub(super) fn open(path: PathBuf, database: &Metadata, is_wanted: &dyn Fn() -> bool) -> Result<Self> {
+    pub(crate) fn open(path: PathBuf, database: &Metadata, is_wanted: &dyn Fn() -> bool) -> Result<Self> {
         let file = files::open_private(&path, database)?;
         take_for_opening(&file, is_wanted)?;
         Ok(Self { file, path, is_held: true })
     }
 
-    pub(super) fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &File {
         &self.file
     }
 
-    pub(super) fn is_held(&self) -> bool {
+    pub(crate) fn is_held(&self) -> bool {
         self.is_held
     }
 
     /// Blocks until this store has the gate.
-    pub(super) fn take(&mut self) -> io::Result<()> {
+    pub(crate) fn take(&mut self) -> io::Result<()> {
         if self.is_held {
             return Ok(());
         }
@@ -65,7 +65,7 @@ impl Gate {
         Ok(())
     }
 
-    pub(super) fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         if std::mem::take(&mut self.is_held) {
             // This cannot fail for an open file, and closing the file frees the gate anyway.
             let _ = self.file.unlock();

@@ -7,39 +7,39 @@ use rusqlite::{Connection, Params};
 use super::boot::{Boot, micros};
 use super::group::{Context, Group};
 use super::holders::Holders;
-use super::liveness::{LivenessCache, LivenessId, Processes};
-use super::platform::BINDS_HOLDS;
 use super::rows::{BY_WALL_CLOCK, HoldRow, LockRow, QueueRow, query_one, write};
 use super::waiting::Waiters;
 use crate::clock;
 use crate::clock::collections::HashSet;
 use crate::stores::engine::{Change, Decision, Hold, LockSnapshot, Position, Queue, TOMBSTONE_TTL, Waiter};
+use crate::stores::sqlite::files::liveness::{LivenessCache, LivenessId, Processes};
+use crate::stores::sqlite::platform::BINDS_HOLDS;
 use crate::types::{
     Acquired, Binding, Claim, ClaimId, FencingToken, Held, Name, Released, Renewal, Result, Revoked,
     Withdrawal,
 };
 
 #[derive(Debug)]
-pub(super) struct Transaction<'a> {
-    pub(super) connection: &'a Connection,
-    pub(super) boot: &'a Boot,
-    pub(super) processes: &'a Processes,
+pub(crate) struct Transaction<'a> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) boot: &'a Boot,
+    pub(crate) processes: &'a Processes,
     /// The start of the request, in microseconds on the boot-time clock.
-    pub(super) now: i64,
+    pub(crate) now: i64,
     /// The locks bound to this process.
-    pub(super) bound: &'a mut HashSet<Name>,
-    pub(super) waiters: &'a Waiters,
+    pub(crate) bound: &'a mut HashSet<Name>,
+    pub(crate) waiters: &'a Waiters,
     /// Reported after the commit.
-    pub(super) hand_offs: &'a mut Vec<HandOff>,
+    pub(crate) hand_offs: &'a mut Vec<HandOff>,
 }
 
 #[derive(Debug)]
-pub(super) struct HandOff {
-    pub(super) name: Name,
-    pub(super) claim: ClaimId,
-    pub(super) process: LivenessId,
-    pub(super) token: FencingToken,
-    pub(super) ttl: Duration,
+pub(crate) struct HandOff {
+    pub(crate) name: Name,
+    pub(crate) claim: ClaimId,
+    pub(crate) process: LivenessId,
+    pub(crate) token: FencingToken,
+    pub(crate) ttl: Duration,
 }
 
 fn is_bound(binding: Binding) -> bool {
@@ -60,12 +60,12 @@ struct Lock<'a> {
 }
 
 impl Transaction<'_> {
-    pub(super) fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
+    pub(crate) fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
         self.step(&claim.name, |state| state.acquire(claim))
     }
 
     /// Consecutive members of a group share one read and one write of its row.
-    pub(super) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
+    pub(crate) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
         let mut replies = Vec::with_capacity(held.len());
         for members in held.chunk_by(|a, b| !a.mode.is_exclusive() && a.name == b.name) {
             self.step(&members[0].name, |state| {
@@ -81,20 +81,20 @@ impl Transaction<'_> {
         Ok(replies)
     }
 
-    pub(super) fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
+    pub(crate) fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
         self.step(&held.name, |state| state.revoke(held, by))
     }
 
-    pub(super) fn release(&mut self, held: &Held) -> Result<Released> {
+    pub(crate) fn release(&mut self, held: &Held) -> Result<Released> {
         self.step(&held.name, |state| state.release(held))
     }
 
-    pub(super) fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
+    pub(crate) fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
         self.step(&held.name, |state| state.withdraw(held))
     }
 
     /// Admits the waiters that are no longer blocked.
-    pub(super) fn advance(&mut self, name: &Name) -> Result<()> {
+    pub(crate) fn advance(&mut self, name: &Name) -> Result<()> {
         self.step(name, |state| {
             // A program of schema version 1 deletes old rows of `locks` even if they have waiters.
             state.queue.may_have_waiters = true;
@@ -103,7 +103,7 @@ impl Transaction<'_> {
     }
 
     /// Removes a group's expired members and those of the `dead` processes, and admits waiters.
-    pub(super) fn clean_group(&mut self, name: &Name, dead: &[LivenessId]) -> Result<()> {
+    pub(crate) fn clean_group(&mut self, name: &Name, dead: &[LivenessId]) -> Result<()> {
         self.step(name, |state| {
             state.queue.context.liveness.mark_dead(dead);
             state.advance()
@@ -111,7 +111,7 @@ impl Transaction<'_> {
     }
 
     /// Removes claims from their queues, and releases any lock handed to them.
-    pub(super) fn release_waiters(&mut self, claims: &[Claim]) -> Result<()> {
+    pub(crate) fn release_waiters(&mut self, claims: &[Claim]) -> Result<()> {
         claims.iter().try_for_each(|claim| self.release(&Held::queued(claim, 0)).map(drop))
     }
 
@@ -158,7 +158,7 @@ impl Transaction<'_> {
     }
 
     /// Keeps all waiters of this process alive.
-    pub(super) fn mark_alive(&self) -> Result<()> {
+    pub(crate) fn mark_alive(&self) -> Result<()> {
         self.write(
             "INSERT INTO waiting (lifeline, boot, heard) VALUES (?1, ?2, ?3) \
              ON CONFLICT (lifeline) DO UPDATE SET boot = ?2, heard = ?3",
@@ -166,13 +166,13 @@ impl Transaction<'_> {
         )
     }
 
-    pub(super) fn forget_waiters(&self, process: LivenessId) -> Result<()> {
+    pub(crate) fn forget_waiters(&self, process: LivenessId) -> Result<()> {
         self.write("DELETE FROM queue WHERE lifeline = ?1", [process.as_bytes()])?;
         self.write("DELETE FROM waiting WHERE lifeline = ?1", [process.as_bytes()])
     }
 
     /// Checks that the database is writable.
-    pub(super) fn try_write(&self) -> Result<()> {
+    pub(crate) fn try_write(&self) -> Result<()> {
         self.write_tombstone(clock::claim_id(), Duration::ZERO)
     }
 
@@ -183,7 +183,7 @@ impl Transaction<'_> {
         )
     }
 
-    pub(super) fn write(&self, sql: &str, values: impl Params) -> Result<()> {
+    pub(crate) fn write(&self, sql: &str, values: impl Params) -> Result<()> {
         write(self.connection, sql, values).map(drop)
     }
 

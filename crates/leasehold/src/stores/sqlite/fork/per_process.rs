@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use crate::clock;
 
 #[derive(Debug)]
-pub(super) struct PerProcess<T>(OnceLock<Box<Generation<T>>>);
+pub(crate) struct PerProcess<T>(OnceLock<Box<Generation<T>>>);
 
 #[derive(Debug)]
 struct Generation<T> {
@@ -15,12 +15,12 @@ struct Generation<T> {
 }
 
 impl<T: Default> PerProcess<T> {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(OnceLock::new())
     }
 
     /// The value of this process.
-    pub(super) fn get(&self) -> &T {
+    pub(crate) fn get(&self) -> &T {
         let process = clock::process();
         let first = || Box::new(Generation { process, value: T::default(), child: Self::new() });
         let generation = self.0.get_or_init(first);
@@ -28,7 +28,7 @@ impl<T: Default> PerProcess<T> {
     }
 
     /// The values of the processes that this one was forked from, as they were at the fork.
-    pub(super) fn inherited(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn inherited(&self) -> impl Iterator<Item = &T> {
         let generations = std::iter::successors(self.0.get(), |generation| generation.child.0.get());
         generations.filter(|generation| !generation.is_ours()).map(|generation| &generation.value)
     }

@@ -5,12 +5,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
-use super::platform::WakePipe;
-use super::transaction::HandOff;
 use crate::clock::{self, Instant, Sleep};
+use crate::stores::sqlite::platform::WakePipe;
+use crate::stores::sqlite::state::transaction::HandOff;
 use crate::types::ClaimId;
 
-pub(super) enum Event {
+pub(crate) enum Event {
     Timer,
     /// Another process reports hand-offs to these claims.
     HandedOff(Vec<ClaimId>),
@@ -18,7 +18,7 @@ pub(super) enum Event {
 
 /// Sends events to the worker thread.
 #[derive(Clone)]
-pub(super) struct Events(pub(super) Arc<dyn Fn(Event) + Send + Sync>);
+pub(crate) struct Events(pub(crate) Arc<dyn Fn(Event) + Send + Sync>);
 
 impl Wake for Events {
     fn wake(self: Arc<Self>) {
@@ -34,20 +34,20 @@ impl fmt::Debug for Events {
 
 /// When the monitor runs next.
 #[derive(Debug)]
-pub(super) struct Schedule {
-    pub(super) events: Events,
-    pub(super) wake_pipe: Option<WakePipe>,
+pub(crate) struct Schedule {
+    pub(crate) events: Events,
+    pub(crate) wake_pipe: Option<WakePipe>,
     /// Whether creating the pipe was attempted since the store was last idle.
-    pub(super) pipe_attempted: bool,
-    pub(super) timer: Option<(Instant, Sleep)>,
-    pub(super) next: Instant,
-    pub(super) refresh_at: Instant,
-    pub(super) watch_at: Instant,
-    pub(super) idle_since: Option<Instant>,
+    pub(crate) pipe_attempted: bool,
+    pub(crate) timer: Option<(Instant, Sleep)>,
+    pub(crate) next: Instant,
+    pub(crate) refresh_at: Instant,
+    pub(crate) watch_at: Instant,
+    pub(crate) idle_since: Option<Instant>,
     /// Whether the tables `queue` and `waiting` may contain rows of ours.
-    pub(super) has_waited: bool,
+    pub(crate) has_waited: bool,
     /// Hand-offs to our own waiters, reported once the gate is released.
-    pub(super) local: Vec<HandOff>,
+    pub(crate) local: Vec<HandOff>,
 }
 
 impl Default for Schedule {
@@ -69,7 +69,7 @@ impl Default for Schedule {
 
 impl Schedule {
     /// Removes the pipe and the timer.
-    pub(super) fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.wake_pipe = None;
         self.pipe_attempted = false;
         self.timer = None;
@@ -78,7 +78,7 @@ impl Schedule {
     }
 
     /// Sets the timer, unless it already fires early enough.
-    pub(super) fn arm(&mut self) {
+    pub(crate) fn arm(&mut self) {
         if self.next == Instant::FAR || self.timer.as_ref().is_some_and(|(at, _)| *at <= self.next) {
             return;
         }

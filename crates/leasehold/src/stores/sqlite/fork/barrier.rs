@@ -16,7 +16,7 @@ const TURN_TIMEOUT: Duration = Duration::from_millis(100);
 static BARRIER: PerProcess<Barrier> = PerProcess::new();
 
 /// Makes a store's thread check whether it must close its connection.
-pub(super) type Alert = dyn Fn() + Send + Sync;
+pub(crate) type Alert = dyn Fn() + Send + Sync;
 
 #[derive(Debug, Default)]
 struct Barrier {
@@ -36,29 +36,29 @@ struct State {
 }
 
 /// Calls `alert` for each later fork, for as long as it lives.
-pub(super) fn subscribe(alert: &Arc<Alert>) {
+pub(crate) fn subscribe(alert: &Arc<Alert>) {
     let mut stores = locked(&BARRIER.get().stores);
     stores.retain(|store| store.strong_count() > 0);
     stores.push(Arc::downgrade(alert));
 }
 
-pub(super) fn alert_stores() {
+pub(crate) fn alert_stores() {
     let stores = locked(&BARRIER.get().stores).clone();
     stores.iter().filter_map(Weak::upgrade).for_each(|alert| alert());
 }
 
 /// Whether a fork wants the connections closed.
-pub(super) fn is_forking() -> bool {
+pub(crate) fn is_forking() -> bool {
     locked(&BARRIER.get().state).forks > 0
 }
 
 /// The right to call SQLite. Take it before the gate, which other threads need in order to close.
 #[derive(Debug)]
-pub(super) struct Pass(&'static Barrier);
+pub(crate) struct Pass(&'static Barrier);
 
 impl Pass {
     /// Blocks while the process forks.
-    pub(super) fn take() -> Self {
+    pub(crate) fn take() -> Self {
         let barrier = BARRIER.get();
         let mut state = locked(&barrier.state);
         if state.forks == 0 {

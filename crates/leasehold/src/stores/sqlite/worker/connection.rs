@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
-use super::Options;
-use super::boot::{Boot, micros};
-use super::error::{failure, unusable_file, with_cause};
-use super::files::Incarnation;
-use super::group::Context;
-use super::liveness::{LivenessCache, LivenessId, Processes};
-use super::open::{Link, location};
 use super::schedule::Schedule;
-use super::schema::pragma;
-use super::transaction::{HandOff, Transaction};
-use super::waiting::Waiters;
 use crate::clock;
 use crate::clock::collections::HashSet;
+use crate::stores::sqlite::Options;
+use crate::stores::sqlite::error::{failure, unusable_file, with_cause};
+use crate::stores::sqlite::files::Incarnation;
+use crate::stores::sqlite::files::liveness::{LivenessCache, LivenessId, Processes};
+use crate::stores::sqlite::files::open::{Link, location};
+use crate::stores::sqlite::files::schema::pragma;
+use crate::stores::sqlite::state::boot::{Boot, micros};
+use crate::stores::sqlite::state::group::Context;
+use crate::stores::sqlite::state::transaction::{HandOff, Transaction};
+use crate::stores::sqlite::state::waiting::Waiters;
 use crate::types::{ClaimId, Error, Name, Result};
 
 /// How long a free lock's last token is kept. By then the wall clock has overtaken it.
@@ -36,7 +36,7 @@ const SCANNED_PAGES_PER_DEAD: usize = 256;
 
 /// What a request does if the database was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IfMissing {
+pub(crate) enum IfMissing {
     /// As far as the store's options allow it.
     Create,
     /// For requests about existing claims, which a new database would not know.
@@ -45,47 +45,47 @@ pub(super) enum IfMissing {
 
 /// The state of the worker thread.
 #[derive(Debug)]
-pub(super) struct Database {
+pub(crate) struct Database {
     /// `None` until a request needs the connection again.
-    pub(super) link: Option<Link>,
+    pub(crate) link: Option<Link>,
     /// The path that the user gave, made absolute. It may lead through links.
-    pub(super) given_path: PathBuf,
-    pub(super) may_create: bool,
+    pub(crate) given_path: PathBuf,
+    pub(crate) may_create: bool,
     /// The canonical path.
-    pub(super) path: PathBuf,
+    pub(crate) path: PathBuf,
     /// `None` from when the files are found deleted or replaced until new ones are open.
-    pub(super) incarnation: Option<Incarnation>,
+    pub(crate) incarnation: Option<Incarnation>,
     /// Starts at 1, and grows whenever the files are found deleted or replaced. Every grant carries it.
-    pub(super) session: u64,
-    pub(super) location: Arc<str>,
-    pub(super) boot: Boot,
-    pub(super) processes: Processes,
+    pub(crate) session: u64,
+    pub(crate) location: Arc<str>,
+    pub(crate) boot: Boot,
+    pub(crate) processes: Processes,
     /// Our file of `processes`, for other threads.
-    pub(super) liveness_file: Arc<Mutex<Arc<File>>>,
+    pub(crate) liveness_file: Arc<Mutex<Arc<File>>>,
     in_transaction: bool,
     /// Set when SQLite rolled back the whole shared transaction.
     aborted: Option<Error>,
     /// Whether a rollback may have left `bound` out of date.
-    pub(super) in_doubt: bool,
+    pub(crate) in_doubt: bool,
     /// Requests since the last cleanup step.
     requests: u32,
     /// The name at which the last cleanup step stopped.
-    pub(super) cleaned_to: Vec<u8>,
+    pub(crate) cleaned_to: Vec<u8>,
     /// The processes whose rows, and then files, the current cleanup pass removes.
     dead: Vec<LivenessId>,
     /// The locks bound to this process. Its liveness file must stay while there are any.
-    pub(super) bound: HashSet<Name>,
+    pub(crate) bound: HashSet<Name>,
     /// The hand-offs of the open transaction.
-    pub(super) hand_offs: Vec<HandOff>,
+    pub(crate) hand_offs: Vec<HandOff>,
     /// The claims that stop waiting when the open transaction commits.
-    pub(super) dequeued: Vec<ClaimId>,
-    pub(super) waiters: Arc<Waiters>,
-    pub(super) schedule: Schedule,
+    pub(crate) dequeued: Vec<ClaimId>,
+    pub(crate) waiters: Arc<Waiters>,
+    pub(crate) schedule: Schedule,
 }
 
 impl Database {
     /// Blocks until the database is open, or `is_wanted` returns false.
-    pub(super) fn open(path: &Path, options: &Options, is_wanted: &dyn Fn() -> bool) -> Result<Self> {
+    pub(crate) fn open(path: &Path, options: &Options, is_wanted: &dyn Fn() -> bool) -> Result<Self> {
         let boot = Boot::read()?;
         let link = Link::open(path, options.create, is_wanted)?;
         let processes = Processes::create(&link.path, &link.found)?;
@@ -118,12 +118,12 @@ impl Database {
         Ok(database)
     }
 
-    pub(super) fn connection(&self) -> Result<&Connection> {
+    pub(crate) fn connection(&self) -> Result<&Connection> {
         self.link.as_ref().map(|link| &link.connection).ok_or_else(closed)
     }
 
     /// Runs `read`, which does not need the gate. The connection must be open, and calls must not nest.
-    pub(super) fn read<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(crate) fn read<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T> {
         self.link.as_ref().ok_or_else(closed)?.pins.while_reading(read).map_err(|error| {
             Error::unavailable("cannot lock the database for reading")
                 .caused_by(error)
@@ -132,14 +132,14 @@ impl Database {
     }
 
     /// Runs a part of a [`read`](Self::read) on one version of the database. No transaction may be open.
-    pub(super) fn read_atomically<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(crate) fn read_atomically<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T> {
         self.execute("BEGIN")?;
         let found = read();
         self.execute("COMMIT")?;
         found
     }
 
-    pub(super) fn context<'a>(
+    pub(crate) fn context<'a>(
         &'a self,
         name: &'a Name,
         liveness: &'a LivenessCache<'a>,
@@ -148,7 +148,7 @@ impl Database {
     }
 
     /// Takes the gate, unless this store already has it, and then makes sure that the files are in place.
-    pub(super) fn take_gate(&mut self, if_missing: IfMissing) -> Result<()> {
+    pub(crate) fn take_gate(&mut self, if_missing: IfMissing) -> Result<()> {
         if let Some(Link { gate, .. }) = &mut self.link {
             if gate.is_held() {
                 return Ok(());
@@ -162,12 +162,12 @@ impl Database {
         self.ensure_open(if_missing)
     }
 
-    pub(super) fn has_gate(&self) -> bool {
+    pub(crate) fn has_gate(&self) -> bool {
         self.link.as_ref().is_some_and(|link| link.gate.is_held())
     }
 
     /// Releases the gate, if this store has it.
-    pub(super) fn release_gate(&mut self) {
+    pub(crate) fn release_gate(&mut self) {
         debug_assert!(!self.in_transaction, "commit before releasing the gate");
         if self.requests >= CLEANUP_INTERVAL && self.has_gate() {
             self.requests = 0;
@@ -188,7 +188,7 @@ impl Database {
     }
 
     /// Runs `work` and commits it.
-    pub(super) fn transaction<T>(
+    pub(crate) fn transaction<T>(
         &mut self,
         work: impl FnOnce(&mut Transaction<'_>) -> Result<T>,
     ) -> Result<T> {
@@ -200,7 +200,7 @@ impl Database {
     /// Runs `work` atomically within the shared transaction, which writes each page only once.
     ///
     /// The result must not be reported before [`commit`](Self::commit).
-    pub(super) fn request<T>(&mut self, work: impl FnOnce(&mut Transaction<'_>) -> Result<T>) -> Result<T> {
+    pub(crate) fn request<T>(&mut self, work: impl FnOnce(&mut Transaction<'_>) -> Result<T>) -> Result<T> {
         if let Some(error) = &self.aborted {
             return Err(error.clone());
         }
@@ -258,14 +258,14 @@ impl Database {
     }
 
     /// For a transaction that ended with its connection. It may have been committed.
-    pub(super) fn forget_transaction(&mut self) {
+    pub(crate) fn forget_transaction(&mut self) {
         (self.in_transaction, self.aborted, self.in_doubt) = (false, None, true);
         self.hand_offs.clear();
         self.dequeued.clear();
     }
 
     /// Commits the shared transaction, if one is open. After an error, none of its requests took effect.
-    pub(super) fn commit(&mut self) -> Result<()> {
+    pub(crate) fn commit(&mut self) -> Result<()> {
         let (hand_offs, dequeued) = (std::mem::take(&mut self.hand_offs), std::mem::take(&mut self.dequeued));
         if let Some(error) = self.aborted.take() {
             return Err(error);
@@ -336,7 +336,7 @@ impl Database {
     }
 
     /// Cleans up and closes the database. Calls `closing` when only disk I/O remains.
-    pub(super) fn close(mut self, closing: impl FnOnce()) {
+    pub(crate) fn close(mut self, closing: impl FnOnce()) {
         // A child may still hold locks through the liveness file; another process removes it later.
         if self.stop_waiting() && self.bound.is_empty() && !self.in_doubt {
             self.processes.remove_files(self.processes.id());

@@ -4,12 +4,12 @@ use rusqlite::Row;
 
 use super::boot::micros;
 use super::group::delete_members;
-use super::liveness::LivenessId;
 use super::rows::{BY_WALL_CLOCK, GROUP, LockRow, query_all, query_one};
 use super::transaction::Transaction;
 use crate::clock;
 use crate::clock::collections::HashSet;
 use crate::stores::engine::TOMBSTONE_TTL;
+use crate::stores::sqlite::files::liveness::LivenessId;
 use crate::types::{MAX_NAME_BYTES, Name, Result};
 
 const ROWS_PER_STEP: i64 = 128;
@@ -21,7 +21,7 @@ impl Transaction<'_> {
     ///
     /// A token is at least the time of its grant in microseconds. It therefore shows its own age, and a token
     /// issued after the row is deleted is larger.
-    pub(super) fn clean_up(&mut self, after: &[u8], oldest: i64, dead: &[LivenessId]) -> Result<Vec<u8>> {
+    pub(crate) fn clean_up(&mut self, after: &[u8], oldest: i64, dead: &[LivenessId]) -> Result<Vec<u8>> {
         if after.is_empty() {
             for id in dead {
                 self.forget_waiters(*id)?;
@@ -36,7 +36,7 @@ impl Transaction<'_> {
     }
 
     /// Removes all waiters and holds of the `dead` processes. Reads every lock, because no index has their processes.
-    pub(super) fn forget_processes(&mut self, dead: &[LivenessId]) -> Result<()> {
+    pub(crate) fn forget_processes(&mut self, dead: &[LivenessId]) -> Result<()> {
         for id in dead {
             self.forget_waiters(*id)?;
         }
@@ -68,7 +68,7 @@ impl Transaction<'_> {
 
     /// Deletes unused locks from where any process last stopped. A process's own pass starts at the first
     /// name, and may never reach the last.
-    pub(super) fn continue_deleting(&self, oldest: i64) -> Result<()> {
+    pub(crate) fn continue_deleting(&self, oldest: i64) -> Result<()> {
         let after = query_one(self.connection, "SELECT after_name FROM cleanup", [], |row| row.get(0))?;
         let after: Vec<u8> = after.unwrap_or_default();
         let sql = "SELECT name FROM locks WHERE name > ?1 ORDER BY name LIMIT 1 OFFSET ?2";

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use super::barrier;
 use super::connection::{Database, IfMissing};
-use super::liveness::Processes;
-use super::open::Link;
 use crate::clock;
 use crate::clock::task::{catch_panic, locked};
+use crate::stores::sqlite::files::liveness::Processes;
+use crate::stores::sqlite::files::open::Link;
+use crate::stores::sqlite::fork::barrier;
 use crate::stores::waiters::News;
 use crate::types::{Error, Held, Renewal, Result};
 
@@ -18,7 +18,7 @@ const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 impl Database {
     /// Makes sure that the connection is open, on the files that a new process would find. If it had to be
     /// opened, the gate is held. No transaction may be open.
-    pub(super) fn ensure_open(&mut self, if_missing: IfMissing) -> Result<()> {
+    pub(crate) fn ensure_open(&mut self, if_missing: IfMissing) -> Result<()> {
         self.close_if_replaced();
         if self.link.is_some() {
             return Ok(());
@@ -38,7 +38,7 @@ impl Database {
     }
 
     /// The same, but does not keep the gate, so that a long read blocks no other process.
-    pub(super) fn open_to_read(&mut self, if_missing: IfMissing) -> Result<()> {
+    pub(crate) fn open_to_read(&mut self, if_missing: IfMissing) -> Result<()> {
         let had_gate = self.has_gate();
         self.ensure_open(if_missing)?;
         if !had_gate {
@@ -73,7 +73,7 @@ impl Database {
     }
 
     /// No transaction may be open.
-    pub(super) fn close_if_replaced(&mut self) {
+    pub(crate) fn close_if_replaced(&mut self) {
         if self.link.as_ref().is_some_and(|link| !link.identity.is_in_place()) || self.is_redirected() {
             self.link = None;
             self.forget_files();
@@ -103,21 +103,21 @@ impl Database {
         );
     }
 
-    pub(super) fn take_gate_to_claim(&mut self) -> Result<()> {
+    pub(crate) fn take_gate_to_claim(&mut self) -> Result<()> {
         self.take_gate(IfMissing::Create)
     }
 
-    pub(super) fn take_existing_gate(&mut self) -> Result<()> {
+    pub(crate) fn take_existing_gate(&mut self) -> Result<()> {
         self.take_gate(IfMissing::Fail)
     }
 
     /// Takes the gate for [`renew`](Self::renew), which has an answer even if the files are gone.
-    pub(super) fn take_gate_to_renew(&mut self) -> Result<()> {
+    pub(crate) fn take_gate_to_renew(&mut self) -> Result<()> {
         self.take_existing_gate().or_else(|error| self.incarnation.map_or(Ok(()), |_| Err(error)))
     }
 
     /// A hold of an earlier session is lost even if the new file has it: a rival may have had the lock meanwhile.
-    pub(super) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
+    pub(crate) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
         if self.incarnation.is_none() {
             return Ok(vec![Renewal::Lost; held.len()]);
         }
@@ -131,14 +131,14 @@ impl Database {
     }
 
     /// Runs between turns.
-    pub(super) fn close_if_forking(&mut self) {
+    pub(crate) fn close_if_forking(&mut self) {
         if self.link.is_some() && barrier::is_forking() {
             self.link = None;
         }
     }
 
     /// Rolls back what a panic has interrupted. Holds remain, and waiters submit their claims again.
-    pub(super) fn recover(&mut self) {
+    pub(crate) fn recover(&mut self) {
         self.close_if_replaced();
         self.link = None;
         self.forget_transaction();

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
-use super::connection::Database;
-use super::platform::{self, Reach};
-use super::{liveness, schema};
+use crate::stores::sqlite::files::{liveness, schema};
+use crate::stores::sqlite::platform::{self, Reach};
+use crate::stores::sqlite::worker::connection::Database;
 use crate::types::{Check, Error, Finding, Result, Severity};
 
 /// Less free disk space than this is worth a warning.
 const LOW_SPACE: u64 = 64 << 20;
 
 /// The checks that need no write.
-pub(super) fn diagnose(database: &Database) -> Result<Vec<Finding>> {
+pub(crate) fn diagnose(database: &Database) -> Result<Vec<Finding>> {
     let connection = database.connection()?;
     Ok(vec![
         Check("reach").good(database.path.display().to_string(), "the database is open and can be written"),
@@ -28,7 +28,7 @@ pub(super) fn diagnose(database: &Database) -> Result<Vec<Finding>> {
 }
 
 /// Why not even the reading checks could run.
-pub(super) fn unreadable(error: Error) -> Finding {
+pub(crate) fn unreadable(error: Error) -> Finding {
     if error.is_transient() {
         return round_trip(Err(error));
     }
@@ -39,7 +39,7 @@ pub(super) fn unreadable(error: Error) -> Finding {
 }
 
 /// How long a request took, or why it failed.
-pub(super) fn round_trip(outcome: Result<Duration>) -> Finding {
+pub(crate) fn round_trip(outcome: Result<Duration>) -> Finding {
     let check = Check("round trip");
     match outcome {
         Ok(took) => check.good(format!("{:.3} ms", took.as_secs_f64() * 1000.0), "a lock and an unlock take about this long each"),

@@ -9,11 +9,11 @@ use std::time::Duration;
 use rusqlite::{Connection, Params, Row};
 
 use super::boot::{Boot, micros};
-use super::error::failure;
-use super::liveness::{Liveness, LivenessCache, LivenessId};
 use super::rows::{GROUP, HoldRow, LiveHold, query_all, query_one, read_mode, write};
 use crate::clock;
 use crate::stores::engine::Hold;
+use crate::stores::sqlite::error::failure;
+use crate::stores::sqlite::files::liveness::{Liveness, LivenessCache, LivenessId};
 use crate::types::{ClaimId, FencingToken, Name, Result};
 
 /// What the early 0.1.0 shows as the holder.
@@ -32,17 +32,17 @@ macro_rules! select_members {
 
 /// One lock at one moment, and what is needed to read it.
 #[derive(Clone, Copy)]
-pub(super) struct Context<'a> {
-    pub(super) connection: &'a Connection,
-    pub(super) boot: &'a Boot,
-    pub(super) liveness: &'a LivenessCache<'a>,
-    pub(super) name: &'a Name,
+pub(crate) struct Context<'a> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) boot: &'a Boot,
+    pub(crate) liveness: &'a LivenessCache<'a>,
+    pub(crate) name: &'a Name,
     /// Microseconds on the boot-time clock.
-    pub(super) now: i64,
+    pub(crate) now: i64,
 }
 
 /// A member is *stale* if it has expired or its process is dead. Reads skip stale members.
-pub(super) struct Group<'a> {
+pub(crate) struct Group<'a> {
     context: Context<'a>,
     /// The time on the clock of the members' expiries. Differs from ours only after a reboot.
     now: i64,
@@ -62,7 +62,7 @@ impl<'a> Group<'a> {
         Self { context, now, since, last_token: 0, permits: 0, stale_permits, is_changed: false }
     }
 
-    pub(super) fn load(context: Context<'a>, row: &HoldRow) -> Result<Self> {
+    pub(crate) fn load(context: Context<'a>, row: &HoldRow) -> Result<Self> {
         let Context { boot, liveness, now, .. } = context;
         let mut group =
             Self { last_token: row.token.get(), permits: row.permits, ..Self::empty(context, row.granted) };
@@ -76,12 +76,12 @@ impl<'a> Group<'a> {
         Ok(group)
     }
 
-    pub(super) fn find(&self, claim: ClaimId) -> Result<Option<LiveHold>> {
+    pub(crate) fn find(&self, claim: ClaimId) -> Result<Option<LiveHold>> {
         let (sql, values) = (select_members!("AND claim = ?3"), (self.name(), self.now, claim.as_bytes()));
         Ok(query_one(self.context.connection, sql, values, |row| self.read(row))?.flatten())
     }
 
-    pub(super) fn next_to_expire(&self, except: Option<ClaimId>) -> Result<Option<LiveHold>> {
+    pub(crate) fn next_to_expire(&self, except: Option<ClaimId>) -> Result<Option<LiveHold>> {
         let sql = select_members!("AND claim IS NOT ?3 ORDER BY expires");
         let values = (self.name(), self.now, except.as_ref().map(ClaimId::as_bytes));
         let first = self.context.connection.prepare_cached(sql).and_then(|mut statement| {
@@ -93,14 +93,14 @@ impl<'a> Group<'a> {
         first.map_err(|e| failure("read", e))
     }
 
-    pub(super) fn all(&self) -> Result<Vec<LiveHold>> {
+    pub(crate) fn all(&self) -> Result<Vec<LiveHold>> {
         let values = (self.name(), self.now);
         let rows = query_all(self.context.connection, select_members!(""), values, |row| self.read(row))?;
         Ok(rows.into_iter().flatten().collect())
     }
 
     /// Checks the members' processes only if the answer depends on them.
-    pub(super) fn permits_are_within(&self, limit: u32) -> Result<bool> {
+    pub(crate) fn permits_are_within(&self, limit: u32) -> Result<bool> {
         Ok(self.permits <= limit || self.permits.saturating_sub(self.stale_permits()?) <= limit)
     }
 
@@ -122,7 +122,7 @@ impl<'a> Group<'a> {
     }
 
     /// At most `limit` of the processes that members are bound to, with one index seek for each.
-    pub(super) fn processes(&self, limit: usize) -> Result<Vec<LivenessId>> {
+    pub(crate) fn processes(&self, limit: usize) -> Result<Vec<LivenessId>> {
         let sql = "SELECT lifeline FROM members WHERE name = ?1 AND lifeline > ?2 ORDER BY lifeline LIMIT 1";
         let (mut found, mut after) = (Vec::new(), Vec::<u8>::new());
         while found.len() < limit
@@ -135,7 +135,7 @@ impl<'a> Group<'a> {
         Ok(found)
     }
 
-    pub(super) fn has_process(&self, id: LivenessId) -> Result<bool> {
+    pub(crate) fn has_process(&self, id: LivenessId) -> Result<bool> {
         let sql = "SELECT 1 FROM members WHERE name = ?1 AND lifeline = ?2 LIMIT 1";
         Ok(query_one(self.context.connection, sql, (self.name(), id.as_bytes()), |_| Ok(()))?.is_some())
     }
@@ -169,13 +169,13 @@ impl<'a> Group<'a> {
 
 /// Writing, which must end with [`save`](Self::save) unless the group's row is replaced.
 impl<'a> Group<'a> {
-    pub(super) fn create(context: Context<'a>) -> Result<Self> {
+    pub(crate) fn create(context: Context<'a>) -> Result<Self> {
         // The early 0.1.0 leaves the members behind when it replaces a group.
         delete_members(context.connection, context.name.as_bytes())?;
         Ok(Self::empty(context, micros(clock::wall())))
     }
 
-    pub(super) fn add(&mut self, hold: &Hold, last_token: u64, process: Option<LivenessId>) -> Result<()> {
+    pub(crate) fn add(&mut self, hold: &Hold, last_token: u64, process: Option<LivenessId>) -> Result<()> {
         self.remove(hold.claim)?;
         self.permits += hold.mode.permits();
         self.last_token = last_token;
@@ -196,13 +196,13 @@ impl<'a> Group<'a> {
         )
     }
 
-    pub(super) fn raise_token(&mut self, claim: ClaimId, token: FencingToken, last_token: u64) -> Result<()> {
+    pub(crate) fn raise_token(&mut self, claim: ClaimId, token: FencingToken, last_token: u64) -> Result<()> {
         self.last_token = last_token;
         let sql = "UPDATE members SET token = ?3 WHERE name = ?1 AND claim = ?2";
         self.write(sql, (self.name(), claim.as_bytes(), token.get().cast_signed()))
     }
 
-    pub(super) fn renew(
+    pub(crate) fn renew(
         &mut self,
         claim: ClaimId,
         extend_to: Option<Duration>,
@@ -222,13 +222,13 @@ impl<'a> Group<'a> {
         self.write(REBIND, values)
     }
 
-    pub(super) fn remove(&mut self, claim: ClaimId) -> Result<()> {
+    pub(crate) fn remove(&mut self, claim: ClaimId) -> Result<()> {
         let sql = "DELETE FROM members WHERE name = ?1 AND claim = ?2 RETURNING permits";
         self.delete(sql, (self.name(), claim.as_bytes()))
     }
 
     /// Removes the expired members, and those of every process that this request found dead.
-    pub(super) fn remove_stale(&mut self) -> Result<()> {
+    pub(crate) fn remove_stale(&mut self) -> Result<()> {
         let sql = "DELETE FROM members WHERE name = ?1 AND expires <= ?2 RETURNING permits";
         self.delete(sql, (self.name(), self.now))?;
         let sql = "DELETE FROM members WHERE name = ?1 AND lifeline = ?2 RETURNING permits";
@@ -236,7 +236,7 @@ impl<'a> Group<'a> {
     }
 
     /// Updates the group's row of `locks`. After a reboot, first converts the expiries to the new clock.
-    pub(super) fn save(mut self, may_have_waiters: bool) -> Result<()> {
+    pub(crate) fn save(mut self, may_have_waiters: bool) -> Result<()> {
         let Context { boot, now, .. } = self.context;
         if self.now != now {
             self.since = micros(clock::wall());
@@ -280,6 +280,6 @@ impl<'a> Group<'a> {
     }
 }
 
-pub(super) fn delete_members(connection: &Connection, name: &[u8]) -> Result<()> {
+pub(crate) fn delete_members(connection: &Connection, name: &[u8]) -> Result<()> {
     write(connection, "DELETE FROM members WHERE name = ?1", [name]).map(drop)
 }

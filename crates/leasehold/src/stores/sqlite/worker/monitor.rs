@@ -8,18 +8,18 @@ use std::fs;
 use std::time::Duration;
 
 use super::connection::{Database, IfMissing};
-use super::holders::Holders;
-use super::liveness::{LivenessCache, LivenessId};
-use super::platform::{self, POLL_INTERVAL, WakePipe};
-use super::rows::{LiveHold, LockRow, QueueRow, query_all};
 use super::schedule::Event;
-use super::transaction::HandOff;
-use super::waiting::{Polling, Queued, hand_to};
 use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::task::catch_panic;
 use crate::clock::{self, Instant, Now};
 use crate::store::{HAND_OFF_TTL, alive_for, refresh_interval};
 use crate::stores::engine::Hold;
+use crate::stores::sqlite::files::liveness::{LivenessCache, LivenessId};
+use crate::stores::sqlite::platform::{self, POLL_INTERVAL, WakePipe};
+use crate::stores::sqlite::state::holders::Holders;
+use crate::stores::sqlite::state::rows::{LiveHold, LockRow, QueueRow, query_all};
+use crate::stores::sqlite::state::transaction::HandOff;
+use crate::stores::sqlite::state::waiting::{Polling, Queued, hand_to};
 use crate::stores::waiters::News;
 use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket, Withdrawal};
 
@@ -63,7 +63,7 @@ struct Snapshot {
 }
 
 impl Database {
-    pub(super) fn handle(&mut self, event: Event) {
+    pub(crate) fn handle(&mut self, event: Event) {
         match event {
             Event::Timer => self.tick(),
             Event::HandedOff(claims) => self.on_wake(&claims),
@@ -71,7 +71,7 @@ impl Database {
     }
 
     /// Submits a claim that was sent at `sent`, and registers it if it has to wait.
-    pub(super) fn acquire(&mut self, claim: &Claim, sent: Now) -> Result<Acquired> {
+    pub(crate) fn acquire(&mut self, claim: &Claim, sent: Now) -> Result<Acquired> {
         let mut reply = self.request(|transaction| transaction.acquire(claim))?;
         if let Acquired::Granted(grant) = &mut reply {
             grant.session = self.session;
@@ -85,7 +85,7 @@ impl Database {
     }
 
     /// Releases a lock or leaves its queue.
-    pub(super) fn release(&mut self, held: &Held) -> Result<Released> {
+    pub(crate) fn release(&mut self, held: &Held) -> Result<Released> {
         let reply = self.request(|transaction| transaction.release(held))?;
         if held.waiting {
             self.dequeued.push(held.id);
@@ -94,7 +94,7 @@ impl Database {
     }
 
     /// Leaves a lock's queue, unless the claim has been handed the lock.
-    pub(super) fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
+    pub(crate) fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
         let mut reply = self.request(|transaction| transaction.withdraw(held))?;
         if let Withdrawal::Granted(grant) = &mut reply {
             grant.session = self.session;
@@ -141,7 +141,7 @@ impl Database {
     }
 
     /// Notifies the receivers of committed hand-offs.
-    pub(super) fn notify(&mut self, hand_offs: Vec<HandOff>) {
+    pub(crate) fn notify(&mut self, hand_offs: Vec<HandOff>) {
         let own = self.processes.id();
         for hand_off in hand_offs {
             if hand_off.process == own {
@@ -156,7 +156,7 @@ impl Database {
     }
 
     /// Runs after the gate is released.
-    pub(super) fn finish_turn(&mut self) {
+    pub(crate) fn finish_turn(&mut self) {
         for HandOff { name, claim, token, ttl, .. } in std::mem::take(&mut self.schedule.local) {
             hand_to(&self.waiters, &name, claim, Grant { token, ttl, session: self.session });
         }
@@ -440,7 +440,7 @@ impl Database {
     }
 
     /// Withdraws all waiters of this store. Returns false if rows may remain.
-    pub(super) fn stop_waiting(&mut self) -> bool {
+    pub(crate) fn stop_waiting(&mut self) -> bool {
         self.schedule.stop();
         if !self.schedule.has_waited {
             return true;
@@ -460,9 +460,9 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
-    use super::super::Options;
     use super::*;
     use crate::store::Woken;
+    use crate::stores::sqlite::Options;
 
     /// A turn at the gate can outlast a lease: on a slow disk, or if the process is stopped. It may consist
     /// of one transaction or several.

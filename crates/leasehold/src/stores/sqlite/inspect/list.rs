@@ -2,17 +2,17 @@
 
 use rusqlite::{Params, Row};
 
-use super::connection::Database;
-use super::error::with_cause;
-use super::holders::Holders;
-use super::liveness::LivenessCache;
-use super::rows::{LOCK_COLUMNS, LockRow, QueueRow, query_all, query_one};
+use crate::stores::sqlite::error::with_cause;
+use crate::stores::sqlite::files::liveness::LivenessCache;
+use crate::stores::sqlite::state::holders::Holders;
+use crate::stores::sqlite::state::rows::{LOCK_COLUMNS, LockRow, QueueRow, query_all, query_one};
+use crate::stores::sqlite::worker::connection::Database;
 use crate::types::{LockView, Name, Page, Query, Result, Waiter};
 
 /// Rows per query. Many of them may have expired.
 const CHUNK: usize = 256;
 
-pub(super) fn inspect(database: &Database, query: &Query) -> Result<Page<LockView>> {
+pub(crate) fn inspect(database: &Database, query: &Query) -> Result<Page<LockView>> {
     let reader = Reader { database, liveness: LivenessCache::new(&database.processes) };
     match query {
         Query::One(name) => Ok(Page { items: vec![reader.one(name)?], next: None }),

@@ -1,28 +1,28 @@
 //! This store's queued claims, shared between the monitor and the tasks that wait.
 
-use super::liveness::LivenessId;
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for};
+use crate::stores::sqlite::files::liveness::LivenessId;
 use crate::stores::waiters::{News, SharedTable, Table, Waiter};
 use crate::types::{Claim, ClaimId, Grant, Name, Ticket};
 
 /// Never keep it locked during database access.
-pub(super) type Waiters = SharedTable<Table<Queued, Polling>>;
+pub(crate) type Waiters = SharedTable<Table<Queued, Polling>>;
 
 #[derive(Debug)]
-pub(super) struct Queued {
-    pub(super) claim: Claim,
+pub(crate) struct Queued {
+    pub(crate) claim: Claim,
     /// A time before the last read that found the claim queued, or the start of its hold if that is earlier.
     /// A handed-off lease counts from here.
-    pub(super) seen: Now,
+    pub(crate) seen: Now,
 }
 
 /// When the monitor reads a lock.
 #[derive(Debug)]
-pub(super) struct Polling {
-    pub(super) due: Instant,
+pub(crate) struct Polling {
+    pub(crate) due: Instant,
     /// The holders and the waiters ahead of us, whose death can free the lock.
-    pub(super) watched: Vec<LivenessId>,
+    pub(crate) watched: Vec<LivenessId>,
 }
 
 impl Default for Polling {
@@ -32,7 +32,7 @@ impl Default for Polling {
 }
 
 /// Reports a hand-off, unless the claim was abandoned.
-pub(super) fn hand_to(waiters: &Waiters, name: &Name, id: ClaimId, grant: Grant) {
+pub(crate) fn hand_to(waiters: &Waiters, name: &Name, id: ClaimId, grant: Grant) {
     let mut table = waiters.lock();
     if let Some(seen) = table.find(name, id).map(|waiter| waiter.data.seen) {
         table.tell(id, News::Granted(grant, seen));
@@ -40,7 +40,7 @@ pub(super) fn hand_to(waiters: &Waiters, name: &Name, id: ClaimId, grant: Grant)
 }
 
 /// Waits for news of a claim, for as long as the monitor keeps it queued.
-pub(super) async fn wait_for_grant(waiters: &Waiters, ticket: &Ticket) -> Woken {
+pub(crate) async fn wait_for_grant(waiters: &Waiters, ticket: &Ticket) -> Woken {
     let kept_until = |waiter: &Waiter<Queued>| waiter.data.seen.boot.plus(alive_for(waiter.ttl));
     let stale_at = || waiters.lock().get(ticket.id).map_or_else(clock::now, kept_until);
     loop {

@@ -9,7 +9,7 @@ use crate::types::Name;
 
 /// The jobs of one lane keep their order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Lane {
+pub(crate) enum Lane {
     Renewals,
     Lock(Name),
     /// The monitor, and requests that concern no single lock.
@@ -17,18 +17,18 @@ pub(super) enum Lane {
 }
 
 #[derive(Debug)]
-pub(super) struct Backlog<T> {
+pub(crate) struct Backlog<T> {
     /// No lane is empty.
     lanes: HashMap<Lane, VecDeque<T>>,
     turns: VecDeque<Lane>,
 }
 
 impl<T> Backlog<T> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { lanes: HashMap::default(), turns: VecDeque::new() }
     }
 
-    pub(super) fn push(&mut self, lane: Lane, job: T) {
+    pub(crate) fn push(&mut self, lane: Lane, job: T) {
         let jobs = self.lanes.entry(lane.clone()).or_default();
         jobs.push_back(job);
         if jobs.len() == 1 {
@@ -42,7 +42,7 @@ impl<T> Backlog<T> {
         self.turns.insert(ahead, lane);
     }
 
-    pub(super) fn pop(&mut self) -> Option<T> {
+    pub(crate) fn pop(&mut self) -> Option<T> {
         let lane = self.turns.pop_front()?;
         let jobs = self.lanes.get_mut(&lane)?;
         let job = jobs.pop_front();
