@@ -1,6 +1,6 @@
 //! Fuzz checks of the parsers for PostgreSQL. Each panics if a property does not hold.
 
-use super::rows::HandOff;
+use super::format::rows::HandOff;
 use crate::types::FencingToken;
 
 /// Reads `bytes` as the payload of a notification.

@@ -3,28 +3,16 @@
 //! The rules of the lock are functions in a schema of their own, which is created on first use or with
 //! [`schema_sql`]. Each request is one statement, so no transaction ever waits for a client.
 
-mod batch;
-mod conditions;
+mod client;
 mod config;
-mod connection;
-mod diagnose;
-mod error;
 pub mod fence;
+mod format;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod grace;
-mod guarantees;
-mod heartbeat;
-mod list;
-mod listener;
-mod reclaim;
-mod renew;
-mod request;
-mod rows;
+mod inspect;
+mod lock;
 mod schema;
-mod shared;
-mod shedlock;
-mod waiting;
+mod state;
 
 use std::sync::Arc;
 
@@ -40,14 +28,17 @@ use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released,
     Renewal, Result, Revoked, Ticket, Withdrawal,
 };
-use batch::Batcher;
+use client::Connector;
 pub use config::{DEFAULT_TIMEOUT, PASSWORD_VARIABLE, PostgresConfig, USERNAME_VARIABLE};
-use connection::Connector;
-use listener::Listener;
-use request::Request;
-use rows::Reply;
+use format::request::Request;
+use format::rows::Reply;
+use inspect::{diagnose, guarantees, list};
+use lock::batch::Batcher;
+use lock::listener::Listener;
+use lock::{heartbeat, renew};
 pub use schema::schema_sql;
-use shared::StoreContext;
+use state::grace;
+use state::shared::StoreContext;
 
 /// Locks in a PostgreSQL database, over one connection.
 ///

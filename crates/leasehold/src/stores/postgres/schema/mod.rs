@@ -1,6 +1,7 @@
 //! Checks the schema, and creates, completes or upgrades it.
 
 mod rights;
+pub(super) mod shedlock;
 mod sql;
 mod surroundings;
 
@@ -11,10 +12,10 @@ use tokio_postgres::error::SqlState;
 pub(super) use self::rights::{MissingRights, USE_A_GROUP, explained};
 pub use self::sql::schema_sql;
 pub(super) use self::surroundings::Surroundings;
+use super::client::Connection;
+use super::client::error::sqlstate;
 use super::config::PostgresConfig;
-use super::connection::Connection;
-use super::error::sqlstate;
-use super::rows::{column, malformed};
+use super::format::rows::{column, malformed};
 use crate::clock;
 use crate::types::{Error, ErrorKind, Result};
 

@@ -5,10 +5,10 @@ use tokio_postgres::error::SqlState;
 use super::sql;
 use super::surroundings::Surroundings;
 use crate::clock;
+use crate::stores::postgres::client::Connection;
+use crate::stores::postgres::client::error::sqlstate;
 use crate::stores::postgres::config::PostgresConfig;
-use crate::stores::postgres::connection::Connection;
-use crate::stores::postgres::error::sqlstate;
-use crate::stores::postgres::rows::column;
+use crate::stores::postgres::format::rows::column;
 use crate::types::{Error, Escaped, Result};
 
 /// The remedy for logins that are replaced regularly, such as Vault's.

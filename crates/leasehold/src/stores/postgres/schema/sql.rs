@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
+use super::shedlock::Candidates;
 use crate::store::address::Secret;
 use crate::stores::postgres::config::PostgresConfig;
-use crate::stores::postgres::shedlock::Candidates;
 
 /// Changes only if earlier releases cannot use the schema, because they reject a higher one.
 pub(super) const VERSION: i32 = 1;

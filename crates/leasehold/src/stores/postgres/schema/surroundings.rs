@@ -3,9 +3,9 @@
 use tokio_postgres::types::Type;
 
 use crate::clock;
+use crate::stores::postgres::client::Connection;
 use crate::stores::postgres::config::PostgresConfig;
-use crate::stores::postgres::connection::Connection;
-use crate::stores::postgres::rows::{column, malformed};
+use crate::stores::postgres::format::rows::{column, malformed};
 use crate::types::{Check, Finding, Result};
 
 #[derive(Debug)]

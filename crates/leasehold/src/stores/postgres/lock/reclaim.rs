@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::PostgresStore;
-use super::request::Request;
-use super::rows::{Reply, column, micros};
-use super::shared::Access;
 use crate::store::grace::{Reclaim, Reclaimer, marked};
 use crate::store::ledger::Ledger;
+use crate::stores::postgres::PostgresStore;
+use crate::stores::postgres::format::request::Request;
+use crate::stores::postgres::format::rows::{Reply, column, micros};
+use crate::stores::postgres::state::shared::Access;
 use crate::types::{Claim, Result};
 
 impl PostgresStore {
     /// A claim with its record as it is stored.
-    pub(super) fn stored<'a>(&self, claim: &'a Claim) -> Cow<'a, Claim> {
+    pub(crate) fn stored<'a>(&self, claim: &'a Claim) -> Cow<'a, Claim> {
         if self.guarantees.grace.is_none() || claim.name.is_note() {
             return Cow::Borrowed(claim);
         }
@@ -34,7 +34,7 @@ impl Reclaimer for PostgresStore {
         let connector = &self.shared.connector;
         if connector.config.setup.is_deferred {
             let connection = connector.connection(self.shared.deadline()).await?;
-            return super::grace::left(&connection, &connector.config, length).await;
+            return crate::stores::postgres::state::grace::left(&connection, &connector.config, length).await;
         }
         let rows = self.shared.call(Access::Update, &format!("grace_left({})", micros(length)), &[]).await?;
         let left = rows.first().map_or(Ok(0), |row| column::<i64>(row, "grace_left"))?;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use crate::clock;
 use crate::store::grace::{Reading, with_option, without_option};
+use crate::stores::postgres::client::Connection;
 use crate::stores::postgres::config::PostgresConfig;
-use crate::stores::postgres::connection::Connection;
-use crate::stores::postgres::grace::{explained, left, outdated, stored_length};
 use crate::stores::postgres::schema::{self, Functions};
+use crate::stores::postgres::state::grace::{explained, left, outdated, stored_length};
 use crate::types::{Check, Finding, Result};
 
 const ASK_THE_OWNER: &str = "let the schema's owner run what `leasehold schema` prints for a URL with grace";

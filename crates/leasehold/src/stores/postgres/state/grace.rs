@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use super::config::PostgresConfig;
-use super::connection::Connection;
-use super::rows::{micros, number};
-use super::schema::{self, Functions};
 use super::shared::{Access, StoreContext};
 use crate::clock;
 use crate::store::grace::other_length;
+use crate::stores::postgres::client::Connection;
+use crate::stores::postgres::config::PostgresConfig;
+use crate::stores::postgres::format::rows::{micros, number};
+use crate::stores::postgres::schema::{self, Functions};
 use crate::types::{Check, Error, ErrorKind, Finding, Result};
 
 /// Fails if the server cannot keep a grace. Starts one if the server may have forgotten.
-pub(super) async fn declare(shared: &StoreContext, length: Duration) -> Result<()> {
+pub(crate) async fn declare(shared: &StoreContext, length: Duration) -> Result<()> {
     let config = &shared.connector.config;
     let declared = async {
         let connection = shared.connector.connection(shared.deadline()).await?;
@@ -32,7 +32,7 @@ pub(super) async fn declare(shared: &StoreContext, length: Duration) -> Result<(
     }
 }
 
-pub(super) fn outdated(config: &PostgresConfig) -> Finding {
+pub(crate) fn outdated(config: &PostgresConfig) -> Finding {
     Check("functions of the grace").warning(
         format!("the schema {} still counts a grace from the server's start", config.schema),
         "a replacement that was started early can grant a held lock: take a lock as the schema's owner, or run the \
@@ -40,7 +40,7 @@ pub(super) fn outdated(config: &PostgresConfig) -> Finding {
     )
 }
 
-pub(super) async fn stored_length(
+pub(crate) async fn stored_length(
     connection: &Connection,
     config: &PostgresConfig,
 ) -> Result<Option<Duration>> {
@@ -48,7 +48,7 @@ pub(super) async fn stored_length(
 }
 
 /// The rest of the grace, without starting one that is due.
-pub(super) async fn left(
+pub(crate) async fn left(
     connection: &Connection,
     config: &PostgresConfig,
     length: Duration,
@@ -76,7 +76,7 @@ async fn evaluate(connection: &Connection, config: &PostgresConfig, span: &str) 
 }
 
 /// Says so if the incarnation could not be read.
-pub(super) fn explained(error: Error) -> Error {
+pub(crate) fn explained(error: Error) -> Error {
     let cause = error.cause().map(ToString::to_string).unwrap_or_default();
     if !["pg_walfile_name", "pg_current_wal_lsn", "wal_level"].iter().any(|word| cause.contains(word)) {
         return error;

@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio_postgres::types::Type;
 
-use super::connection::{Connection, Event};
-use super::error::FULL_POOL;
-use super::rows::{column, malformed};
-use super::shared::StoreContext;
 use crate::clock;
+use crate::stores::postgres::client::error::FULL_POOL;
+use crate::stores::postgres::client::{Connection, Event};
+use crate::stores::postgres::format::rows::{column, malformed};
+use crate::stores::postgres::state::shared::StoreContext;
 use crate::types::{Check, Result};
 
 /// How long the listening connection stays idle after the test notification.
@@ -23,7 +23,7 @@ const PROBE_WAIT: Duration = Duration::from_millis(200);
 /// The pause after a test that could not be completed, for example for lack of a free connection.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) struct Listener {
+pub(crate) struct Listener {
     shared: Arc<StoreContext>,
     events: UnboundedReceiver<Event>,
     has_probe_arrived: bool,
@@ -35,7 +35,7 @@ pub(super) struct Listener {
 
 impl Listener {
     /// Tests the connection, which must not be in use yet.
-    pub(super) async fn start(shared: Arc<StoreContext>) -> Self {
+    pub(crate) async fn start(shared: Arc<StoreContext>) -> Self {
         let events = shared.connector.take_events();
         let mut listener =
             Self { shared, events, has_probe_arrived: false, is_tested: false, is_pooled: false };
@@ -49,7 +49,7 @@ impl Listener {
     }
 
     /// Dispatches events, and tests each new connection once there are waiters.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let shared = self.shared.clone();
         loop {
             self.dispatch_during(shared.push_needed.notified()).await;

@@ -1,7 +1,7 @@
 //! Checks the schema, the role's privileges, and how both fit into the application's database.
 
+use crate::stores::postgres::client::Connection;
 use crate::stores::postgres::config::PostgresConfig;
-use crate::stores::postgres::connection::Connection;
 use crate::stores::postgres::schema::{self, Functions, MissingRights, Surroundings, USE_A_GROUP};
 use crate::types::{Check, Finding, Result, Severity};
 

@@ -5,8 +5,8 @@ use std::{fmt, io};
 
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
-use super::config::PASSWORD_VARIABLE;
 use crate::store::tls;
+use crate::stores::postgres::config::PASSWORD_VARIABLE;
 use crate::types::ErrorKind::Unknown;
 use crate::types::{Error, Escaped};
 
@@ -27,32 +27,32 @@ impl fmt::Display for Cause {
 impl StdError for Cause {}
 
 /// The code of the server's error, if that caused `error`.
-pub(super) fn sqlstate(error: &Error) -> Option<&SqlState> {
+pub(crate) fn sqlstate(error: &Error) -> Option<&SqlState> {
     error.cause()?.downcast_ref::<Cause>()?.0.code()
 }
 
 /// Whether the connection is useless after this error of a request.
-pub(super) fn ends_connection(error: &Error) -> bool {
+pub(crate) fn ends_connection(error: &Error) -> bool {
     error.kind() == Unknown || sqlstate(error) == Some(&SqlState::READ_ONLY_SQL_TRANSACTION)
 }
 
-pub(super) fn connection_lost() -> Error {
+pub(crate) fn connection_lost() -> Error {
     Error::new(Unknown, "the connection was lost before the server replied")
 }
 
-pub(super) fn no_reply() -> Error {
+pub(crate) fn no_reply() -> Error {
     Error::unknown("the server did not reply in time")
 }
 
 /// A pooler logs a client in by itself, and then lets it wait for a connection to the server.
-pub(super) const FULL_POOL: &str =
+pub(crate) const FULL_POOL: &str =
     "a pooler may have no free server connection: give Leasehold a pool or role of its own";
 
-pub(super) fn connect_timed_out() -> Error {
+pub(crate) fn connect_timed_out() -> Error {
     Error::unavailable("could not connect in time")
 }
 
-pub(super) fn unreachable(cause: io::Error) -> Error {
+pub(crate) fn unreachable(cause: io::Error) -> Error {
     Error::unavailable("could not connect")
         .caused_by(cause)
         .advise("is the server running?")
@@ -60,7 +60,7 @@ pub(super) fn unreachable(cause: io::Error) -> Error {
 }
 
 /// The error of a request that may have been committed.
-pub(super) fn interrupted(error: tokio_postgres::Error) -> Error {
+pub(crate) fn interrupted(error: tokio_postgres::Error) -> Error {
     // The pooler may have forwarded the whole transaction before it objects, so this outcome is unknown too.
     if error.as_db_error().is_some_and(|db| db.message().contains("statement pooling mode")) {
         return Error::unknown("PgBouncer is in statement mode, which forbids transactions")
@@ -70,7 +70,7 @@ pub(super) fn interrupted(error: tokio_postgres::Error) -> Error {
 }
 
 /// Classifies the error of a request that was sent.
-pub(super) fn request_failed(error: tokio_postgres::Error) -> Error {
+pub(crate) fn request_failed(error: tokio_postgres::Error) -> Error {
     let Some(db) = error.as_db_error().filter(|db| is_rolled_back(db)) else { return interrupted(error) };
     match db.code().code() {
         "25006" => Error::unavailable("the server has become read-only")
@@ -104,12 +104,12 @@ fn is_rolled_back(db: &DbError) -> bool {
 }
 
 /// The classes for connections, conflicts, resources, operator intervention and I/O.
-pub(super) fn is_temporary(db: &DbError) -> bool {
+pub(crate) fn is_temporary(db: &DbError) -> bool {
     matches!(db.code().code().get(..2), Some("08" | "40" | "53" | "57" | "58"))
 }
 
 /// Classifies an error between the TLS handshake and the first request.
-pub(super) fn login_failed(error: tokio_postgres::Error) -> Error {
+pub(crate) fn login_failed(error: tokio_postgres::Error) -> Error {
     // With TLS 1.3, a client certificate is refused after the handshake.
     if let Some(error) = tls::failed(&error) {
         return error;

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_postgres::error::SqlState;
 
+use super::error;
 use super::identity::Identity;
 use super::session::{STANDBY_ADVICE, Session};
 use super::stream::Stream;
@@ -17,7 +18,6 @@ use crate::store::login::Account;
 use crate::store::resolver::Resolver;
 use crate::store::tls;
 use crate::stores::postgres::config::{Encryption, Host, PostgresConfig};
-use crate::stores::postgres::error;
 use crate::types::{Error, ErrorKind, Result};
 
 /// The protocol's `SSLRequest` message.

@@ -4,8 +4,8 @@
 
 use tokio_postgres::types::Type;
 
-use super::config::PostgresConfig;
-use super::connection::Param;
+use crate::stores::postgres::client::Param;
+use crate::stores::postgres::config::PostgresConfig;
 
 /// The first of the names in `$2` that exists, or else an error that shows the first.
 const FIRST_THAT_EXISTS: &str = "coalesce((SELECT found FROM unnest($2) name, to_regclass(\
@@ -16,10 +16,10 @@ const FIRST_THAT_EXISTS: &str = "coalesce((SELECT found FROM unnest($2) name, to
 ///
 /// Statements replace the schema `"$user"`, because only the server knows which role a session assumes.
 #[derive(Debug)]
-pub(super) struct Candidates(pub(super) Vec<String>);
+pub(crate) struct Candidates(pub(crate) Vec<String>);
 
 impl Candidates {
-    pub(super) fn new(config: &PostgresConfig) -> Self {
+    pub(crate) fn new(config: &PostgresConfig) -> Self {
         let Some(table) = &config.shedlock else { return Self(Vec::new()) };
         if config.search_path.is_empty() {
             return Self(vec![table.clone()]);
@@ -29,7 +29,7 @@ impl Candidates {
     }
 
     /// An expression for the table, which is null without `shedlock`, and the value of its parameter `$2`.
-    pub(super) fn argument(&self) -> (&'static str, Param<'_>) {
+    pub(crate) fn argument(&self) -> (&'static str, Param<'_>) {
         match &self.0[..] {
             [] => ("$2::regclass", (&None::<&str>, Type::TEXT)),
             [only] if !only.starts_with("\"$user\".") => ("$2::regclass", (only, Type::TEXT)),

@@ -1,20 +1,20 @@
 //! Puts the check for a grace period before the ordinary calls.
 
-use super::config::PostgresConfig;
-use super::rows::micros;
+use crate::stores::postgres::config::PostgresConfig;
+use crate::stores::postgres::format::rows::micros;
 
 /// Clauses that follow a call. The server evaluates them first, and skips the call if they are false.
 /// Both are empty without the option.
 #[derive(Debug, Default)]
-pub(super) struct Conditions {
+pub(crate) struct Conditions {
     /// During a grace, the statement returns no rows.
-    pub(super) unless_in_grace: String,
+    pub(crate) unless_in_grace: String,
     /// It only starts or ends a grace.
-    pub(super) noticing_grace: String,
+    pub(crate) noticing_grace: String,
 }
 
 impl Conditions {
-    pub(super) fn new(config: &PostgresConfig) -> Self {
+    pub(crate) fn new(config: &PostgresConfig) -> Self {
         let Some(length) = config.grace else { return Self::default() };
         let left = format!(" WHERE (SELECT \"{}\".grace_left({}))", config.schema, micros(length));
         Self { unless_in_grace: format!("{left} = 0"), noticing_grace: format!("{left} IS NOT NULL") }

@@ -9,21 +9,21 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use super::conditions::Conditions;
-use super::connection::{Connection, Connector, Param};
-use super::error::sqlstate;
-use super::schema::{self, Installed, Surroundings};
-use super::shedlock::Candidates;
 use super::waiting::Waiters;
 use crate::clock::{self, Instant};
+use crate::stores::postgres::client::error::sqlstate;
+use crate::stores::postgres::client::{Connection, Connector, Param};
+use crate::stores::postgres::schema::shedlock::Candidates;
+use crate::stores::postgres::schema::{self, Installed, Surroundings};
 use crate::types::Result;
 
 /// Makes a statement fail on a standby, even if it returns no row. Writes do so by themselves.
-pub(super) const ON_PRIMARY: &str =
+pub(crate) const ON_PRIMARY: &str =
     " WHERE (SELECT CASE WHEN pg_is_in_recovery() THEN txid_current() > 0 ELSE true END)";
 
 /// What a call does to the locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Access {
+pub(crate) enum Access {
     /// It must not be answered by a standby.
     Read,
     /// It changes only claims that exist.
@@ -33,18 +33,18 @@ pub(super) enum Access {
 }
 
 #[derive(Debug)]
-pub(super) struct StoreContext {
-    pub(super) connector: Arc<Connector>,
+pub(crate) struct StoreContext {
+    pub(crate) connector: Arc<Connector>,
     /// Where hand-offs to this store's waiters are announced.
-    pub(super) channel: String,
-    pub(super) shedlock: Candidates,
-    pub(super) conditions: Conditions,
-    pub(super) waiters: Waiters,
-    pub(super) revalidation_needed: Notify,
+    pub(crate) channel: String,
+    pub(crate) shedlock: Candidates,
+    pub(crate) conditions: Conditions,
+    pub(crate) waiters: Waiters,
+    pub(crate) revalidation_needed: Notify,
     /// Signalled while waiters poll.
-    pub(super) push_needed: Notify,
+    pub(crate) push_needed: Notify,
     /// The identity of the first schema that this store saw.
-    pub(super) first_schema: OnceLock<i64>,
+    pub(crate) first_schema: OnceLock<i64>,
     /// The newest connection on which the schema's version was checked.
     checked_generation: AtomicU64,
     /// Whether the schema had the function `shortcut` when it was last seen. A new one will have it.
@@ -54,7 +54,7 @@ pub(super) struct StoreContext {
 }
 
 impl StoreContext {
-    pub(super) async fn open(connector: Arc<Connector>) -> Result<Self> {
+    pub(crate) async fn open(connector: Arc<Connector>) -> Result<Self> {
         let connection = connector.connection(Instant::FAR).await?;
         let installed = if connector.config.setup.is_deferred {
             schema::check(&connection, &connector.config).await?
@@ -76,13 +76,13 @@ impl StoreContext {
         })
     }
 
-    pub(super) fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         clock::now().plus(self.connector.config.timeout)
     }
 
     /// Calls a function of the schema, normally in one round trip. Without a schema there are no claims, so
     /// only `Access::Claim` creates one, and the others return no rows.
-    pub(super) async fn call(&self, access: Access, call: &str, params: &[Param<'_>]) -> Result<Vec<Row>> {
+    pub(crate) async fn call(&self, access: Access, call: &str, params: &[Param<'_>]) -> Result<Vec<Row>> {
         let config = &self.connector.config;
         let connection = self.checked_connection().await?;
         let condition = if access == Access::Read { ON_PRIMARY } else { "" };
@@ -101,7 +101,7 @@ impl StoreContext {
     }
 
     /// Calls a function on the spare connection. Any trouble with the schema is left to the shared one.
-    pub(super) async fn call_on(
+    pub(crate) async fn call_on(
         &self,
         spare: &Connection,
         call: &str,
@@ -112,16 +112,16 @@ impl StoreContext {
     }
 
     /// Whether requests should go to [`call_shortcut`](Self::call_shortcut). It knows nothing of ShedLock.
-    pub(super) fn has_shortcut(&self) -> bool {
+    pub(crate) fn has_shortcut(&self) -> bool {
         self.shedlock.0.is_empty() && self.has_shortcut.load(Ordering::Relaxed)
     }
 
-    pub(super) fn has_withdrawal(&self) -> bool {
+    pub(crate) fn has_withdrawal(&self) -> bool {
         self.has_withdrawal.load(Ordering::Relaxed)
     }
 
     /// Calls `shortcut`. `None` if an object or a privilege is missing, or during a grace. No lock was changed then.
-    pub(super) async fn call_shortcut(&self, params: &[Param<'_>; 5]) -> Result<Option<Vec<Row>>> {
+    pub(crate) async fn call_shortcut(&self, params: &[Param<'_>; 5]) -> Result<Option<Vec<Row>>> {
         let connection = self.checked_connection().await?;
         let (schema, condition) = (&self.connector.config.schema, &self.conditions.unless_in_grace);
         let sql = format!("SELECT * FROM \"{schema}\".shortcut($1, $2, $3, $4, $5){condition}");
@@ -188,7 +188,7 @@ impl StoreContext {
     /// with their next heartbeat.
     ///
     /// It is a separate transaction, because `pg_notify` holds a server-wide lock during a commit's flush.
-    pub(super) async fn announce_hand_offs(&self, replies: &[Row]) {
+    pub(crate) async fn announce_hand_offs(&self, replies: &[Row]) {
         let mut others = Vec::new();
         for (channel, message) in replies.iter().filter_map(hand_off) {
             if channel == self.channel {
@@ -207,7 +207,7 @@ impl StoreContext {
     }
 
     /// The same over the spare connection. This store's own waiters may learn of a grant only over the shared one.
-    pub(super) async fn announce_on(&self, spare: &Connection, replies: &[Row]) {
+    pub(crate) async fn announce_on(&self, spare: &Connection, replies: &[Row]) {
         let hand_offs: Vec<_> = replies.iter().filter_map(hand_off).collect();
         if !hand_offs.is_empty() {
             notify(spare, hand_offs, self.deadline()).await;

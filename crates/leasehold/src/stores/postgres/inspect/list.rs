@@ -3,12 +3,12 @@
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::rows::{column, holder, malformed, number};
-use super::shared::{Access, ON_PRIMARY, StoreContext};
+use crate::stores::postgres::format::rows::{column, holder, malformed, number};
+use crate::stores::postgres::state::shared::{Access, ON_PRIMARY, StoreContext};
 use crate::types::{Error, FencingToken, Holder, LockView, Name, Page, Query, Result, Waiter};
 
 /// One round trip, if the schema exists.
-pub(super) async fn inspect(shared: &StoreContext, query: &Query) -> Result<Page<LockView>> {
+pub(crate) async fn inspect(shared: &StoreContext, query: &Query) -> Result<Page<LockView>> {
     match query {
         Query::One(name) => {
             let (bytes, (table, shedlock)) = (name.as_bytes(), shared.shedlock.argument());
@@ -38,7 +38,7 @@ async fn without_schema(shared: &StoreContext, name: &Name) -> Result<LockView> 
     let sql = format!("SELECT {table}::text AS name{ON_PRIMARY}");
     let rows = connection.query(&sql, &params, shared.deadline()).await?;
     let table: &str = column(rows.first().ok_or_else(malformed)?, "name")?;
-    let sql = include_str!("sql/shedlock_row.sql")
+    let sql = include_str!("../sql/shedlock_row.sql")
         .replace("{schema}", &shared.connector.config.schema)
         .replace("{table}", table);
     let rows = connection.query(&format!("{sql}{ON_PRIMARY}"), &params[..1], shared.deadline()).await?;

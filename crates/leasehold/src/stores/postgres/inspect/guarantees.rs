@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::rows::{column, malformed};
-use super::shared::StoreContext;
+use crate::stores::postgres::format::rows::{column, malformed};
+use crate::stores::postgres::state::shared::StoreContext;
 use crate::types::{Fencing, Guarantees, Persistence, Result};
 
 const SETTINGS: &str = "SELECT split_part(current_setting('server_version'), ' ', 1) AS version, \
@@ -11,7 +11,7 @@ const SETTINGS: &str = "SELECT split_part(current_setting('server_version'), ' '
     current_setting('synchronous_standby_names') = '' AS is_asynchronous";
 
 /// Must follow the test notification.
-pub(super) async fn read(shared: &StoreContext) -> Result<Guarantees> {
+pub(crate) async fn read(shared: &StoreContext) -> Result<Guarantees> {
     let connection = shared.connector.connection(shared.deadline()).await?;
     let rows = connection.query(SETTINGS, &[], shared.deadline()).await?;
     let row = rows.first().ok_or_else(malformed)?;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::rows::{HandOff, Reply, attempt};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, refresh_interval};
+use crate::stores::postgres::format::rows::{HandOff, Reply, attempt};
 use crate::stores::waiters::{Call, HasTable, News, Phase, SharedTable, Table, Waiter, next_hand_off};
 use crate::types::{Claim, ClaimId, Grant, Held, Holder, Name, Ticket};
 
@@ -21,20 +21,20 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const EXPIRY_STAGGER: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
-pub(super) struct Waiters {
+pub(crate) struct Waiters {
     book: SharedTable<Book>,
     /// Signalled when a heartbeat may be due earlier than before.
-    pub(super) rescheduled: Notify,
+    pub(crate) rescheduled: Notify,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Book {
+pub(crate) struct Book {
     table: Table<Heartbeat, ()>,
     has_push: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Heartbeat {
+pub(crate) struct Heartbeat {
     /// When the claim was submitted, or when its last answered heartbeat was sent. Replies to earlier
     /// requests are ignored, so every accepted hand-off is younger, and its lease can count from here.
     confirmed: Now,
@@ -43,10 +43,10 @@ pub(super) struct Heartbeat {
 }
 
 /// A claim to include in a heartbeat.
-pub(super) struct Due {
-    pub(super) name: Name,
-    pub(super) id: ClaimId,
-    pub(super) ttl: Duration,
+pub(crate) struct Due {
+    pub(crate) name: Name,
+    pub(crate) id: ClaimId,
+    pub(crate) ttl: Duration,
 }
 
 impl HasTable for Book {
@@ -75,14 +75,14 @@ impl HasTable for Book {
 
 impl Waiters {
     /// Must precede the request, because a hand-off can overtake its reply.
-    pub(super) fn register(&self, claim: &Claim, sent: Now) -> Option<Call<'_, Book>> {
+    pub(crate) fn register(&self, claim: &Claim, sent: Now) -> Option<Call<'_, Book>> {
         let (mut book, heartbeat) = (self.book.lock(), Heartbeat { confirmed: sent, due: Instant::FAR });
         book.table.register(claim, sent.boot, refresh_interval(claim.ttl), heartbeat);
         book.begin_call(claim.id)
     }
 
     /// Starts the heartbeats of a registered claim.
-    pub(super) fn queued(&self, ticket: &Ticket) {
+    pub(crate) fn queued(&self, ticket: &Ticket) {
         let Book { table, has_push } = &mut *self.book.lock();
         table.update(ticket.id, |waiter| {
             waiter.ticket = ticket.clone();
@@ -92,21 +92,21 @@ impl Waiters {
         self.rescheduled.notify_one();
     }
 
-    pub(super) fn forget(&self, id: ClaimId) {
+    pub(crate) fn forget(&self, id: ClaimId) {
         self.book.lock().table.remove(id);
     }
 
-    pub(super) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
+    pub(crate) async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
         self.book.wait_for_grant(ticket).await
     }
 
     /// For a waiter that is withdrawing.
-    pub(super) async fn pushed_grant(&self, held: &Held) -> Option<Grant> {
+    pub(crate) async fn pushed_grant(&self, held: &Held) -> Option<Grant> {
         let ticket = self.book.lock().table.find(&held.name, held.id)?.ticket.clone();
         next_hand_off(|| self.wait_for_grant(&ticket)).await
     }
 
-    pub(super) fn handed_off(&self, message: &str) {
+    pub(crate) fn handed_off(&self, message: &str) {
         let Some(hand_off) = HandOff::parse(message) else { return };
         self.book.lock().table.update(hand_off.claim, |waiter| {
             let confirmed = waiter.data.confirmed;
@@ -120,7 +120,7 @@ impl Waiters {
     }
 
     /// Applies the reply to a heartbeat that was sent at `sent`. Without one, the claim must be resent.
-    pub(super) fn refreshed(&self, id: ClaimId, sent: Now, reply: Option<Reply>) {
+    pub(crate) fn refreshed(&self, id: ClaimId, sent: Now, reply: Option<Reply>) {
         let Book { table, has_push } = &mut *self.book.lock();
         table.update(id, |waiter| {
             if due_at(waiter).is_none() || sent.boot < waiter.data.confirmed.boot {
@@ -138,12 +138,12 @@ impl Waiters {
         });
     }
 
-    pub(super) fn has_push(&self) -> bool {
+    pub(crate) fn has_push(&self) -> bool {
         self.book.lock().has_push
     }
 
     /// Hand-offs before this were not received, so every waiter gets one more heartbeat.
-    pub(super) fn enable_push(&self) {
+    pub(crate) fn enable_push(&self) {
         let (mut book, now) = (self.book.lock(), clock::now());
         book.has_push = true;
         book.table.update_all(|waiter| waiter.data.due = now);
@@ -151,19 +151,19 @@ impl Waiters {
     }
 
     /// Makes all waiters resend their claims. Messages were lost, and a new primary may lack their grants.
-    pub(super) fn disconnected(&self) {
+    pub(crate) fn disconnected(&self) {
         let mut book = self.book.lock();
         book.has_push = false;
         book.table.remove_if(|_| true);
     }
 
-    pub(super) fn next_heartbeat(&self) -> Instant {
+    pub(crate) fn next_heartbeat(&self) -> Instant {
         self.book.lock().table.waiters().filter_map(due_at).min().unwrap_or(Instant::FAR)
     }
 
     /// Forgets abandoned claims. If any other is due, returns all that would be due before it is again, so
     /// that their schedules merge.
-    pub(super) fn due(&self, now: Instant) -> Vec<Due> {
+    pub(crate) fn due(&self, now: Instant) -> Vec<Due> {
         let table = &mut self.book.lock().table;
         if table.remove_if(|waiter| !waiter.is_wanted(now)) > 0 {
             host::reached(Branch::AbandonedWaiter);

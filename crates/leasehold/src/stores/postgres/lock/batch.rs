@@ -11,12 +11,12 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::request::{Plain, Request};
-use super::rows::{Reply, malformed, micros};
-use super::shared::{Access, StoreContext};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{shielded, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::postgres::format::request::{Plain, Request};
+use crate::stores::postgres::format::rows::{Reply, malformed, micros};
+use crate::stores::postgres::state::shared::{Access, StoreContext};
 use crate::types::{Error, ErrorKind, Result};
 
 /// Bounds how long a batch occupies the connection and its rows.
@@ -30,7 +30,7 @@ const MAX_BYPASSING: usize = 8;
 
 /// Dropping it ends the task after the current batch.
 #[derive(Debug)]
-pub(super) struct Batcher {
+pub(crate) struct Batcher {
     queue: mpsc::UnboundedSender<Pending>,
     may_bypass: Arc<AtomicBool>,
     bypass: Arc<Semaphore>,
@@ -43,7 +43,7 @@ struct Pending {
 }
 
 impl Batcher {
-    pub(super) fn start(shared: &Arc<StoreContext>) -> Self {
+    pub(crate) fn start(shared: &Arc<StoreContext>) -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
         let may_bypass = Arc::<AtomicBool>::default();
         spawn_boxed(&shared.connector.runtime, run(shared.clone(), receiver, may_bypass.clone()));
@@ -51,7 +51,7 @@ impl Batcher {
     }
 
     /// Submits a release. While DNS is down it passes the queue, whose other requests may not use the spare connection.
-    pub(super) async fn release(&self, shared: &StoreContext, request: Request) -> Result<Reply> {
+    pub(crate) async fn release(&self, shared: &StoreContext, request: Request) -> Result<Reply> {
         let Some(spare) = shared.connector.stand_in().await? else { return self.submit(request).await };
         let json = serde_json::to_string(&[request]).map_err(|error| Error::invalid(error.to_string()))?;
         let (table, shedlock) = shared.shedlock.argument();
@@ -62,7 +62,7 @@ impl Batcher {
     }
 
     /// Submits a withdrawal. Its caller has time for only one round trip to a distant server, so it passes the queue.
-    pub(super) async fn withdraw(&self, shared: &Arc<StoreContext>, request: Request) -> Result<Reply> {
+    pub(crate) async fn withdraw(&self, shared: &Arc<StoreContext>, request: Request) -> Result<Reply> {
         let gains_time = self.may_bypass.load(Ordering::Relaxed);
         let permit = gains_time.then(|| self.bypass.clone().try_acquire_owned().ok()).flatten();
         let Some(permit) = permit else { return self.submit(request).await };
@@ -82,7 +82,7 @@ impl Batcher {
         shielded(replied).await.map_err(|_| stopped(ErrorKind::Unknown))?
     }
 
-    pub(super) async fn submit(&self, request: Request) -> Result<Reply> {
+    pub(crate) async fn submit(&self, request: Request) -> Result<Reply> {
         let (caller, reply) = oneshot::channel();
         let pending = Pending { request, queued_at: clock::now(), caller };
         self.queue.send(pending).map_err(|_| stopped(ErrorKind::Unavailable))?;

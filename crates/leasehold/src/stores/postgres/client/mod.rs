@@ -2,6 +2,7 @@
 
 mod cancel;
 mod dial;
+pub(super) mod error;
 mod identity;
 mod parameter;
 mod pipeline;
@@ -20,7 +21,6 @@ use self::dial::Opened;
 use self::identity::Identity;
 pub(super) use self::pipeline::{Connection, Event, Param};
 use super::config::{Host, PostgresConfig};
-use super::error;
 use crate::clock::task::{join_all, locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::dial::Dialler;

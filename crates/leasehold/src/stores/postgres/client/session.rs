@@ -9,12 +9,12 @@ use tokio::io::AsyncReadExt;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 
+use super::error;
 use super::identity::{self, Identity};
 use super::stream::{Negotiated, Stream};
 use crate::clock::{self, Instant};
 use crate::store::login::Account;
 use crate::stores::postgres::config::PostgresConfig;
-use crate::stores::postgres::error;
 use crate::types::{Error, Result};
 
 /// How long before the deadline a session gives up, so that its error precedes the general one.

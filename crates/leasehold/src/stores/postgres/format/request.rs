@@ -8,9 +8,9 @@ use crate::store::alive_for;
 use crate::types::{Claim, FencingToken, Held};
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Request {
+pub(crate) struct Request {
     /// The position in its batch.
-    pub(super) item: usize,
+    pub(crate) item: usize,
     /// Whether `shortcut` can serve it without its JSON.
     #[serde(skip)]
     is_plain: bool,
@@ -33,7 +33,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn acquire(claim: &Claim, channel: &str, sent: Instant) -> Self {
+    pub(crate) fn acquire(claim: &Claim, channel: &str, sent: Instant) -> Self {
         Self {
             is_plain: claim.mode.is_exclusive() && claim.tokens <= 1 && claim.ballot.is_none(),
             channel: claim.queue.then(|| channel.to_owned()),
@@ -44,7 +44,7 @@ impl Request {
         }
     }
 
-    pub(super) fn revoke(held: &Held, by: &Claim) -> Self {
+    pub(crate) fn revoke(held: &Held, by: &Claim) -> Self {
         Self {
             name: Bytes::new(held.name.as_bytes()),
             victim: Bytes::new(held.id.as_bytes()),
@@ -53,7 +53,7 @@ impl Request {
         }
     }
 
-    pub(super) fn release(held: &Held) -> Self {
+    pub(crate) fn release(held: &Held) -> Self {
         Self {
             is_plain: held.mode.is_exclusive() && !held.suspect && !held.waiting,
             verb: "release",
@@ -66,23 +66,23 @@ impl Request {
     }
 
     /// A restore can bring back functions that take this for a claim that does not queue, so it is a valid one.
-    pub(super) fn withdraw(held: &Held) -> Self {
+    pub(crate) fn withdraw(held: &Held) -> Self {
         let ttl = held.extend.unwrap_or_default();
         let claim = Claim::new(held.name.clone(), held.id, ttl).with_mode(held.mode);
         Self { is_waiting: true, ..Self::for_claim("withdraw", &claim) }
     }
 
-    pub(super) fn reclaim(claim: &Claim, token: FencingToken) -> Self {
+    pub(crate) fn reclaim(claim: &Claim, token: FencingToken) -> Self {
         Self { victim_token: Some(token.into()), ..Self::for_claim("reclaim", claim) }
     }
 
     /// Whether it can succeed in an empty schema.
-    pub(super) fn needs_schema(&self) -> bool {
+    pub(crate) fn needs_schema(&self) -> bool {
         matches!(self.verb, "acquire" | "reclaim")
     }
 
     /// Whether `submit_with_grace` has work to do for it even after the grace.
-    pub(super) fn concerns_grace(&self) -> bool {
+    pub(crate) fn concerns_grace(&self) -> bool {
         matches!(self.verb, "reclaim" | "revoke")
     }
 
@@ -90,7 +90,7 @@ impl Request {
         self.verb == "acquire"
     }
 
-    pub(super) fn name(&self) -> &[u8] {
+    pub(crate) fn name(&self) -> &[u8] {
         &self.name.0
     }
 
@@ -111,16 +111,16 @@ impl Request {
 
 /// The arrays in which `shortcut` gets the plain requests at the start of a batch.
 #[derive(Debug, Default)]
-pub(super) struct Plain<'a> {
-    pub(super) names: Vec<&'a [u8]>,
-    pub(super) claims: Vec<&'a [u8]>,
+pub(crate) struct Plain<'a> {
+    pub(crate) names: Vec<&'a [u8]>,
+    pub(crate) claims: Vec<&'a [u8]>,
     /// `None` for a release.
-    pub(super) ttls: Vec<Option<i64>>,
-    pub(super) records: Vec<&'a [u8]>,
+    pub(crate) ttls: Vec<Option<i64>>,
+    pub(crate) records: Vec<&'a [u8]>,
 }
 
 impl<'a> Plain<'a> {
-    pub(super) fn of(requests: &[&'a Request]) -> Self {
+    pub(crate) fn of(requests: &[&'a Request]) -> Self {
         let mut plain = Self::default();
         for request in requests.iter().copied().take_while(|request| request.is_plain) {
             plain.names.push(&request.name.0);

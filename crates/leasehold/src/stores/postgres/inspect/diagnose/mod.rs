@@ -6,9 +6,9 @@ mod shedlock;
 
 use tokio_postgres::Row;
 
-use super::config::Host;
-use super::rows::{column, malformed};
-use super::shared::StoreContext;
+use crate::stores::postgres::config::Host;
+use crate::stores::postgres::format::rows::{column, malformed};
+use crate::stores::postgres::state::shared::StoreContext;
 use crate::stores::round_trip;
 use crate::types::{Check, Finding, Guarantees, Persistence, Result, Severity};
 
@@ -16,7 +16,7 @@ const OLDEST_TESTED_VERSION: i32 = 130_000;
 const OLD_SNAPSHOT_MINUTES: i64 = 10;
 const OLD_SNAPSHOT_TRANSACTIONS: i32 = 100_000;
 
-pub(super) async fn diagnose(shared: &StoreContext, guarantees: &Guarantees) -> Vec<Finding> {
+pub(crate) async fn diagnose(shared: &StoreContext, guarantees: &Guarantees) -> Vec<Finding> {
     findings(shared, guarantees).await.unwrap_or_else(round_trip::unreachable)
 }
 
@@ -29,7 +29,7 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
         waiting(guarantees),
     ];
     findings.extend(connection.is_pooled.then(|| pooler(guarantees)));
-    let rows = connection.query(include_str!("../sql/diagnose.sql"), &[], deadline()).await;
+    let rows = connection.query(include_str!("../../sql/diagnose.sql"), &[], deadline()).await;
     let has_standby = rows.iter().flatten().any(|row| !matches!(column(row, "standbys"), Ok(0_i64)));
     let may_forget =
         guarantees.persistence != Persistence::Durable || has_standby && guarantees.lost_at_failover;

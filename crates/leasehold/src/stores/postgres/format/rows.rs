@@ -11,7 +11,7 @@ use crate::types::{ClaimId, Error, Escaped, FencingToken, Grant, Holder, Mode, R
 
 /// The SQL type `reply`, for one request.
 #[derive(Debug)]
-pub(super) enum Reply {
+pub(crate) enum Reply {
     Granted(Grant),
     Queued {
         ahead: u64,
@@ -33,7 +33,7 @@ pub(super) enum Reply {
 
 impl Reply {
     /// Decodes the replies to `count` requests.
-    pub(super) fn decode_all(rows: &[Row], count: usize) -> Result<Vec<Option<Self>>> {
+    pub(crate) fn decode_all(rows: &[Row], count: usize) -> Result<Vec<Option<Self>>> {
         let mut blocker = Holder::default();
         by_item(rows, count, |row| Self::decode(row, &mut blocker))
     }
@@ -64,7 +64,7 @@ impl Reply {
     }
 
     /// The error for a reply that is not a result of the operation.
-    pub(super) fn into_error(self) -> Error {
+    pub(crate) fn into_error(self) -> Error {
         match self {
             Self::QueueFull(waiters) => Error::queue_full(waiters),
             Self::Withdrawn => Error::withdrawn_claim(),
@@ -81,21 +81,21 @@ impl Reply {
     }
 }
 
-pub(super) fn row_locked() -> Error {
+pub(crate) fn row_locked() -> Error {
     Error::unavailable("an open transaction has locked ShedLock's row").advise("is a Java process frozen?")
 }
 
 /// The message that announces a hand-off.
 #[derive(Debug)]
-pub(super) struct HandOff {
-    pub(super) claim: ClaimId,
-    pub(super) grant: Grant,
+pub(crate) struct HandOff {
+    pub(crate) claim: ClaimId,
+    pub(crate) grant: Grant,
     /// The waiter's last request before the grant.
-    pub(super) attempt: i64,
+    pub(crate) attempt: i64,
 }
 
 impl HandOff {
-    pub(super) fn parse(message: &str) -> Option<Self> {
+    pub(crate) fn parse(message: &str) -> Option<Self> {
         let mut words = message.split(' ');
         let token = |word: &str| word.parse().ok().filter(|token| (1..=FencingToken::MAX).contains(token));
         Some(Self {
@@ -107,11 +107,11 @@ impl HandOff {
 }
 
 /// Identifies a request by the time just before it was sent.
-pub(super) fn attempt(sent: Instant) -> i64 {
+pub(crate) fn attempt(sent: Instant) -> i64 {
     i64::try_from(sent.after_boot().as_nanos()).unwrap_or(i64::MAX)
 }
 
-pub(super) fn micros(span: Duration) -> i64 {
+pub(crate) fn micros(span: Duration) -> i64 {
     i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
 }
 
@@ -120,7 +120,7 @@ fn grant(token: u64, micros: u64) -> Grant {
 }
 
 /// Decodes the rows that have an `item`, each into that one of `count` slots.
-pub(super) fn by_item<T>(
+pub(crate) fn by_item<T>(
     rows: &[Row],
     count: usize,
     mut decode: impl FnMut(&Row) -> Result<T>,
@@ -134,7 +134,7 @@ pub(super) fn by_item<T>(
     Ok(items)
 }
 
-pub(super) fn holder(row: &Row) -> Result<Holder> {
+pub(crate) fn holder(row: &Row) -> Result<Holder> {
     let record: &[u8] = column(row, "record")?;
     let id = column::<&[u8]>(row, "claim")?.try_into().ok().map(ClaimId::from_bytes);
     Ok(Holder {
@@ -150,16 +150,16 @@ pub(super) fn holder(row: &Row) -> Result<Holder> {
     })
 }
 
-pub(super) fn number(row: &Row, name: &str) -> Result<Option<u64>> {
+pub(crate) fn number(row: &Row, name: &str) -> Result<Option<u64>> {
     column::<Option<i64>>(row, name)?.map(|number| u64::try_from(number).map_err(|_| malformed())).transpose()
 }
 
-pub(super) fn column<'a, T: FromSql<'a>>(row: &'a Row, name: &str) -> Result<T> {
+pub(crate) fn column<'a, T: FromSql<'a>>(row: &'a Row, name: &str) -> Result<T> {
     row.try_get(name).map_err(|error| malformed().caused_by(error))
 }
 
 /// `Unknown`, because the statement has committed.
-pub(super) fn malformed() -> Error {
+pub(crate) fn malformed() -> Error {
     Error::unknown("the server's reply has an unexpected form")
         .advise("check whether the store's schema was modified")
 }

@@ -4,10 +4,10 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::clock;
+use crate::stores::postgres::client::Connection;
 use crate::stores::postgres::config::PostgresConfig;
-use crate::stores::postgres::connection::Connection;
-use crate::stores::postgres::rows::{column, malformed};
-use crate::stores::postgres::shedlock::Candidates;
+use crate::stores::postgres::format::rows::{column, malformed};
+use crate::stores::postgres::schema::shedlock::Candidates;
 use crate::types::{Check, Finding, Result};
 
 /// The smallest offset of a time zone is an hour, and the newest row may be some minutes old.
@@ -27,7 +27,7 @@ async fn findings(connection: &Connection, config: &PostgresConfig, given: &str)
         let (found, meaning) = (format!("{table} {found}"), format!("requests fail {remedy}"));
         Ok(vec![Check("shedlock").failure(found, meaning)])
     };
-    let sql = include_str!("../sql/diagnose_shedlock.sql");
+    let sql = include_str!("../../sql/diagnose_shedlock.sql");
     let rows = connection.query(sql, &[(&names, Type::TEXT_ARRAY)], deadline()).await?;
     let Some(row) = rows.first() else {
         let remedy = "until it is created or the `shedlock` parameter is corrected";

@@ -5,20 +5,20 @@ use std::time::Duration;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::connection::Param;
-use super::rows::{by_item, micros, number, row_locked};
-use super::shared::{Access, StoreContext};
 use crate::clock::collections::HashSet;
 use crate::store::check_ttl_of;
 use crate::store::lease::DEFAULT_TTL;
 use crate::stores::hedge::hedged;
+use crate::stores::postgres::client::Param;
+use crate::stores::postgres::format::rows::{by_item, micros, number, row_locked};
+use crate::stores::postgres::state::shared::{Access, StoreContext};
 use crate::types::{Guarantees, Held, Renewal, Result};
 
 /// A renewal is slow after a sixth of its TTL. With the defaults it has timed out by then, and needs no spare connection.
 const SLOW_DIVISOR: u32 = 6;
 
 /// One round trip, unless a claim is repeated: an `UPDATE` would answer only one of its items.
-pub(super) async fn renew(
+pub(crate) async fn renew(
     shared: &StoreContext,
     guarantees: &Guarantees,
     held: &[Held],

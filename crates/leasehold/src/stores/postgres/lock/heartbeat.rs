@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use tokio_postgres::types::Type;
 
-use super::rows::{Reply, attempt, micros};
-use super::shared::{Access, StoreContext};
-use super::waiting::Due;
 use crate::clock::{self, Now};
 use crate::store::alive_for;
+use crate::stores::postgres::format::rows::{Reply, attempt, micros};
+use crate::stores::postgres::state::shared::{Access, StoreContext};
+use crate::stores::postgres::state::waiting::Due;
 use crate::types::Result;
 
 /// Per statement. Bounds its duration and the size of its reply.
 const MAX_CLAIMS: usize = 1_000;
 
-pub(super) async fn run(shared: Arc<StoreContext>) {
+pub(crate) async fn run(shared: Arc<StoreContext>) {
     let waiters = &shared.waiters;
     loop {
         clock::timeout_at(waiters.next_heartbeat(), waiters.rescheduled.notified()).await;

@@ -16,6 +16,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Row, SimpleQueryMessage};
 
+use super::error;
 use super::identity::Identity;
 use super::parameter::Parameter;
 use super::session::{self, Driver, Session};
@@ -24,7 +25,6 @@ use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
 use crate::store::health::Health;
-use crate::stores::postgres::error;
 use crate::types::{Error, Result};
 
 /// Makes Pgpool-II send a statement to the primary, even if it only reads.
