@@ -4,21 +4,10 @@
 //! on. The `spec` shows the holder, so Leasehold and client-go's leader election exclude each other. See
 //! `README.md` for why that is safe, and `protocol.md` for the formats.
 
-mod census;
-mod config;
-mod connection;
-mod diagnose;
-mod error;
-mod lease;
-mod list;
-mod locks;
-mod names;
-mod rules;
-mod spares;
-mod state;
-mod time;
-mod transaction;
-mod waiting;
+mod client;
+mod format;
+mod inspect;
+mod lock;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,13 +26,15 @@ use crate::types::{
     Acquired, Claim, Error, Fencing, Finding, Guarantees, Held, LockView, Mode, Name, Page, Query,
     Reachability, Released, Renewal, Result, Revoked, Ticket, stable_hash,
 };
-use census::Census;
-use connection::Client;
-use locks::{Lock, LockTable, Source};
-use rules::{Edit, FEWER_HOLDERS, max_holders};
-use transaction::{Purpose, Transaction};
+use client::connection::Client;
+use inspect::census::Census;
+use inspect::{diagnose, list};
+use lock::cache::{Lock, LockTable, Source};
+use lock::rules::{Edit, FEWER_HOLDERS, max_holders};
+use lock::transaction::{Purpose, Transaction};
+use lock::waiting;
 
-pub use config::KubernetesConfig;
+pub use client::config::KubernetesConfig;
 
 const MIN_TTL: Duration = Duration::from_secs(2);
 /// The writer's and the taker's rounding of the server's time, the allowed skew, and the waiter's polling.

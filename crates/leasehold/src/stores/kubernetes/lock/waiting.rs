@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
-use super::connection::Client;
-use super::locks::{Lock, version_of};
+use super::cache::{Lock, version_of};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::kubernetes::client::connection::Client;
 use crate::types::{Error, ErrorKind, Result, Ticket};
 
 /// The longest random delay before a waiter resends its claim. Most then see that another has won.
@@ -27,7 +27,7 @@ const WATCH_SECONDS: u64 = 120;
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// Returns when the claim should be resent.
-pub(super) async fn wait(client: &Arc<Client>, lock: &Arc<Lock>, ticket: &Ticket) {
+pub(crate) async fn wait(client: &Arc<Client>, lock: &Arc<Lock>, ticket: &Ticket) {
     loop {
         let changed = lock.changed.notified();
         let due = resend_at(lock, ticket);

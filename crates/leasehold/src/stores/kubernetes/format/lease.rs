@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value as Json, json};
 
+use super::annotation::{ANNOTATION, Entry, Id, Sighting, State};
 use super::names;
-use super::state::{ANNOTATION, Entry, Id, Sighting, State};
 use super::time::{Bounds, MAX_SKEW};
 use crate::stores::engine::Hold;
 use crate::types::{
@@ -25,24 +25,24 @@ const IDLE_ON_NODE: Duration = Duration::from_secs(24 * 3600);
 const IDLE_NOTE: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Clone, Debug)]
-pub(super) struct Lease {
-    pub(super) name: Name,
+pub(crate) struct Lease {
+    pub(crate) name: Name,
     /// `Null` if it does not exist.
     object: Json,
-    pub(super) state: State,
-    pub(super) foreign: Option<Foreign>,
+    pub(crate) state: State,
+    pub(crate) foreign: Option<Foreign>,
     /// The holds that have expired, but that the object still has.
-    pub(super) lapsed: Vec<Id>,
+    pub(crate) lapsed: Vec<Id>,
 }
 
 /// Another program's hold.
 #[derive(Clone, Debug)]
-pub(super) struct Foreign {
+pub(crate) struct Foreign {
     identity: String,
     /// When it ends by the holder's own clock, which proves nothing.
-    pub(super) claimed_end: Duration,
+    pub(crate) claimed_end: Duration,
     /// Whether the object has a sighting of it.
-    pub(super) is_recorded: bool,
+    pub(crate) is_recorded: bool,
 }
 
 fn parse_time(time: &Json) -> Option<Duration> {
@@ -61,7 +61,7 @@ fn format_time(time: Duration) -> Json {
 
 impl Lease {
     /// Interprets an object that existed at `now`. `seen` is this process's latest sighting.
-    pub(super) fn parse(name: &Name, object: Json, now: Bounds, seen: Option<&Sighting>) -> Result<Self> {
+    pub(crate) fn parse(name: &Name, object: Json, now: Bounds, seen: Option<&Sighting>) -> Result<Self> {
         let own_name = names::encode(name);
         let mut state = State::of(&object)?.unwrap_or_else(|| State::new(own_name.clone()));
         if state.name != own_name {
@@ -99,7 +99,7 @@ impl Lease {
     }
 
     /// Drops whatever had ended when the reply with this object got its `date`.
-    pub(super) fn expire(&mut self, date: Duration) {
+    pub(crate) fn expire(&mut self, date: Duration) {
         let has_ended = |until: Duration| date >= until.saturating_add(MAX_SKEW);
         self.lapsed =
             self.state.holds.extract_if(.., |hold| has_ended(hold.until)).map(|it| it.claim).collect();
@@ -109,17 +109,17 @@ impl Lease {
         }
     }
 
-    pub(super) fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         !self.object.is_null()
     }
 
     /// The claim's hold, unless it is ousted.
-    pub(super) fn find(&self, claim: ClaimId) -> Option<&Entry> {
+    pub(crate) fn find(&self, claim: ClaimId) -> Option<&Entry> {
         self.state.holds.iter().find(|hold| hold.claim.0 == claim && !hold.is_ousted)
     }
 
     /// Whether a write is needed to show the holds to client-go again, because something has reset the `spec`.
-    pub(super) fn needs_publishing(&self) -> bool {
+    pub(crate) fn needs_publishing(&self) -> bool {
         let (state, spec) = (&self.state, &self.object["spec"]);
         let renewed = parse_time(&spec["renewTime"]).filter(|time| *time <= state.written);
         let seconds = spec["leaseDurationSeconds"].as_u64().unwrap_or(0);
@@ -129,7 +129,7 @@ impl Lease {
     }
 
     /// The holds, each with the time that it certainly has left.
-    pub(super) fn holds(&self, now: Bounds) -> Vec<Hold> {
+    pub(crate) fn holds(&self, now: Bounds) -> Vec<Hold> {
         let hold = |entry: &Entry| Hold {
             claim: entry.claim.0,
             mode: entry.mode,
@@ -141,7 +141,7 @@ impl Lease {
         self.state.holds.iter().map(hold).collect()
     }
 
-    pub(super) fn foreign_holder(&self, now: Bounds) -> Option<Holder> {
+    pub(crate) fn foreign_holder(&self, now: Bounds) -> Option<Holder> {
         let identity = self.foreign.as_ref()?.identity.as_bytes();
         Some(Holder {
             remaining: self.state.sighting.as_ref().map(|sighting| sighting.until.saturating_sub(now.latest)),
@@ -150,7 +150,7 @@ impl Lease {
         })
     }
 
-    pub(super) fn view(&self, now: Bounds) -> LockView {
+    pub(crate) fn view(&self, now: Bounds) -> LockView {
         let own = || self.holds(now).iter().map(Hold::view).collect();
         let holders = self.foreign_holder(now).map_or_else(own, |holder| vec![holder]);
         LockView {
@@ -161,12 +161,12 @@ impl Lease {
     }
 
     /// Whether no other claim can be granted, whatever its mode.
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.foreign.is_some() || self.state.holds.iter().any(|hold| hold.mode.is_exclusive())
     }
 
     /// A digest of what keeps a waiter out. Renewals do not change it.
-    pub(super) fn obstacles(&self) -> u64 {
+    pub(crate) fn obstacles(&self) -> u64 {
         let claims = self.state.holds.iter().map(|hold| hold.claim);
         let claims = claims.chain(self.state.reservation.map(|reservation| reservation.claim));
         let bytes: Vec<u8> = claims.flat_map(|claim| *claim.0.as_bytes()).collect();
@@ -174,7 +174,7 @@ impl Lease {
     }
 
     /// The server's time at which `waiter` must resend its claim, unless the object changes.
-    pub(super) fn next_change(&self, waiter: ClaimId) -> Option<Duration> {
+    pub(crate) fn next_change(&self, waiter: ClaimId) -> Option<Duration> {
         let foreign = self.foreign.as_ref().and(self.state.sighting.as_ref()).map(|sighting| sighting.until);
         // Each event of the other program still has the holds that had expired when it took over.
         let own = self.state.holds.iter().filter(|_| self.foreign.is_none());
@@ -197,7 +197,7 @@ impl Lease {
     }
 
     /// The preconditions for deleting it, if nothing is lost by that.
-    pub(super) fn garbage(&self, date: Duration) -> Option<Json> {
+    pub(crate) fn garbage(&self, date: Duration) -> Option<Json> {
         let (state, metadata) = (&self.state, &self.object["metadata"]);
         let used = state.written.max(Duration::from_micros(state.last_token));
         let is_idle = date >= used + self.idle_time();
@@ -208,7 +208,7 @@ impl Lease {
 
     /// The object to write. It keeps the fields of other programs, and the `uid` and `resourceVersion`: with only
     /// the latter, a late write would re-create a deleted Lease.
-    pub(super) fn into_object(mut self, now: Bounds) -> Result<Json> {
+    pub(crate) fn into_object(mut self, now: Bounds) -> Result<Json> {
         if !self.exists() {
             self.object = json!({
                 "apiVersion": "coordination.k8s.io/v1",

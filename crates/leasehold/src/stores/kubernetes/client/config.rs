@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use url::Url;
 
-use super::names::is_namespace;
 use crate::store::address::{UrlSyntax, authority, non_empty};
 use crate::store::login::{Login, Names};
 use crate::store::small_file;
 use crate::store::tls;
+use crate::stores::kubernetes::format::names::is_namespace;
 use crate::types::{Error, Result};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,14 +38,14 @@ const LOGIN: [Names; 2] = [Names { word: "user", variables: &[] }, Names { word:
 #[derive(Clone, Debug)]
 pub struct KubernetesConfig {
     /// The host and the port.
-    pub(super) server: String,
-    pub(super) is_tls: bool,
-    pub(super) tls: tls::Options,
+    pub(crate) server: String,
+    pub(crate) is_tls: bool,
+    pub(crate) tls: tls::Options,
     pub(crate) login: Login,
-    pub(super) namespace: String,
-    pub(super) timeout: Duration,
-    pub(super) connect_timeout: Option<Duration>,
-    pub(super) max_leases: usize,
+    pub(crate) namespace: String,
+    pub(crate) timeout: Duration,
+    pub(crate) connect_timeout: Option<Duration>,
+    pub(crate) max_leases: usize,
 }
 
 impl KubernetesConfig {
@@ -172,7 +172,7 @@ impl KubernetesConfig {
     }
 
     /// Whether requests are encrypted, or stay on this host.
-    pub(super) fn can_keep_a_secret(&self) -> bool {
+    pub(crate) fn can_keep_a_secret(&self) -> bool {
         let is_loopback = self.server.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
         self.is_tls || is_loopback || self.server.starts_with("localhost:")
     }

@@ -8,12 +8,12 @@ use reqwest::Method;
 use serde_json::{Value as Json, json};
 
 use super::census::fewer_names;
-use super::connection::{Client, Outcome};
-use super::error::{VERBS, role_advice};
 use super::list;
-use super::names::is_subdomain;
-use super::time::{MAX_SKEW, RESOLUTION};
 use crate::clock;
+use crate::stores::kubernetes::client::connection::{Client, Outcome};
+use crate::stores::kubernetes::client::error::{VERBS, role_advice};
+use crate::stores::kubernetes::format::names::is_subdomain;
+use crate::stores::kubernetes::format::time::{MAX_SKEW, RESOLUTION};
 use crate::stores::round_trip;
 use crate::types::{Check, Error, Escaped, Finding, Result, Severity};
 
@@ -22,7 +22,7 @@ const VERSION: &str = "/version";
 const MAX_NAMES: usize = 10;
 
 /// The server's name and version.
-pub(super) async fn server(client: Arc<Client>) -> Result<String> {
+pub(crate) async fn server(client: Arc<Client>) -> Result<String> {
     let reply = client.get_from_any_server(VERSION).await?;
     let version =
         reply.body["gitVersion"].as_str().map(|it| format!("Kubernetes {}", Escaped(it.as_bytes())));
@@ -30,7 +30,7 @@ pub(super) async fn server(client: Arc<Client>) -> Result<String> {
         .ok_or_else(|| Error::rejected("the reply is not from Kubernetes").advise("is this an API server?"))
 }
 
-pub(super) async fn findings(client: Arc<Client>, max_leases: usize) -> Result<Vec<Finding>> {
+pub(crate) async fn findings(client: Arc<Client>, max_leases: usize) -> Result<Vec<Finding>> {
     let found = format!("{}: {}", client.location, server(client.clone()).await?);
     let mut findings = vec![Check("reach").good(found, "the API server responds")];
     findings.push(round_trip::check(|| client.get(VERSION.into())).await?);

@@ -5,10 +5,10 @@ use crate::stores::http::with_causes;
 use crate::types::{Error, ErrorKind};
 
 /// What the store does with Leases.
-pub(super) const VERBS: [&str; 6] = ["get", "list", "watch", "create", "update", "delete"];
+pub(crate) const VERBS: [&str; 6] = ["get", "list", "watch", "create", "update", "delete"];
 
 /// The commands that give a user the Role. `user` is as the API server names it.
-pub(super) fn role_advice(namespace: &str, user: &str) -> String {
+pub(crate) fn role_advice(namespace: &str, user: &str) -> String {
     let subject = match user.strip_prefix("system:serviceaccount:") {
         Some(account) => format!("--serviceaccount={account}"),
         None => format!("--user='{}'", user.replace('\'', "")),
@@ -23,7 +23,7 @@ pub(super) fn role_advice(namespace: &str, user: &str) -> String {
 }
 
 /// The error for an unexpected HTTP status. `unanswered` is the kind for a request that may have been executed.
-pub(super) fn status_error(status: u16, message: &str, namespace: &str, unanswered: ErrorKind) -> Error {
+pub(crate) fn status_error(status: u16, message: &str, namespace: &str, unanswered: ErrorKind) -> Error {
     let what = format!("the API server replied with {status}: {message}");
     let user = message.split_once("User \"").and_then(|(_, rest)| Some(rest.split_once('"')?.0));
     match (status, user) {
@@ -49,14 +49,14 @@ pub(super) fn status_error(status: u16, message: &str, namespace: &str, unanswer
     }
 }
 
-pub(super) fn timed_out(unanswered: ErrorKind) -> Error {
+pub(crate) fn timed_out(unanswered: ErrorKind) -> Error {
     Error::new(unanswered, "the request timed out").without_reply().advise(
         "check the network and each API server's /readyz; only if all servers are slow, raise timeout= and the TTL",
     )
 }
 
 /// The error for a request that got no reply.
-pub(super) fn transport_error(unanswered: ErrorKind, error: reqwest::Error) -> Error {
+pub(crate) fn transport_error(unanswered: ErrorKind, error: reqwest::Error) -> Error {
     let error = error.without_url();
     if !error.is_connect() {
         let broken = Error::new(unanswered, "the connection broke before the reply arrived").without_reply();

@@ -7,13 +7,13 @@ use reqwest::Method;
 use serde_json::Value as Json;
 use tokio::sync::MutexGuard;
 
-use super::connection::{Client, Lane, Outcome, Reply, Request};
-use super::locks::{Lock, Reading, Source};
+use super::cache::{Lock, Reading, Source};
 use super::rules::Edit;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::stores::hedge::hedged;
 use crate::stores::http::Connections;
+use crate::stores::kubernetes::client::connection::{Client, Lane, Outcome, Reply, Request};
 use crate::types::{ClaimId, Error, Result};
 
 /// How long a task waits for the others of its process that use the same Lease.
@@ -29,7 +29,7 @@ const MAX_GUESS_AGE: Duration = Duration::from_secs(10);
 const CONNECTIONS_PER_RENEWAL: u32 = 4;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     /// These start with a read.
     Claim {
         is_exclusive: bool,
@@ -42,19 +42,19 @@ pub(super) enum Purpose {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Transaction {
-    pub(super) client: Arc<Client>,
-    pub(super) lock: Arc<Lock>,
-    pub(super) purpose: Purpose,
+pub(crate) struct Transaction {
+    pub(crate) client: Arc<Client>,
+    pub(crate) lock: Arc<Lock>,
+    pub(crate) purpose: Purpose,
     /// The limit for each request, and for starting over.
-    pub(super) timeout: Duration,
+    pub(crate) timeout: Duration,
     /// As in [`Request`].
-    pub(super) via: Option<Connections>,
+    pub(crate) via: Option<Connections>,
 }
 
 impl Transaction {
     /// Returns the reply of `rule`, and the Lease afterwards.
-    pub(super) async fn run<T: Send>(
+    pub(crate) async fn run<T: Send>(
         self,
         rule: impl Fn(&mut Edit) -> Result<T> + Sync,
     ) -> Result<(T, Arc<Reading>)> {

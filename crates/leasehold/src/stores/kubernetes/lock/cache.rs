@@ -7,19 +7,19 @@ use std::time::Duration;
 use serde_json::Value as Json;
 use tokio::sync::Notify;
 
-use super::lease::Lease;
-use super::names::object_name;
-use super::time::ServerTime;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::swept::Swept;
+use crate::stores::kubernetes::format::lease::Lease;
+use crate::stores::kubernetes::format::names::object_name;
+use crate::stores::kubernetes::format::time::ServerTime;
 use crate::types::{ClaimId, Name, Result};
 
 /// How long the last reading of a held Lease is kept. It shows who holds it, and since when another program has.
 const RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(crate) enum Source {
     /// The reply to a request. It was current at some moment of that request.
     Reply,
     /// Likewise, and the request has created the Lease.
@@ -30,51 +30,51 @@ pub(super) enum Source {
 
 /// One version of a Lease.
 #[derive(Debug)]
-pub(super) struct Reading {
-    pub(super) lease: Lease,
-    pub(super) time: ServerTime,
-    pub(super) source: Source,
+pub(crate) struct Reading {
+    pub(crate) lease: Lease,
+    pub(crate) time: ServerTime,
+    pub(crate) source: Source,
     /// The `resourceVersion`, or 0. Its order only decides which reading is kept, never who holds the lock.
-    pub(super) version: u64,
+    pub(crate) version: u64,
     arrived: Instant,
 }
 
 #[derive(Debug)]
-pub(super) struct Lock {
-    pub(super) name: Name,
+pub(crate) struct Lock {
+    pub(crate) name: Name,
     /// The name of its Lease.
-    pub(super) object: String,
+    pub(crate) object: String,
     /// Lets the tasks of this process take turns, instead of undoing each other's requests.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(crate) turn: tokio::sync::Mutex<()>,
     /// All but holders wait here first, so that a release waits for one of them at most.
-    pub(super) lobby: tokio::sync::Mutex<()>,
+    pub(crate) lobby: tokio::sync::Mutex<()>,
     /// The unfinished claims of this process that have only read the Lease.
-    pub(super) unwritten: Mutex<BTreeSet<ClaimId>>,
-    pub(super) changed: Notify,
-    pub(super) watch: Mutex<Watch>,
+    pub(crate) unwritten: Mutex<BTreeSet<ClaimId>>,
+    pub(crate) changed: Notify,
+    pub(crate) watch: Mutex<Watch>,
     latest: Mutex<Option<Arc<Reading>>>,
 }
 
 /// The state of the task that watches a Lease.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Watch {
+pub(crate) struct Watch {
     /// When the task ends, if it is running.
-    pub(super) until: Option<Instant>,
+    pub(crate) until: Option<Instant>,
     /// When it last failed, and so may have missed a change.
-    pub(super) failed_at: Option<Instant>,
+    pub(crate) failed_at: Option<Instant>,
 }
 
-pub(super) fn version_of(object: &Json) -> u64 {
+pub(crate) fn version_of(object: &Json) -> u64 {
     object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 impl Lock {
-    pub(super) fn latest(&self) -> Option<Arc<Reading>> {
+    pub(crate) fn latest(&self) -> Option<Arc<Reading>> {
         locked(&self.latest).clone()
     }
 
     /// Records the object in a reply, or `Null` for a Lease that does not exist.
-    pub(super) fn read(&self, object: Json, time: ServerTime, source: Source) -> Result<Arc<Reading>> {
+    pub(crate) fn read(&self, object: Json, time: ServerTime, source: Source) -> Result<Arc<Reading>> {
         let (version, arrived) = (version_of(&object), clock::now());
         // A sighting is worthless once a clock has jumped.
         let earlier = self.latest().filter(|earlier| earlier.time.contradiction(&time).is_none());
@@ -87,7 +87,7 @@ impl Lock {
     }
 
     /// Records the object in an event, or `Null` for a deletion. Nothing expires, because an event has no `Date`.
-    pub(super) fn hear(&self, object: Json, version: u64) -> Result<()> {
+    pub(crate) fn hear(&self, object: Json, version: u64) -> Result<()> {
         let (Some(earlier), arrived) = (self.latest(), clock::now()) else { return Ok(()) };
         let (time, seen) = (earlier.time, earlier.lease.state.sighting.as_ref());
         let lease = Lease::parse(&self.name, object, time.at(arrived), seen)?;
@@ -107,10 +107,10 @@ impl Lock {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct LockTable(Mutex<Swept<BTreeMap<Name, Arc<Lock>>>>);
+pub(crate) struct LockTable(Mutex<Swept<BTreeMap<Name, Arc<Lock>>>>);
 
 impl LockTable {
-    pub(super) fn get(&self, name: &Name) -> Arc<Lock> {
+    pub(crate) fn get(&self, name: &Name) -> Arc<Lock> {
         let mut all = locked(&self.0);
         if let Some(lock) = all.get(name) {
             return lock.clone();

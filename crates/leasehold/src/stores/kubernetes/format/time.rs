@@ -5,30 +5,30 @@ use std::time::Duration;
 use crate::clock::Instant;
 
 /// How far the clocks of a cluster's API servers may differ. A hold ends this long after its deadline.
-pub(super) const MAX_SKEW: Duration = Duration::from_millis(500);
+pub(crate) const MAX_SKEW: Duration = Duration::from_millis(500);
 /// A `Date` has whole seconds.
-pub(super) const RESOLUTION: Duration = Duration::from_secs(1);
+pub(crate) const RESOLUTION: Duration = Duration::from_secs(1);
 /// The rates of the local clock and the server's differ by at most one part in this many.
 const DRIFT_DIVISOR: u32 = 100;
 
 /// The server's clock showed `date`, rounded down, at some moment between `sent` and `received`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ServerTime {
-    pub(super) date: Duration,
-    pub(super) sent: Instant,
-    pub(super) received: Instant,
+pub(crate) struct ServerTime {
+    pub(crate) date: Duration,
+    pub(crate) sent: Instant,
+    pub(crate) received: Instant,
 }
 
 /// The server's time at one moment lies between these. Both count from the Unix epoch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Bounds {
-    pub(super) earliest: Duration,
-    pub(super) latest: Duration,
+pub(crate) struct Bounds {
+    pub(crate) earliest: Duration,
+    pub(crate) latest: Duration,
 }
 
 impl ServerTime {
     /// The bounds at `now`, which is after the reply.
-    pub(super) fn at(&self, now: Instant) -> Bounds {
+    pub(crate) fn at(&self, now: Instant) -> Bounds {
         let (least, most) = (now.since(self.received), now.since(self.sent));
         Bounds {
             earliest: self.date + least.saturating_sub(least / DRIFT_DIVISOR),
@@ -37,13 +37,13 @@ impl ServerTime {
     }
 
     /// When the server's clock will certainly have reached `time`.
-    pub(super) fn when(&self, time: Duration) -> Instant {
+    pub(crate) fn when(&self, time: Duration) -> Instant {
         let span = time.saturating_sub(self.date);
         self.received.plus(span).plus(span / (DRIFT_DIVISOR - 1))
     }
 
     /// By how much a later reply contradicts this one, if by more than [`MAX_SKEW`].
-    pub(super) fn contradiction(&self, later: &Self) -> Option<Duration> {
+    pub(crate) fn contradiction(&self, later: &Self) -> Option<Duration> {
         let ahead = later.date.saturating_sub(self.at(later.received).latest);
         // The requests may have overlapped.
         let overlap = self.received.since(later.sent);

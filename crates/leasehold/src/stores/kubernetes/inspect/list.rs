@@ -5,12 +5,12 @@ use std::sync::Arc;
 use reqwest::Method;
 use serde_json::json;
 
-use super::connection::{Client, Outcome, Reply};
-use super::lease::Lease;
-use super::names;
-use super::state::State;
-use super::time::ServerTime;
 use crate::clock;
+use crate::stores::kubernetes::client::connection::{Client, Outcome, Reply};
+use crate::stores::kubernetes::format::annotation::State;
+use crate::stores::kubernetes::format::lease::Lease;
+use crate::stores::kubernetes::format::names;
+use crate::stores::kubernetes::format::time::ServerTime;
 use crate::types::{LockView, Name, Page, Result};
 
 /// The query for one Lease and the number of the others.
@@ -18,12 +18,12 @@ const FIRST_ONLY: &str = "?limit=1";
 const PAGE_SIZE: usize = 500;
 
 /// The number of Leases in the namespace, including those of other programs.
-pub(super) async fn count(client: &Client) -> Result<usize> {
+pub(crate) async fn count(client: &Client) -> Result<usize> {
     Ok(count_in(&client.get(client.leases(FIRST_ONLY)).await?.body))
 }
 
 /// The same for a starting client. A server that has lost its etcd still tells its version, but hangs here.
-pub(super) async fn first_count(client: &Client) -> Result<usize> {
+pub(crate) async fn first_count(client: &Client) -> Result<usize> {
     Ok(count_in(&client.get_from_any_server(&client.leases(FIRST_ONLY)).await?.body))
 }
 
@@ -63,7 +63,7 @@ impl<'a> Pages<'a> {
 }
 
 /// A page of the held locks. The server orders Leases by other names, so this reads all of them.
-pub(super) async fn held(
+pub(crate) async fn held(
     client: Arc<Client>,
     prefix: Vec<u8>,
     after: Option<Name>,
@@ -84,7 +84,7 @@ pub(super) async fn held(
 /// Deletes up to `limit` idle Leases, unless they change meanwhile. Returns their number.
 ///
 /// It begins with the first page, so that it achieves something even if it is cut short.
-pub(super) async fn clean_up(client: Arc<Client>, limit: usize) -> Result<usize> {
+pub(crate) async fn clean_up(client: Arc<Client>, limit: usize) -> Result<usize> {
     let (mut pages, mut deleted) = (Pages::of(&client), 0);
     while deleted < limit
         && let Some((leases, time)) = pages.next().await?

@@ -6,10 +6,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::connection::Client;
 use super::list;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::kubernetes::client::connection::Client;
 use crate::types::{Error, ErrorKind, Result};
 
 /// A job's lock, history, schedule, pause and latest record, and the records of three ticks.
@@ -20,7 +20,7 @@ const LEASES_PER_MINUTELY_JOB: usize = 12;
 const HEADROOM: usize = 100;
 
 /// What to do about too many Leases.
-pub(super) fn fewer_names(max: usize) -> String {
+pub(crate) fn fewer_names(max: usize) -> String {
     format!(
         "{max} Leases are enough for about {} scheduled jobs, or {} that run every minute; raise max_leases in \
          the URL for more. Each lock name keeps a Lease for an hour: for a lock per order, use Locks::striped or \
@@ -58,7 +58,7 @@ impl Pace {
 }
 
 #[derive(Debug)]
-pub(super) struct Census {
+pub(crate) struct Census {
     client: Arc<Client>,
     max: usize,
     /// The last count, plus the creations that this process has begun since.
@@ -72,7 +72,7 @@ pub(super) struct Census {
 
 impl Census {
     /// Takes the first count.
-    pub(super) async fn start(client: Arc<Client>, max: usize) -> Result<Arc<Self>> {
+    pub(crate) async fn start(client: Arc<Client>, max: usize) -> Result<Arc<Self>> {
         let census = Self {
             client,
             max,
@@ -86,12 +86,12 @@ impl Census {
         Ok(Arc::new(census))
     }
 
-    pub(super) fn max(&self) -> usize {
+    pub(crate) fn max(&self) -> usize {
         self.max
     }
 
     /// Whether one more Lease may be created. If so, it is counted.
-    pub(super) fn admit(&self) -> bool {
+    pub(crate) fn admit(&self) -> bool {
         let mut leases = locked(&self.leases);
         let has_room = *leases < self.max;
         *leases += usize::from(has_room);
@@ -99,7 +99,7 @@ impl Census {
     }
 
     /// Counts and cleans up in the background.
-    pub(super) fn after_creation(self: &Arc<Self>) {
+    pub(crate) fn after_creation(self: &Arc<Self>) {
         let census = self.clone();
         spawn_boxed(&self.client.runtime, async move {
             census.count_if_due(list::count(&census.client)).await;
@@ -111,7 +111,7 @@ impl Census {
 
     /// For a claim that was not admitted. It cleans up by itself, because a short-lived process ends too soon to
     /// do that in the background.
-    pub(super) async fn make_room(self: Arc<Self>) -> Result<()> {
+    pub(crate) async fn make_room(self: Arc<Self>) -> Result<()> {
         let _turn = self.turn.lock().await;
         self.count_if_due(list::count(&self.client)).await;
         let excess = locked(&self.leases).checked_sub(self.max);
@@ -134,7 +134,7 @@ impl Census {
     }
 
     /// For a note that has exceeded the limit. Its writer holds a lock and waits, so this has a time limit.
-    pub(super) async fn make_room_after_note(self: Arc<Self>) -> Result<()> {
+    pub(crate) async fn make_room_after_note(self: Arc<Self>) -> Result<()> {
         let deadline = clock::now().plus(self.client.timeout);
         clock::timeout_at(deadline, self.make_room()).await.unwrap_or(Ok(()))
     }

@@ -14,13 +14,13 @@ use tokio::sync::Semaphore;
 use super::config::KubernetesConfig;
 use super::error::{status_error, timed_out, transport_error};
 use super::spares::{IDLE_TIMEOUT, Spares};
-use super::time::ServerTime;
 use crate::clock::task::{Cancelled, locked, spawn_on};
 use crate::clock::{self, Instant, host};
 use crate::store::dial::Staggered;
 use crate::store::health::Health;
 use crate::store::tls;
 use crate::stores::http::{Connections, Pool, Token};
+use crate::stores::kubernetes::format::time::ServerTime;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// The limit on concurrent requests in each [`Lane`].
@@ -36,7 +36,7 @@ const MAX_THROTTLE: Duration = Duration::from_secs(32);
 
 /// Each kind of request has limits of its own, so that the others never delay it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lane {
+pub(crate) enum Lane {
     Renewals,
     /// The other requests about one lock.
     Claims,
@@ -52,15 +52,15 @@ struct Limits {
 }
 
 #[derive(Debug)]
-pub(super) struct Request {
-    pub(super) method: Method,
+pub(crate) struct Request {
+    pub(crate) method: Method,
     /// With the query.
-    pub(super) path: String,
-    pub(super) body: Option<Json>,
-    pub(super) lane: Lane,
-    pub(super) timeout: Duration,
+    pub(crate) path: String,
+    pub(crate) body: Option<Json>,
+    pub(crate) lane: Lane,
+    pub(crate) timeout: Duration,
     /// A connection outside the pool. Its failures say nothing about the pool's, and its lane's queue is skipped.
-    pub(super) via: Option<Connections>,
+    pub(crate) via: Option<Connections>,
 }
 
 impl Request {
@@ -72,7 +72,7 @@ impl Request {
 
 /// What became of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Done,
     NoSuchLease,
     /// The Lease is not the one that the write was based on.
@@ -80,15 +80,15 @@ pub(super) enum Outcome {
 }
 
 #[derive(Debug)]
-pub(super) struct Reply {
-    pub(super) outcome: Outcome,
-    pub(super) body: Json,
-    pub(super) time: ServerTime,
+pub(crate) struct Reply {
+    pub(crate) outcome: Outcome,
+    pub(crate) body: Json,
+    pub(crate) time: ServerTime,
 }
 
 /// A response whose body is still to be read.
 #[derive(Debug)]
-pub(super) struct Response {
+pub(crate) struct Response {
     status: u16,
     sent: Instant,
     time: Option<ServerTime>,
@@ -112,7 +112,7 @@ impl Response {
     }
 
     /// Appends the next part of the body. Returns false at its end.
-    pub(super) async fn read(&mut self, into: &mut Vec<u8>, unanswered: ErrorKind) -> Result<bool> {
+    pub(crate) async fn read(&mut self, into: &mut Vec<u8>, unanswered: ErrorKind) -> Result<bool> {
         let has_more = match &mut self.body {
             Body::Stream(response) => {
                 let chunk = response.chunk().await.map_err(|error| transport_error(unanswered, error))?;
@@ -129,24 +129,24 @@ impl Response {
 
 /// A client for the Leases of one namespace. Its futures must run on [`runtime`](Self::runtime).
 #[derive(Debug)]
-pub(super) struct Client {
-    pub(super) pool: Pool,
+pub(crate) struct Client {
+    pub(crate) pool: Pool,
     /// The connection on which slow renewals take turns to try again.
-    pub(super) detour: tokio::sync::Mutex<Option<Connections>>,
+    pub(crate) detour: tokio::sync::Mutex<Option<Connections>>,
     spares: Spares,
     base: String,
     token: Arc<Token>,
     token_read_at: Mutex<Instant>,
     lanes: [Limits; 3],
-    pub(super) namespace: String,
-    pub(super) runtime: Handle,
-    pub(super) location: Arc<str>,
-    pub(super) timeout: Duration,
+    pub(crate) namespace: String,
+    pub(crate) runtime: Handle,
+    pub(crate) location: Arc<str>,
+    pub(crate) timeout: Duration,
 }
 
 impl Client {
     /// Creates a client without sending anything.
-    pub(super) async fn new(config: &KubernetesConfig, runtime: Handle) -> Result<Self> {
+    pub(crate) async fn new(config: &KubernetesConfig, runtime: Handle) -> Result<Self> {
         let timeout = config.timeout;
         let connect_timeout = config.connect_timeout.unwrap_or_default().max(timeout);
         config.login.check_regular_files()?;
@@ -190,7 +190,7 @@ impl Client {
     }
 
     /// Runs `work` on the runtime, so that a caller that is not polled holds up nobody. Dropping this cancels it.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
@@ -201,21 +201,21 @@ impl Client {
     }
 
     /// The path of the Leases, followed by `rest`.
-    pub(super) fn leases(&self, rest: &str) -> String {
+    pub(crate) fn leases(&self, rest: &str) -> String {
         format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.namespace)
     }
 
     /// A request with the default limits.
-    pub(super) fn request(&self, method: Method, path: String, body: Option<Json>) -> Request {
+    pub(crate) fn request(&self, method: Method, path: String, body: Option<Json>) -> Request {
         Request { method, path, body, lane: Lane::Others, timeout: self.timeout, via: None }
     }
 
-    pub(super) async fn get(&self, path: String) -> Result<Reply> {
+    pub(crate) async fn get(&self, path: String) -> Result<Reply> {
         self.call(&self.request(Method::GET, path, None)).await
     }
 
     /// Like [`get`](Self::get), but tries further connections meanwhile, and keeps the first that gets an answer.
-    pub(super) async fn get_from_any_server(&self, path: &str) -> Result<Reply> {
+    pub(crate) async fn get_from_any_server(&self, path: &str) -> Result<Reply> {
         let deadline = clock::now().plus(self.timeout);
         let mut attempts: Vec<BoxFuture<'_, Result<Reply>>> = vec![Box::pin(self.get(path.into()))];
         for _ in 1..MAX_FIRST_CONNECTIONS {
@@ -242,7 +242,7 @@ impl Client {
     /// # Errors
     /// `Unavailable` if the request had no effect, `Unknown` if it may have had one, `Rejected` if the server
     /// rejected it.
-    pub(super) async fn call(&self, request: &Request) -> Result<Reply> {
+    pub(crate) async fn call(&self, request: &Request) -> Result<Reply> {
         let deadline = clock::now().plus(request.timeout);
         if request.via.is_some() {
             return self.complete(request, deadline).await;
@@ -277,7 +277,7 @@ impl Client {
     }
 
     /// Gives up the connections after the detour has overtaken a renewal, unless that may only have been queued.
-    pub(super) fn overtaken(&self, sent: Instant) {
+    pub(crate) fn overtaken(&self, sent: Instant) {
         if self.lanes[Lane::Renewals as usize].permits.available_permits() > 0 {
             self.spares.forget();
             self.pool.give_up(sent);
@@ -285,7 +285,7 @@ impl Client {
     }
 
     /// Starts a watch.
-    pub(super) async fn stream(&self, path: String) -> Result<Response> {
+    pub(crate) async fn stream(&self, path: String) -> Result<Response> {
         let deadline = clock::now().plus(self.timeout).plus(self.spares.take());
         let mut response = self.send(&self.request(Method::GET, path, None), deadline).await?;
         if response.status == 200 {

@@ -10,34 +10,34 @@ use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 
 /// How long the HTTP client keeps an idle connection.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The idle connections.
 #[derive(Debug)]
-pub(super) struct Spares {
+pub(crate) struct Spares {
     connect_timeout: Duration,
     idle_since: Mutex<Vec<Instant>>,
 }
 
 impl Spares {
-    pub(super) fn new(connect_timeout: Option<Duration>) -> Self {
+    pub(crate) fn new(connect_timeout: Option<Duration>) -> Self {
         Self { connect_timeout: connect_timeout.unwrap_or_default(), idle_since: Mutex::default() }
     }
 
     /// Takes a connection for a request. Returns its extra time if there is none.
-    pub(super) fn take(&self) -> Duration {
+    pub(crate) fn take(&self) -> Duration {
         let (now, mut idle) = (clock::now(), locked(&self.idle_since));
         idle.retain(|since| now.since(*since) < IDLE_TIMEOUT);
         idle.pop().map_or(self.connect_timeout, |_| Duration::ZERO)
     }
 
     /// For a request whose reply is complete.
-    pub(super) fn put_back(&self) {
+    pub(crate) fn put_back(&self) {
         locked(&self.idle_since).push(clock::now());
     }
 
     /// For a request that has failed, as the other connections probably have too.
-    pub(super) fn forget(&self) {
+    pub(crate) fn forget(&self) {
         locked(&self.idle_since).clear();
     }
 }

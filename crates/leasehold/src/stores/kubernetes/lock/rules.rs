@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::lease::Lease;
-use super::state::{Entry, Id, Reservation};
-use super::time::{Bounds, MAX_SKEW, RESOLUTION};
 use crate::clock::host::{self, Branch};
 use crate::store::{alive_for, refresh_interval};
 use crate::stores::engine::{Change, Hold, Holders, LockSnapshot, Position, Queue, Waiter};
+use crate::stores::kubernetes::format::annotation::{Entry, Id, Reservation};
+use crate::stores::kubernetes::format::lease::Lease;
+use crate::stores::kubernetes::format::time::{Bounds, MAX_SKEW, RESOLUTION};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, Grant, Held, Holder, Released, Renewal, Result, Revoked, Ticket,
 };
@@ -16,11 +16,11 @@ use crate::types::{
 const MAX_TOMBSTONES: usize = 8;
 
 /// The advice for a claim that would exceed [`max_holders`].
-pub(super) const FEWER_HOLDERS: &str =
+pub(crate) const FEWER_HOLDERS: &str =
     "use fewer readers or permits, a TTL of 24 s for up to 32 holders, or Redis, PostgreSQL or etcd";
 
 /// Each holder rewrites the Lease ten times per TTL, and conflicts with the others.
-pub(super) fn max_holders(ttl: Duration) -> u64 {
+pub(crate) fn max_holders(ttl: Duration) -> u64 {
     ttl.as_secs().min(24) + 8
 }
 
@@ -61,21 +61,21 @@ impl Queue for Tombstones {
 
 /// A Lease while one request changes it.
 #[derive(Debug)]
-pub(super) struct Edit {
-    pub(super) lease: Lease,
-    pub(super) now: Bounds,
+pub(crate) struct Edit {
+    pub(crate) lease: Lease,
+    pub(crate) now: Bounds,
     /// Whether the reply is valid only once the Lease has been written.
-    pub(super) is_changed: bool,
+    pub(crate) is_changed: bool,
     /// The claims that get more time.
-    pub(super) extended: Vec<ClaimId>,
+    pub(crate) extended: Vec<ClaimId>,
 }
 
 impl Edit {
-    pub(super) fn new(lease: Lease, now: Bounds) -> Self {
+    pub(crate) fn new(lease: Lease, now: Bounds) -> Self {
         Self { lease, now, is_changed: false, extended: Vec::new() }
     }
 
-    pub(super) fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
+    pub(crate) fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
         // Its caller may still rely on that hold, so only a release may remove it.
         if self.lease.state.holds.iter().any(|hold| hold.is_ousted && hold.claim.0 == claim.id) {
             return Err(Error::spent_claim());
@@ -110,7 +110,7 @@ impl Edit {
         Ok(Acquired::Queued(ticket.with_session(self.lease.obstacles())))
     }
 
-    pub(super) fn renew(&mut self, held: &Held) -> Result<Renewal> {
+    pub(crate) fn renew(&mut self, held: &Held) -> Result<Renewal> {
         if self.lease.find(held.id).is_none() {
             return Ok(Renewal::Lost);
         }
@@ -120,7 +120,7 @@ impl Edit {
         Ok(reply)
     }
 
-    pub(super) fn release(&mut self, held: &Held) -> Result<Released> {
+    pub(crate) fn release(&mut self, held: &Held) -> Result<Released> {
         self.remove_ousted(held.id);
         let (reply, changes) = self.snapshot().release(held)?;
         self.apply(changes);
@@ -130,7 +130,7 @@ impl Edit {
         Ok(if self.lease.foreign.is_some() { Released::HeldByOther } else { reply })
     }
 
-    pub(super) fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
+    pub(crate) fn revoke(&mut self, held: &Held, by: &Claim) -> Result<Revoked> {
         if self.lease.foreign.is_some() {
             return Ok(Revoked::HeldByOther);
         }

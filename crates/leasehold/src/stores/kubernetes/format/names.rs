@@ -15,18 +15,18 @@ fn is_label_of_any_length(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(fits) && !text.starts_with('-') && !text.ends_with('-')
 }
 
-pub(super) fn is_namespace(text: &str) -> bool {
+pub(crate) fn is_namespace(text: &str) -> bool {
     text.len() <= MAX_LABEL_BYTES && is_label_of_any_length(text)
 }
 
 /// Whether a Lease may have this name.
-pub(super) fn is_subdomain(text: &str) -> bool {
+pub(crate) fn is_subdomain(text: &str) -> bool {
     text.len() <= MAX_SUBDOMAIN_BYTES && text.split('.').all(is_label_of_any_length)
 }
 
 /// The lock's own name if Kubernetes accepts it, so that other programs find the Lease. Otherwise its letters and
 /// digits, and a hash.
-pub(super) fn object_name(name: &Name) -> String {
+pub(crate) fn object_name(name: &Name) -> String {
     let bytes = name.as_bytes();
     let looks_hashed =
         |text: &str| text.rsplit_once(HASH_MARK).is_some_and(|(_, end)| end.len() == HASH_DIGITS);
@@ -45,7 +45,7 @@ pub(super) fn object_name(name: &Name) -> String {
 }
 
 /// The lock's name as text.
-pub(super) fn encode(name: &Name) -> String {
+pub(crate) fn encode(name: &Name) -> String {
     name.as_bytes().iter().fold(String::new(), |mut text, &byte| {
         if byte.is_ascii_graphic() && byte != b'%' {
             text.push(byte.into());
@@ -56,7 +56,7 @@ pub(super) fn encode(name: &Name) -> String {
     })
 }
 
-pub(super) fn decode(text: &str) -> Option<Name> {
+pub(crate) fn decode(text: &str) -> Option<Name> {
     Name::stored(percent::decode(text)?)
 }
 

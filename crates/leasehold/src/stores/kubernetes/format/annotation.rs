@@ -8,80 +8,80 @@ use serde_json::Value as Json;
 
 use crate::types::{ClaimId, Error, FencingToken, Mode, Result};
 
-pub(super) const ANNOTATION: &str = "leasehold/state";
+pub(crate) const ANNOTATION: &str = "leasehold/state";
 const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct State {
+pub(crate) struct State {
     format: u32,
     /// The lock's name, percent-encoded.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The `holderIdentity` that was written with the holds. Any other that is not empty is another program's.
-    pub(super) identity: String,
+    pub(crate) identity: String,
     /// The `leaseTransitions` that was written with them. Not every writer records it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) transitions: Option<i32>,
+    pub(crate) transitions: Option<i32>,
     /// The latest time that a writer knew to have passed.
     #[serde(with = "micros")]
-    pub(super) written: Duration,
-    pub(super) last_token: u64,
+    pub(crate) written: Duration,
+    pub(crate) last_token: u64,
     /// Whether a quorum or a ring has used it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) on_node: bool,
-    pub(super) holds: Vec<Entry>,
+    pub(crate) on_node: bool,
+    pub(crate) holds: Vec<Entry>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) reservation: Option<Reservation>,
+    pub(crate) reservation: Option<Reservation>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) sighting: Option<Sighting>,
+    pub(crate) sighting: Option<Sighting>,
     /// The latest claims that were withdrawn.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) tombstones: Vec<Id>,
+    pub(crate) tombstones: Vec<Id>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Entry {
-    pub(super) claim: Id,
+pub(crate) struct Entry {
+    pub(crate) claim: Id,
     #[serde(with = "mode")]
-    pub(super) mode: Mode,
-    pub(super) token: FencingToken,
+    pub(crate) mode: Mode,
+    pub(crate) token: FencingToken,
     /// A time before the grant.
     #[serde(with = "micros")]
-    pub(super) since: Duration,
+    pub(crate) since: Duration,
     /// The length of the latest lease.
     #[serde(with = "micros")]
-    pub(super) ttl: Duration,
+    pub(crate) ttl: Duration,
     /// A time after the end of that lease.
     #[serde(with = "micros")]
-    pub(super) until: Duration,
-    pub(super) record: String,
+    pub(crate) until: Duration,
+    pub(crate) record: String,
     /// Whether another program has taken the Lease during this hold. Its holder has lost the lock, but may not
     /// know yet, so it keeps other claims out until it is released or expires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_ousted: bool,
+    pub(crate) is_ousted: bool,
 }
 
 /// A waiter that keeps all other claims out.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Reservation {
-    pub(super) claim: Id,
+pub(crate) struct Reservation {
+    pub(crate) claim: Id,
     /// When the waiter refreshes it.
     #[serde(with = "micros")]
-    pub(super) due: Duration,
+    pub(crate) due: Duration,
     #[serde(with = "micros")]
-    pub(super) until: Duration,
+    pub(crate) until: Duration,
 }
 
 /// When another program's hold ends, unless its `spec` changes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Sighting {
-    pub(super) spec: String,
+pub(crate) struct Sighting {
+    pub(crate) spec: String,
     #[serde(with = "micros")]
-    pub(super) until: Duration,
+    pub(crate) until: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub(super) struct Id(pub(super) ClaimId);
+pub(crate) struct Id(pub(crate) ClaimId);
 
 impl TryFrom<String> for Id {
     type Error = &'static str;
@@ -92,12 +92,12 @@ impl TryFrom<String> for Id {
 }
 
 impl State {
-    pub(super) fn new(name: String) -> Self {
+    pub(crate) fn new(name: String) -> Self {
         Self { format: FORMAT, name, ..Self::default() }
     }
 
     /// The state in a Lease, if it has one.
-    pub(super) fn of(object: &Json) -> Result<Option<Self>> {
+    pub(crate) fn of(object: &Json) -> Result<Option<Self>> {
         let Some(text) = object["metadata"]["annotations"][ANNOTATION].as_str() else { return Ok(None) };
         let state = serde_json::from_str(text).ok().filter(|state: &Self| state.format == FORMAT);
         state.map(Some).ok_or_else(|| {
@@ -114,11 +114,11 @@ mod micros {
     use serde::{Deserialize as _, Deserializer, Serializer};
 
     /// Rounds up, so that no lease gets shorter.
-    pub(super) fn serialize<S: Serializer>(span: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(span: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_u64(span.as_nanos().div_ceil(1000).try_into().unwrap_or(u64::MAX))
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
         u64::deserialize(deserializer).map(Duration::from_micros)
     }
 }
@@ -129,11 +129,11 @@ mod mode {
 
     use crate::types::Mode;
 
-    pub(super) fn serialize<S: Serializer>(mode: &Mode, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(mode: &Mode, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&mode.encode())
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Mode, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Mode, D::Error> {
         Mode::decode(&String::deserialize(deserializer)?).ok_or_else(|| D::Error::custom("not a mode"))
     }
 }
