@@ -4,14 +4,9 @@
 //! nodes, in any order, therefore agree, and adding a node never moves names between existing ones.
 //! `docs/reference/stores/ring.md` lists the guarantees and explains how to add and remove nodes while locks are held.
 
-mod ballots;
-mod diagnose;
-mod holder;
-mod list;
+mod inspect;
 mod merge;
 mod migration;
-mod notes;
-mod revoke;
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -26,6 +21,7 @@ use crate::types::{
     Page, Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
     stable_hash,
 };
+use migration::revoke;
 use migration::{Legs, Migrations, Pair};
 
 /// A node of a [`RingStore`].

@@ -25,12 +25,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The proposers that are in use.
 #[derive(Debug, Default)]
-pub(super) struct Proposers {
+pub(crate) struct Proposers {
     by_name: Swept<HashMap<Name, Weak<Proposer>>>,
 }
 
 impl Proposers {
-    pub(super) fn get(&mut self, name: &Name) -> Arc<Proposer> {
+    pub(crate) fn get(&mut self, name: &Name) -> Arc<Proposer> {
         self.by_name.sweep(|all| all.retain(|_, proposer| proposer.strong_count() > 0));
         let entry = self.by_name.entry(name.clone()).or_default();
         let proposer = entry.upgrade().unwrap_or_default();
@@ -41,7 +41,7 @@ impl Proposers {
 
 /// Shared by this process's claims on one name while their tokens differ between the nodes.
 #[derive(Debug, Default)]
-pub(super) struct Proposer {
+pub(crate) struct Proposer {
     turn: tokio::sync::Mutex<()>,
     /// The ballots of claims that had the turn.
     ballots_in_turn: AtomicU64,
@@ -66,7 +66,7 @@ impl Proposer {
     /// # Errors
     /// `Unavailable` if the queue moves but is too long. Its claims must not all compete at once, because each
     /// defeat reads the whole group.
-    pub(super) async fn wait_for_turn(&self, claim: &Claim) -> Result<Option<Turn<'_>>> {
+    pub(crate) async fn wait_for_turn(&self, claim: &Claim) -> Result<Option<Turn<'_>>> {
         let before = self.ballots_in_turn.load(Ordering::Relaxed);
         let deadline = clock::now().plus(claim.ttl.min(HAND_OFF_TTL) / 3);
         match clock::timeout_at(deadline, self.turn.lock()).await {
@@ -76,7 +76,7 @@ impl Proposer {
     }
 
     /// The next ballot for `claim`, which is at least `min`.
-    pub(super) fn ballot(&self, claim: &Claim, min: FencingToken, turn: Option<&Turn<'_>>) -> FencingToken {
+    pub(crate) fn ballot(&self, claim: &Claim, min: FencingToken, turn: Option<&Turn<'_>>) -> FencingToken {
         self.ballots_in_turn.fetch_add(turn.is_some().into(), Ordering::Relaxed);
         let mut estimate = locked(&self.estimate);
         let (now, mut ballot) = (clock::now(), min.get());
@@ -97,7 +97,7 @@ impl Proposer {
     }
 
     /// Sleeps for a random time that doubles with each earlier defeat. The first defeat costs no time.
-    pub(super) async fn backoff(&self, earlier_defeats: u32) {
+    pub(crate) async fn backoff(&self, earlier_defeats: u32) {
         if earlier_defeats > 0 {
             let unit = locked(&self.estimate).round_trip.max(Duration::from_millis(1));
             clock::sleep(clock::jitter((unit * 2_u32.saturating_pow(earlier_defeats)).min(MAX_BACKOFF)))
@@ -106,7 +106,7 @@ impl Proposer {
     }
 
     /// Reads the nodes' last tokens and clocks. Returns `false` if no ballot can suit both.
-    pub(super) async fn refresh(&self, nodes: [&dyn Store; 2], name: &Name) -> Result<bool> {
+    pub(crate) async fn refresh(&self, nodes: [&dyn Store; 2], name: &Name) -> Result<bool> {
         let (query, sent) = (Query::One(name.clone()), clock::now());
         let (one, other) = join(nodes[0].inspect(&query), nodes[1].inspect(&query)).await;
         let [one, other] = [one?, other?].map(|page| last_token_and_clock(page.items.first()));
@@ -122,7 +122,7 @@ impl Proposer {
     }
 }
 
-pub(super) fn too_many_claims(claim: &Claim) -> Error {
+pub(crate) fn too_many_claims(claim: &Claim) -> Error {
     Error::unavailable("too many claims compete for tokens of a migrating lock")
         .for_name(&claim.name)
         .advise("try again, and complete the change of the ring")

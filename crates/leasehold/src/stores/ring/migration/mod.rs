@@ -7,6 +7,11 @@
 //! Tokens are proposed until both nodes store the same one. It therefore exceeds all earlier tokens of either
 //! node, and the next holder gets a larger one even if it uses only one of them.
 
+mod ballots;
+pub(super) mod holder;
+pub(super) mod notes;
+pub(super) mod revoke;
+
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -24,9 +29,9 @@ use crate::types::{
     Name, Page, Query, Released, Renewal, Result, Ticket, Withdrawal,
 };
 
-use super::ballots::{Proposers, too_many_claims};
-use super::holder::true_holder;
 use super::merge;
+use ballots::{Proposers, too_many_claims};
+use holder::true_holder;
 
 /// The maximum number of rounds for agreeing on a token. One suffices if the old node's token exceeds the new
 /// node's last, and two otherwise. The third covers a lease that expired and was granted again in between.

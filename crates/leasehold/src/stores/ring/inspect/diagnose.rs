@@ -1,12 +1,12 @@
 //! The checks of `leasehold doctor`: those of every node, and whether the ring is changing.
 
-use super::RingStore;
 use crate::clock::task::join_all;
 use crate::store::probe::probe;
+use crate::stores::ring::RingStore;
 use crate::types::{Check, Finding};
 
 impl RingStore {
-    pub(super) async fn findings(&self) -> Vec<Finding> {
+    pub(crate) async fn findings(&self) -> Vec<Finding> {
         let mut all = Vec::new();
         if self.is_changing() {
             all.push(Check("ring").note(

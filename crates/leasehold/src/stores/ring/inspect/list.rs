@@ -1,11 +1,12 @@
 //! Listings and views, gathered from the nodes.
 
-use super::{Placement, RingStore, merge, migration, notes};
 use crate::clock::task::join_all;
+use crate::stores::ring::migration::notes;
+use crate::stores::ring::{Placement, RingStore, merge, migration};
 use crate::types::{LockView, Page, Query, Result};
 
 impl RingStore {
-    pub(super) async fn inspect_query(&self, query: &Query) -> Result<Page<LockView>> {
+    pub(crate) async fn inspect_query(&self, query: &Query) -> Result<Page<LockView>> {
         match query {
             Query::One(name) => match self.placement(name) {
                 Placement::At(node) => self.nodes[node].store.inspect(query).await,
@@ -61,7 +62,12 @@ impl RingStore {
                     {
                         // This view comes from the waiter's node only, whose token may be outdated.
                         let pair = self.pair(from, to);
-                        super::holder::correct_token(&[pair.old, pair.new], &view.name, holder).await;
+                        crate::stores::ring::migration::holder::correct_token(
+                            &[pair.old, pair.new],
+                            &view.name,
+                            holder,
+                        )
+                        .await;
                     }
                 }
                 Ok(Page { items, next: None })

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 
-use super::migration::Pair;
+use super::Pair;
 use crate::clock;
 use crate::store::Store;
 use crate::types::{Acquired, Claim, Error, FencingToken, Held, LockView, Page, Query, Result, Revoked};
@@ -40,7 +40,7 @@ impl Seen {
 }
 
 /// Takes three round trips: one to inspect both nodes, and one to take each.
-pub(super) async fn revoke(pair: Pair<'_>, held: &Held, by: &Claim) -> Result<Revoked> {
+pub(crate) async fn revoke(pair: Pair<'_>, held: &Held, by: &Claim) -> Result<Revoked> {
     let query = Query::One(held.name.clone());
     let (old, new) = join(pair.old.inspect(&query), pair.new.inspect(&query)).await;
     let (old, new): (Page<LockView>, Page<LockView>) = (old?, new?);

@@ -4,7 +4,7 @@ use crate::store::Store;
 use crate::types::{Holder, LockView, Name, Query};
 
 /// Who has the lock, given who has its old node. That claim may only be waiting at the `new` one.
-pub(super) async fn true_holder(new: &dyn Store, name: &Name, mut at_old: Holder) -> Holder {
+pub(crate) async fn true_holder(new: &dyn Store, name: &Name, mut at_old: Holder) -> Holder {
     let Some(view) = read(new, name, &at_old).await else { return at_old };
     let is_waiting = view.queue.iter().any(|waiter| Some(waiter.id) == at_old.id);
     if is_waiting && let Some(at_new) = view.holders().next() {
@@ -15,7 +15,7 @@ pub(super) async fn true_holder(new: &dyn Store, name: &Name, mut at_old: Holder
 }
 
 /// Raises an exclusive holder's token to its largest on any of `nodes`, which may not have agreed yet.
-pub(super) async fn correct_token(nodes: &[&dyn Store], name: &Name, holder: &mut Holder) {
+pub(crate) async fn correct_token(nodes: &[&dyn Store], name: &Name, holder: &mut Holder) {
     for node in nodes {
         if let Some(view) = read(*node, name, holder).await {
             raise_token(holder, &view);

@@ -2,12 +2,12 @@
 
 use futures_util::future::join;
 
-use super::migration::Pair;
+use super::Pair;
 use crate::store::{Store, note};
 use crate::types::{Binding, Claim, Holder, LockView, Name, Query, Result};
 
 /// Reads a migrating note, and copies the newer version to the other node. The second result is that of the copy.
-pub(super) async fn read_and_copy(pair: Pair<'_>, name: &Name) -> Result<(LockView, Result<()>)> {
+pub(crate) async fn read_and_copy(pair: Pair<'_>, name: &Name) -> Result<(LockView, Result<()>)> {
     let query = Query::One(name.clone());
     let (old, new) = join(pair.old.inspect(&query), pair.new.inspect(&query)).await;
     let [old, new] =
