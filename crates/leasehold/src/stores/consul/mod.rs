@@ -22,10 +22,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
+use super::common::limiter::LimitPerLock;
+use super::common::round_trip;
+use super::common::shared_lease::SecondLooks;
 use crate::store::{Store, Woken};
-use crate::stores::limiter::LimitPerLock;
-use crate::stores::round_trip;
-use crate::stores::shared_lease::SecondLooks;
 use crate::types::{
     Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released,
     Renewal, Result, Revoked, Ticket, Withdrawal,

@@ -20,10 +20,10 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use super::common::limiter::LimitPerLock;
+use super::common::shared_lease::SecondLooks;
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken};
-use crate::stores::limiter::LimitPerLock;
-use crate::stores::shared_lease::SecondLooks;
 use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released, Renewal,
     Result, Revoked, Ticket, Withdrawal,

@@ -16,12 +16,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
+use super::common::round_trip;
 use crate::clock;
 use crate::clock::task::{join_all, locked};
 use crate::store::lease::capped_timeout;
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
-use crate::stores::round_trip;
 use crate::types::{
     Acquired, Claim, Error, Fencing, Finding, Guarantees, Held, LockView, Mode, Name, Page, Query,
     Reachability, Released, Renewal, Result, Revoked, Ticket, stable_hash,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::clock::collections::HashMap;
 use crate::clock::{Instant, Now};
-use crate::stores::engine::{Hold, Holders};
+use crate::stores::common::engine::{Hold, Holders};
 use crate::types::{ClaimId, Result};
 
 #[derive(Debug)]

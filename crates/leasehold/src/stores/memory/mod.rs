@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::Notify;
 
-use super::engine::{self, Change, Decision, Hold, Position, TOMBSTONE_TTL};
+use super::common::engine::{self, Change, Decision, Hold, Position, TOMBSTONE_TTL};
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{Clock, Instant, Now};

@@ -7,11 +7,11 @@ use futures_util::future::join_all;
 
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
+use crate::stores::common::shared_lease::{reap, repeat};
 use crate::stores::consul::ConsulStore;
 use crate::stores::consul::format::keys::Value;
 use crate::stores::consul::lock::release::Scope;
 use crate::stores::consul::state::claims::Overdue;
-use crate::stores::shared_lease::{reap, repeat};
 use crate::types::{Held, Result};
 
 const REAP_INTERVAL: Duration = Duration::from_secs(1);

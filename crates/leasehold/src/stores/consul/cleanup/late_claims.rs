@@ -1,4 +1,4 @@
-//! The [second look](crate::stores::shared_lease::SecondLooks) after a tombstone.
+//! The [second look](crate::stores::common::shared_lease::SecondLooks) after a tombstone.
 
 use crate::stores::consul::ConsulStore;
 use crate::stores::consul::format::messages::Op;

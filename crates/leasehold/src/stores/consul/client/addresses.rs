@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 
 use crate::clock::{self, Instant};
 use crate::store::dial::Staggered;
-use crate::stores::http::Lookups;
+use crate::stores::common::http::Lookups;
 
 /// A resolver that probes the addresses of a name, if it has several.
 #[derive(Clone)]

@@ -26,9 +26,9 @@ use crate::store::address::authority;
 use crate::store::health::Health;
 use crate::store::lease::capped_timeout;
 use crate::store::tls;
+use crate::stores::common::http::{Connections, Pool, Token};
+use crate::stores::common::limiter::Limiter;
 use crate::stores::consul::format::messages::{Entry, Op, Txn, TxnError};
-use crate::stores::http::{Connections, Pool, Token};
-use crate::stores::limiter::Limiter;
 use crate::types::{Error, Escaped, Result};
 
 /// The limit on concurrent acquire and inspect requests. By default an agent accepts 200 connections per

@@ -4,9 +4,9 @@
 use reqwest::StatusCode;
 
 use crate::store::tls;
+use crate::stores::common::http::with_causes;
 use crate::stores::consul::format::keys::SEMAPHORE_FLAGS;
 use crate::stores::consul::format::messages::{Entry, unquoted};
-use crate::stores::http::with_causes;
 use crate::types::{Error, ErrorKind};
 
 /// Whether a request changes anything, which determines what a missing reply means.

@@ -12,11 +12,11 @@ use super::change::Change;
 use super::snapshot::Snapshot;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::common::limiter::Limiter;
 use crate::stores::consul::client::connection::{Client, MAX_TXN_OPS};
 use crate::stores::consul::client::error::missing_entry;
 use crate::stores::consul::format::keys::{contender_key, session_key};
 use crate::stores::consul::format::messages::{Op, Txn, TxnError};
-use crate::stores::limiter::Limiter;
 use crate::types::{Error, Result};
 
 /// An operation without progress for this long loses its turn. Its caller may have stopped polling it.

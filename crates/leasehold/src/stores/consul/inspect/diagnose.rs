@@ -6,12 +6,12 @@ use futures_util::TryFutureExt as _;
 use serde_json::Value as Json;
 
 use crate::clock;
+use crate::stores::common::round_trip;
 use crate::stores::consul::ConsulStore;
 use crate::stores::consul::client::agent;
 use crate::stores::consul::client::connection::{Reply, SESSION_NODE};
 use crate::stores::consul::format::keys::{LOCK_FLAGS, encode_value};
 use crate::stores::consul::format::messages::{Op, Txn};
-use crate::stores::round_trip;
 use crate::types::{Check, Error, ErrorKind, Finding, Name, Persistence, Result, Severity};
 
 const CANNOT_ACQUIRE: &str = "locks cannot be acquired";

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::clock::{self, Instant};
 use crate::store::{check_mode, check_record, check_ttl};
+use crate::stores::common::shared_lease::Seat;
 use crate::stores::consul::client::error::{missing_entry, not_a_lock};
 use crate::stores::consul::format::keys::{
     LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, encode_value, has_queue, holder_value, is_member,
@@ -16,7 +17,6 @@ use crate::stores::consul::state::claims::{Attempt, Granted};
 use crate::stores::consul::state::extra_sessions::renew_extra;
 use crate::stores::consul::state::leases::{Session, whole_millis};
 use crate::stores::consul::{ConsulStore, MAX_ATTEMPTS};
-use crate::stores::shared_lease::Seat;
 use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
 
 /// What a claim finds at the lock.

@@ -10,13 +10,13 @@ use super::waiting::{MAX_BACKOFF, MIN_BACKOFF, Waiting};
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::common::shared_lease::Seat;
 use crate::stores::consul::client::connection::Client;
 use crate::stores::consul::format::keys::Keyspace;
 use crate::stores::consul::format::messages::Entry;
 use crate::stores::consul::group::editor::SnapshotCache;
 use crate::stores::consul::group::snapshot::{Position, Snapshot};
 use crate::stores::consul::state::leases::Consul;
-use crate::stores::shared_lease::Seat;
 use crate::types::{Claim, ClaimId, Held, Name, Result};
 
 /// How long a waiter keeps its place while nothing polls it, and the longest TTL of its session.

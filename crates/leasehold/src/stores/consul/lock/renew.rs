@@ -10,6 +10,7 @@ use super::members::Documents;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
+use crate::stores::common::shared_lease::{Renewals, Tenancy, renew_each};
 use crate::stores::consul::ConsulStore;
 use crate::stores::consul::client::connection::MAX_TXN_OPS;
 use crate::stores::consul::format::keys::{
@@ -19,7 +20,6 @@ use crate::stores::consul::format::messages::{Entry, Txn, Version};
 use crate::stores::consul::state::claims::{ClaimView, Granted};
 use crate::stores::consul::state::extra_sessions::renew_extra;
 use crate::stores::consul::state::leases::{Consul, Purpose, Session, whole_millis};
-use crate::stores::shared_lease::{Renewals, Tenancy, renew_each};
 use crate::types::{Binding, Claim, Error, ErrorKind, FencingToken, Held, Renewal, Result};
 
 /// A held lock that the leader has confirmed.
@@ -379,7 +379,7 @@ fn action(held: &Held, tenancy: &Tenancy<Consul>, started: Instant) -> Action {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stores::shared_lease::Seat;
+    use crate::stores::common::shared_lease::Seat;
     use crate::types::{Claim, Name};
 
     #[test]

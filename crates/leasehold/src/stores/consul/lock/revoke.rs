@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock;
+use crate::stores::common::shared_lease::Seat;
 use crate::stores::consul::client::error::missing_entry;
 use crate::stores::consul::format::keys::{
     Occupant, SEMAPHORE_FLAGS, Value, encode_value, holder_value, is_member, transfer,
@@ -15,7 +16,6 @@ use crate::stores::consul::state::claims::{Attempt, Granted};
 use crate::stores::consul::state::extra_sessions::renew_extra;
 use crate::stores::consul::state::leases::Purpose;
 use crate::stores::consul::{ConsulStore, MAX_ATTEMPTS};
-use crate::stores::shared_lease::Seat;
 use crate::types::{Acquired, Claim, Error, FencingToken, Held, Holder, Result, Revoked};
 
 impl ConsulStore {

@@ -15,10 +15,10 @@ use tokio::sync::{Notify, Semaphore};
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
+use crate::stores::common::limiter::Limiter;
 use crate::stores::consul::client::connection::{Client, Reply};
 use crate::stores::consul::format::keys::{Value, has_queue};
 use crate::stores::consul::format::messages::Entry;
-use crate::stores::limiter::Limiter;
 use crate::types::{ClaimId, Error, Name, Result};
 
 /// How long a blocking query may block. A lost reply goes unnoticed for this long.

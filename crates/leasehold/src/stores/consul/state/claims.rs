@@ -15,10 +15,10 @@ use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::ledger::Ledger;
 use crate::store::swept::Swept;
+use crate::stores::common::shared_lease::{Life, Seat, Tenancy, overdue_claim};
 use crate::stores::consul::client::connection::Client;
 use crate::stores::consul::format::keys::{Value, is_member};
 use crate::stores::consul::format::messages::{Entry, Op, Txn, Version};
-use crate::stores::shared_lease::{Life, Seat, Tenancy, overdue_claim};
 use crate::types::{
     Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Held, Mode, Name, Result,
 };

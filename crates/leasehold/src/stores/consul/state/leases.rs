@@ -14,9 +14,9 @@ use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::flight::runtime_shut_down;
+use crate::stores::common::shared_lease::{Lease, LeaseKind, LeasePool, Seat};
 use crate::stores::consul::client::config::{DEFAULT_TIMEOUT, LockDelay};
 use crate::stores::consul::client::connection::Client;
-use crate::stores::shared_lease::{Lease, LeaseKind, LeasePool, Seat};
 use crate::types::{Binding, Claim, Error, ErrorKind, Mode, Result};
 
 /// The limit on idle dedicated sessions per TTL.

@@ -1,6 +1,7 @@
 //! Health and configuration checks for `leasehold doctor`.
 
 use crate::clock;
+use crate::stores::common::round_trip;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::{Effect, MAX_OPERATIONS, STATUS};
 use crate::stores::etcd::client::error::{CallError, TOO_MANY_OPERATIONS};
@@ -9,7 +10,6 @@ use crate::stores::etcd::format::messages::{
     TxnRequest,
 };
 use crate::stores::etcd::startup::least_ttl;
-use crate::stores::round_trip;
 use crate::types::{Check, Finding, Name, Result, Severity};
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use crate::clock::Instant;
 use crate::clock::task::spawn_boxed;
+use crate::stores::common::shared_lease::Life;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::MAX_BATCH;
 use crate::stores::etcd::client::error::CallError;
 use crate::stores::etcd::format::keys::{Position, Value, Wait, holder, mode_of, token, waiter};
 use crate::stores::etcd::format::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
 use crate::stores::etcd::state::claims::{Entry, WaitKey};
-use crate::stores::shared_lease::Life;
 use crate::types::{LockView, Name, Record, Result, Ticket};
 
 /// How many waits of one owner are read; it normally has one. Must fit in a transaction (128 operations).

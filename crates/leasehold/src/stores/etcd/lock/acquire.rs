@@ -8,13 +8,13 @@ use super::locate::{Glimpse, Precision};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::store::{HAND_OFF_TTL, check_mode, check_record, check_ttl};
+use crate::stores::common::shared_lease::Seat;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::error::CallError;
 use crate::stores::etcd::format::keys::{Position, holder, token};
 use crate::stores::etcd::state::claims::{Basis, Entry};
 use crate::stores::etcd::state::leases::{Etcd, Lease};
 use crate::stores::etcd::state::proof::Proof;
-use crate::stores::shared_lease::Seat;
 use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Result, Ticket};
 
 /// An attempt is repeated if its lease expired, its proof failed, or the keys of nested names interfered.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 
 use crate::clock::{self, Instant};
+use crate::stores::common::shared_lease::{overdue_claim, reap, repeat};
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::format::keys::token;
 use crate::stores::etcd::renewal::extend::Need;
 use crate::stores::etcd::state::claims::Entry;
 use crate::stores::etcd::state::leases::Lease;
-use crate::stores::shared_lease::{overdue_claim, reap, repeat};
 use crate::types::{Binding, Held, Result};
 
 /// Bounds on the pause between keep-alive rounds. The lower one coalesces a burst of new waiters.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use crate::clock::{self, Instant};
+use crate::stores::common::shared_lease::Term;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::error::CallError;
 use crate::stores::etcd::format::keys::{claim_in, revoker_value, token, value};
@@ -11,7 +12,6 @@ use crate::stores::etcd::format::messages::{Compare, KeyValue, RangeRequest, Req
 use crate::stores::etcd::state::holders::holders_in;
 use crate::stores::etcd::state::leases::{Lease, seconds};
 use crate::stores::etcd::state::proof::Evidence;
-use crate::stores::shared_lease::Term;
 use crate::types::{Claim, Error, ErrorKind, Held, Renewal, Result, Revoked};
 
 /// Who has a lock that is being revoked.

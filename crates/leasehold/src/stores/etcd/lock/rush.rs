@@ -10,8 +10,8 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::clock::task::spawn_boxed;
 use crate::store::flight::runtime_shut_down;
+use crate::stores::common::limiter::LimitedCall;
 use crate::stores::etcd::EtcdStore;
-use crate::stores::limiter::LimitedCall;
 use crate::types::{Acquired, Claim, Error, Held, Mode, Name, Released, Result, Withdrawal};
 
 impl EtcdStore {

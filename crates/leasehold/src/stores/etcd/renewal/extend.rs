@@ -8,13 +8,13 @@ use futures_util::future::join_all;
 use super::keep_alive::Round;
 use super::moves::{Destination, Move, Outcome};
 use crate::clock::Instant;
+use crate::stores::common::shared_lease::Term;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::MAX_BATCH;
 use crate::stores::etcd::format::keys::claim_in;
 use crate::stores::etcd::format::messages::{KeyValue, RangeRequest};
 use crate::stores::etcd::state::claims::Entry;
 use crate::stores::etcd::state::leases::{Lease, whole_seconds};
-use crate::stores::shared_lease::Term;
 use crate::types::{Binding, Error, Result};
 
 /// What a key needs.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::clock;
+use crate::stores::common::shared_lease::{Seat, Term};
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::MAX_BATCH;
 use crate::stores::etcd::client::error::CallError;
@@ -14,7 +15,6 @@ use crate::stores::etcd::format::messages::{
 };
 use crate::stores::etcd::state::claims::Entry;
 use crate::stores::etcd::state::leases::Lease;
-use crate::stores::shared_lease::{Seat, Term};
 use crate::types::Result;
 
 /// Each move takes two operations of a transaction.

@@ -8,9 +8,9 @@ use super::extend::{Item, Need};
 use super::moves::Outcome;
 use crate::clock::{self, Instant};
 use crate::store::check_ttl;
+use crate::stores::common::shared_lease::Term;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::format::keys::token;
-use crate::stores::shared_lease::Term;
 use crate::types::{Error, Held, Renewal, Result};
 
 /// A renewal whose key keeps changing makes this many attempts, and then more until it times out.

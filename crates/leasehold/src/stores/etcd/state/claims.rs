@@ -13,10 +13,10 @@ use crate::clock::collections::HashMap;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
+use crate::stores::common::shared_lease::{Life, ReservedName, Seat, Tenancy, Term};
 use crate::stores::etcd::format::keys::{self, Keyspace, Position};
 use crate::stores::etcd::format::messages::KeyValue;
 use crate::stores::etcd::format::suffix;
-use crate::stores::shared_lease::{Life, ReservedName, Seat, Tenancy, Term};
 use crate::types::{Claim, ClaimId, Mode, Name};
 
 /// A claim tracked by this store.

@@ -11,12 +11,12 @@ use super::raft_term::{LatestTerm, RaftTerm};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::flight::runtime_shut_down;
+use crate::stores::common::shared_lease::{self, LeaseKind, LeasePool, Seat};
 use crate::stores::etcd::client::connection::{Client, Effect};
 use crate::stores::etcd::client::error::CallError;
 use crate::stores::etcd::format::messages::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseRevokeResponse, LeaseTtl,
 };
-use crate::stores::shared_lease::{self, LeaseKind, LeasePool, Seat};
 use crate::types::{ClaimId, Error, ErrorKind, Name, Result};
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";

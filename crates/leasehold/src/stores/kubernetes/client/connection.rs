@@ -19,7 +19,7 @@ use crate::clock::{self, Instant, host};
 use crate::store::dial::Staggered;
 use crate::store::health::Health;
 use crate::store::tls;
-use crate::stores::http::{Connections, Pool, Token};
+use crate::stores::common::http::{Connections, Pool, Token};
 use crate::stores::kubernetes::format::time::ServerTime;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 

@@ -1,7 +1,7 @@
 //! The API server's errors, classified and with advice.
 
 use crate::store::tls;
-use crate::stores::http::with_causes;
+use crate::stores::common::http::with_causes;
 use crate::types::{Error, ErrorKind};
 
 /// What the store does with Leases.

@@ -7,7 +7,7 @@ use serde_json::{Value as Json, json};
 use super::annotation::{ANNOTATION, Entry, Id, Sighting, State};
 use super::names;
 use super::time::{Bounds, MAX_SKEW};
-use crate::stores::engine::Hold;
+use crate::stores::common::engine::Hold;
 use crate::types::{
     ClaimId, Error, Escaped, FencingToken, Holder, LockView, Name, PERIOD_PREFIX, Record, Result, stable_hash,
 };

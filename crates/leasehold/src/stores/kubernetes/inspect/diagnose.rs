@@ -10,11 +10,11 @@ use serde_json::{Value as Json, json};
 use super::census::fewer_names;
 use super::list;
 use crate::clock;
+use crate::stores::common::round_trip;
 use crate::stores::kubernetes::client::connection::{Client, Outcome};
 use crate::stores::kubernetes::client::error::{VERBS, role_advice};
 use crate::stores::kubernetes::format::names::is_subdomain;
 use crate::stores::kubernetes::format::time::{MAX_SKEW, RESOLUTION};
-use crate::stores::round_trip;
 use crate::types::{Check, Error, Escaped, Finding, Result, Severity};
 
 const VERSION: &str = "/version";

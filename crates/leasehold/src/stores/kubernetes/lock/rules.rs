@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::clock::host::{self, Branch};
 use crate::store::{alive_for, refresh_interval};
-use crate::stores::engine::{Change, Hold, Holders, LockSnapshot, Position, Queue, Waiter};
+use crate::stores::common::engine::{Change, Hold, Holders, LockSnapshot, Position, Queue, Waiter};
 use crate::stores::kubernetes::format::annotation::{Entry, Id, Reservation};
 use crate::stores::kubernetes::format::lease::Lease;
 use crate::stores::kubernetes::format::time::{Bounds, MAX_SKEW, RESOLUTION};

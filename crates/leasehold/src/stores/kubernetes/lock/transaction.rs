@@ -11,8 +11,8 @@ use super::cache::{Lock, Reading, Source};
 use super::rules::Edit;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
-use crate::stores::hedge::hedged;
-use crate::stores::http::Connections;
+use crate::stores::common::hedge::hedged;
+use crate::stores::common::http::Connections;
 use crate::stores::kubernetes::client::connection::{Client, Lane, Outcome, Reply, Request};
 use crate::types::{ClaimId, Error, Result};
 

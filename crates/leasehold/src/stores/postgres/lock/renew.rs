@@ -8,7 +8,7 @@ use tokio_postgres::types::Type;
 use crate::clock::collections::HashSet;
 use crate::store::check_ttl_of;
 use crate::store::lease::DEFAULT_TTL;
-use crate::stores::hedge::hedged;
+use crate::stores::common::hedge::hedged;
 use crate::stores::postgres::client::Param;
 use crate::stores::postgres::format::rows::{by_item, micros, number, row_locked};
 use crate::stores::postgres::state::shared::{Access, StoreContext};

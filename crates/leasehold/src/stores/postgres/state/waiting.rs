@@ -10,8 +10,10 @@ use tokio::sync::Notify;
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, refresh_interval};
+use crate::stores::common::waiters::{
+    Call, HasTable, News, Phase, SharedTable, Table, Waiter, next_hand_off,
+};
 use crate::stores::postgres::format::rows::{HandOff, Reply, attempt};
-use crate::stores::waiters::{Call, HasTable, News, Phase, SharedTable, Table, Waiter, next_hand_off};
 use crate::types::{Claim, ClaimId, Grant, Held, Holder, Name, Ticket};
 
 /// How often the first waiter polls if no message would announce its turn. Later ones poll less often.

@@ -23,7 +23,7 @@ use super::client::outcomes::grouped;
 use super::client::race::{Call, Race};
 use crate::clock::{self, Instant, task::locked};
 use crate::store::ledger::Ledger;
-use crate::stores::limiter::LimitPerLock;
+use crate::stores::common::limiter::LimitPerLock;
 use crate::types::{BALLOT_AHEAD, ClaimId, Error, FencingToken, Guarantees, Name, Result, stable_hash};
 use claims::ClaimTable;
 use contention::Contention;

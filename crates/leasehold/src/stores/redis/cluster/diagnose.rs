@@ -7,6 +7,7 @@ use redis::Value;
 use super::ClusterStore;
 use super::nodes::Node;
 use crate::clock;
+use crate::stores::common::round_trip;
 use crate::stores::redis::client::connection::subscription::PushSupport;
 use crate::stores::redis::client::error::Rejection;
 use crate::stores::redis::client::guarantees::{ServerInfo, setting};
@@ -14,7 +15,6 @@ use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply;
 use crate::stores::redis::grace;
 use crate::stores::redis::inspect::diagnose;
-use crate::stores::round_trip;
 use crate::types::{Check, Finding, Name, Result, Severity};
 
 impl ClusterStore {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use redis::{Cmd, Pipeline, Value};
 
 use crate::clock;
+use crate::stores::common::round_trip;
 use crate::stores::redis::client::Client;
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::error::Rejection;
@@ -12,7 +13,6 @@ use crate::stores::redis::client::guarantees::ServerInfo;
 use crate::stores::redis::client::sentinel::diagnose::check_sentinels;
 use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply::{self, server_time};
-use crate::stores::round_trip;
 use crate::types::{Check, Finding, Name, Persistence, Result};
 
 const SAMPLED_SLOTS: usize = 256;

@@ -6,6 +6,7 @@ use redis::Value;
 
 use super::heartbeat::finish_hand_off;
 use super::release::{HELD_BY_OTHER, LEFT_UNFINISHED, NOT_HELD, end_recent_release};
+use crate::stores::common::waiters::next_hand_off;
 use crate::stores::redis::client::Client;
 use crate::stores::redis::client::batch::{Job, Operation, SendOptions};
 use crate::stores::redis::client::error;
@@ -13,7 +14,6 @@ use crate::stores::redis::format::keys::{Keys, value_prefix};
 use crate::stores::redis::format::limits::MAX_TTL;
 use crate::stores::redis::format::values::parse_member;
 use crate::stores::redis::state::waiting::HANDED_OFF;
-use crate::stores::waiters::next_hand_off;
 use crate::types::{Error, Grant, Held, Holder, Result, Withdrawal};
 
 /// After an error or a cancellation, the waiter stays registered until its release.

@@ -8,7 +8,7 @@ use super::rows::{BY_WALL_CLOCK, GROUP, LockRow, query_all, query_one};
 use super::transaction::Transaction;
 use crate::clock;
 use crate::clock::collections::HashSet;
-use crate::stores::engine::TOMBSTONE_TTL;
+use crate::stores::common::engine::TOMBSTONE_TTL;
 use crate::stores::sqlite::files::liveness::LivenessId;
 use crate::types::{MAX_NAME_BYTES, Name, Result};
 

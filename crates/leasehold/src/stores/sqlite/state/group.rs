@@ -11,7 +11,7 @@ use rusqlite::{Connection, Params, Row};
 use super::boot::{Boot, micros};
 use super::rows::{GROUP, HoldRow, LiveHold, query_all, query_one, read_mode, write};
 use crate::clock;
-use crate::stores::engine::Hold;
+use crate::stores::common::engine::Hold;
 use crate::stores::sqlite::error::failure;
 use crate::stores::sqlite::files::liveness::{Liveness, LivenessCache, LivenessId};
 use crate::types::{ClaimId, FencingToken, Name, Result};

@@ -2,7 +2,7 @@
 
 use super::group::{Context, Group};
 use super::rows::{LiveHold, LockRow};
-use crate::stores::engine::{self, Hold};
+use crate::stores::common::engine::{self, Hold};
 use crate::stores::sqlite::files::liveness::LivenessId;
 use crate::types::{ClaimId, Result};
 

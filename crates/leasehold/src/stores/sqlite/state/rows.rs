@@ -8,7 +8,7 @@ use rusqlite::{Connection, OptionalExtension, Params, Row};
 use super::boot::{Boot, micros};
 use crate::clock;
 use crate::store::alive_for;
-use crate::stores::engine::Hold;
+use crate::stores::common::engine::Hold;
 use crate::stores::sqlite::error::failure;
 use crate::stores::sqlite::files::liveness::{Liveness, LivenessId};
 use crate::types::{ClaimId, FencingToken, Mode, Name, Record, Result, Waiter};

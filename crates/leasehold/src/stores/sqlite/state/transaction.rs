@@ -11,7 +11,9 @@ use super::rows::{BY_WALL_CLOCK, HoldRow, LockRow, QueueRow, query_one, write};
 use super::waiting::Waiters;
 use crate::clock;
 use crate::clock::collections::HashSet;
-use crate::stores::engine::{Change, Decision, Hold, LockSnapshot, Position, Queue, TOMBSTONE_TTL, Waiter};
+use crate::stores::common::engine::{
+    Change, Decision, Hold, LockSnapshot, Position, Queue, TOMBSTONE_TTL, Waiter,
+};
 use crate::stores::sqlite::files::liveness::{LivenessCache, LivenessId, Processes};
 use crate::stores::sqlite::platform::BINDS_HOLDS;
 use crate::types::{

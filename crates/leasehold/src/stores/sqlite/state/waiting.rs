@@ -2,8 +2,8 @@
 
 use crate::clock::{self, Instant, Now};
 use crate::store::{Woken, alive_for};
+use crate::stores::common::waiters::{News, SharedTable, Table, Waiter};
 use crate::stores::sqlite::files::liveness::LivenessId;
-use crate::stores::waiters::{News, SharedTable, Table, Waiter};
 use crate::types::{Claim, ClaimId, Grant, Name, Ticket};
 
 /// Never keep it locked during database access.

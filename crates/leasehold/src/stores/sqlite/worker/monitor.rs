@@ -13,14 +13,14 @@ use crate::clock::collections::{HashMap, HashSet};
 use crate::clock::task::catch_panic;
 use crate::clock::{self, Instant, Now};
 use crate::store::{HAND_OFF_TTL, alive_for, refresh_interval};
-use crate::stores::engine::Hold;
+use crate::stores::common::engine::Hold;
+use crate::stores::common::waiters::News;
 use crate::stores::sqlite::files::liveness::{LivenessCache, LivenessId};
 use crate::stores::sqlite::platform::{self, POLL_INTERVAL, WakePipe};
 use crate::stores::sqlite::state::holders::Holders;
 use crate::stores::sqlite::state::rows::{LiveHold, LockRow, QueueRow, query_all};
 use crate::stores::sqlite::state::transaction::HandOff;
 use crate::stores::sqlite::state::waiting::{Polling, Queued, hand_to};
-use crate::stores::waiters::News;
 use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket, Withdrawal};
 
 /// The delay before a new waiter's lock is first polled. Most waits are over by then.

@@ -6,10 +6,10 @@ use std::time::Duration;
 use super::connection::{Database, IfMissing};
 use crate::clock;
 use crate::clock::task::{catch_panic, locked};
+use crate::stores::common::waiters::News;
 use crate::stores::sqlite::files::liveness::Processes;
 use crate::stores::sqlite::files::open::Link;
 use crate::stores::sqlite::fork::barrier;
-use crate::stores::waiters::News;
 use crate::types::{Error, Held, Renewal, Result};
 
 /// Keeps a panic that recurs in the monitor from using a whole core.

@@ -6,10 +6,10 @@ mod shedlock;
 
 use tokio_postgres::Row;
 
+use crate::stores::common::round_trip;
 use crate::stores::postgres::config::Host;
 use crate::stores::postgres::format::rows::{column, malformed};
 use crate::stores::postgres::state::shared::StoreContext;
-use crate::stores::round_trip;
 use crate::types::{Check, Finding, Guarantees, Persistence, Result, Severity};
 
 const OLDEST_TESTED_VERSION: i32 = 130_000;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{Book, HANDED_OFF, Inbox, Waiters};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
+use crate::stores::common::waiters::{News, Phase};
 use crate::stores::redis::format::values::GrantMessage;
-use crate::stores::waiters::{News, Phase};
 use crate::types::{ClaimId, Grant, Name};
 
 impl Inbox {

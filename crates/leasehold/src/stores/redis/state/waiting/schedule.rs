@@ -6,7 +6,7 @@ use super::queue::Occupancy;
 use super::{Attempt, Book, Waiters};
 use crate::clock::{self, Instant, Now};
 use crate::store::alive_for;
-use crate::stores::waiters::{News, Phase};
+use crate::stores::common::waiters::{News, Phase};
 use crate::types::{ClaimId, Grant, Name};
 
 /// The maximum delay before a failed refresh is retried.

@@ -6,13 +6,13 @@ mod token;
 
 use std::io;
 
-pub(super) use lookups::Lookups;
-pub(super) use pool::{Connections, Pool};
-pub(super) use token::Token;
+pub(crate) use lookups::Lookups;
+pub(crate) use pool::{Connections, Pool};
+pub(crate) use token::Token;
 
 /// An error and its causes, on one line. An error of the system stands alone: the layers above it only repeat that
 /// the request failed.
-pub(super) fn with_causes(error: &(dyn std::error::Error + 'static)) -> io::Error {
+pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> io::Error {
     let chain = std::iter::successors(Some(error), |&error| error.source());
     if let Some(code) = chain.clone().find_map(|error| error.downcast_ref::<io::Error>()?.raw_os_error()) {
         return io::Error::from_raw_os_error(code);

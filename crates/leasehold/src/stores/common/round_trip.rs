@@ -9,12 +9,12 @@ const SAMPLES: usize = 20;
 const SLOW: Duration = Duration::from_millis(100);
 
 /// The only finding of a store that cannot be reached.
-pub(super) fn unreachable(error: Error) -> Vec<Finding> {
+pub(crate) fn unreachable(error: Error) -> Vec<Finding> {
     vec![Check("reach").failure(error, "locks cannot be acquired or renewed")]
 }
 
 /// Times `request`, which must not change anything.
-pub(super) async fn check<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<Finding> {
+pub(crate) async fn check<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<Finding> {
     let mut times = [Duration::ZERO; SAMPLES];
     for time in &mut times {
         let sent = clock::now();

@@ -14,7 +14,7 @@ use crate::types::Result;
 
 /// Returns the outcome of `first`, unless `second` succeeds sooner. That starts after `delay`, and its failure is
 /// ignored: the server may just have no room for another connection.
-pub(super) async fn hedged<'a, T>(
+pub(crate) async fn hedged<'a, T>(
     first: impl Future<Output = Result<T>>,
     delay: Duration,
     second: impl FnOnce() -> BoxFuture<'a, Result<T>>,

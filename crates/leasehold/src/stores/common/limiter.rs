@@ -13,31 +13,31 @@ use crate::types::{Error, Name, Result};
 
 /// Time spent queued here does not mean that the server is slow, so waits time out only when replies stop.
 #[derive(Clone, Debug)]
-pub(super) struct Limiter {
+pub(crate) struct Limiter {
     permits: Arc<Semaphore>,
     last_reply: Arc<Mutex<Instant>>,
 }
 
 impl Limiter {
-    pub(super) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self { permits: Arc::new(Semaphore::new(limit)), last_reply: Arc::new(Mutex::new(clock::now())) }
     }
 
-    pub(super) fn record_reply(&self) {
+    pub(crate) fn record_reply(&self) {
         *locked(&self.last_reply) = clock::now();
     }
 
-    pub(super) fn has_reply_since(&self, time: Instant) -> bool {
+    pub(crate) fn has_reply_since(&self, time: Instant) -> bool {
         *locked(&self.last_reply) > time
     }
 
     /// Waits for a permit. Returns `None` if no request gets a reply for `timeout`.
-    pub(super) async fn permit(&self, timeout: Duration) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn permit(&self, timeout: Duration) -> Option<OwnedSemaphorePermit> {
         self.unless_stalled(timeout, self.permits.clone().acquire_owned()).await?.ok()
     }
 
     /// Awaits work that depends on queued requests. Returns `None` if no request gets a reply for `timeout`.
-    pub(super) async fn unless_stalled<T>(
+    pub(crate) async fn unless_stalled<T>(
         &self,
         timeout: Duration,
         work: impl Future<Output = T>,
@@ -54,18 +54,18 @@ impl Limiter {
 
 /// A limit for each lock. A rush on one lock then waits in the client, where renewals and other locks pass it.
 #[derive(Debug)]
-pub(super) struct LimitPerLock {
+pub(crate) struct LimitPerLock {
     limit: usize,
     /// The limiter of each lock that has calls, and their number.
     locks: Mutex<HashMap<Name, (Limiter, usize)>>,
 }
 
 impl LimitPerLock {
-    pub(super) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self { limit, locks: Mutex::default() }
     }
 
-    pub(super) fn enter<'a>(&'a self, name: &'a Name) -> LimitedCall<'a> {
+    pub(crate) fn enter<'a>(&'a self, name: &'a Name) -> LimitedCall<'a> {
         let mut locks = locked(&self.locks);
         let (limiter, calls) = locks.entry(name.clone()).or_insert_with(|| (Limiter::new(self.limit), 0));
         *calls += 1;
@@ -74,15 +74,15 @@ impl LimitPerLock {
 }
 
 /// Counts as one of its lock's calls until it is dropped.
-pub(super) struct LimitedCall<'a> {
+pub(crate) struct LimitedCall<'a> {
     limits: &'a LimitPerLock,
     name: &'a Name,
     limiter: Limiter,
-    pub(super) is_over_limit: bool,
+    pub(crate) is_over_limit: bool,
 }
 
 impl LimitedCall<'_> {
-    pub(super) fn limiter(&self) -> &Limiter {
+    pub(crate) fn limiter(&self) -> &Limiter {
         &self.limiter
     }
 
@@ -90,7 +90,7 @@ impl LimitedCall<'_> {
     ///
     /// # Errors
     /// Those of `work`, or `Unavailable` if no call ahead gets a reply for `timeout`.
-    pub(super) fn in_turn<T, F: Future<Output = Result<T>>>(
+    pub(crate) fn in_turn<T, F: Future<Output = Result<T>>>(
         &self,
         timeout: Duration,
         work: F,

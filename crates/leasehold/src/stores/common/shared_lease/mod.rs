@@ -24,11 +24,11 @@ mod second_look;
 mod tenancy;
 mod upkeep;
 
-pub(super) use lease::{Lease, LeaseKind, ReservedName, Seat, Term};
-pub(super) use pool::LeasePool;
-pub(super) use second_look::SecondLooks;
-pub(super) use tenancy::{Life, Tenancy};
-pub(super) use upkeep::{Renewals, overdue_claim, reap, renew_each, repeat};
+pub(crate) use lease::{Lease, LeaseKind, ReservedName, Seat, Term};
+pub(crate) use pool::LeasePool;
+pub(crate) use second_look::SecondLooks;
+pub(crate) use tenancy::{Life, Tenancy};
+pub(crate) use upkeep::{Renewals, overdue_claim, reap, renew_each, repeat};
 
 #[cfg(test)]
 mod tests;
