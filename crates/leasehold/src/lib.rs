@@ -190,10 +190,10 @@ pub use api::{blocking, keyed};
 #[cfg(feature = "conformance")]
 #[doc(hidden)]
 pub use store::conformance;
+pub use store::connect::login::Credentials;
 #[doc(inline)]
 pub use store::fence;
 pub use store::lease::{Loss, Status};
-pub use store::login::Credentials;
 pub use types::{Error, ErrorKind, Fairness, FencingToken, Mode, Owner, Released, Result};
 
 /// Administration: inspecting holders, waiters and notes, breaking a stuck holder's lock, and handing a lock
@@ -229,7 +229,7 @@ pub mod internal {
     pub use crate::api::set::MAX_NAMES;
     #[cfg(feature = "once")]
     pub use crate::once::internal::{declare_if_missing, failures, has_gap_beyond, overdue_warning};
-    pub use crate::store::small_file::read_text;
+    pub use crate::store::connect::small_file::read_text;
 }
 
 // These items are documented in their modules, and also exported here for compatibility. They are listed by

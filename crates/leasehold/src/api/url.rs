@@ -9,9 +9,10 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use crate::clock::task::join_all;
-use crate::store::login::Login;
-use crate::store::setup::Setup;
-use crate::store::{Store, schemes};
+use crate::store::Store;
+use crate::store::connect::login::Login;
+use crate::store::connect::schemes;
+use crate::store::connect::setup::Setup;
 #[cfg(feature = "consul")]
 use crate::stores::consul::{ConsulConfig, ConsulStore};
 #[cfg(feature = "etcd-plain")]

@@ -7,7 +7,7 @@ use tokio::runtime::Handle;
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::store::Store;
-use crate::store::flight::{Flight, SingleFlight};
+use crate::store::connect::flight::{Flight, SingleFlight};
 use crate::types::{Name, Reachability, Result};
 
 /// The latest attempt to reconnect to each server.

@@ -2,26 +2,11 @@
 //!
 #![doc = include_str!("contract.md")]
 
-#[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "only etcd's URLs use all of it"))]
-pub(crate) mod address;
 pub(crate) mod breaking;
 #[cfg(feature = "conformance")]
 pub mod conformance;
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd-plain",
-    feature = "kubernetes",
-    feature = "postgres-plain",
-    feature = "redis-plain"
-))]
-#[cfg_attr(
-    not(all(feature = "postgres-plain", feature = "redis-plain")),
-    allow(dead_code, reason = "each store uses only part of it")
-)]
-pub(crate) mod dial;
+pub(crate) mod connect;
 pub mod fence;
-#[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "only etcd uses all of it"))]
-pub(crate) mod flight;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
 #[cfg_attr(
@@ -29,44 +14,11 @@ pub(crate) mod fuzz;
     allow(dead_code, unused_imports, reason = "only these stores have a grace period")
 )]
 pub(crate) mod grace;
-#[cfg_attr(
-    not(all(feature = "consul", feature = "redis-plain")),
-    allow(dead_code, reason = "each store uses only part of it")
-)]
-pub(crate) mod health;
 pub(crate) mod lease;
 pub(crate) mod ledger;
-#[cfg_attr(
-    not(all(feature = "etcd-plain", feature = "redis-plain")),
-    allow(dead_code, reason = "each store uses only part of it")
-)]
-pub(crate) mod login;
 pub(crate) mod note;
 pub(crate) mod probe;
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd-plain",
-    feature = "kubernetes",
-    feature = "postgres-plain",
-    feature = "redis-plain"
-))]
-#[cfg_attr(not(feature = "redis-plain"), allow(dead_code, reason = "each store uses only part of it"))]
-pub(crate) mod resolver;
-pub(crate) mod schemes;
-pub(crate) mod setup;
-pub(crate) mod small_file;
 pub(crate) mod swept;
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd-plain",
-    feature = "kubernetes",
-    feature = "postgres-plain",
-    feature = "redis-plain"
-))]
-pub(crate) mod tls;
-#[cfg(any(feature = "postgres-plain", feature = "redis-plain"))]
-#[cfg_attr(not(feature = "postgres-plain"), allow(dead_code, reason = "Redis does not check its names"))]
-pub(crate) mod vocabulary;
 
 use std::any::Any;
 use std::fmt::Debug;

@@ -12,8 +12,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use crate::clock;
-use crate::store::flight::{Flight, SingleFlight};
-use crate::store::health::Health;
+use crate::store::connect::flight::{Flight, SingleFlight};
+use crate::store::connect::health::Health;
 use crate::store::{Store, Withdrawal, Woken};
 use crate::types::{
     Acquired, Check, Claim, ClaimId, Fencing, FencingToken, Finding, Guarantees, Held, LockView, Name, Page,

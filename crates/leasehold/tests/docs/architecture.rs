@@ -21,7 +21,7 @@ const CFG_HOMES: &[&str] = &[
     "leasehold/src/stores/mod.rs",
     "leasehold/src/stores/sqlite/platform/",
     "leasehold/src/store/mod.rs",
-    "leasehold/src/store/tls/",
+    "leasehold/src/store/connect/tls/",
     "leasehold/src/clock/",
     "leasehold-chaos/src/checker.rs",
     "leasehold-cli/src/child/",

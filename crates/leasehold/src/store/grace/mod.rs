@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::Store;
-use super::address::UrlSyntax;
+use super::connect::address::UrlSyntax;
 use crate::clock;
 use crate::types::{FencingToken, Handle, Held, Name, Result};
 pub(crate) use doctor::{Reading, is_unfinished, other_length, outsiders, with_option, without_option};

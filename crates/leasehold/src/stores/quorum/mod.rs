@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 
 use crate::clock::task::spawn_on;
-use crate::store::flight::runtime_shut_down;
+use crate::store::connect::flight::runtime_shut_down;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, FencingToken, Finding, Guarantees, Held, LockView, Name, Page, Query,

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
-use crate::store::resolver::Resolver;
+use crate::store::connect::resolver::Resolver;
 use crate::types::{Error, Result};
 
 /// The lookups of a server's name. No address is remembered, because these servers reveal no identity.

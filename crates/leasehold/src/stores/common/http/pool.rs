@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::lookups::Lookups;
 use crate::clock::{self, Instant};
-use crate::store::health::Health;
+use crate::store::connect::health::Health;
 use crate::types::{Error, Reachability, Result};
 
 /// One generation of a pool.

@@ -7,8 +7,8 @@ use reqwest::header::HeaderValue;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::store::flight::{Flight, SingleFlight};
-use crate::store::login::{Account, Login};
+use crate::store::connect::flight::{Flight, SingleFlight};
+use crate::store::connect::login::{Account, Login};
 use crate::types::{Error, ErrorKind, Result};
 
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use super::lease::{Lease, LeaseKind, Seat};
 use crate::clock;
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
-use crate::store::flight::runtime_shut_down;
+use crate::store::connect::flight::runtime_shut_down;
 use crate::types::{Name, Result};
 
 /// The shared leases of one store.

@@ -13,7 +13,7 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tokio::sync::Mutex;
 
 use crate::clock::{self, Instant};
-use crate::store::dial::Staggered;
+use crate::store::connect::dial::Staggered;
 use crate::stores::common::http::Lookups;
 
 /// A resolver that probes the addresses of a name, if it has several.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use url::Url;
 
-use crate::store::address::{UrlSyntax, authority, non_empty};
-use crate::store::login::{Login, Names};
-use crate::store::setup::Setup;
-use crate::store::tls;
+use crate::store::connect::address::{UrlSyntax, authority, non_empty};
+use crate::store::connect::login::{Login, Names};
+use crate::store::connect::setup::Setup;
+use crate::store::connect::tls;
 use crate::stores::consul::format::keys::is_printable;
 use crate::types::Result;
 
@@ -198,7 +198,7 @@ impl ConsulConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::address::assert_invalid;
+    use crate::store::connect::address::assert_invalid;
 
     fn read(url: &str) -> ConsulConfig {
         ConsulConfig::from_url(url).unwrap_or_else(|error| panic!("{url}: {error}"))

@@ -22,10 +22,10 @@ use super::error::{
 use super::throttle::Throttle;
 use crate::clock::host::{self, HttpReply};
 use crate::clock::{self, Instant, task};
-use crate::store::address::authority;
-use crate::store::health::Health;
+use crate::store::connect::address::authority;
+use crate::store::connect::health::Health;
+use crate::store::connect::tls;
 use crate::store::lease::capped_timeout;
-use crate::store::tls;
 use crate::stores::common::http::{Connections, Pool, Token};
 use crate::stores::common::limiter::Limiter;
 use crate::stores::consul::format::messages::{Entry, Op, Txn, TxnError};

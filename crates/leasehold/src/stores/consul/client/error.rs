@@ -3,7 +3,7 @@
 
 use reqwest::StatusCode;
 
-use crate::store::tls;
+use crate::store::connect::tls;
 use crate::stores::common::http::with_causes;
 use crate::stores::consul::format::keys::SEMAPHORE_FLAGS;
 use crate::stores::consul::format::messages::{Entry, unquoted};

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
-use crate::store::flight::runtime_shut_down;
+use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::common::shared_lease::{Lease, LeaseKind, LeasePool, Seat};
 use crate::stores::consul::client::config::{DEFAULT_TIMEOUT, LockDelay};
 use crate::stores::consul::client::connection::Client;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use url::Url;
 
-use crate::store::address::{UrlSyntax, authority, non_empty};
-use crate::store::login::{Account, Login, Names};
-use crate::store::tls;
+use crate::store::connect::address::{UrlSyntax, authority, non_empty};
+use crate::store::connect::login::{Account, Login, Names};
+use crate::store::connect::tls;
 use crate::types::{Escaped, RESERVED_PREFIX, Result};
 
 /// The default timeout of a request.
@@ -177,7 +177,7 @@ fn endpoint(text: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::address::assert_invalid;
+    use crate::store::connect::address::assert_invalid;
 
     fn parse(url: &str) -> EtcdConfig {
         EtcdConfig::from_url(url).unwrap_or_else(|error| panic!("{url}: {error}"))

@@ -24,12 +24,12 @@ use super::transport::{Connector, Transport, host_of};
 use crate::clock::net::TcpStream;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
-use crate::store::dial::{self, Dialler, Staggered};
-use crate::store::flight::{Flight, SingleFlight};
+use crate::store::connect::dial::{self, Dialler, Staggered};
+use crate::store::connect::flight::{Flight, SingleFlight};
+use crate::store::connect::login::{LatestAccount, Login};
+use crate::store::connect::resolver::Remembered;
+use crate::store::connect::tls;
 use crate::store::lease::capped_timeout;
-use crate::store::login::{LatestAccount, Login};
-use crate::store::resolver::Remembered;
-use crate::store::tls;
 use crate::stores::etcd::format::messages::{
     AuthenticateRequest, AuthenticateResponse, Empty, RangeRequest, RangeResponse, RequestOp, StatusResponse,
     TxnRequest, TxnResponse,

@@ -24,7 +24,7 @@ use super::config::EtcdConfig;
 use crate::clock::net::TcpStream;
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, host};
-use crate::store::tls;
+use crate::store::connect::tls;
 use crate::types::Result;
 
 /// Servers disconnect clients that ping more often than every 5 s or with no call in flight. Call timeouts

@@ -15,7 +15,7 @@ use super::waiting::{hand_off, next_poll, pause_before_retry};
 use crate::clock;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::store::Woken;
-use crate::store::flight::runtime_shut_down;
+use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::MAX_BATCH;
 use crate::stores::etcd::format::keys::Position;

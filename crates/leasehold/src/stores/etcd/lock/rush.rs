@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::clock;
 use crate::clock::task::spawn_boxed;
-use crate::store::flight::runtime_shut_down;
+use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::common::limiter::LimitedCall;
 use crate::stores::etcd::EtcdStore;
 use crate::types::{Acquired, Claim, Error, Held, Mode, Name, Released, Result, Withdrawal};

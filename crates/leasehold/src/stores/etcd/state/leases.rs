@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::raft_term::{LatestTerm, RaftTerm};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
-use crate::store::flight::runtime_shut_down;
+use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::common::shared_lease::{self, LeaseKind, LeasePool, Seat};
 use crate::stores::etcd::client::connection::{Client, Effect};
 use crate::stores::etcd::client::error::CallError;

@@ -9,7 +9,7 @@ use super::proof::Evidence;
 use super::queue::Queue;
 use crate::clock::task::spawn_on;
 use crate::clock::{self, Instant};
-use crate::store::flight::runtime_shut_down;
+use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::format::keys::{Position, claim_in, token};
 use crate::stores::etcd::format::messages::{KeyValue, RangeRequest, RequestOp};

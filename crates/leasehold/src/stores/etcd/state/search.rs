@@ -6,7 +6,7 @@ use super::cache::{ProofRequest, QueueCache};
 use super::claims::{Basis, Entry};
 use super::proof::{Evidence, Proof};
 use crate::clock::task::{locked, spawn_boxed};
-use crate::store::flight::runtime_shut_down;
+use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::MAX_BATCH;
 use crate::stores::etcd::format::keys::Position;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use url::Url;
 
-use crate::store::address::{UrlSyntax, authority, non_empty};
-use crate::store::login::{Login, Names};
-use crate::store::small_file;
-use crate::store::tls;
+use crate::store::connect::address::{UrlSyntax, authority, non_empty};
+use crate::store::connect::login::{Login, Names};
+use crate::store::connect::small_file;
+use crate::store::connect::tls;
 use crate::stores::kubernetes::format::names::is_namespace;
 use crate::types::{Error, Result};
 
@@ -187,7 +187,7 @@ impl KubernetesConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::address::assert_invalid;
+    use crate::store::connect::address::assert_invalid;
 
     fn outside(url: &str) -> Result<KubernetesConfig> {
         FORM.read(url, || KubernetesConfig::parse(url, &|_| None, Path::new("/nowhere")))

@@ -1,6 +1,6 @@
 //! The API server's errors, classified and with advice.
 
-use crate::store::tls;
+use crate::store::connect::tls;
 use crate::stores::common::http::with_causes;
 use crate::types::{Error, ErrorKind};
 

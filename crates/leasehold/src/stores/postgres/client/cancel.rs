@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::dial;
 use crate::clock;
-use crate::store::tls;
+use crate::store::connect::tls;
 use crate::stores::postgres::config::{Host, PostgresConfig};
 
 /// Sends `request` twice, because the backend may commit a pipelined statement before a write to the closed

@@ -13,10 +13,10 @@ use super::session::{STANDBY_ADVICE, Session};
 use super::stream::Stream;
 use crate::clock::net::{self, TcpStream};
 use crate::clock::{self, Instant};
-use crate::store::dial::{self, Staggered};
-use crate::store::login::Account;
-use crate::store::resolver::Resolver;
-use crate::store::tls;
+use crate::store::connect::dial::{self, Staggered};
+use crate::store::connect::login::Account;
+use crate::store::connect::resolver::Resolver;
+use crate::store::connect::tls;
 use crate::stores::postgres::config::{Encryption, Host, PostgresConfig};
 use crate::types::{Error, ErrorKind, Result};
 

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
-use crate::store::tls;
+use crate::store::connect::tls;
 use crate::stores::postgres::config::PASSWORD_VARIABLE;
 use crate::types::ErrorKind::Unknown;
 use crate::types::{Error, Escaped};

@@ -23,11 +23,11 @@ pub(super) use self::pipeline::{Connection, Event, Param};
 use super::config::{Host, PostgresConfig};
 use crate::clock::task::{join_all, locked, spawn_boxed};
 use crate::clock::{self, Instant};
-use crate::store::dial::Dialler;
-use crate::store::flight::{Flight, SingleFlight};
-use crate::store::login::{Account, LatestAccount};
-use crate::store::resolver::{Remembered, is_name};
-use crate::store::tls;
+use crate::store::connect::dial::Dialler;
+use crate::store::connect::flight::{Flight, SingleFlight};
+use crate::store::connect::login::{Account, LatestAccount};
+use crate::store::connect::resolver::{Remembered, is_name};
+use crate::store::connect::tls;
 use crate::types::{Error, Reachability, Result};
 
 /// After this long, the spare connection closes as soon as nobody uses it.

@@ -24,7 +24,7 @@ use super::statements::{Statements, run_unnamed};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
-use crate::store::health::Health;
+use crate::store::connect::health::Health;
 use crate::types::{Error, Result};
 
 /// Makes Pgpool-II send a statement to the primary, even if it only reads.

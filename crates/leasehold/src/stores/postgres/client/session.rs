@@ -13,7 +13,7 @@ use super::error;
 use super::identity::{self, Identity};
 use super::stream::{Negotiated, Stream};
 use crate::clock::{self, Instant};
-use crate::store::login::Account;
+use crate::store::connect::login::Account;
 use crate::stores::postgres::config::PostgresConfig;
 use crate::types::{Error, Result};
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::hosts::Host;
 use super::parameters::Parameters;
 use super::ssl::{Encryption, Ssl};
-use crate::store::tls::Verify;
+use crate::store::connect::tls::Verify;
 use crate::types::{Error, Result};
 
 /// The environment variable that supplies the user name if the URL has none. It overrides `PGUSER`.

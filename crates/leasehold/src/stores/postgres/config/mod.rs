@@ -20,10 +20,10 @@ pub(super) use self::login::LoginMethods;
 use self::parameters::{FORM, Parameters};
 pub(super) use self::ssl::Encryption;
 use self::ssl::Ssl;
-use crate::store::address::{login_variable, non_empty};
+use crate::store::connect::address::{login_variable, non_empty};
+use crate::store::connect::login::{Login, Names};
+use crate::store::connect::setup::Setup;
 use crate::store::grace;
-use crate::store::login::{Login, Names};
-use crate::store::setup::Setup;
 use crate::types::{Finding, Result};
 
 /// The default timeout of a request.

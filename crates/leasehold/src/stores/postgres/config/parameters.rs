@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::vocabulary::VOCABULARY;
-use crate::store::address::{UrlSyntax, non_empty};
-use crate::store::schemes::is_postgres;
-use crate::store::vocabulary::{Term, with_brackets};
+use crate::store::connect::address::{UrlSyntax, non_empty};
+use crate::store::connect::schemes::is_postgres;
+use crate::store::connect::vocabulary::{Term, with_brackets};
 use crate::types::{Error, Result};
 
 pub(super) const FORM: UrlSyntax = UrlSyntax {

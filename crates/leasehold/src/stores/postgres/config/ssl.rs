@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use tokio_postgres::config::ChannelBinding;
 
 use super::parameters::{FORM, Parameters};
-use crate::store::tls::{self, Verify, Versions};
-use crate::store::vocabulary::{FALSE, TRUE, is_one_of};
+use crate::store::connect::tls::{self, Verify, Versions};
+use crate::store::connect::vocabulary::{FALSE, TRUE, is_one_of};
 use crate::types::{ErrorKind, Result};
 
 const MODES: [&str; 7] = ["disable", "allow", "prefer", "require", "no-verify", "verify-ca", "verify-full"];

@@ -1,7 +1,7 @@
 //! Every parameter that a PostgreSQL URL may have, and what the store does with it.
 
-use crate::store::vocabulary::Meaning::{Alias, Ignored, Only, Read, Refused};
-use crate::store::vocabulary::{FALSE, Vocabulary};
+use crate::store::connect::vocabulary::Meaning::{Alias, Ignored, Only, Read, Refused};
+use crate::store::connect::vocabulary::{FALSE, Vocabulary};
 
 const KERBEROS: &str = "log in with a password or a client certificate, and use sslmode=verify-full";
 

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::shedlock::Candidates;
-use crate::store::address::Secret;
+use crate::store::connect::address::Secret;
 use crate::stores::postgres::config::PostgresConfig;
 
 /// Changes only if earlier releases cannot use the schema, because they reject a higher one.

@@ -16,7 +16,7 @@ use crate::clock::host::{self, Branch};
 use crate::clock::task::{join_all, locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::Store;
-use crate::store::flight::{Flight, SingleFlight};
+use crate::store::connect::flight::{Flight, SingleFlight};
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, Held, LockView, Name, Page, Query, Released, Renewal, Result, Revoked,
     Withdrawal,

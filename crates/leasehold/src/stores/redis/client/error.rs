@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::{RedisError, Value};
 
-use crate::store::tls;
+use crate::store::connect::tls;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// An error reply from the server.

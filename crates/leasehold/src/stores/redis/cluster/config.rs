@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::store::address::UrlSyntax;
+use crate::store::connect::address::UrlSyntax;
 use crate::stores::redis::client::error::grace_on_cluster;
 use crate::stores::redis::config::RedisConfig;
 use crate::stores::redis::config::address::{Address, Endpoint};

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use url::Url;
 
-use crate::store::address::{Secret, UrlSyntax, authority, non_empty};
-use crate::store::login::{Login, Names};
+use crate::store::connect::address::{Secret, UrlSyntax, authority, non_empty};
+use crate::store::connect::login::{Login, Names};
 use crate::types::Result;
 
 /// The environment variable read if the URL has no user for the sentinels.
@@ -200,7 +200,7 @@ fn parse_master(text: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::address::assert_invalid;
+    use crate::store::connect::address::assert_invalid;
     use crate::stores::redis::RedisConfig;
 
     fn read(url: &str) -> (Sentinels, RedisConfig) {

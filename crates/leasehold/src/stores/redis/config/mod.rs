@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use url::Url;
 
-use crate::store::address::{authority, non_empty, percent_decoded};
+use crate::store::connect::address::{authority, non_empty, percent_decoded};
+use crate::store::connect::login::{Login, Names};
+use crate::store::connect::setup::Setup;
+use crate::store::connect::tls;
+use crate::store::grace;
 use crate::store::lease::DEFAULT_TTL;
-use crate::store::login::{Login, Names};
-use crate::store::setup::Setup;
-use crate::store::{grace, tls};
 use crate::types::{Error, Escaped, RESERVED_PREFIX, Result};
 use address::{Address, FORM, Family, SENTINEL_FORM, Sentinels};
 use parameters::Parameters;
@@ -314,7 +315,7 @@ fn database(text: &str) -> Result<Option<u32>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::address::assert_invalid;
+    use crate::store::connect::address::assert_invalid;
 
     fn parse(url: &str) -> RedisConfig {
         RedisConfig::from_url(url).unwrap_or_else(|error| panic!("{url}: {error}"))

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::address::FORM;
 use super::vocabulary::VOCABULARY;
-use crate::store::address::{lossily_decoded, seconds};
-use crate::store::tls::{self, Verify, Versions};
-use crate::store::vocabulary::{FALSE, TRUE, Term, is_one_of};
+use crate::store::connect::address::{lossily_decoded, seconds};
+use crate::store::connect::tls::{self, Verify, Versions};
+use crate::store::connect::vocabulary::{FALSE, TRUE, Term, is_one_of};
 use crate::types::{Error, Result};
 
 /// A larger `timeout` without a unit was probably meant as milliseconds.

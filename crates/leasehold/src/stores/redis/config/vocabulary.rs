@@ -1,7 +1,7 @@
 //! Every parameter that a Redis URL may have, and what the store does with it.
 
-use crate::store::vocabulary::Meaning::{Alias, Ignored, Only, Read, Refused};
-use crate::store::vocabulary::{FALSE, Vocabulary};
+use crate::store::connect::vocabulary::Meaning::{Alias, Ignored, Only, Read, Refused};
+use crate::store::connect::vocabulary::{FALSE, Vocabulary};
 
 const CLUSTER: &str = "write a cluster as redis+cluster://host,host";
 const SEVERAL: &str =

@@ -7,9 +7,9 @@ use tokio::sync::Notify;
 
 use super::identity::NodeIds;
 use super::recent_releases::RecentReleases;
+use crate::store::connect::login::LatestAccount;
+use crate::store::connect::tls;
 use crate::store::ledger::Ledger;
-use crate::store::login::LatestAccount;
-use crate::store::tls;
 
 /// State shared by all connections of a store, across all nodes of a cluster.
 #[derive(Debug, Default)]

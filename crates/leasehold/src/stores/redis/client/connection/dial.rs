@@ -19,8 +19,8 @@ use crate::clock;
 use crate::clock::net::{self, TcpStream};
 use crate::clock::readiness::Readiness;
 use crate::clock::task::{Task, spawn_boxed};
-use crate::store::resolver::Resolver;
-use crate::store::{dial, tls};
+use crate::store::connect::resolver::Resolver;
+use crate::store::connect::{dial, tls};
 use crate::stores::redis::config::address::{Address, Family};
 use crate::types::{Error, Result};
 

@@ -8,7 +8,7 @@ use super::Connection;
 use super::context::ServerContext;
 use crate::clock;
 use crate::clock::task::locked;
-use crate::store::resolver::{Remembered, is_name};
+use crate::store::connect::resolver::{Remembered, is_name};
 use crate::stores::redis::client::error::{self, Rejection};
 use crate::stores::redis::config::address::Address;
 use crate::stores::redis::state::identity::{NodeIds, info_call, not_a_member, run_id};

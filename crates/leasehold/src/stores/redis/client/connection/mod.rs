@@ -33,7 +33,7 @@ use super::unattended::{Path, Unattended};
 use crate::clock::host::{self, Branch};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
-use crate::store::login::Account;
+use crate::store::connect::login::Account;
 use crate::stores::redis::config::address::{Address, Endpoint};
 use crate::stores::redis::format::keys::effective_tag;
 use crate::stores::redis::format::script::ScriptRef;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::clock;
-use crate::store::dial;
+use crate::store::connect::dial;
 use crate::stores::redis::config::address::Address;
 
 /// Whether the peer answers `PING`, but closes the same connection on `HELLO`, as twemproxy does.

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::tracker::Master;
 use crate::clock::{self, Instant};
-use crate::store::address::login_variable;
+use crate::store::connect::address::login_variable;
 use crate::stores::redis::client::connection::context::{ServerContext, login_with};
 use crate::stores::redis::client::connection::dial::{OwnedConnection, PushHandler};
 use crate::stores::redis::client::error::{self, Rejection};

@@ -13,7 +13,7 @@ use rustls::{RootCertStore, SignatureScheme};
 
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
-use crate::store::small_file;
+use crate::store::connect::small_file;
 use crate::types::{Error, Result, is_shortage};
 
 /// The system's authorities are hundreds of files, too many to read for each connection of a burst.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::store::address::UrlSyntax;
+use crate::store::connect::address::UrlSyntax;
 use crate::types::{Error, ErrorKind, Result};
 
 /// The SHA-256 digest of a certificate.

@@ -11,10 +11,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
+use super::health::Health;
+use super::resolver::Resolver;
 use crate::clock::net::{self, TcpStream};
 use crate::clock::{self, Instant};
-use crate::store::health::Health;
-use crate::store::resolver::Resolver;
 use crate::types::Result;
 
 /// How long a host or an address may take before the next one is tried as well.
