@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 
-use super::begin::Begun;
-use super::fleet::JobList;
-use super::history::{Entry, History};
-use super::log::RunLog;
-use super::orders::Pause;
-use super::record::Run;
+use super::format::history::{Entry, History};
+use super::format::orders::Pause;
+use super::format::record::Run;
+use super::manage::fleet::JobList;
+use super::rules::status::JobStatus;
+use super::run::begin::Begun;
+use super::run::log::RunLog;
 use super::run::{Outcome, finish, finish_recorded};
 use super::schedule::Schedule;
-use super::status::JobStatus;
 use crate::api::blocking::{Guard, Locks, Mutex, block_on};
 use crate::types::Result;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::declare::Existing;
-use super::history::History;
-use super::log::RunLog;
+use super::format::history::History;
+use super::manage::declare::Existing;
+use super::run::log::RunLog;
 use super::schedule::Schedule;
 use crate::api::locks::Locks;
 use crate::types::{Name, Result};

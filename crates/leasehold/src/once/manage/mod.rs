@@ -1,0 +1,8 @@
+//! Inspects, declares, pauses, stops and clears jobs, outside their runs.
+
+mod admin;
+mod control;
+pub(super) mod declare;
+pub(super) mod fleet;
+pub(super) mod outlook;
+mod stop;
