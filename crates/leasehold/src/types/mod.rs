@@ -2,61 +2,44 @@
 
 #[cfg(test)]
 pub(crate) mod arbitrary;
-mod claim;
 mod error;
-mod fairness;
-mod finding;
 mod first_use;
-mod guarantees;
-mod handle;
-mod hash;
-mod held;
-mod mode;
-mod name;
-mod note;
-mod owner;
-pub(crate) mod percent;
+mod grant;
 #[cfg(test)]
 mod property_tests;
-mod reachability;
-mod record;
-mod replication;
-mod reply;
-mod stray;
-mod tenure;
-mod ticket;
-mod token;
-mod view;
+mod request;
+mod status;
+pub(crate) mod text;
 
-pub use claim::{BALLOT_AHEAD, Binding, Claim, ClaimId, ballot_over};
 pub(crate) use error::ULIMIT_ADVICE;
 pub use error::{Error, ErrorKind, Result};
 #[allow(unused_imports, reason = "only the stores with a server connect")]
 pub(crate) use error::{NO_THREAD, is_shortage};
-pub use fairness::Fairness;
-pub(crate) use finding::Check;
-pub use finding::{Finding, Severity};
 pub(crate) use first_use::FirstUse;
-pub use guarantees::{Fencing, Guarantees, Persistence};
-pub use handle::Handle;
-pub(crate) use hash::stable_hash;
-pub use held::Held;
-pub use mode::{MAX_PERMITS, Mode};
-pub use name::{Escaped, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX};
-pub(crate) use note::NOTE_PREFIX;
+pub use grant::handle::Handle;
+pub use grant::held::Held;
+pub use grant::reply::{Acquired, Grant, Released, Renewal, Revoked, Withdrawal};
+pub(crate) use grant::tenure::{Stage, Tenure};
+pub use grant::ticket::Ticket;
+pub use grant::token::FencingToken;
+pub use request::claim::{BALLOT_AHEAD, Binding, Claim, ClaimId, ballot_over};
+pub use request::fairness::Fairness;
+pub use request::mode::{MAX_PERMITS, Mode};
+pub use request::name::{Escaped, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX};
+pub(crate) use request::note::NOTE_PREFIX;
 #[allow(unused_imports, reason = "only Redis and the feature `once` use them")]
-pub(crate) use note::{
+pub(crate) use request::note::{
     CARD_KIND, HISTORY_KIND, JOB_KINDS, KEPT_UNTIL, KEY_PREFIX, LATEST_PREFIX, ORDERS_KIND, PERIOD_PREFIX,
     note_prefix,
 };
-pub use note::{MAX_NOTE_KIND_BYTES, Note};
-pub use owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};
-pub use reachability::Reachability;
-pub use record::{MAX_RECORD_BYTES, Record};
-pub use replication::Replication;
-pub use reply::{Acquired, Grant, Released, Renewal, Revoked, Withdrawal};
-pub(crate) use stray::{stray_advice, stray_character};
-pub(crate) use tenure::{Stage, Tenure};
-pub use ticket::Ticket;
-pub use token::FencingToken;
-pub use view::{Holder, LockView, Page, Query, Waiter};
+pub use request::note::{MAX_NOTE_KIND_BYTES, Note};
+pub use request::owner::{InvalidOwner, MAX_OWNER_BYTES, Owner};
+pub use request::record::{MAX_RECORD_BYTES, Record};
+pub use request::replication::Replication;
+pub(crate) use status::finding::Check;
+pub use status::finding::{Finding, Severity};
+pub use status::guarantees::{Fencing, Guarantees, Persistence};
+pub use status::reachability::Reachability;
+pub use status::view::{Holder, LockView, Page, Query, Waiter};
+pub(crate) use text::hash::stable_hash;
+pub(crate) use text::stray::{stray_advice, stray_character};

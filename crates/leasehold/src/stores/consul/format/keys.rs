@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::messages::{Entry, Op, Version};
-use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, NOTE_PREFIX, Name, Record, percent};
+use crate::types::text::percent;
+use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, NOTE_PREFIX, Name, Record};
 
 /// The suffix that `consul lock` uses.
 const SUFFIX: &str = "/.lock";

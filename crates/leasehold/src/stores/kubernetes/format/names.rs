@@ -2,7 +2,8 @@
 
 use std::fmt::Write as _;
 
-use crate::types::{Name, percent, stable_hash};
+use crate::types::text::percent;
+use crate::types::{Name, stable_hash};
 
 const MAX_SUBDOMAIN_BYTES: usize = 253;
 const MAX_LABEL_BYTES: usize = 63;

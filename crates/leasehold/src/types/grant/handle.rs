@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Binding, ClaimId, FencingToken, Held, InvalidName, Mode, Name, percent, stable_hash};
+use crate::types::text::percent;
+use crate::types::{Binding, ClaimId, FencingToken, Held, InvalidName, Mode, Name, stable_hash};
 
 /// The basic format, with one token.
 const PLAIN: &str = "lh1";

@@ -24,7 +24,7 @@ pub const RESERVED_PREFIX: &[u8] = b"leasehold:";
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Name(pub(super) Arc<[u8]>);
+pub struct Name(pub(crate) Arc<[u8]>);
 
 impl Name {
     /// Validates a name.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Binding, Claim, ClaimId, FencingToken, Grant, Mode, Name, Stage, Tenure};
+use crate::types::{Binding, Claim, ClaimId, FencingToken, Grant, Mode, Name, Stage, Tenure};
 
 /// Everything a store needs to renew or release a claim.
 ///

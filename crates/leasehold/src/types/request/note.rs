@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Claim, ClaimId, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX, Record};
+use crate::types::{Claim, ClaimId, InvalidName, MAX_NAME_BYTES, Name, RESERVED_PREFIX, Record};
 
 /// The maximum length of a [`Note`]'s kind.
 pub const MAX_NOTE_KIND_BYTES: usize = 128;

@@ -1,6 +1,6 @@
 //! A waiter's view of its queue entry.
 
-use super::{Claim, ClaimId, Holder, Name};
+use crate::types::{Claim, ClaimId, Holder, Name};
 
 /// A waiter's position in a queue.
 ///

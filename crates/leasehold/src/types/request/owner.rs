@@ -3,7 +3,7 @@
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
-use super::{ClaimId, Escaped};
+use crate::types::{ClaimId, Escaped};
 
 /// The maximum length of an [`Owner`]'s text.
 pub const MAX_OWNER_BYTES: usize = 128;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::FirstUse;
+use crate::types::FirstUse;
 
 /// The maximum size of an encoded [`Record`].
 pub const MAX_RECORD_BYTES: usize = 4096;

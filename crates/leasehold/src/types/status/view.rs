@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::{ClaimId, Escaped, FencingToken, Mode, Name, Record};
+use crate::types::{ClaimId, Escaped, FencingToken, Mode, Name, Record};
 
 /// Selects the locks to inspect.
 ///

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::{FencingToken, Mode, Name, Tenure};
+use crate::types::{FencingToken, Mode, Name, Tenure};
 
 /// The identity of a claim: 128 random bits. Anyone who knows it can act for the claim.
 ///

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{FencingToken, Holder, Ticket};
+use crate::types::{FencingToken, Holder, Ticket};
 
 /// The reply to a claim. A busy lock is not an error.
 ///

@@ -1,6 +1,6 @@
 //! Whether a server can be reached.
 
-use super::Error;
+use crate::types::Error;
 
 /// What a store's client knows about the server of a lock, without asking it.
 ///
