@@ -12,8 +12,8 @@ use leasehold_chaos::servers::RedisServer;
 use crate::common::{
     LEASEHOLD, Running, TestEnv, eventually, json_lines, new_session, parse_json, read_until, text,
 };
-use crate::consul::durable;
-use crate::jobs::quiet_line;
+use crate::jobs::fleet::quiet_line;
+use crate::stores::consul::durable;
 
 /// A host with one version of the command.
 struct Host<'a> {

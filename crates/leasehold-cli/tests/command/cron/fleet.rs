@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Mark, Runner, marks, write_crontab};
 use crate::common::{TestEnv, children, eventually, json_lines};
-use crate::stopping::{assert_unused, on_three_servers};
+use crate::processes::stopping::{assert_unused, on_three_servers};
 
 const TTL: Duration = Duration::from_secs(10);
 const EVERY_MINUTE: &str = "# leasehold: --ttl 10s a\n* * * * * sh job";

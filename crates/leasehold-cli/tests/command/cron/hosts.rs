@@ -1,7 +1,7 @@
 //! What a runner logs on a host that refuses it a thread or a signal.
 
 use super::rules::owing;
-use crate::users::as_root;
+use crate::stores::users::as_root;
 
 #[test]
 #[ignore = "needs redis, users"]
@@ -35,7 +35,8 @@ fn process_that_survives_sigkill_is_named() {
     let log = calendar.env.path("log");
     let mut command = calendar.env.leasehold(["cron", "crontab"]);
     command.stderr(std::fs::File::create(&log).unwrap());
-    let mut runner = super::Runner { child: crate::survivors::start_without_sigkill(command), log };
+    let mut runner =
+        super::Runner { child: crate::processes::survivors::start_without_sigkill(command), log };
     let cat = calendar.env.await_file("cat");
     // The `cat` ends with this file, even if the test fails.
     let end = std::fs::File::create(calendar.env.path("end")).unwrap();

@@ -9,8 +9,8 @@ use rustix::process::Signal;
 
 use super::rules::{declare, job, owing};
 use super::{Runner, marks, write_crontab};
-use crate::book;
 use crate::common::{TestEnv, children, eventually, is_alive, text};
+use crate::manual::book;
 
 /// The runner reads the store every 20 seconds.
 const SEVERAL_ROUNDS: Duration = Duration::from_secs(90);

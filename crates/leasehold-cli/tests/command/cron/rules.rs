@@ -11,13 +11,13 @@ use leasehold_chaos::within;
 use rustix::process::Signal;
 
 use super::{Runner, marks, write_crontab};
-use crate::book;
 use crate::common::{
     LEASEHOLD, TestEnv, children, closed_port, eventually, is_alive, json_lines, parse_json, parse_pid, send,
     state, text,
 };
-use crate::inherited::{PARENTS, under};
-use crate::job_answers::Calendar;
+use crate::jobs::answers::Calendar;
+use crate::manual::book;
+use crate::processes::inherited::{PARENTS, under};
 
 pub(super) fn declare(env: &TestEnv, name: &str, line: &str) {
     env.exits(0, ["jobs", "declare", name, "--cron", line, "--time-zone", "UTC"]);

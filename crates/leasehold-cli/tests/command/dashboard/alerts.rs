@@ -8,10 +8,10 @@ use leasehold_chaos::servers::RedisServer;
 use serde_json::json;
 
 use super::Dashboard;
-use crate::book::read;
 use crate::common::TestEnv;
-use crate::job_answers::Calendar;
-use crate::metrics::{promtool, run_promtool};
+use crate::jobs::answers::Calendar;
+use crate::manual::book::read;
+use crate::monitoring::metrics::{promtool, run_promtool};
 
 const RULES: &str = "packaging/prometheus/leasehold-jobs.rules.yml";
 

@@ -6,9 +6,9 @@ use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
 
-use crate::book;
 use crate::common::{TestEnv, eventually, read_until, text};
-use crate::servers::{assert_has, finding};
+use crate::manual::book;
+use crate::stores::servers::{assert_has, finding};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 /// A grace that only the test ends.

@@ -14,8 +14,8 @@ use leasehold_chaos::sentinel::{Deployment, MASTER};
 use leasehold_chaos::servers::RedisServer;
 
 use super::rounds::{JOB, RIVAL};
-use crate::book;
 use crate::common::{TestEnv, eventually, read_until};
+use crate::manual::book;
 
 const GRACE: &str = "?grace=30s";
 /// Where a restart is an outage, the manual allows it half the TTL.

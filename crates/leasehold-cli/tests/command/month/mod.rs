@@ -9,8 +9,8 @@ mod redis;
 use rustix::process::Signal;
 
 use crate::common::{Running, TestEnv, eventually, json_lines, text};
-use crate::jobs::{HANG, quiet_line, states};
-use crate::servers::assert_has;
+use crate::jobs::fleet::{HANG, quiet_line, states};
+use crate::stores::servers::assert_has;
 
 /// The jobs after the loss of the first host.
 const JOBS: &str = "broken:failed crashed:failed runaway:failed purge:paused export:running \

@@ -10,10 +10,10 @@ use leasehold_chaos::postgres::PostgresServer;
 use tempfile::TempDir;
 
 use super::{Site, Urls, month, short_month};
-use crate::book;
 use crate::common::{TestEnv, eventually, text};
-use crate::consul::DURABLE;
-use crate::permissions::GRACE;
+use crate::manual::book;
+use crate::stores::consul::DURABLE;
+use crate::stores::permissions::GRACE;
 
 struct Sqlite(TempDir);
 

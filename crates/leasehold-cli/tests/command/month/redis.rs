@@ -6,7 +6,7 @@ use leasehold_chaos::servers::RedisServer;
 
 use super::{Site, Urls, month};
 use crate::common::eventually;
-use crate::permissions::{GRACE, PREFIX, SENTINEL_LOGIN, as_user, rule, rule_adding};
+use crate::stores::permissions::{GRACE, PREFIX, SENTINEL_LOGIN, as_user, rule, rule_adding};
 
 const PLAIN: &str = "prefix=lock:";
 

@@ -1,0 +1,6 @@
+//! Runs the commands and recipes that the README and the manual show.
+
+pub(super) mod book;
+mod fencing;
+mod other_languages;
+mod readme;

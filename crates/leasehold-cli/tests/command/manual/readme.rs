@@ -1,0 +1,69 @@
+//! Runs the README's commands as written.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+use std::path::Path;
+use std::process::Command;
+
+use super::book::read;
+
+/// The lines of the README's shell blocks.
+fn commands(text: &str) -> Vec<&str> {
+    let mut inside = false;
+    let mut lines = Vec::new();
+    for line in text.lines() {
+        match line {
+            "```sh" => inside = true,
+            "```" => inside = false,
+            _ if inside => lines.push(line),
+            _ => {}
+        }
+    }
+    lines
+}
+
+/// Runs `leasehold` with arguments parsed by a shell, expects success, and returns its output.
+fn run(arguments: &str, home: &Path) -> String {
+    let out = Command::new("/bin/sh")
+        .args(["-c", &format!("\"$0\" {arguments}"), env!("CARGO_BIN_EXE_leasehold")])
+        .env_clear()
+        .env("HOME", home)
+        .env("PATH", std::env::var_os("PATH").unwrap())
+        .output()
+        .unwrap();
+    assert!(out.status.success(), "{arguments}: {out:?}");
+    String::from_utf8(out.stdout).unwrap()
+}
+
+#[test]
+fn first_command_runs_a_job_without_a_server() {
+    let readme = read("README.md");
+    let arguments = readme.lines().find_map(|line| line.strip_prefix("$ leasehold ")).unwrap();
+    let home = tempfile::tempdir().unwrap();
+    let mut tokens = Vec::new();
+    for _ in 0..2 {
+        let text = run(arguments, home.path());
+        let token = text.trim().strip_prefix("backing up with token ").unwrap();
+        tokens.push(token.parse::<u64>().unwrap());
+    }
+    assert!(tokens[0] < tokens[1], "{tokens:?}");
+    assert!(home.path().join(".local/state/leasehold/locks.db").exists());
+}
+
+#[test]
+fn cargo_run_starts_this_package_and_runs_a_job() {
+    let readme = read("README.md");
+    let arguments = commands(&readme)[0].strip_prefix("cargo run -- ").unwrap();
+    assert_eq!(run(arguments, tempfile::tempdir().unwrap().path()), "the backup runs\n");
+    assert!(read("crates/leasehold-cli/Cargo.toml").contains("\ndefault-run = \"leasehold\"\n"));
+}
+
+#[test]
+fn shell_commands_install_this_package_and_run_what_ci_runs() {
+    let readme = read("README.md");
+    let [_, test, install] = commands(&readme)[..] else { panic!("{:?}", commands(&readme)) };
+    let path = install.strip_prefix("cargo install --locked --path ").unwrap();
+    assert!(Path::new(env!("CARGO_MANIFEST_DIR")).ends_with(path), "{path}");
+    assert_eq!(test.split('#').next().unwrap().trim(), "cargo test");
+    assert!(read(".ci/run").contains(" cargo test --locked"));
+}

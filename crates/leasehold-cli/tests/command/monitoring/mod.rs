@@ -1,0 +1,12 @@
+//! Seeing who holds what: listings, live views, metrics and traces.
+
+mod contended;
+mod inspect;
+mod large_listings;
+mod listing;
+pub(super) mod metrics;
+mod names;
+mod otlp;
+mod prefixes;
+mod top;
+mod watch;

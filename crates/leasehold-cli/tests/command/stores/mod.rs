@@ -1,0 +1,13 @@
+//! What the command does on particular stores and servers.
+
+pub(super) mod consul;
+mod consul_datacenters;
+mod database;
+mod every_store;
+mod foreign_keys;
+mod gate;
+pub(super) mod permissions;
+mod postgres;
+mod quorum_nodes;
+pub(super) mod servers;
+pub(super) mod users;
