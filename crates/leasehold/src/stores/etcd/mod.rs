@@ -32,7 +32,7 @@ use client::backpressure;
 use client::connection::Client;
 use format::keys::Keyspace;
 use state::cache::Queues;
-use state::claims::Claims;
+use state::claims::{Claims, Entry};
 use state::leases::Leases;
 use state::polling::Poller;
 use state::watches::Watches;
@@ -147,6 +147,13 @@ impl EtcdStore {
     /// Adds the store and the lock to an error.
     fn located<T>(&self, name: &Name, reply: Result<T>) -> Result<T> {
         reply.map_err(|error| error.on_store(&self.client.location).for_name(name))
+    }
+
+    /// Forgets a claim whose key is gone, unless a late request may create it again.
+    fn forget_unless_doubtful(&self, entry: &Arc<Entry>) {
+        if !self.ledger.is_doubtful(entry.id) {
+            self.forget(entry);
+        }
     }
 }
 

@@ -9,7 +9,6 @@ mod format;
 mod inspect;
 mod lock;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +16,6 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 
 use super::common::round_trip;
-use crate::clock;
-use crate::clock::task::{join_all, locked};
-use crate::store::lease::capped_timeout;
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
 use crate::types::{
@@ -29,7 +25,7 @@ use crate::types::{
 use client::connection::Client;
 use inspect::census::Census;
 use inspect::{diagnose, list};
-use lock::cache::{Lock, LockTable, Source};
+use lock::cache::{LockTable, Source};
 use lock::rules::{Edit, FEWER_HOLDERS, max_holders};
 use lock::transaction::{Purpose, Transaction};
 use lock::waiting;
@@ -39,8 +35,6 @@ pub use client::config::KubernetesConfig;
 const MIN_TTL: Duration = Duration::from_secs(2);
 /// The writer's and the taker's rounding of the server's time, the allowed skew, and the waiter's polling.
 const SLACK: Duration = Duration::from_secs(3);
-/// A shorter TTL does not shorten the timeout of a renewal any further.
-const MIN_CAPPING_TTL: Duration = Duration::from_secs(3);
 
 /// Locks in the Leases of one Kubernetes namespace.
 ///
@@ -101,45 +95,6 @@ impl KubernetesStore {
         self.client.run(list::clean_up(self.client.clone(), usize::MAX)).await
     }
 
-    /// Applies a claim, unless that would create a Lease for which there is no room.
-    async fn submit(&self, claim: &Claim, lock: &Arc<Lock>) -> Result<Acquired> {
-        let purpose = Purpose::Claim {
-            is_exclusive: claim.mode.is_exclusive(),
-            wanted_until: clock::now().plus(claim.time_left),
-        };
-        loop {
-            let (ledger, census, own) = (self.ledger.clone(), self.census.clone(), claim.clone());
-            let lock = lock.clone();
-            let rule = move |edit: &mut Edit| {
-                // Held across the check, so that a release either fails it or learns of the write.
-                let mut unwritten = locked(&lock.unwritten);
-                // A release that begins after this check writes a later version than the one that the claim is
-                // based on.
-                ledger.check_live(own.id)?;
-                let has_room = edit.lease.exists() || census.admit();
-                // A note records what has already happened. Refusing it could make a job run twice.
-                let is_admitted = has_room || own.name.is_note();
-                let reply = is_admitted.then(|| edit.acquire(&own)).transpose()?;
-                if edit.is_changed {
-                    unwritten.remove(&own.id);
-                }
-                Ok((reply, has_room))
-            };
-            match self.change(&claim.name, (purpose, self.client.timeout), rule).await? {
-                (Some(reply), true) => return Ok(reply),
-                (Some(reply), false) => {
-                    // Only now, so that the note is safe if the process dies meanwhile.
-                    let _ = self.client.run(self.census.clone().make_room_after_note()).await;
-                    return Ok(reply);
-                }
-                (None, _) => {
-                    let room = self.client.run(self.census.clone().make_room()).await;
-                    room.map_err(|error| error.for_name(&claim.name))?;
-                }
-            }
-        }
-    }
-
     /// Applies `rule` to a lock atomically.
     async fn change<T: Send + 'static>(
         &self,
@@ -177,32 +132,12 @@ impl KubernetesStore {
         });
         checked.map_err(|error| error.on_store(&self.client.location).for_name(&claim.name))
     }
-
-    /// Renews holders of one lock with one write.
-    async fn renew_together(&self, held: Vec<Held>) -> Result<Vec<Renewal>> {
-        let (name, purpose) = (held[0].name.clone(), Purpose::Renewal(held[0].id));
-        let shortest = held.iter().filter_map(|held| held.extend).min().unwrap_or(Duration::MAX);
-        let timeout = capped_timeout(self.client.timeout, shortest.max(MIN_CAPPING_TTL));
-        self.change(&name, (purpose, timeout), move |edit| held.iter().map(|held| edit.renew(held)).collect())
-            .await
-    }
 }
 
 #[async_trait]
 impl Store for KubernetesStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.check(claim)?;
-        let is_new = self.ledger.state(claim.id).is_blank();
-        let call = self.ledger.acquire(claim).await?;
-        let lock = self.locks.get(&claim.name);
-        if is_new {
-            locked(&lock.unwritten).insert(claim.id);
-        }
-        let reply = self.submit(claim, &lock).await;
-        if !matches!(reply, Ok(Acquired::Queued(_))) {
-            locked(&lock.unwritten).remove(&claim.id);
-        }
-        call.answered(reply)
+        self.acquire_claim(claim).await
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -227,36 +162,15 @@ impl Store for KubernetesStore {
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let mut groups = BTreeMap::<&Name, Vec<usize>>::new();
-        for (at, held) in held.iter().enumerate() {
-            groups.entry(&held.name).or_default().push(at);
-        }
-        let renew =
-            |group: &Vec<usize>| self.renew_together(group.iter().map(|at| held[*at].clone()).collect());
-        let outcomes = join_all(groups.values().map(renew).collect()).await;
-        let mut replies = BTreeMap::new();
-        for (group, outcome) in groups.values().zip(outcomes) {
-            let reply = |nth: usize| outcome.as_ref().map(|replies| replies[nth]).map_err(Error::clone);
-            replies.extend(group.iter().enumerate().map(|(nth, at)| (*at, reply(nth))));
-        }
-        replies.into_values().collect()
+        self.renew_all(held).await
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let mut call = self.ledger.release(held);
-        // Only a write can arrive late. In a rush, needless tombstones would compete with the holders' writes.
-        if locked(&self.locks.get(&held.name).unwritten).remove(&held.id) {
-            call.held.suspect = false;
-        }
-        let (own, how) = (call.held.clone(), (Purpose::Release(held.id), self.client.timeout));
-        call.answered(self.change(&held.name, how, move |edit| edit.release(&own)).await)
+        self.release_claim(held).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.check(by)?;
-        let (own, by) = (held.clone(), by.clone());
-        self.change(&held.name, (Purpose::Other, self.client.timeout), move |edit| edit.revoke(&own, &by))
-            .await
+        self.revoke_claim(held, by).await
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {

@@ -19,9 +19,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
-use crate::clock;
 use crate::clock::task::{RemoteTask, spawn_on};
-use crate::store::grace::{after_inspect, after_release, after_renewals, outsiders};
+use crate::store::grace::{after_inspect, after_renewals, outsiders};
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl_of};
 use crate::types::{
@@ -30,7 +29,6 @@ use crate::types::{
 };
 use client::Connector;
 pub use config::{DEFAULT_TIMEOUT, PASSWORD_VARIABLE, PostgresConfig, USERNAME_VARIABLE};
-use format::request::Request;
 use format::rows::Reply;
 use inspect::{diagnose, guarantees, list};
 use lock::batch::Batcher;
@@ -111,24 +109,7 @@ impl PostgresStore {
 #[async_trait]
 impl Store for PostgresStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.check(claim)?;
-        let call = self.ledger.acquire(claim).await?;
-        let (waiters, sent) = (&self.shared.waiters, clock::read());
-        let _active = claim.queue.then(|| waiters.register(claim, sent));
-        let request = Request::acquire(&self.stored(claim), &self.shared.channel, sent.boot);
-        let result = match self.batcher.submit(request).await {
-            Ok(Reply::Granted(grant)) => Ok(Acquired::Granted(grant)),
-            Ok(Reply::Busy(holder)) => Ok(Acquired::Busy(holder)),
-            Ok(Reply::Queued { ahead, holder }) => {
-                Ok(Acquired::Queued(Ticket::new(claim).with_ahead(ahead).with_holder(Some(holder))))
-            }
-            other => Err(self.failure(other, &claim.name)),
-        };
-        match &result {
-            Ok(Acquired::Queued(ticket)) => waiters.queued(ticket),
-            _ => waiters.forget(claim.id),
-        }
-        call.answered(result)
+        self.acquire_claim(claim).await
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -150,43 +131,15 @@ impl Store for PostgresStore {
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let mut call = self.ledger.release(held);
-        // The standby may lack the first release. A tombstone makes this one wait for it, whatever it finds.
-        call.held.suspect |= call.is_repeated;
-        self.shared.waiters.forget(held.id);
-        let reply = match self.batcher.release(&self.shared, Request::release(&call.held)).await {
-            Ok(Reply::Released) => Ok(Released::Released),
-            Ok(Reply::NotHeld) => Ok(Released::NotHeld),
-            Ok(Reply::HeldByOther) => Ok(Released::HeldByOther),
-            other => Err(self.failure(other, &held.name)),
-        };
-        after_release(self, held, call.answered(reply)?).await
+        self.release_claim(held).await
     }
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
-        let call = if self.shared.has_withdrawal() { self.ledger.withdraw(held) } else { None };
-        let Some(call) = call else { return self.release(held).await.map(|_| Withdrawal::Left) };
-        let reply = tokio::select! {
-            biased;
-            Some(grant) = self.shared.waiters.pushed_grant(held) => Ok(Reply::Granted(grant)),
-            reply = self.batcher.withdraw(&self.shared, Request::withdraw(held)) => reply,
-        };
-        self.shared.waiters.forget(held.id);
-        call.answered(match reply {
-            Ok(Reply::Granted(grant)) => Ok(Withdrawal::Granted(grant)),
-            Ok(Reply::NotHeld | Reply::HeldByOther) => Ok(Withdrawal::Left),
-            other => Err(self.failure(other, &held.name)),
-        })
+        self.withdraw_claim(held).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.check(by)?;
-        match self.batcher.submit(Request::revoke(held, &self.stored(by))).await {
-            Ok(Reply::Granted(grant)) => Ok(Revoked::Revoked(grant.ttl)),
-            Ok(Reply::NotHeld) => Ok(Revoked::NotHeld),
-            Ok(Reply::HeldByOther) => Ok(Revoked::HeldByOther),
-            other => Err(self.failure(other, &held.name)),
-        }
+        self.revoke_claim(held, by).await
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {

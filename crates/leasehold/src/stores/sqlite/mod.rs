@@ -7,6 +7,7 @@ mod error;
 mod files;
 mod fork;
 mod inspect;
+mod lock;
 mod platform;
 mod state;
 mod worker;
@@ -36,9 +37,6 @@ use worker::backlog::Lane;
 use worker::connection::{Database, IfMissing};
 #[doc(hidden)]
 pub use worker::wait_until_closed;
-
-/// Larger batches are split, so that other processes can write in between.
-const RENEWALS_PER_TRANSACTION: usize = 64;
 
 /// Locks in an SQLite file on this machine.
 ///
@@ -126,15 +124,6 @@ impl SqliteStore {
         ))
         .on_store(&self.location))
     }
-
-    async fn renew_batch(&self, held: Vec<Held>) -> Vec<Result<Renewal>> {
-        let count = held.len();
-        let renew = move |database: &mut Database| database.renew(&held);
-        match self.worker.transact(Lane::Renewals, Database::take_gate_to_renew, renew).await {
-            Ok(renewals) => renewals.into_iter().map(Ok).collect(),
-            Err(error) => vec![Err(error); count],
-        }
-    }
 }
 
 fn guarantees() -> Guarantees {
@@ -154,12 +143,7 @@ fn guarantees() -> Guarantees {
 #[async_trait]
 impl Store for SqliteStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
-        self.check(claim)?;
-        let call = self.ledger.acquire(claim).await?;
-        let lane = Lane::Lock(claim.name.clone());
-        let (asked, sent) = (claim.clone(), clock::read());
-        let acquire = move |database: &mut Database| database.acquire(&asked, sent);
-        call.answered(self.worker.transact(lane, Database::take_gate_to_claim, acquire).await)
+        self.acquire_claim(claim).await
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
@@ -167,46 +151,19 @@ impl Store for SqliteStore {
     }
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        let mut replies: Vec<Option<Result<Renewal>>> = held
-            .iter()
-            .map(|held| {
-                held.extend.and_then(|ttl| self.check_ttl(ttl).err()).map(|e| Err(e.for_name(&held.name)))
-            })
-            .collect();
-        let open: Vec<usize> = (0..held.len()).filter(|index| replies[*index].is_none()).collect();
-        for indexes in open.chunks(RENEWALS_PER_TRANSACTION) {
-            let batch = indexes.iter().map(|index| held[*index].clone()).collect();
-            for (index, reply) in indexes.iter().zip(self.renew_batch(batch).await) {
-                replies[*index] = Some(reply);
-            }
-        }
-        replies.into_iter().flatten().collect()
+        self.renew_all(held).await
     }
 
     async fn release(&self, held: &Held) -> Result<Released> {
-        let call = self.ledger.release(held);
-        let held = call.held.clone();
-        let lane = Lane::Lock(held.name.clone());
-        let release = move |database: &mut Database| database.release(&held);
-        call.answered(self.worker.transact(lane, Database::take_existing_gate, release).await)
+        self.release_claim(held).await
     }
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
-        let Some(call) = self.ledger.withdraw(held) else {
-            return self.release(held).await.map(|_| Withdrawal::Left);
-        };
-        let held = held.clone();
-        let lane = Lane::Lock(held.name.clone());
-        let withdraw = move |database: &mut Database| database.withdraw(&held);
-        call.answered(self.worker.transact(lane, Database::take_existing_gate, withdraw).await)
+        self.withdraw_claim(held).await
     }
 
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
-        self.check(by)?;
-        let (held, by) = (held.clone(), by.clone());
-        let lane = Lane::Lock(held.name.clone());
-        let revoke = move |database: &mut Database| database.request(|it| it.revoke(&held, &by));
-        self.worker.transact(lane, Database::take_existing_gate, revoke).await
+        self.revoke_claim(held, by).await
     }
 
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {

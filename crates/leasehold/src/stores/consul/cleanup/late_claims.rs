@@ -6,11 +6,6 @@ use crate::stores::consul::state::claims::Leftover;
 use crate::types::{Held, Result};
 
 impl ConsulStore {
-    pub(crate) fn look_again(&self, leftover: Leftover) {
-        self.second_looks.add(leftover);
-        self.claims.new_shared_claim.notify_one();
-    }
-
     pub(crate) async fn remove_leftover(&self, leftover: Leftover) -> Result<()> {
         match leftover {
             Leftover::Holder(held) => self.release_leftover(held).await,

@@ -9,7 +9,7 @@ use crate::stores::consul::format::messages::Entry;
 use crate::stores::consul::group::editor::read_snapshot;
 use crate::stores::consul::group::snapshot::Document;
 use crate::stores::consul::lock::notes;
-use crate::types::{FencingToken, Holder, LockView, NOTE_PREFIX, Name, Page, Query, Result, Waiter};
+use crate::types::{FencingToken, LockView, NOTE_PREFIX, Name, Page, Query, Result, Waiter};
 
 impl ConsulStore {
     pub(crate) async fn query(&self, query: &Query) -> Result<Page<LockView>> {
@@ -23,11 +23,6 @@ impl ConsulStore {
             Query::Waits { .. } => Ok(Page { items: Vec::new(), next: None }),
             Query::Prefix { prefix, after, limit } => self.list(prefix, after.as_ref(), *limit).await,
         }
-    }
-
-    /// Adds the remaining time, if this process knows it.
-    pub(crate) fn with_remaining(&self, name: &Name, holder: Holder) -> Holder {
-        Holder { remaining: holder.id.and_then(|id| self.claims.remaining(name, id)), ..holder }
     }
 
     /// Reads the lock's other keys if `entry` shows a group or a queue.

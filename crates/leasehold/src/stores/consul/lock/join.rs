@@ -16,7 +16,7 @@ use crate::stores::consul::group::editor::Editor;
 use crate::stores::consul::group::snapshot::Position;
 use crate::stores::consul::state::claims::{Attempt, Granted};
 use crate::stores::consul::state::extra_sessions::ExtraSessions;
-use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Held, Result, Ticket};
+use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Held, Holder, Name, Result, Ticket};
 
 /// For how long a leaving waiter starts requests. It is half of the time that its caller allows. Otherwise:
 /// 1. after one slow reply, a leaving waiter gets its turn just before its caller cancels it;
@@ -133,6 +133,11 @@ impl ConsulStore {
             }
         };
         Ok(acquired)
+    }
+
+    /// Adds the remaining time, if this process knows it.
+    pub(crate) fn with_remaining(&self, name: &Name, holder: Holder) -> Holder {
+        Holder { remaining: holder.id.and_then(|id| self.claims.remaining(name, id)), ..holder }
     }
 }
 

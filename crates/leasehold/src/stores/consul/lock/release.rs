@@ -203,4 +203,9 @@ impl ConsulStore {
             }
         }
     }
+
+    pub(crate) fn look_again(&self, leftover: Leftover) {
+        self.second_looks.add(leftover);
+        self.claims.new_shared_claim.notify_one();
+    }
 }

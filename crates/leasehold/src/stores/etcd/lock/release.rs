@@ -86,13 +86,6 @@ impl EtcdStore {
         }
     }
 
-    /// Forgets a claim whose key is gone, unless a late request may create it again.
-    pub(crate) fn forget_unless_doubtful(&self, entry: &Arc<Entry>) {
-        if !self.ledger.is_doubtful(entry.id) {
-            self.forget(entry);
-        }
-    }
-
     async fn put_tombstone(&self, id: ClaimId, deadline: Instant) -> Result<RequestOp> {
         let lease = self.leases.tombstone_lease(deadline).await?;
         Ok(RequestOp::put(self.keyspace.tombstone(id), Vec::new(), lease))
