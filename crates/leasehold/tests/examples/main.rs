@@ -10,7 +10,6 @@ use leasehold_chaos::servers::RedisServer;
 
 use crate::programs::{Outcome, run, sqlite};
 
-const README: &str = include_str!("../../../../README.md");
 const GUIDE: &str = include_str!("../../../../docs/guides/examples.md");
 
 // The examples' last lines, which `docs/guides/examples.md` must quote.
@@ -58,10 +57,10 @@ fn succeeds_on_redis(example: &str, verdict: &str) -> Outcome {
 #[ignore = "needs redis"]
 fn commands_of_the_pages_end_with_the_lines_shown() {
     let server = RedisServer::start();
-    let steps = [README, GUIDE].into_iter().flat_map(|page| page.split("$ cargo run -q --example ").skip(1));
+    let steps = GUIDE.split("$ cargo run -q --example ").skip(1);
     // The others show their whole output, which `docs::examples` compares.
     let races: Vec<_> = steps.filter_map(|step| step.split("```").next()?.split_once("\n...\n")).collect();
-    assert_eq!(races.len(), 6, "{races:?}");
+    assert_eq!(races.len(), 4, "{races:?}");
     for (command, last_line) in races {
         let command = command.replace("redis://127.0.0.1:6379", &server.url());
         let (example, arguments) = command.split_once(" -- ").unwrap();

@@ -25,14 +25,16 @@ impl Coupons {
 }
 
 /// One instance of the shop, which serves one user.
+#[rustfmt::skip]
 async fn serve(url: &str, coupons: &Coupons) -> leasehold::Result<()> {
     let locks = leasehold::connect(url).await?; // such as "redis://127.0.0.1:6379"; once per process
 
-    let guard = locks.mutex("lock:coupon").lock().await?; // waits its turn; renewed in the background
-    if coupons.count().await < 10 {
-        coupons.issue().await;
-    }
-    guard.unlock().await?; // dropping the guard also releases the lock
+    // Waits its turn, renews the lock in the background, and cancels the work if the lock is lost.
+    locks.mutex("lock:coupon").run(async |_guard| {
+        if coupons.count().await < 10 {
+            coupons.issue().await;
+        }
+    }).await?;
     Ok(())
 }
 

@@ -25,7 +25,6 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Checked by `docs::manifest`.
     ("README.md", "toml", 1),
     // Run by `docs::examples` and the test program `examples`.
-    ("README.md", "console,example", 1),
     ("docs/guides/examples.md", "console,example", 4),
     // Run by the tests of the Python package.
     ("docs/guides/hot-locks.md", "python", 1),
