@@ -1,6 +1,7 @@
-//! Enforces ARCHITECTURE.md: imports point down, `cfg` is confined to a few files, and files stay short.
+//! Enforces ARCHITECTURE.md: imports point down, `cfg` is confined to a few files, and files and folders stay small.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -9,10 +10,6 @@ use crate::imports::{self, Graph, production};
 /// The library's modules, from the bottom up. Each imports only from those before it.
 const LAYERS: &[&str] =
     &["types", "clock", "store", "stores", "observe", "keeper", "acquire", "api", "once", "testing", "lib"];
-
-/// The parts of `stores` that any store may import.
-const SHARED_BY_STORES: &[&str] =
-    &["engine", "hedge", "http", "limiter", "round_trip", "shared_lease", "waiters"];
 
 /// Where conditions on features and platforms are allowed.
 const CFG_HOMES: &[&str] = &[
@@ -50,6 +47,7 @@ const BYPASSES: &[&str] = &[".spawn(", "tokio::spawn", "spawn_blocking(", ".lock
 const NOT_SIMULATED: &[&str] = &["clock/", "keeper/mod.rs", "api/keyed/table.rs", "stores/sqlite/"];
 
 const MAX_LINES: usize = 700;
+const MAX_FILES_PER_FOLDER: usize = 20;
 
 fn crates() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
@@ -85,13 +83,53 @@ fn forbidden_imports(graph: &Graph) -> Vec<String> {
         file.starts_with("stores/")
             && import.starts_with("stores/")
             && part(file, 1) != part(import, 1)
-            && !SHARED_BY_STORES.contains(&part(import, 1).as_str())
+            && part(import, 1) != "common"
     };
     let edges = graph.iter().flat_map(|(file, imports)| imports.keys().map(move |import| (file, import)));
     edges
         .filter(|(file, import)| layer(import) > layer(file) || crosses_stores(file, import))
         .map(|(file, import)| format!("{file} may not import {import}"))
         .collect()
+}
+
+/// The methods that a file adds to a type of another file. Their callers need no import.
+fn added_methods(code: &str) -> Vec<&str> {
+    let blocks = code.split("\nimpl ").skip(1).filter_map(|rest| rest.split("\n}").next());
+    let is_defined_here = |block: &str| {
+        let name = block.split([' ', '<']).next().unwrap();
+        ["struct", "enum"].iter().any(|kind| code.contains(&format!("{kind} {name}")))
+    };
+    let lines = blocks.filter(|block| !is_defined_here(block)).flat_map(str::lines);
+    let signatures = lines.filter(|line| line.starts_with("    pub"));
+    signatures.filter_map(|line| line.split_once(" fn ")?.1.split(['(', '<']).next()).collect()
+}
+
+/// Imports and calls between the folders in `home` that go up in the table of its README.
+fn upward_uses(home: &str, readme: &str, sources: &[(String, String)], graph: &Graph) -> Vec<String> {
+    let map = readme.split_once("## Where things are").unwrap().1.lines();
+    let order: Vec<_> = map.filter_map(|row| Some(row.strip_prefix("| `")?.split_once("/`")?.0)).collect();
+    let row_of = |file: &str| {
+        let (folder, _) = file.strip_prefix(home)?.split_once('/')?;
+        let row = order.iter().position(|listed| *listed == folder);
+        Some(row.unwrap_or_else(|| panic!("{home}README.md does not list {folder}/")))
+    };
+    let files = sources.iter().filter(|(file, _)| graph.contains_key(file));
+    let files: Vec<_> =
+        files.filter_map(|(file, text)| Some((file, row_of(file)?, production(text)))).collect();
+    let mut found = Vec::new();
+    for (file, row, code) in &files {
+        let code: String = code.split_whitespace().collect();
+        let is_called = |method: &&str| {
+            !code.contains(&format!("fn{method}("))
+                && ["self", "store", "quorum"].iter().any(|on| code.contains(&format!("{on}.{method}(")))
+        };
+        for (higher, _, higher_code) in files.iter().filter(|(_, other, _)| other < row) {
+            if graph[*file].contains_key(*higher) || added_methods(higher_code).iter().any(is_called) {
+                found.push(format!("{file} may not use {higher}"));
+            }
+        }
+    }
+    found
 }
 
 /// Uses of the system clock in a file that must use the clock of its `Locks`.
@@ -143,6 +181,50 @@ fn imports_point_down() {
     let graph = imports::graph(&sources(&crates().join("leasehold/src")));
     assert!(graph["api/mutex.rs"].contains_key("types/error.rs"));
     assert_eq!(forbidden_imports(&graph), [""; 0]);
+}
+
+#[test]
+fn folders_of_stores_and_jobs_use_only_those_below_them() {
+    let library = crates().join("leasehold/src");
+    let sources = sources(&library);
+    let graph = imports::graph(&sources);
+    let homes = sources.iter().filter_map(|(file, _)| file.strip_suffix("mod.rs"));
+    let homes = homes.filter(|home| *home != "stores/");
+    let readme = |home| fs::read_to_string(library.join(home).join("README.md")).ok();
+    let found: Vec<_> =
+        homes.filter_map(|home| Some(upward_uses(home, &readme(home)?, &sources, &graph))).collect();
+    assert!(found.len() >= 9, "eight stores and `once` have a README");
+    assert_eq!(found.concat(), [""; 0]);
+}
+
+#[test]
+fn planted_upward_uses_are_found() {
+    let sources = [
+        (
+            "a/lock/mod.rs",
+            "use crate::a::state::Claims;\nimpl Store {\n    pub(crate) async fn free(&self) {}\n}",
+        ),
+        ("a/state/mod.rs", "use crate::a::lock::Attempt;"),
+        ("a/state/calls.rs", "fn expire(&self) { self\n.free().await }"),
+        ("a/state/own.rs", "fn free(&self) {} fn expire(&self) { self.free() }"),
+        ("a/mod.rs", "use lock::Attempt;"),
+    ];
+    let sources = sources.map(|(file, text)| (file.to_owned(), text.to_owned()));
+    let readme = "## Where things are\n| `lock/` | |\n| `state/` | |";
+    assert_eq!(
+        upward_uses("a/", readme, &sources, &imports::graph(&sources)),
+        ["a/state/mod.rs may not use a/lock/mod.rs", "a/state/calls.rs may not use a/lock/mod.rs"]
+    );
+}
+
+#[test]
+fn no_folder_has_too_many_files() {
+    let mut counts = BTreeMap::new();
+    for (file, _) in sources(&crates().join("leasehold/src")) {
+        *counts.entry(Path::new(&file).with_file_name("")).or_insert(0) += 1;
+    }
+    counts.retain(|_, count| *count > MAX_FILES_PER_FOLDER);
+    assert!(counts.is_empty(), "more than {MAX_FILES_PER_FOLDER} files: {counts:?}");
 }
 
 #[test]
@@ -203,14 +285,17 @@ fn planted_imports_are_found() {
         ("types/mod.rs", "pub use name::Name; // crate::api\n#[cfg(test)]\nmod tests { use crate::api; }"),
         ("types/request/name.rs", "use super::Token;\nfn f(_: crate::Locks) {}"),
         ("stores/mod.rs", ""),
-        ("stores/engine.rs", ""),
-        ("stores/etcd.rs", "use super::{engine, redis::RedisStore as Other};"),
+        ("stores/common/mod.rs", ""),
+        ("stores/etcd.rs", "use super::{common, redis::RedisStore as Other};"),
         ("stores/redis/mod.rs", ""),
     ];
     let graph = imports::graph(&sources.map(|(file, text)| (file.to_owned(), text.to_owned())));
     assert_eq!(
         forbidden_imports(&graph),
-        ["stores/etcd.rs may not import stores/redis/mod.rs", "types/request/name.rs may not import api/mod.rs"]
+        [
+            "stores/etcd.rs may not import stores/redis/mod.rs",
+            "types/request/name.rs may not import api/mod.rs"
+        ]
     );
     assert_eq!(
         imports::cycles(&graph),
