@@ -396,7 +396,7 @@ impl fmt::Display for Schedule {
 
 /// What another host needs to know a schedule's periods.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub(super) struct StoredSchedule {
+pub(crate) struct StoredSchedule {
     cron: Option<String>,
     per: Duration,
     zone: Option<String>,
