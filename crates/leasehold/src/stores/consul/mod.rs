@@ -43,7 +43,7 @@ use state::leases::Sessions;
 
 pub use client::config::{ConsulConfig, DEFAULT_TIMEOUT, MAX_LOCK_DELAY, MOST_LOCK_DELAY, TOKEN_VARIABLE};
 
-/// An operation is repeated if the key changes between two of its requests.
+/// The limit on attempts at an operation, which is repeated if the key changes between two of its requests.
 const MAX_ATTEMPTS: usize = 4;
 
 /// Locks in one Consul cluster, accessed through one agent.
@@ -62,17 +62,21 @@ const MAX_ATTEMPTS: usize = 4;
 /// ```
 #[derive(Debug)]
 pub struct ConsulStore {
-    /// For acquiring and inspecting. Each client has a separate concurrency limit.
+    /// The client for acquiring and inspecting locks. Each of the three clients has a separate concurrency
+    /// limit.
     client: Arc<Client>,
     renew_client: Client,
     release_client: Client,
-    /// One lock may use all permits of `client` or `release_client`, but its further requests do not queue for them.
+    /// `arrivals` and `departures` limit the concurrent requests for each lock. One lock may use all permits
+    /// of `client` or `release_client`, but its further requests wait here instead of queueing for those
+    /// permits.
     arrivals: LimitPerLock,
     departures: LimitPerLock,
     keyspace: Keyspace,
     sessions: Arc<Sessions>,
     sweeper: Arc<Sweeper>,
-    /// `None` without a lock-delay: a session then takes its keys with it.
+    /// The sweeper of orphaned keys. It is `None` without a lock-delay, because Consul then deletes a
+    /// session's keys when the session ends.
     orphans: Option<Arc<Orphans>>,
     claims: Claims,
     second_looks: SecondLooks<claims::Leftover>,
@@ -96,7 +100,8 @@ impl ConsulStore {
     /// `Invalid` if a file named in the URL cannot be read.
     ///
     /// # Round trips
-    /// Two after connecting. One call in 32 also spends up to a second on deleting the keys of expired locks.
+    /// The call takes two round trips after connecting. One call in 32 also spends up to a second on deleting
+    /// the keys of expired locks.
     pub async fn connect(config: ConsulConfig, runtime: Handle) -> Result<Arc<Self>> {
         let client = Arc::new(Client::new(&config, runtime).await?);
         let guarantees = agent::guarantees(&client, &config).await?;
@@ -171,7 +176,8 @@ impl Store for ConsulStore {
         let call = self.claims.ledger.acquire(claim).await?;
         let reply = self.located(&claim.name, call.answered(self.acquire_claim(claim).await));
         if reply.as_ref().is_err_and(Error::needs_new_claim) {
-            // Its release may have ended before the claim became a waiter.
+            // Forget the waiter here, because the claim's release may have ended before the claim became a
+            // waiter.
             self.waiting.forget(&claim.name, claim.id);
         }
         reply

@@ -1,7 +1,8 @@
 //! The etcd store. It follows etcd's lock recipe, so it and `etcdctl lock` exclude each other.
 //!
 //! A claim is a key under the lock's name. The oldest key holds the lock, together with the readers or permit
-//! claims (*members*) that can join it. The others wait in order of creation. `README.md` says why that is safe.
+//! claims (*members*) that can join it. The other claims wait in order of creation. `README.md` explains why
+//! this design is safe.
 
 mod client;
 mod format;
@@ -39,9 +40,11 @@ use state::watches::Watches;
 
 pub use client::config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};
 
-/// So many calls of one kind and lock are sent by their callers, and as many again by the store's runtime.
+/// The limit on concurrent requests of one kind for one lock that callers send themselves. Further requests
+/// are passed to the store's runtime, which may send as many again.
 const MAX_CALLS_PER_LOCK: usize = 16;
-/// The same for readers, which cost the server little however many there are.
+/// The limit that replaces `MAX_CALLS_PER_LOCK` for readers' acquire requests. It is higher, because readers
+/// cost the server little however many there are.
 const MAX_READERS_PER_LOCK: usize = 64;
 
 /// How late a lease may expire: etcd counts whole seconds, checks twice a second and rate-limits expiry.
@@ -61,14 +64,15 @@ const SLACK: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct EtcdStore {
     ledger: Ledger,
-    /// For background tasks, which must not keep the store alive.
+    /// A weak reference to this store for background tasks, which must not keep the store alive.
     this: Weak<Self>,
     client: Arc<Client>,
     keyspace: Keyspace,
     leases: Leases,
     watches: Watches,
     claims: Claims,
-    /// The keys and values of released claims.
+    /// The keys and values of released claims, which are checked again in case a late request has created
+    /// them.
     second_looks: SecondLooks<(Vec<u8>, Vec<u8>)>,
     queues: Queues,
     poller: Poller,
@@ -96,7 +100,7 @@ impl EtcdStore {
     /// if a file named in the URL cannot be read.
     ///
     /// # Round trips
-    /// Two after connecting (three with a user), plus one in the background.
+    /// The call takes two round trips after connecting (three with a user), plus one in the background.
     pub async fn connect(config: EtcdConfig, runtime: Handle) -> Result<Arc<Self>> {
         let client = Client::new(&config, runtime)?;
         let leases = Leases::new(client.clone());

@@ -21,13 +21,15 @@ use crate::stores::consul::group::editor::SnapshotCache;
 use crate::stores::consul::group::snapshot::Document;
 use crate::types::{Claim, ErrorKind, Result};
 
-/// The least time from a claim to a sweep. With the default TTL, a dead predecessor's locks are free by then.
+/// The minimum time from a claim to the sweep that it schedules. With the default TTL, the locks of a dead
+/// predecessor are free by then.
 const PAUSE: Duration = Duration::from_secs(120);
-/// A command may not live that long, so one new store in this many sweeps at once.
+/// One new store in this many sweeps at once, because a short command may exit before `PAUSE` has passed.
 const STORES_PER_SWEEP: u8 = 32;
-/// How long that store waits for its sweep.
+/// How long a new store that sweeps at once waits for the sweep to finish.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// How long its first claim waits for a sweep of its directory, if the prefix could not be listed.
+/// How long a claim waits for a sweep of its directory, if the sweep at startup could not list the prefix.
+/// Only the first such claim of a store waits.
 const MAX_CLAIM_WAIT: Duration = Duration::from_millis(250);
 const MAX_DIRECTORIES: usize = 64;
 /// A sweep ends after this many batches without a deletion, so that it does not read every held lock.
@@ -53,7 +55,8 @@ impl Orphans {
         Arc::new(Self { client, keyspace, is_scheduled, is_owed, has_warned, directories })
     }
 
-    /// Called for each new store, unless it only inspects.
+    /// Sweeps at once in one of `STORES_PER_SWEEP` calls, chosen at random. Each new store calls this
+    /// function, unless the store only inspects locks.
     pub(crate) async fn sweep_sometimes(self: &Arc<Self>) {
         if random_byte().is_multiple_of(STORES_PER_SWEEP) {
             self.is_owed.store(true, Ordering::Relaxed);
@@ -92,7 +95,8 @@ impl Orphans {
     }
 
     async fn sweep(self: Arc<Self>) {
-        // A token for a single lock may be refused the whole prefix, but has tombstones too.
+        // List the tombstones separately. An ACL token for a single lock may be denied the whole prefix, but
+        // its claims leave tombstones too.
         if let Ok(keys) = self.list(&self.keyspace.tombstones()).await {
             self.sweep_keys(keys).await;
         }
@@ -102,7 +106,8 @@ impl Orphans {
                 self.sweep_keys(keys).await;
             }
             Err(error) => {
-                // A narrow token is a supported set-up.
+                // A permission error needs no warning, because ACL tokens that cover only some keys are
+                // supported.
                 if !is_permission_error(&error.to_string()) && !self.has_warned.swap(true, Ordering::Relaxed)
                 {
                     tracing::warn!(%error, "could not list the prefix: the keys of expired locks may pile up");
@@ -132,14 +137,15 @@ impl Orphans {
         }
     }
 
-    /// A large listing can time out although the agent is healthy.
+    /// Lists the keys under `prefix` with an isolated client, because a large listing can time out although
+    /// the agent is healthy.
     async fn list(&self, prefix: &str) -> Result<Vec<String>> {
         self.client.isolated()?.keys(prefix).await
     }
 
     async fn sweep_keys(&self, mut keys: Vec<String>) {
         keys.retain(|key| KeyKind::of(key).is_some());
-        // Sweeps that are cut short must not all stop before the same keys.
+        // Start at a random key, so that sweeps that are cut short do not all miss the same keys.
         let start = keys.len() * usize::from(random_byte()) / 256;
         keys.rotate_left(start);
         let mut idle_batches = 0;
@@ -158,7 +164,7 @@ impl Orphans {
         }
     }
 
-    /// Returns whether it deleted anything.
+    /// Deletes the orphans and abandoned documents among `keys`. Returns whether any key was deleted.
     async fn sweep_batch(&self, keys: &[String]) -> Result<bool> {
         let (client, timeout) = (&self.client, self.client.timeout);
         let entries = client.entries(keys, timeout).await?;
@@ -172,7 +178,7 @@ impl Orphans {
         let mut has_deleted = client.delete_unchanged(&orphans, timeout).await?;
 
         let is_used = |key: &str| entries.iter().any(|it| it.session().is_some() && it.key.starts_with(key));
-        // `consul lock -n` writes no nonce.
+        // The nonce identifies Leasehold's documents, because `consul lock -n` writes none.
         let is_ours = |entry: &Entry| Document::of(entry).is_some_and(|it| !it.nonce.is_empty());
         let documents = entries.iter().filter(|entry| is_ours(entry) && !is_used(&entry.key));
         let deletions: Vec<_> = documents.map(|entry| self.delete_if_abandoned(&entry.key)).collect();

@@ -36,7 +36,7 @@ use crate::types::{Error, Escaped, Result};
 pub(crate) const MAX_CONCURRENT_REQUESTS: usize = 24;
 /// Renewals have a separate limit, so that acquire requests never delay them.
 pub(crate) const MAX_CONCURRENT_RENEWALS: usize = 24;
-/// So do releases, which acquire requests are waiting for.
+/// Releases have a separate limit, so that they are not delayed by the acquire requests that wait for them.
 pub(crate) const MAX_CONCURRENT_RELEASES: usize = 12;
 const INDEX_HEADER: &str = "x-consul-index";
 const TOKEN_HEADER: &str = "x-consul-token";
@@ -116,11 +116,12 @@ impl Client {
     pub(crate) async fn new(config: &ConsulConfig, runtime: Handle) -> Result<Self> {
         let token = Token::fetch(config.login.clone(), runtime.clone(), config.timeout).await;
         let token = Arc::new(token.map_err(|error| error.on_store(&config.location()))?);
-        // Needed even without TLS, or reqwest loads the system certificates and fails if there are none.
+        // reqwest needs a TLS configuration even for plain HTTP. Without one, it loads the system
+        // certificates and fails if there are none.
         let tls = if config.is_tls { tls::config(&config.tls, &[b"http/1.1"]) } else { tls::unused() }?;
         let timeout = config.timeout;
-        // A proxy from the environment or a redirect could leak the token. Only the caller knows whether a
-        // retry is safe.
+        // Proxies from the environment and redirects are disabled, because they could leak the token. Retries
+        // are disabled, because only the caller knows whether a retry is safe.
         let builder = move || {
             crate::clock::net::http_client()
                 .no_proxy()
@@ -206,7 +207,7 @@ impl Client {
     /// Waits for a permit to send a request. The wait does not count towards the request's timeout.
     ///
     /// # Errors
-    /// `Unavailable` if no other request gets a reply within that timeout.
+    /// Returns `Unavailable` if no other request gets a reply within `timeout`.
     pub(crate) async fn permit(&self, timeout: Duration) -> Result<OwnedSemaphorePermit> {
         let timed_out = || {
             let message = "too many requests are in flight, and none is getting a reply";
@@ -323,8 +324,8 @@ fn has_key_path(request: &Request) -> bool {
     request.url().path_segments().and_then(|mut segments| segments.nth(1)) == Some("kv")
 }
 
-/// Sends a request. One whose token Consul does not know has no effect, so it is sent again if there is a
-/// new token. Both together keep to the request's timeout.
+/// Sends a request. If Consul does not know the ACL token, the request has no effect, so it is sent again if
+/// a new token is available. The request's timeout covers both attempts together.
 async fn exchange(http: Connections, token: Arc<Token>, request: Request, effect: Effect) -> Result<Reply> {
     let used = token.current();
     let again =
@@ -383,7 +384,7 @@ async fn execute(http: &reqwest::Client, request: Request) -> Result<Reply, reqw
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {
         if body.len() + chunk.len() > MAX_REPLY_BYTES {
-            // Reported as an HTTP status, so that it is classified like any other.
+            // Report the oversized reply as an HTTP status, so that it is classified like any other failure.
             let body = b"the reply is longer than 32 MiB".to_vec();
             return Ok(Reply { status: StatusCode::PAYLOAD_TOO_LARGE, index, body });
         }
@@ -501,7 +502,7 @@ impl Client {
         let reply = self.get(&["kv", key_prefix], &[("keys", "")]).await?;
         match reply.status {
             StatusCode::NOT_FOUND => Ok(Vec::new()),
-            // A transaction accepts any key, but also transfers the values.
+            // Fall back to a transaction, which accepts any key but also transfers the values.
             _ if reply.is_path_rejected() => {
                 let entries = self.tree(key_prefix, self.timeout).await?;
                 Ok(entries.into_iter().map(|entry| entry.key).collect())
@@ -552,8 +553,9 @@ impl Client {
         lock_delay: Duration,
         timeout: Duration,
     ) -> Result<String> {
-        // Consul checks a lock-delay before a request enters Raft, so it misses a claim that is just behind the end
-        // of the session. A key that stays makes that claim fail its own condition.
+        // Consul checks for a lock-delay before a request enters Raft, so the check misses a claim that
+        // arrives just behind the end of the session. With `release`, the key outlives the session, which
+        // makes such a claim fail its own condition.
         let behavior = if lock_delay.is_zero() { "delete" } else { "release" };
         // A failing check would invalidate the session early, while holders still rely on its locks.
         let mut body = serde_json::json!({
@@ -575,7 +577,8 @@ impl Client {
         reply.json::<SessionId>().map(|session| session.id).map_err(|error| error.on_store(&self.location))
     }
 
-    /// Adds advice if a session was refused that may be for another datacenter than the agent's.
+    /// Adds advice to the error for a refused session, if the cause may be that the session is for another
+    /// datacenter than the agent's.
     async fn explain_refusal(&self, error: Error) -> Error {
         if needs_server_agent(&error) {
             return refused_session(error, true).on_store(&self.location);

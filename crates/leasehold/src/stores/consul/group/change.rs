@@ -1,14 +1,16 @@
-//! Builds the transactions that change a group or a queue. No I/O.
+//! Builds the transactions that change a group or a queue. This module does no I/O.
 //!
-//! Two rules make it safe to build them from an outdated snapshot:
+//! Two rules make it safe to build a transaction from an outdated snapshot:
 //!
 //! - A session gets its first member only together with a check-and-set of the document.
 //! - A session's members change only together with a check-and-set of its session key.
 //!
-//! So the readers of different processes conflict only when a process starts or stops reading.
+//! Under these rules, the readers of different processes conflict only when a process starts or stops
+//! reading.
 //!
-//! Indexes repeat in a rebuilt cluster, but the IDs of sessions and claims do not. So a change that is not built from a
-//! fresh read also requires one of the snapshot's sessions, or the key of one of its members.
+//! Indexes repeat in a rebuilt cluster, but the IDs of sessions and claims do not. A change that is not built
+//! from a fresh read therefore also requires one of the snapshot's sessions, or the key of one of its
+//! members.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,8 @@ use crate::stores::consul::format::keys::{
 use crate::stores::consul::format::messages::{Entry, Op};
 use crate::types::Mode;
 
-/// Replacing a member takes two operations per permit, and at most 14 others.
+/// The most permits that one claim can take. Replacing a member must fit in one transaction, and takes two
+/// operations per permit plus at most 14 others.
 pub(crate) const MAX_PERMITS_PER_CLAIM: usize = (MAX_TXN_OPS - 14) / 2;
 
 /// A claim that becomes a holder.
@@ -36,7 +39,8 @@ pub(crate) struct NewHolder<'a> {
     pub(crate) tombstone: String,
 }
 
-/// What a transaction is to do. It also prunes dead holders, and deletes a document that is no longer needed.
+/// The changes that a transaction is to make. The transaction also prunes dead holders, and deletes a
+/// document that is no longer needed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Edit<'a> {
     pub(crate) add: Option<&'a NewHolder<'a>>,
@@ -46,7 +50,8 @@ pub(crate) struct Edit<'a> {
     pub(crate) dequeue: Option<&'a str>,
     /// A key that must still be on its session. See [`Snapshot::witness`].
     pub(crate) witness: Option<&'a Entry>,
-    /// Leave the pruning to a remaining holder, so that a removal need not win a race for the document.
+    /// Whether to leave the pruning to a remaining holder, so that a removal need not win a race for the
+    /// document.
     pub(crate) is_contended: bool,
 }
 
@@ -73,7 +78,8 @@ impl Change {
         let member = edit.remove.filter(|key| *key != snapshot.key).and_then(|key| snapshot.entry(key));
         let sessions = member.and_then(|entry| snapshot.listed_sessions(entry)).unwrap_or_default();
         let stays_locked = snapshot.locked().is_some() && edit.remove != Some(&*snapshot.key);
-        // Only a new holder replaces an orphan, because Consul refuses that during the lock-delay.
+        // Only a new holder replaces an orphan, because it must lock the key, which Consul refuses during the
+        // lock-delay.
         let stays_orphaned = snapshot.orphaned().is_some() && edit.add.is_none();
         if let Some(new) = edit.add.filter(|new| new.key == snapshot.key) {
             let marked = waiter.and_then(|_| mark_queue(new.value.as_bytes(), 0));
@@ -97,13 +103,13 @@ impl Change {
             change.push("delete", key);
         }
         if waiter.is_none() {
-            // Finds waiters that have not marked the lock yet.
+            // Read the waiter keys, to find waiters that have not marked the lock yet.
             change.push("get-tree", &format!("{}{WAITER}", snapshot.key));
         }
         change
     }
 
-    /// Adds a waiter. This depends on no other claim, so it cannot lose a race.
+    /// Adds a waiter. The transaction depends on no other claim, so it cannot lose a race.
     pub(crate) fn enqueue(key: &str, session: &str, value: String, tombstone: &str) -> Self {
         let mut change = Self::default();
         change.lock(key, session, value, LOCK_FLAGS);
@@ -111,8 +117,8 @@ impl Change {
         change
     }
 
-    /// Marks the lock's key as having waiters, which fails every write that assumes otherwise. Returns `None` if
-    /// that is unnecessary, or if another program wrote the key.
+    /// Marks the lock's key as having waiters, which fails every write that assumes an empty queue. Returns
+    /// `None` if no mark is needed, or if another program wrote the key.
     pub(crate) fn mark(snapshot: &Snapshot) -> Option<Self> {
         if snapshot.is_marked() || snapshot.queue().next().is_none() || snapshot.foreign_data().is_some() {
             return None;
@@ -129,7 +135,8 @@ impl Change {
         Some(change)
     }
 
-    /// `leaving` are the sessions of the removed member, and `waiter` is the key of any remaining waiter.
+    /// Adds the steps that rewrite, check or delete the document. `leaving` lists the sessions of the removed
+    /// member, and `waiter` is the key of any remaining waiter.
     fn update_document(
         &mut self,
         snapshot: &Snapshot,
@@ -164,7 +171,8 @@ impl Change {
         }
         let value = serde_json::json!(Document { limit, holders, has_queue, nonce: nonce() }).to_string();
         let write = if let Some(new) = edit.add.filter(|_| snapshot.occupied().next().is_none()) {
-            // A new create index invalidates leftover member keys. Locking fails during a lock-delay.
+            // Recreate the key, because a new create index invalidates leftover member keys. The `lock` step
+            // makes the transaction fail during a lock-delay.
             self.delete(snapshot, key);
             self.lock(key, new.session, String::new(), SEMAPHORE_FLAGS);
             let unlock = self.push("unlock", key);
@@ -173,7 +181,7 @@ impl Change {
         } else {
             self.require_unchanged(snapshot, key);
             if old.is_none() {
-                // `set` would keep the key's session.
+                // Delete the key first, because `set` would keep the key's session.
                 self.push("delete", key);
             }
             self.push("set", key)
@@ -181,7 +189,8 @@ impl Change {
         write.value = Some((value, SEMAPHORE_FLAGS));
     }
 
-    /// Requires one of the holders to be alive, to delete the document later. Returns false if none is known.
+    /// Requires one of the holders to be alive, so that a holder remains to delete the document later.
+    /// Returns false if no live holder is known.
     fn require_any_holder(&mut self, snapshot: &Snapshot, holders: &BTreeMap<String, bool>) -> bool {
         for session in holders.keys() {
             let key = session_key(&snapshot.key, session);

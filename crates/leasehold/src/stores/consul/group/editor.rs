@@ -1,7 +1,8 @@
 //! Reads and changes the keys of a lock that has a group or a queue.
 //!
-//! A store's operations on one lock take turns and share a snapshot. So they do not fail each other's
-//! check-and-set, and one read serves all that were waiting. Safety does not depend on the turns.
+//! A store's operations on one lock take turns and share a snapshot, so they do not fail each other's
+//! check-and-set, and one read serves all the operations that were waiting. Safety does not depend on the
+//! turns.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,8 +22,9 @@ use crate::types::{Error, Result};
 
 /// An operation without progress for this long loses its turn. Its caller may have stopped polling it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// A snapshot is dropped after this long without a reply. The cluster may have been rebuilt from a backup meanwhile,
-/// with the same sessions, and with other holders at the same indexes. No condition detects that.
+/// A snapshot is dropped after this long without a reply. The cluster may have been rebuilt from a backup
+/// meanwhile, with the same sessions, and with other holders at the same indexes. No condition of a
+/// transaction detects such a rebuild.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// After this many conflicts, an operation avoids the race for the document if it can.
 const CONTENDED_AFTER: u32 = 3;
@@ -35,7 +37,7 @@ const CONFLICT_BACKOFF: Duration = Duration::from_millis(1);
 pub(crate) struct SnapshotCache {
     pub(crate) key: String,
     state: Mutex<Lending>,
-    /// Held while orphans are being deleted.
+    /// The only permit of this semaphore is held while orphans are being deleted.
     cleanup: Arc<Semaphore>,
 }
 
@@ -122,7 +124,8 @@ pub(crate) struct Editor<'a> {
 }
 
 impl Editor<'_> {
-    /// Whether the snapshot was read during this operation. A result that no write confirms requires this.
+    /// Whether the snapshot was read during this operation. A result that no write confirms must come from a
+    /// fresh snapshot.
     pub(crate) fn is_fresh(&self) -> bool {
         self.snapshot.read_at.is_some_and(|read_at| read_at > self.started)
     }
@@ -145,8 +148,9 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// They protect nothing, because the document keeps a lost member's share. Nor do they block anything, so
-    /// a failure leaves them to the next read.
+    /// Deletes the member, session and waiter keys of ended sessions. These orphans protect nothing, because
+    /// the document keeps a lost member's share. They block nothing either, so after a failure they are left
+    /// to the next read.
     async fn delete_orphans(&self, snapshot: &mut Snapshot) {
         let Ok(cleanup) = self.cache.cleanup.clone().try_acquire_owned() else { return };
         let orphans: Vec<_> = snapshot.orphans.values().cloned().collect();
@@ -172,9 +176,11 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// A session can be pruned only once its key is gone. Until then, its process may add members to it.
+    /// Deletes the session keys that have no members. A session can be pruned only once its key is gone,
+    /// because until then its process may add members to the session.
     async fn delete_vacant_keys(&self, snapshot: &mut Snapshot) -> Result<()> {
-        // During a lock-delay they may be the other permits of the lost holder.
+        // During a lock-delay, the vacant keys are kept, because they may stand for the lost holder's other
+        // permits.
         let is_delayed = !snapshot.delayed.is_empty();
         for (session, entry) in snapshot.vacant() {
             let ops = [Op::new("delete-cas", &entry.key).at(entry.modify_index)];
@@ -208,7 +214,7 @@ impl Editor<'_> {
         self.record(change, reply)
     }
 
-    /// Returns whether the change was committed. If not, the lock has been read again.
+    /// Sends a change, and returns whether it was committed. After a conflict, the lock is read again.
     pub(crate) async fn commit(&mut self, change: &Change) -> Result<bool> {
         let is_committed = self.send(change).await?.is_empty();
         if !is_committed {
@@ -233,7 +239,8 @@ impl Editor<'_> {
         self.refresh().await
     }
 
-    /// Marks the lock's key if there are waiters. If it keeps changing, their watcher tries again.
+    /// Marks the lock's key if there are waiters. If the key keeps changing, this call gives up, and the
+    /// waiters' watcher tries again.
     pub(crate) async fn mark_queue(&mut self) -> Result<()> {
         if Change::mark(&self.snapshot).is_some() {
             self.refresh().await?;

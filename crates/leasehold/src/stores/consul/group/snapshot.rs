@@ -1,4 +1,4 @@
-//! The keys of one lock as last seen, and which claims they admit. No I/O.
+//! The keys of one lock as last seen, and which claims they admit. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
@@ -15,15 +15,17 @@ use crate::stores::consul::format::keys::{
 use crate::stores::consul::format::messages::Entry;
 use crate::types::{ClaimId, Error, Holder, Mode, Result};
 
-/// Keeps a document at half of Consul's limit for a transaction, 512 KiB.
+/// The limit on the sessions in a document, which keeps the document at half of Consul's 512 KiB limit for a
+/// transaction.
 const MAX_SESSIONS: usize = 4096;
-/// Keeps the keys of a lock at half of the limit for a reply.
+/// The limit on the total size of a lock's keys, which is half of the limit for a reply.
 const MAX_BYTES: usize = 16 << 20;
 /// The size of an entry in a reply, apart from its key and value.
 const ENTRY_OVERHEAD: usize = 180;
-/// A lock with more keys is read as rarely as possible.
+/// A lock with more than this many keys is read as rarely as possible.
 const MAX_CHEAP_KEYS: usize = 64;
-/// The limit of a group of readers. No semaphore has it, so `consul lock -n` never joins them.
+/// The limit in the document of a group of readers. No semaphore has this limit, so `consul lock -n` never
+/// joins readers.
 const READERS: u32 = 0;
 
 /// The value of a lock's key while a group holds it. `consul lock -n` keeps only the first two fields.
@@ -31,11 +33,12 @@ const READERS: u32 = 0;
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Document {
     pub(crate) limit: u32,
-    /// Session IDs. In a semaphore, each stands for one permit.
+    /// The IDs of the holders' sessions. In a semaphore, each session stands for one permit.
     pub(crate) holders: BTreeMap<String, bool>,
     #[serde(default)]
     pub(crate) has_queue: bool,
-    /// Consul keeps a key's index if a write does not change its value.
+    /// A random string that makes each write differ, because Consul keeps a key's index if a write does not
+    /// change its value.
     #[serde(default)]
     pub(crate) nonce: String,
 }
@@ -54,14 +57,16 @@ pub(crate) fn limit_of(mode: Mode) -> u32 {
     }
 }
 
-/// Orders the queue: whether a waiter came only after the queue had formed, and the create index of its key.
+/// A waiter's sort key in the queue: whether the waiter came only after the queue had formed, and the create
+/// index of its key.
 pub(crate) type Position = (bool, u64);
 
 #[derive(Debug)]
 pub(crate) struct QueueEntry {
     pub(crate) key: String,
     pub(crate) value: Value,
-    /// Whether the queue was read after it joined. Otherwise some waiters ahead may be unknown.
+    /// Whether the queue was read after this waiter joined. Until such a read, some waiters ahead may be
+    /// unknown.
     is_confirmed: bool,
 }
 
@@ -87,12 +92,14 @@ impl Usage {
     }
 }
 
-/// One atomic read, plus this store's later writes. It may be outdated, so writes are conditional on it.
+/// A lock's keys according to one atomic read and this store's later writes. A snapshot may be outdated, so
+/// writes are conditional on what it shows.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
     /// The lock's key.
     pub(crate) key: String,
-    /// When the read was sent. `None` for the guess that the lock has no keys.
+    /// When the read was sent, or `None` if the snapshot only guesses that the lock has no keys, or a
+    /// conflict has shown it to be outdated.
     pub(crate) read_at: Option<Instant>,
     pub(crate) document: Option<Document>,
     /// Listed sessions of other programs that are alive.
@@ -122,7 +129,7 @@ impl Snapshot {
         snapshot
     }
 
-    /// `was_read` is false for an entry that is known from writing it.
+    /// Adds or replaces an entry. `was_read` is false if this store knows the entry only from writing it.
     pub(crate) fn insert(&mut self, entry: Entry, was_read: bool) {
         self.remove(&entry.key);
         if entry.key == self.key {
@@ -160,7 +167,8 @@ impl Snapshot {
         }
     }
 
-    /// The ID in a key of this kind. With a slash, the key belongs to a nested name.
+    /// Returns the ID at the end of a key of this kind. If the ID contains a slash, the key belongs to a
+    /// nested name, and the result is `None`.
     fn suffix<'a>(&self, key: &'a str, kind: &str) -> Option<&'a str> {
         key.strip_prefix(&self.key)?.strip_prefix(kind).filter(|id| !id.contains('/'))
     }
@@ -206,8 +214,9 @@ impl Snapshot {
         self.lock().filter(|entry| entry.session().is_none() && entry.flags == LOCK_FLAGS)
     }
 
-    /// A held key that a cluster which has lost its data cannot have on the same session: that of the waiter
-    /// `own`, or else the session key of a member.
+    /// Returns a held key that a transaction can check to detect data loss, because a cluster that has lost
+    /// its data cannot have the key on the same session. The key is that of the waiter `own` if it exists, or
+    /// else the session key of a member.
     pub(crate) fn witness(&self, own: Option<&str>) -> Option<&Entry> {
         let of_member = || self.uses.keys().find_map(|session| self.entry(&session_key(&self.key, session)));
         own.and_then(|key| self.entry(key)).or_else(of_member)

@@ -21,9 +21,9 @@ use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Holder, Resu
 
 /// What a claim finds at the lock.
 pub(crate) enum Arrival {
-    /// It holds the lock, for this long.
+    /// The claim holds the lock for the given duration.
     Granted(Granted, Duration),
-    /// The holder, and the index of its key.
+    /// The lock is held. The fields are the holder and the modify index of its key.
     Busy(Holder, u64),
     /// The lock is free, but its lock-delay has not elapsed.
     Delayed,
@@ -97,7 +97,7 @@ impl ConsulStore {
         let seat = self.sessions.for_claim(claim, timeout).await?;
         let offered = seat.lease().clone();
         let attempt = self.claims.begin(claim, seat);
-        // The claim was rejected, or got another session in the meantime.
+        // Recycle the offered session if the claim was rejected, or got another session in the meantime.
         if attempt.as_ref().ok().is_none_or(|attempt| !Arc::ptr_eq(&attempt.session, &offered)) {
             self.sessions.recycle(offered);
         }
@@ -137,7 +137,8 @@ impl ConsulStore {
         let (mut unlocked, mut is_replaced): (Option<u64>, bool) = (None, false);
         for _ in 0..MAX_ATTEMPTS {
             if attempt.session.is_foreign {
-                // Its creator may destroy it at any time, so it may keep a lock but must not take one.
+                // The creator of a foreign session may destroy it at any time, so the session may keep a lock
+                // but must not take one.
                 let entry = self.client.entry(key, timeout).await?;
                 if let Some(arrival) =
                     self.judge_occupant(entry.as_ref(), claim, attempt, started, timeout).await?
@@ -219,7 +220,8 @@ impl ConsulStore {
                 let (session, granted) =
                     (attempt.session.clone(), Granted { token, version: version_of(entry) });
                 if session.is_foreign && session.is_shared {
-                    // Its creator will expire the claim at an unknown time. The next renewal moves the lock.
+                    // The session's creator will expire the claim at an unknown time, so the grant promises
+                    // no time. The next renewal moves the lock.
                     return Ok(Some(Arrival::Granted(granted, Duration::ZERO)));
                 }
                 if !session.renew_if_old(&self.client, started, timeout).await? {

@@ -18,7 +18,8 @@ use crate::stores::consul::state::claims::{Attempt, Granted};
 use crate::stores::consul::state::extra_sessions::ExtraSessions;
 use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Held, Holder, Name, Result, Ticket};
 
-/// For how long a leaving waiter starts requests. It is half of the time that its caller allows. Otherwise:
+/// How long a leaving waiter may start requests, which is half of the time that its caller allows. Without
+/// this limit:
 /// 1. after one slow reply, a leaving waiter gets its turn just before its caller cancels it;
 /// 2. its request is wasted, and the turn passes to the next, which has waited almost as long.
 const LAST_TRY: Duration = Duration::from_millis(50);
@@ -31,7 +32,7 @@ struct Join<'a> {
     editor: Editor<'a>,
     /// The key that the claim holds once it is granted.
     key: String,
-    /// Begun only when the claim can enter, so that waiters need no sessions of their own.
+    /// The attempt begins only when the claim can enter, so that waiters need no sessions of their own.
     attempt: Option<Attempt<'a>>,
     extra: ExtraSessions<'a>,
     queueing: Queueing,
@@ -40,11 +41,12 @@ struct Join<'a> {
 /// How a claim without a waiter key relates to the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Queueing {
-    /// If it must wait, it writes its key in this turn.
+    /// If the claim must wait, it writes its waiter key during this turn.
     InTurn,
-    /// The same, unless the lock is already marked. The caller then writes the key.
+    /// If the claim must wait and the lock is already marked, the caller writes the waiter key after this
+    /// turn. If the lock is not marked, the claim writes the key during the turn.
     AfterTurn,
-    /// It is leaving this position, and does not wait again.
+    /// The claim is leaving this position in the queue, and does not wait again.
     Leaving(Position),
 }
 
@@ -62,10 +64,10 @@ impl ConsulStore {
     }
 
     /// Deletes a waiter's key, and takes the lock if that delays none of the waiters that were ahead of it.
-    /// Otherwise, under overload:
-    /// 1. a permit becomes free, and the first waiter gives up before it hears of that;
-    /// 2. the next waiter hears that it is first only after its own limit;
-    /// 3. so does each later one, and nobody ever enters.
+    /// Without this last attempt, an overloaded lock can stall:
+    /// 1. a permit becomes free, and the first waiter gives up before it is notified;
+    /// 2. the next waiter learns that it is first only after its own timeout;
+    /// 3. each later waiter is notified too late as well, and nobody ever enters.
     pub(crate) async fn join_while_leaving(&self, held: &Held) -> Result<Option<Grant>> {
         let Some(group) = self.groups.find(&held.name) else { return Ok(None) };
         let Some(place) = group.touch(held.id) else { return Ok(None) };
@@ -87,7 +89,7 @@ impl ConsulStore {
             acquired = &mut entering => (acquired, None),
         };
         match (call.answered(acquired)?, left) {
-            // If the key is still there, the reaper deletes it.
+            // If the waiter key still exists, the reaper deletes it.
             (Acquired::Granted(grant), _) => Ok(Some(grant)),
             (_, Some(left)) => left.map(|()| None),
             (_, None) => leaving.await.map(|()| None),
@@ -97,7 +99,8 @@ impl ConsulStore {
     async fn join_in_turn(&self, claim: &Claim, group: &Group, queueing: Queueing) -> Result<Acquired> {
         let was_queued = group.touch(claim.id).is_some();
         let mut editor = group.cache.edit(&self.client, self.client.timeout_for(claim.ttl)).await?;
-        // A member guesses that nothing has changed. Other claims have just found the key in use.
+        // A member skips the read, and guesses that the snapshot is current. Any other claim that is not
+        // queued yet has just found the key in use, so it reads the lock.
         if !is_member(claim.mode) && !was_queued {
             editor.refresh().await?;
         }
@@ -162,7 +165,9 @@ impl Join<'_> {
                 let has_only_index = snapshot.lock().is_some() && snapshot.witness(None).is_none();
                 place.is_none() && (has_queue || has_only_index)
             } else {
-                // If the claim waits needlessly, the watcher wakes it. An earlier attempt may have succeeded.
+                // A claim may queue for a large lock without a read, because the watcher wakes it if it waits
+                // needlessly. A claim with an earlier attempt must read, because that attempt may have
+                // succeeded.
                 !(claim.queue && snapshot.is_large() && group.is_watched() && self.attempt.is_none())
             };
             if !is_fresh && (needs_read || holds || checked.is_err()) {
@@ -211,7 +216,8 @@ impl Join<'_> {
         Ok(None)
     }
 
-    /// Repeats the grant of a claim that already holds the lock. Returns `None` if it has just lost it.
+    /// Repeats the grant of a claim that already holds the lock. Returns `None` if the claim has just lost
+    /// the lock.
     async fn resume(&mut self) -> Result<Option<Arrival>> {
         let Self { store, claim, editor, .. } = self;
         let attempt = match &mut self.attempt {
@@ -237,7 +243,7 @@ impl Join<'_> {
             attempt.replace(store.sessions.for_claim(claim, editor.timeout).await?);
         }
         let session = attempt.session.clone();
-        // If it has expired, the transaction says so.
+        // An expired session needs no handling here, because the transaction below reports it.
         session.renew_if_old(editor.client, editor.started, editor.timeout).await?;
         self.extra.fill(editor.client, claim.mode, session.ttl()).await?;
         self.extra.may_hold = true;

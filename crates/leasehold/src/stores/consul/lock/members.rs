@@ -17,7 +17,7 @@ use crate::stores::consul::state::extra_sessions::{ExtraSessions, destroy_extra}
 use crate::stores::consul::state::leases::Session;
 use crate::types::{Claim, FencingToken, Held, Released, Result};
 
-/// Snapshots that contain only the lock's key, by that key.
+/// Maps each lock's key to a snapshot that contains only that key.
 pub(crate) type Documents = HashMap<String, Result<Snapshot>>;
 
 impl ConsulStore {
@@ -54,7 +54,7 @@ impl ConsulStore {
         documents: &Documents,
         timeout: Duration,
     ) -> Result<Option<Entry>> {
-        // This keeps the snapshot for the release.
+        // `get` also prolongs the lock's cached state, so that the release still finds the snapshot.
         let group = self.groups.get(&self.keyspace, &held.name, held.extend.unwrap_or_default());
         match documents.get(&group.cache.key) {
             Some(Ok(snapshot)) if snapshot.lists_all_of(&entry) => return Ok(Some(entry)),
@@ -68,8 +68,8 @@ impl ConsulStore {
         Ok(snapshot.entry(&keys[1]).filter(|entry| snapshot.lists_all_of(entry)).cloned())
     }
 
-    /// Replaces the member `old` by `claim` in one transaction, and returns the new member's entry. It is a
-    /// conflict if `old` has changed. Without a `token`, the member gets a new one.
+    /// Replaces the member `old` by `claim` in one transaction, and returns the new member's entry. Returns a
+    /// conflict if `old` has changed. If `token` is `None`, the member gets a new fencing token.
     pub(crate) async fn replace_member(
         &self,
         old: &Entry,
@@ -130,7 +130,8 @@ impl ConsulStore {
                 _ => Released::NotHeld,
             };
             let has_waiters = snapshot.queue().next().is_some();
-            // No condition detects a further waiter, or the end of a lock-delay.
+            // No condition of a transaction detects a further waiter or the end of a lock-delay, so both
+            // cases need a fresh read.
             let is_uncertain = (snapshot.is_marked() && !has_waiters) || !snapshot.delayed.is_empty();
             if !editor.is_fresh() && (released != Released::Released || is_uncertain) {
                 editor.refresh().await?;

@@ -14,7 +14,8 @@ use crate::types::{Binding, ClaimId, Error, ErrorKind, Held, Released, Result};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     AnySession,
-    /// For reaping: if the key is on an unknown session, another process has taken over renewing it.
+    /// The key must be on a session that this store tracks for the claim. The reaper uses this scope, because
+    /// a key on an unknown session is now renewed by another process.
     KnownSessions,
 }
 
@@ -46,7 +47,8 @@ impl ConsulStore {
         Ok(released)
     }
 
-    /// Removes a waiter whose requests have all been answered. Consul hands no lock over, so it cannot have a grant.
+    /// Removes a waiter whose requests have all been answered. Consul hands no lock over, so the waiter
+    /// cannot have a grant.
     pub(crate) async fn withdraw_claim(&self, held: &Held) -> Result<()> {
         if self.claims.view(&held.name, held.id).is_some() {
             return self.release_claim(held).await.map(drop);
@@ -55,14 +57,15 @@ impl ConsulStore {
         let Some(group) = self.groups.find(&held.name) else { return Ok(()) };
         self.leave_queue(&group, held).await?;
         if !group.has_waiters() {
-            // This reads the lock, and deletes a document that nobody needs.
+            // The release reads the lock, and deletes the document if nobody needs it.
             self.release_claim(held).await?;
         }
         Ok(())
     }
 
-    /// The index keeps a late or duplicate request from affecting a later holder. Indexes repeat in a rebuilt
-    /// cluster, so the key must also be on `session`.
+    /// Deletes the holder's key if it still has `version`, and returns whether the lock was released.
+    /// Checking the index keeps a late or duplicate request from affecting a later holder. Indexes repeat in
+    /// a rebuilt cluster, so the key must also be on `session`.
     async fn delete_if_unchanged(&self, held: &Held, version: Version, session: &str) -> Result<bool> {
         if is_member(held.mode) || version.has_queue {
             let is_unchanged =
@@ -93,15 +96,16 @@ impl ConsulStore {
         let (released, deleted) = self.delete_key(held, view, scope).await?;
         let held_by = deleted.as_ref().and_then(Entry::session);
         for session in view.into_iter().flat_map(ClaimView::sessions).filter(|session| !session.is_shared) {
-            // Once the claim has left it, its creator may use the session for another lock.
+            // Once the claim has left a foreign session, the session's creator may use it for another lock.
             if session.is_foreign && held_by != Some(&*session.id) {
                 continue;
             }
-            // An attempt or a move may have returned it to the pool meanwhile.
+            // Close the session first, because an attempt or a move may have returned it to the pool
+            // meanwhile.
             session.close();
             let destroyed = self.release_client.destroy_session(&session.id, self.client.timeout).await;
             destroyed.map_err(|error| match released {
-                // `Unavailable` would promise that nothing happened.
+                // Report `Unknown`, because `Unavailable` would promise that nothing happened.
                 Released::Released => {
                     let message = "the lock was released, but its session could not be destroyed";
                     Error::unknown(message).caused_by(error)
@@ -179,8 +183,8 @@ impl ConsulStore {
         }
     }
 
-    /// Prevents the claim's late requests from locking with this session. Each of them checks that the
-    /// tombstone does not exist. It is needed only as long as the session.
+    /// Prevents the claim's late requests from locking with this session. Each such request checks that the
+    /// tombstone does not exist. The tombstone is needed only as long as the session exists.
     pub(crate) async fn write_tombstone(&self, claim: ClaimId, session: &Arc<Session>) -> Result<()> {
         host::reached(Branch::ConsulTombstone);
         let key = self.keyspace.tombstone(claim, &session.id);

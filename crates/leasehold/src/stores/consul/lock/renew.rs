@@ -1,5 +1,5 @@
-//! Renewal. The leader confirms every lock, and a session is renewed after a third of its TTL. Shared
-//! sessions are normally renewed earlier, in the background.
+//! Renews held locks. The leader confirms every lock, and a session is renewed after a third of its TTL.
+//! Shared sessions are normally renewed earlier, in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,9 +32,9 @@ struct Confirmed {
 
 /// What it takes to renew a lock.
 enum Action {
-    /// Move it to a dedicated session with this TTL.
+    /// Move the lock to a dedicated session with this TTL.
     Move(Duration),
-    /// Renew its session.
+    /// Renew the lock's session.
     Renew,
     Nothing,
 }
@@ -156,7 +156,8 @@ impl ConsulStore {
     ) -> Result<Renewal> {
         let session = confirmed.view.session();
         if held.binding == Binding::Expiry {
-            // Another process may release the lock, and it does not know these sessions.
+            // Clean up now, because the lock may be released by another process, which does not know the
+            // claim's sessions.
             self.block_late_requests(held, &confirmed.view).await?;
             if let Some(group) = self.groups.find(&held.name) {
                 self.leave_queue(&group, held).await?;
@@ -255,7 +256,7 @@ impl ConsulStore {
     }
 
     /// Moves a lock to a dedicated session in one transaction, preserving its fencing token in the value.
-    /// Needed for a longer TTL, because a session's TTL is fixed, and for leaving a shared session.
+    /// A lock must move to get a longer TTL, because a session's TTL is fixed, and to leave a shared session.
     async fn move_key(
         &self,
         held: &Held,
@@ -266,7 +267,7 @@ impl ConsulStore {
         check_ttl(&self.guarantees, ttl)?;
         let started = clock::now();
         let mut target = self.sessions.dedicated(&self.renew_client, ttl, timeout).await?;
-        // If this idle session has ended, the move finds that out.
+        // Only an error matters here. If the idle session has ended, `move_to` detects that.
         if lacks_time(held, &target, started)
             && let Err(error) = target.renew(&self.renew_client, timeout).await
         {
@@ -284,7 +285,8 @@ impl ConsulStore {
         Err(no_target())
     }
 
-    /// Returns `None` if the target has ended, as an idle session may without notice. Nothing has changed then.
+    /// Moves the lock to `target`. Returns `None`, with the lock unchanged, if the target has ended, as an
+    /// idle session may without notice.
     async fn move_to(
         &self,
         held: &Held,
@@ -309,10 +311,11 @@ impl ConsulStore {
                 }
                 let version = entries.last().map_or(confirmed.entry.version(), Entry::version);
                 self.claims.adopt(held, Granted { token: confirmed.token, version }, &new, before);
-                // If a request on the old session may be in flight, keep tracking it so the release destroys
-                // it.
+                // If a request on the old session may be in flight, keep tracking the session, so that the
+                // release destroys it or writes a tombstone on it.
                 if confirmed.view.is_clean {
-                    // Any lock may yet become a handle.
+                    // Do not reuse the old session: any lock may yet become a handle, and a restore can put
+                    // its key back on that session.
                     self.sessions.retire(old.clone());
                 } else {
                     self.claims.keep_session(held, old);
@@ -328,7 +331,8 @@ impl ConsulStore {
             Ok(Txn::Conflict(_)) => {
                 self.claims.cancel_move(held, &new);
                 self.sessions.destroy_in_background(&new.id);
-                // Most likely the lock was broken since it was read. That is a loss, and no outage.
+                // Most likely the lock was broken since it was read, which must be reported as a lost lock
+                // and not as an outage.
                 let entry = self.renew_client.entry(&confirmed.entry.key, timeout).await?;
                 if self.confirm(held, entry, before).is_none() {
                     return Ok(Some(Renewal::Lost));
@@ -346,12 +350,14 @@ impl ConsulStore {
     }
 }
 
-/// The lock is unaffected.
+/// Returns the error for a move that got no target session. The error is `Unavailable`, because the lock is
+/// unaffected.
 fn no_target() -> Error {
     Error::unavailable("could not get a session to move the lock to")
 }
 
-/// Whether a guard or a handle asks for more than `session` has left, and no later renewal makes up for that.
+/// Whether a guard or a handle asks for more time than `session` has left, and no later renewal will make up
+/// the difference.
 fn lacks_time(held: &Held, session: &Session, started: Instant) -> bool {
     let wanted = held.extend.filter(|_| held.is_relied_on && !held.is_renewed);
     wanted.is_some_and(|wanted| session.remaining(started) < whole_millis(wanted))
@@ -367,7 +373,8 @@ fn action(held: &Held, tenancy: &Tenancy<Consul>, started: Instant) -> Action {
     if let Some(ttl) = held.extend.and_then(|wanted| session.must_move(whole_millis(wanted), held.binding)) {
         return Action::Move(ttl);
     }
-    // An unanswered move limits the lease, and no other process knows of it. Another move makes it void.
+    // An unanswered move limits the lease, and no other process knows of that move. A new move keeps the
+    // unanswered one from taking effect.
     if tenancy.targets().any(|target| held.binding == Binding::Expiry || is_due(target)) {
         return Action::Move(session.ttl());
     }

@@ -66,7 +66,7 @@ impl ConsulStore {
                 None => attempt.insert(self.begin_revocation(by, ttl, timeout).await?),
             };
             let session = current.session.clone();
-            // Conditional on the holder's write, so a late request has no effect.
+            // The transaction is conditional on the holder's write, so a late request has no effect.
             let reply = if is_member(by.mode) {
                 current.check_live()?;
                 self.replace_member(entry, by, None, &session).await?
@@ -90,7 +90,8 @@ impl ConsulStore {
         Err(Error::unavailable("the key kept changing while the lock was being revoked"))
     }
 
-    /// Reads the key that the revoker or else the holder has, and whether any claim holds the lock.
+    /// Reads the revoker's key if it has one, or else the holder's key. Also returns whether any claim holds
+    /// the lock.
     async fn read_target(
         &self,
         key: &str,

@@ -36,12 +36,13 @@ type Table = Swept<BTreeMap<(Name, ClaimId), Tracked>>;
 #[derive(Debug)]
 struct Tracked {
     mode: Mode,
-    /// Nothing renews the targets of its moves.
+    /// The claim's session, and the target sessions of its unanswered moves. Nothing renews those targets.
     tenancy: Tenancy<Consul>,
     /// Former sessions, on which an unanswered request may yet take the lock once it is free.
     former: Vec<Seat<Consul>>,
     granted: Option<Granted>,
-    /// Limited only on one of this store's shared sessions.
+    /// When this store expires the claim. The life is limited only while the claim is on one of this store's
+    /// shared sessions.
     life: Life,
     /// The lock was left to expire or handed over, so another process may be renewing it.
     is_detached: bool,
@@ -54,7 +55,8 @@ pub(crate) struct Granted {
     pub(crate) version: Version,
 }
 
-/// A copy of what is tracked for a claim. While it exists, no other claim gets its dedicated sessions.
+/// A copy of what is tracked for a claim. While the copy exists, no other claim gets this claim's dedicated
+/// sessions.
 #[derive(Debug)]
 pub(crate) struct ClaimView {
     pub(crate) tenancy: Tenancy<Consul>,
@@ -70,7 +72,7 @@ pub(crate) struct ClaimView {
 #[derive(Debug)]
 pub(crate) struct Overdue {
     pub(crate) held: Held,
-    /// Whether the claim was granted or released. Otherwise a waiter may still be using it.
+    /// Whether the claim was granted or released. A waiter may still be using a claim that is not final.
     pub(crate) is_final: bool,
 }
 
@@ -95,8 +97,8 @@ impl ClaimView {
     /// The session of this claim that holds a key whose value does not name the claim.
     pub(crate) fn session_of(&self, entry: &Entry) -> Option<&Arc<Session>> {
         let session = self.find(entry.session()?)?;
-        // A shared session may hold the key for another claim. So may a foreign one, which its creator reuses.
-        // In a rebuilt cluster, that claim's key can even have the same version.
+        // A shared session may hold the key for another claim, and so may a foreign session, which its
+        // creator reuses. In a rebuilt cluster, the other claim's key can even have the same version.
         let is_own = !(session.is_shared || session.is_foreign)
             || (Value::of(entry).is_none() && self.granted.is_some_and(|it| it.version.matches(entry)));
         is_own.then_some(session)
@@ -111,7 +113,7 @@ impl Claims {
     /// Begins an attempt with the claim's existing session. Returns `None` if it has none.
     ///
     /// # Errors
-    /// One that needs a new claim, if this one has been released.
+    /// If the claim has been released, returns an error that asks for a new claim.
     pub(crate) fn resume(&self, claim: &Claim) -> Result<Option<Attempt<'_>>> {
         let mut table = locked(&self.table);
         let Some(tracked) = table.get_mut(&(claim.name.clone(), claim.id)) else { return Ok(None) };
@@ -141,7 +143,8 @@ impl Claims {
     /// Makes a claim on one of this store's shared sessions expire, but not before `ttl` has passed.
     fn start_lease(&self, tracked: &mut Tracked, ttl: Duration) {
         if !tracked.session().is_shared || tracked.session().is_foreign {
-            // Even if it was over: another process may have moved the lock there, and still rely on it.
+            // Lift the limit even if the claim's life was over, because another process may have moved the
+            // lock to this session, and may still rely on the lock.
             tracked.life = Life::UNLIMITED;
         } else if tracked.life == Life::UNLIMITED {
             tracked.life = Life::Until(clock::now().plus(ttl));
@@ -181,7 +184,8 @@ impl Claims {
         })?
     }
 
-    /// Whether another claim has been granted the same key on `session`. It may even have the same index:
+    /// Whether another claim has been granted the same key on `session`. The other claim's key may even have
+    /// the same index:
     /// 1. `held` is granted after a backup, and the cluster is rebuilt from that backup;
     /// 2. the other claim gets the lock, with the same session and a repeated index.
     pub(crate) fn has_rival(&self, held: &Held, session: &Session) -> bool {
@@ -252,7 +256,8 @@ impl Claims {
         self.with(&held.name, held.id, |tracked| tracked.tenancy.begin_move(Seat::new(target.clone())));
     }
 
-    /// See [`Tenancy::cancel_move`]. Another move may have made it void already.
+    /// Records that the move to `target` will never happen: see [`Tenancy::cancel_move`]. Another move may
+    /// have made this one void already, so `target` is also removed from the former sessions.
     pub(crate) fn cancel_move(&self, held: &Held, target: &Arc<Session>) {
         self.with(&held.name, held.id, |tracked| {
             tracked.tenancy.cancel_move(target);
@@ -285,8 +290,8 @@ impl Claims {
         (overdue.collect(), table.values().any(|tracked| tracked.life != Life::UNLIMITED))
     }
 
-    /// Ends the life of a claim that is still overdue. It is retired at once, so that no attempt adds a session
-    /// that the view lacks.
+    /// Ends the life of a claim that is still overdue. The claim is retired in the ledger at once, so that no
+    /// attempt adds a session that the returned view lacks.
     pub(crate) fn expire(&self, held: &Held) -> Option<ClaimView> {
         self.with(&held.name, held.id, |tracked| {
             tracked.life.ends_by(clock::now()).then(|| {
@@ -355,8 +360,9 @@ impl Attempt<'_> {
         client.write(ops, timeout).await
     }
 
-    /// Like [`write`](Self::write), where the last operation checks the claim's tombstone. A token for single
-    /// locks may not do that, so a dedicated session goes without: destroying it also stops late requests.
+    /// Like [`write`](Self::write), for a transaction whose last operation checks the claim's tombstone. An
+    /// ACL token for single locks may be denied that check. On a dedicated session, the transaction is then
+    /// repeated without the check, because destroying the session also stops late requests.
     pub(crate) async fn write_unless_withdrawn(
         &self,
         client: &Client,
@@ -371,7 +377,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Fails if the claim has been released. That release may not know the current session.
+    /// Fails if the claim has been released, because the release may not know the attempt's current session.
     pub(crate) fn check_live(&self) -> Result<()> {
         self.claims.ledger.check_live(self.key.1)
     }
@@ -382,7 +388,7 @@ impl Attempt<'_> {
         self.session = seat.lease().clone();
         self.claims.with(&self.key.0, self.key.1, |tracked| {
             let left = tracked.tenancy.replace(seat);
-            // It may be alive, if only the session of a further permit has ended.
+            // The replaced session may still be alive, if only the session of a further permit has ended.
             if !left.is_foreign && self.claims.ledger.is_doubtful(self.key.1) {
                 tracked.former.push(left);
             }

@@ -1,7 +1,7 @@
 //! Consul's semaphores count sessions, so a claim needs an extra one for each permit after its first.
 //!
-//! They are created after the claim's own session and renewed at every renewal, so they last as long as the
-//! reported lease. The member key lists them, which lets any process renew and destroy them.
+//! The extra sessions are created after the claim's own session and renewed at every renewal, so they last as
+//! long as the reported lease. The member key lists them, which lets any process renew and destroy them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -21,11 +21,12 @@ use crate::types::{Binding, Claim, Error, ErrorKind, Mode, Result};
 
 /// The limit on idle dedicated sessions per TTL.
 const MAX_IDLE: usize = 64;
-/// How many of those are renewed, so that new claims find them fresh.
+/// How many idle dedicated sessions per TTL are renewed, so that new claims find them fresh.
 const MAX_WARM: usize = 4;
 /// The delay before the first maintenance round. Idle sessions are often reused by then.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(1);
-/// Tombstones last as long as their shared session, so one with this many is closed to new claims.
+/// Tombstones last as long as their shared session, so a session with this many tombstones is closed to new
+/// claims.
 const MAX_TOMBSTONES: usize = 64;
 
 pub(crate) fn whole_millis(duration: Duration) -> Duration {
@@ -69,8 +70,8 @@ impl Session {
         Ok(exists)
     }
 
-    /// Renews it if less than half its TTL is left at `now`, as when a claim has kept it since an unanswered
-    /// request. Returns false if it turns out to be gone.
+    /// Renews the session if less than half its TTL is left at `now`, as when a claim has kept the session
+    /// since an unanswered request. Returns false if the session turns out to be gone.
     pub(crate) async fn renew_if_old(
         &self,
         client: &Client,
@@ -86,7 +87,8 @@ impl Session {
         }
     }
 
-    /// Whether a dedicated session is safe from the release of its last claim, which closes it to destroy it.
+    /// Whether a dedicated session is safe from being destroyed by the release of its last claim. A release
+    /// closes the session before destroying it.
     fn is_reusable(&self) -> bool {
         self.is_empty() && self.is_open()
     }
@@ -109,7 +111,7 @@ pub(crate) struct Pool {
 #[derive(Debug, Default)]
 struct Sweep {
     renew: Vec<Arc<Session>>,
-    /// These have been removed from the pool.
+    /// The sessions to destroy, which have already been removed from the pool.
     destroy: Vec<Arc<Session>>,
     /// When to sweep again, or `None` if the pool is empty.
     next: Option<Instant>,
@@ -142,7 +144,8 @@ impl Pool {
 
     /// Returns whether the session was a shared one in the pool.
     fn remove(&self, session: &Arc<Session>) -> bool {
-        // A renewal that is just completing could put it back, but it then accepts no new claims.
+        // A renewal that is just completing could put the session back. Closing it ensures that it accepts no
+        // new claims even then.
         session.close();
         if let Some(idle) = locked(&self.idle).get_mut(&session.ttl()) {
             idle.retain(|other| !Arc::ptr_eq(other, session));
@@ -204,9 +207,10 @@ impl Sessions {
         timeout: Duration,
     ) -> Result<Seat<Consul>> {
         let ttl = whole_millis(claim.ttl);
-        // Any other claim must expire on the server, independently of the rest.
+        // Only a claim that this process renews can share a session. Any other claim must expire on the
+        // server, independently of the rest.
         let is_renewed = claim.renewed && claim.binding == Binding::Process;
-        // A semaphore counts sessions.
+        // A semaphore counts sessions, so its permits cannot share one.
         if is_renewed && !matches!(claim.mode, Mode::Permit { of: 2.., .. }) {
             return self.shared(ttl, timeout).await;
         }
@@ -229,11 +233,13 @@ impl Sessions {
     /// Joins the shared session with this TTL, renewing or creating it first if necessary.
     pub(crate) async fn shared(self: &Arc<Self>, ttl: Duration, timeout: Duration) -> Result<Seat<Consul>> {
         let join = self.pool.shared.join(None, ttl, &self.client.runtime, |shared| {
-            // Seated while the pool is locked, so that it cannot be destroyed during the renewal.
+            // Take the seat while the pool is locked, so that the session cannot be destroyed during the
+            // renewal.
             let stale = shared.iter().find(|session| session.is_open_for(ttl)).cloned().map(Seat::new);
             self.clone().renew_or_create(stale, ttl, timeout)
         });
-        // A little longer than the shared request, or a retry would join that just before it times out.
+        // Wait a little longer than the shared request does, so that a retry does not join that request just
+        // before it times out.
         self.client.limiter.unless_stalled(timeout + timeout / 16, join).await.ok_or_else(timed_out)?
     }
 
@@ -247,7 +253,7 @@ impl Sessions {
             match self.renew(&self.client, stale.lease(), timeout).await {
                 Ok(true) => return Ok(stale),
                 Ok(false) => {}
-                // The lock is unaffected.
+                // An unanswered session renewal does not affect the lock, so report `Unavailable`.
                 Err(error) if error.kind() == ErrorKind::Unknown => return Err(timed_out().caused_by(error)),
                 Err(error) => return Err(error),
             }
@@ -311,9 +317,10 @@ impl Sessions {
     /// Disposes of a session that a claim no longer needs and has no request in flight for.
     pub(crate) fn recycle(self: &Arc<Self>, session: Arc<Session>) {
         if session.is_shared {
-            // Other claims still use it.
+            // A shared session stays as it is, because other claims still use it.
         } else if session.is_foreign {
-            // It cannot be reused: its creator may destroy it on finding the claim lost.
+            // A foreign session cannot be reused, because its creator may destroy it on finding the claim
+            // lost.
             self.destroy_in_background(&session.id);
         } else {
             self.keep(session);
@@ -329,7 +336,7 @@ impl Sessions {
         self.recycle(session);
     }
 
-    /// If this fails, the session expires.
+    /// Destroys a session in a background task. If the request fails, the session is left to expire.
     pub(crate) fn destroy_in_background(&self, id: &str) {
         let (client, id) = (self.client.clone(), id.to_owned());
         spawn_boxed(&self.client.runtime, async move {
@@ -361,7 +368,8 @@ async fn maintain(sessions: Weak<Sessions>) {
             }
         });
         join_all(renewals).await;
-        // Not one at a time, because concurrent callers would retire sessions faster than that.
+        // Destroy the sessions concurrently, because callers can retire them faster than sequential requests
+        // would destroy them.
         for session in &sweep.destroy {
             sessions.destroy_in_background(&session.id);
         }

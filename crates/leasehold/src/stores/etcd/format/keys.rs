@@ -19,7 +19,7 @@ const REVOKER: char = 'r';
 /// The keys under one prefix.
 #[derive(Debug)]
 pub(crate) struct Keyspace {
-    /// Ends with `/` unless it is empty.
+    /// The prefix ends with `/` unless it is empty.
     prefix: Vec<u8>,
 }
 
@@ -266,7 +266,8 @@ pub(crate) fn token(create_revision: i64) -> FencingToken {
     FencingToken::new(u64::try_from(create_revision).unwrap_or_default())
 }
 
-/// Describes the holder of a key. `remaining` is the full TTL, an upper bound: only the lease knows more.
+/// Describes the holder of a key. `remaining` is set to the full TTL as an upper bound, because the actual
+/// remaining time can only be read from the lease.
 pub(crate) fn holder(kv: &KeyValue) -> Holder {
     let mut holder =
         Holder { mode: mode_of(&kv.key), token: Some(token(kv.create_revision)), ..Holder::default() };

@@ -114,7 +114,7 @@ messages! {
 
     LeaseGrantRequest {
         ttl: int64 = 1,
-        /// If it is 0, the server chooses one.
+        /// The ID of the new lease, or 0 to let the server choose one.
         id: int64 = 2,
     }
 
@@ -325,7 +325,7 @@ impl RangeRequest {
         Self { key, range_end, ..Self::default() }
     }
 
-    /// Revision 0 means the latest.
+    /// Reads the keys as they were at `revision`. Revision 0 means the latest.
     pub(crate) fn at_revision(self, revision: i64) -> Self {
         Self { revision, ..self }
     }
@@ -338,12 +338,12 @@ impl RangeRequest {
         Self { sort_order: DESCENDING, ..Self::oldest_first(span) }
     }
 
-    /// From etcd 3.7 on, the reply then lacks the keys' leases too.
+    /// Omits the values from the reply. From etcd 3.7 on, such a reply lacks the keys' leases too.
     pub(crate) fn without_values(self) -> Self {
         Self { keys_only: true, ..self }
     }
 
-    /// A limit of 0 means no limit.
+    /// Limits the number of keys in the reply. A limit of 0 means no limit.
     pub(crate) fn at_most(self, limit: i64) -> Self {
         Self { limit, ..self }
     }

@@ -24,7 +24,8 @@ fn encode(mode: Mode, slot: u32) -> i64 {
     [count, of, slot].into_iter().fold(MEMBER, append).cast_signed()
 }
 
-/// A suffix whose slot is the end of `id`, or `None` for an exclusive claim. It may already be in use.
+/// Returns a member's suffix, whose slot is the end of `id`, or `None` for an exclusive claim. Another claim
+/// may already use the suffix.
 pub(crate) fn for_member(mode: Mode, id: ClaimId) -> Option<i64> {
     let [.., high, middle, low] = *id.as_bytes();
     (!mode.is_exclusive()).then(|| encode(mode, u32::from_be_bytes([0, high, middle, low])))
@@ -35,7 +36,7 @@ pub(crate) fn bounds(mode: Mode) -> (i64, i64) {
     (encode(mode, 0), encode(mode, FIELD_MAX))
 }
 
-/// Anything but a valid member's suffix is exclusive.
+/// Returns the mode that a suffix states. Anything but a valid member's suffix counts as exclusive.
 pub(crate) fn mode(suffix: i64) -> Mode {
     let field = |index: u32| {
         let bits = (suffix.cast_unsigned() >> (index * FIELD_BITS)) & u64::from(FIELD_MAX);

@@ -20,11 +20,12 @@ use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Result, Ticket};
 /// An attempt is repeated if its lease expired, its proof failed, or the keys of nested names interfered.
 const MAX_ATTEMPTS: usize = 8;
 
-/// A shared lease's remaining time is rounded down to a multiple of its TTL divided by this.
+/// A grant on a shared lease is rounded down to a multiple of the lease's TTL divided by this number.
 const GRANT_STEPS: u32 = 20;
 
-/// A waiter reads the queue only if it has time for this many round trips. It may have spent half of them behind
-/// other calls of its process, the reads take up to six, and it must still withdraw.
+/// A waiter reads the queue only if it has time for this many round trips. The waiter may have spent half of
+/// that time behind other calls of its process, the reads take up to six round trips, and it must still
+/// withdraw.
 const ROUND_TRIPS_TO_READ: u32 = 16;
 
 /// One call of `acquire`.
@@ -71,7 +72,7 @@ impl EtcdStore {
     }
 }
 
-/// Creating the key.
+/// These methods create the claim's key.
 impl Submission<'_> {
     /// Submits the claim on a live lease, until it has a definite answer.
     async fn run(&self) -> Result<Acquired> {
@@ -87,7 +88,7 @@ impl Submission<'_> {
         Err(Error::unavailable(message).advise("do not nest the names of busy locks"))
     }
 
-    /// Returns the claim's lease, after taking a new one if it has none or that has expired.
+    /// Returns the claim's lease. Takes a new lease first if the claim has none, or if its lease has expired.
     async fn live_lease(&self) -> Result<Basis> {
         let Self { store, entry, .. } = self;
         let may_have_key = match entry.basis() {
@@ -115,14 +116,14 @@ impl Submission<'_> {
         self.store.leases.take(self.entry.reservation(), self.ttl, self.claim.renewed, self.deadline).await
     }
 
-    /// Fails if the claim is being released, or has been. Call it once the entry has the key that is about to
-    /// be created: a release that begins later then finds that key.
+    /// Fails if the claim is being released, or has been. Call this method once the entry has the key that is
+    /// about to be created, so that a release that begins later finds that key.
     fn check_live(&self) -> Result<()> {
         let is_live = self.store.ledger.check_live(self.entry.id);
         if self.store.claims.contains(&self.entry) {
             return is_live;
         }
-        // It may have taken a lease since it was forgotten.
+        // Forget the entry again, because it may have taken a lease since it was first forgotten.
         self.store.forget(&self.entry);
         is_live.and_then(|()| Err(Error::spent_claim()))
     }
@@ -181,7 +182,7 @@ impl Submission<'_> {
     }
 }
 
-/// Replying to the caller.
+/// These methods build the reply to the caller.
 impl Submission<'_> {
     async fn attempt(&self, basis: &Basis) -> Result<Acquired, Setback> {
         let arrival = self.send(&basis.lease).await?;
@@ -189,7 +190,8 @@ impl Submission<'_> {
         match arrival {
             Arrival::Busy(first) => Ok(Acquired::Busy(holder(&first))),
             Arrival::Holds(proof) => Ok(self.grant(basis, &proof)?),
-            // A backup may show a holder's key still waiting. But a holder is not withdrawn because a read fails.
+            // Prove a holder again, because a restored backup may show its key still waiting. Unlike other
+            // claims, a holder is not withdrawn if the read fails.
             Arrival::Queued(own, _) if granted == Some(own.created) => {
                 self.grant_if_proved(basis, self.store.prove(&self.entry, own, basis).await?)
             }

@@ -28,11 +28,13 @@ use crate::types::{Mode, Name, Result};
 
 /// A waiter is far from the head if the waiters ahead outnumber the keys that it would watch by this factor.
 const FAR: usize = 2;
-/// The same for a task that already watches all keys. It is larger, because each change costs requests.
+/// The factor that replaces `FAR` for a task that already watches all keys. It is larger, because each change
+/// of watches costs requests.
 const VERY_FAR: usize = 4;
 /// How many keys behind its first waiter a task reads in advance.
 const READ_AHEAD: usize = 16;
-/// Under overload, a waiter that is far from the head gets its watches only after this long. Most time out before.
+/// Under overload, a waiter that is far from the head gets its watches only after this long. Most such
+/// waiters time out sooner.
 const WATCH_DELAY: Duration = Duration::from_millis(100);
 
 impl EtcdStore {
@@ -65,7 +67,7 @@ impl EtcdStore {
         }
     }
 
-    /// Registers a waiter with the lock's task, starting that if necessary.
+    /// Registers a waiter with the lock's task, and starts the task if it is not running.
     fn subscribe(&self, entry: &Entry, position: Position) -> Subscription {
         let cache = entry.queue(&self.queues);
         let mut known = locked(&cache.watcher);
@@ -88,7 +90,8 @@ impl EtcdStore {
     }
 }
 
-/// The task that serves this store's waiting members of one lock. It ends with their last subscription.
+/// The task that serves this store's waiting members of one lock. The task ends when the last of their
+/// subscriptions is dropped.
 struct QueueWatcher {
     store: Weak<EtcdStore>,
     name: Name,
@@ -121,12 +124,14 @@ impl QueueWatcher {
         self.store.upgrade().ok_or_else(runtime_shut_down)
     }
 
-    /// Admits waiters for as long as one set of watches lasts. They need no history, so compaction cannot affect them.
+    /// Admits waiters for as long as one set of watches lasts. The watches need no history, so compaction
+    /// cannot affect them.
     async fn follow(&mut self) -> Result<Ended> {
         let Some(first) = self.first_waiter() else { return self.follow_all().await };
         let is_overloaded = self.store()?.queues.get(&self.name).is_some_and(|cache| cache.is_overloaded());
         if is_overloaded && !locked(&self.queue).covers(first) {
-            // Its withdrawal will need the keys ahead. Arrivals have usually read them already.
+            // The first waiter will need the keys ahead of it in order to withdraw. Arriving claims have
+            // usually read those keys already.
             let store = self.store()?;
             let later = store
                 .queue_at(&store.queues.of(&self.name), first.created, store.client.deadline(None))
@@ -177,7 +182,8 @@ impl QueueWatcher {
         Ok(Ended::Moved)
     }
 
-    /// Reads the keys from which the next blockers are chosen. The copy `is_stale` if the last ones were gone at once.
+    /// Reads the keys from which the next blockers are chosen. `is_stale` means that the copy of the queue is
+    /// outdated, because one of the previous blockers was already gone at the first read.
     async fn catch_up(&mut self, first: Position, is_stale: bool) -> Result<()> {
         let (nearest, has_more) = {
             let queue = locked(&self.queue);
@@ -188,7 +194,7 @@ impl QueueWatcher {
             let has_more = queue.before(first).nth(nearest.len()).is_some();
             (nearest, has_more)
         };
-        // If most of those have left, so have the keys beyond them.
+        // If most of the nearest keys are gone, assume that the keys further ahead are gone too.
         let is_stale = self.count_gone(&nearest).await? > nearest.len() / 2 || is_stale;
         if is_stale && has_more && self.first_waiter().is_some() {
             self.reload().await?;
@@ -261,7 +267,8 @@ impl QueueWatcher {
         }
     }
 
-    /// Reads the queue at least up to the first waiter. Returns the create revision up to which it has done so.
+    /// Reads the queue at least up to the first waiter. Returns the create revision up to which the keys were
+    /// read.
     async fn check_head(&mut self) -> Result<i64> {
         if let Some(first) = self.first_waiter().filter(|first| locked(&self.queue).covers(*first)) {
             let keys: Vec<_> = {
@@ -279,7 +286,8 @@ impl QueueWatcher {
         self.reload().await.map(|()| i64::MAX)
     }
 
-    /// Wakes the waiters that seem to hold the lock. Each then needs its proof.
+    /// Wakes the waiters that seem to hold the lock. Each woken waiter must still get a proof that it holds
+    /// the lock.
     fn wake_holders(&mut self) {
         let queue = locked(&self.queue);
         let mut unblocked = Vec::new();
@@ -326,7 +334,8 @@ impl QueueWatcher {
     }
 }
 
-/// Keys must be read after their watches are established, or a deletion in between is missed.
+/// Waits until the watches are established, and closes those that are not confirmed in time. Keys must be
+/// read after this call, or a deletion between the read and the watch is missed.
 async fn establish(watches: &[Watch]) {
     clock::timeout_at(next_poll(), join_all(watches.iter().map(Watch::fired))).await;
     watches.iter().for_each(Watch::close_if_unconfirmed);

@@ -15,11 +15,12 @@ use crate::types::Error;
 /// What a claim finds at the lock.
 #[derive(Debug)]
 pub(crate) enum Arrival {
-    /// Its key holds the lock.
+    /// The claim's key holds the lock.
     Holds(Proof),
-    /// Its key may be behind others. A member may still be able to join them.
+    /// The claim's key may be behind other keys. A member may still be able to hold the lock together with
+    /// them.
     Queued(Position, Glimpse),
-    /// This other key holds the lock, and none was created.
+    /// The given key holds the lock, and no key was created for the claim.
     Busy(KeyValue),
 }
 
@@ -59,7 +60,7 @@ impl<E: Into<CallError>> From<E> for Setback {
 /// What a transaction does besides creating the key.
 #[derive(Default)]
 pub(crate) struct Creation {
-    /// The key is created only if these hold.
+    /// The key is created only if all of these conditions hold.
     pub(crate) conditions: Vec<Compare>,
     pub(crate) reads: Vec<RequestOp>,
     /// Whether to read the oldest key under the name as well, if no key is created.
@@ -122,7 +123,7 @@ impl EtcdStore {
         Ok(Created { own, is_new, revision, oldest, reads })
     }
 
-    /// Joins the queue, and reads it if it is short.
+    /// Joins the queue. The same transaction reads the whole queue if the queue is short.
     pub(crate) async fn enqueue(&self, entry: &Entry, deadline: Instant) -> Result<Arrival, Setback> {
         let preview = RangeRequest::all(self.keyspace.span(&entry.name)).at_most(PREVIEW_KEYS);
         let creation = Creation { reads: vec![preview.into()], ..Creation::default() };
@@ -134,7 +135,7 @@ impl EtcdStore {
         Ok(Arrival::in_queue(Evidence::new(&self.keyspace, &entry.name, preview.kvs, revision), own))
     }
 
-    /// Creates the key only if the lock has no other.
+    /// Creates the claim's key only if the lock has no other key.
     pub(crate) async fn acquire_if_free(&self, entry: &Entry, deadline: Instant) -> Result<Arrival, Setback> {
         match self.acquire_if_no_key_after(entry, 0, deadline).await {
             // The oldest key belongs to a nested name. Check whether this lock has any.
@@ -155,8 +156,9 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<Arrival, Setback> {
         let span = self.keyspace.span(&entry.name);
-        // Only the condition that there is no key at all proves anything, because a restore may have followed the read
-        // that gave `after`. So the other form reads the keys again.
+        // Only the condition that there is no key at all (`after` is 0) proves anything, because a restore
+        // may have followed the read that gave `after`. With any other `after`, the transaction reads the
+        // keys again.
         let keys = (after > 0).then(|| RangeRequest::all(span.clone()).without_values().into());
         let conditions = vec![Compare::all_created_before(span, after + 1)];
         let creation = Creation { conditions, reads: Vec::from_iter(keys), reads_oldest: true };
@@ -169,12 +171,13 @@ impl EtcdStore {
                 return Ok(Arrival::Holds(proof));
             }
         }
-        // Without a count, the queue is read.
+        // This transaction has not counted the keys. A count of 0 makes the caller read the queue.
         Ok(Arrival::Queued(own, Glimpse { revision, extent: Extent::Count(0) }))
     }
 }
 
-/// Checks the key that a transaction has created or found, and records it. `lease` is the one that it was sent with.
+/// Checks the key that a transaction has created or found, and records the key. `lease` is the lease that the
+/// transaction was sent with.
 fn check_key(entry: &Entry, key: &KeyValue, is_new: bool, lease: i64) -> Result<(), Setback> {
     if !entry.is_named_by(key) {
         return Err(Setback::KeyInUse);

@@ -16,7 +16,8 @@ const SURVEY_KEYS: i64 = 32;
 const MAX_RECHECKS: usize = 4;
 
 impl EtcdStore {
-    /// Creates a member's key unless it exists. A reader that would have to wait gets one only if it queues.
+    /// Creates a member's key unless it exists. A reader that would have to wait gets a key only if the claim
+    /// queues.
     pub(crate) async fn join(
         &self,
         entry: &Entry,
@@ -25,7 +26,8 @@ impl EtcdStore {
     ) -> Result<Arrival, Setback> {
         let needs_no_count = claim.queue && claim.queue_limit.is_none();
         if needs_no_count && let Some(crowd) = self.queues.get(&entry.name).and_then(|cache| cache.crowd()) {
-            // To count the keys, etcd visits all that it has deleted since its last compaction, and holds up every write.
+            // Create the key without counting the others. To count keys, etcd visits all that it has deleted
+            // since its last compaction, and holds up every write.
             let Created { own, is_new, revision, .. } =
                 self.create_key(entry, Creation::default(), deadline).await?;
             let extent = if is_new { Extent::Earlier(crowd) } else { Extent::Uncounted };
@@ -41,7 +43,8 @@ impl EtcdStore {
         self.send_join(entry, false, deadline).await
     }
 
-    /// Peers are the claims of the same mode. With `only_among_peers`, any other key prevents the write.
+    /// Builds the reads and conditions of a member's transaction. Peers are the claims of the same mode. With
+    /// `only_among_peers`, any key that is not a peer's prevents the write.
     fn survey(&self, entry: &Entry, only_among_peers: bool) -> Creation {
         let (peers, others) = self.keyspace.partition(&entry.name, entry.mode);
         // Readers skip their peers, since any number of them is compatible.

@@ -21,7 +21,8 @@ const REAP_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_REAPS: usize = 8;
 
 impl EtcdStore {
-    /// Reaping is a separate task, so it never delays a keep-alive.
+    /// Starts the keep-alive task and the reaper. The reaper is a separate task, so that it never delays a
+    /// keep-alive.
     pub(crate) fn start_maintenance(self: &Arc<Self>) {
         repeat(self, &self.client.runtime, self.new_waiter.clone(), MIN_PAUSE, Self::keep_leases_alive);
         repeat(self, &self.client.runtime, Arc::default(), REAP_INTERVAL, Self::reap_claims);
@@ -43,13 +44,14 @@ impl EtcdStore {
         let pause = match outcome.and(self.move_waiters(waiting).await) {
             Ok(()) => MAX_PAUSE,
             Err(error) if error.is_transient() => Duration::ZERO,
-            // The database is full, for example.
+            // Back off after an error that is not transient, such as a full database.
             Err(_) => return clock::now().plus(MAX_PAUSE),
         };
         leases.iter().map(|lease| lease.due()).fold(clock::now().plus(pause), Instant::min)
     }
 
-    /// A waiter whose key is gone finds that out by its own reads.
+    /// Moves the waiters' keys off retired leases. A key that is gone is ignored here, because its waiter
+    /// detects the loss by its own reads.
     async fn move_waiters(&self, mut waiting: Vec<Arc<Entry>>) -> Result<()> {
         waiting.retain(|entry| entry.is_waiting() && self.has_retired_lease(entry));
         let item = |entry: Arc<Entry>| {

@@ -21,12 +21,12 @@ use crate::types::{ClaimId, Error, ErrorKind, Held, Name, Released, Result};
 #[derive(Clone, Copy)]
 enum Reads<'a> {
     None,
-    /// These keys before the deletion, whether or not the comparison holds.
+    /// Reads the given keys before the deletion, whether or not the comparison holds.
     Keys(&'a [Position]),
-    /// The head of the queue before the deletion. This is the final attempt, so a required tombstone is
-    /// written even if the comparison fails.
+    /// Reads the head of the queue before the deletion. Such a transaction is the final attempt, so it writes
+    /// a required tombstone even if the comparison fails.
     First,
-    /// Like `First`, but the queue up to the claim, which shows whether a member held the lock.
+    /// Works like `First`, but reads the queue up to the claim, which shows whether a member held the lock.
     Queue,
 }
 
@@ -34,13 +34,14 @@ impl EtcdStore {
     pub(crate) async fn release_claim(&self, held: &Held) -> Result<Released> {
         let deadline = self.client.deadline(None);
         let known = self.claims.get(&held.name, held.id);
-        // The ledger sets this if an acquire is in flight or went unanswered.
+        // The ledger sets `suspect` if an acquire is in flight or went unanswered.
         let is_suspect = held.suspect;
         let entry = if known.is_some() {
             known
         } else {
             if is_suspect {
-                // Before the read, so that a late request cannot create the key in between.
+                // Write the tombstone before the read, so that a late request cannot create the key after the
+                // read.
                 self.write_tombstone(held, deadline).await?;
             }
             // A late request may have created the key again, with another token.
@@ -66,13 +67,14 @@ impl EtcdStore {
         let foreign = entry.lease().filter(|lease| held.is_handle && lease.is_foreign);
         self.forget(&entry);
         if let Some(lease) = foreign {
-            // Not in the background, because the process may exit at once.
+            // Wait for the lease to be revoked, because the process may exit right after the release.
             clock::timeout_at(deadline, self.leases.revoke_left(entry.id, &[lease])).await;
         }
         Ok(released)
     }
 
-    /// Deletes the key of a released claim, if a late request has created it. No other claim has that value.
+    /// Deletes the key of a released claim, if a late request has created it. The deletion is conditional on
+    /// `value`, which no other claim has.
     pub(crate) async fn delete_leftover(&self, (key, value): (Vec<u8>, Vec<u8>)) -> Result<()> {
         let request = TxnRequest::guarded(Compare::has_value(&key, &value), RequestOp::delete(&key));
         self.client.write(request, self.client.deadline(None)).await?;
@@ -137,8 +139,9 @@ impl EtcdStore {
         }
     }
 
-    /// Releases a waiting member of an overloaded lock without a search of the queue. Each withdrawal that is answered
-    /// too late ends here, so those searches would make the next ones late too. `None` if it cannot tell the result.
+    /// Releases a waiting member of an overloaded lock without a search of the queue. Each withdrawal that is
+    /// answered too late ends here, so a search for each would make the next withdrawals late too. Returns
+    /// `None` if the result cannot be determined this way.
     async fn leave_crowd(&self, entry: &Entry, key: &[u8], deadline: Instant) -> Result<Option<Released>> {
         let waiter = {
             let progress = entry.progress();
@@ -325,7 +328,8 @@ impl EtcdStore {
     }
 }
 
-/// A withdrawal in flight. Without an answer it retires the ID, because it could delete a later grant's key.
+/// A guard for a withdrawal in flight. If the withdrawal gets no answer, the guard retires the claim's ID,
+/// because the late request could delete the key of a later grant.
 struct Withdrawal<'a> {
     ledger: &'a Ledger,
     id: ClaimId,

@@ -17,9 +17,9 @@ use crate::types::{Claim, Error, ErrorKind, Held, Renewal, Result, Revoked};
 /// Who has a lock that is being revoked.
 enum Occupancy {
     Free,
-    /// Held by the grant to revoke.
+    /// The grant that is to be revoked holds the lock.
     Held(KeyValue),
-    /// Already held by the revoker.
+    /// The revoker already holds the lock.
     HeldByRevoker(KeyValue),
     HeldByOther,
 }
@@ -123,7 +123,8 @@ impl EtcdStore {
         lease: &Arc<Lease>,
         deadline: Instant,
     ) -> Result<bool, CallError> {
-        // A claim that goes on with the work keeps the token, by which an operator can break it in turn.
+        // A revoker that goes on with the work keeps the fencing token, by which an operator can break the
+        // revoker's lock in turn.
         let encode = if by.renewed { value } else { revoker_value };
         let value = encode(by.id, clock::wall().as_micros(), seconds(by.ttl), &by.record);
         let Some(own) = self.keyspace.position(&by.name, found) else { return Ok(false) };
@@ -148,7 +149,8 @@ impl EtcdStore {
             return Ok(false);
         };
         if by.name.is_note() {
-            // A note has a lease of its own. Nobody releases it, so that would stay for the whole TTL.
+            // Revoke the replaced note's dedicated lease. Nobody releases a note, so the lease would stay for
+            // its whole TTL.
             self.leases.revoke_id(found.lease);
         } else {
             let entry = self.claims.adopt(&by.name, by.id, proof.key().clone(), lease.clone());

@@ -75,7 +75,7 @@ impl EtcdStore {
 
     /// Waits until no key is ahead of an exclusive claim. Returns `None` if the claim must be resubmitted.
     async fn wait_for_turn(&self, entry: &Arc<Entry>) -> Option<Woken> {
-        // The minimum revision of the next snapshot.
+        // The next snapshot must have at least this revision.
         let mut read_from = 0;
         loop {
             let own = entry.progress().position()?;
@@ -146,7 +146,8 @@ impl EtcdStore {
                 watching
             };
             let fired = clock::timeout_at(poll_at, watch.fired()).await.is_some();
-            // Clear it now: the notification is consumed, and this future may be dropped at the next await.
+            // Clear the stored watch now, because its notification is consumed, and this future may be
+            // dropped at the next await.
             set_watching(None);
             if !fired {
                 watch.close_if_unconfirmed();
@@ -161,8 +162,9 @@ impl EtcdStore {
                 }
             }
             if watch.deleted().is_some() && ahead.direct().is_none() {
-                // All claims that have joined since a snapshot watch its last key. If they went on to its other keys,
-                // each of those would wake them all again.
+                // All claims that have joined since a snapshot watch the snapshot's last key. Make them read
+                // a new snapshot: if they went on to the other keys of the old one, each deletion would wake
+                // them all again.
                 entry.progress().place.forget_blockers();
             }
             if !watch.is_active() {
@@ -183,8 +185,9 @@ impl EtcdStore {
             && direct_read.await.ok().flatten().is_some_and(|kv| kv.create_revision == direct.created)
     }
 
-    /// Reads the claim's key and the tracked keys ahead. If those were directly ahead and are all gone, the same request
-    /// searches the queue instead, which gives either the proof or the next keys to track.
+    /// Reads the claim's key and the tracked keys ahead. If the tracked keys were directly ahead and are all
+    /// gone, the same request searches the queue instead, which gives either the proof or the next keys to
+    /// track.
     async fn read_ahead(
         &self,
         entry: &Entry,

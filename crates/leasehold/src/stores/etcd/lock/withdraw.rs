@@ -1,8 +1,9 @@
 //! Leaving the queue, unless the claim holds the lock.
 //!
-//! The deletion is conditional on older keys that block the claim. Keys join only at the back, so once the claim holds
-//! the lock, that condition is false for good, however late the request arrives. A key that is kept is granted only by
-//! a proof. Searching the queue for that is expensive, so a crowd of waiters that merely time out must not do it.
+//! The deletion is conditional on older keys that block the claim. Keys join only at the back, so once the
+//! claim holds the lock, that condition is false for good, however late the request arrives. A key that is
+//! kept is granted only by a proof. A proof takes an expensive search of the queue, which a crowd of waiters
+//! that merely time out must avoid.
 
 use std::sync::Arc;
 
@@ -21,11 +22,13 @@ use crate::types::{Error, Grant, Held, Mode, Result, Withdrawal};
 
 /// How many older keys a member's transaction compares, and reads. etcd accepts 128 operations along a nested path.
 const MAX_KEYS: usize = 48;
-/// Up to so many older keys are read one by one, over several transactions, instead of with the whole queue.
+/// The limit on older keys that are read one by one, over several transactions, instead of with the whole
+/// queue.
 const MAX_KNOWN: usize = 4 * MAX_KEYS;
 
-/// Behind so few known keys, a member whose key is kept probably holds the lock, so that branch searches the queue.
-/// Behind more, its copy of the queue is usually out of date, and it still waits.
+/// If a member is behind at most this many known keys and its key is kept, it probably holds the lock, so the
+/// branch that keeps the key searches the queue. A member behind more keys usually has an outdated copy of
+/// the queue, and still waits.
 const FEW_KEYS: usize = MAX_KEYS / 2;
 
 /// Which older keys a transaction reads.
@@ -69,7 +72,8 @@ impl EtcdStore {
 }
 
 impl Departure<'_> {
-    /// Returns `None` if the claim has lost its key, and needs a release for what else it may have.
+    /// Withdraws the claim, or grants it if it holds the lock. Returns `None` if the claim has lost its key,
+    /// and needs a release to clean up whatever else it has.
     async fn run(&self) -> Result<Option<Withdrawal>> {
         let Self { store, entry, .. } = *self;
         let Some(basis) = entry.basis() else { return Ok(None) };
@@ -94,7 +98,8 @@ impl Departure<'_> {
         Ok(Some(Withdrawal::Granted(Grant { ttl, ..grant })))
     }
 
-    /// Deletes the key if there is an older one. The server searches the queue only if all the known ones are gone.
+    /// Deletes the claim's key if an older key exists. The server searches the queue only if all the known
+    /// older keys are gone.
     async fn leave_as_exclusive(&self) -> Result<Outcome> {
         let Self { store, entry, own, .. } = *self;
         let mut ahead = entry.progress().place.ahead();
@@ -117,8 +122,9 @@ impl Departure<'_> {
 
     /// Deletes the key unless it holds the lock.
     ///
-    /// etcd cannot make a write depend on a count, so the key may be kept although it waits. The claim then tries again
-    /// with what it has read. That ends, because each further attempt follows the deletion of an older key.
+    /// etcd cannot make a write depend on a count, so the key may be kept although the claim still waits. The
+    /// claim then tries again with the keys that it has read. The loop ends, because each further attempt
+    /// follows the deletion of an older key.
     async fn leave_as_member(&self, basis: &Basis) -> Result<Outcome> {
         let Self { store, entry, own, .. } = *self;
         entry.queue(&store.queues).record_timeout();
@@ -131,7 +137,8 @@ impl Departure<'_> {
                 |deletion, set: Vec<_>| vec![RequestOp::branch(self.are_gone(&set), if_kept(), deletion)];
             let deletion = match obstacles(entry.mode, &older, MAX_KEYS) {
                 Some(sets) => sets.into_iter().fold(self.deletion(), unless_gone),
-                // Too many holders to compare. Among so many, a permit that is passed on unused costs little.
+                // There are too many holders to compare, so delete the key regardless of them. Among so many
+                // holders, a permit that is passed on unused costs little.
                 None if is_confirmed => self.deletion(),
                 None => Vec::new(),
             };
@@ -153,11 +160,13 @@ impl Departure<'_> {
                 if let Some(proof) = store.prove(entry, own, basis).await? {
                     return Ok(Outcome::Holds(proof));
                 }
-                // The next attempt finds the keys that a restore has brought back, or that its own key is gone.
+                // The next attempt finds either the keys that a restore has brought back, or that the claim's
+                // own key is gone.
                 (older, is_confirmed) = (Vec::new(), false);
                 continue;
             }
-            // If none of the keys that it has read is gone, reading them again would show nothing new.
+            // If none of the keys that the transaction has read is gone, reading them again would show
+            // nothing new.
             let found = queue.before(own.created);
             let unread = unread.filter(|_| is_confirmed || found.len() < MAX_KEYS);
             is_complete = unread.is_some();
@@ -174,7 +183,8 @@ impl Departure<'_> {
         (older, is_complete)
     }
 
-    /// Updates that copy, which gets no events while the process's waiters are far from the head.
+    /// Applies a transaction's reads to this process's copy of the queue, which gets no events while the
+    /// process's waiters are far from the head.
     fn share(&self, asked: &[Position], has_searched: bool, found: &[Position]) {
         let live = self.entry.queue(&self.store.queues).live();
         let mut live = locked(&live);

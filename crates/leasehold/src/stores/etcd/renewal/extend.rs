@@ -20,12 +20,13 @@ use crate::types::{Binding, Error, Result};
 /// What a key needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Need {
-    /// No more time, only the proof that it exists.
+    /// The key needs no more time, only a confirmation that it exists.
     Confirmation,
     Time(Duration, Binding),
-    /// Time for a handle, which other processes may be renewing too. Its key always moves. Otherwise:
+    /// The key of a handle needs more time. Other processes may be renewing the handle too, so its key always
+    /// moves to a new lease. If the key stayed on its lease:
     /// 1. another process gets a lease, and its move is delayed;
-    /// 2. this one keeps the present lease alive, and promises a whole TTL;
+    /// 2. this process keeps the present lease alive, and promises a whole TTL;
     /// 3. the move arrives, and the key expires with the older lease.
     Handle(Duration),
 }
@@ -68,7 +69,7 @@ impl EtcdStore {
         self.client.deadline(ttl.map(|ttl| ttl.max(self.guarantees.least_ttl)))
     }
 
-    /// Returns the outcomes in order.
+    /// Makes one attempt to extend each key, and returns the outcomes in the order of `items`.
     pub(crate) async fn extend_keys(&self, items: &[&Item]) -> Vec<Result<Outcome>> {
         // Use the longest TTL: a lock near its maximum hold time must not shorten the others' deadline.
         let longest = items.iter().filter_map(|item| item.need.ttl()).max();
@@ -77,7 +78,7 @@ impl EtcdStore {
         let leases = extended.flat_map(|item| item.leases.iter().cloned()).collect();
         let round = self.send_keep_alives(leases, deadline).await;
         if round.has_replies() {
-            // They may have waited for an election.
+            // Start a new deadline, because the keep-alives may have waited for an election.
             deadline = self.renewal_deadline(longest);
         }
         let found = match self.read_items(items, &round, deadline).await {
@@ -99,7 +100,8 @@ impl EtcdStore {
         outcomes.into_iter().map_while(|outcome| outcome.or_else(|| moved.next())).collect()
     }
 
-    /// Reads the keys. The first request also counts the keep-alives, so all depend on it.
+    /// Reads the keys in batches. The first request also counts the keep-alives, so its failure fails all
+    /// items.
     async fn read_items(
         &self,
         items: &[&Item],

@@ -1,6 +1,6 @@
 //! Rounds of keep-alives, and the write that decides whether they count.
 //!
-//! A keep-alive counts only if the leader that granted the lease has answered it. Otherwise:
+//! A keep-alive counts only if the leader that granted the lease has answered it. Without this rule:
 //! 1. the leader stalls, and its timer for the lease runs out;
 //! 2. its successor answers the keep-alives, so the holder goes on working;
 //! 3. the old leader returns and revokes the lease, and a waiter gets the lock.
@@ -22,7 +22,7 @@ use crate::stores::etcd::state::leases::Lease;
 use crate::types::{Error, Result};
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-/// Attempts per round, if its stream keeps closing before the last reply.
+/// The limit on attempts per round. An attempt is repeated if its stream closes before the last reply.
 const MAX_ATTEMPTS: usize = 3;
 
 /// One keep-alive for each of several leases.
@@ -30,7 +30,8 @@ const MAX_ATTEMPTS: usize = 3;
 pub(crate) struct Round {
     pub(crate) sent: Now,
     unanswered: HashMap<i64, Arc<Lease>>,
-    /// With the TTL in the reply, which is zero if the lease is gone.
+    /// The leases whose keep-alives were answered, each with the TTL in the reply, which is zero if the lease
+    /// is gone.
     answered: HashMap<i64, (Arc<Lease>, Duration)>,
 }
 
@@ -47,7 +48,8 @@ impl Round {
 }
 
 impl EtcdStore {
-    /// Keeps the leases alive, and counts that where it is safe.
+    /// Sends keep-alives for the leases, and records the added time for each lease whose keep-alive is safe
+    /// to count.
     pub(crate) async fn refresh(&self, leases: Vec<Arc<Lease>>) -> Result<()> {
         let shortest = leases.iter().map(|lease| lease.ttl()).min();
         let round = self.send_keep_alives(leases.clone(), self.client.deadline(shortest)).await;
@@ -60,7 +62,8 @@ impl EtcdStore {
         leases.iter().try_for_each(|lease| round.ttl_of(lease).map(drop))
     }
 
-    /// Sends one keep-alive per lease. No lease gains time until they are [counted](Self::count_keep_alives).
+    /// Sends one keep-alive per lease. No lease gains time until the keep-alives are
+    /// [counted](Self::count_keep_alives).
     pub(crate) async fn send_keep_alives(&self, leases: Vec<Arc<Lease>>, deadline: Instant) -> Round {
         let unanswered = leases.into_iter().map(|lease| (lease.id, lease)).collect();
         let mut round = Round { sent: clock::read(), unanswered, answered: HashMap::default() };
@@ -81,10 +84,11 @@ impl EtcdStore {
                     tracing::debug!(%status, "a stream of keep-alives failed");
                     clock::timeout_at(deadline, self.client.recover(&connection, status)).await;
                 }
-                // Most of the time was spent before this member was asked.
+                // Keep the connection, because most of the time was spent before this member was asked.
                 None if connected.since(round.sent.boot) > deadline.since(connected) => break,
                 None => {
-                    // The member may be forwarding them to a leader that has stalled, so try another.
+                    // The member may be forwarding the keep-alives to a leader that has stalled, so try
+                    // another member.
                     self.client.abandon(&connection);
                     break;
                 }
@@ -93,10 +97,12 @@ impl EtcdStore {
         round
     }
 
-    /// Each round has its own stream, because the server answers in order: one stuck keep-alive delays all later ones.
+    /// Sends a round's unanswered keep-alives, and records the replies. Each round has its own stream,
+    /// because the server answers in order: one stuck keep-alive delays all later ones.
     async fn exchange(&self, connection: &Connection, round: &mut Round) -> Result<(), Status> {
         let requests: Vec<_> = round.unanswered.keys().map(|&id| LeaseId { id }).collect();
-        // etcd's grpc-proxy discards the replies if the requests end first.
+        // Keep the request stream open, because etcd's grpc-proxy discards the replies if the requests end
+        // first.
         let (_open, closed) = oneshot::channel::<()>();
         let requests = stream::iter(requests).chain(stream::pending()).take_until(closed);
         let mut replies = connection.stream::<LeaseId, LeaseTtl>(KEEP_ALIVE, requests).await?;
@@ -108,7 +114,8 @@ impl EtcdStore {
             if ttl.is_zero() {
                 self.lease_expired(&lease);
             } else if lease.remaining(clock::now()).is_zero() {
-                // The leader may already have decided to revoke it.
+                // The lease's confirmed time has run out, so the leader may already have decided to revoke
+                // the lease.
                 lease.close();
             }
             round.answered.insert(reply.id, (lease, ttl));
@@ -131,7 +138,7 @@ impl EtcdStore {
     ) -> Result<TxnResponse> {
         reads.push(RequestOp::delete(&self.keyspace.absent()));
         let before = self.leases.raft_term.get();
-        // It is as safe to repeat as a read.
+        // The write changes nothing, so it is as safe to repeat as a read.
         let reply = self.client.read_all(reads, deadline).await?;
         let committed_in = self.leases.raft_term.record(before, reply.header.as_ref());
         for (lease, ttl) in round.answered.values() {

@@ -19,18 +19,19 @@ use crate::types::Result;
 
 /// Each move takes two operations of a transaction.
 const MOVES_PER_REQUEST: usize = MAX_BATCH / 2;
-/// So many keys move at once, and then get a lease to themselves. For each write to a lease, etcd checks the user's
-/// permission on all its keys, so moving thousands to one lease would stall the server.
+/// The number of keys that move at once. A full batch gets a shared lease to itself. For each write to a
+/// lease, etcd checks the user's permission on all the lease's keys, so moving thousands to one lease would
+/// stall the server.
 const MOVES_PER_BATCH: usize = 4 * MOVES_PER_REQUEST;
 
 /// What a renewal or a move has found out about a key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
-    /// The claim has it, at least for this term.
+    /// The claim has the key, at least for this term.
     Lasts(Term),
-    /// It has expired, or was deleted or revoked.
+    /// The key has expired, or was deleted or revoked.
     Gone,
-    /// It or its leases have changed meanwhile. Another attempt may succeed.
+    /// The key or its leases have changed meanwhile. Another attempt may succeed.
     Changed,
 }
 
@@ -38,7 +39,7 @@ pub(crate) enum Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Destination {
     Shared,
-    /// That of an unanswered move is used again.
+    /// A dedicated lease. If an unanswered move has a suitable target lease, that lease is used again.
     Dedicated,
     /// A dedicated lease that no other request names. If the key is found on it, this very move has happened.
     New,
@@ -51,20 +52,23 @@ pub(crate) struct Move<'a> {
     pub(crate) seen: KeyValue,
     pub(crate) from: Arc<Lease>,
     pub(crate) to: Destination,
-    /// At least the TTL of `from`.
+    /// The TTL of the target lease, which is at least the TTL of `from`.
     pub(crate) ttl: Duration,
 }
 
 impl EtcdStore {
-    /// Returns the outcomes in order. The batches take turns, so that thousands of moves do not time out together.
+    /// Moves the keys, and returns the outcomes in the order of `moves`. The batches take turns, so that
+    /// thousands of moves do not time out together.
     pub(crate) async fn move_keys(&self, moves: &[Move<'_>]) -> Vec<Result<Outcome>> {
         let mut outcomes = Vec::new();
         for batch in moves.chunks(MOVES_PER_BATCH) {
             match self.move_batch(batch).await {
                 Ok(moved) => outcomes.extend(moved.into_iter().map(Ok)),
-                // Nobody notices when an idle lease of the pool is revoked. The next keep-alives will.
+                // An idle lease of the pool can be revoked without this store noticing. The next keep-alives
+                // will detect the missing lease.
                 Err(CallError::NoLease) => outcomes.extend(batch.iter().map(|_| Ok(Outcome::Changed))),
-                // A key may be on either lease. The next renewal keeps both alive and finds out.
+                // A key may now be on its old lease or on the target. The next renewal keeps both alive, and
+                // finds out which lease has the key.
                 Err(error) => {
                     outcomes.resize(moves.len(), Err(error.into()));
                     break;
@@ -170,7 +174,8 @@ fn transaction(moves: &[(&Move<'_>, &Arc<Lease>)]) -> TxnRequest {
             PutRequest { key: seen.key.clone(), lease: target.id, ignore_value: true, value: Vec::new() };
         // This branch never runs. It subjects the request to etcd's quota, which overlooks nested writes.
         request.failure = vec![put.clone().into()];
-        // Of several moves in flight, only one takes effect. After a restore, another claim's key can have that revision.
+        // Comparing the revision lets only one of several moves in flight take effect. The value is compared
+        // too, because after a restore another claim's key can have the same revision.
         let is_unchanged = vec![
             Compare::modified_at(&seen.key, seen.mod_revision),
             Compare::has_value(&seen.key, &seen.value),

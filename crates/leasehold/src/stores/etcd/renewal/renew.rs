@@ -30,7 +30,7 @@ impl EtcdStore {
             if replies.iter().all(Option::is_some) || (attempt >= MIN_ATTEMPTS && clock::now() >= deadline) {
                 break;
             }
-            // Processes that renew one handle would collide again.
+            // Pause for a random time, so that processes that renew the same handle do not collide again.
             let longest_pause =
                 (clock::now().since(started) * (attempt - 1)).min(deadline.since(clock::now()));
             clock::sleep(clock::jitter(longest_pause)).await;

@@ -33,7 +33,7 @@ pub(crate) struct Entry {
 /// The part of an [`Entry`] that changes.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    /// `None` until the claim has a lease, and once it is forgotten.
+    /// The claim's key, which is `None` until the claim has a lease, and again once the claim is forgotten.
     key: Option<Key>,
     pub(crate) place: Place,
     pub(crate) life: Life,
@@ -48,14 +48,16 @@ pub(crate) struct Progress {
 struct Key {
     /// A member's slot, or the ID of an exclusive claim's first lease.
     suffix: i64,
-    /// Keeps other claims from naming their keys after that lease, even once this key has left it.
+    /// The reservation keeps other claims from naming their keys after this claim's first lease, even once
+    /// this key has left that lease.
     reserved: Option<ReservedName<Etcd>>,
     tenancy: Tenancy<Etcd>,
-    /// The latest revision at which a reply has shown it modified.
+    /// The key's latest modification revision that a reply has shown.
     modified: i64,
 }
 
-/// A key's lease, and the term of that lease, before a request that finds the key. A move never shortens that term.
+/// A key's lease and the term of that lease, as they were before a request that finds the key. A move never
+/// shortens that term.
 #[derive(Debug)]
 pub(crate) struct Basis {
     pub(crate) lease: Arc<Lease>,
@@ -66,9 +68,11 @@ pub(crate) struct Basis {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct WaitKey {
     pub(crate) key: Vec<u8>,
-    /// The create revision that it refers to, or `None` if the write failed and must be repeated.
+    /// The create revision of the claim's key that the wait key refers to, or `None` if the write failed and
+    /// must be repeated.
     pub(crate) created: Option<i64>,
-    /// After a move, the next deadlock check attaches it to the new lease.
+    /// The lease of the wait key. After the claim's key has moved, the next deadlock check attaches the wait
+    /// key to the new lease.
     pub(crate) lease: i64,
 }
 
@@ -161,7 +165,8 @@ impl Entry {
         self.progress().leases().cloned().collect()
     }
 
-    /// Call it before the request that finds the key.
+    /// Returns the key's current lease and term. Call this method before sending the request that finds the
+    /// key.
     pub(crate) fn basis(&self) -> Option<Basis> {
         self.progress().lease().map(|lease| Basis { lease: lease.clone(), term: lease.term() })
     }
@@ -210,7 +215,7 @@ impl Entry {
         self.progress().queue.get_or_insert_with(|| queues.of(&self.name)).clone()
     }
 
-    /// Call it when the server has contradicted the cached queue.
+    /// Drops the cached queue. Call this method when the server has contradicted the cache.
     pub(crate) fn discard_queue(&self) {
         self.progress().discard_queue();
     }
@@ -274,14 +279,15 @@ impl Entry {
         true
     }
 
-    /// Records a reply that shows the key, unless a newer one has. Returns the leases that it can no longer be on.
+    /// Records a reply that shows the key, unless a newer reply has been recorded. Returns the leases that
+    /// the key can no longer be on.
     pub(crate) fn observe(&self, seen: &KeyValue) -> Vec<Seat<Etcd>> {
         let mut progress = self.progress();
         let Some(key) = progress.key_shown_by(seen).filter(|key| key.modified < seen.mod_revision) else {
             return Vec::new();
         };
         key.modified = seen.mod_revision;
-        // Every move so far is conditional on an earlier revision.
+        // Every move so far is conditional on an earlier revision, so none of them can still take effect.
         if key.tenancy.lease().id == seen.lease {
             return key.tenancy.cancel_moves();
         }

@@ -1,7 +1,7 @@
 //! Which keys hold a lock: the longest prefix of the queue in which each key can join those before it.
 //!
-//! Keys join only at the back, and deleting one never blocks another. So a holder remains one until its key is
-//! deleted, unless a restore brings back older keys.
+//! Keys join only at the back, and deleting one never blocks another. A holder therefore keeps the lock until
+//! its key is deleted, unless a restore brings back older keys.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +50,8 @@ pub(crate) fn holders_in(keys: &[KeyValue]) -> &[KeyValue] {
     &keys[..count_holders(keys.iter().map(|kv| mode_of(&kv.key)))]
 }
 
-/// The oldest holders that suffice to block `mode`. `None` if it can join, or they do not fit in a transaction.
+/// Returns the oldest holders that suffice to block a claim of `mode`. Returns `None` if the claim can join
+/// the holders, or if the blockers do not fit in a transaction.
 pub(crate) fn blockers<'a>(
     mode: Mode,
     holders: impl IntoIterator<Item = &'a Position>,
@@ -66,7 +67,8 @@ pub(crate) fn blockers<'a>(
     None
 }
 
-/// Keys that, while they all exist, block `waiter` and every claim behind it. They include `waiter`.
+/// Returns keys that, while they all exist, block `waiter` and every claim behind it. The keys include
+/// `waiter`.
 pub(crate) fn queue_blockers<'a>(
     waiter: Position,
     holders: impl IntoIterator<Item = &'a Position>,
@@ -76,10 +78,11 @@ pub(crate) fn queue_blockers<'a>(
     Some(keys)
 }
 
-/// Sets of `older` keys that block a claim of `mode` while one key of each set exists. They have at most `limit` keys
-/// together. `None` if the claim can join these keys, or if it takes more sets than half of that.
+/// Returns sets of `older` keys that block a claim of `mode` while one key of each set exists. The sets have
+/// at most `limit` keys together. Returns `None` if the claim can join the `older` keys, or if blocking it
+/// takes more than `limit / 2` sets.
 ///
-/// Unlike [`blockers`], they outlast hand-offs, because the waiters ahead stand in for the holders.
+/// Unlike [`blockers`], the sets outlast hand-offs, because the waiters ahead stand in for the holders.
 pub(crate) fn obstacles(mode: Mode, older: &[Position], limit: usize) -> Option<Vec<Vec<Position>>> {
     let rivals: Vec<_> =
         older.iter().filter(|key| !mode.can_join([key.mode()])).take(limit).copied().collect();
@@ -125,7 +128,8 @@ impl LiveQueue {
     /// Applies the deletion of a key at `revision`.
     pub(crate) fn remove(&mut self, suffix: i64, revision: i64) {
         if revision <= self.revision {
-            // If the snapshot has this key, it was created again.
+            // The snapshot already reflects the deletion. If the snapshot has this key, the key was created
+            // again.
             return;
         }
         if let Some(position) = self.by_suffix.get(&suffix) {
@@ -133,7 +137,7 @@ impl LiveQueue {
         }
     }
 
-    /// Applies a read of the `asked` keys. Those that it has `found` are sorted.
+    /// Removes the keys that a read `asked` for but did not find. `found` must be sorted.
     pub(crate) fn apply_read(&mut self, asked: &[Position], found: &[Position]) {
         for gone in asked.iter().filter(|key| found.binary_search(key).is_err()) {
             self.forget(*gone);
@@ -179,7 +183,7 @@ impl LiveQueue {
         self.holders.contains(&position)
     }
 
-    /// Whether the key is a waiter or behind one. This also applies to keys newer than the snapshot.
+    /// Whether the key is a waiter or behind one. The key may be newer than the snapshot.
     pub(crate) fn blocks(&self, position: Position) -> bool {
         self.waiters.first().is_some_and(|first| *first <= position)
     }
@@ -194,8 +198,8 @@ impl LiveQueue {
         self.waiters.range(position..).copied()
     }
 
-    /// Keys shortly ahead of `position` that block it, and all behind it, while they all exist. Oldest first.
-    /// `None` unless the waiters ahead outnumber them by this factor.
+    /// Returns keys shortly ahead of `position`, oldest first, that block it and every key behind it while
+    /// they all exist. Returns `None` unless the waiters ahead outnumber those keys by `factor`.
     pub(crate) fn nearby_blockers(&self, position: Position, factor: usize) -> Option<Vec<Position>> {
         let waiter = *self.waiters.range(..position).nth_back(NOTICE)?;
         let (mode, mut keys) = (waiter.mode(), Vec::new());

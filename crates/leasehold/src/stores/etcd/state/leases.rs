@@ -54,7 +54,8 @@ pub(crate) fn foreign_lease(id: i64) -> Arc<Lease> {
     Lease::foreign(id, Duration::ZERO, false)
 }
 
-/// A lease ID whose upper half comes from the claim's ID. It shows other processes that the lease is not shared.
+/// Returns a lease ID whose upper half comes from the claim's ID. Such an ID shows other processes that the
+/// lease is not shared.
 fn named_after(claim: ClaimId) -> i64 {
     (i64::from(prefix_of(claim)) << 32) | i64::from(prefix_of(clock::claim_id()))
 }
@@ -63,7 +64,7 @@ fn is_named_after(lease: i64, claim: ClaimId) -> bool {
     lease >> 32 == i64::from(prefix_of(claim))
 }
 
-/// The first 31 bits, because a lease ID must be positive.
+/// Returns the first 31 bits of a claim's ID. One bit is left out because a lease ID must be positive.
 fn prefix_of(claim: ClaimId) -> u32 {
     let [a, b, c, d, ..] = *claim.as_bytes();
     u32::from_be_bytes([a, b, c, d]) >> 1
@@ -101,7 +102,7 @@ impl Leases {
     /// Returns a seat on a dedicated lease, or on a shared one where it reserves `name`.
     ///
     /// # Round trips
-    /// None if a fresh shared lease is available, otherwise one.
+    /// The call takes no round trip if a fresh shared lease is available, and one otherwise.
     pub(crate) async fn take(
         &self,
         name: Option<&Name>,
@@ -145,7 +146,8 @@ impl Leases {
     async fn grant_dedicated(&self, request: LeaseGrantRequest, deadline: Instant) -> Result<Arc<Lease>> {
         let (sender, reply) = oneshot::channel();
         let (client, raft_term) = (self.client.clone(), self.raft_term.clone());
-        // Spawned so that the lease is revoked, not leaked, if the caller is cancelled.
+        // The request runs in its own task, so that the lease is revoked, not leaked, if the caller is
+        // cancelled.
         spawn_boxed(&self.client.runtime, async move {
             let granted = grant(&client, &raft_term, request, false, deadline).await;
             if let Err(Ok(lease)) = sender.send(granted) {
@@ -170,7 +172,8 @@ impl Leases {
         Ok(id)
     }
 
-    /// Called when the tombstone lease turns out to have been revoked.
+    /// Forgets the tombstone lease after it has turned out to be revoked, so that the next tombstone gets a
+    /// new lease.
     pub(crate) fn forget_tombstone_lease(&self) {
         *locked(&self.tombstone_lease) = None;
     }
@@ -198,8 +201,8 @@ impl Leases {
         }
     }
 
-    /// Revokes the leases that a claim's key has left for good, if no other claim can use them. That runs in the
-    /// background, and the returned future only waits for it.
+    /// Revokes the leases that a claim's key has left for good, if no other claim can use them. The
+    /// revocations run in the background, and the returned future only waits for them.
     pub(crate) fn revoke_left(
         &self,
         claim: ClaimId,
@@ -224,7 +227,8 @@ impl Leases {
         finished
     }
 
-    /// Whether keep-alives can no longer extend the lease, so that its keys must move. A foreign lease always is.
+    /// Whether keep-alives can no longer extend the lease, so that its keys must move. A foreign lease is
+    /// always retired.
     pub(crate) fn is_retired(&self, lease: &Lease) -> bool {
         !lease.is_open() || !lease.kind.was_granted_in(self.raft_term.get())
     }

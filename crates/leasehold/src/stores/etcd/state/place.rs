@@ -21,7 +21,8 @@ use crate::clock::Instant;
 /// The watch on the preceding key, and when to poll next.
 pub(crate) type Watching = (Arc<Watch>, Instant);
 
-/// `created` is the key's create revision. A watch or a subscription survives cancellation of the wait.
+/// The place of a claim's key in the queue. `created` is the key's create revision. A watch or a subscription
+/// survives cancellation of the wait.
 #[derive(Debug)]
 pub(crate) enum Place {
     /// No reply has shown the key.
@@ -76,7 +77,7 @@ impl Place {
         if let Self::Subscribed(subscription) = self { Some(subscription.clone()) } else { None }
     }
 
-    /// Keeps a watch that it already has.
+    /// Records the keys that an exclusive claim waits for. An existing watch is kept.
     pub(crate) fn wait_behind(&mut self, created: i64, ahead: Ahead) {
         debug_assert!(!matches!(self, Self::Subscribed(_)), "only an exclusive claim tracks the keys ahead");
         self.advance(Self::Behind { created, ahead, watching: self.watching() });

@@ -51,8 +51,8 @@ pub(crate) struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    /// The `keys` must include every older key that can conflict with the claims to be proved. A claim's own key must
-    /// have its value where it first appears.
+    /// Collects the keys of one reply. `keys` must include every older key that can conflict with the claims
+    /// to be proved. The first occurrence of a claim's own key in `keys` must include its value.
     pub(crate) fn new(keyspace: &'a Keyspace, name: &'a Name, keys: Vec<KeyValue>, revision: i64) -> Self {
         let queue = Arc::new(Queue::new(keyspace, name, &keys, revision));
         Self { keyspace, name, keys, queue }

@@ -16,7 +16,7 @@ const MAX_TRACKED: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) revision: i64,
-    /// Sorted.
+    /// The positions of the lock's keys, sorted oldest first.
     positions: Vec<Position>,
     /// How many of `positions` hold the lock.
     holders: usize,

@@ -21,8 +21,8 @@ impl LatestTerm {
         *locked(&self.0)
     }
 
-    /// Records the reply to a write that was sent after the term `before` had been seen. Returns that term if the
-    /// reply shows it too, because the write was then committed in it.
+    /// Records the reply to a write that was sent after the term `before` had been seen. Returns `before` if
+    /// the reply shows the same term, because the write was then committed in that term.
     pub(crate) fn record(&self, before: RaftTerm, header: Option<&Header>) -> Option<RaftTerm> {
         let after = header.map(|it| RaftTerm { cluster: it.cluster_id, number: it.raft_term })?;
         let mut latest = locked(&self.0);
@@ -46,10 +46,10 @@ mod tests {
             (term(0, 0), term(1, 5), false, term(1, 5)),
             (term(1, 5), term(1, 5), true, term(1, 5)),
             (term(1, 5), term(1, 6), false, term(1, 6)),
-            // Replies that were overtaken.
+            // The next two replies were overtaken by another reply.
             (term(1, 5), term(1, 5), true, term(1, 6)),
             (term(1, 5), term(1, 7), false, term(1, 7)),
-            // Rebuilt with the same ID, and with another.
+            // The cluster is rebuilt, first with the same ID and then with another.
             (term(1, 7), term(1, 2), false, term(1, 2)),
             (term(1, 2), term(9, 2), false, term(9, 2)),
         ] {

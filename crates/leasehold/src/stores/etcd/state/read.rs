@@ -15,7 +15,7 @@ use crate::stores::etcd::format::keys::{Position, claim_in, token};
 use crate::stores::etcd::format::messages::{KeyValue, RangeRequest, RequestOp};
 use crate::types::{Error, Held, Mode, Name, Result};
 
-/// Keys per page. A key can be up to a kilobyte long.
+/// The number of keys that are read per page. A key can be up to a kilobyte long.
 const PAGE_SIZE: i64 = 10_000;
 
 impl EtcdStore {
@@ -99,8 +99,8 @@ impl EtcdStore {
         self.queue_at(&entry.queue(&self.queues), revision, deadline).await
     }
 
-    /// Returns a snapshot taken at `revision` or later. Concurrent callers share one read. It is spawned
-    /// because the others wait for it even if this caller is no longer polled.
+    /// Returns a snapshot taken at `revision` or later. Concurrent callers share one read. The read runs in
+    /// its own task, because the other callers wait for it even if this caller is no longer polled.
     pub(crate) async fn queue_at(
         &self,
         cache: &Arc<QueueCache>,

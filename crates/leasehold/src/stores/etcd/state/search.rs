@@ -28,12 +28,14 @@ impl EtcdStore {
 
     /// Reads the proof for a claim that seems to hold the lock. Returns `None` if its key waits or is gone.
     ///
-    /// The read begins after this call does. Claims that are admitted together share it, because it searches the queue.
+    /// The read begins after this call does. Claims that are admitted together share one read, because each
+    /// read searches the queue.
     pub(crate) async fn prove(&self, entry: &Entry, own: Position, basis: &Basis) -> Result<Option<Proof>> {
         let store = self.this.upgrade().ok_or_else(runtime_shut_down)?;
         let (cache, (reply, proof)) = (entry.queue(&self.queues), oneshot::channel());
         locked(&cache.unproved).push(ProofRequest { own, ttl: basis.lease.ttl(), reply });
-        // Spawned because other claims wait for the read even if this caller is no longer polled.
+        // The read runs in its own task, because other claims wait for it even if this caller is no longer
+        // polled.
         spawn_boxed(&self.client.runtime, async move { store.prove_batch(&cache).await });
         proof.await.map_err(|_| runtime_shut_down())?
     }
