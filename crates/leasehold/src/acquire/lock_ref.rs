@@ -1,4 +1,4 @@
-//! What a guard has of its lock: the right to release it, or to pass it to a waiter of this process.
+//! A guard's reference to its lock, which releases the lock or passes it to a waiter of this process.
 //!
 //! Successive local holders share one [`HeldLock`]. The keeper renews the same claim throughout, so the lease is
 //! always monitored, and a renewal in flight during a hand-off completes as usual.

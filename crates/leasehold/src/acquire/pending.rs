@@ -1,9 +1,10 @@
-//! A claim that may exist in the store, and when it gets a new id.
+//! Tracks a claim that may exist in the store, and gives the claim a new id when necessary.
 //!
 //! **A claim keeps its id when it is merely sent again**, as after a lost reply or a wake-up. The store then
 //! recognises it: the claim finds its own grant, or keeps its place in the queue.
 //!
-//! **It gets a new id as soon as a release of the old one may have been sent**, by anybody. Otherwise:
+//! **A claim gets a new id as soon as a release of the old id may have been sent**, by anybody. Reusing the
+//! id would allow this race:
 //! 1. the release is delayed on its way;
 //! 2. the claim is sent again, and is granted;
 //! 3. the release arrives and frees the lock, which another claim takes: there are two holders.
@@ -15,7 +16,7 @@
 //! |---|---|---|
 //! | an error that [needs a new claim](Error::needs_new_claim) | the store knows of such a release | `resend` |
 //! | "busy", or a full queue | the store may have released some of its nodes | `waiting`, `after_releases` |
-//! | a rejection that the waiter outlasts | so may a store that rejects a claim, which it considers finished | `waiting` |
+//! | a rejection that the waiter outlasts | the store considers the claim finished, and may have released it | `waiting` |
 //! | a grant that is lost before the caller gets it | we release what some nodes may still have of it | `resend` |
 //! | a deadlock in which the claim holds one node of a ring and waits for another | we release that node | `queued` |
 
@@ -36,13 +37,13 @@ const RELEASE_ADVICE: &str = "the lock, if it was granted, is being released in 
 
 /// The store's reply to a claim. It passes through many futures, so its large and rare parts are boxed.
 pub(super) enum Answer {
-    /// With the time at which the request was sent.
+    /// The lock was granted. The second field is the time at which the request was sent.
     Granted(Grant, Now),
     Queued(Box<Ticket>),
     Busy(Box<Holder>),
 }
 
-/// Dropping it releases whatever the store may have of the claim.
+/// A claim during its acquisition. Dropping this value releases whatever the store may have of the claim.
 pub(super) struct PendingClaim<'a> {
     pub(super) keeper: &'a Keeper,
     claim: &'a mut Claim,
@@ -51,13 +52,13 @@ pub(super) struct PendingClaim<'a> {
     /// What the store may have under the current id.
     state: ClaimState,
     pub(super) order: ProgramOrder,
-    /// The ids that it has left to the keeper to release.
+    /// The claim's earlier ids, which were left to the keeper to release.
     former_ids: Vec<ClaimId>,
-    /// Set once the current id is queued, if the claim has an owner.
+    /// The deadlock detector, which is created once the current id is queued, if the claim has an owner.
     pub(super) detector: Option<DeadlockDetector>,
-    /// Whether it has waited in the store's queue, under any id.
+    /// Whether the claim has waited in the store's queue, under any id.
     pub(super) has_queued: bool,
-    /// When its latest answered request was sent.
+    /// When the claim's latest answered request was sent.
     pub(super) sent: Instant,
 }
 
@@ -83,7 +84,8 @@ impl<'a> PendingClaim<'a> {
     /// Sends one request, and returns its reply. The outer error means that the id may no longer be used.
     pub(super) async fn send_once(&mut self, deadline: Instant, is_repeated: bool) -> Result<Result<Answer>> {
         self.claim.time_left = deadline.since(self.keeper.clock().now());
-        // Recorded first. If the caller is cancelled during the request, `drop` must release what it may take.
+        // Record the request before sending it. If the caller is cancelled during the request, `drop` must
+        // release whatever the request may acquire.
         self.state.sending(self.claim)?;
         let (reply, sent) = self.order.send(self.keeper, self.claim, deadline, is_repeated).await;
         self.state.answered(&reply);
@@ -120,8 +122,9 @@ impl<'a> PendingClaim<'a> {
         Ok(())
     }
 
-    /// Leaves the queue, or returns the grant that has come first and when its lease began. The id must not be sent
-    /// again. Without a reply by `until`, or if this is cancelled, `drop` releases the claim.
+    /// Leaves the queue. If the claim was granted first, returns the grant and the start of its lease. The id
+    /// must not be sent again. If no reply arrives by `until`, or if this call is cancelled, `drop` releases
+    /// the claim.
     pub(super) async fn withdraw(&mut self, until: Instant) -> Result<Option<(Grant, Now)>> {
         let Some(held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else {
             return Ok(None);
@@ -135,7 +138,7 @@ impl<'a> PendingClaim<'a> {
                 self.state.forget();
             }
             // A server can accept connections and still be down, for example while it loads its data.
-            // A single broken connection shows nothing.
+            // A single broken connection does not prove an outage, so an unanswered request is ignored.
             Some(Err(error)) if error.kind() == ErrorKind::Unavailable && !error.is_unanswered() => {
                 return Err(self.qualify(error.for_new_claim()).after_waiting());
             }
@@ -159,14 +162,14 @@ impl<'a> PendingClaim<'a> {
         }
     }
 
-    /// Begins to look for a deadlock, `after` this long.
+    /// Starts the deadlock detector, which looks for a deadlock once the claim has waited for `after`.
     pub(super) fn detect_deadlocks(&mut self, owner: &Owner, after: Duration) {
         self.detector
             .get_or_insert_with(|| DeadlockDetector::new(self.keeper, owner, &self.former_ids, after));
     }
 
     /// Names the lock in `error`, and makes it `Unknown` if the claim may hold the lock. `Unavailable` promises
-    /// that nothing happened, but:
+    /// that nothing happened, which would be false in this case:
     /// 1. a request is granted, and its reply is lost;
     /// 2. the claim is sent again, and now the store is down.
     pub(super) fn qualify(&self, error: Error) -> Error {
@@ -183,7 +186,7 @@ impl<'a> PendingClaim<'a> {
         error.for_name(&self.claim.name)
     }
 
-    /// The error if the deadline passes before the store's first usable reply.
+    /// Returns the error to report if the deadline passes before the store's first usable reply.
     pub(super) fn unanswered(&self) -> Error {
         let store = self.keeper.store();
         let error = if self.state.is_clear() && !store.reachability(&self.claim.name).is_connected() {
@@ -194,7 +197,8 @@ impl<'a> PendingClaim<'a> {
         error.cut_short().for_name(&self.claim.name).on_store(&store.location())
     }
 
-    /// Fails if the store is known to be down, for a wait that has ended. Its holder may be long gone.
+    /// Fails if the store is known to be down. A wait that ends during an outage must not report "busy",
+    /// because the holder that it last saw may be long gone.
     pub(super) fn check_outage(&self) -> Result<()> {
         let outage = self.keeper.store().reachability(&self.claim.name).into_outage();
         outage.map_or(Ok(()), |error| Err(self.qualify(error).after_waiting()))

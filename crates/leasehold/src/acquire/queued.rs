@@ -29,14 +29,15 @@ impl Position {
 /// How a stay in the queue ends.
 pub(super) enum Exit {
     Granted(ReceivedGrant),
-    /// It is time to withdraw. On a distant store, the limit is still ahead.
+    /// The waiter must withdraw now. On a distant store it withdraws early, so `limit` is still in the
+    /// future.
     GiveUp {
         ticket: Box<Ticket>,
         limit: Instant,
     },
 }
 
-/// One stay in the queue. What it borrows lasts for the whole acquisition.
+/// One stay in the queue. The borrowed state lasts for the whole acquisition.
 pub(super) struct Queued<'a, 'claim> {
     pub(super) pending: &'a mut PendingClaim<'claim>,
     pub(super) options: &'a WaitOptions<'a>,
@@ -84,7 +85,8 @@ impl Queued<'_, '_> {
                 Ok(None) if clock.now().plus(lead()) < self.options.deadline => {}
                 Ok(None) if self.deadline.allows_last_attempt(clock) => return Ok(None),
                 Ok(None) => break self.options.deadline,
-                // A deadlock runs through the one node that this claim has of a changing ring. Give that up.
+                // The claim holds one node of a changing ring, and that hold is part of a deadlock. Replacing
+                // the id releases the node.
                 Err(error) if error.needs_new_claim() => {
                     self.pending.replace_id();
                     return Ok(None);
@@ -102,7 +104,8 @@ impl Queued<'_, '_> {
         }
     }
 
-    /// Returns `None` at `until`. The errors are those of the deadlock detector.
+    /// Waits until the store wakes the waiter, or returns `None` at `until`. All errors come from the
+    /// deadlock detector.
     async fn next_news(&mut self, ticket: &Ticket, until: Instant) -> Result<Option<Woken>> {
         let keeper = self.pending.keeper;
         let deadline = &mut *self.deadline;
@@ -116,7 +119,7 @@ impl Queued<'_, '_> {
         Ok(DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, woken).await?.flatten())
     }
 
-    /// Returns `None` if the claim must be sent again.
+    /// Accepts a grant from the queue. Returns `None` if the claim must be sent again instead.
     fn accept_hand_off(&mut self, grant: Grant, sent: Now) -> Option<Exit> {
         // The lease of a hand-off counts from the waiter's last request, however long ago that was. If half of it
         // has passed, there may be no time to renew it. Sending the claim again tells how much is really left.

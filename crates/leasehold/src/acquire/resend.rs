@@ -7,7 +7,7 @@ use crate::keeper::Keeper;
 use crate::store::lease::{DEFAULT_TTL, valid_until};
 use crate::types::{Claim, Error, ErrorKind, Grant, Held, Renewal, Result};
 
-/// How often a claim is sent in a row, at most.
+/// The maximum number of times that a claim is sent in a row.
 const MAX_TRIES: u32 = 3;
 
 /// Sends the claim until the store gives a usable reply.
@@ -30,7 +30,8 @@ pub(super) async fn until_usable(pending: &mut PendingClaim<'_>, deadline: Insta
                 }
             }
             Ok(answer) => return Ok(answer),
-            // Report this as an outage, so that the waiter pauses. Otherwise, on a changing ring:
+            // Report the error as an outage, so that the waiter pauses. Resending at once would cause this
+            // loop on a changing ring:
             // 1. the waiter is handed the old node, finds the new one down, and gives the old one up;
             // 2. under its new id it queues for the old node again, which is no error;
             // 3. the waiters pass that node around without a pause, and none ever sees the outage.
@@ -40,11 +41,12 @@ pub(super) async fn until_usable(pending: &mut PendingClaim<'_>, deadline: Insta
             Err(error) if error.needs_new_claim() => start_over(pending, error).await?,
             // The request may have been granted. Under the same id, the next one finds that grant.
             Err(error) if error.kind() == ErrorKind::Unknown => error.for_name(&pending.claim().name),
-            // A step before the claim itself, such as a read, has met a dead connection. The next is a new one.
+            // A step before the claim itself, such as a read, has failed on a dead connection. The next try
+            // uses a new connection.
             Err(error) if tries == 1 && error.is_transient() && error.is_unanswered() => error,
             Err(error) => return Err(pending.qualify(error)),
         };
-        // A store in its grace period refuses all claims until that ends.
+        // A store refuses all claims until its grace period ends, so resending at once would not help.
         if tries >= MAX_TRIES || error.grace_left().is_some() {
             return Err(error);
         }
@@ -82,10 +84,10 @@ async fn renew_first(keeper: &Keeper, claim: &Claim, grant: Grant, granted: Now)
 /// Takes a new id because of `error`, and returns what to report if that does not help.
 ///
 /// # Errors
-/// If the old id had to be released first, and that has failed.
+/// Fails if the old id had to be released first, and the release failed.
 async fn start_over(pending: &mut PendingClaim<'_>, error: Error) -> Result<Error> {
     host::reached(Branch::NewId);
-    // A claim that does not wait must see the old id released. Otherwise:
+    // A claim that does not queue must wait for the release of its old id, to prevent this race:
     // 1. the store still has a grant to the old id, which the keeper is about to release;
     // 2. the new id overtakes that release;
     // 3. the caller is told "busy", although nobody else wants the lock.

@@ -34,7 +34,7 @@ pub(crate) async fn acquire(
             Some(Ok(Answer::Granted(grant, sent))) => {
                 return Ok(WaitEnd::Granted(waiter.pending.accept(grant, sent)));
             }
-            // Boxed, because its future is three times the size of the others.
+            // The future of `wait_in_queue` is boxed, because it is three times the size of the others.
             Some(Ok(Answer::Queued(ticket))) => match Box::pin(waiter.wait_in_queue(*ticket)).await? {
                 Some(outcome) => return Ok(outcome),
                 None => continue,
@@ -56,9 +56,9 @@ pub(crate) async fn acquire(
 struct Waiter<'a> {
     options: &'a WaitOptions<'a>,
     deadline: Deadline,
-    /// Set if the latest attempt has ended in an error.
+    /// The current outage, if the latest attempt has ended in an error.
     outage: Option<Outage>,
-    /// Set from the first wait on.
+    /// The state of the retry policy, which is `None` until the first wait.
     policy: Option<Policy>,
     reported: Option<Position>,
     pending: PendingClaim<'a>,
@@ -86,7 +86,8 @@ impl<'a> Waiter<'a> {
             let reply = self.deadline.limit(clock, asking.as_mut()).await;
             match reply {
                 Some(reply) => reply,
-                // Finish the request. Otherwise, under overload:
+                // A claim that has queued finishes its request after the deadline. Giving up at once would
+                // cause this livelock under overload:
                 // 1. the turn comes to the first waiter, whose limit is about to pass;
                 // 2. it asks for the lock, gives up before the reply, and releases whatever it was granted;
                 // 3. the turn comes to the next waiter, which does the same.
@@ -106,7 +107,8 @@ impl<'a> Waiter<'a> {
         Some(reply)
     }
 
-    /// Returns `None` if the claim must be sent again.
+    /// Waits in the store's queue for a grant or the end of the wait. Returns `None` if the claim must be
+    /// sent again.
     async fn wait_in_queue(&mut self, ticket: Ticket) -> Result<Option<Outcome>> {
         let Self { options, deadline, policy, reported, pending, .. } = self;
         let Some(retry) = options.retry else { return Ok(Some(WaitEnd::behind(&ticket))) };
@@ -119,7 +121,8 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Withdraws now, but ends the wait before `limit` only with the lock. Returns `None` if the claim must be sent again.
+    /// Withdraws from the queue now, but does not end the wait before `limit` unless the lock was granted.
+    /// Returns `None` if the claim must be sent again.
     async fn give_up_in_queue(&mut self, ticket: &Ticket, limit: Instant) -> Result<Option<Outcome>> {
         let clock = self.pending.keeper.clock();
         let began = clock.now();
@@ -144,7 +147,8 @@ impl<'a> Waiter<'a> {
         Ok(Some(WaitEnd::behind(ticket)))
     }
 
-    /// Gives up the place in the queue, but takes a lock that was handed over meanwhile. Otherwise, under overload:
+    /// Gives up the place in the queue, but takes a lock that was handed over meanwhile. A plain release
+    /// would cause this livelock under overload:
     /// 1. the first waiter's limit passes, and it sends a release;
     /// 2. the store hands it the lock, and then that release passes the lock on;
     /// 3. the next waiter's limit has just passed too, so nobody ever uses the lock.
@@ -156,7 +160,7 @@ impl<'a> Waiter<'a> {
         let until = self.deadline.overtime(self.pending.keeper);
         let Some((grant, sent)) = self.pending.withdraw(until).await? else { return Ok(None) };
         if is_nearly_over(&self.pending, &grant, sent) {
-            // There is no time left to renew it first.
+            // The grant would need a renewal before use, and the wait has no time left for one.
             return Ok(None);
         }
         Ok(Some(self.pending.accept(grant, sent)))
@@ -192,7 +196,7 @@ impl<'a> Waiter<'a> {
         }
         let Some(delay) = policy.next_delay(pause, clock) else { return false };
         if holder.is_some() {
-            // The next attempt needs a new id. Otherwise:
+            // The next attempt needs a new id. Reusing the id would allow this race:
             // 1. a quorum gets two of five nodes, reports "busy", and releases the two;
             // 2. the next attempt gets three nodes, among them one whose release is delayed;
             // 3. that release arrives, and the holder no longer has a majority.
@@ -216,7 +220,7 @@ impl<'a> Waiter<'a> {
         self.pending.recall();
         match self.outage.take().map(Outage::into_error) {
             Some(error) if error.grace_left().is_some() => return Err(error.after_waiting()),
-            // A later attempt may be unanswered.
+            // An attempt after this error may be unanswered and hold the lock, so qualify the error again.
             Some(error) => return Err(self.pending.qualify(error).after_waiting()),
             None => self.pending.check_outage()?,
         }
@@ -224,7 +228,8 @@ impl<'a> Waiter<'a> {
         Ok(WaitEnd::Busy(holder))
     }
 
-    /// Ends a wait whose deadline has passed during an attempt. It is busy only if something has shown that.
+    /// Ends a wait whose deadline has passed during an attempt. The lock is reported as busy only if the
+    /// claim has already had to wait. In any other case, the missing reply is an error.
     fn give_up_unanswered(&mut self) -> Result<Outcome> {
         let busy = self.give_up(None)?;
         if self.has_waited() || self.pending.order.was_held_up() {

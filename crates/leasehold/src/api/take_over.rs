@@ -1,4 +1,4 @@
-//! Continuing a hold that another process has handed over.
+//! Continues a hold that another process has handed over.
 //!
 //! The hold is revoked in favour of a new claim, rather than renewed under the old one. The store does that
 //! atomically, so a handle that a message queue delivers twice still makes only one holder.
@@ -38,10 +38,10 @@ impl Mutex {
     /// `Unsupported` while the name migrates between the nodes of a changing ring.
     ///
     /// # Cancel safety
-    /// As after a store error.
+    /// If the call is cancelled, either the handle still works or the lock is released.
     ///
     /// # Round trips
-    /// Four; more on etcd, Consul and a quorum.
+    /// A takeover needs four round trips, and more on etcd, Consul and a quorum.
     pub fn take_over(&self, handle: &Handle) -> impl Future<Output = Result<Guard>> + Send + use<> {
         let (mutex, old) = (self.clone(), handle.held());
         async move {
@@ -90,7 +90,7 @@ impl Mutex {
         if replicas.is_some() {
             return Err(Error::invalid("taking a lock over cannot wait for replicas"));
         }
-        // This also connects a lazy store, whose range of TTLs is unknown until then.
+        // Reading the hold also connects a lazy store, whose range of TTLs is unknown until it is connected.
         if breaking::hold_of(&**store, &old.name, old.id).await?.is_none() && is_lost(&**store, old).await? {
             return Ok(None);
         }
@@ -116,7 +116,8 @@ impl Mutex {
     }
 }
 
-/// Asks by a renewal that extends nothing. Unlike a read, that is refused by a replica, which may lag.
+/// Returns whether the hold `old` is lost, by sending a renewal that extends nothing. A lagging replica could
+/// answer a read with stale data, but it refuses a renewal.
 async fn is_lost(store: &dyn Store, old: &Held) -> Result<bool> {
     let reply = store.renew(std::slice::from_ref(old)).await.pop();
     Ok(reply.ok_or_else(|| Error::unknown("the store did not reply"))?? == Renewal::Lost)
@@ -134,7 +135,8 @@ async fn confirm(store: &dyn Store, claim: &Claim) -> Result<Option<Grant>> {
     })
 }
 
-/// Once the handle is void, waiting for the end of a grace would only find it lost.
+/// Turns a grace period error into `Unknown`, so that the takeover is not retried. The revocation has made
+/// the handle void, so a retry after the grace period would only find it lost.
 fn after_revocation(error: Error) -> Error {
     if error.grace_left().is_none() {
         return error;

@@ -22,7 +22,7 @@ pub(crate) struct HeldLock {
     changed: Notify,
 }
 
-/// All that changes while a lock is kept.
+/// The mutable state of a held lock.
 #[derive(Debug)]
 pub(crate) struct Upkeep {
     pub(crate) lease: Lease,
@@ -41,9 +41,9 @@ pub(crate) struct Upkeep {
     pub(crate) replicas: Option<u32>,
     /// Why the latest renewal failed, if it did.
     pub(crate) renewal_error: Option<Error>,
-    /// Incremented for each change that `changed` signals.
+    /// A counter that is incremented for each change that `changed` signals.
     pub(super) version: u64,
-    /// Set if a recorder or subscriber is installed.
+    /// The current hold's telemetry, if a recorder or subscriber is installed.
     telemetry: Option<Arc<HoldTelemetry>>,
     /// A loss is reported once, by the first code that notices it.
     is_loss_reported: bool,
@@ -74,7 +74,7 @@ impl Upkeep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Held,
-    /// Being released or left to expire. The keeper schedules no more renewals.
+    /// The lock is being released or left to expire. The keeper schedules no more renewals.
     Stopped,
 }
 
@@ -206,20 +206,21 @@ impl HeldLock {
         }
     }
 
-    /// Until when a release that finds the lock gone has discovered a loss. `None` if one has been reported.
+    /// Returns the end of the lease, or `None` if a loss has already been reported. A release that finds the
+    /// lock gone before that time has discovered a loss.
     pub(crate) fn trusted_until(&self) -> Option<Instant> {
         let state = self.state();
         (!state.is_loss_reported).then(|| state.lease.valid_until())
     }
 
-    /// Ends the right to reclaim. It must precede the release.
+    /// Ends the right to reclaim the lock. Call this method before sending the release.
     pub(crate) fn end_tenure(&self) {
         if let Some(tenure) = self.held.tenure_in(Stage::Held) {
             tenure.enter(if self.status() == Status::Lost { Stage::Unheld } else { Stage::Finished });
         }
     }
 
-    /// Do not call it with a mutex locked: a subscriber may use the guard.
+    /// Reports the loss to the observer. No mutex may be locked, because a subscriber may use the guard.
     pub(crate) fn report_loss(&self, observer: &Observer, loss: Loss) {
         self.report(observer, |reporter, telemetry| {
             if let Some(telemetry) = telemetry {
@@ -245,7 +246,8 @@ impl HeldLock {
         let mut state = self.state();
         let before = state.telemetry.replace(telemetry.clone());
         let is_lost = state.is_loss_reported;
-        // Drop the old one outside the mutex: closing its span calls the subscriber, which may use the guard.
+        // Drop the old telemetry outside the mutex: closing its span calls the subscriber, which may use the
+        // guard.
         drop(state);
         drop(before);
         if is_lost {
@@ -284,7 +286,8 @@ impl HeldLock {
         (next, RenewalReport { margin: should_report.then_some(margin), loss })
     }
 
-    /// Call it last, with no mutex locked: a subscriber may use the guard, or panic.
+    /// Reports the result of a renewal to the observer. Call this method last, with no mutex locked, because
+    /// a subscriber may use the guard, or panic.
     pub(crate) fn report_renewal(
         &self,
         observer: &Observer,

@@ -1,4 +1,4 @@
-//! Lease arithmetic. Pure, so that every case can be tested without a clock or a store.
+//! Lease arithmetic. The functions are pure, so that every case can be tested without a clock or a store.
 //!
 //! A lease counts from *before* the request was sent, only a reply extends it, and a loss is final. Counting
 //! from the send time and warning before expiry come from the DynamoDB lock client (2017), the drift
@@ -22,7 +22,7 @@ pub const DEFAULT_TTL: Duration = Duration::from_secs(30);
 /// A local hand-off requires more than a third of the lease to be left.
 const HAND_OFF_DIVISOR: u32 = 3;
 
-// Fewer would leave no room to retry a renewal inside the lease.
+// Fewer than three renewals per TTL would leave no room to retry a renewal inside the lease.
 const _: () = assert!(RENEWALS_PER_TTL >= 3);
 
 /// The end of the trusted part of a lease of `ttl`, granted for a request sent at `sent_at`.
@@ -30,7 +30,7 @@ pub(crate) fn valid_until(sent_at: Instant, ttl: Duration) -> Instant {
     sent_at.plus(ttl.saturating_sub(drift(ttl)))
 }
 
-/// The timeout of a request about a lease of `ttl`: at most a third of that, which leaves time for another.
+/// Caps the timeout of a request at a third of the lease's `ttl`, which leaves time for another request.
 pub(crate) fn capped_timeout(timeout: Duration, ttl: Duration) -> Duration {
     timeout.min(ttl / 3)
 }
@@ -62,7 +62,7 @@ pub enum Status {
     Held,
     /// The lease has not expired, but the last renewal failed or the machine seems to have been paused.
     Unsure,
-    /// The lock is lost. This is final.
+    /// The lock is lost. A loss is final.
     Lost,
 }
 
@@ -136,9 +136,10 @@ impl Margin {
 pub(crate) struct Lease {
     /// The TTL that renewals request.
     ttl: Duration,
-    /// The default TTL, if `ttl` was cut to a grace period. That is right only while the lease is renewed.
+    /// The default TTL, if `ttl` was cut to the length of a grace period. The shorter TTL is appropriate only
+    /// while the lease is renewed.
     pub(crate) uncut_ttl: Option<Duration>,
-    /// The lesser of the requested and the granted TTL. Determines the renewal interval.
+    /// The lesser of the requested and the granted TTL, which determines the renewal interval.
     effective_ttl: Duration,
     renewing: bool,
     /// Whether an unrenewed lease still needs one extension to its full TTL.
@@ -185,7 +186,7 @@ impl Lease {
         self.valid_until
     }
 
-    /// How long the holder may rely on the lock.
+    /// Returns the time until which the holder may rely on the lock.
     pub(crate) fn promised_until(&self) -> Instant {
         self.valid_until.min(self.may_end_at)
     }
@@ -290,7 +291,7 @@ impl Lease {
         self.bounded(now, (self.renewing || self.needs_top_up).then_some(self.ttl)?)
     }
 
-    /// `wanted`, capped by the maximum hold. `None` if no useful time is left.
+    /// Returns `wanted`, capped by the maximum hold, or `None` if no useful time is left.
     pub(crate) fn bounded(&self, now: Instant, wanted: Duration) -> Option<Duration> {
         if self.max_until == Instant::FAR {
             return Some(wanted);
@@ -319,7 +320,8 @@ impl Lease {
         Next::At(if can_extend { slot.min(now.plus(self.valid_until.since(now) / 3)) } else { slot })
     }
 
-    /// Applies the reply to a renewal sent at `sent`, and schedules the next. Without one, the lease is not extended.
+    /// Applies the reply to a renewal sent at `sent`, and schedules the next renewal. If `reply` is `None`,
+    /// the lease is not extended.
     pub(crate) fn after_renewal(
         &mut self,
         sent: Now,

@@ -131,8 +131,8 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         self.woken(ticket).await
     }
 
-    /// Records for about 30 s that `owner` waits here. Needed if the queue alone cannot answer
-    /// [`Query::Waits`].
+    /// Records for about 30 s that `owner` waits for the ticket's lock. A store must implement this method if
+    /// the queue alone cannot answer [`Query::Waits`].
     ///
     /// # Errors
     /// See [`acquire`](Self::acquire).
@@ -141,18 +141,20 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// What is known about the server that has `name`. No I/O. The default never reports an outage, so callers learn of
-    /// one only from their own requests. A wrapper should forward both this and [`reconnect`](Self::reconnect).
+    /// Returns what is known about the server that has `name`, without I/O. The default never reports an
+    /// outage, so callers learn of one only from their own requests. A wrapper should forward both this
+    /// method and [`reconnect`](Self::reconnect).
     fn reachability(&self, name: &Name) -> Reachability {
         let _ = name;
         Reachability::Connected
     }
 
     /// Connects to the server that has `name`, and changes no lock. Unless the store is
-    /// [`Connected`](Reachability::Connected), this precedes a claim, which needs no release if it ends here.
+    /// [`Connected`](Reachability::Connected), this method is called before a claim is sent. An acquisition
+    /// that ends during this call therefore needs no release.
     ///
     /// # Errors
-    /// Those of connecting.
+    /// Fails if the store cannot connect to the server.
     async fn reconnect(&self, name: &Name) -> Result<()> {
         let _ = name;
         Ok(())
@@ -186,7 +188,7 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// `Unsupported` if the store cannot wait for replicas, and `Lost` if the claim does not hold the lock.
-    /// Otherwise see [`acquire`](Self::acquire).
+    /// For other errors, see [`acquire`](Self::acquire).
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
         let _ = (held, replication);
         let unsupported = Error::new(ErrorKind::Unsupported, "this store has no replicas to wait for");
@@ -194,13 +196,13 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     }
 
     /// Releases the lock to the next waiter if this claim holds it, and removes the claim from the queue if
-    /// it may be there ([`Held::waiting`]). One round trip.
+    /// it may be there ([`Held::waiting`]). The call takes one round trip.
     ///
     /// # Errors
     /// See [`acquire`](Self::acquire). Not holding the lock is not an error.
     async fn release(&self, held: &Held) -> Result<Released>;
 
-    /// Removes a waiter from the queue, unless it has been handed the lock. One round trip.
+    /// Removes a waiter from the queue, unless it has been handed the lock. The call takes one round trip.
     ///
     /// Under overload, the first waiter is always about to give up, so a hand-off often crosses this request. A
     /// [`release`](Self::release) would pass the lock to the next waiter, which is leaving too, and nobody would use it.
@@ -215,8 +217,9 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         self.release(held).await.map(|_| Withdrawal::Left)
     }
 
-    /// Takes the lock from `held` if that grant still holds it, so that its next renewal returns `Lost`. One
-    /// to three round trips. If `held` has no token, as when a job replaces a note, its claim id alone must match.
+    /// Takes the lock from `held` if that grant still holds it, so that its next renewal returns `Lost`. The
+    /// call takes one to three round trips. If `held` has no token, as when a job replaces a note, its claim
+    /// id alone must match.
     ///
     /// `by` then holds the lock for its TTL, which gives the previous holder time to notice. Releasing `by`
     /// hands the lock to the next waiter, with a larger token than the revoked one. A retry with the same
@@ -224,8 +227,8 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     /// listed with a token that is at least the revoked one, and can be renewed under it.
     ///
     /// # Errors
-    /// `Unsupported` if the store cannot revoke. Otherwise see [`acquire`](Self::acquire); after `Unknown`,
-    /// retry or inspect the lock. A free lock is not an error.
+    /// `Unsupported` if the store cannot revoke. For other errors, see [`acquire`](Self::acquire); after
+    /// `Unknown`, retry or inspect the lock. A free lock is not an error.
     async fn revoke(&self, held: &Held, by: &Claim) -> Result<Revoked> {
         let _ = by;
         let unsupported = Error::new(ErrorKind::Unsupported, "this store cannot take a lock from its holder");
@@ -242,7 +245,7 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         Ok(held.token)
     }
 
-    /// The claim id that [`inspect`](Self::inspect) reports for `held`. No I/O.
+    /// Returns the claim id that [`inspect`](Self::inspect) reports for `held`, without I/O.
     fn shown_id(&self, held: &Held) -> ClaimId {
         held.id
     }
@@ -257,7 +260,7 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     /// spuriously. An event between two calls is reported by the second. By default it never resolves.
     ///
     /// # Cancel safety
-    /// Safe.
+    /// This method is cancel safe.
     async fn revalidation_needed(&self) {
         self.disturbed().await;
     }
@@ -276,7 +279,7 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
         None
     }
 
-    /// False while a lazy store is not connected, and so does not know the server's guarantees.
+    /// Returns false while a lazy store is not connected, and so does not know the server's guarantees.
     #[doc(hidden)]
     fn is_connected(&self) -> bool {
         true
@@ -365,7 +368,7 @@ pub(crate) fn drift(ttl: Duration) -> Duration {
     (ttl / DRIFT_DIVISOR).saturating_add(MIN_DRIFT)
 }
 
-/// Checks that the store supports a TTL. No I/O.
+/// Checks, without I/O, that the store supports a TTL.
 ///
 /// # Errors
 /// `Invalid`, stating the supported range.
@@ -392,7 +395,7 @@ pub(crate) fn check_ttl_of(
     if is_exempt { Ok(()) } else { check_ttl(guarantees, ttl) }
 }
 
-/// Checks that a claim of this mode can ever be granted. No I/O.
+/// Checks, without I/O, that a claim of this mode can ever be granted.
 ///
 /// # Errors
 /// `Invalid` unless `1 <= count <= of <= MAX_PERMITS`.
@@ -433,7 +436,7 @@ mod tests {
 
     #[test]
     fn silent_waiter_is_dropped_within_its_ttl() {
-        // This ensures that a paused process gets at most one hand-off.
+        // Dropping a silent waiter within its TTL ensures that a paused process gets at most one hand-off.
         for millis in 10..20_000 {
             let ttl = Duration::from_millis(millis);
             assert!(alive_for(ttl) < ttl, "{millis} ms");

@@ -1,4 +1,5 @@
-//! A job's card: the note in which each run or declaration leaves its schedule. Releases 1 to 4 neither read nor erase it.
+//! A job's card: the note in which each run or declaration leaves its schedule. Versions 0.1.0 to 0.1.2
+//! neither read nor erase the card.
 
 use std::time::{Duration, SystemTime};
 

@@ -18,10 +18,11 @@ const STOPPED: &str = "stopped";
 const SLOT: &str = "slot";
 const TOKEN: &str = "token";
 const CODE: &str = "code";
-/// Releases 1 to 3 take this for the start, and count the run for its period.
+/// Versions 0.1.0 and 0.1.1 read this field as the start of the run, and count the run for the period that
+/// contains this time.
 const DATED: &str = "started-ms";
 const ENDED: &str = "ended-ms";
-// Releases 1 to 3 neither read nor write the next three.
+// Versions 0.1.0 and 0.1.1 neither read nor write the next three fields.
 const STARTED: &str = "began-ms";
 const CALLED: &str = "called-ms";
 const COUNTS_FOR: &str = "counts-for-ms";
@@ -96,8 +97,9 @@ pub(crate) fn of_stop(target: &Target, token: FencingToken, ran: Range<SystemTim
     record
 }
 
-/// Releases 1 to 4 retry a stopped run like any failure. Without a code they skip it and exit 0, which a slot's
-/// caller would take for success. Without an end they keep it out of their history and metrics.
+/// Removes the exit code and the end time from the record of a stopped run. Versions 0.1.0 to 0.1.2 retry a
+/// stopped run like any failure. If the record has no code, they skip the run and exit 0, which a slot's
+/// caller would take for success. If it has no end time, they keep the run out of their history and metrics.
 pub(crate) fn hide_result(stop: &mut Record) {
     stop.metadata.retain(|key, _| key != CODE && key != ENDED);
 }

@@ -117,7 +117,8 @@ impl PeriodCall {
             (Some(other), _) => {
                 !self.window.is_zero() && self.at.max(other) <= self.at.min(other) + self.window
             }
-            // Releases 1 to 3 record only the start. One just before the boundary may be a late takeover.
+            // Versions 0.1.0 and 0.1.1 record only the start of a run. A start just before the boundary may
+            // be a late takeover.
             (None, Some(started)) => {
                 (self.period.start..=self.now + self.window).contains(&started)
                     && started + self.window >= self.at

@@ -35,11 +35,12 @@ impl Reclaim {
 pub(crate) trait Reclaimer: Sync {
     fn ledger(&self) -> &Ledger;
 
-    /// The rest of the grace. Zero if none is running, and without I/O if the option is off. It starts one
-    /// that is due, unless the client only looks.
+    /// Returns the rest of the grace period, or zero if none is running. The call does no I/O if the `grace`
+    /// option is off. It starts a grace period that is due, unless the client only inspects the store.
     async fn grace_left(&self) -> Result<Duration>;
 
-    /// Returns the rest of the grace, or `None` if there is none or the server refuses this hold.
+    /// Sends the reclaim. Returns the rest of the grace period, or `None` if none is running or the server
+    /// refuses this hold.
     async fn send(&self, reclaim: &Reclaim) -> Result<Option<Duration>>;
 }
 
@@ -62,8 +63,8 @@ async fn reclaim(store: &dyn Reclaimer, held: &Held, tenure: &Tenure) -> Result<
         // Nothing can confirm this lease, but it ends before the grace does.
         return store.send(&reclaim).await?.map_or(Ok(Renewal::Lost), |left| Err(Error::in_grace(left)));
     };
-    // Like an acquire, it can create a hold. A release that begins from here on leaves a tombstone, and an earlier
-    // one has ended the tenure.
+    // A reclaim can create a hold, so the ledger treats it as an acquire. A release that begins from here on
+    // leaves a tombstone, and an earlier release has ended the tenure.
     let Ok(call) = store.ledger().acquire(&reclaim.claim).await else { return Ok(Renewal::Lost) };
     tenure.record_request();
     let reply = if tenure.is(Stage::Held) { store.send(&reclaim).await } else { Ok(None) };
@@ -77,7 +78,8 @@ async fn reclaim(store: &dyn Reclaimer, held: &Held, tenure: &Tenure) -> Result<
             tenure.record_reclaim();
             Ok(Renewal::Renewed(ttl))
         }
-        // A server that rejects the reclaim for good may not keep this grace either.
+        // Only a temporary error is passed on. A server that rejects the reclaim permanently may not enforce
+        // this grace period either, so the lock then counts as lost.
         Err(error) if !error.needs_new_claim() && (error.is_transient() || error.has_passing_cause()) => {
             Err(error)
         }
@@ -85,7 +87,8 @@ async fn reclaim(store: &dyn Reclaimer, held: &Held, tenure: &Tenure) -> Result<
     }
 }
 
-/// Corrects the reply to a guard that has finished before it could reclaim its lock: the grace has protected it.
+/// Corrects the reply to a release, if the guard finished before it could reclaim its lock. The grace period
+/// has protected such a hold, so the reply becomes `Released`.
 pub(crate) async fn after_release(store: &dyn Reclaimer, held: &Held, reply: Released) -> Result<Released> {
     let tenure = held.tenure_in(Stage::Finished).filter(|_| reply != Released::Released);
     let Some(question) = tenure.and_then(|tenure| Reclaim::of(held, tenure, Duration::ZERO)) else {
@@ -101,7 +104,8 @@ pub(crate) async fn after_release(store: &dyn Reclaimer, held: &Held, reply: Rel
     }
 }
 
-/// Marks a lock that seems free, while its holder may yet reclaim it.
+/// Adds the rest of the grace period to the view of a lock that seems free, because a holder may yet reclaim
+/// the lock.
 pub(crate) async fn after_inspect(
     store: &dyn Reclaimer,
     query: &Query,

@@ -1,4 +1,4 @@
-//! What a client knows about one claim at one store. No I/O.
+//! Tracks what a client knows about one claim at one store. This module does no I/O.
 
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Released, Result, Withdrawal,
@@ -9,26 +9,26 @@ use crate::types::{
 pub(crate) enum Standing {
     #[default]
     Absent,
-    /// Queued on this session. It may have been granted since.
+    /// The claim was queued on this session, and may have been granted since.
     Queued(u64),
-    /// Granted with this token, on this session. It may have expired since.
+    /// The claim was granted with this token, on this session. The grant may have expired since.
     Granted(FencingToken, u64),
-    /// Its grant is gone. A store with several nodes may still have a part of it.
+    /// The claim's grant is gone. A store with several nodes may still have a part of the grant.
     Lost,
 }
 
-/// The requests to acquire, of which one at a time is in flight.
+/// The state of a claim's acquire requests. At most one request is in flight at a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Requests {
     #[default]
     Answered,
     InFlight,
-    /// One went unanswered, and may still arrive.
+    /// A request went unanswered, and may still reach the store.
     Doubtful,
     InFlightAndDoubtful,
 }
 
-/// How close the claim has ever come to the queue.
+/// Whether the claim has ever asked to join the queue, or has been queued.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Exposure {
     #[default]
@@ -42,7 +42,7 @@ enum Exposure {
 enum Validity {
     #[default]
     Usable,
-    /// A release leaves a tombstone for it.
+    /// A release leaves a tombstone for the id, so the store rejects it.
     Withdrawn,
     /// A release that its caller has not seen answered may still arrive, and would undo a new grant.
     Spent,
@@ -55,7 +55,7 @@ pub(crate) struct ClaimState {
     requests: Requests,
     exposure: Exposure,
     validity: Validity,
-    /// The releases in flight.
+    /// The number of releases in flight.
     releases: u32,
 }
 
@@ -83,7 +83,7 @@ impl ClaimState {
         matches!(self.requests, Requests::Doubtful | Requests::InFlightAndDoubtful)
     }
 
-    /// Whether the store is known to have queued it at some time.
+    /// Whether the store is known to have queued the claim at some time.
     pub(crate) fn has_queued(&self) -> bool {
         self.exposure == Exposure::Queued
     }
@@ -97,17 +97,18 @@ impl ClaimState {
         self.validity == Validity::Usable && self.releases == 0
     }
 
-    /// Whether the store has nothing of it, now or later, so that it needs no release.
+    /// Whether the claim needs no release, because the store has nothing of it and no acquire can still
+    /// arrive.
     pub(crate) fn is_clear(&self) -> bool {
         self.standing == Standing::Absent && !self.is_suspect()
     }
 
-    /// Whether it is as good as a new claim.
+    /// Whether the claim is both clear and live, like one that has never been sent.
     pub(crate) fn is_blank(&self) -> bool {
         self.is_clear() && self.is_live()
     }
 
-    /// Fails with an error that [needs a new claim](Error::needs_new_claim) unless it is live.
+    /// Fails with an error that [needs a new claim](Error::needs_new_claim) unless the claim is live.
     pub(crate) fn check_live(&self) -> Result<()> {
         match self.validity {
             _ if self.is_live() => Ok(()),
@@ -185,7 +186,7 @@ impl ClaimState {
         self.validity = Validity::Spent;
     }
 
-    /// `held` with this store's token and session, to renew the grant.
+    /// Returns `held` with this store's token and session for a renewal, or `None` if the claim has no grant.
     pub(crate) fn to_renew(self, held: &Held) -> Option<Held> {
         let Standing::Granted(token, session) = self.standing else { return None };
         Some(Held { token: Some(token), session, ..held.clone() })
@@ -213,7 +214,8 @@ impl ClaimState {
         held.waiting |= may_arrive || matches!(self.standing, Standing::Queued(_));
     }
 
-    /// Records that a release is about to be sent, which `has_tombstone` if it is suspect.
+    /// Records that a release is about to be sent. `has_tombstone` is true for the release of a suspect
+    /// claim.
     pub(crate) fn release(&mut self, has_tombstone: bool) {
         self.releases += 1;
         if has_tombstone {
@@ -221,7 +223,7 @@ impl ClaimState {
         }
     }
 
-    /// Records the end of a release. It has no reply if it was cancelled.
+    /// Records the end of a release. `reply` is `None` if the release was cancelled.
     pub(crate) fn released(&mut self, reply: Option<&Result<Released>>) {
         self.releases -= 1;
         match reply {
@@ -248,8 +250,8 @@ impl ClaimState {
         Ok(reply)
     }
 
-    /// Records the end of a release that the store made on its own. It leaves no tombstone, so the caller's
-    /// release must still cover everything.
+    /// Records the end of a release that the store made on its own. Such a release leaves no tombstone, so
+    /// the caller's release must still cover everything.
     pub(crate) fn reaped(&mut self, is_answered: bool) {
         self.releases -= 1;
         if !is_answered {

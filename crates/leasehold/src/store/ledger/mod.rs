@@ -47,7 +47,8 @@ impl Ledger {
     /// Begins an acquire, once any earlier one for the claim has ended or been dropped.
     ///
     /// # Errors
-    /// One that [needs a new claim](crate::Error::needs_new_claim), if a release could undo a grant.
+    /// Fails with an error that [needs a new claim](crate::Error::needs_new_claim) if a release could undo a
+    /// grant.
     pub(crate) fn acquire<'a>(&'a self, claim: &'a Claim) -> impl Future<Output = Result<Acquiring<'a>>> {
         poll_fn(move |cx| {
             let mut book = self.book();
@@ -90,7 +91,8 @@ impl Ledger {
         Some(Withdrawing { ledger: self, id: held.id })
     }
 
-    /// Refuses a repeated withdrawal, for a store that cannot repeat the grant. It must not fall back to a release.
+    /// Refuses a repeated withdrawal of a granted claim, for a store that cannot repeat the grant. The store
+    /// must not fall back to a release, which would end the hold.
     pub(crate) fn check_not_granted(&self, id: ClaimId) -> Result<()> {
         match self.state(id).standing() {
             Standing::Granted(..) => {
@@ -123,7 +125,7 @@ impl Ledger {
 /// Releases that a store makes on its own.
 #[allow(dead_code, reason = "only some stores make any")]
 impl Ledger {
-    /// What is known about a claim.
+    /// Returns what is known about a claim.
     pub(crate) fn state(&self, id: ClaimId) -> ClaimState {
         self.book().table.get(id).copied().unwrap_or_default()
     }
@@ -141,8 +143,8 @@ impl Ledger {
 
     /// Decides whether to release a grant that no waiter wants. If so, call [`reaped`](Self::reaped) afterwards.
     ///
-    /// A message about a claim proves nothing if the claim is live, unless it `is_abandoned` and has never been
-    /// given a grant.
+    /// A message about a live claim does not prove that its grant is unwanted. A live claim is therefore
+    /// released only if it `is_abandoned` and has never been given a grant.
     pub(crate) fn reap(&self, id: ClaimId, is_abandoned: bool) -> bool {
         self.book().table.reap(id, is_abandoned)
     }
@@ -190,7 +192,7 @@ impl Drop for Acquiring<'_> {
 #[must_use]
 pub(crate) struct Releasing<'a> {
     ledger: &'a Ledger,
-    /// What to send.
+    /// The release to send to the store.
     pub(crate) held: Held,
     /// Whether an earlier release of the claim has no answer.
     #[allow(dead_code, reason = "only some stores need it")]

@@ -1,4 +1,5 @@
-//! The claims of one client that are worth remembering. No I/O: the time is an argument.
+//! Stores the claims of one client that are worth remembering. This module does no I/O, and takes the time as
+//! an argument.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::types::ClaimId;
 
 /// How long a claim is remembered beyond its TTL.
 const RETENTION: Duration = Duration::from_secs(60);
-/// The same while a request or a message about it may arrive. Tombstones last as long.
+/// How long a claim is remembered beyond its TTL if a request or a message about it may still arrive.
+/// Tombstones last equally long.
 const LONG_RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
@@ -29,7 +31,7 @@ impl Table {
         self.entries.get(&id).map(|entry| &entry.state)
     }
 
-    /// The state of a claim, to begin a call. A claim is kept while a call is in flight.
+    /// Returns the state of a claim at the start of a call. A claim is kept while a call is in flight.
     pub(super) fn begin(&mut self, id: ClaimId) -> &mut ClaimState {
         let new = Entry { state: ClaimState::default(), until: Instant::since_boot(Duration::ZERO) };
         &mut self.entries.entry(id).or_insert(new).state

@@ -12,7 +12,7 @@ use crate::types::{Binding, ClaimId, FencingToken, Held, InvalidName, Mode, Name
 const PLAIN: &str = "lh1";
 /// The format after a local hand-off, with the guard's token and the claim's.
 const HANDED_OFF: &str = "lh2";
-/// The format for a suspect claim, whose release must leave a tombstone. Has both tokens.
+/// The format for a suspect claim, whose release must leave a tombstone. This format has both tokens.
 const SUSPECT: &str = "lh3";
 
 /// A held lock in a text form that another process can use. Created by
@@ -39,7 +39,7 @@ pub struct Handle {
     id: ClaimId,
     mode: Mode,
     token: FencingToken,
-    /// The token known to the store. Less than `token` after a local hand-off.
+    /// The token known to the store, which is less than `token` after a local hand-off.
     claimed: FencingToken,
     /// Whether a request for the claim may still be in flight.
     is_suspect: bool,
@@ -63,12 +63,12 @@ impl Handle {
         Self { is_suspect, ..self }
     }
 
-    /// The lock.
+    /// Returns the name of the lock.
     pub fn name(&self) -> &Name {
         &self.name
     }
 
-    /// The claim that holds it.
+    /// Returns the id of the claim that holds the lock.
     pub fn claim_id(&self) -> ClaimId {
         self.id
     }

@@ -1,5 +1,5 @@
-//! The server's rules for a grace period, as pure functions. Redis and PostgreSQL have them in Lua and SQL, which
-//! tests compare with these.
+//! The server's rules for a grace period, as pure functions. Redis and PostgreSQL implement the rules in Lua
+//! and SQL, and tests compare those implementations with this module.
 
 use std::mem::discriminant;
 use std::time::Duration;
@@ -10,17 +10,19 @@ use crate::types::Mode;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
 pub struct Period<I> {
-    /// Changes whenever the server may have forgotten a hold.
+    /// A value that changes whenever the server may have forgotten a hold.
     pub incarnation: I,
-    /// The longest that a client has declared during any grace that the server knows of.
+    /// The greatest length that a client has declared during any grace period that the server knows of.
     pub length: Duration,
-    /// The end since the Unix epoch, until a call finds it past. A clock that goes back then starts no grace.
+    /// The end of the grace period since the Unix epoch, or `None` once a call has found that it is over. A
+    /// clock that goes back afterwards therefore cannot restart the grace period.
     pub ends: Option<Duration>,
 }
 
 impl<I: PartialEq> Period<I> {
-    /// The record after a call at `now` by a client that has `declared` a length. The first call of an incarnation
-    /// starts a grace, and one with a greater length prolongs it, until a call has found it past.
+    /// Returns the record after a call at `now` by a client that has `declared` a length. The first call of
+    /// an incarnation starts a grace period. A call with a greater length prolongs the period, unless an
+    /// earlier call has found that it is over.
     pub fn at(stored: Option<Self>, incarnation: I, declared: Duration, now: Duration) -> Self {
         let length = stored.as_ref().map_or(declared, |stored| stored.length.max(declared));
         let Some(stored) = stored.filter(|stored| stored.incarnation == incarnation) else {
@@ -31,7 +33,8 @@ impl<I: PartialEq> Period<I> {
         Self { incarnation, length, ends: (ends > now).then_some(ends) }
     }
 
-    /// For this long nothing is granted, handed off or revoked, and holds can be reclaimed.
+    /// Returns the rest of the grace period, during which nothing is granted, handed off or revoked, and
+    /// holds can be reclaimed.
     pub fn left(&self, now: Duration) -> Duration {
         self.ends.unwrap_or_default().saturating_sub(now)
     }
@@ -46,7 +49,7 @@ pub enum Verdict {
     /// Add the hold, or extend it if it is there. Permits may then exceed their limit: some of the others had
     /// ended, but tokens do not tell which.
     Join,
-    /// The same, after removing all other holds. They had ended before this one was granted.
+    /// Remove all other holds, and then add or extend this hold. The others had ended before it was granted.
     Replace,
 }
 

@@ -2,9 +2,9 @@
 //!
 //! A claim is granted if it is compatible with all holders and no earlier claim waits.
 //!
-//! The memory, SQLite and Kubernetes stores load a [`LockSnapshot`], call one of its methods and apply the changes
-//! atomically. The other stores implement the same rules on their servers, and seeded traces compare them with
-//! these.
+//! The memory, SQLite and Kubernetes stores load a [`LockSnapshot`], call one of its methods and apply the
+//! changes atomically. The other stores implement the same rules on their servers, and seeded traces compare
+//! those stores with this engine.
 
 pub mod grace;
 
@@ -24,7 +24,7 @@ pub(crate) const TOMBSTONE_TTL: Duration = Duration::from_secs(3600);
 pub(crate) struct LockSnapshot<H, Q> {
     /// The time since the Unix epoch.
     pub(crate) wall: Duration,
-    /// Caps every grant and renewal.
+    /// The longest TTL that a grant or renewal can get.
     pub(crate) max_ttl: Duration,
     /// The largest token issued so far, or 0 if none is known.
     pub(crate) last_token: u64,
@@ -48,16 +48,16 @@ pub(crate) struct Hold {
 pub(crate) trait Holders {
     fn find(&self, claim: ClaimId) -> Result<Option<Hold>>;
     fn any_except(&self, claim: Option<ClaimId>) -> Result<Option<Hold>>;
-    /// Whether they have at most `limit` permits in total.
+    /// Whether the holders have at most `limit` permits in total.
     fn permits_are_within(&self, limit: u32) -> Result<bool>;
 }
 
-/// The waiting and withdrawn claims. They are also read on demand.
+/// The waiting and withdrawn claims of a lock, which are read on demand.
 pub(crate) trait Queue {
     /// The store's own data about a waiter, which it gets back in [`Change::HandOff`].
     type Entry;
 
-    /// In order of arrival.
+    /// Returns the waiters in order of arrival.
     fn waiters(&self) -> impl Iterator<Item = Result<Waiter<Self::Entry>>>;
     fn position(&self, claim: ClaimId) -> Result<Position>;
     fn has_tombstone(&self, claim: ClaimId) -> Result<bool>;
@@ -74,7 +74,7 @@ pub(crate) struct Waiter<E> {
 }
 
 pub(crate) struct Position {
-    /// For a claim that is not queued, the length of the queue.
+    /// The number of waiters ahead of the claim, or the length of the queue if the claim is not queued.
     pub(crate) ahead: usize,
     pub(crate) is_queued: bool,
 }
@@ -86,7 +86,7 @@ pub(crate) enum Change<'a, E> {
         last_token: u64,
         binding: Binding,
     },
-    /// Add a waiter's hold, and wake that waiter. Always follows its `Dequeue`.
+    /// Add a waiter's hold, and wake that waiter. This change always follows the waiter's `Dequeue`.
     HandOff {
         hold: Hold,
         last_token: u64,
@@ -97,7 +97,7 @@ pub(crate) enum Change<'a, E> {
         token: FencingToken,
         last_token: u64,
     },
-    /// `extend_to` is longer than the remaining lease.
+    /// Renew a hold. If `extend_to` is set, it is longer than the remaining lease.
     Renew {
         claim: ClaimId,
         extend_to: Option<Duration>,
@@ -147,7 +147,7 @@ impl<H: Holders, Q: Queue> LockSnapshot<H, Q> {
     /// Replaces one particular grant with a grant of the same mode to `by`.
     pub(crate) fn revoke(&self, held: &Held, by: &Claim) -> Result<Decision<'static, Revoked, Q::Entry>> {
         self.reject_withdrawn(by)?;
-        // A retry after a lost reply.
+        // If `by` already holds the lock, this request is a retry after a lost reply.
         if let Some(hold) = self.holders.find(by.id)? {
             return Ok((Revoked::Revoked(hold.remaining), Vec::new()));
         }
@@ -245,7 +245,7 @@ impl<'s, 'a, H: Holders, Q: Queue> Draft<'s, 'a, H, Q> {
     fn admit(&mut self, mut caller: Option<&Claim>) -> Result<Option<Hold>> {
         let (mut waiters, mut granted) = (self.state.queue.waiters(), None);
         loop {
-            // Saves reading the queue.
+            // No claim can join an exclusive holder, so the queue need not be read.
             if self.holder.as_ref().is_some_and(|holder| holder.mode.is_exclusive()) {
                 return Ok(granted);
             }
@@ -271,7 +271,7 @@ impl<'s, 'a, H: Holders, Q: Queue> Draft<'s, 'a, H, Q> {
         }
     }
 
-    /// [`Mode::can_join`], without reading every holder.
+    /// Evaluates [`Mode::can_join`] without reading every holder.
     fn is_compatible(&self, mode: Mode) -> Result<bool> {
         match (mode, self.holder.as_ref().map(|holder| holder.mode)) {
             (Mode::Permit { count, of }, Some(Mode::Permit { .. })) => {
@@ -313,7 +313,7 @@ impl<'s, 'a, H: Holders, Q: Queue> Draft<'s, 'a, H, Q> {
         Ok(hold)
     }
 
-    /// The first lease is short, because the waiter may have just died.
+    /// Grants the lock to a waiter. The first lease is short, because the waiter may have just died.
     fn hand_off(&mut self, waiter: Waiter<Q::Entry>) -> Result<()> {
         let Waiter { claim, mode, ttl, tokens, record, entry, .. } = waiter;
         let token = self.issue_tokens(None, tokens)?;
@@ -405,7 +405,7 @@ mod tests {
         }
     }
 
-    /// One letter per waiter; capitals are alive.
+    /// In this test queue, each letter is a waiter, and capital letters are the live waiters.
     impl Queue for &str {
         type Entry = ();
 

@@ -57,7 +57,8 @@ impl Model {
         waiting.iter().filter(|it| !dead.contains(&it.id)).cloned().collect()
     }
 
-    /// A revoker takes the place of a holder, whatever the queue and the limit.
+    /// Applies a decision and checks the invariants. A revocation skips the checks of compatibility and
+    /// order, because a revoker takes the place of a holder, whatever the queue and the limit.
     fn apply<T>(&mut self, (reply, changes): Decision<'_, T, ()>, is_revocation: bool) -> T {
         let mut due = self.live_waiters();
         if changes.iter().filter(|it| matches!(it, Change::HandOff { .. })).count() > 1 {

@@ -15,18 +15,18 @@ use crate::types::{Binding, Name};
 /// What differs between the stores' leases. Each lease has a value of this type, for the store's own data.
 pub(crate) trait LeaseKind: Debug + Default + Send + Sync + 'static {
     type Id: Clone + Debug + Eq + Hash + Send + Sync;
-    /// New claims use a lease without renewing it until its age is its TTL divided by this.
+    /// New claims use a lease without renewing it until its age exceeds `ttl / FRESH_DIVISOR`.
     const FRESH_DIVISOR: u32;
-    /// It is renewed in the background once its age is its TTL divided by this.
+    /// A lease is renewed in the background once its age reaches `ttl / DUE_DIVISOR`.
     const DUE_DIVISOR: u32;
-    /// How long it is kept after its last use.
+    /// How long a lease is kept after its last use.
     const IDLE_TIMEOUT: Duration;
 }
 
 /// A period that a lease is certain to last.
 ///
-/// Read it *before* the request that finds the claim's key on the lease. Other claims keep a shared lease alive
-/// even after that key has been revoked.
+/// Read the term *before* the request that finds the claim's key on the lease. Other claims keep a shared
+/// lease alive even after that key has been revoked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Term {
     pub(crate) sent: Now,
@@ -51,9 +51,10 @@ impl Term {
 #[derive(Debug)]
 pub(crate) struct Lease<K: LeaseKind> {
     pub(crate) id: K::Id,
-    /// Whether several claims may use it. If so, it is never destroyed on behalf of one of them.
+    /// Whether several claims may use the lease. A shared lease is never destroyed on behalf of one claim.
     pub(crate) is_shared: bool,
-    /// Whether another store created it. That store may have other keys on it, reuse it or destroy it.
+    /// Whether another store created the lease. The creator may have other keys on it, reuse it or destroy
+    /// it.
     pub(crate) is_foreign: bool,
     pub(crate) kind: K,
     usage: Mutex<Usage>,
@@ -62,22 +63,23 @@ pub(crate) struct Lease<K: LeaseKind> {
 #[derive(Debug)]
 struct Usage {
     ttl: Duration,
-    /// What the latest confirmed request promises. For a foreign lease, nothing until this store renews it.
+    /// The term that the latest confirmed request promises. The term of a foreign lease is zero until this
+    /// store renews the lease.
     term: Term,
     phase: Phase,
     seats: usize,
-    /// See [`ReservedName`].
+    /// The lock names that are reserved on this lease. See [`ReservedName`].
     names: HashSet<Name>,
     last_used: Instant,
 }
 
-/// A lease passes through these in order.
+/// The phases of a lease, in the order in which it passes through them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Open,
-    /// It accepts no new claims.
+    /// The lease accepts no new claims.
     Closed,
-    /// The server no longer has it, or is about to drop it.
+    /// The server no longer has the lease, or is about to drop it.
     Ended,
 }
 
@@ -102,7 +104,7 @@ impl<K: LeaseKind> Lease<K> {
         self.usage().ttl
     }
 
-    /// It has no time once the lease has ended.
+    /// Returns the confirmed lifetime of this lease, which is zero once it has ended.
     pub(crate) fn term(&self) -> Term {
         let usage = self.usage();
         if usage.phase == Phase::Ended { Term { ttl: Duration::ZERO, ..usage.term } } else { usage.term }
@@ -113,7 +115,8 @@ impl<K: LeaseKind> Lease<K> {
         self.term().rest(now)
     }
 
-    /// Whether its last term, even one that was cut short, was over at `then`.
+    /// Whether the last confirmed term was over at `then`. The full term counts even if the lease ended
+    /// early.
     pub(crate) fn had_expired_at(&self, then: Instant) -> bool {
         self.usage().term.end() <= then
     }
@@ -123,12 +126,12 @@ impl<K: LeaseKind> Lease<K> {
         self.usage().age(now)
     }
 
-    /// Whether a new claim can use it without renewing it first.
+    /// Whether a new claim can use this lease without renewing it first.
     pub(crate) fn is_fresh(&self, now: Instant) -> bool {
         self.usage().is_fresh::<K>(now)
     }
 
-    /// When it must be renewed to stay fresh.
+    /// Returns when this lease must be renewed to stay fresh.
     pub(crate) fn due(&self) -> Instant {
         let Usage { term, phase, .. } = *self.usage();
         if phase == Phase::Ended { Instant::FAR } else { term.sent.boot.plus(term.ttl / K::DUE_DIVISOR) }
@@ -150,21 +153,22 @@ impl<K: LeaseKind> Lease<K> {
         self.is_open() && self.ttl() == ttl
     }
 
-    /// Whether a new claim with this TTL can join it now, and reserve `name`.
+    /// Whether a new claim with this TTL can join the lease now, and reserve `name`.
     pub(crate) fn accepts(&self, name: Option<&Name>, ttl: Duration, now: Instant) -> bool {
-        // One lock, because a claim may ask thousands of leases: etcd needs one per exclusive claim on a name.
+        // Lock the mutex only once, because a claim may check thousands of leases: etcd needs one lease per
+        // exclusive claim on a name.
         let usage = self.usage();
         (usage.phase, usage.ttl) == (Phase::Open, ttl)
             && usage.is_fresh::<K>(now)
             && !name.is_some_and(|name| usage.names.contains(name))
     }
 
-    /// Stops it from accepting new claims.
+    /// Stops this lease from accepting new claims.
     pub(crate) fn close(&self) {
         self.advance(Phase::Closed);
     }
 
-    /// Records that the server no longer has it. Returns false if that was already known.
+    /// Records that the server no longer has this lease. Returns false if that was already known.
     pub(crate) fn end(&self) -> bool {
         self.advance(Phase::Ended)
     }
@@ -176,7 +180,7 @@ impl<K: LeaseKind> Lease<K> {
         is_new
     }
 
-    /// Whether no [`Seat`] on it exists.
+    /// Whether no [`Seat`] on this lease exists.
     pub(crate) fn is_empty(&self) -> bool {
         self.usage().seats == 0
     }
@@ -189,19 +193,21 @@ impl<K: LeaseKind> Lease<K> {
         now.since(self.usage().last_used) < K::IDLE_TIMEOUT
     }
 
-    /// The TTL of the lease that a lock on this one must move to, if any, in order to be extended by `wanted`.
-    /// Round `wanted` to the server's unit first.
+    /// If a lock must move off this lease in order to be extended by `wanted`, returns the TTL that its new
+    /// lease needs. Round `wanted` to the server's unit first.
     pub(crate) fn must_move(&self, wanted: Duration, binding: Binding) -> Option<Duration> {
         let ttl = self.ttl();
-        // Other claims would keep it from expiring, or the lease's creator would reap it.
+        // On a shared lease, other claims would keep the lock from expiring. If the lease is also foreign,
+        // its creator would reap the lock.
         let must_be_alone = self.is_shared && (binding == Binding::Expiry || self.is_foreign);
         (wanted > ttl || must_be_alone).then(|| wanted.max(ttl))
     }
 
-    /// Whether a lock can move here from `old` without ending sooner than its holder may believe. A longer TTL
-    /// does not ensure that. If not, renew this lease first. The move began at `started`.
+    /// Whether a lock can move from `old` to this lease without ending sooner than its holder may believe. A
+    /// longer TTL alone is not enough. If the result is false, renew this lease first. The move began at
+    /// `started`.
     pub(crate) fn outlasts(&self, old: &Self, started: Instant, now: Instant) -> bool {
-        // Another process may have renewed a foreign lease just before.
+        // Another process may have renewed a foreign lease just before the move began.
         self.remaining(now) >= old.remaining(now) && (!old.is_foreign || self.remaining(started) >= old.ttl())
     }
 }
@@ -279,7 +285,7 @@ impl<K: LeaseKind> Drop for Seat<K> {
 #[derive(Debug)]
 pub(crate) struct ReservedName<K: LeaseKind> {
     lease: Arc<Lease<K>>,
-    /// `None` once it is abandoned.
+    /// The reserved name, or `None` once the reservation is abandoned.
     name: Option<Name>,
 }
 

@@ -6,7 +6,7 @@
 //! 1. A claim relies only on a [`Term`] that was read before the request that found the claim on the lease.
 //!    The margin for clock drift covers the whole term, also the part that has passed ([`Term::rest`]).
 //! 2. A lease is not destroyed or given to another claim while a [`Seat`] on it exists.
-//! 3. A claim has a [`Life`] of its own. Once that is over, the store retires its ID and [`reap`]s it.
+//! 3. A claim has a [`Life`] of its own. Once its life is over, the store retires its ID and [`reap`]s it.
 //! 4. A lock moves if it needs a longer TTL, or must expire on its own ([`Lease::must_move`]). On etcd it also moves
 //!    after an election.
 //! 5. The target of a move lasts as long as any lease that the holder was given before ([`Lease::outlasts`]).
@@ -14,9 +14,10 @@
 //!    claim's [`Tenancy`], and no reply reports a lease beyond the target's end. An extension on etcd
 //!    renews the target too; otherwise the lease is [shortened](Tenancy::limit).
 //! 7. A move is conditional on the key's version, so one that arrives makes all others void.
-//! 8. A release that needed a tombstone is followed by a [second look](SecondLooks), in case that was deleted.
+//! 8. A release that needed a tombstone is followed by a [second look](SecondLooks), in case the tombstone
+//!    was deleted.
 //!
-//! The stores have the requests, and the waiters.
+//! Each store sends the requests and manages the waiters itself.
 
 mod lease;
 mod pool;

@@ -24,7 +24,8 @@ pub(crate) struct LeasePool<K: LeaseKind>(Arc<Mutex<Stock<K>>>);
 #[derive(Debug, Default)]
 struct Stock<K: LeaseKind> {
     leases: Vec<Arc<Lease<K>>>,
-    /// Each belongs to its task, so that its claims fail if that is dropped.
+    /// The pending requests for leases. Each order is owned by its task, so that the waiting claims fail if
+    /// the task is dropped.
     orders: Vec<Weak<Mutex<Order<K>>>>,
 }
 
@@ -41,9 +42,9 @@ struct Order<K: LeaseKind> {
 impl<K: LeaseKind> LeasePool<K> {
     /// Returns a seat on a lease with this TTL. Claims that reserve the same `name` get different leases.
     ///
-    /// If no existing or requested lease fits, `request` is called with the existing leases, while the pool is
-    /// locked. Its future creates a lease or renews one of those. It runs on `runtime`, because other claims
-    /// depend on it even if this caller is no longer polled.
+    /// If no existing or requested lease fits, `request` is called with the existing leases, while the pool
+    /// is locked. Its future creates a lease or renews an existing one. The future runs on `runtime`, because
+    /// other claims depend on it even if this caller is no longer polled.
     ///
     /// # Cancel safety
     /// A cancelled claim is not left on any lease. A lease that it requested still enters the pool.

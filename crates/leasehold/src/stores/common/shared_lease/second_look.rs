@@ -13,11 +13,11 @@ use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::types::{Error, Result};
 
-/// From the release to the second look. A request that is even later has only the tombstone in its way.
+/// The time from the release to the second look. Only the tombstone stops a request that arrives even later.
 const DELAY: Duration = Duration::from_secs(10);
 const MAX_CONCURRENT: usize = 8;
 
-/// What identifies each such claim to its store, and when it is due. In that order.
+/// Released claims to check again, with their due times, earliest first. `T` identifies a claim to its store.
 #[derive(Debug)]
 pub(crate) struct SecondLooks<T>(Mutex<VecDeque<(Instant, T)>>);
 
@@ -37,7 +37,7 @@ impl<T: Clone> SecondLooks<T> {
         locked(&self.0).is_empty()
     }
 
-    /// Calls `remove` for each claim that is due. One that meets an outage is due again later.
+    /// Calls `remove` for each claim that is due. After a transient error, the claim becomes due again later.
     pub(crate) async fn take_due<F: Future<Output = Result<()>>>(&self, remove: impl Fn(T) -> F) {
         let due: Vec<_> = {
             let (now, mut all) = (clock::now(), locked(&self.0));

@@ -1,4 +1,4 @@
-//! One claim's side of a lease: which leases its key may be on, and how long the claim itself lasts. No I/O.
+//! Tracks which leases a claim's key may be on, and how long the claim itself lasts. This module does no I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use crate::clock::Instant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Life {
     Until(Instant),
-    /// The store is releasing it. It is never granted or renewed again on a shared lease.
+    /// The store is releasing the claim, which is never granted or renewed again on a shared lease.
     Over,
 }
 
 impl Life {
-    /// For a claim that the server expires.
+    /// The life of a claim that the server expires, so that the client needs no limit of its own.
     pub(crate) const UNLIMITED: Self = Self::Until(Instant::FAR);
 
-    /// Extends it to at least `until`. Returns its new end, or `None` if it is over.
+    /// Extends the claim's life to at least `until`. Returns the new end, or `None` if the life is over.
     pub(crate) fn extend(&mut self, until: Instant) -> Option<Instant> {
         let Self::Until(end) = self else { return None };
         *end = until.max(*end);
@@ -32,7 +32,7 @@ impl Life {
         }
     }
 
-    /// Whether it has ended by `then`, unless it is extended.
+    /// Whether the claim's life will have ended by `then`, unless it is extended.
     pub(crate) fn ends_by(self, then: Instant) -> bool {
         self.remaining(then).is_zero()
     }
@@ -67,7 +67,7 @@ impl<K: LeaseKind> Tenancy<K> {
         self.moves.iter().map(Seat::lease)
     }
 
-    /// The key's lease, and then the targets.
+    /// Returns the key's lease, followed by the targets of the unanswered moves.
     pub(crate) fn leases(&self) -> impl Iterator<Item = &Arc<Lease<K>>> {
         std::iter::once(self.lease()).chain(self.targets())
     }
@@ -88,12 +88,13 @@ impl<K: LeaseKind> Tenancy<K> {
         self.moves.retain(|seat| seat.id != target.id);
     }
 
-    /// The same for all moves. Returns their seats.
+    /// Records that none of the pending moves has happened or ever will. Returns their seats.
     pub(crate) fn cancel_moves(&mut self) -> Vec<Seat<K>> {
         std::mem::take(&mut self.moves)
     }
 
-    /// Records that the key is now on lease `id`, with the seat `otherwise` if that is not a target.
+    /// Records that the key is now on lease `id`. If no move targets that lease, `otherwise` provides the
+    /// seat.
     /// Returns the previous seat, and those of the other moves, which are now void.
     pub(crate) fn moved_to(
         &mut self,
@@ -107,8 +108,8 @@ impl<K: LeaseKind> Tenancy<K> {
 
     /// Shortens `lease`, which counts from `now`, to what is left of any lease that the key may be on.
     ///
-    /// Read `lease` first. A move that begins after this call outlasts it, and one that has been completed
-    /// since is covered here.
+    /// Read `lease` before this call. The target of a move that begins after this call outlasts `lease`, and
+    /// this call accounts for a move that has been completed since the read.
     pub(crate) fn limit(&self, lease: Duration, now: Instant) -> Duration {
         self.leases().filter(|it| !it.is_foreign).map(|it| it.remaining(now)).fold(lease, Duration::min)
     }

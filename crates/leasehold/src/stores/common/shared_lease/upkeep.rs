@@ -1,4 +1,4 @@
-//! Renewing leases, and releasing the claims that the server cannot expire.
+//! Renews leases, and releases the claims that the server cannot expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub(crate) async fn renew_each<K: LeaseKind, F: Future<Output = Result<bool>>>(
     ids.into_iter().zip(replies).collect()
 }
 
-/// The argument for [`reap`]. The ledger adds whether a request may still arrive.
+/// Builds the `held` argument for [`reap`]. The ledger adds whether a request may still arrive.
 pub(crate) fn overdue_claim(name: &Name, id: ClaimId, mode: Mode, token: Option<FencingToken>) -> Held {
     let (name, binding) = (name.clone(), Binding::Process);
     Held {
@@ -50,8 +50,8 @@ pub(crate) fn overdue_claim(name: &Name, id: ClaimId, mode: Mode, token: Option<
     }
 }
 
-/// Releases a claim whose life is over. Its caller may still know it, and so must take a new ID. After a
-/// failure the claim is still overdue, and the next round tries again.
+/// Releases a claim whose life is over. The claim's owner may still use its ID, so the ID is retired and the
+/// owner must take a new one. After a failure the claim is still overdue, and the next round tries again.
 pub(crate) async fn reap<F: Future<Output = Result<Released>>>(
     ledger: &Ledger,
     held: &Held,
@@ -65,8 +65,8 @@ pub(crate) async fn reap<F: Future<Output = Result<Released>>>(
     }
 }
 
-/// Runs `round` in the background until the store is dropped. A round returns when it has work again. The next
-/// one starts `pause` after that time, or after `wake` is notified.
+/// Runs `round` in the background until the store is dropped. Each round returns the time at which there is
+/// work again. The next round starts `pause` after that time, or `pause` after `wake` is notified.
 pub(crate) fn repeat<S: Send + Sync + 'static, F: Future<Output = Instant> + Send + 'static>(
     store: &Arc<S>,
     runtime: &Handle,

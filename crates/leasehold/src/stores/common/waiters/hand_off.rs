@@ -1,7 +1,7 @@
 //! Accepts a hand-off while the waiter's withdrawal is on its way.
 //!
-//! The message precedes the withdrawal's reply by a round trip or so, in which the lock would be idle. It is safe to go
-//! on without that reply, because the request cannot end the hold.
+//! The hand-off message precedes the withdrawal's reply by about a round trip, in which the lock would be
+//! idle. The waiter can safely go on without that reply, because a withdrawal cannot end the hold.
 
 use crate::clock::{self, Now};
 use crate::store::{Woken, drift};
@@ -21,9 +21,9 @@ pub(crate) async fn next_hand_off<F: Future<Output = Woken>>(
     }
 }
 
-/// What is left at `now` of a lease that counts from `sent`, unless half of it has passed.
+/// Returns what is left at `now` of a lease that counts from `sent`, or `None` if half of it has passed.
 fn rest_of(grant: Grant, sent: Now, now: Now) -> Option<Grant> {
-    // Only the wall clock may show that the machine was paused.
+    // Check both clocks, because a pause of the machine may show only on the wall clock.
     let age = now.boot.since(sent.boot).max(now.wall.saturating_sub(sent.wall));
     (age < grant.ttl / 2).then(|| Grant { ttl: grant.ttl.saturating_sub(age + drift(age)), ..grant })
 }

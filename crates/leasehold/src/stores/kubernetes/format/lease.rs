@@ -1,4 +1,5 @@
-//! A Lease object as a lock: who holds it, by its annotation and by its `spec`, which client-go shares. No I/O.
+//! Interprets a Lease object as a lock. The holders are read from its annotation and from its `spec`, which
+//! client-go also uses. This module does no I/O.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,20 +15,22 @@ use crate::types::{
 
 /// Marks the Leases that Leasehold has created, and so may delete.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
-/// A request that creates a Lease has no precondition but its absence. If it takes longer than this, the name may
-/// have been used and cleaned up meanwhile, so its hold and its token do not count.
+/// The longest time that a request to create a Lease may take. Its only precondition is that the Lease is
+/// absent. During a longer delay, the name may have been used and cleaned up, so the request's hold and token
+/// do not count.
 const MAX_CREATION_DELAY: Duration = Duration::from_secs(10);
-/// How long an unused Lease is kept. No ballot that is still acceptable is then below its last token.
+/// How long an unused Lease is kept. After this time, no acceptable ballot is below the Lease's last token.
 const IDLE: Duration = Duration::from_secs(61 * 60);
 const IDLE_ON_NODE: Duration = Duration::from_secs(24 * 3600);
-/// A note has no token to protect. Its Lease only keeps a delayed creation from bringing back a note that was
-/// erased, and an API server gives up a request after a minute.
+/// How long the unused Lease of a note is kept. A note has no token to protect. Its Lease only keeps a
+/// delayed creation from bringing back a note that was erased, and an API server gives up a request after a
+/// minute.
 const IDLE_NOTE: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Lease {
     pub(crate) name: Name,
-    /// `Null` if it does not exist.
+    /// The Lease object, or `Null` if the Lease does not exist.
     object: Json,
     pub(crate) state: State,
     pub(crate) foreign: Option<Foreign>,
@@ -39,9 +42,10 @@ pub(crate) struct Lease {
 #[derive(Clone, Debug)]
 pub(crate) struct Foreign {
     identity: String,
-    /// When it ends by the holder's own clock, which proves nothing.
+    /// When the hold ends by the holder's own clock. That clock may be wrong, so this time never expires a
+    /// hold.
     pub(crate) claimed_end: Duration,
-    /// Whether the object has a sighting of it.
+    /// Whether the object's annotation has a sighting of this hold.
     pub(crate) is_recorded: bool,
 }
 
@@ -54,7 +58,7 @@ fn transitions(spec: &Json) -> Option<i32> {
 }
 
 fn format_time(time: Duration) -> Json {
-    // Later times cannot be formatted.
+    // Times after the year 9999 cannot be formatted.
     let time = time.min(Duration::from_secs(253_402_300_799));
     humantime::format_rfc3339_micros(UNIX_EPOCH + time).to_string().into()
 }
@@ -176,19 +180,21 @@ impl Lease {
     /// The server's time at which `waiter` must resend its claim, unless the object changes.
     pub(crate) fn next_change(&self, waiter: ClaimId) -> Option<Duration> {
         let foreign = self.foreign.as_ref().and(self.state.sighting.as_ref()).map(|sighting| sighting.until);
-        // Each event of the other program still has the holds that had expired when it took over.
+        // Ignore our holds while another program has the Lease. The watch events for that program's writes
+        // still contain the holds that had expired when it took over.
         let own = self.state.holds.iter().filter(|_| self.foreign.is_none());
         let ends = own.map(|hold| hold.until).chain(foreign);
         let reserved = self.state.reservation.map(|it| if it.claim.0 == waiter { it.due } else { it.until });
         ends.map(|until| until.saturating_add(MAX_SKEW)).chain(reserved).min()
     }
 
-    /// How long after its last write it must stay.
+    /// Returns how long the Lease must be kept after its last write.
     fn idle_time(&self) -> Duration {
         match (self.name.note_parts(), self.state.on_node) {
             (None, false) => IDLE,
             (Some(_), false) => IDLE_NOTE,
-            // A quorum orders the versions of a note by their tokens, but a tick that is long over gets no new one.
+            // A quorum orders the versions of a note by their tokens. A tick that is long over gets no new
+            // version, so its token need not be kept.
             (Some((kind, _)), true) if kind.starts_with(PERIOD_PREFIX) && !self.lapsed.is_empty() => {
                 IDLE_NOTE
             }
@@ -196,7 +202,7 @@ impl Lease {
         }
     }
 
-    /// The preconditions for deleting it, if nothing is lost by that.
+    /// Returns the preconditions for deleting the Lease, or `None` if the Lease must be kept.
     pub(crate) fn garbage(&self, date: Duration) -> Option<Json> {
         let (state, metadata) = (&self.state, &self.object["metadata"]);
         let used = state.written.max(Duration::from_micros(state.last_token));
@@ -206,8 +212,8 @@ impl Lease {
             .then(|| json!({ "uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"] }))
     }
 
-    /// The object to write. It keeps the fields of other programs, and the `uid` and `resourceVersion`: with only
-    /// the latter, a late write would re-create a deleted Lease.
+    /// Returns the object to write, which keeps the fields of other programs, the `uid` and the
+    /// `resourceVersion`. Without the `uid`, a late write would re-create a deleted Lease.
     pub(crate) fn into_object(mut self, now: Bounds) -> Result<Json> {
         if !self.exists() {
             self.object = json!({
@@ -225,15 +231,16 @@ impl Lease {
             .map_err(|error| Error::invalid("the lock's state cannot be encoded").caused_by(error))?;
         let metadata = object_at(&mut self.object, "metadata");
         object_at(metadata, "annotations")[ANNOTATION] = text.into();
-        // The server keeps them if they are left out.
+        // The server keeps the `managedFields` if a write leaves them out.
         metadata.as_object_mut().map(|fields| fields.remove("managedFields"));
         Ok(self.object)
     }
 
     /// Shows the holds in the `spec`.
     ///
-    /// client-go counts `leaseDurationSeconds` from when it first sees them with the same whole second of
-    /// `renewTime`. That second has begun by then, so their sum must not be before the end of any hold.
+    /// client-go counts `leaseDurationSeconds` from when it first sees the `spec` with the same whole second
+    /// of `renewTime`. It cannot start counting before that second begins, so that second plus
+    /// `leaseDurationSeconds` must not be before the end of any hold.
     fn publish(&mut self, now: Bounds) {
         let (holds, spec) = (&self.state.holds, object_at(&mut self.object, "spec"));
         let identity = holds.first().map(|first| identity(first, holds.len() - 1)).unwrap_or_default();
@@ -242,7 +249,7 @@ impl Lease {
             spec["leaseDurationSeconds"] = i32::try_from(seconds.max(1)).unwrap_or(i32::MAX).into();
             spec["renewTime"] = format_time(now.earliest);
             spec["acquireTime"] = format_time(holds[0].since);
-            // A count that was reset continues from ours.
+            // If `leaseTransitions` was reset, continue from the count in our annotation.
             let count = transitions(spec).max(self.state.transitions);
             let step = i32::from(identity != self.state.identity);
             self.state.transitions = Some(count.map_or(0, |count| count.saturating_add(step)));
@@ -253,7 +260,7 @@ impl Lease {
     }
 }
 
-/// The field `key` of an object, which becomes an object too.
+/// Returns the field `key` of `parent`, after setting it to an empty object if it is not an object.
 fn object_at<'a>(parent: &'a mut Json, key: &str) -> &'a mut Json {
     if !parent[key].is_object() {
         parent[key] = json!({});
@@ -261,7 +268,8 @@ fn object_at<'a>(parent: &'a mut Json, key: &str) -> &'a mut Json {
     &mut parent[key]
 }
 
-/// What `kubectl get lease` shows. No other program calls itself that, so none takes the Lease for its own.
+/// Returns the `holderIdentity`, which `kubectl get lease` shows. No other program uses such an identity, so
+/// none takes the Lease for its own.
 fn identity(first: &Entry, others: usize) -> String {
     let Record { host, pid, .. } = Record::decode(first.record.as_bytes()).unwrap_or_default();
     let more = if others == 0 { String::new() } else { format!("+{others}") };

@@ -19,7 +19,7 @@ pub(crate) struct ServerTime {
     pub(crate) received: Instant,
 }
 
-/// The server's time at one moment lies between these. Both count from the Unix epoch.
+/// The lower and upper bounds on the server's time at one moment. Both count from the Unix epoch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     pub(crate) earliest: Duration,
@@ -42,7 +42,7 @@ impl ServerTime {
         self.received.plus(span).plus(span / (DRIFT_DIVISOR - 1))
     }
 
-    /// By how much a later reply contradicts this one, if by more than [`MAX_SKEW`].
+    /// Returns by how much the time of a later reply contradicts this one, if the gap exceeds [`MAX_SKEW`].
     pub(crate) fn contradiction(&self, later: &Self) -> Option<Duration> {
         let ahead = later.date.saturating_sub(self.at(later.received).latest);
         // The requests may have overlapped.

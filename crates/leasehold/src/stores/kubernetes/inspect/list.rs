@@ -1,4 +1,4 @@
-//! Counting and listing the Leases of the namespace, and deleting those that are no longer used.
+//! Counts and lists the Leases of the namespace, and deletes those that are no longer used.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ pub(crate) async fn count(client: &Client) -> Result<usize> {
     Ok(count_in(&client.get(client.leases(FIRST_ONLY)).await?.body))
 }
 
-/// The same for a starting client. A server that has lost its etcd still tells its version, but hangs here.
+/// Counts the Leases for a client that is starting, using any server that answers. A server that has lost its
+/// etcd still reports its version, but hangs on this request.
 pub(crate) async fn first_count(client: &Client) -> Result<usize> {
     Ok(count_in(&client.get_from_any_server(&client.leases(FIRST_ONLY)).await?.body))
 }
@@ -62,7 +63,8 @@ impl<'a> Pages<'a> {
     }
 }
 
-/// A page of the held locks. The server orders Leases by other names, so this reads all of them.
+/// Returns a page of the held locks. The server orders Leases by object name and not by lock name, so this
+/// function reads all Leases.
 pub(crate) async fn held(
     client: Arc<Client>,
     prefix: Vec<u8>,
@@ -83,7 +85,8 @@ pub(crate) async fn held(
 
 /// Deletes up to `limit` idle Leases, unless they change meanwhile. Returns their number.
 ///
-/// It begins with the first page, so that it achieves something even if it is cut short.
+/// Deleting begins as soon as the first page is read, so that a cleanup makes progress even if it is cut
+/// short.
 pub(crate) async fn clean_up(client: Arc<Client>, limit: usize) -> Result<usize> {
     let (mut pages, mut deleted) = (Pages::of(&client), 0);
     while deleted < limit

@@ -36,7 +36,8 @@ impl KubernetesStore {
             let (ledger, census, own) = (self.ledger.clone(), self.census.clone(), claim.clone());
             let lock = lock.clone();
             let rule = move |edit: &mut Edit| {
-                // Held across the check, so that a release either fails it or learns of the write.
+                // Hold this mutex across `check_live`, so that a concurrent release either makes the check
+                // fail or learns of the write.
                 let mut unwritten = locked(&lock.unwritten);
                 // A release that begins after this check writes a later version than the one that the claim is
                 // based on.
@@ -53,7 +54,8 @@ impl KubernetesStore {
             match self.change(&claim.name, (purpose, self.client.timeout), rule).await? {
                 (Some(reply), true) => return Ok(reply),
                 (Some(reply), false) => {
-                    // Only now, so that the note is safe if the process dies meanwhile.
+                    // Make room only after writing the note, so that the note is safe if the process dies
+                    // during the cleanup.
                     let _ = self.client.run(self.census.clone().make_room_after_note()).await;
                     return Ok(reply);
                 }

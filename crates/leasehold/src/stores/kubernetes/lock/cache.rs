@@ -15,16 +15,17 @@ use crate::stores::kubernetes::format::names::object_name;
 use crate::stores::kubernetes::format::time::ServerTime;
 use crate::types::{ClaimId, Name, Result};
 
-/// How long the last reading of a held Lease is kept. It shows who holds it, and since when another program has.
+/// How long the last reading of a held Lease is kept. The reading shows who holds the Lease, and since when
+/// another program has held it.
 const RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The reply to a request. It was current at some moment of that request.
+    /// The reading is the reply to a request, and was current at some moment during that request.
     Reply,
-    /// Likewise, and the request has created the Lease.
+    /// The reading is the reply to the request that created the Lease, and was current during that request.
     Creation,
-    /// An event, which may be old, and has the time of an earlier reply.
+    /// The reading is a watch event, which may be old, and has the time of an earlier reply.
     Watch,
 }
 
@@ -42,11 +43,12 @@ pub(crate) struct Reading {
 #[derive(Debug)]
 pub(crate) struct Lock {
     pub(crate) name: Name,
-    /// The name of its Lease.
+    /// The name of the lock's Lease.
     pub(crate) object: String,
     /// Lets the tasks of this process take turns, instead of undoing each other's requests.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    /// All but holders wait here first, so that a release waits for one of them at most.
+    /// All tasks but holders lock this mutex before `turn`, so that a release waits for at most one such
+    /// task.
     pub(crate) lobby: tokio::sync::Mutex<()>,
     /// The unfinished claims of this process that have only read the Lease.
     pub(crate) unwritten: Mutex<BTreeSet<ClaimId>>,
@@ -60,7 +62,7 @@ pub(crate) struct Lock {
 pub(crate) struct Watch {
     /// When the task ends, if it is running.
     pub(crate) until: Option<Instant>,
-    /// When it last failed, and so may have missed a change.
+    /// When the watch last failed, and so may have missed a change.
     pub(crate) failed_at: Option<Instant>,
 }
 

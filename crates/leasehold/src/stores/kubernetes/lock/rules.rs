@@ -1,4 +1,4 @@
-//! The engine's rules, applied to a Lease. No I/O: the time is an argument.
+//! Applies the engine's rules to a Lease. This module does no I/O, and takes the time as an argument.
 
 use std::time::Duration;
 
@@ -12,14 +12,16 @@ use crate::types::{
     Acquired, Claim, ClaimId, Error, Grant, Held, Holder, Released, Renewal, Result, Revoked, Ticket,
 };
 
-/// Any write defeats the requests that are in flight, so a tombstone need not last.
+/// How many tombstones a Lease keeps. Any write makes the writes in flight fail with a conflict, so a
+/// tombstone need not last.
 const MAX_TOMBSTONES: usize = 8;
 
 /// The advice for a claim that would exceed [`max_holders`].
 pub(crate) const FEWER_HOLDERS: &str =
     "use fewer readers or permits, a TTL of 24 s for up to 32 holders, or Redis, PostgreSQL or etcd";
 
-/// Each holder rewrites the Lease ten times per TTL, and conflicts with the others.
+/// Returns how many holders a Lease may have. The number is limited because each holder rewrites the Lease
+/// ten times per TTL, and conflicts with the others.
 pub(crate) fn max_holders(ttl: Duration) -> u64 {
     ttl.as_secs().min(24) + 8
 }
@@ -76,7 +78,7 @@ impl Edit {
     }
 
     pub(crate) fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
-        // Its caller may still rely on that hold, so only a release may remove it.
+        // If this claim's hold was ousted, the caller may still rely on it, so only a release may remove it.
         if self.lease.state.holds.iter().any(|hold| hold.is_ousted && hold.claim.0 == claim.id) {
             return Err(Error::spent_claim());
         }
@@ -176,7 +178,7 @@ impl Edit {
     fn finish_grant(&mut self, claim: &Claim, grant: Grant) -> Grant {
         self.cancel_reservation(claim.id);
         self.lease.state.on_node |= claim.on_node;
-        // A resent claim whose lease may be over would be neither usable nor free.
+        // Extend the lease of a resent claim if it may be over, or the lock would be neither usable nor free.
         if grant.ttl < RESOLUTION {
             self.extend(claim.id, claim.ttl);
             return Grant { ttl: claim.ttl, ..grant };
@@ -193,7 +195,7 @@ impl Edit {
     /// Keeps later claims out, if they could share the lock with its holders and so overtake this one for ever.
     fn reserve(&mut self, claim: &Claim) {
         let can_be_overtaken = self.lease.state.holds.iter().any(|holder| {
-            // Any of these that leaves makes room for the claim.
+            // If the claim and a holder each take one permit, that holder's release makes room for the claim.
             let is_alike = claim.mode.permits() == 1 && holder.mode.permits() == 1;
             !holder.mode.is_exclusive() && !is_alike
         });

@@ -18,9 +18,10 @@ use crate::types::{ClaimId, Error, Result};
 
 /// How long a task waits for the others of its process that use the same Lease.
 const MAX_TURN_WAIT: Duration = Duration::from_secs(1);
-/// The random pause after a conflict starts below the first of these, and doubles up to the second.
+/// The initial and the maximum limit on the random pause after a conflict. The limit doubles each time.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(4), Duration::from_millis(250)];
-/// No write is based on an older reading, which also tells the server's time too vaguely. Otherwise:
+/// The maximum age of a cached reading on which a write is based. An older reading tells the server's time
+/// too vaguely, and would allow this race:
 /// 1. the cluster's etcd is restored, and loses our hold;
 /// 2. a rival is granted, and its write gets the version that we remember;
 /// 3. our release overwrites that grant, and a third claim gets the lock too.
@@ -30,13 +31,14 @@ const CONNECTIONS_PER_RENEWAL: u32 = 4;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Purpose {
-    /// These start with a read.
+    /// A transaction for a `Claim` or for `Other` starts with a read.
     Claim {
         is_exclusive: bool,
         wanted_until: Instant,
     },
     Other,
-    /// These start from the latest reading, if it is recent and shows that the claim holds the lock.
+    /// A `Renewal` or `Release` starts from the latest reading, if that reading is recent and shows that the
+    /// claim holds the lock.
     Renewal(ClaimId),
     Release(ClaimId),
 }
@@ -48,7 +50,7 @@ pub(crate) struct Transaction {
     pub(crate) purpose: Purpose,
     /// The limit for each request, and for starting over.
     pub(crate) timeout: Duration,
-    /// As in [`Request`].
+    /// A connection outside the pool that the requests use, as in [`Request`].
     pub(crate) via: Option<Connections>,
 }
 
@@ -117,7 +119,7 @@ impl Transaction {
                         return Ok((reply, written));
                     }
                 }
-                // Only a write confirms a guess.
+                // The cached reading may be stale and no write has confirmed it, so read the Lease.
                 _ if is_guess => continue,
                 reply => return reply.map(|reply| (reply, base)),
             }
@@ -128,7 +130,8 @@ impl Transaction {
                     return Err(Error::unavailable("other processes keep changing the Lease")
                         .advise("a lock that is taken this often needs Redis, PostgreSQL or etcd"));
                 }
-                // The loser of a race for a mutex reads at once, and so finds the winner. Otherwise:
+                // The loser of a race for a mutex reads at once, and so finds the winner. A pause could
+                // starve the loser's process:
                 // 1. it pauses until the winner has finished, finds the lock free, and loses again;
                 // 2. it keeps its turn meanwhile, so no claim of this process gets an answer.
                 if !matches!(self.purpose, Purpose::Claim { is_exclusive: true, .. }) {
@@ -145,7 +148,7 @@ impl Transaction {
             let entered = clock::now();
             let lobby = if is_holder { None } else { Some(self.lock.lobby.lock().await) };
             let turn = self.lock.turn.lock().await;
-            // A claim that has little time left goes to the back. Otherwise, under overload:
+            // A claim that has little time left goes to the back, to prevent this livelock under overload:
             // 1. the turn comes to the oldest claim, whose caller gives up during its write;
             // 2. the next turn comes to the next oldest, and nobody uses a grant.
             if !self.has_waited_too_long(entered) {
@@ -174,7 +177,7 @@ impl Transaction {
         is_recent && self.is_holder_in(reading)
     }
 
-    /// Whether this renews or releases a hold that `reading` shows, and that has not ended yet.
+    /// Whether this transaction renews or releases a hold that `reading` shows, and that has not ended yet.
     fn is_holder_in(&self, reading: &Reading) -> bool {
         let (Purpose::Renewal(claim) | Purpose::Release(claim)) = self.purpose else { return false };
         reading.lease.find(claim).is_some_and(|it| it.until > reading.time.at(clock::now()).earliest)
@@ -190,14 +193,14 @@ impl Transaction {
         let Reply { outcome, body, time } = self.call(Method::GET, None).await?;
         let object = match outcome {
             Outcome::NoSuchLease => Json::Null,
-            // A write without these would have no precondition.
+            // A write without the `uid` and the `resourceVersion` would have no precondition.
             _ if ["uid", "resourceVersion"].iter().all(|key| body["metadata"][key].is_string()) => body,
             _ => return Err(Error::rejected("the reply is not a Lease").advise("is this an API server?")),
         };
         self.lock.read(object, time, Source::Reply)
     }
 
-    /// Returns `None` if the Lease is no longer `base`.
+    /// Writes the edited Lease. Returns `None` if the Lease has changed since the reading `base`.
     async fn write(&self, base: &Reading, edit: Edit) -> Result<Option<Arc<Reading>>> {
         let Edit { lease, now, extended, .. } = edit;
         let (method, source) =

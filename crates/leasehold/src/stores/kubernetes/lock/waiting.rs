@@ -1,4 +1,5 @@
-//! Waiters write nothing. They share one watch per Lease, and race for the lock when it may be free.
+//! Waits for a lock without writing to its Lease. Waiters share one watch per Lease, and race for the lock
+//! when it may be free.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use crate::clock::{self, Instant};
 use crate::stores::kubernetes::client::connection::Client;
 use crate::types::{Error, ErrorKind, Result, Ticket};
 
-/// The longest random delay before a waiter resends its claim. Most then see that another has won.
+/// The longest random delay before a waiter resends its claim. During the delay, most waiters see that
+/// another has won.
 const RACE: Duration = Duration::from_millis(40);
 /// Waiters read the Lease at least this often, in case the watch is silently broken.
 const POLL: Duration = Duration::from_secs(10);
@@ -23,10 +25,10 @@ const EXPIRY_POLL: Duration = Duration::from_millis(200);
 const LINGER: Duration = Duration::from_secs(12);
 /// How long the server keeps one watch open.
 const WATCH_SECONDS: u64 = 120;
-/// The pause after a failed watch starts at the first of these, and doubles up to the second.
+/// The initial and the maximum pause after a failed watch. The pause doubles with each failure.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
-/// Returns when the claim should be resent.
+/// Waits until the claim should be resent.
 pub(crate) async fn wait(client: &Arc<Client>, lock: &Arc<Lock>, ticket: &Ticket) {
     loop {
         let changed = lock.changed.notified();
@@ -111,7 +113,8 @@ async fn watch(client: &Client, lock: &Lock) -> Infallible {
     }
 }
 
-/// Records the events after `version` until the server ends the watch. From version 0, the first is the present state.
+/// Records the events after `version` until the server ends the watch. If `version` is 0, the first event is
+/// the present state.
 async fn follow(client: &Client, lock: &Lock, version: &mut u64) -> Result<()> {
     let from = if *version == 0 { String::new() } else { format!("&resourceVersion={version}") };
     let query = format!(

@@ -52,7 +52,7 @@ impl LivenessId {
 pub(crate) enum Liveness {
     /// The process and all children that inherited its file have exited.
     Dead,
-    /// One of them is running on this kernel.
+    /// The process, or a child that inherited its file, is running on this kernel.
     Alive,
     Unknown,
 }
@@ -63,7 +63,8 @@ pub(crate) struct Processes {
     directory: PathBuf,
     id: LivenessId,
     own: Arc<File>,
-    /// Read through the path, because some file systems report another device for a descriptor.
+    /// The id of our own file. The id is read through the path, because some file systems report another
+    /// device for a descriptor.
     own_at_path: Option<FileId>,
 }
 
@@ -107,7 +108,8 @@ impl Processes {
         files::beside(&self.path(id), PIPE_SUFFIX)
     }
 
-    /// A file that is missing, unreadable or has another inode number proves nothing.
+    /// Checks whether a process is alive. Returns `Unknown` if its file is missing, is unreadable or has
+    /// another inode number.
     pub(crate) fn liveness(&self, id: LivenessId) -> Liveness {
         if id == self.id {
             return Liveness::Alive;
@@ -124,7 +126,7 @@ impl Processes {
 
     /// Removes the files of a process that has no rows left.
     pub(crate) fn remove_files(&self, id: LivenessId) {
-        // The pipe goes first: after a failure, a later cleanup finds it through the liveness file.
+        // Remove the pipe first: after a failure, a later cleanup finds it through the liveness file.
         let _ = fs::remove_file(self.pipe_path(id));
         let _ = fs::remove_file(self.path(id));
     }
@@ -169,7 +171,8 @@ impl<'a> LivenessCache<'a> {
     }
 }
 
-/// Holds a shared lock until `file` is closed.
+/// Checks whether the owner of `file` is alive by trying to take a shared lock. If the attempt succeeds, the
+/// owner is dead, and the lock is held until `file` is closed.
 fn probe(file: &File) -> Liveness {
     match file.try_lock_shared() {
         Ok(()) => Liveness::Dead,

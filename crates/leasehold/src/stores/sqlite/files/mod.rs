@@ -51,7 +51,8 @@ fn unusable(path: &Path, source: io::Error) -> Error {
     rejected("the lock database cannot be used", path).caused_by(source).advise(advice)
 }
 
-/// More than SQLite adds to a file at once: the index of its log grows by 32 KiB.
+/// The size of a test write. It exceeds what SQLite adds to a file at once: the index of the log grows by 32
+/// KiB.
 const PROBE: usize = 64 << 10;
 
 /// Returns the system's error if this process cannot write to the database or to new files beside it.
@@ -102,7 +103,7 @@ fn reject_non_files(path: &Path, found: &Metadata) -> Result<()> {
         return Err(rejected("the lock database is not a regular file", path).advise("use another path"));
     }
     if (1..SMALLEST_DATABASE).contains(&found.len()) {
-        // SQLite would treat it as empty and overwrite it.
+        // SQLite would treat such a short file as empty and overwrite it.
         return Err(rejected("the file is not a database", path)
             .advise("it was left untouched: use a separate file for Leasehold"));
     }
@@ -142,7 +143,7 @@ fn create_database(path: &Path) -> Result<PathBuf> {
     };
     let opened = platform::create_directories(directory).map_err(|e| unusable(directory, e))?;
     let path = platform::canonicalize(directory).map_err(|e| unusable(directory, e))?.join(file);
-    // Open it only if it is new: closing a file drops the locks that SQLite has on it in this process.
+    // Open the file only if it is new: closing a file drops the locks that SQLite has on it in this process.
     match opened.create_database(file) {
         Ok(()) => Ok(path),
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(path),
@@ -176,26 +177,27 @@ pub(super) fn private_directory(path: &Path, database: &Metadata) -> Result<()> 
     platform::share_directory(path, database).map_err(|e| unusable(path, e))
 }
 
-/// Does not follow links.
+/// Whether `path` is a directory. Symbolic links are not followed.
 fn is_directory(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
 }
 
 /// Removes an index whose log or database was deleted. The gate must be held.
 ///
-/// SQLite would trust it for as long as any process has it open.
+/// SQLite would trust the stale index for as long as any process has it open.
 pub(super) fn remove_stale_index(path: &Path) {
     let index = beside(path, "-shm");
     let has_no_log = || matches!(beside(path, "-wal").try_exists(), Ok(false));
     let is_new = || fs::metadata(path).is_ok_and(|found| found.len() == 0);
-    // In this order, because SQLite creates the index last.
+    // Check for the index before the other files, because SQLite creates the index last.
     if index.exists() && (has_no_log() || is_new()) {
-        // SQLite reports an index that it cannot use.
+        // A failed removal is ignored, because SQLite reports an index that it cannot use.
         let _ = fs::remove_file(index);
     }
 }
 
-/// Recognises a database that was closed for a while. Its number alone could have passed to a new file.
+/// Recognises a database that was closed for a while, by its file id and creation time. The id alone could
+/// have passed to a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Incarnation(FileId, Option<SystemTime>);
 
@@ -209,7 +211,7 @@ impl Incarnation {
             .is_ok_and(|id| fs::metadata(path).is_ok_and(|found| Self::new(id, &found) == self))
     }
 
-    /// Whether `path` leads to a file, and that is another one.
+    /// Whether `path` leads to an existing file other than this database.
     pub(super) fn is_replaced_at(self, path: &Path) -> bool {
         platform::id_at(path).is_ok_and(|id| id != self.0)
     }

@@ -13,7 +13,8 @@ use crate::stores::sqlite::files::liveness::LivenessId;
 use crate::types::{MAX_NAME_BYTES, Name, Result};
 
 const ROWS_PER_STEP: i64 = 128;
-/// Two for each request between two steps, which adds at most one, so that deleting keeps up.
+/// How many names one call of `continue_deleting` covers. A request adds at most one name, and a step covers
+/// two names for each request since the previous step, so deleting keeps up.
 const NAMES_PER_SHARED_STEP: i64 = 512;
 
 impl Transaction<'_> {
@@ -94,7 +95,7 @@ impl Transaction<'_> {
                 Some(name) if LockRow::find(self.connection, &name)?.is_some_and(|it| it.has_group()) => {
                     self.clean_group(&name, dead)?;
                 }
-                // The early 0.1.0 has replaced or deleted the group's row.
+                // The early build of 0.1.0 has replaced or deleted the group's row.
                 _ => delete_members(self.connection, &next)?,
             }
             after = next;

@@ -34,7 +34,8 @@ macro_rules! select_waiters {
     };
 }
 
-/// Uses the index `queue_owner`. The `+` keeps SQLite from scanning the table in the requested order instead.
+/// The query for the waiters of one owner, which uses the index `queue_owner`. The `+` keeps SQLite from
+/// scanning the table in the requested order instead.
 const WAITERS_OF_OWNER: &str = select_waiters!(
     r#"instr(q.record, '"owner":') > 0
        AND substr(q.record, instr(q.record, '"owner":'), 800) BETWEEN ?1 AND ?1 || '~'
@@ -75,7 +76,7 @@ pub(crate) fn read_mode(row: &Row<'_>, column: usize) -> rusqlite::Result<Mode> 
 #[derive(Clone, Debug)]
 pub(crate) struct LiveHold {
     pub(crate) hold: Hold,
-    /// The process that it is bound to.
+    /// The process that the hold is bound to.
     pub(crate) process: Option<LivenessId>,
 }
 
@@ -84,7 +85,7 @@ pub(crate) struct LockRow {
     pub(crate) name: Vec<u8>,
     pub(crate) last_token: FencingToken,
     pub(crate) may_have_waiters: bool,
-    /// May have expired, or belong to a dead process.
+    /// The stored hold, which may have expired, or belong to a dead process.
     pub(crate) hold: Option<HoldRow>,
 }
 
@@ -96,11 +97,12 @@ pub(crate) struct HoldRow {
     pub(crate) token: FencingToken,
     pub(crate) boot: Vec<u8>,
     pub(crate) expires: i64,
-    /// The early 0.1.0 does not write this, so it can be missing or left over from an earlier grant.
+    /// The wall-clock time at which the holder's machine booted. The early build of 0.1.0 does not write this
+    /// column, so it can be missing or left over from an earlier grant.
     pub(crate) began: Option<i64>,
     pub(crate) process: Option<LivenessId>,
     pub(crate) granted: i64,
-    /// Valid only for a group.
+    /// The total permits of a group's members. The value is valid only if the row stands for a group.
     pub(crate) permits: u32,
     record: Arc<str>,
 }
@@ -209,7 +211,7 @@ pub(crate) struct QueueRow {
     pub(crate) tokens: u32,
     since: i64,
     pub(crate) record: Arc<str>,
-    /// The boot and time of its process's last refresh.
+    /// The boot id and the time of the last refresh by the waiter's process.
     refreshed: Option<(Vec<u8>, i64)>,
 }
 
@@ -258,7 +260,8 @@ impl QueueRow {
         })
     }
 
-    /// Requires a recent refresh, so that a stopped process is not handed the lock again and again.
+    /// Whether the waiter is alive. A recent refresh is required, so that a stopped process is not handed the
+    /// lock again and again.
     pub(crate) fn is_alive(&self, boot: &Boot, now: i64, liveness: Liveness) -> bool {
         let Some((its_boot, refreshed)) = &self.refreshed else { return false };
         let may_run =

@@ -31,7 +31,7 @@ pub(crate) struct Transaction<'a> {
     /// The locks bound to this process.
     pub(crate) bound: &'a mut HashSet<Name>,
     pub(crate) waiters: &'a Waiters,
-    /// Reported after the commit.
+    /// The hand-offs of this transaction, which are reported after the commit.
     pub(crate) hand_offs: &'a mut Vec<HandOff>,
 }
 
@@ -66,7 +66,7 @@ impl Transaction<'_> {
         self.step(&claim.name, |state| state.acquire(claim))
     }
 
-    /// Consecutive members of a group share one read and one write of its row.
+    /// Renews the holds. Consecutive members of a group share one read and one write of its row.
     pub(crate) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
         let mut replies = Vec::with_capacity(held.len());
         for members in held.chunk_by(|a, b| !a.mode.is_exclusive() && a.name == b.name) {

@@ -6,7 +6,7 @@ use crate::stores::common::waiters::{News, SharedTable, Table, Waiter};
 use crate::stores::sqlite::files::liveness::LivenessId;
 use crate::types::{Claim, ClaimId, Grant, Name, Ticket};
 
-/// Never keep it locked during database access.
+/// The table of this store's waiters. Never keep the table locked during database access.
 pub(crate) type Waiters = SharedTable<Table<Queued, Polling>>;
 
 #[derive(Debug)]

@@ -27,9 +27,10 @@ use crate::types::{ClaimId, Error, Name, Result};
 const TOKEN_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Requests between two cleanup steps.
 const CLEANUP_INTERVAL: u32 = 256;
-/// Keeps each step of a cleanup pass short.
+/// The maximum number of dead processes that a cleanup pass removes. The limit keeps each step short.
 const MAX_DEAD_PER_PASS: usize = 8;
-/// Keeps the scan on opening short, even if very many files have piled up.
+/// The maximum number of dead processes that the scan on opening removes. The limit keeps the scan short,
+/// even if very many files have piled up.
 const MAX_DEAD_PER_SCAN: usize = 1024;
 /// How much of the database one dead process justifies scanning: 1 MiB, which takes about a millisecond.
 const SCANNED_PAGES_PER_DEAD: usize = 256;
@@ -37,37 +38,40 @@ const SCANNED_PAGES_PER_DEAD: usize = 256;
 /// What a request does if the database was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IfMissing {
-    /// As far as the store's options allow it.
+    /// The request creates a new database, if the store's options allow it.
     Create,
-    /// For requests about existing claims, which a new database would not know.
+    /// The request fails. Requests about existing claims do so, because a new database would not know them.
     Fail,
 }
 
 /// The state of the worker thread.
 #[derive(Debug)]
 pub(crate) struct Database {
-    /// `None` until a request needs the connection again.
+    /// The open connection. After it is closed, the field is `None` until a request needs the connection
+    /// again.
     pub(crate) link: Option<Link>,
     /// The path that the user gave, made absolute. It may lead through links.
     pub(crate) given_path: PathBuf,
     pub(crate) may_create: bool,
     /// The canonical path.
     pub(crate) path: PathBuf,
-    /// `None` from when the files are found deleted or replaced until new ones are open.
+    /// The identity of the database file, or `None` from when the files are found deleted or replaced until
+    /// new ones are open.
     pub(crate) incarnation: Option<Incarnation>,
-    /// Starts at 1, and grows whenever the files are found deleted or replaced. Every grant carries it.
+    /// The session number, which every grant carries. It starts at 1, and grows whenever the files are found
+    /// deleted or replaced.
     pub(crate) session: u64,
     pub(crate) location: Arc<str>,
     pub(crate) boot: Boot,
     pub(crate) processes: Processes,
-    /// Our file of `processes`, for other threads.
+    /// Our own liveness file from `processes`, which other threads access through this field.
     pub(crate) liveness_file: Arc<Mutex<Arc<File>>>,
     in_transaction: bool,
-    /// Set when SQLite rolled back the whole shared transaction.
+    /// The error to report if SQLite has rolled back the whole shared transaction.
     aborted: Option<Error>,
     /// Whether a rollback may have left `bound` out of date.
     pub(crate) in_doubt: bool,
-    /// Requests since the last cleanup step.
+    /// The number of requests since the last cleanup step.
     requests: u32,
     /// The name at which the last cleanup step stopped.
     pub(crate) cleaned_to: Vec<u8>,
@@ -252,12 +256,13 @@ impl Database {
 
     fn roll_back(&self) {
         if self.connection().is_ok_and(|connection| !connection.is_autocommit()) {
-            // If this fails, the next BEGIN reports it.
+            // If the rollback fails, the next BEGIN reports an error.
             let _ = self.execute("ROLLBACK");
         }
     }
 
-    /// For a transaction that ended with its connection. It may have been committed.
+    /// Discards the state of a transaction that ended with its connection. The transaction may have been
+    /// committed.
     pub(crate) fn forget_transaction(&mut self) {
         (self.in_transaction, self.aborted, self.in_doubt) = (false, None, true);
         self.hand_offs.clear();
@@ -287,7 +292,7 @@ impl Database {
         Ok(())
     }
 
-    /// One step of a cleanup pass over all names.
+    /// Runs one step of a cleanup pass over all names.
     ///
     /// Dead processes are collected only at the start of a pass, so that by its end all their rows are gone.
     fn clean_up(&mut self) -> Result<()> {
@@ -314,8 +319,9 @@ impl Database {
 
     /// Cleans up on opening, with the gate held.
     ///
-    /// Every store adds a liveness file, and may not live to finish a cleanup pass. So the dead processes that the
-    /// first step leaves are removed with one scan of all names. In a large database, several of them share that scan.
+    /// Every store adds a liveness file, and may not live to finish a cleanup pass. The dead processes that
+    /// the first step leaves are therefore removed with one scan of all names. In a large database, the scan
+    /// is put off until several processes are dead.
     fn sweep(&mut self) -> Result<()> {
         self.clean_up()?;
         if self.dead.is_empty() {
@@ -326,7 +332,7 @@ impl Database {
             return Ok(());
         }
         let dead = self.processes.dead(MAX_DEAD_PER_SCAN);
-        // The rows go first: a hold whose liveness file is missing lasts for its TTL.
+        // Delete the rows before the files, because a hold whose liveness file is missing lasts for its TTL.
         self.transaction(|transaction| transaction.forget_processes(&dead))?;
         self.dead.clear();
         for id in dead {

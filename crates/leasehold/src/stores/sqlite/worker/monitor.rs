@@ -1,8 +1,8 @@
 //! Background work for this store's waiters: refreshes them, detects hand-offs, and advances a queue when a
 //! holder expires, or a holder or waiter dies.
 //!
-//! It runs on the worker thread, and only while there are waiters. Together they cost one write every three
-//! seconds, and ten checks per second of a few liveness files.
+//! The monitor runs on the worker thread, and only while there are waiters. All waiters together cost one
+//! write every three seconds, and ten checks per second of a few liveness files.
 
 use std::fs;
 use std::time::Duration;
@@ -29,7 +29,8 @@ const FIRST_POLL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the processes ahead of us are checked for liveness.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// This many waiters at the head watch those ahead, in case the first ones are dead or stopped.
+/// How many waiters at the head of a queue watch the processes ahead of them. Several do so, in case the
+/// first ones are dead or stopped.
 const WATCHERS: usize = 8;
 /// How many of the holders' processes are watched. The death of another is noticed at the next refresh.
 const WATCHED_HOLDERS: usize = 64;
@@ -41,7 +42,8 @@ const LINGER: Duration = Duration::from_secs(1);
 const MIN_GAP: Duration = Duration::from_millis(2);
 const FAILURE_GAP: Duration = Duration::from_secs(1);
 
-/// A subscriber may panic, and all locks of the store depend on this thread.
+/// Logs an event and catches any panic of the subscriber, because all locks of the store depend on this
+/// thread.
 fn log(event: impl FnOnce()) {
     catch_panic(event);
 }
@@ -131,7 +133,7 @@ impl Database {
         let events = self.schedule.events.clone();
         let on_wake = move |claims: Vec<ClaimId>| events.0(Event::HandedOff(claims));
         let path = self.processes.pipe_path(self.processes.id());
-        // Dropping the old pipe removes the path, so it must go first.
+        // Drop the old pipe before creating the new one, because dropping a pipe removes its path.
         self.schedule.wake_pipe = None;
         self.schedule.pipe_attempted = true;
         match fs::metadata(&self.path).and_then(|found| WakePipe::create(path, &found, on_wake)) {
@@ -155,7 +157,8 @@ impl Database {
         }
     }
 
-    /// Runs after the gate is released.
+    /// Reports the hand-offs to this store's own waiters, and sets the timer. The worker calls this method
+    /// after releasing the gate.
     pub(crate) fn finish_turn(&mut self) {
         for HandOff { name, claim, token, ttl, .. } in std::mem::take(&mut self.schedule.local) {
             hand_to(&self.waiters, &name, claim, Grant { token, ttl, session: self.session });
@@ -191,7 +194,7 @@ impl Database {
             self.bound.insert(claim.name.clone());
         }
         let ttl = claim.ttl.min(HAND_OFF_TTL);
-        // The lease must count from no later than the stored one. Otherwise:
+        // The guard's lease must begin no later than the stored lease, to prevent this race:
         // 1. another process reads the clock for the hand-off, and stalls before its commit;
         // 2. we read without the gate, still find the claim queued, and count from that read;
         // 3. the stored hold expires while our guard is valid.
@@ -227,7 +230,7 @@ impl Database {
         if let Err(error) = &done {
             log(|| tracing::debug!(%error, "cannot refresh the waiters"));
             self.waiters.lock().update_all(|waiter| waiter.learn(News::Unsure));
-            // Only a refresh releases abandoned claims again.
+            // Refresh soon, because only a refresh retries the release of abandoned claims.
             self.schedule.refresh_at = self.schedule.refresh_at.min(now.plus(FAILURE_GAP));
         }
         let schedule = &mut self.schedule;
@@ -302,7 +305,8 @@ impl Database {
         self.schedule.watch_at = if watched { now.plus(WATCH_INTERVAL) } else { Instant::FAR };
     }
 
-    /// Reads these locks, updates our waiters, and advances the queues. Only that takes the gate.
+    /// Reads these locks, updates our waiters, and advances the queues. Reading does not take the gate, but
+    /// advancing a queue or releasing an abandoned claim does.
     fn poll(&mut self, names: &[Name], report_position: bool) -> Result<()> {
         self.ensure_open(IfMissing::Fail)?;
         let before = clock::read();
@@ -420,7 +424,7 @@ impl Database {
             _ => now.plus(FIRST_POLL),
         };
         if let Some(interval) = POLL_INTERVAL {
-            // Those further back poll less often.
+            // Waiters further back in the queue poll less often.
             let turns = u32::try_from(first).unwrap_or(u32::MAX).saturating_add(1);
             polling.due = polling.due.min(now.plus(interval.saturating_mul(turns).min(MAX_POLL_INTERVAL)));
         }

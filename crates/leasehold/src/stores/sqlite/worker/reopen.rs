@@ -12,7 +12,7 @@ use crate::stores::sqlite::files::open::Link;
 use crate::stores::sqlite::fork::barrier;
 use crate::types::{Error, Held, Renewal, Result};
 
-/// Keeps a panic that recurs in the monitor from using a whole core.
+/// The monitor's pause after a panic, which keeps a recurring panic from using a whole core.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
 impl Database {
@@ -37,7 +37,8 @@ impl Database {
         Ok(())
     }
 
-    /// The same, but does not keep the gate, so that a long read blocks no other process.
+    /// Makes sure that the connection is open, like `ensure_open`. If opening took the gate, the gate is
+    /// released again, so that a long read blocks no other process.
     pub(crate) fn open_to_read(&mut self, if_missing: IfMissing) -> Result<()> {
         let had_gate = self.has_gate();
         self.ensure_open(if_missing)?;
@@ -72,7 +73,8 @@ impl Database {
         Ok(())
     }
 
-    /// No transaction may be open.
+    /// Closes the connection and ends the session if the files were deleted or replaced. No transaction may
+    /// be open.
     pub(crate) fn close_if_replaced(&mut self) {
         if self.link.as_ref().is_some_and(|link| !link.identity.is_in_place()) || self.is_redirected() {
             self.link = None;
@@ -116,7 +118,8 @@ impl Database {
         self.take_existing_gate().or_else(|error| self.incarnation.map_or(Ok(()), |_| Err(error)))
     }
 
-    /// A hold of an earlier session is lost even if the new file has it: a rival may have had the lock meanwhile.
+    /// Renews the holds. A hold of an earlier session is lost even if the new file has it, because a rival
+    /// may have had the lock meanwhile.
     pub(crate) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
         if self.incarnation.is_none() {
             return Ok(vec![Renewal::Lost; held.len()]);
@@ -130,7 +133,7 @@ impl Database {
         Ok(held.iter().map(reply).collect())
     }
 
-    /// Runs between turns.
+    /// Closes the connection if the process is about to fork. The worker calls this method between turns.
     pub(crate) fn close_if_forking(&mut self) {
         if self.link.is_some() && barrier::is_forking() {
             self.link = None;
