@@ -119,7 +119,8 @@ impl Store for RingStore {
     async fn release_lost(&self, held: &Held) {
         match self.placement(&held.name) {
             Placement::At(node) => self.nodes[node].store.release_lost(held).await,
-            // A grace protects a forgotten lease until its end. Its caller relies on the other node too.
+            // Release nothing: a grace protects a lease that one node has forgotten until the lease ends, and
+            // the holder relies on the other node too.
             Placement::Migrating(..) if self.guarantees().has_any_grace() => {}
             Placement::Migrating(from, to) => {
                 if let Err(error) = self.migrations.release(self.pair(from, to), held).await {

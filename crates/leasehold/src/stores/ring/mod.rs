@@ -26,7 +26,7 @@ use migration::{Migrations, Pair};
 #[derive(Clone, Debug)]
 pub struct Node {
     store: Arc<dyn Store>,
-    /// Hashed to determine the node's share of the names.
+    /// The string that is hashed to determine the node's share of the names.
     identity: Arc<str>,
     membership: Membership,
 }
@@ -164,8 +164,9 @@ impl RingStore {
         }
     }
 
-    /// The node whose outage stops a claim. A name that moves needs its new node only once it has the old one, so that
-    /// counts only while it is silent: any other failure may be long over.
+    /// Returns the node whose outage stops a claim. A claim on a migrating name needs the new node only once
+    /// it has the old one. The new node therefore counts only while it is silent: any other failure may be
+    /// long over.
     fn first_obstacle(&self, name: &Name) -> &dyn Store {
         let store = |node: usize| &*self.nodes[node].store;
         match self.placement(name) {

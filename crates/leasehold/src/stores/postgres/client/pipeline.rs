@@ -46,7 +46,7 @@ type Request = BoxFuture<'static, ()>;
 /// A connection to the primary. Requests are sent in the order of their first poll, even if then cancelled.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    /// Larger for each later connection of the store.
+    /// The sequence number of this connection. Each later connection of the store has a larger one.
     pub(crate) generation: u64,
     location: Arc<str>,
     health: Arc<Health>,
@@ -129,7 +129,8 @@ impl Connection {
             if !is_pooled {
                 return rows.await.map_err(error::request_failed);
             }
-            // The first poll sends all three, in this order. After an error, COMMIT rolls back.
+            // The first poll sends BEGIN, the statement and COMMIT, in this order. After an error, COMMIT
+            // rolls back.
             let begin = session::begin(deadline);
             let (begun, rows, committed) =
                 join3(client.batch_execute(&begin), rows, client.batch_execute("COMMIT")).await;

@@ -11,7 +11,7 @@ use crate::stores::postgres::state::shared::{Access, StoreContext};
 use crate::stores::postgres::state::waiting::Due;
 use crate::types::Result;
 
-/// Per statement. Bounds its duration and the size of its reply.
+/// The maximum number of claims per statement, which bounds its duration and the size of its reply.
 const MAX_CLAIMS: usize = 1_000;
 
 pub(crate) async fn run(shared: Arc<StoreContext>) {

@@ -1,8 +1,8 @@
 //! Receives notifications, and tests whether they arrive at all.
 //!
 //! Behind a pooler in transaction mode `LISTEN` succeeds, but a notification reaches only the client that is
-//! using the listening backend at that moment. So the test comes from a second connection, while the first
-//! one is idle.
+//! using the listening backend at that moment. The test notification is therefore sent from a second
+//! connection, while the listening connection is idle.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ pub(crate) struct Listener {
     has_probe_arrived: bool,
     /// Whether the current connection has been tested.
     is_tested: bool,
-    /// Whether the first test found a pooler. That is final: a connection in use can pass by chance.
+    /// Whether the first test found a pooler. If so, the test is never repeated, because a connection that is
+    /// in use can pass it by chance.
     is_pooled: bool,
 }
 
@@ -125,7 +126,8 @@ impl Listener {
     }
 }
 
-/// The test notification. It names the channel, because a pooler can deliver those of other processes.
+/// Returns the payload of the test notification. The payload names the channel, because a pooler can deliver
+/// the test notifications of other processes.
 fn probe_of(shared: &StoreContext) -> String {
     format!("probe {}", shared.channel)
 }

@@ -14,7 +14,7 @@ use crate::stores::postgres::state::shared::Access;
 use crate::types::{Claim, Result};
 
 impl PostgresStore {
-    /// A claim with its record as it is stored.
+    /// Returns the claim as it is stored: with the option `grace`, its record is marked, except for a note.
     pub(crate) fn stored<'a>(&self, claim: &'a Claim) -> Cow<'a, Claim> {
         if self.guarantees.grace.is_none() || claim.name.is_note() {
             return Cow::Borrowed(claim);

@@ -4,8 +4,8 @@ BEGIN
       OR EXISTS (SELECT FROM waiter WHERE name = lock_name AND is_alive(alive_until, clock()));
 END $$;
 
--- Visits the next `count` locks and deletes the unused ones, and as many expired tombstones.
--- It ignores the lock order, so it never waits for a row and comes last in its transaction.
+-- Visits the next `count` locks and deletes the unused ones, and deletes up to `count` expired tombstones.
+-- This function ignores the lock order, so it never waits for a row and comes last in its transaction.
 CREATE OR REPLACE FUNCTION clean_up(count integer) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   now bigint := clock();
@@ -16,7 +16,8 @@ DECLARE
 BEGIN
   SELECT * INTO state FROM cleanup FOR UPDATE SKIP LOCKED;
   IF NOT FOUND THEN
-    -- Another step has the row, or a TRUNCATE removed it. This waits at most for another step's commit.
+    -- Another cleanup has locked the row, or a TRUNCATE removed it. The insert waits at most for the commit
+    -- of another cleanup.
     INSERT INTO cleanup SELECT true, '', 0 WHERE NOT EXISTS (SELECT FROM cleanup) ON CONFLICT DO NOTHING;
     RETURN;
   END IF;

@@ -1,20 +1,20 @@
--- `<history>/<start of the server>`, which changes whenever a hold may have been forgotten. A promotion has another
--- timeline, a restored dump another table, and any logical copy of the row another `writer`, which is its
--- transaction. Only the start reveals an old copy of the files.
--- Null on a standby, so that the caller fails like any other write.
+-- Returns `<history>/<start of the server>`, which changes whenever a hold may have been forgotten. A
+-- promoted server has another timeline, a restored dump has another table, and any logical copy of the row
+-- has another `writer`, which is the transaction that wrote it. Only the start time reveals an old copy of
+-- the files. Returns null on a standby, so that the caller fails like any other write.
 CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql AS $$
   SELECT CASE WHEN NOT pg_is_in_recovery() THEN format('%s %s %s/%s',
     left(pg_walfile_name(pg_current_wal_lsn()), 8), '"{schema}".holder'::regclass::oid, writer,
     (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint) END
 $$;
 
--- When the grace ends for a server with the incarnation `actual`, or null if it is over.
+-- Returns when the grace ends for a server with the incarnation `actual`, or null if it is over.
 CREATE OR REPLACE FUNCTION grace_end(g grace, actual text, now bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
   SELECT CASE WHEN g.incarnation <> actual THEN now + g.length WHEN g.ends > now THEN least(g.ends, now + g.length) END
 $$;
 
--- The rest of the grace. These are the rules of `engine::grace::Period`. It precedes every request, so it saves the
--- time for a search path.
+-- Returns the remaining time of the grace, by the rules of `stores::common::engine::grace::Period`. This
+-- function runs before every request, so it sets no search path, which would cost time.
 CREATE OR REPLACE FUNCTION grace_left(declared bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   stored bigint;
@@ -27,7 +27,7 @@ BEGIN
   IF is_current AND until IS NULL THEN RETURN 0; END IF;
   now := "{schema}".clock();
   IF is_current AND declared <= stored AND until - now BETWEEN 1 AND stored THEN RETURN until - now; END IF;
-  -- It decides again, because another call may have come first.
+  -- The upsert decides again from the current row, because another call may have changed it first.
   INSERT INTO "{schema}".grace AS g
     VALUES (true, "{schema}".incarnation((txid_current() % 4294967296)::text), declared, now + declared)
     ON CONFLICT (is_only_row) DO UPDATE SET incarnation = excluded.incarnation, (length, ends) = (
@@ -36,14 +36,16 @@ BEGIN
           WHEN g.incarnation = actual AND g.ends IS NULL THEN g.length
           ELSE greatest(g.length, declared) END AS span) chosen)
     RETURNING ends INTO until;
-  -- Only a grant relies on the end, and its flush includes this commit.
+  -- The end of the grace needs no flush: only a grant relies on it, and the grant's flush includes this
+  -- commit.
   IF until IS NULL THEN RETURN 0; END IF;
   PERFORM "{schema}".require_flush();
   RETURN until - now;
 END $$;
 
--- Restores a hold, whose token is in `victim_token`, and returns the outcome. A TTL of 0 only asks. These are the
--- rules of `engine::grace::reclaim`. The caller has opened the lock and deleted its expired holders.
+-- Restores a hold, whose token is in `victim_token`, and returns the outcome. A TTL of 0 only asks, and
+-- changes nothing. The rules are those of `stores::common::engine::grace::reclaim`. The caller has opened the
+-- lock and deleted its expired holders.
 CREATE OR REPLACE FUNCTION reclaim(r request, now bigint) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   own_token bigint := r.victim_token + r.tokens - 1;
@@ -59,7 +61,7 @@ BEGIN
   IF r.ttl = 0 THEN RETURN 'reclaimed'; END IF;
   IF EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim) THEN RETURN 'not held'; END IF;
   IF NOT joins THEN DELETE FROM holder WHERE name = r.name AND claim <> r.claim; END IF;
-  -- A stale copy may show the claim before its hand-off.
+  -- A stale copy of the database may still show the claim as a waiter, as it was before its hand-off.
   DELETE FROM waiter WHERE name = r.name AND claim = r.claim;
   UPDATE lock SET last_token = own_token WHERE name = r.name AND coalesce(last_token, 0) < own_token;
   INSERT INTO holder AS h
@@ -84,7 +86,7 @@ DECLARE
   revocations request[] := '{}';
 BEGIN
   IF rest > 0 THEN
-    -- No call can end the grace, and grant a lock, before these reclaims have committed.
+    -- Lock the row, so that no call can end the grace and grant a lock before these reclaims have committed.
     SELECT CASE WHEN ends IS NULL THEN 0 ELSE rest END INTO STRICT rest FROM grace WHERE is_only_row FOR SHARE;
   END IF;
   FOR r IN SELECT * FROM json_populate_recordset(NULL::request, requests) ORDER BY name, item LOOP
@@ -95,7 +97,7 @@ BEGIN
     ELSIF rest = 0 THEN
       IF r.verb = 'revoke' AND NOT is_note THEN revocations := revocations || r; END IF;
     ELSIF is_note OR r.verb IN ('release', 'reclaim') THEN
-      -- Even for a note, so that all rows are locked in order.
+      -- Open the lock even for a note, so that all rows are locked in order.
       l := open_lock(r.name, mirror);
       now := clock();
       DELETE FROM holder WHERE name = r.name AND expires <= now;
@@ -125,6 +127,6 @@ BEGIN
       IF r.item = result.item AND result.outcome = 'granted' THEN PERFORM add_tombstone(r, clock()); END IF;
     END LOOP;
   END LOOP;
-  -- After `submit`, which starts by turning the flush off.
+  -- The flush must be requested after `submit`, which starts by turning it off.
   IF rest > 0 THEN PERFORM require_flush(); END IF;
 END $$;

@@ -11,9 +11,10 @@ BEGIN
     -- Naming the column makes this fail while a restore has not added the key, instead of adding a second row.
     INSERT INTO lock (name) VALUES (lock_name) ON CONFLICT (name) DO NOTHING;
   END LOOP;
-  -- Stored, because a client without the option may hand the lock to one that relies on it.
+  -- The table's name is stored with the lock, because a client without the option `shedlock` may hand the
+  -- lock to a client that relies on it.
   IF mirror IS NOT NULL AND l.shedlock IS DISTINCT FROM mirror::text THEN
-    -- Moving to another table would let the row of the current holders expire.
+    -- A lock in use keeps its table: a move to another one would let the row of the current holders expire.
     IF to_regclass(l.shedlock) IS NULL OR NOT is_in_use(lock_name) THEN
       -- Stalled waiters rely on the old table, and must submit their claims again.
       DELETE FROM waiter WHERE name = lock_name AND l.shedlock IS NOT NULL;
@@ -40,7 +41,8 @@ DECLARE
   replies reply[];
 BEGIN
   IF current_setting('synchronous_commit') <> 'remote_apply' THEN
-    PERFORM set_config('synchronous_commit', 'off', true); -- until any request calls require_flush
+    -- The commit is asynchronous, unless a request calls `require_flush`.
+    PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
   FOR r IN SELECT * FROM json_populate_recordset(NULL::request, requests) ORDER BY name, item LOOP
     -- A refusal changes nothing, so one snapshot decides it. Waiting for the row would hold up the releases.
@@ -59,13 +61,13 @@ BEGIN
         WHERE queue.length >= r.queue_limit
           AND NOT EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim)
           AND (mirror IS NULL OR mirror::text = (SELECT shedlock FROM lock WHERE name = r.name));
-      -- Nobody can be admitted if the holders block the first live waiter, or else this claim.
+      -- Nobody can be admitted if the holders block the first live waiter or, if there is none, this claim.
       IF FOUND AND NOT can_join(coalesce(next_mode, r.mode), held_mode, held_permits) THEN
         replies := replies || ROW(r.item, 'queue full', waiting, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL)::reply;
         CONTINUE;
       END IF;
     END IF;
-    -- Once per name, because this reads all of its holders.
+    -- Open the lock only once per name, because deleting the expired holders reads all of its holders.
     IF r.name IS DISTINCT FROM l.name THEN
       IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
       l := open_lock(r.name, mirror);
@@ -74,7 +76,8 @@ BEGIN
       is_blocked := l.shedlock IS NOT NULL AND is_row_locked(r.name);
     END IF;
     IF r.is_suspect THEN PERFORM add_tombstone(r, now); END IF;
-    -- An acquire finds the lock busy, and a waiter can leave.
+    -- A locked ShedLock row stops only a revocation or a holder's release. An acquire finds the lock busy,
+    -- and a waiter can still leave.
     IF is_blocked AND (r.verb = 'revoke' OR r.verb = 'release' AND holds(r)) THEN
       replies := replies || answer(r.item, 'row locked');
     ELSIF r.verb = 'release' THEN
@@ -93,13 +96,14 @@ BEGIN
     END IF;
   END LOOP;
   IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;
-  -- A request adds at most one lock and one tombstone, and on average visits two of each.
+  -- The cleanup keeps up: a request adds at most one lock and one tombstone, and on average visits two of
+  -- each.
   IF random() * 64 < cardinality(replies) THEN PERFORM clean_up(128); END IF;
   RETURN QUERY SELECT * FROM unnest(replies);
 END $$;
 
--- Extends or confirms holds, which must be distinct. An item that is missing from the result is lost.
--- One without `remaining` must be retried, because ShedLock's row is locked.
+-- Extends or confirms holds, which must be distinct. An item that is missing from the result is lost. An item
+-- without `remaining` must be retried, because ShedLock's row is locked.
 CREATE OR REPLACE FUNCTION renew(names bytea[], claims bytea[], tokens bigint[], ttls bigint[])
 RETURNS TABLE (item integer, remaining bigint) LANGUAGE plpgsql AS $$
 DECLARE
@@ -143,12 +147,14 @@ DECLARE
   now bigint;
   blocker holder;
   front bigint[]; -- the first places of the queue
-  record_bytes integer := 0; -- limited, to keep the reply small
+  -- The total size of the records is limited, to keep the reply small.
+  record_bytes integer := 0;
 BEGIN
   IF current_setting('synchronous_commit') <> 'remote_apply' THEN
-    PERFORM set_config('synchronous_commit', 'off', true); -- until require_flush
+    -- The commit is asynchronous, unless `require_flush` is called.
+    PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
-  -- See `is_alive`.
+  -- A direct session takes an advisory lock, from which `is_alive` can tell that it is still open.
   IF current_setting('leasehold.is_direct', true) = 'on'
      AND has_function_privilege('pg_try_advisory_lock(integer, integer)', 'EXECUTE') THEN
     IF pg_try_advisory_lock({session_lock}, pg_backend_pid()) THEN sender := sender || ' ' || pg_backend_pid(); END IF;
@@ -162,7 +168,7 @@ BEGIN
     l := open_lock(own.name);
     now := clock();
     DELETE FROM holder WHERE name = l.name AND expires <= now;
-    -- One lookup per claim, here and below, because a join would read the whole queue.
+    -- Look up each claim separately, here and below, because a join would read the whole queue.
     FOR refreshed IN SELECT * FROM unnest(own.claims, own.alive_fors) r (claim, alive_for) LOOP
       UPDATE waiter SET alive_until = now + refreshed.alive_for, channel = sender, attempt = new_attempt
         WHERE name = l.name AND claim = refreshed.claim;
@@ -180,9 +186,10 @@ BEGIN
         FROM unnest(own.claims, own.items) r (claim, item)
     LOOP
       CONTINUE WHEN queued.place IS NULL;
-      -- A binary search for the number of smaller places.
+      -- `width_bucket` counts the smaller places with a binary search.
       RETURN NEXT answer(queued.item, 'queued', blocker, now, width_bucket(queued.place - 1, front));
-      -- Rows are sent before the commit, so they must fit into the socket buffer of a frozen client.
+      -- Report the holder only once per lock. Rows are sent before the commit, so they must fit into the
+      -- socket buffer of a frozen client.
       blocker := NULL;
     END LOOP;
     IF l.shedlock IS NOT NULL THEN PERFORM export_shedlock(l); END IF;

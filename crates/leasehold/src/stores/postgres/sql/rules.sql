@@ -13,8 +13,8 @@ CREATE OR REPLACE FUNCTION is_alive(alive_until bigint, now bigint) RETURNS bool
   SELECT alive_until > now AND alive_until <= now + seconds(10)
 $$;
 
--- False only if a waiter's session is known to have closed. A direct session appends its process id to the
--- channel of its waiters, and holds an advisory lock on that id until it ends.
+-- Returns false only if a waiter's session is known to have closed. A direct session appends its process id
+-- to the channel of its waiters, and holds an advisory lock on that id until it ends.
 CREATE OR REPLACE FUNCTION is_alive(channel text) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   pid integer := nullif(split_part(channel, ' ', 2), '')::integer;
@@ -26,8 +26,10 @@ BEGIN
   RETURN NOT pg_try_advisory_xact_lock_shared({session_lock}, pid);
 END $$;
 
--- The same, except that a session which ended with the previous server says nothing about its process. A waiter
--- was last heard of `store::alive_for(ttl)` before `alive_until`. A start in the future shows a clock set back.
+-- Works like `is_alive(channel)`, but also returns true for a waiter that was last heard of before the server
+-- started: a session that ended with the previous server says nothing about its process. A waiter was last
+-- heard of `store::alive_for(ttl)` before `alive_until`. A start time in the future is ignored, because it
+-- shows that the clock was set back.
 CREATE OR REPLACE FUNCTION is_alive(channel text, alive_until bigint, ttl bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   started bigint;
@@ -42,7 +44,8 @@ CREATE OR REPLACE FUNCTION permits(mode text) RETURNS bigint LANGUAGE sql IMMUTA
   SELECT CASE WHEN mode LIKE 'p%' THEN split_part(substr(mode, 2), '-', 1)::bigint ELSE 0 END
 $$;
 
--- `held` is the mode of any holder, and `taken` the permits of all.
+-- Returns whether a claim with `mode` is compatible with the holders. `held` is the mode of any holder, and
+-- `taken` is the sum of their permits.
 CREATE OR REPLACE FUNCTION can_join(mode text, held text, taken bigint) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
   SELECT CASE
     WHEN held IS NULL THEN true
@@ -51,9 +54,9 @@ CREATE OR REPLACE FUNCTION can_join(mode text, held text, taken bigint) RETURNS 
   END
 $$;
 
--- Makes this transaction wait for the disk and for synchronous standbys, whatever the role's setting.
--- Only remote_apply is stronger, and it is never changed.
--- If that wait is cancelled, the commit succeeds with a warning, which the client must receive.
+-- Makes this transaction wait for the disk and for synchronous standbys, whatever the role's setting. Only
+-- the setting remote_apply is stronger, and it is never changed. If the wait for the standbys is cancelled,
+-- the commit succeeds with a warning, which the client must receive.
 CREATE OR REPLACE FUNCTION require_flush() RETURNS text LANGUAGE sql AS $$
   SELECT concat(set_config('client_min_messages', 'warning', true),
                 CASE WHEN current_setting('synchronous_commit') <> 'remote_apply'
@@ -66,7 +69,7 @@ RETURNS reply LANGUAGE sql IMMUTABLE AS $$
              CASE WHEN outcome <> 'granted' THEN h.record END, NULL, NULL)::reply
 $$;
 
--- The request's ballot if it is acceptable, or else null.
+-- Returns the request's ballot if it is acceptable, or else null.
 CREATE OR REPLACE FUNCTION accepted_ballot(r request, now bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 BEGIN
   IF r.ballot IS NULL OR r.ballot > now + seconds(3600) THEN RETURN NULL; END IF;
@@ -99,7 +102,8 @@ BEGIN
   RETURN hold;
 END $$;
 
--- Reserves all tokens at once: within a transaction, each update of a row is slower than the previous one.
+-- Makes the waiters holders, and returns their notifications. All tokens are reserved at once, because within
+-- a transaction each update of a row is slower than the previous one.
 CREATE OR REPLACE FUNCTION hand_off(waiters waiter[], now bigint, OUT notices reply[]) LANGUAGE plpgsql STRICT AS $$
 DECLARE
   token bigint := issue_tokens((waiters[1]).name, NULL, (SELECT sum(tokens) FROM unnest(waiters))::bigint, now);
@@ -141,7 +145,8 @@ BEGIN
       AND NOT is_alive(w.channel, w.alive_until, w.ttl);
     is_blocked := held IS NOT DISTINCT FROM 'x' OR is_waiting AND NOT can_join(w.mode, held, taken);
     EXIT WHEN is_blocked;
-    -- Not by its key: after a vacuum of the empty table, the planner may search the other index by name alone.
+    -- Delete the row by `ctid`, not by its key: after a vacuum of the empty table, the planner may search the
+    -- other index by name alone.
     DELETE FROM waiter WHERE ctid = queued.ctid;
     CONTINUE WHEN NOT is_waiting;
     IF w.claim = caller.claim THEN
@@ -161,8 +166,8 @@ BEGIN
   END IF;
 END $$;
 
--- The holder that waiters are shown, so that they know when to check again. ShedLock's comes first, because
--- it makes them poll.
+-- Returns the holder that waiters are shown, so that they know when to check again. A ShedLock holder takes
+-- precedence, because it makes the waiters poll.
 CREATE OR REPLACE FUNCTION first_to_expire(lock_name bytea) RETURNS holder LANGUAGE plpgsql AS $$
 DECLARE
   hold holder;
@@ -171,20 +176,20 @@ BEGIN
   RETURN hold;
 END $$;
 
--- Positions are counted up to this one, so that their cost does not grow with the queue.
+-- Queue positions are counted only up to this limit, so that their cost does not grow with the queue.
 CREATE OR REPLACE FUNCTION max_ahead() RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
   SELECT 1000::bigint
 $$;
 
--- A resent claim keeps its place. Dead waiters do not count towards the limit.
--- Those that died over a minute ago are deleted, or they would pile up under a lock that is never released.
+-- Adds a claim to the queue. A resent claim keeps its place. Dead waiters do not count towards the limit.
+-- Waiters that died over a minute ago are deleted, or they would pile up under a lock that is never released.
 CREATE OR REPLACE FUNCTION enqueue(r request, now bigint) RETURNS reply LANGUAGE plpgsql AS $$
 DECLARE
   own_place bigint;
   ahead bigint;
   long_dead bigint[];
 BEGIN
-  -- See `is_alive`.
+  -- A direct session takes an advisory lock, from which `is_alive` can tell that it is still open.
   IF current_setting('leasehold.is_direct', true) = 'on'
      AND has_function_privilege('pg_try_advisory_lock(integer, integer)', 'EXECUTE') THEN
     IF pg_try_advisory_lock({session_lock}, pg_backend_pid()) THEN r.channel := r.channel || ' ' || pg_backend_pid(); END IF;
@@ -204,8 +209,8 @@ BEGIN
       DELETE FROM waiter WHERE name = r.name AND place = ANY (long_dead);
       ahead := ahead - cardinality(long_dead);
     END IF;
-    -- Not from the sequence, which logical replication does not copy. The time also orders the waiters of
-    -- different locks, for deadlock detection.
+    -- The place comes from the clock, because logical replication does not copy the sequence. The time also
+    -- orders the waiters of different locks, for deadlock detection.
     INSERT INTO waiter (name, place, claim, mode, ttl, tokens, since, alive_until, channel, attempt, record)
       OVERRIDING SYSTEM VALUE
       VALUES (r.name, greatest(now, (SELECT place + 1 FROM waiter WHERE name = r.name ORDER BY place DESC LIMIT 1)),
@@ -232,7 +237,7 @@ DECLARE
 BEGIN
   SELECT * INTO hold FROM holder WHERE name = r.name AND claim = r.claim;
   IF FOUND THEN
-    -- The first commit may have been interrupted while it waited for a standby.
+    -- Flush again, because the commit of the grant may have been interrupted while it waited for a standby.
     PERFORM require_flush();
     IF accepted_ballot(r, now) IS NOT NULL THEN
       hold.token := issue_tokens(r.name, r.ballot, r.tokens, now);
@@ -264,7 +269,8 @@ DECLARE
 BEGIN
   DELETE FROM holder WHERE name = r.name AND claim = r.claim RETURNING expires - now INTO remaining;
   result := CASE WHEN FOUND THEN answer(r.item, 'released') ELSE not_held(r) END;
-  -- If a crash undoes the release of a short lease, the lock merely stays held until that ends.
+  -- Only the release of a long lease is flushed. If a crash undoes the release of a short one, the lock
+  -- merely stays held until the lease ends.
   IF remaining > seconds(60) THEN PERFORM require_flush(); END IF;
   IF r.is_waiting THEN DELETE FROM waiter WHERE name = r.name AND claim = r.claim; END IF;
   RETURN (admit(r.name, now)).hand_offs || result;
@@ -275,7 +281,7 @@ DECLARE
   hold holder;
 BEGIN
   PERFORM require_flush();
-  -- Finds a retry after a lost reply.
+  -- The revoker already holds the lock if this request is a retry after a lost reply.
   SELECT * INTO hold FROM holder WHERE name = r.name AND claim = r.claim;
   IF NOT FOUND THEN
     DELETE FROM holder WHERE name = r.name AND claim = r.victim AND token = coalesce(r.victim_token, token)

@@ -1,8 +1,8 @@
 -- Does what `submit` does, with fewer statements for a free mutex, its release and its hand-off.
 --
--- `requests` has the JSON of each request, in order of name. The other arrays repeat the first ones, as far as
--- they are exclusive claims or, without a TTL, releases. From the first unusual case on, `submit` serves the rest.
--- Each setting and expression costs time in every call, so few are used.
+-- `requests` has the JSON of each request, in order of name. The other arrays repeat the leading requests, as
+-- far as those are exclusive claims or releases, which have no TTL. From the first unusual case on, `submit`
+-- serves the rest. Each setting and expression costs time in every call, so few are used.
 CREATE OR REPLACE FUNCTION shortcut(requests text[], names bytea[], claims bytea[], ttls bigint[], records bytea[])
 RETURNS SETOF reply LANGUAGE plpgsql
 SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -21,7 +21,7 @@ DECLARE
   ignored text;
 BEGIN
   FOREACH lock_name IN ARRAY names LOOP
-    -- `submit` may be able to refuse it without the row.
+    -- `submit` may be able to refuse a claim that has a queue limit without locking the row.
     IF strpos(requests[served + 1], '"queue_limit":null') = 0 THEN
       EXIT WHEN EXISTS (SELECT FROM holder WHERE name = lock_name);
     END IF;
@@ -35,7 +35,7 @@ BEGIN
       SELECT token_floor INTO last FROM cleanup WHERE is_only_row;
     END IF;
     now := clock();
-    -- From here on, the next token is the time.
+    -- If this check passes, the next token is the current time.
     EXIT WHEN (mirror IS NULL AND last < now AND now < 1::bigint << 53) IS NOT TRUE;
     id := claims[served + 1];
     lease := ttls[served + 1];
@@ -81,7 +81,7 @@ BEGIN
   ELSIF needs_flush IS NULL AND current_setting('synchronous_commit') <> 'remote_apply' THEN
     ignored := set_config('synchronous_commit', 'off', true);
   END IF;
-  -- After `submit`, which starts by turning the flush off.
+  -- The flush must be requested after `submit`, which starts by turning it off.
   IF needs_flush THEN ignored := require_flush(); END IF;
   IF random() * 64 < served THEN PERFORM clean_up(128); END IF;
 END $$;

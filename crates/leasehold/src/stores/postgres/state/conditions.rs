@@ -3,13 +3,13 @@
 use crate::stores::postgres::config::PostgresConfig;
 use crate::stores::postgres::format::rows::micros;
 
-/// Clauses that follow a call. The server evaluates them first, and skips the call if they are false.
-/// Both are empty without the option.
+/// `WHERE` clauses to append to a call. The server evaluates the clause first, and skips the call if it is
+/// false. Both clauses are empty without the option `grace`.
 #[derive(Debug, Default)]
 pub(crate) struct Conditions {
-    /// During a grace, the statement returns no rows.
+    /// The clause that skips the call during a grace, so that the statement returns no rows.
     pub(crate) unless_in_grace: String,
-    /// It only starts or ends a grace.
+    /// The clause that starts or ends a grace if that is due, but never skips the call.
     pub(crate) noticing_grace: String,
 }
 

@@ -17,18 +17,18 @@ use crate::stores::postgres::schema::shedlock::Candidates;
 use crate::stores::postgres::schema::{self, Installed, Surroundings};
 use crate::types::Result;
 
-/// Makes a statement fail on a standby, even if it returns no row. Writes do so by themselves.
+/// A clause that makes a statement fail on a standby, even if it returns no row. Writes fail there anyway.
 pub(crate) const ON_PRIMARY: &str =
     " WHERE (SELECT CASE WHEN pg_is_in_recovery() THEN txid_current() > 0 ELSE true END)";
 
 /// What a call does to the locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// It must not be answered by a standby.
+    /// The call only reads, but must not be answered by a standby.
     Read,
-    /// It changes only claims that exist.
+    /// The call changes only claims that exist.
     Update,
-    /// It may add a claim, so it creates the schema if necessary.
+    /// The call may add a claim, so it creates the schema if necessary.
     Claim,
 }
 
@@ -47,9 +47,11 @@ pub(crate) struct StoreContext {
     pub(crate) first_schema: OnceLock<i64>,
     /// The newest connection on which the schema's version was checked.
     checked_generation: AtomicU64,
-    /// Whether the schema had the function `shortcut` when it was last seen. A new one will have it.
+    /// Whether the schema had the function `shortcut` when it was last seen. A schema that is yet to be
+    /// created will have it.
     has_shortcut: AtomicBool,
-    /// The same for the verb `withdraw`.
+    /// Whether the schema knew the verb `withdraw` when it was last seen. A schema that is yet to be created
+    /// will know it.
     has_withdrawal: AtomicBool,
 }
 
@@ -100,7 +102,7 @@ impl StoreContext {
         }
     }
 
-    /// Calls a function on the spare connection. Any trouble with the schema is left to the shared one.
+    /// Calls a function on the spare connection. Problems with the schema are left to the shared connection.
     pub(crate) async fn call_on(
         &self,
         spare: &Connection,
@@ -111,7 +113,8 @@ impl StoreContext {
         spare.query(&sql, params, self.deadline()).await
     }
 
-    /// Whether requests should go to [`call_shortcut`](Self::call_shortcut). It knows nothing of ShedLock.
+    /// Whether requests should go to [`call_shortcut`](Self::call_shortcut). The shortcut does not support
+    /// ShedLock.
     pub(crate) fn has_shortcut(&self) -> bool {
         self.shedlock.0.is_empty() && self.has_shortcut.load(Ordering::Relaxed)
     }
@@ -120,7 +123,8 @@ impl StoreContext {
         self.has_withdrawal.load(Ordering::Relaxed)
     }
 
-    /// Calls `shortcut`. `None` if an object or a privilege is missing, or during a grace. No lock was changed then.
+    /// Calls `shortcut`. Returns `None`, with no lock changed, if an object or a privilege is missing, or
+    /// during a grace.
     pub(crate) async fn call_shortcut(&self, params: &[Param<'_>; 5]) -> Result<Option<Vec<Row>>> {
         let connection = self.checked_connection().await?;
         let (schema, condition) = (&self.connector.config.schema, &self.conditions.unless_in_grace);
@@ -130,7 +134,7 @@ impl StoreContext {
                 if schema::is_missing(&error)
                     || sqlstate(&error) == Some(&SqlState::INSUFFICIENT_PRIVILEGE) =>
             {
-                // `call` reports whatever makes this fail.
+                // An error of this check is ignored, because `call` will report its cause.
                 let _ = Box::pin(self.check_schema(&connection)).await;
                 Ok(None)
             }
@@ -139,7 +143,7 @@ impl StoreContext {
         }
     }
 
-    /// The shared connection, after a check of the schema if it is new.
+    /// Returns the shared connection. If the connection is new, checks the schema first.
     async fn checked_connection(&self) -> Result<Arc<Connection>> {
         let connection = self.connector.connection(self.deadline()).await?;
         // The rare paths are boxed to keep the common future small.
@@ -187,7 +191,8 @@ impl StoreContext {
     /// Wakes the waiters that a committed call has handed locks to. If this fails, they find their grants
     /// with their next heartbeat.
     ///
-    /// It is a separate transaction, because `pg_notify` holds a server-wide lock during a commit's flush.
+    /// The notifications are sent in a separate transaction, because `pg_notify` holds a server-wide lock
+    /// during a commit's flush.
     pub(crate) async fn announce_hand_offs(&self, replies: &[Row]) {
         let mut others = Vec::new();
         for (channel, message) in replies.iter().filter_map(hand_off) {
@@ -206,7 +211,8 @@ impl StoreContext {
         }
     }
 
-    /// The same over the spare connection. This store's own waiters may learn of a grant only over the shared one.
+    /// Announces hand-offs over the spare connection. Even this store's own waiters are notified through the
+    /// server, because they may learn of a grant only over the shared connection.
     pub(crate) async fn announce_on(&self, spare: &Connection, replies: &[Row]) {
         let hand_offs: Vec<_> = replies.iter().filter_map(hand_off).collect();
         if !hand_offs.is_empty() {

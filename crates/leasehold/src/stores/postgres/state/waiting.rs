@@ -40,7 +40,7 @@ pub(crate) struct Heartbeat {
     /// When the claim was submitted, or when its last answered heartbeat was sent. Replies to earlier
     /// requests are ignored, so every accepted hand-off is younger, and its lease can count from here.
     confirmed: Now,
-    /// When it gets the next one, while it is queued.
+    /// When the claim gets its next heartbeat, while it is queued.
     due: Instant,
 }
 
@@ -76,7 +76,8 @@ impl HasTable for Book {
 }
 
 impl Waiters {
-    /// Must precede the request, because a hand-off can overtake its reply.
+    /// Registers a claim as a waiter. Call this before sending the request, because a hand-off can overtake
+    /// the reply.
     pub(crate) fn register(&self, claim: &Claim, sent: Now) -> Option<Call<'_, Book>> {
         let (mut book, heartbeat) = (self.book.lock(), Heartbeat { confirmed: sent, due: Instant::FAR });
         book.table.register(claim, sent.boot, refresh_interval(claim.ttl), heartbeat);
@@ -102,7 +103,7 @@ impl Waiters {
         self.book.wait_for_grant(ticket).await
     }
 
-    /// For a waiter that is withdrawing.
+    /// Waits for a hand-off to a waiter that is withdrawing.
     pub(crate) async fn pushed_grant(&self, held: &Held) -> Option<Grant> {
         let ticket = self.book.lock().table.find(&held.name, held.id)?.ticket.clone();
         next_hand_off(|| self.wait_for_grant(&ticket)).await
@@ -121,7 +122,7 @@ impl Waiters {
         });
     }
 
-    /// Applies the reply to a heartbeat that was sent at `sent`. Without one, the claim must be resent.
+    /// Applies the reply to a heartbeat that was sent at `sent`. Without a reply, the claim must be resent.
     pub(crate) fn refreshed(&self, id: ClaimId, sent: Now, reply: Option<Reply>) {
         let Book { table, has_push } = &mut *self.book.lock();
         table.update(id, |waiter| {
@@ -144,7 +145,8 @@ impl Waiters {
         self.book.lock().has_push
     }
 
-    /// Hand-offs before this were not received, so every waiter gets one more heartbeat.
+    /// Records that notifications arrive. Earlier hand-offs were not received, so every waiter gets one more
+    /// heartbeat.
     pub(crate) fn enable_push(&self) {
         let (mut book, now) = (self.book.lock(), clock::now());
         book.has_push = true;
@@ -163,8 +165,9 @@ impl Waiters {
         self.book.lock().table.waiters().filter_map(due_at).min().unwrap_or(Instant::FAR)
     }
 
-    /// Forgets abandoned claims. If any other is due, returns all that would be due before it is again, so
-    /// that their schedules merge.
+    /// Forgets abandoned claims, and returns the claims for the next heartbeat. If any claim is due, the
+    /// result includes all that would become due before that claim's following heartbeat, so that their
+    /// schedules merge.
     pub(crate) fn due(&self, now: Instant) -> Vec<Due> {
         let table = &mut self.book.lock().table;
         if table.remove_if(|waiter| !waiter.is_wanted(now)) > 0 {
@@ -185,7 +188,7 @@ fn due_at(waiter: &Waiter<Heartbeat>) -> Option<Instant> {
     matches!(waiter.phase(), Phase::Queued | Phase::Moved).then_some(waiter.data.due)
 }
 
-/// Updates the ticket. A new position or holder is news.
+/// Updates the ticket, and notifies the waiter if its position or the holder has changed.
 fn move_to(waiter: &mut Waiter<Heartbeat>, ahead: u64, mut holder: Holder) {
     let place = |ticket: &Ticket| (ticket.ahead(), ticket.holder().map(|holder| holder.id));
     let before = place(&waiter.ticket);

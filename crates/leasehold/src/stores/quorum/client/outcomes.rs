@@ -1,4 +1,4 @@
-//! Words the nodes' outcomes for an error message.
+//! Formats the nodes' results for an error message.
 
 use std::sync::Arc;
 

@@ -80,7 +80,8 @@ impl Quorum {
         count.verdict(self)
     }
 
-    /// Sends the releases that wait for a node's reply or return, and gives the nodes one timeout to answer.
+    /// Sends the releases that are waiting for a node to reply or to come back, and gives the nodes one
+    /// timeout to answer.
     pub(crate) async fn flush_releases(&self) {
         let mut calls: Vec<_> =
             self.postponed.take().filter_map(|(attempt, index)| self.overtake(&attempt, index)).collect();
@@ -100,7 +101,7 @@ impl Quorum {
             spawn_on(&self.runtime, async move { while race.next_before(deadline).await.is_some() {} }).await;
     }
 
-    /// Releases an attempt that has ended on one node, without awaiting the reply to its claim.
+    /// Releases an ended attempt on one node, without awaiting the node's reply to its claim.
     fn overtake(&self, attempt: &Attempt, index: usize) -> Option<Call<Result<Released>>> {
         let node = &self.nodes[index];
         node.opened()?;
@@ -127,7 +128,8 @@ impl Quorum {
         attempt.list_in(&self.leftovers);
         let until = clock::now().plus(claim.ttl).plus(EXPIRY_MARGIN);
         let mut calls = self.release_calls(claim.id, attempt, &attempt.end(), until);
-        // The next attempt may need a lagging node, and would find this one there for a whole round trip.
+        // Release lagging nodes without awaiting their replies. The next attempt may need such a node, and
+        // would find the abandoned attempt there for a whole round trip.
         let unanswered = self.pace.lagging().into_iter().filter(|index| attempt.is_in_flight(*index));
         calls.extend(unanswered.filter_map(|index| self.overtake(attempt, index)));
         if calls.is_empty() {
@@ -162,7 +164,8 @@ impl Quorum {
     }
 }
 
-/// Releases a claim that no attempt tracks. It waits for a node that is away, and one that refuses is asked until `until`.
+/// Releases a claim that no attempt tracks. If the node is away, the release waits for it to come back. If
+/// the node refuses, the release is retried until `until`.
 pub(crate) fn release_at(node: &Arc<Node>, held: Held, until: Instant) -> Call<Result<Released>> {
     Call::with(node, |node| async move {
         let reply = if node.is_in_service() {

@@ -52,10 +52,11 @@ impl Seen {
     }
 }
 
-/// Marks the nodes that have an older version of a note than the one to be replaced. Left alone, they would stay
-/// behind for good, and the note could not be replaced while another node is away.
+/// Marks the nodes that have an older version of a note than the one to be replaced. If those nodes were left
+/// alone, they would never catch up, and the note could not be replaced while another node is away.
 fn mark_outdated<'a>(seen: &mut [Seen], holders: impl Iterator<Item = Option<&'a Holder>>, majority: usize) {
-    // Of two concurrent replacements, that with the smaller token may have won.
+    // A version with a majority is not outdated: of two concurrent replacements, the one with the smaller
+    // token may have won.
     if is_held_by_other(seen, majority) {
         return;
     }
@@ -78,7 +79,7 @@ enum Decision {
     TooFew(usize),
 }
 
-/// `seen` has one entry per node that replied, out of `nodes`.
+/// Decides whether the revocation can proceed. `seen` has one entry per node that replied, out of `nodes`.
 fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<FencingToken>) -> Decision {
     let count = |is: &dyn Fn(&Seen) -> bool| seen.iter().filter(|seen| is(seen)).count();
     let theirs = count(&|seen| matches!(seen, Seen::Theirs(_) | Seen::Outdated(_)));
@@ -100,7 +101,8 @@ fn decide(seen: &[Seen], nodes: usize, majority: usize, expected: Option<Fencing
     if takeable < majority { Decision::TooFew(takeable) } else { Decision::Proceed }
 }
 
-/// Why a take-over must not proceed. Only a majority with the handle's token proves that no rival has had the lock.
+/// Returns the reason why a take-over must not proceed, if there is one. Only a majority with the handle's
+/// token proves that no rival has had the lock.
 fn doubt(seen: &[Seen], nodes: usize, majority: usize, token: FencingToken) -> Option<Decision> {
     let proofs = seen.iter().filter(|seen| seen.proves(token)).count();
     if proofs + nodes - seen.len() < majority {
@@ -124,7 +126,7 @@ fn reported_token(seen: &[Seen]) -> Option<FencingToken> {
 /// The nodes' replies to a revocation.
 #[derive(Debug, Default)]
 struct RevokeTally {
-    /// The revoker's remaining lease on each node that it took, and that counts.
+    /// The revoker's remaining lease on each node that it took and that counts towards the majority.
     left: Vec<Duration>,
     not_held: usize,
     by_other: usize,
@@ -145,7 +147,8 @@ impl RevokeTally {
         }
     }
 
-    /// The result, `elapsed` after `asked` nodes were sent a claim with this `ttl`.
+    /// Returns the result of the revocation. `elapsed` is the time since `asked` nodes were sent a claim with
+    /// this `ttl`.
     fn verdict(self, asked: usize, majority: usize, ttl: Duration, elapsed: Duration) -> Result<Revoked> {
         if let Some(left) = nth_largest(&self.left, majority - 1) {
             return Ok(Revoked::Revoked(left.saturating_sub(elapsed).saturating_sub(drift(ttl))));
@@ -219,8 +222,9 @@ impl Quorum {
             }
         }
         let verdict = count.verdict(asked, self.majority, by.ttl, clock::now().since(started))?;
-        // The old holder may be dead, and would keep the other nodes for its whole lease. An old version of a note stays,
-        // because readers count it while a later replacement is under way.
+        // Release the old claim on the remaining nodes: its holder may be dead, and would keep them for its
+        // whole lease. An old version of a note stays, because readers count it while a later replacement is
+        // under way.
         if matches!(verdict, Revoked::Revoked(_)) && !held.name.is_note() {
             let until = clock::now().plus(TOMBSTONE_RETRY_WINDOW);
             drop(
@@ -248,7 +252,8 @@ impl Quorum {
     }
 }
 
-/// The release of a revoked claim. A late request may just have queued it behind its revoker.
+/// Returns the release that leaves a tombstone for a revoked claim. The release also leaves the queue,
+/// because a late request may just have queued the claim behind its revoker.
 fn tombstone(held: &Held) -> Held {
     Held { suspect: true, waiting: true, ..held.clone() }
 }
@@ -299,7 +304,7 @@ mod tests {
         for (seen, decision) in [
             (vec![theirs(7); 5], Proceed),
             (vec![theirs(7), theirs(7), theirs(7), free, free], Proceed),
-            // Late grants with different tokens.
+            // Two nodes granted late, with a different token.
             (vec![theirs(7), theirs(7), theirs(7), theirs(9), theirs(9)], Proceed),
             (vec![theirs(6); 5], Return(Revoked::HeldByOther)),
             (vec![theirs(7), theirs(6), theirs(6), theirs(6)], Return(Revoked::HeldByOther)),
@@ -311,7 +316,7 @@ mod tests {
             (vec![theirs(7), theirs(7), other(1), other(1), other(1)], Return(Revoked::HeldByOther)),
             (vec![other(1), other(1), other(2), other(2), free], Return(Revoked::NotHeld)),
             (vec![free; 3], Return(Revoked::NotHeld)),
-            // Retries after a lost reply.
+            // The revoker retries after a lost reply.
             (vec![mine, mine, theirs(7), theirs(7), free], Proceed),
             (vec![mine; 5], Proceed),
             (vec![mine, free, free, free, free], Return(Revoked::NotHeld)),

@@ -61,7 +61,8 @@ impl<'a> Voting<'a> {
         let mut tally = Tally::new(votes.collect());
         // A waiter just queues behind leftovers.
         if !claim.queue {
-            // A lock that another task releases later is no leftover for this call. Otherwise, on a hot lock:
+            // Leftovers are read only once, so a lock that another task releases later is no leftover for
+            // this call. If it were, then on a hot lock:
             // 1. the call yields to one holder after another, until its time is up;
             // 2. its last round meets a release that is on its way, and blames the nodes for being slow.
             tally.add_leftovers(quorum.leftovers.of(&claim.name));
@@ -92,7 +93,8 @@ impl<'a> Voting<'a> {
         (self.quorum.nodes[node].is_in_service() && self.attempt.is_blank()).then_some(node)
     }
 
-    /// Rivals raise the fences of the nodes that they take, so an earlier round's ballot would be too low.
+    /// Chooses the ballot for a new round. Rivals raise the fences of the nodes that they take, so an earlier
+    /// round's ballot would be too low.
     fn next_ballot(&mut self) -> FencingToken {
         self.ballot = self.claim.ballot.unwrap_or_else(|| self.quorum.ballots.next());
         self.ballot
@@ -112,13 +114,15 @@ impl<'a> Voting<'a> {
             && !self.tally.has_winner()
     }
 
-    /// Whether only a lagging node can still decide this round. Its reply may wait behind those to earlier rounds.
+    /// Whether only a lagging node can still decide this round. That node's reply may be queued behind its
+    /// replies to earlier rounds.
     fn needs_lagging_node(&self) -> bool {
         !self.lagging.is_empty() && self.tally.awaits_only(&self.lagging) && !self.tally.has_winner()
     }
 
-    /// Whether this client's releases can still be expected to free the prompt nodes before a lagging one answers.
-    /// If they do not, that node must answer twice within one round, so the TTL has to allow for that.
+    /// Whether this client's releases can still be expected to free the prompt nodes before a lagging one
+    /// answers. If the releases do not, the lagging node must answer twice within one round, so the TTL has
+    /// to allow for both round trips.
     fn expects_prompt_releases(&self) -> bool {
         let lag = self.lagging.iter().map(|node| self.quorum.pace.round_trip(*node)).max();
         lag.is_some_and(|lag| lag * 2 + REACTION_TIME < capped_timeout(NEEDED_NODE_TIMEOUT, self.claim.ttl))
@@ -137,8 +141,9 @@ impl<'a> Voting<'a> {
         self.contend(&self.attempt.clone(), &self.to_all(request)).await;
     }
 
-    /// Holds a round that rivals may split. They usually settle that sooner than a lagging node answers, and whoever
-    /// waited for it would keep the other nodes from the leader. So it is awaited only if the split persists.
+    /// Holds a round in which rivals may split the votes. A lagging node is awaited only if the split
+    /// persists: rivals usually settle a split before that node answers, and a claim that waited for it would
+    /// keep the other nodes from the leader.
     async fn contend(&mut self, attempt: &Arc<Attempt>, requests: &[(usize, Request)]) {
         let hurries = !self.lagging.is_empty()
             && !self.ranking.is_empty()
@@ -147,7 +152,8 @@ impl<'a> Voting<'a> {
         self.ask_for(attempt, requests, is_decided).await;
     }
 
-    /// The same for a holder. It waits for the nodes that have its token, because another round would change it.
+    /// Asks all nodes on behalf of a claim that already holds the lock. Waits for the nodes that have the
+    /// holder's token, because another round would change the token.
     pub(crate) async fn confirm(&mut self, token: FencingToken) {
         self.ballot = self.claim.ballot.unwrap_or(token);
         self.ask(&self.to_all(Request::Propose(self.ballot)), |this| this.tally.is_settled()).await;
@@ -206,7 +212,8 @@ impl<'a> Voting<'a> {
         self.tally.votes[node].clone()
     }
 
-    /// Like [`enqueue`](Self::enqueue), for a waiter. At its limit, a silent node must leave it time to ask the others.
+    /// Like [`enqueue`](Self::enqueue), for a claim that is already queued. Once the waiter has reached its
+    /// time limit, stops waiting for an overdue node, so that there is time to ask the other nodes.
     pub(crate) async fn confirm_place(&mut self, node: usize) -> Vote {
         self.cut_off = self.started.plus(self.claim.time_left).max(self.quorum.overdue_at(node));
         let vote = self.enqueue(node).await;
@@ -255,7 +262,8 @@ impl<'a> Voting<'a> {
         let mut race = Race::new(calls, &quorum.runtime, sent.plus(timeout));
         let soft_deadline = sent.plus(capped_timeout(timeout, self.claim.ttl));
         let hard_deadline = sent.plus(capped_timeout(NEEDED_NODE_TIMEOUT, self.claim.ttl));
-        // Behind leftovers, a later reply may still name the real holder.
+        // If only leftovers block the claim, keep waiting, because a later reply may still name the real
+        // holder.
         let is_done = |this: &Self| {
             is_decided(this) && (!this.tally.is_blocked_by_leftovers() || this.expects_prompt_releases())
         };
@@ -267,7 +275,8 @@ impl<'a> Voting<'a> {
                 hard_deadline
             };
             if self.has_reply_for_caller() {
-                // Only the order depends on the queue node's reply, so it must not use up the caller's limit.
+                // Only the order of the claims depends on the queue node's reply, so the wait for that reply
+                // must not use up the caller's time limit.
                 deadline = deadline.min(self.started.plus(self.claim.time_left / 2));
             }
             let Some((node, reply)) = race.next_before(deadline.min(self.cut_off)).await else { break };
@@ -285,7 +294,7 @@ impl<'a> Voting<'a> {
         }
     }
 
-    /// One request of a round. Its reply matters even if it comes after the decision.
+    /// Creates one request of a round. The reply is processed even if it comes after the round is decided.
     fn call(&self, attempt: &Arc<Attempt>, index: usize, request: Request) -> Call<Result<Acquired>> {
         let node = &self.quorum.nodes[index];
         let must_wait = attempt.is_in_flight(index);
@@ -354,7 +363,8 @@ impl<'a> Voting<'a> {
         Ok(Acquired::Granted(Grant { token, ttl, session: self.attempt.number }))
     }
 
-    /// Ends the call of a claim that `node` has queued. It checks the queue again no later than `check_by`.
+    /// Ends the call of a claim that `node` has queued. The waiter checks the queue again no later than
+    /// `check_by`.
     pub(crate) fn wait_at(&self, node: usize, check_by: Instant) -> Acquired {
         let Vote::Queued(ticket) = self.tally.votes[node].clone() else {
             unreachable!("the node has queued it")
@@ -392,8 +402,8 @@ impl<'a> Voting<'a> {
         drop(self.quorum.abandon(self.claim, &self.attempt));
     }
 
-    /// Goes on with a new attempt if the current one left anything on a node, and returns the releases of that. A
-    /// claim that was released keeps its attempt, so that nothing more is sent.
+    /// Starts a new attempt if the current one left anything on a node, and returns the releases of the old
+    /// attempt. A claim that was released keeps its attempt, so that nothing more is sent.
     pub(crate) fn restart(&mut self) -> Option<Race<Result<Released>>> {
         self.tally.mark_grants_as_free();
         self.has_insisted = false;

@@ -15,11 +15,12 @@ use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Result, Ticket, Withdr
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Quorum {
-    /// When a waiter that has got this ticket from its node checks whether the queue has stalled.
+    /// Returns when a waiter with this ticket from its node should next check whether the queue has stalled.
     pub(crate) fn next_check(&self, ticket: &Ticket) -> Instant {
         let holder = ticket.holder().and_then(|holder| holder.id);
         let is_in_doubt = holder.is_some_and(|holder| self.contention.is_in_doubt(&ticket.name, holder));
-        // Half, or a holder that was seen collecting its nodes and then releasing them would seem to have stalled.
+        // Check after half the timeout. With the full timeout, a holder that was seen collecting its nodes
+        // and then releasing them would seem to have stalled.
         let interval = if is_in_doubt { STALL_TIMEOUT / 2 } else { POLL_INTERVAL };
         clock::now().plus(interval + clock::jitter(interval / 4))
     }
@@ -35,7 +36,8 @@ impl Quorum {
         if !node.is_in_service() {
             return Woken::Look;
         }
-        // The checks of thousands of waiters would keep their client from using its hand-offs.
+        // Skip the check while the queue is serving this client. The checks of thousands of waiters would
+        // keep the client from using its hand-offs.
         let check_is_due = async {
             loop {
                 clock::sleep(place.check_at.since(clock::now())).await;
@@ -70,7 +72,8 @@ impl Quorum {
         }
     }
 
-    /// Listens to the node of a waiter whose check is held up. Returns whether it has been handed that node.
+    /// Waits for a hand-off to a waiter whose check is held up. Returns whether the waiter has been handed
+    /// the node where it is queued.
     pub(crate) async fn await_hand_off(&self, id: ClaimId) -> bool {
         while let Some((attempt, place)) = self.claims.queued(id) {
             let Some(store) = self.nodes[place.node].opened() else { break };
@@ -89,12 +92,14 @@ impl Quorum {
         false
     }
 
-    /// The last try of a waiter whose node is silent, and so cannot have told it of a release.
+    /// Makes a last try on the other nodes for a waiter whose own node is silent, and so cannot have notified
+    /// it of a release.
     async fn try_elsewhere(self: &Arc<Self>, id: ClaimId) -> Option<Grant> {
         let (attempt, place) = self.claims.queued(id)?;
         let claim = Claim { id, time_left: NODE_TIMEOUT, ..attempt.claim.clone() };
         let call = self.checks.enter(&claim.name);
-        // Then one of this client's other waiters finds the lock, if it is free.
+        // If too many checks are running, one of this client's other waiters will find the lock if it is
+        // free.
         if call.is_over_limit {
             return None;
         }

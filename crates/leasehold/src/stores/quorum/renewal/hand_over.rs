@@ -27,7 +27,8 @@ impl Quorum {
             attempt.record_hand_over(token);
             return Ok(Some(token));
         }
-        // A raise would also take a free node, and so hide a loss. Like a top-up, it needs a renewed majority.
+        // Renew on a majority before raising the token, as before a top-up. A raise would also take a free
+        // node, and so hide a loss.
         let confirm = |index: usize| {
             Call::with(&self.nodes[index], |node| confirm_at(node, attempt.clone(), held.clone())).untimed()
         };
@@ -58,13 +59,14 @@ impl Quorum {
         most_common(tokens()).filter(|token| tokens().filter(|other| other == token).count() >= self.majority)
     }
 
-    /// Proposes a ballot above their tokens to the majority that has the lock.
+    /// Proposes a ballot to the majority that has the lock, above the tokens of those nodes.
     async fn raise(self: &Arc<Self>, attempt: &Arc<Attempt>, holders: &[Reply]) -> Vec<Reply> {
         let tokens: Vec<_> = confirmed(holders).map(|(_, token)| token).collect();
         for token in &tokens {
             self.ballots.observe(*token);
         }
-        // That ignores tokens from the far future, of which only those of a majority have to be exceeded.
+        // `observe` ignores tokens from the far future. The ballot has to exceed such tokens only as far as a
+        // majority needs their nodes.
         let needed = nth_largest(&tokens, tokens.len() - self.majority).map_or(0, FencingToken::get);
         let beyond = needed.max(self.ballots.next().get()) + u64::from(attempt.claim.tokens.max(1));
         let ballot = FencingToken::new(beyond.min(FencingToken::MAX));

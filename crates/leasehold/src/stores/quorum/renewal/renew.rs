@@ -82,7 +82,7 @@ impl RenewalTally {
 
 /// One lock of a batch, on its way to one node.
 struct Lock {
-    /// Its position in the batch.
+    /// The lock's position in the batch.
     at: usize,
     attempt: Option<Arc<Attempt>>,
     held: Held,
@@ -93,7 +93,8 @@ impl Lock {
         self.attempt.as_ref().is_some_and(|attempt| attempt.is_in_flight(index))
     }
 
-    /// What to send to a node. A reclaim after that node's lease would not count, but a handle would count its hold.
+    /// Returns the renewal to send to a node. Once that node's lease is over, the renewal must not reclaim:
+    /// this process would not count the restored hold, but a handle would.
     fn request(&self, index: usize) -> Held {
         let has_lapsed = self.attempt.as_ref().is_some_and(|attempt| attempt.has_lapsed(index));
         let tenure = self.held.tenure.clone().filter(|_| !has_lapsed);
@@ -104,8 +105,8 @@ impl Lock {
     fn for_node(self, index: usize) -> Option<Self> {
         let held = match &self.attempt {
             Some(attempt) => attempt.renewable(index, &self.held)?,
-            // Acquired by another process. A majority stores exactly the caller's token. The leases of
-            // the nodes are unknown, so it cannot reclaim.
+            // Another process acquired the lock. A majority stores exactly the caller's token. The leases of
+            // the nodes are unknown, so the renewal cannot reclaim.
             None => Held {
                 id: attempt_id(self.held.id, self.held.session),
                 session: 0,
@@ -117,14 +118,15 @@ impl Lock {
     }
 }
 
-/// Returns each reply with its lock's position.
+/// Renews the locks on one node, and returns each reply with its lock's position in the batch.
 async fn renew_at(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Result<Renewal>)> {
     let requests: Vec<_> = locks.iter().map(|lock| lock.request(node.index)).collect();
     let sent = clock::now();
     let mut replies = node.renew(&requests).await;
     for (Lock { attempt, held, .. }, reply) in locks.iter().zip(&mut replies) {
         let (Some(attempt), Ok(renewal)) = (attempt, &mut *reply) else { continue };
-        // A reclaim counts only within that node's own lease. It may have forgotten a later grant too.
+        // A reclaim counts only within the node's own lease. After that lease, the node may have granted the
+        // lock to another claim and forgotten that grant too.
         if held.tenure_in(Stage::Held).is_some() && attempt.has_lapsed(node.index) {
             *renewal = Renewal::Lost;
         }

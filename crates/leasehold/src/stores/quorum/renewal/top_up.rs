@@ -17,7 +17,8 @@ use crate::stores::quorum::state::attempt::{Attempt, Request};
 use crate::stores::quorum::state::{NODE_TIMEOUT, Quorum};
 use crate::types::{Acquired, Claim, ClaimId, FencingToken, LockView, Page, Query, Record, Result};
 
-/// The milliseconds before each of a new holder's requests to a busy node. Its renewals take over from there.
+/// The pause in milliseconds before each of a new holder's requests to a busy node. After the last request,
+/// top-ups are left to the holder's renewals.
 const PAUSES: [u64; 5] = [1, 4, 16, 64, 256];
 
 /// A lock that a majority has just renewed but some nodes lack.
@@ -47,8 +48,8 @@ impl TopUp {
 }
 
 impl Quorum {
-    /// If the claim has just won without this node, takes it in the background once its rival has let go. Until
-    /// then, the failure of a single node could end the hold.
+    /// If the claim has just won without this node, takes the node in the background once the rival has
+    /// released it. Until then, the failure of a single node could end the hold.
     pub(crate) fn take_when_free(self: &Arc<Self>, id: ClaimId, index: usize) {
         let Some((attempt, _)) = self.claims.held(id).filter(|(it, _)| it.claim.renewed) else { return };
         let quorum = self.clone();
@@ -67,7 +68,7 @@ impl Quorum {
         });
     }
 
-    /// The top-up after a renewal. A holder queues on a busy node. If it only asked:
+    /// Tops up one node after a renewal. The holder queues if the node is busy. If the holder only polled:
     /// 1. a node restarts, and a rival takes it;
     /// 2. other rivals queue there, and pass it on from one to the next;
     /// 3. the holder never finds it free, and loses the lock when the next node restarts.
@@ -78,7 +79,8 @@ impl Quorum {
         token: FencingToken,
     ) -> Call<()> {
         let is_missing = attempt.lacking().contains(&node.index) || attempt.refused().contains(&node.index);
-        // A hand-off has a token of its own, which a handle would not count.
+        // Do not queue after a hand-over: a hand-off has a token of its own, which the handle would not
+        // count.
         let queues = attempt.claim.renewed && attempt.handed_over().is_none() && is_missing;
         let reply =
             attempt.submit(node, if queues { Request::Insist(token) } else { Request::Propose(token) });
@@ -97,7 +99,8 @@ impl Quorum {
         if queues { call.untimed() } else { call }
     }
 
-    /// With a long TTL, a place in a queue or the lease of a hand-off would be gone by the next renewal.
+    /// Schedules an early renewal. With a long TTL, a place in a queue or the lease of a hand-off would
+    /// expire before the next regular one.
     fn renew_early(self: Arc<Self>) {
         if !self.renews_early.swap(true, Ordering::AcqRel) {
             spawn_boxed(&self.runtime.clone(), async move {
@@ -140,7 +143,7 @@ impl Quorum {
             let (claim, valid_until) = (top_up.claim.clone(), top_up.valid_until);
             Call::with(node, |node| async move {
                 if clock::now() < valid_until {
-                    // The next renewal reveals whether this succeeded.
+                    // The next renewal reveals whether the top-up succeeded.
                     drop(node.acquire(&claim).await);
                 }
             })

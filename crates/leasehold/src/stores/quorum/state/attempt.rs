@@ -1,8 +1,8 @@
 //! The state of one attempt to acquire a lock, for each node.
 //!
-//! Requests and releases of a failed attempt may still be in flight when the claim is retried. So that they
-//! cannot affect the retry, an attempt is never submitted again once it has ended. The next has a random number,
-//! from which its id is derived.
+//! Requests and releases of a failed attempt may still be in flight when the claim is retried. An attempt is
+//! never submitted again once it has ended, so those requests cannot affect the retry. The next attempt has a
+//! random number, from which its id is derived.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -46,7 +46,8 @@ struct Leg {
     answered: u32,
     /// Whether the node last reported another holder.
     by_other: bool,
-    /// Whether its release has failed, and was left to the node's backlog. `state` is then clear.
+    /// Whether the release on this node has failed, and was left to the node's backlog. `state` is then
+    /// clear.
     is_deferred: bool,
 }
 
@@ -55,8 +56,8 @@ impl Leg {
         if let Standing::Granted(token, _) = self.state.standing() { Some(token) } else { None }
     }
 
-    /// Whether no request can still change the grant. One that does may change its token, and a node that is a
-    /// changing ring may give the lock up.
+    /// Whether no request can still change the grant. An unanswered request may change the token, or make a
+    /// node that is a changing ring give the lock up.
     fn is_final(&self) -> bool {
         self.answered == self.latest
     }
@@ -65,9 +66,10 @@ impl Leg {
 #[derive(Debug)]
 struct Legs {
     by_node: Vec<Leg>,
-    /// Whether it is being released, after which no node may be sent it.
+    /// Whether the attempt is being released, after which it must not be submitted to any node.
     has_ended: bool,
-    /// The token of its handle. From then on, only the nodes with this token count.
+    /// The token of the handle, once the lock has been handed over. From then on, only the nodes with this
+    /// token count.
     handed_over: Option<FencingToken>,
 }
 
@@ -128,7 +130,8 @@ impl Attempt {
         self.nodes_where(|leg| !leg.state.is_clear())
     }
 
-    /// Whether a majority is known not to have it, and the releases for the other nodes are in their backlogs.
+    /// Whether a majority is known not to have this attempt, and the releases for the other nodes are in
+    /// their backlogs.
     pub(crate) fn is_released(&self) -> bool {
         let legs = &self.legs().by_node;
         let deferred = legs.iter().filter(|leg| leg.is_deferred).count();
@@ -167,7 +170,7 @@ impl Attempt {
         self.listing.get_or_init(|| leftovers.add(&self.claim));
     }
 
-    /// Sends nothing from now on but releases, and returns the nodes that need one.
+    /// Ends the attempt, so that only releases are sent from now on. Returns the nodes that need a release.
     pub(crate) fn end(&self) -> Vec<usize> {
         self.legs().has_ended = true;
         // A repeated release must not count a node that may still have the lock as free.
@@ -183,7 +186,8 @@ impl Attempt {
         self.legs().by_node[index].state.retire();
     }
 
-    /// A release that may overtake the request in flight to a node, unless that node is known to have nothing.
+    /// Returns a release that may overtake the request in flight to a node, or `None` if that node is known
+    /// to have nothing.
     pub(crate) fn overtaking_release(&self, index: usize) -> Option<Held> {
         let state = &mut self.legs().by_node[index].state;
         let held = state.to_release(&self.claim)?;
@@ -237,7 +241,7 @@ impl Attempt {
         self.legs().handed_over = Some(token);
     }
 
-    /// The number of nodes whose token will never be that of its handle.
+    /// The number of nodes whose token exceeds the handle's, and so will never match it.
     pub(crate) fn hidden_from_handle(&self) -> usize {
         let Some(token) = self.handed_over() else { return 0 };
         self.nodes_where(|leg| leg.is_final() && leg.token() > Some(token)).len()
@@ -277,8 +281,8 @@ impl Attempt {
         }
     }
 
-    /// Submits the attempt to one node, after the reply to any earlier request. If there is none, the request
-    /// counts as in flight even before the future is polled.
+    /// Submits the attempt to one node, after the reply to any earlier request. If no earlier request is in
+    /// flight, the new one counts as in flight even before the future is polled.
     pub(crate) fn submit(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -297,7 +301,8 @@ impl Attempt {
                     Turn::Now(in_flight) => {
                         let reply = node.acquire_unless(&claim, || in_flight.has_ended()).await;
                         in_flight.answered(&reply);
-                        // Another attempt takes care of that, so it does not concern the caller.
+                        // If the node demands a new claim id, the next attempt provides one, so the caller
+                        // does not have to.
                         return reply.map_err(Error::for_new_claim);
                     }
                     Turn::Later(attempt, number) => {
@@ -324,7 +329,8 @@ impl Attempt {
         Ok(Turn::Now(InFlight { attempt: Some(self.clone()), index, number: leg.latest, sent: clock::now() }))
     }
 
-    /// Leaves a node's queue, unless the attempt has been handed that node. Returns `None` if it must be released.
+    /// Leaves a node's queue, unless the attempt has been handed that node. Returns `None` if the attempt
+    /// must be released instead.
     pub(crate) async fn withdraw(self: Arc<Self>, node: Arc<Node>) -> Option<Withdrawal> {
         let held = {
             let state = &mut self.legs().by_node[node.index].state;
@@ -342,9 +348,9 @@ impl Attempt {
         state.withdrawn(reply).ok()
     }
 
-    /// Releases an attempt that has ended on one node, once no acquire request to it is in flight. If that
-    /// fails, or the node is set aside and `force` is false, the release is retried until `until` or the end of
-    /// an extended lease.
+    /// Releases an ended attempt on one node, once no acquire request to that node is in flight. If the
+    /// release fails, or the node is set aside and `force` is false, the release is retried until `until` or
+    /// the end of an extended lease.
     pub(crate) async fn release(&self, node: &Arc<Node>, until: Instant, force: bool) -> Result<Released> {
         self.wait_until_settled(node.index).await;
         let (held, Leg { kept_until, is_deferred, .. }) = {
@@ -380,13 +386,13 @@ impl Attempt {
 
 enum Turn {
     Now(InFlight),
-    /// An earlier request is in flight. This one has the number given.
+    /// An earlier request is in flight. The new request has this number, and must wait.
     Later(Arc<Attempt>, u32),
 }
 
 /// An acquire request in flight. If it is dropped without a reply, it may still arrive.
 struct InFlight {
-    /// `None` once it has ended.
+    /// The attempt, or `None` once the request has ended.
     attempt: Option<Arc<Attempt>>,
     index: usize,
     number: u32,

@@ -17,14 +17,14 @@ const QUEUED_RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug)]
 enum Phase {
-    /// Being submitted.
+    /// The claim is being submitted.
     Open,
-    /// Granted with this token, and valid until this instant.
+    /// The claim was granted with this token, and is valid until this instant.
     Held(FencingToken, Instant),
     Queued(Place),
-    /// Handed one node, and not yet resubmitted to the others.
+    /// The claim was handed one node, and has not yet been resubmitted to the others.
     HandedOff,
-    /// Failed or released. If the claim is submitted again, it gets another attempt.
+    /// The claim has failed or was released. If it is submitted again, it gets another attempt.
     Ended,
 }
 
@@ -32,7 +32,7 @@ enum Phase {
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) node: usize,
-    /// That node's ticket.
+    /// The ticket that `node` issued.
     pub(crate) ticket: Box<Ticket>,
     /// When to resubmit the claim if no hand-off has come.
     pub(crate) check_at: Instant,
@@ -241,8 +241,9 @@ impl ClaimTable {
         Some(entry.attempt.clone())
     }
 
-    /// Removes a claim that has ended and been released. An unknown claim starts with its own id, so the first
-    /// attempt must have left nothing in flight. A release that failed must find its attempt again.
+    /// Removes a claim that has ended and been released. The first attempt must have left nothing in flight,
+    /// because an unknown claim starts again with its own id. The entry also stays after a failed release,
+    /// whose retry must find the attempt again.
     pub(crate) fn forget(&self, id: ClaimId) {
         let mut entries = self.entries();
         if let Some(Entry { attempt, first, phase: Phase::Ended, .. }) = entries.by_claim.get(&id)

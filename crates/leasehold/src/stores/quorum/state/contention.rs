@@ -10,12 +10,12 @@ use crate::clock::task::locked;
 use crate::store::swept::Swept;
 use crate::types::{ClaimId, FencingToken, Name};
 
-/// A claim without a majority has stalled if it keeps one token for this long. One that is collecting a majority
-/// raises its token in every round, and this is time for two rounds.
+/// A claim without a majority has stalled if it keeps one token for this long. A claim that is collecting a
+/// majority raises its token in every round, and this timeout allows for two rounds.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// What a prompt rival needs to give up a node, besides its round trips.
+/// The time that a prompt rival needs to give up a node, besides its round trips.
 pub(crate) const REACTION_TIME: Duration = Duration::from_millis(50);
-/// For how long after a round has met a queue new waiters join it without a round of their own.
+/// After a round has found a queue, new waiters join that queue without a round of their own for this long.
 const QUEUE_MEMORY: Duration = Duration::from_secs(1);
 /// The least time for which a name is remembered.
 const RETENTION: Duration = Duration::from_secs(60);
@@ -124,13 +124,14 @@ impl Contention {
         }
     }
 
-    /// Whether that was a moment ago, so that this node's queue needs no check.
+    /// Whether `node`'s queue gave this lock to one of this client's waiters within `QUEUE_MEMORY`. If so,
+    /// the periodic check is skipped.
     pub(crate) fn is_serving(&self, name: &Name, node: usize, now: Instant) -> bool {
         let served = locked(&self.0).get(name).and_then(|entry| entry.served);
         served.is_some_and(|(other, at)| other == node && now.since(at) < QUEUE_MEMORY)
     }
 
-    /// The queue node, if its queue was in use a moment ago.
+    /// Returns the queue node, if a round found its queue in use within `QUEUE_MEMORY`.
     pub(crate) fn recent_queue(&self, name: &Name, now: Instant) -> Option<usize> {
         let (node, seen) = locked(&self.0).get(name)?.queue?;
         (now.since(seen) < QUEUE_MEMORY).then_some(node)

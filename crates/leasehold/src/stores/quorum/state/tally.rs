@@ -20,28 +20,28 @@ pub(crate) fn most_common(tokens: impl Iterator<Item = FencingToken>) -> Option<
 /// The result of a claim on one node.
 #[derive(Clone, Debug)]
 pub(crate) enum Vote {
-    /// Skipped, because the node is set aside for this reason.
+    /// The node was skipped, because it is set aside for this reason.
     SetAside(String),
     Pending,
-    /// Granted with this token until this instant, before allowing for clock drift.
+    /// The node granted the lock with this token until this instant, before allowing for clock drift.
     Granted(FencingToken, Instant),
-    /// Granted to an attempt that has been given up since.
+    /// The node granted the lock to an attempt that has been given up since.
     Free,
     Busy(Box<Holder>),
     Queued(Box<Ticket>),
     Failed(Error),
     TimedOut,
-    /// It has not been asked yet, or the round was decided before its reply arrived.
+    /// The node has not been asked yet, or the round was decided before its reply arrived.
     NotAwaited,
 }
 
 impl Vote {
-    /// Whether it shows who has the node.
+    /// Whether this vote shows who holds the lock on the node.
     fn is_answer(&self) -> bool {
         matches!(self, Self::Granted(..) | Self::Free | Self::Busy(_) | Self::Queued(_))
     }
 
-    /// A node that was not awaited is assumed to be.
+    /// Whether the node has answered. A node that was not awaited is assumed to be responsive too.
     pub(crate) fn is_responsive(&self) -> bool {
         self.is_answer() || matches!(self, Self::NotAwaited)
     }
@@ -52,7 +52,8 @@ impl Vote {
 pub(crate) struct Tally {
     pub(crate) votes: Vec<Vote>,
     majority: usize,
-    /// What this client had released before the call, and the call's own earlier attempts. None can be the holder.
+    /// The attempts that this client had released before the call, and the call's own earlier attempts. None
+    /// of them can be the holder.
     leftovers: Vec<ClaimId>,
 }
 
@@ -113,7 +114,7 @@ impl Tally {
         self.has_only_leftovers() && !self.has_majority() && self.may_be_responsive()
     }
 
-    /// Whether a holder was reported, and all of them are leftovers.
+    /// Whether at least one holder was reported, and all reported holders are leftovers.
     fn has_only_leftovers(&self) -> bool {
         self.votes.iter().any(|vote| Self::holder(vote).is_some()) && self.rivals().next().is_none()
     }
@@ -175,8 +176,8 @@ impl Tally {
         self.has_majority() && first.is_none_or(|node| self.has_granted(*node))
     }
 
-    /// Whether the missing replies cannot change what follows. Every claim needs that of the queue node, which
-    /// ranks no lower than the first node of whoever has the majority. Otherwise:
+    /// Whether the missing replies cannot change the claim's next step. Every claim needs the reply of the
+    /// queue node, which ranks no lower than the first node of whoever has the majority. Without that reply:
     /// 1. a claim hears that a rival has a majority, and reports a busy lock;
     /// 2. it was granted the queue node, so that rival yields to a leader that has left.
     pub(crate) fn is_complete(&self, ranking: &[usize]) -> bool {
@@ -319,7 +320,8 @@ impl Tally {
         };
         let rejections: Vec<Error> = self.votes.iter().filter_map(failure).collect();
         let is_busy = self.votes.iter().any(|vote| Self::holder(vote).is_some());
-        // Two claims that split the other nodes must not both take the lock for busy.
+        // A grace takes precedence: two claims that split the nodes outside it must not both report a busy
+        // lock.
         let grace = self.decisive_grace();
         if is_busy && self.is_responsive() && grace.is_none() {
             let holder = self.most_reported().cloned().unwrap_or_default();

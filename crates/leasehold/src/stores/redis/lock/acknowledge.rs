@@ -1,7 +1,8 @@
 //! The option `replicas`: a lease counts only once that many replicas have it.
 //!
-//! The lease is read again on the connection that waits, so both concern one server even if its address has
-//! moved. A replica acknowledges only while it follows that server, so the lease began before its promotion.
+//! The lease is read again on the connection that sends `WAIT`, so the read and the wait concern one server
+//! even if its address has moved. A replica acknowledges only while it follows that server, so the lease
+//! began before the replica's promotion.
 
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ impl RedisStore {
         }
     }
 
-    /// The reply to a claim, once the replicas have confirmed it. Without them a lock is not busy either: its
-    /// holder may be a claim that waits for them in vain.
+    /// Returns the reply to a claim, once the replicas have confirmed it. Even a busy lock is not reported
+    /// without the replicas, because its holder may be a claim that waits for them in vain.
     pub(crate) async fn confirmed(&self, claim: &Claim, reply: Acquired) -> Result<Acquired> {
         if let Acquired::Granted(grant) = reply {
             let ttl = self.acknowledged(Held::new(claim, &grant), grant.ttl).await?;
@@ -62,9 +63,10 @@ impl RedisStore {
             self.replicated_leases(&held, ttl).await.unwrap_or_else(|error| vec![Err(error); held.len()]);
         for ((held, result), lease) in held.into_iter().zip(results).zip(leases) {
             let lease = match lease {
-                // The next attempt finds out, and may reclaim it.
+                // The next attempt finds out whether the lock is lost, and may reclaim it.
                 Ok(Renewal::Lost) => {
-                    // The connection that waits may be newer, and lead to another server.
+                    // The connection that sends `WAIT` may be newer than the main one, and lead to another
+                    // server.
                     self.suspect_replacement();
                     Err(Error::unknown("the lock vanished before its replicas confirmed it"))
                 }
@@ -84,7 +86,7 @@ impl RedisStore {
         for by in [ScriptRef::Digest, ScriptRef::Text] {
             let calls = held.chunks(size).map(|batch| confirm_call(&client.keyspace, batch, can_batch, by));
             let mut calls = calls.collect::<Result<Vec<_>>>()?;
-            // WAIT covers what precedes its own connection's last write.
+            // Write something first, because WAIT covers only what precedes its own connection's last write.
             calls.push(redis::cmd("SET").arg(&["leasehold:ack", "", "PX", "1000"]).to_owned());
             calls.push(redis::cmd("WAIT").arg(wanted).arg(timeout.as_millis().max(1).to_string()).to_owned());
             replies = self.replica_waits.send(client, calls, ttl, timeout, false).await?;

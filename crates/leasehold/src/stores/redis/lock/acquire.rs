@@ -93,11 +93,12 @@ impl Request<'_> {
                 reply => return Ok(reply),
             }
         };
-        // Boxed, because its future is five times the size of this one.
+        // The future of `join` is boxed, because it is five times the size of this one.
         Box::pin(self.join(busy)).await
     }
 
-    /// Submits a waiter's claim without queueing, as a quorum does. It may find that it was handed the lock.
+    /// Submits a waiter's claim without queueing, as a quorum does. The reply may show that the waiter was
+    /// handed the lock.
     async fn retry_queued(&self) -> Result<Acquired> {
         self.client.context.waiting.register(self.claim, true);
         let reply = self.try_once(None).await?;
@@ -217,7 +218,7 @@ impl Request<'_> {
     }
 }
 
-/// The bytes of a claim's arguments, generously.
+/// Returns a generous estimate of the size of a claim's arguments, in bytes.
 pub(crate) fn max_size(keys: &Keys<'_>, record_bytes: usize) -> usize {
     2 * keys.max_len() + record_bytes + 256
 }

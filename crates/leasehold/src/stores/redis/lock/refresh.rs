@@ -1,6 +1,7 @@
 //! Keeps this process's waiters queued, and recovers grants whose message was lost.
 //!
-//! One task serves all waiters. The first one wakes it, and it unsubscribes shortly after the last.
+//! One task serves all waiters. The first waiter wakes the task, which unsubscribes shortly after the last
+//! waiter has left.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::types::{Claim, ClaimId, Error, ErrorKind, Grant, Held, Name, Result};
 
 /// How long the subscription outlives the last waiter, since another often follows immediately.
 const LINGER: Duration = Duration::from_secs(1);
-/// Claims per command, so that it blocks the server for a millisecond or two at most.
+/// The maximum number of claims per command, so that it blocks the server for a millisecond or two at most.
 const MAX_CLAIMS: usize = 100;
 
 /// Runs until the store is dropped.
@@ -76,7 +77,7 @@ async fn refresh_lock(client: Arc<Client>, due: DueRefresh) {
 async fn refresh(client: &Client, due: &DueRefresh) -> Result<(Vec<i64>, Occupancy)> {
     let connection = client.connector.connection(client.deadline(Some(due.ttl))).await?;
     if !client.connector.subscribe(&connection, client.deadline(Some(due.ttl))).await? {
-        // Not transient, so that each waiter falls back to polling.
+        // This error is not transient, so that each waiter falls back to polling.
         return Err(Error::rejected("this connection cannot receive push messages"));
     }
     let mut ranks = Vec::with_capacity(due.claims.len());
@@ -84,8 +85,8 @@ async fn refresh(client: &Client, due: &DueRefresh) -> Result<(Vec<i64>, Occupan
     for claims in due.claims.chunks(MAX_CLAIMS) {
         let mut is_unfinished = true;
         while is_unfinished {
-            // A deadline per command; otherwise thousands of waiters on a slow network would always time
-            // out.
+            // Each command gets its own deadline. With a shared one, thousands of waiters on a slow network
+            // would always time out.
             let (sent, deadline) = (clock::read(), client.deadline(Some(due.ttl)));
             let mut reply = send_refresh(client, &due.name, &due.attempt, claims, deadline).await?;
             is_unfinished = reply.is_unfinished;
@@ -108,7 +109,8 @@ fn apply_refresh(client: &Client, name: &Name, reply: RefreshReply, sent: Now) -
         // The message of a claim that was released meanwhile may have been lost, too.
         let is_leftover = release_if_leftover(client, name, id);
         if !is_leftover && client.context.shared.recent_releases.may_be_revived(id) {
-            // Its waiter is not in the queue, so it resubmits and gets the error.
+            // A failover may have revived this hold. The waiter is not in the queue, so it resubmits its
+            // claim and gets the error then.
             continue;
         }
         let ttl = holder.remaining.unwrap_or(MAX_TTL);

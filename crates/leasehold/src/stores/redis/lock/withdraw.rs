@@ -16,7 +16,7 @@ use crate::stores::redis::format::values::parse_member;
 use crate::stores::redis::state::waiting::HANDED_OFF;
 use crate::types::{Error, Grant, Held, Holder, Result, Withdrawal};
 
-/// After an error or a cancellation, the waiter stays registered until its release.
+/// Withdraws a waiter. After an error or a cancellation, the waiter stays registered until its release.
 pub(crate) async fn withdraw(client: &Client, held: &Held, asking: bool) -> Result<Withdrawal> {
     let term = client.context.can_fail_over().then(|| client.connector.term());
     let withdrawal = tokio::select! {

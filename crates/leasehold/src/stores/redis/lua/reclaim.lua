@@ -1,5 +1,6 @@
--- Restores a hold with its token, during the grace. These are the rules of `engine::grace::reclaim`: a reader or
--- permit holder joins others of its kind; in any other conflict the later token wins.
+-- Restores a hold with its token, during the grace. The rules are those of
+-- `stores::common::engine::grace::reclaim`: a reader or permit holder joins others of its kind; in any other
+-- conflict the later token wins.
 --
 -- KEYS: lock, fence.
 -- ARGV: the prefix, the token, the number of tokens reserved, the mode, the record, and the TTL in ms (0 only asks).
@@ -41,11 +42,12 @@ local function find_company(value)
   return true, Value.claim(value) ~= id and group
 end
 
--- A reclaim may arrive late, after a renewal. So neither of these shortens a lease that the claim already has.
+-- A reclaim may arrive late, after a renewal, so neither `join` nor `replace` shortens a lease that the claim
+-- already has.
 local function join(group)
   local _, left = Group.find(group, id)
   Members.add(group, Value.new(id, false, token, record), math.max(ttl, left or 0))
-  -- Replacing the only member has created the sorted set anew.
+  -- Set the expiry again, because replacing the only member creates the sorted set anew.
   redis.call('PEXPIRE', group.leases, redis.call('PTTL', lock_key) + Lifetime.GROUP_MARGIN)
 end
 
@@ -64,10 +66,10 @@ if not last_token then return REFUSED end
 local is_compatible, group = find_company(value)
 if not is_compatible and last_token > highest then return REFUSED end
 if ttl == 0 then return grace end
--- The claim's release has overtaken this request, or the claim was revoked.
+-- A tombstone means that the claim's release has overtaken this request, or that the claim was revoked.
 if Tombstone.exists(fence_key, id) then return REFUSED end
 
--- The long lifetime suits a node, and needs no clock key.
+-- The fence gets the long lifetime, which also suits a node of a quorum or a ring, and needs no clock key.
 redis.call('SET', fence_key, string.format('%.0f', math.max(last_token, highest)) .. marks, 'PX', Lifetime.LONG_FENCE)
 if group then join(group) else replace(value, marks) end
 return grace

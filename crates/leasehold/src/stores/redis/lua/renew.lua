@@ -1,4 +1,4 @@
--- Extends or confirms a batch of leases. It never shortens one, and never brings one back.
+-- Extends or confirms a batch of leases. The script never shortens a lease, and never restores a lost one.
 --
 -- KEYS: the locks, then the index (omitted in a cluster, and behind a proxy).
 -- ARGV: the length of the key prefix; then for each lock its grant (or prefix, if the token is unknown) and the TTL in
@@ -18,13 +18,14 @@ local Reply = require 'server.reply'
 local Time = require 'server.time'
 local Value = require 'format.value'
 
--- This starts the grace as soon as a holder reaches a promoted replica, and not only with the first claim.
+-- Start the grace as soon as a holder reaches a promoted replica, and not only with the first claim.
 if GRACE_MS then Grace.left() end
 
 local count, name_start = math.floor((#ARGV - 1) / 2), ARGV[1] + 1
--- By lock: the groups found so far, and the plans to extend their members, which are saved together.
+-- These tables map a lock's key to its group, once found, and to the plan to extend its members, whose leases
+-- are saved together.
 local groups, plans = {}, {}
--- For `Index.add`.
+-- Collects the remaining ms and the name of each held lock, for `Index.add`.
 local held = {}
 -- A lock whose lease may have been confirmed without a write.
 local only_read
@@ -63,7 +64,9 @@ local function renew(key, grant, ttl, ttl_text, fence_key)
   return Leases.extend(groups[key], plans[key], grant, ttl) or Reply.LOST
 end
 
--- A replica may not have received a handle's grant yet. A guard works on after an error, so it is told of a loss.
+-- Returns an error if this server is a replica whose reply must not count. A handle is not told of a loss,
+-- because the replica may not have received its grant yet. A guard is told, because it would keep working
+-- after an error.
 local function refusal_of_replica(first_reply)
   local fence_of_handle = ARGV[2 * count + 2]
   if fence_of_handle and first_reply == Reply.LOST then return Replica.refusal_beside(fence_of_handle) end

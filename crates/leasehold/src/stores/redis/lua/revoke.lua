@@ -1,4 +1,5 @@
--- Transfers a lock from one holder, the victim, to the revoker's claim. That gets the victim's mode and a larger token.
+-- Transfers a lock from one holder, the victim, to the revoker's claim. The revoker gets the victim's mode
+-- and a larger token.
 --
 -- KEYS: lock, fence.
 -- ARGV: the victim's grant (or prefix, if the token is unknown); then the revoker's prefix, record, TTL in ms, number
@@ -50,8 +51,8 @@ local function issue_tokens(victim, last_token, marks)
     or Token.text(token, lock)
 end
 
--- Does all but replace the victim. Returns the revoker's value, or an error. So the fence is written first: if a
--- later write fails, a token is wasted, but none is in use and unrecorded.
+-- Does everything except replace the victim. Returns the revoker's value, or an error. The fence is written
+-- before the lock: if a later write fails, a token is wasted, but none is in use and unrecorded.
 local function prepare(value, victim)
   local failure, last_token, marks = read_fence()
   if failure then return failure end
@@ -63,7 +64,8 @@ local function prepare(value, victim)
 
   local mode = Value.mode(victim)
   if GRACE_MS and mode then
-    -- The revoker is compatible with its victim, so its larger token would not prevent a reclaim.
+    -- The victim needs a tombstone: the revoker is compatible with it, so the revoker's larger token would
+    -- not prevent a reclaim.
     redis.call('SET', Tombstone.key(fence_key, Value.claim(victim)), '', 'PX', Lifetime.TOMBSTONE)
   end
   local is_only_holder = victim == value
@@ -71,7 +73,7 @@ local function prepare(value, victim)
 end
 
 local function revoke_only_holder(value)
-  -- The revoker comes again if the reply was lost.
+  -- The revoker already holds the lock if this request is a retry after a lost reply.
   if Value.belongs_to(value, id) then
     local left = redis.call('PTTL', lock_key)
     return left == NO_EXPIRY and tonumber(ttl) or math.max(left, 1)
@@ -93,7 +95,7 @@ local function revoke_member(value)
 
   local revoker = prepare(value, victim)
   if Reply.is_error(revoker) then return revoker end
-  -- In this order, because removing the last member deletes the group.
+  -- Add the revoker first, because removing the last member deletes the group.
   Members.add(group, revoker, ttl)
   Members.remove(group, victim)
   return tonumber(ttl)

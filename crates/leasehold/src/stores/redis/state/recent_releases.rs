@@ -22,7 +22,7 @@ pub(crate) struct RecentReleases(Mutex<Entries>);
 #[derive(Debug, Default)]
 struct Entries {
     claims: HashMap<ClaimId, Entry>,
-    /// By sequence number, oldest first.
+    /// The claims by sequence number, oldest first.
     order: BTreeMap<u64, ClaimId>,
     /// The last sequence number used.
     last: u64,
@@ -43,7 +43,7 @@ struct Entry {
 enum Stage {
     Releasing,
     Released,
-    /// It was submitted again, and so may hold the lock with a larger token.
+    /// The claim was submitted again, and so may hold the lock with a larger token.
     Reused,
 }
 
@@ -104,8 +104,9 @@ impl RecentReleases {
         }
     }
 
-    /// Whether a hold that a claim finds on the server may be one that it has released. Others may have had larger
-    /// tokens since. The token cannot tell, because a release also ends a hold that its claim never heard of.
+    /// Whether a hold that a claim finds on the server may be one that it has released. Other claims may have
+    /// held the lock with larger tokens since. Comparing tokens cannot identify such a hold, because a
+    /// release also ends a hold that its claim never heard of.
     pub(crate) fn may_be_revived(&self, id: ClaimId) -> bool {
         let is_revived = self.entries().claims.contains_key(&id);
         if is_revived {
@@ -114,7 +115,8 @@ impl RecentReleases {
         is_revived
     }
 
-    /// Calls `then` and returns true if the claim was released. It cannot be resubmitted during the call.
+    /// Calls `then` and returns true if the claim was released. The claim cannot be resubmitted during the
+    /// call.
     pub(crate) fn if_released(&self, id: ClaimId, then: impl FnOnce()) -> bool {
         let entries = self.entries();
         entries.claims.get(&id).is_some_and(|entry| entry.is_released(clock::now())).then(then).is_some()
@@ -161,11 +163,11 @@ mod tests {
         assert!(recent.end(held.id) && is_released(&recent, held.id));
         recent.resubmit(held.id);
         assert!(!is_released(&recent, held.id));
-        // Resubmitted while the release is in flight.
+        // The claim is resubmitted while the release is in flight.
         recent.begin(&held);
         recent.resubmit(held.id);
         assert!(!recent.end(held.id) && !is_released(&recent, held.id));
-        // Resubmitted before the release begins.
+        // The claim is resubmitted before the release begins.
         recent.resubmit(held.id);
         recent.begin(&held);
         assert!(recent.end(held.id) && is_released(&recent, held.id));

@@ -18,7 +18,7 @@ use crate::types::{
 /// The maximum number of rounds for agreeing on a token. One suffices if the old node's token exceeds the new
 /// node's last, and two otherwise. The third covers a lease that expired and was granted again in between.
 const MAX_ROUNDS: u32 = 3;
-/// The same for a reader or permit holder, whose ballots other members can outbid.
+/// The maximum number of rounds for a reader or permit holder, whose ballots other members can outbid.
 const MAX_GROUP_ROUNDS: u32 = 32;
 /// The delay before retrying a failed renewal on the old node.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -59,7 +59,8 @@ impl Migrations {
             }
             ballot = Some(ballot_above(claim, tokens));
         }
-        // Otherwise its leases kept expiring between the rounds, for example because it was not polled.
+        // Tokens that are far apart show clock skew. If they are close, the claim's leases kept expiring
+        // between the rounds, for example because its future was not polled.
         let is_skewed = Duration::from_micros(tokens.0.get().abs_diff(tokens.1.get())) > BALLOT_AHEAD / 2;
         let reason = if is_skewed { clock_skew_error(pair, claim, tokens) } else { too_many_claims(claim) };
         Err(self.withdraw(pair, claim, reason).await?)
@@ -155,7 +156,8 @@ impl Migrations {
         let reply = pair.at(side).acquire(claim).await;
         self.with(claim.id, |entry| {
             let state = &mut entry.leg(side).state;
-            // After a release has begun, the node reports that instead of what became of the request.
+            // After a release has begun, the node's reply reports the release instead of what became of the
+            // request.
             if state.is_live() { state.answered(&reply) } else { state.cancelled() }
         });
         reply
@@ -173,7 +175,8 @@ impl Migrations {
                 entry.waits = Waits::AtOld;
                 entry.new.state.is_clear()
             });
-            // During that grace, the old node's holder is probably just another claim that is about to give it up.
+            // While the new node is in a grace, the old node's holder is probably just another claim that is
+            // about to release it. Report the grace instead of that holder.
             if let Some(left) = grace_left(pair.new, claim).await {
                 return Err(self
                     .withdraw(pair, claim, Error::in_grace(left).on_store(&pair.new.location()))
@@ -182,7 +185,8 @@ impl Migrations {
             if is_clear == Some(false) {
                 self.back_out(pair, Side::New, claim).await?;
                 if matches!(reply, Ok(Acquired::Queued(_))) {
-                    // Its turn would come with the id that the new node has just seen released.
+                    // The claim needs a new id: its turn would come with the id that the new node has just
+                    // seen released.
                     return Err(Error::spent_claim().for_name(&claim.name));
                 }
             }
@@ -191,7 +195,8 @@ impl Migrations {
             Ok(Acquired::Busy(holder)) => {
                 Ok(Acquired::Busy(true_holder(pair.new, &claim.name, holder).await))
             }
-            // A quorum counts this reply as a vote. Other waiters are spared the read.
+            // A quorum counts this reply as a vote, so it needs the true holder. Other waiters skip the extra
+            // read.
             Ok(Acquired::Queued(mut ticket)) if claim.ballot.is_some() => {
                 if let Some(holder) = ticket.holder().cloned() {
                     ticket = ticket.with_holder(Some(true_holder(pair.new, &claim.name, holder).await));
@@ -245,7 +250,8 @@ impl Migrations {
         }
     }
 
-    /// Withdraws a waiter. One that has been handed its node keeps the lock if it gets the other node at once.
+    /// Withdraws a waiter. A waiter that has been handed its node keeps the lock if it gets the other node at
+    /// once.
     pub(crate) async fn leave_queue(&self, pair: Pair<'_>, held: &Held) -> Result<Withdrawal> {
         if let Some(claim) = self.leave_node(pair, held).await?
             && let Acquired::Granted(grant) = self.acquire(pair, &claim).await?
@@ -302,12 +308,14 @@ impl Migrations {
     }
 }
 
-/// An error after which the claim has been released on a node. One that is final ends the claim anyway.
+/// Marks a transient error as needing a new claim, because the claim has been released on a node. A permanent
+/// error ends the claim anyway.
 fn after_back_out(error: Error) -> Error {
     if error.is_transient() { error.with_new_claim() } else { error }
 }
 
-/// The rest of a grace in which the node would refuse the claim, as far as it can be read.
+/// Returns the remaining time of a grace in which the node would refuse the claim, or `None` if there is no
+/// such grace or the read fails.
 async fn grace_left(node: &dyn Store, claim: &Claim) -> Option<Duration> {
     if claim.name.is_note() || !node.guarantees().has_any_grace() {
         return None;

@@ -4,8 +4,8 @@
 //! and those with the next configuration on the new one. The old node is always taken first. If the new node
 //! is busy, the claim queues there and keeps renewing the old one.
 //!
-//! Tokens are proposed until both nodes store the same one. It therefore exceeds all earlier tokens of either
-//! node, and the next holder gets a larger one even if it uses only one of them.
+//! Tokens are proposed until both nodes store the same one. The agreed token therefore exceeds all earlier
+//! tokens of either node, and the next holder gets a larger token even if it uses only one of the nodes.
 
 mod acquire;
 mod ballots;
@@ -75,11 +75,11 @@ struct Entry {
     old: Leg,
     new: Leg,
     waits: Waits,
-    /// When its latest acquire began.
+    /// When the claim's latest acquire began.
     started: Instant,
     /// The token that both nodes agreed on.
     token: Option<FencingToken>,
-    /// When this entry expires. It does not while the claim waits.
+    /// When this entry expires. An entry does not expire while its claim waits.
     until: Instant,
 }
 
@@ -87,12 +87,12 @@ struct Entry {
 #[derive(Clone, Copy, Debug)]
 enum Waits {
     AtOld,
-    /// It holds the old node, and must renew that at this time.
+    /// The claim holds the old node, and must renew its lease there at this time.
     AtNew(Instant),
 }
 
 impl Waits {
-    /// The node, and until when the claim may wait there undisturbed.
+    /// Returns the node where the claim waits, and when the wait must be interrupted to renew the old node.
     fn place(self) -> (Side, Instant) {
         match self {
             Self::AtOld => (Side::Old, Instant::FAR),
@@ -174,8 +174,8 @@ impl Migrations {
     }
 }
 
-/// `held` with the id under which a node has it. A handle has only one id, but a node that is a quorum may have
-/// granted the lock to a later attempt.
+/// Returns `held` with the id under which `node` knows it. A handle has only one id, but a node that is a
+/// quorum may have granted the lock to a later attempt.
 async fn as_known_at(node: &dyn Store, held: &Held) -> Result<Held> {
     let mut held = Held { session: 0, ..held.clone() };
     if held.binding != Binding::Expiry {
@@ -183,8 +183,8 @@ async fn as_known_at(node: &dyn Store, held: &Held) -> Result<Held> {
     }
     let page = node.inspect(&Query::One(held.name.clone())).await?;
     let Some(view) = page.items.into_iter().next() else { return Ok(held) };
-    // Only a quorum has these. On any other node, another attempt is from a quorum above this ring, which
-    // releases it independently.
+    // Only a quorum reports `possible_holders`. On any other node, another attempt is from a quorum above
+    // this ring, which releases that attempt independently.
     let mut attempts = view.possible_holders;
     attempts.retain(|id| id.is_attempt_of(held.id));
     if attempts.len() > 1 {

@@ -6,7 +6,8 @@ use crate::store::Store;
 use crate::types::{Held, Released, Result};
 
 impl Migrations {
-    /// Releases both nodes, the new one first, so that the waiter that is handed the old one finds it free.
+    /// Releases both nodes, the new one first, so that the waiter that is handed the old node finds the new
+    /// one free.
     pub(crate) async fn release(&self, pair: Pair<'_>, held: &Held) -> Result<Released> {
         let call = self.ledger.release(held);
         self.with(held.id, |entry| {
@@ -51,7 +52,7 @@ impl Migrations {
         let held = self.with(id, |entry| {
             let (claim, state) = (entry.claim.clone(), &mut entry.leg(side).state);
             let mut held = state.to_release(&claim)?;
-            // A handle tells that other processes may have sent requests too.
+            // If the lock is released by handle, other processes may have sent requests too.
             (held.binding, held.suspect) = (asked.binding, held.suspect || asked.suspect);
             state.complete(&mut held);
             state.release(held.suspect);
@@ -74,6 +75,6 @@ fn merge_releases(one: Released, other: Released) -> Released {
 }
 
 async fn release_untracked(node: &dyn Store, held: &Held) -> Result<Released> {
-    // It may have unanswered requests on either node.
+    // An untracked claim may have unanswered requests on either node.
     node.release(&Held { suspect: true, ..as_known_at(node, held).await? }).await
 }

@@ -47,8 +47,9 @@ impl Migrations {
         if let Some(legs) = known {
             return Ok(legs);
         }
-        // The claim is from another process or no longer tracked. A revoker or a note can have two tokens, but both nodes
-        // had a handle's. One that has granted its claim anew may have served a rival in between.
+        // The claim is from another process or no longer tracked. A revoker or a note can have a different
+        // token on each node, so only a handle's token is checked, which both nodes had. A node that has
+        // granted the handle's claim anew may have served a rival in between.
         let held = Held { token: held.token.filter(|_| held.is_handle), ..held.clone() };
         let (old, new) = join(as_known_at(pair.old, &held), as_known_at(pair.new, &held)).await;
         Ok(Legs::Both(old?, new?))

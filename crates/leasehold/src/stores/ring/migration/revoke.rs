@@ -1,8 +1,8 @@
 //! Revokes a migrating lock on both of its nodes, the old one first.
 //!
-//! A free node is taken by the revoker's claim too, to exclude processes that use only that node. It is taken
-//! last, so that nothing is acquired if the lock changed hands in the meantime. Finding the revoker's claim
-//! on either node therefore proves that a revocation took place.
+//! A free node is taken by the revoker's claim too, to exclude processes that use only that node. The free
+//! node is taken last, so that nothing is acquired if the lock changed hands in the meantime. Finding the
+//! revoker's claim on either node therefore proves that a revocation took place.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl Seen {
     }
 }
 
-/// Takes three round trips: one to inspect both nodes, and one to take each.
+/// Revokes a lock in three round trips: one to inspect both nodes, and one to take each.
 pub(crate) async fn revoke(pair: Pair<'_>, held: &Held, by: &Claim) -> Result<Revoked> {
     let query = Query::One(held.name.clone());
     let (old, new) = join(pair.old.inspect(&query), pair.new.inspect(&query)).await;
@@ -231,7 +231,7 @@ mod tests {
             ([theirs(7), theirs(8)], token(7), Some(Revoked::HeldByOther)),
             ([theirs(7), free], token(7), None),
             ([theirs(7), other], token(7), None),
-            // Retries after a lost reply.
+            // The revoker retries after a lost reply.
             ([mine, theirs(7)], token(7), None),
             ([mine, free], token(7), None),
             ([free, free], token(7), Some(Revoked::NotHeld)),

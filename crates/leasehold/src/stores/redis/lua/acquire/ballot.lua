@@ -1,5 +1,5 @@
--- The nodes of a quorum may grant one claim different tokens. Its client then sends it again with a higher ballot,
--- so that a majority remembers the token that it will use.
+-- The nodes of a quorum may grant one claim different tokens. The client then resends the claim with a higher
+-- ballot, so that a majority remembers the token that the holder will use.
 local Fence = require 'format.fence'
 local Fencing = require 'lock.fencing'
 local Members = require 'group.members'
@@ -11,8 +11,8 @@ local Ballot = {}
 
 local NO_NEW_LEASE = '0'
 
--- Raises a holder's token to its ballot, if that exceeds all tokens so far. `group` is for a reader or a permit.
--- Returns the holder's value, changed or not, or an error.
+-- Raises a holder's token to its ballot, if the ballot exceeds all tokens so far. `group` is given for a
+-- reader or a permit holder. Returns the holder's value, changed or not, or an error.
 -- @deferred
 function Ballot.raise(claim, lock, value, group)
   local last_token, marks, is_corrupt = Fence.parse(redis.pcall('GET', lock.fence_key))

@@ -11,12 +11,12 @@ local Free = {}
 -- Returns the token or an error, or nil if the lock is held.
 -- @deferred
 function Free.grant(claim, lock)
-  -- A corrupt fence is reported even for a held lock, but that needs no clock key.
+  -- A corrupt fence is reported even for a held lock, but that check does not need to read the clock key.
   local floor = Fencing.floor(lock.last_token, lock.now, claim.is_on_node or lock.value)
   local token = Fencing.choose(floor, lock.now, claim.ballot)
   local highest = Token.last_of_block(token, claim.options.tokens)
   if highest > Token.MAX or token % 1 ~= 0 then return redis.error_reply(Reply.CORRUPT_FENCE) end
-  -- A claim that waits writes when it joins the queue.
+  -- A claim that waits needs no check for a replica, because it writes when it joins the queue.
   if lock.value and claim.options.wait then return nil end
   if lock.value then return Replica.refusal_beside(lock.fence_key) end
 
@@ -31,7 +31,7 @@ function Free.grant(claim, lock)
     redis.call('DEL', lock.key)
     return failure
   end
-  -- SET, because a user may lack PERSIST.
+  -- Remove the expiry with SET, because the user may lack the permission for PERSIST.
   if claim.options.lasting then redis.call('SET', lock.key, value) end
   return token
 end

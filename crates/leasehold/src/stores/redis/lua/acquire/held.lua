@@ -1,5 +1,5 @@
--- Answers a claim for a held lock. It is a holder already, as after a lost reply; or it joins the holders; or it
--- queues; or it is turned away.
+-- Answers a claim for a held lock. The claim may be a holder already, as after a lost reply. If it is not, it
+-- joins the holders, queues, or is turned away.
 local Admit = require 'queue.admit'
 local Ballot = require 'acquire.ballot'
 local Group = require 'group.group'
@@ -74,7 +74,8 @@ end
 -- @deferred
 function Held.answer(claim, lock)
   lock.value = lock.value or redis.pcall('GET', lock.key)
-  -- On Kvrocks, time goes on during a script, so the lock may have expired just now. That is busy, without a holder.
+  -- On Kvrocks, time goes on during a script, so the lock may have expired just now. The lock is then
+  -- reported as busy, without a holder.
   if not lock.value then return {} end
   if type(lock.value) ~= 'string' then return redis.error_reply(Reply.NOT_A_LOCK) end
   if Value.mode(lock.value) then return answer_shared(claim, lock) end

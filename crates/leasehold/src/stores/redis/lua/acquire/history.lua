@@ -11,13 +11,15 @@ local Tombstone = require 'lock.tombstone'
 
 local History = {}
 
--- A missing fence may have been evicted with its marks, so this looks for the keys themselves.
+-- Returns whether there is no fence, no queue and no tombstone for the claim. A missing fence may have been
+-- evicted with its marks, so the keys themselves are checked.
 local function is_new_name(claim, lock)
   local side = Keys.beside(lock.fence_key)
   return redis.call('EXISTS', lock.fence_key, side(Keys.FRONT), side(Keys.ORDER), side(Keys.TOMBSTONE, claim.id)) == 0
 end
 
--- Expiry runs no script, so a lock can be free while claims wait. They come first. Returns an error, or nil.
+-- Hands a free lock to its waiters, which come before a new claim. Expiry runs no script, so a lock can be
+-- free while claims wait. Returns an error, or nil.
 -- @deferred
 local function serve_waiters(claim, queue)
   if claim.options.wait then
@@ -25,7 +27,8 @@ local function serve_waiters(claim, queue)
     local position = Join.enqueue(queue, claim, nil)
     if Reply.is_error(position) then return position end
   end
-  -- If no waiter is found, this claim goes on to take the lock. An entry left behind would get it a second time.
+  -- If no waiter is found, this claim goes on to take the lock. It must leave the queue, or its entry would
+  -- be handed the lock a second time.
   if not HandOff.run(queue) then Front.leave(queue, claim.id) end
 end
 
@@ -48,7 +51,7 @@ local function consult_keys(claim, lock)
   lock.last_token, lock.marks = last_token, Fence.updated_marks(marks, has_queue, lock.now)
 end
 
--- For a fence that is missing or not bare. Returns the reply, or else brings `lock` up to date.
+-- Handles a claim whose fence is missing or not bare. Returns the reply, or else brings `lock` up to date.
 -- @deferred
 function History.settle(claim, lock, fence)
   if not fence and is_new_name(claim, lock) then return nil end

@@ -9,21 +9,22 @@ local Value = require 'format.value'
 local Leases = {}
 
 function Leases.expire_group_in(group, ms)
-  -- A full server allows PEXPIRE, and after it any other write of the script.
+  -- PEXPIRE comes first: a server that is out of memory allows it, and then any other write of the script.
   local longer = Time.text(ms + Lifetime.GROUP_MARGIN)
   redis.call('PEXPIRE', group.members, longer)
   redis.call('PEXPIRE', group.leases, longer)
-  -- PEXPIRE with a very short time could delete the key in the middle of the script.
+  -- Use SET, because PEXPIRE with a very short time could delete the key in the middle of the script.
   redis.call('SET', group.lock_key, Group.stored_value(group), 'PX', Time.text(math.max(ms, 1)))
 end
 
--- Dates an expired lease back. Otherwise it would come alive if its slot moved to a node whose clock is behind.
+-- Backdates an expired lease, so that it cannot come alive if its slot moves to a node whose clock is behind.
 function Leases.bury(group, grant) redis.pcall('ZADD', group.leases, '0', grant) end
 
 -- Returns the remaining ms by the sorted set, nil if the lease is lost, or an error.
 local function remaining(group, grant)
   local expiry = redis.pcall('ZSCORE', group.leases, grant)
-  -- An exclusive holder that has lost the lock to this group may lack the permission, and must still learn of it.
+  -- An exclusive holder that has lost the lock to this group may lack the permission for ZSCORE, and must
+  -- still learn of its loss.
   if Reply.is_error(expiry) then return redis.call('HGET', group.members, Value.claim(grant)) and expiry or nil end
   local left = (expiry or 0) - group.now_ms
   return left >= 0 and left or nil

@@ -1,7 +1,7 @@
 -- Adds members to a group, and removes them.
 --
--- A lease is written after its permits are counted, and removed before they are given back. So if a write fails, the
--- summary shows too many permits, and never too few.
+-- A lease is written after its permits are counted, and removed before they are given back. If a write fails,
+-- the summary therefore shows too many permits, and never too few.
 local Group = require 'group.group'
 local Leases = require 'group.leases'
 local Mode = require 'format.mode'
@@ -24,7 +24,7 @@ local function drop(group, grant)
   if redis.call('ZREM', group.leases, grant) == 0 then return end
   local id = Value.claim(grant)
   set_taken(group, group.taken - Mode.permits(Value.mode(redis.call('HGET', group.members, id) or '')))
-  -- This may fail: a value without a lease counts for nothing.
+  -- A failure of HDEL is harmless, because a value without a lease is ignored.
   redis.pcall('HDEL', group.members, id)
 end
 
@@ -45,16 +45,17 @@ function Members.have_room(group, mode)
   return group.taken <= tolerance
 end
 
--- Turns the only holder into the first member. The lock is written last, so after a failure it is still the holder's.
+-- Turns the only holder into the first member. The lock's key is written last, so after a failure the holder
+-- still has the lock.
 local function form(group)
   local holder, left = Group.stored_value(group), redis.call('PTTL', group.lock_key)
   local id = string.sub(redis.sha1hex(holder), 1, ID_DIGITS)
   local record = group.taken == 0 and '{"label":"readers"}' or '{"label":"permit holders"}'
   group.value = Value.new(id, Value.has_queue(holder), Value.token(holder), Value.record_with_mode(record, Mode.GROUP))
 
-  -- An earlier group may have lost the lock.
+  -- An earlier group may have lost the lock, and left these keys behind.
   redis.call('DEL', group.members, group.leases)
-  -- The group's time precedes the PTTL, and would shorten the lease.
+  -- Read the clock again: the group's time was read before the PTTL, and would shorten the lease.
   redis.call('ZADD', group.leases, Time.text(Time.read_ms() + left), Value.grant(holder))
   redis.call('HSET', group.members, Value.claim(holder), holder)
   set_taken(group, group.taken)
@@ -88,7 +89,7 @@ function Members.update(group, old, new)
   redis.call('HSET', group.members, Value.claim(new), new)
 end
 
--- The latest expiry time of any other grant, or 0.
+-- Returns the latest expiry time of any grant other than `grant`, or 0.
 local function latest_beside(group, grant)
   local last_two = redis.call('ZRANGE', group.leases, '-2', '-1', 'WITHSCORES')
   for i = #last_two, 2, -2 do

@@ -9,10 +9,10 @@ local Token = require 'format.token'
 local Fencing = {}
 
 Fencing.MAX_BALLOT_SKEW_US = 3600000000
--- As the last token for `record`: it is of no current period, so the fence gets a new expiry.
+-- Pass this to `record` as the last token to give the fence a new expiry: 0 belongs to no current period.
 Fencing.ANEW = 0
 
--- What the next token must exceed besides the time, if anything.
+-- Returns the number that the next token must exceed regardless of the time, or nil if there is none.
 function Fencing.floor(last_token, now, ignores_clock_key)
   if last_token == 0 then last_token = nil end
   if ignores_clock_key or last_token and last_token < now then return last_token end
@@ -20,7 +20,8 @@ function Fencing.floor(last_token, now, ignores_clock_key)
   return floor and math.max(floor, last_token or 0) or last_token
 end
 
--- The ballot if it is high enough; otherwise the time if that is; otherwise the next number.
+-- Returns the next token: the ballot if it is high enough, or else the time if it exceeds `floor`, or else
+-- `floor + 1`.
 function Fencing.choose(floor, now, ballot)
   -- Without a floor, an old ballot could be below tokens that were issued and then forgotten.
   if ballot and ballot > (floor or now - Fencing.MAX_BALLOT_SKEW_US) then return ballot end
@@ -28,12 +29,13 @@ function Fencing.choose(floor, now, ballot)
   return floor + 1
 end
 
--- The new lifetime of a fence that has `left` ms, and whose token is `lead` us ahead of the time.
+-- Returns the new lifetime of a fence that has `left` ms, and whose token is `lead` microseconds ahead of the
+-- time.
 local function lifetime(left, lead, ttl, is_covered)
   -- A long lifetime stays long, because a hand-off does not know whether it runs on a node.
   local ms = is_covered and not Lifetime.is_long_fence(left) and Lifetime.SHORT_FENCE or Lifetime.LONG_FENCE
   if #ttl > Lifetime.USUAL_LEASE_DIGITS then ms = math.max(tonumber(ms), 2 * ttl) end
-  -- It starts when the clock reaches the token.
+  -- The lifetime starts when the clock reaches the token.
   if lead > 0 then ms = ms + math.ceil(lead / 1000) end
   if left > 0 then ms = math.max(tonumber(ms), left) end
   return type(ms) == 'string' and ms or string.format('%.0f', ms)

@@ -1,5 +1,6 @@
--- A client that gets no reply releases its claim, and that release can overtake the request. Granting the late
--- request would give the lock to a holder that never releases it. So the release leaves a tombstone for an hour.
+-- A client that gets no reply releases its claim, and that release can overtake the request. Granting the
+-- late request would give the lock to a holder that never releases it. To prevent such a grant, the release
+-- leaves a tombstone for an hour.
 local Fence = require 'format.fence'
 local Fencing = require 'lock.fencing'
 local Keys = require 'format.keys'

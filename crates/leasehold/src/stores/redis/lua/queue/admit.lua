@@ -1,5 +1,5 @@
--- Lets waiters join the readers or permit holders of a lock, up to the first that does not fit. Nobody passes that
--- one, or readers could keep a writer waiting for ever.
+-- Lets waiters join the readers or permit holders of a lock, up to the first waiter that does not fit. Nobody
+-- overtakes that waiter, or readers could keep a writer waiting for ever.
 local Entry = require 'format.entry'
 local Fence = require 'format.fence'
 local Fencing = require 'lock.fencing'
@@ -13,7 +13,8 @@ local Value = require 'format.value'
 
 local Admit = {}
 
--- For the whole call. With the waiter that a hand-off admits first, that makes 100.
+-- The limit on admissions applies to the whole call. With the waiter that a hand-off admits first, the total
+-- is 100.
 local admissions_left = 99
 
 -- Records tokens in the fence, for a claim that is about to join other holders. Returns the first, or an error.
@@ -27,7 +28,8 @@ function Admit.issue_tokens(queue, count, ttl, ballot, is_on_node)
   return Fencing.record(lock, last_token, highest, marks, ttl, is_on_node) or token
 end
 
--- Returns the first waiter of the front that can be told of a grant, its entry and its attempt. Drops dead ones.
+-- Returns the first waiter of the front that can be notified of a grant, its entry and its attempt. Drops
+-- dead waiters.
 local function scan_front(queue, listed)
   for _, entry in ipairs(listed) do
     local waiter = Entry.parse(entry)
@@ -45,7 +47,8 @@ local function scan_front(queue, listed)
   end
 end
 
--- The same for the whole queue. This is the waiter that a hand-off would serve, but it stays in the front.
+-- Returns the first waiter of the whole queue that can be notified of a grant, its entry and its attempt. A
+-- hand-off would serve the same waiter, but this function leaves it in the front.
 local function peek(queue)
   repeat
     local listed, dequeued_before = redis.pcall('LRANGE', queue.front, '0', '-1'), queue.dequeued
@@ -56,7 +59,7 @@ local function peek(queue)
   until queue.dequeued == dequeued_before or queue.dequeued >= Queue.MAX_DEQUEUED
 end
 
--- Returns as `Admit.waiters` does.
+-- Admits waiters in order while they fit. Returns the same values as `Admit.waiters`.
 -- @deferred
 local function admit_in_turn(queue, group)
   local waiter, entry, attempt = peek(queue)

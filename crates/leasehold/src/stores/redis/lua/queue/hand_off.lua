@@ -15,16 +15,16 @@ local Value = require 'format.value'
 
 local HandOff = {}
 
--- What becomes of an entry that was popped.
+-- These constants say what becomes of an entry that was popped.
 local GRANTED = 'granted'
 local DROPPED = 'dropped'
-local SKIPPED = 'skipped' -- it keeps its position, and the next one is tried
-local FAILED = 'failed' -- it keeps its position, and the hand-off ends
+local SKIPPED = 'skipped' -- The entry keeps its position, and the next one is tried.
+local FAILED = 'failed' -- The entry keeps its position, and the hand-off ends.
 
 -- Dequeues the first claim. Returns its entry, and the reply that should be its process's heartbeat.
 local function pop(queue, search)
   local entry = redis.pcall('LPOP', queue.front)
-  -- Joining and refreshing report a key of another type.
+  -- A key of another type is ignored here, because joining and refreshing report it.
   if Reply.is_error(entry) then return nil end
   if entry and not search.is_front_filled and Entry.is_list_only(entry) then
     -- List-only clients do not fill the front, so a claim in the order may have joined before this one.
@@ -39,7 +39,7 @@ local function pop(queue, search)
   return entry, redis.pcall('HGET', queue.alive, Heartbeat.FIELD .. (Entry.process(entry) or ''))
 end
 
--- Moves the next claim up. Returns whether any still waits.
+-- Moves the next claim into the front. Returns whether any claim still waits.
 local function move_up(queue)
   local listed = Queue.exists(queue) and redis.call('LRANGE', queue.front, '0', '-1')
   return listed and (Front.fill(queue, listed) or #listed > 0) or #queue.set_aside > 0
@@ -98,10 +98,11 @@ local function put_back(queue)
   Queue.mark(queue)
 end
 
--- The lock's key must be free, or the caller's to overwrite.
+-- Hands the lock to the first waiter that can be notified. The lock's key must be free, or the caller must be
+-- entitled to overwrite it.
 --
--- Returns its new value, or nil if it is unchanged or deleted; and whether there were more dead claims than one call
--- can skip. If the value has a mode, more waiters may fit: see admit.lua.
+-- Returns the lock's new value, or nil if the key is unchanged or deleted; and whether there were more dead
+-- claims than one call can skip. If the value has a mode, more waiters may fit: see queue/admit.lua.
 function HandOff.run(queue)
   local last_token, marks, is_corrupt = Fence.parse(redis.pcall('GET', queue.lock.fence_key))
   if is_corrupt then return nil, false end
@@ -112,7 +113,8 @@ function HandOff.run(queue)
   if queue.set_aside[1] then
     put_back(queue)
   elseif redis.pcall('EXISTS', queue.front) == 0 then
-    -- That command fails for a missing key of a migrating slot, which must not prevent a release.
+    -- EXISTS runs in `pcall` because it fails for a missing key of a migrating slot, which must not prevent a
+    -- release.
     redis.call('DEL', queue.alive)
   end
   return value, is_unfinished and Queue.exists(queue)

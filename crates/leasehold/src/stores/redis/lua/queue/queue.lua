@@ -1,4 +1,4 @@
--- The claims that wait for one lock. They are in these side keys:
+-- The claims that wait for one lock are stored in these side keys:
 --
 --   front    a list with the entry of the first claim
 --   alive    a hash with the heartbeat of each process that has an entry in the front
@@ -22,7 +22,8 @@ local Queue = {}
 -- How many claims one opening of a queue may take out of it. This bounds how long the server is blocked.
 Queue.MAX_DEQUEUED = 500
 
--- `caller` is the id of the claim that this call submits, if any. It learns of a grant from the reply.
+-- Opens a lock's queue. `caller` is the id of the claim that this call submits, if any. The caller learns of
+-- a grant from the reply.
 function Queue.open(lock, caller)
   local side = Keys.beside(lock.fence_key)
   return {
@@ -30,23 +31,24 @@ function Queue.open(lock, caller)
     side = side, front = side(Keys.FRONT), alive = side(Keys.ALIVE), order = side(Keys.ORDER),
     dequeued = 0,
     set_aside = {}, -- the entries that a hand-off has popped, and will put back
-    is_on_node = false, -- true once a claim has said so
-    reachable = {}, -- by process, as far as known
+    is_on_node = false, -- whether a claim has said that this server is a node of a quorum or a ring
+    reachable = {}, -- whether each process can be notified, as far as is known
     ranks = nil, -- see `Order.rank`
   }
 end
 
 function Queue.exists(queue) return redis.call('EXISTS', queue.front, queue.order) > 0 end
 
--- Translates the error of a command on one of these keys.
+-- Translates the error of a command on one of the queue's keys.
 function Queue.failure(reply) return Reply.is_wrong_type(reply) and redis.error_reply(Reply.CORRUPT_QUEUE) or reply end
 
 -- Whether it is worth sending a grant to a process.
 function Queue.is_reachable(queue, process)
   if queue.reachable[process] == nil then
     local is_subscribed = Channel.is_subscribed(process)
-    -- If the server will not say, PUBLISH finds out. Not so in a cluster: a stale subscription on another node could
-    -- receive the grant uncounted, and use the lock while it passes to the next waiter.
+    -- If the server refuses to count subscribers, PUBLISH finds out whether there is one. In a cluster,
+    -- trying is unsafe: a stale subscription on another node could receive the grant uncounted, and use the
+    -- lock while it passes to the next waiter.
     if is_subscribed == nil then is_subscribed = not Channel.is_in_cluster(process) end
     queue.reachable[process] = is_subscribed
   end
@@ -66,10 +68,12 @@ function Queue.tell(queue, waiter, token_text, attempt)
   return is_received
 end
 
--- Whether a waiter that cannot be told stays. A list-only process may reconnect, and could not regain its position.
+-- Returns whether a waiter that cannot be notified stays in the queue. A live list-only waiter stays, because
+-- its process may reconnect, and could not regain the position.
 function Queue.keeps_position(entry, attempt) return attempt and Entry.is_list_only(entry) end
 
--- Marks the lock's `value`, if any, or its release would wake nobody; and the fence, or a new claim would overtake.
+-- Puts the queue mark on the lock's `value`, if any, and on the fence. Without the mark on the value, a
+-- release would wake nobody. Without the mark on the fence, a new claim would overtake the waiters.
 function Queue.mark(queue, value)
   local lock = queue.lock
   if value and Value.lacks_mark(value) then redis.call('SETRANGE', lock.key, Value.MARK_OFFSET, Value.QUEUE_MARK) end

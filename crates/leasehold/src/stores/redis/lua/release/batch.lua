@@ -14,7 +14,7 @@ local Value = require 'format.value'
 
 local Batch = {}
 
--- Comparing with this is cheaper than decoding.
+-- Comparing the options with this string is cheaper than decoding them.
 local ONLY_HANDED_OFF = '{"waiting":false,"handed_off":true,"tombstone":false}'
 
 local function fence_key_of(index) return KEYS[#ARGV + index] or Keys.fence(KEYS[index]) end
@@ -52,7 +52,7 @@ local function release_on_master(changes, claim, value)
   return Replica.refusal_beside(claim.fence_key) or outcome
 end
 
--- `value` is from the MGET before the first claim.
+-- Releases one claim of a batch. `value` is the lock's value from the MGET before the first claim.
 local function release_next(changes, claim, value)
   -- MGET reports a key of another type as missing, and an earlier claim may have handed the lock to this one.
   if not value or claim.has_options or changes.is_rewritten[claim.lock_key] then
@@ -81,14 +81,15 @@ local function release_each(changes, count, first_claim)
   for i = 1, count do
     local claim = claims[i]
     if claim and claim.needs_tombstone then
-      -- If this fails, as on a full server, a late request could take the lock. The error makes the client retry.
+      -- If the tombstone cannot be written, as on a full server, a late request could take the lock. The
+      -- error makes the client retry.
       replies[i] = Tombstone.add(Lock.new(claim.lock_key, claim.fence_key), claim.id) or replies[i]
     end
   end
   return replies
 end
 
--- `value` is the lock's, if there is a single claim.
+-- Releases all claims of the call. If there is a single claim, `value` is the value of its lock.
 function Batch.release(count, value)
   local changes, claim = Rules.begin(), read_claim(1)
   if count > 1 or claim.is_waiting or claim.needs_tombstone then return release_each(changes, count, claim) end

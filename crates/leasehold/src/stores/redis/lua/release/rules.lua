@@ -27,7 +27,8 @@ end
 
 local function lock_of(claim) return Lock.new(claim.lock_key, claim.fence_key) end
 
--- Admits waiters beside the holders in `value`, or to a free lock. Returns whether that is unfinished.
+-- Admits waiters beside the holders in `value`, or to a free lock. Returns whether the admission is
+-- unfinished.
 -- @deferred
 local function admit(claim, value)
   local queue, is_unfinished = Queue.open(lock_of(claim)), false
@@ -36,13 +37,14 @@ local function admit(claim, value)
   return select(2, Admit.waiters(queue, Group.open(lock_of(claim), value)))
 end
 
--- The release has already happened, so it must not fail here, as it would in a migrating slot.
+-- Calls `admit`, and reports an error as an unfinished admission. The release has already happened, so the
+-- script must not fail here, as it would in a migrating slot.
 local function try_to_admit(claim, value)
   local is_ok, is_unfinished = pcall(admit, claim, value)
   return not is_ok or is_unfinished
 end
 
--- For a lock that a group has, or another reader or permit holder.
+-- Releases a claim on a lock that is held by a group, or by another reader or permit holder.
 -- @deferred
 local function release_share(changes, claim, value)
   changes.is_rewritten[claim.lock_key] = true
@@ -60,7 +62,7 @@ local function release_share(changes, claim, value)
   return is_unfinished and Outcome.RELEASED_UNFINISHED or Outcome.RELEASED
 end
 
--- For a lock that the claim has to itself.
+-- Releases a lock whose only holder is the claim.
 local function release_whole(changes, claim, value)
   local successor, is_unfinished
   if claim.has_queued or Value.has_queue(value) then
@@ -78,7 +80,7 @@ end
 -- @deferred
 local function release_held(changes, claim, value)
   local is_own = Value.belongs_to(value, claim.id)
-  -- This call will delete the key, and with it any grant that was made now.
+  -- A freed lock is left alone: this call will delete its key, and with it any grant that was made now.
   if changes.is_freed[claim.lock_key] then return is_own and Outcome.NOT_HELD or Outcome.HELD_BY_OTHER end
   if is_own then return release_whole(changes, claim, value) end
   if Value.mode(value) then return release_share(changes, claim, value) end
@@ -99,7 +101,7 @@ function Rules.release(changes, claim, value)
 
   changes.is_rewritten[key] = true
   if is_told then return Outcome.RELEASED end
-  -- The successor will never know of its grant, so release that too.
+  -- The successor will never know of its grant, so release the successor's hold too.
   local successor = {id = successor_id, lock_key = key, fence_key = claim.fence_key, has_queued = true}
   return release_held(changes, successor, redis.call('GET', key))
 end

@@ -1,4 +1,4 @@
--- A waiter that gives up leaves the queue, but keeps the lock if it has been handed that already.
+-- A waiter that gives up leaves the queue, but keeps the lock if the hand-off has already happened.
 local Admit = require 'queue.admit'
 local Front = require 'queue.front'
 local Group = require 'group.group'
@@ -11,13 +11,13 @@ local Value = require 'format.value'
 
 local Withdrawal = {}
 
--- The lock of the previous claim, with what has been read of it. A batch usually has only one.
+-- Caches the lock of the previous claim, with what has been read of it. A batch usually has only one lock.
 local known = nil
 
--- For a lock that a group has, or another reader or permit holder.
+-- Returns the reply for a lock that is held by a group, or by another reader or permit holder.
 -- @deferred
 local function answer_shared(id, lock_key, fence_key, value)
-  -- Admitting waiters changes the front and the value.
+  -- Clear the cache, because admitting waiters changes the front and the lock's value.
   known = nil
   local lock = Lock.new(lock_key, fence_key)
   local group = Group.open(lock, value)
@@ -25,8 +25,8 @@ local function answer_shared(id, lock_key, fence_key, value)
   if member then return {member, left} end
   if expired_grant then Leases.bury(group, expired_grant) end
 
-  -- While it waited, the claim may have kept those behind it from joining the holders. It has left by now, so the
-  -- call must not fail here, as it would in a migrating slot.
+  -- While it waited, the claim may have kept the waiters behind it from joining the holders. The claim has
+  -- left by now, so the call must not fail here, as it would in a migrating slot.
   local is_ok, _, is_unfinished = pcall(Admit.waiters, Queue.open(lock), group)
   return is_ok and not is_unfinished and Outcome.HELD_BY_OTHER or Outcome.HELD_BY_OTHER_UNFINISHED
 end
@@ -37,7 +37,8 @@ function Withdrawal.run(id, lock_key, fence_key)
     known = {key = lock_key, fence_key = fence_key, queue = nil, listed = nil, value = nil}
     known.queue = Queue.open(known)
   end
-  -- This always writes, so a replica refuses the call before it could confirm a lease. It needs no time.
+  -- `Front.leave` always writes, so a replica refuses the call before it could confirm a lease. Leaving does
+  -- not need the current time, so `known` has none.
   known.listed = Front.leave(known.queue, id, known.listed)
 
   local value = known.value or redis.pcall('GET', lock_key)

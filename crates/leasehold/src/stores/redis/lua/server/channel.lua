@@ -11,14 +11,15 @@ local function is_sharded(process) return string.sub(process, 1, #SHARDED) == SH
 
 function Channel.is_in_cluster(process) return string.sub(process, 1, #OF_SINGLE_SERVER) ~= OF_SINGLE_SERVER end
 
--- True or false; or nil if the user may not ask.
+-- Returns whether the process is subscribed, or nil if the user may not count subscribers.
 function Channel.is_subscribed(process)
   local count = redis.pcall('PUBSUB', is_sharded(process) and 'SHARDNUMSUB' or 'NUMSUB', process)[2]
   if not count then is_blind = true end
   return count and count > 0
 end
 
--- Returns whether the message had a receiver. Replicas deliver messages too, and their receivers are not counted. So a
+-- Publishes a message, and returns whether it had a receiver. If `is_blind` is set, the message is kept from
+-- the replicas where possible. Replicas deliver messages too, and their receivers are not counted, so a
 -- process that still listens at a demoted master could use a grant that the caller takes back.
 function Channel.publish(process, message)
   -- On Garnet, set_repl exists but raises an error.

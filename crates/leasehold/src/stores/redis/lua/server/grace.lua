@@ -1,7 +1,8 @@
--- A server that has restarted or been promoted may have lost locks whose holders are still at work. So each new
--- *incarnation* grants nothing for GRACE_MS, while they reclaim. These are the rules of `engine::grace::Period`.
+-- A server that has restarted or been promoted may have lost locks whose holders are still at work. Each new
+-- *incarnation* therefore grants nothing for GRACE_MS, while the holders reclaim their locks. The rules are
+-- those of `stores::common::engine::grace::Period`.
 --
--- The record is `<length ms> <incarnation>`, followed by ` <end ms>` until that has passed.
+-- The record is `<length ms> <incarnation>`, followed by ` <end ms>` until the grace has ended.
 local Keys = require 'format.keys'
 local Reply = require 'server.reply'
 local Time = require 'server.time'
@@ -10,7 +11,8 @@ local Grace = {}
 
 local REPLICATION_ID_BYTES = 40
 
--- Returns the id or an error. It changes with every restart and promotion, and also when the first replica attaches.
+-- Returns the replication id or an error. The id changes with every restart and promotion, and also when the
+-- first replica attaches.
 local function replication_id()
   local info = redis.pcall('INFO', 'replication')
   if type(info) ~= 'string' then return redis.error_reply('NOGRACE ' .. (info.err or 'no INFO')) end
@@ -26,7 +28,8 @@ local function read_incarnation(key)
   local id = replication_id()
   if key == Keys.GRACE_OF_SERVER or Reply.is_error(id) then return id end
 
-  -- A slot can leave, lose a lock elsewhere, and return with this node's record. That raises the node's epoch.
+  -- A slot can leave, lose a lock elsewhere, and return with this node's record. The slot's return raises the
+  -- node's epoch, so the epoch is part of the incarnation.
   local info = redis.pcall('CLUSTER', 'INFO')
   local epoch = type(info) == 'string' and string.match(info, 'cluster_my_epoch:(%d+)')
   if not epoch then return redis.error_reply('NOGRACE ' .. (info.err or 'CLUSTER INFO has no epoch')) end
@@ -71,8 +74,8 @@ function Grace.left(only_looks)
   return left > 0 and set.err and set or left
 end
 
--- Returns an error unless the grace is over. It precedes the scripts that grant a lock, or that tell a waiter of its
--- grant, which may have ended since this copy of the data was made.
+-- Returns an error unless the grace is over. Scripts call this function before they grant a lock, or tell a
+-- waiter of its grant, which may have ended since this copy of the data was made.
 -- @deferred
 function Grace.refusal()
   local left = Grace.left()

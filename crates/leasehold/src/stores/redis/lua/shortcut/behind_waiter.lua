@@ -52,7 +52,7 @@ local function register(claim, side, now_text)
   if Reply.is_error(earlier) then return false end
 
   local entry = Entry.new(claim.id, wait.process, Lifetime.of_hand_off(claim.ttl), 1, now_text, claim.record)
-  -- NX: a claim that is sent twice must keep its position.
+  -- Use NX, because a claim that is sent twice must keep its position.
   local set = redis.pcall('SET', side(Keys.WAITER, claim.id), Entry.TAG .. entry, 'NX', 'PX', Lifetime.QUEUE)
   if not set or set.err then return false end
 
@@ -62,7 +62,8 @@ local function register(claim, side, now_text)
   return true
 end
 
--- For a claim that waits, and a fence whose `marks` show a queue. Returns the reply, or nil.
+-- Queues a claim that waits, given a fence whose `marks` show a queue. Returns the reply, or nil to leave the
+-- claim to the rules.
 -- @deferred
 function BehindWaiter.join(claim, lock, marks)
   local options = claim.options
@@ -75,7 +76,7 @@ function BehindWaiter.join(claim, lock, marks)
   if Reply.is_error(redis.pcall('ZADD', order, lock.now_text, claim.id)) then return nil end
   redis.call('PEXPIRE', order, Lifetime.QUEUE)
   local rank = redis.pcall('ZRANK', order, claim.id)
-  -- One waiter is in the front.
+  -- Add 1 to the rank for the waiter that is in the front.
   if type(rank) == 'number' then return {holder, left, 1 + rank, lock.now_text} end
 end
 

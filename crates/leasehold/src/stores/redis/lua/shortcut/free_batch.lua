@@ -1,4 +1,5 @@
--- Like free_lock.lua, for a batch of exclusive claims with the same terms. All get the time as their token.
+-- Grants free locks as free_lock.lua does, to a batch of exclusive claims with the same terms. All claims get
+-- the time as their token.
 local ClockKey = require 'lock.clock_key'
 local FreeLock = require 'shortcut.free_lock'
 local Lifetime = require 'format.lifetime'
@@ -15,7 +16,7 @@ function FreeBatch.prepare(count, now, token)
   if not has_same_terms then return nil end
   local record, ttl, options = unpack(ARGV, count + 1)
   local is_on_node = options == Options.ONLY_NODE
-  -- A claim that would wait has no need to if its lock is free.
+  -- A claim that is willing to wait is eligible too, because it does not queue for a free lock.
   local is_plain = options == '' or is_on_node or string.sub(options, 1, Options.START_BYTES) == Options.START_WAITING
   if not is_plain or #ttl > Lifetime.USUAL_LEASE_DIGITS or #token ~= Token.DIGITS then return nil end
 
@@ -36,7 +37,7 @@ function FreeBatch.prepare(count, now, token)
     if is_covered == nil then is_covered = not is_on_node and ClockKey.cover(now, token, fence_key, now) end
     if FreeLock.write_fence(fence_key, fence, token, is_covered, is_on_node) then return true end
 
-    -- A token that the fence does not record could be issued again.
+    -- Undo the grant, because a token that the fence does not record could be issued again.
     redis.call('DEL', lock_key)
     return false
   end

@@ -24,7 +24,8 @@ local function classify(fence, ttl, options)
   return start == Options.START_ON_NODE or start == Options.START_WAITING, start == Options.START_ON_NODE
 end
 
--- Returns the ballot or the time. Returns nil if the time is not past the fence, or that needs a new expiry.
+-- Returns the ballot or the time. Returns nil if the time is not past the fence, if the fence needs a new
+-- expiry, or if the ballot is not of this period.
 local function next_token(fence, ballot, now)
   if not fence then return now end
   local period = string.sub(now, 1, Token.PERIOD_DIGITS)
@@ -38,7 +39,7 @@ end
 function FreeLock.write_fence(key, fence, token, is_covered, is_on_node)
   -- The first grant of the period has set the expiry.
   if fence and (is_covered or is_on_node) then return redis.pcall('SETRANGE', key, '0', token) == #fence end
-  -- GET makes this fail for a key of another type, which MGET reports as missing.
+  -- The option GET makes SET fail for a key of another type, which MGET reports as missing.
   local lifetime = is_covered and Lifetime.SHORT_FENCE or Lifetime.LONG_FENCE
   return redis.pcall('SET', key, token, 'GET', 'PX', lifetime) == fence
 end
@@ -60,7 +61,8 @@ function FreeLock.take(fence)
   if not is_on_node then is_safe, is_covered = ClockKey.cover_time(token) end
   if is_safe and FreeLock.write_fence(fence_key, fence, token, is_covered, is_on_node) then return token end
 
-  -- This token may have been issued before the clock went back, or could be again. Nobody has seen the grant.
+  -- Undo the grant, which nobody has seen. Its token may have been issued before the clock went back, or
+  -- could be issued again.
   redis.call('DEL', lock_key)
   return nil
 end

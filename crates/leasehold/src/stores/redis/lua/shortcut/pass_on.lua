@@ -1,6 +1,6 @@
 -- Passes a mutex, or a share of a full semaphore, to the first waiter, as queue/hand_off.lua or queue/admit.lua would.
 --
--- It first reads everything into a `plan`, and gives up if anything is unusual.
+-- The shortcut first reads everything into a `plan`, and gives up if anything is unusual.
 local Channel = require 'server.channel'
 local ClockKey = require 'lock.clock_key'
 local Entry = require 'format.entry'
@@ -18,7 +18,8 @@ local Value = require 'format.value'
 
 local PassOn = {}
 
--- Returns the next token and the fence's marks, if they show a queue and nothing stale, and it can keep its expiry.
+-- Returns the next token and the fence's marks, if the marks show a queue and nothing stale, and the fence
+-- can keep its expiry.
 local function next_token(lock)
   local last_token, marks = Fence.parse(redis.pcall('GET', lock.fence_key))
   if marks ~= Fence.updated_marks(marks, true, lock.now) then return nil end
@@ -68,7 +69,7 @@ local function advance_queue(plan)
   local old_field, field = Heartbeat.FIELD .. plan.first.process, Heartbeat.FIELD .. second.waiter.process
   redis.call('HSET', alive, field, second.heartbeat)
   if field ~= old_field and Reply.is_error(redis.pcall('HDEL', alive, old_field)) then
-    -- Exclusive locks work without that permission.
+    -- Rewrite the hash instead, because exclusive locks must work without the permission for HDEL.
     redis.call('DEL', alive)
     redis.call('HSET', alive, field, second.heartbeat)
   end
@@ -76,7 +77,7 @@ local function advance_queue(plan)
   redis.call('PEXPIRE', alive, Lifetime.QUEUE)
 end
 
--- Returns whether it has passed the lock on.
+-- Passes a mutex to the first waiter, and returns whether that succeeded.
 local function pass_mutex(lock, plan)
   if not ClockKey.cover(plan.token, plan.text, lock.fence_key, lock.now) then return false end
   local first = plan.first
@@ -93,7 +94,7 @@ local function mode_that_just_fits(plan, members, value)
   local taken = Usual.full_group(members, value, tolerance)
   if not taken then return nil end
   local remaining = taken - Mode.permits(mode)
-  -- The last member would dissolve the group.
+  -- The release of the last member would dissolve the group, so it is left to the rules.
   if remaining <= 0 or remaining > tolerance then return nil end
   if plan.second and Value.mode_in_record(plan.second.waiter.record) ~= mode then return nil end
   return mode
@@ -105,14 +106,14 @@ local function replaceable_member(lock, plan, group, id)
   if not mode then return nil end
   local member, left = redis.call('HGET', group.members, id), redis.call('PTTL', lock.key)
   if not member or Value.mode(member) ~= mode then return nil end
-  -- The lock's key will expire with the new lease, so that must be the longest.
+  -- The lock's key will expire with the new lease, so the new lease must be the longest.
   if left < 0 or left > tonumber(plan.first.lease) then return nil end
   local expired = redis.pcall('ZRANGEBYSCORE', group.leases, '-inf', '(' .. Time.text(group.now_ms), 'LIMIT', '0', '1')
   if expired.err or expired[1] or redis.call('HGET', group.members, plan.first.id) then return nil end
   return member
 end
 
--- Returns whether it has passed the share of `id` on. The summary stays as it is.
+-- Passes the share of `id` to the first waiter, and returns whether that succeeded. The summary is unchanged.
 -- @deferred
 local function pass_share(lock, plan, side, value, id)
   local members, leases, now_ms = side(Keys.MEMBERS), side(Keys.LEASES), math.floor(lock.now / 1000)
@@ -135,15 +136,15 @@ local function pass_share(lock, plan, side, value, id)
   return true
 end
 
--- For a `value` with the queue mark. Returns nil if the lock and its queue are unchanged. Otherwise returns the id of
--- the successor, and whether it has received the message.
+-- Tries to pass on a lock whose `value` has the queue mark. Returns nil if the lock and its queue are
+-- unchanged. After a hand-off, returns the id of the successor, and whether it has received the message.
 function PassOn.to_first_waiter(claim, value)
   local side, is_only_holder = Keys.beside(claim.fence_key), Value.claim(value) == claim.id
   -- Another claim has the mutex, so this one has nothing to pass on.
   if not is_only_holder and not Value.mode(value) then return nil end
   local front = side(Keys.FRONT)
   local first = Usual.first_waiter(front)
-  -- Others might enter together with a reader or a permit.
+  -- If a reader or a claim for permits follows the only holder, more waiters may fit, so the rules decide.
   if not first or is_only_holder and Value.mode_in_record(first.record) then return nil end
   local lock = Lock.new(claim.lock_key, claim.fence_key)
   local plan = make_plan(lock, side, front, first)

@@ -8,7 +8,8 @@ local Value = require 'format.value'
 
 local Unchanged = {}
 
--- The keys are extended only in four seconds of every sixteen. Each claim is refreshed at least once in those.
+-- The keys are extended only in four seconds of every sixteen. Each claim is refreshed at least once in those
+-- four seconds.
 local CYCLE_US = 16000000
 local EXTENDING_US = 4000000
 
@@ -29,7 +30,7 @@ local function keep_claims(side, ids, front_length, is_extending, reply)
   return true
 end
 
--- For a held lock. Returns the reply, or nil.
+-- Refreshes the waiters `ids` of a held lock. Returns the reply, or nil if the shortcut does not apply.
 function Unchanged.refresh(lock_key, fence_key, value, wait, ids)
   if not ids[1] or not Value.has_queue(value) or Value.mode(value) then return nil end
   local side = Keys.beside(fence_key)

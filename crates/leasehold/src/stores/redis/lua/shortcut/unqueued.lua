@@ -9,7 +9,8 @@ function Unqueued.is_held(value, argument)
   return type(value) == 'string' and string.find(value, argument, 1, true) == 1
 end
 
--- Returns the reply if that is true of all claims. Otherwise returns nil, and changes nothing.
+-- Releases the locks and returns the reply, if `is_held` is true of all claims. If it is not, returns nil and
+-- changes nothing.
 function Unqueued.release_all(count)
   if #ARGV[1] ~= Value.PREFIX_BYTES then return nil end
   local values = redis.call('MGET', unpack(KEYS, 1, count))

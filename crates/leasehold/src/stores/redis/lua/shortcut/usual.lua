@@ -8,19 +8,20 @@ local Value = require 'format.value'
 
 local Usual = {}
 
--- The first waiter, if no list-only client takes part.
+-- Returns the first waiter, if no list-only client takes part.
 function Usual.first_waiter(front_key)
   local listed = redis.pcall('LRANGE', front_key, '0', '1')
   if #listed == 1 then return Entry.parse_usual(listed[1]) end
 end
 
--- Its attempt, if its process is alive and subscribed.
+-- Returns a waiter's attempt, if its process is alive and subscribed.
 function Usual.attempt(alive_key, waiter, now)
   local attempt = Heartbeat.live_attempt(redis.pcall('HGET', alive_key, Heartbeat.FIELD .. waiter.process), now)
   if attempt and Channel.is_subscribed(waiter.process) then return attempt end
 end
 
--- The permits taken, if `value` is a group of permit holders that has no room for a claim with this tolerance.
+-- Returns the permits taken, if `value` is a group of permit holders that has no room for a claim with this
+-- tolerance.
 function Usual.full_group(members_key, value, tolerance)
   if not tolerance or Value.mode(value) ~= Mode.GROUP then return nil end
   local taken = Summary.taken(redis.pcall('HGET', members_key, Summary.FIELD), Value.claim(value))

@@ -62,7 +62,8 @@ impl Waiters {
         self.book.lock().inbox.listener.take_if(|listener| *listener == generation);
     }
 
-    /// Switches to a new connection and refreshes all waiters. The old one may have broken unnoticed.
+    /// Switches to a new connection and refreshes all waiters, because the old connection may have broken
+    /// unnoticed.
     pub(crate) fn connected(&self, session: u64) {
         let mut book = self.book.lock();
         (book.inbox.session, book.inbox.listener) = (session, None);
@@ -91,7 +92,8 @@ impl Waiters {
             return tracing::debug!("ignored a message of an unknown version");
         };
         let (now, book) = (clock::now(), &mut *self.book.lock());
-        // On an older connection it is only a hint: the newer one may have delivered this grant already.
+        // A message on an older connection is only a hint: the newer connection may have delivered this grant
+        // already.
         let mut proven = None;
         if book.inbox.receives_on(generation) {
             book.table.abandon_if_unwanted(push.id, now);
@@ -106,7 +108,7 @@ impl Waiters {
         let sent = queue.sent_at(push.attempt).filter(|sent| now.since(sent.boot) < push.ttl / 2);
         match proven.zip(sent) {
             Some((grant, sent)) => book.table.tell(push.id, News::Granted(grant, sent)),
-            // The message may be stale, or under half the lease is left. A refresh gets one of known age.
+            // The message may be stale, or under half the lease is left. A refresh gets a lease of known age.
             None => book.agenda.refresh_by(queue, now),
         }
     }
@@ -116,7 +118,8 @@ impl Waiters {
         self.add_orphan(&mut self.book.lock(), name, id);
     }
 
-    /// Schedules the release of a grant that no waiter wants, if the ledger agrees. The news of it may be stale.
+    /// Schedules the release of a grant that no waiter wants. The ledger must agree, because the report of
+    /// the grant may be stale.
     fn add_orphan(&self, book: &mut Book, name: &Name, id: ClaimId) {
         let is_abandoned = book.table.get(id).is_some_and(|it| matches!(it.phase(), Phase::Abandoned));
         if self.ledger.reap(id, is_abandoned) {

@@ -86,7 +86,8 @@ impl Waiters {
         is_idle
     }
 
-    /// Delivers a grant found by a refresh sent at `sent`. Its message was lost or is still in flight.
+    /// Delivers a grant found by a refresh sent at `sent`. The grant's message was lost or is still in
+    /// flight.
     pub(crate) fn holds(&self, id: ClaimId, grant: Grant, sent: Now) {
         self.book.lock().table.update(id, |waiter| {
             if !matches!(waiter.phase(), Phase::Granted(..)) && waiter.data.registered_at <= sent.boot {
@@ -103,22 +104,23 @@ impl Waiters {
         for (id, rank) in due.claims.iter().zip(ranks) {
             table.update(*id, |waiter| {
                 waiter.data.acknowledged = waiter.data.acknowledged.max(due.attempt.number);
-                // This includes the holder, whose pending grant takes precedence.
+                // The holder has a negative rank too, but its pending grant takes precedence over `Unsure`.
                 let Ok(ahead) = u64::try_from(*rank) else { return waiter.learn(News::Unsure) };
                 first = first.min(ahead);
                 if waiter.data.channel.as_ref() != Some(&inbox.channel) {
-                    // Its queue entry names a channel that is no longer subscribed.
+                    // The waiter's queue entry names a channel that is no longer subscribed.
                     waiter.learn(News::Unsure);
                 }
                 if waiter.ticket.ahead() != Some(ahead) {
                     waiter.ticket = waiter.ticket.clone().with_ahead(ahead).with_holder(lock.holder.clone());
                     waiter.learn(News::Moved);
-                    // The holds ahead may all be short.
+                    // Add the lock to the index, because the holds ahead may all be too short for a renewal
+                    // to add it.
                     agenda.list_later(&due.name, now);
                 }
             });
         }
-        // If its last waiter has left, the task may be idle.
+        // If the lock's last waiter has left, the refresh task may be idle.
         let queue = table.lock_mut(&due.name).filter(|queue| queue.awaits(due.attempt.number));
         let Some(queue) = queue else { return agenda.plan(now) };
         queue.refreshed();
