@@ -283,7 +283,7 @@ fn planted_imports_are_found() {
         ("lib.rs", "pub use api::Locks;"),
         ("api/mod.rs", "use crate::{types::{self, Name}, stores::etcd};"),
         ("types/mod.rs", "pub use name::Name; // crate::api\n#[cfg(test)]\nmod tests { use crate::api; }"),
-        ("types/request/name.rs", "use super::Token;\nfn f(_: crate::Locks) {}"),
+        ("types/name.rs", "use super::Token;\nfn f(_: crate::Locks) {}"),
         ("stores/mod.rs", ""),
         ("stores/common/mod.rs", ""),
         ("stores/etcd.rs", "use super::{common, redis::RedisStore as Other};"),
@@ -292,16 +292,13 @@ fn planted_imports_are_found() {
     let graph = imports::graph(&sources.map(|(file, text)| (file.to_owned(), text.to_owned())));
     assert_eq!(
         forbidden_imports(&graph),
-        [
-            "stores/etcd.rs may not import stores/redis/mod.rs",
-            "types/request/name.rs may not import api/mod.rs"
-        ]
+        ["stores/etcd.rs may not import stores/redis/mod.rs", "types/name.rs may not import api/mod.rs"]
     );
     assert_eq!(
         imports::cycles(&graph),
         [
-            r#"api/mod.rs imports {"Name"} from types/request/name.rs"#,
-            r#"types/request/name.rs imports {"Locks"} from api/mod.rs"#
+            r#"api/mod.rs imports {"Name"} from types/name.rs"#,
+            r#"types/name.rs imports {"Locks"} from api/mod.rs"#
         ]
     );
 }

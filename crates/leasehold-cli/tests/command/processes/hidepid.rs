@@ -119,7 +119,15 @@ fn lost_locks_and_time_limits() {
 #[test]
 #[ignore = "repeats other tests: scripts/test hidepid"]
 fn signals_and_leftovers() {
-    rerun_all(&["processes::stopping::", "processes::background::", "locking::scripts::", "locking::run::", "locking::ask::", "processes::guardian::", "processes::proc_mounts::"]);
+    rerun_all(&[
+        "processes::stopping::",
+        "processes::background::",
+        "locking::scripts::",
+        "locking::run::",
+        "locking::ask::",
+        "processes::guardian::",
+        "processes::proc_mounts::",
+    ]);
 }
 
 #[test]

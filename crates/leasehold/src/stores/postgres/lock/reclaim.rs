@@ -10,6 +10,7 @@ use crate::store::ledger::Ledger;
 use crate::stores::postgres::PostgresStore;
 use crate::stores::postgres::format::request::Request;
 use crate::stores::postgres::format::rows::{Reply, column, micros};
+use crate::stores::postgres::state::grace;
 use crate::stores::postgres::state::shared::Access;
 use crate::types::{Claim, Result};
 
@@ -34,7 +35,7 @@ impl Reclaimer for PostgresStore {
         let connector = &self.shared.connector;
         if connector.config.setup.is_deferred {
             let connection = connector.connection(self.shared.deadline()).await?;
-            return crate::stores::postgres::state::grace::left(&connection, &connector.config, length).await;
+            return grace::left(&connection, &connector.config, length).await;
         }
         let rows = self.shared.call(Access::Update, &format!("grace_left({})", micros(length)), &[]).await?;
         let left = rows.first().map_or(Ok(0), |row| column::<i64>(row, "grace_left"))?;

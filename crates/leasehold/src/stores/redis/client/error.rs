@@ -5,6 +5,7 @@ use std::time::Duration;
 use redis::{RedisError, Value};
 
 use crate::store::connect::tls;
+use crate::stores::redis::config::PASSWORD_VARIABLE;
 use crate::types::{Error, ErrorKind, Escaped, Result};
 
 /// An error reply from the server.
@@ -116,7 +117,7 @@ impl Rejection {
                 .advise("Debian's build of Redis 6.0 has none: use Redis 6.2 or later, or Valkey"),
             "NOAUTH" => rejected("the server requires a login").advise(format!(
                 "set a password in the URL as :PASSWORD@HOST, with password_file or in {}",
-                crate::stores::redis::config::PASSWORD_VARIABLE
+                PASSWORD_VARIABLE
             )),
             "WRONGPASS" => rejected("the server rejected the login")
                 .advise(format!("check the password of user {}", shown_user(user))),

@@ -81,7 +81,7 @@ pub fn release_script() -> &'static str {
     RELEASE.on_server.body()
 }
 
-/// The same for the script that acquires them.
+/// The text of the script that acquires locks, for tests.
 #[doc(hidden)]
 pub fn acquire_script() -> &'static str {
     ACQUIRE.on_server.body()

@@ -13,6 +13,7 @@ use crate::stores::redis::client::guarantees::ServerInfo;
 use crate::stores::redis::client::sentinel::diagnose::check_sentinels;
 use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply::{self, server_time};
+use crate::stores::redis::grace;
 use crate::types::{Check, Finding, Name, Persistence, Result};
 
 const SAMPLED_SLOTS: usize = 256;
@@ -34,7 +35,7 @@ async fn check_server(client: &Client) -> Result<(Vec<Finding>, Arc<Connection>,
     let info = ServerInfo::fetch(&client.connector).await?;
     findings.extend([version(&info), role(&info)]);
     findings.extend(storage(&info, client.context.config.grace.is_some()));
-    findings.extend(crate::stores::redis::grace::findings(client, &info).await);
+    findings.extend(grace::findings(client, &info).await);
     findings.extend(slots(client, &connection, &info).await?);
     findings.extend(proxy(&info));
     findings.push(clock_skew(client, &connection).await?);

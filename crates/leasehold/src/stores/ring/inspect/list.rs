@@ -1,6 +1,7 @@
 //! Listings and views, gathered from the nodes.
 
 use crate::clock::task::join_all;
+use crate::stores::ring::migration::holder::correct_token;
 use crate::stores::ring::migration::notes;
 use crate::stores::ring::{Placement, RingStore, merge, migration};
 use crate::types::{LockView, Page, Query, Result};
@@ -62,12 +63,7 @@ impl RingStore {
                     {
                         // This view comes from the waiter's node only, whose token may be outdated.
                         let pair = self.pair(from, to);
-                        crate::stores::ring::migration::holder::correct_token(
-                            &[pair.old, pair.new],
-                            &view.name,
-                            holder,
-                        )
-                        .await;
+                        correct_token(&[pair.old, pair.new], &view.name, holder).await;
                     }
                 }
                 Ok(Page { items, next: None })

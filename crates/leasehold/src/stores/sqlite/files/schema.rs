@@ -7,6 +7,7 @@ use rusqlite::{Connection, ErrorCode};
 
 use crate::clock;
 use crate::stores::sqlite::error::failure;
+use crate::stores::sqlite::platform::PERMISSION_ADVICE;
 use crate::types::{Error, Result};
 
 /// How long to wait for a program that locks the database without the gate, such as the `sqlite3` shell.
@@ -148,10 +149,7 @@ fn recognise(connection: &Connection) -> Result<Found> {
         .query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))
         .map_err(|e| failure("read", e))?;
     if connection.is_readonly(rusqlite::MAIN_DB).map_err(|e| failure("read", e))? {
-        return rejected(
-            "the lock database cannot be written".into(),
-            crate::stores::sqlite::platform::PERMISSION_ADVICE,
-        );
+        return rejected("the lock database cannot be written".into(), PERMISSION_ADVICE);
     }
     if application == 0 && version == 0 && objects == 0 {
         return Ok(Found::Empty);
