@@ -2,7 +2,7 @@
 
 use super::format::keys::{self, Keyspace, Position, Value, Wait};
 use super::format::messages::KeyValue;
-use super::state::queue::Queue;
+use super::queue::snapshot::Queue;
 use crate::store::check_mode;
 use crate::store::fuzz::{assert_valid_holder, encoded};
 use crate::types::Name;

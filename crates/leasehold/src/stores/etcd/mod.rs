@@ -10,6 +10,7 @@ mod format;
 pub mod fuzz;
 mod inspect;
 mod lock;
+mod queue;
 mod renewal;
 mod startup;
 mod state;
@@ -32,11 +33,11 @@ use crate::types::{
 use client::backpressure;
 use client::connection::Client;
 use format::keys::Keyspace;
-use state::cache::Queues;
+use queue::cache::Queues;
+use queue::polling::Poller;
+use queue::watches::Watches;
 use state::claims::{Claims, Entry};
 use state::leases::Leases;
-use state::polling::Poller;
-use state::watches::Watches;
 
 pub use client::config::{DEFAULT_TIMEOUT, EtcdConfig, PASSWORD_VARIABLE, USERNAME_VARIABLE};
 

@@ -1,6 +1,6 @@
 //! The in-memory store: the engine within one process, with fault injection.
 
-mod leases;
+mod holders;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -21,7 +21,7 @@ use crate::types::{
     LockView, Name, Page, Persistence, Query, Record, Released, Renewal, Result, Revoked, Ticket, Waiter,
     Withdrawal,
 };
-use leases::{HoldersView, Lease, Leases};
+use holders::{HoldersView, Lease, Leases};
 
 /// The operation that a fault applies to. A withdrawal counts as a release.
 ///

@@ -10,7 +10,7 @@ use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::MAX_BATCH;
 use crate::stores::etcd::format::keys::{holder, token, waiter};
 use crate::stores::etcd::format::messages::{KeyValue, RangeRequest};
-use crate::stores::etcd::state::holders::holders_in;
+use crate::stores::etcd::queue::holders::holders_in;
 use crate::types::{Holder, LockView, Name, Page, Query, Result};
 
 /// Keys per page of a scan. Values are skipped, because those of other programs may be large.

@@ -12,9 +12,9 @@ use crate::stores::common::shared_lease::Seat;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::error::CallError;
 use crate::stores::etcd::format::keys::{Position, holder, token};
+use crate::stores::etcd::queue::proof::Proof;
 use crate::stores::etcd::state::claims::{Basis, Entry};
 use crate::stores::etcd::state::leases::{Etcd, Lease};
-use crate::stores::etcd::state::proof::Proof;
 use crate::types::{Acquired, Claim, Error, ErrorKind, Grant, Result, Ticket};
 
 /// An attempt is repeated if its lease expired, its proof failed, or the keys of nested names interfered.

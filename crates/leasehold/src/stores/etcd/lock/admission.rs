@@ -19,11 +19,11 @@ use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::MAX_BATCH;
 use crate::stores::etcd::format::keys::Position;
-use crate::stores::etcd::state::cache::{Subscriber, Subscription};
+use crate::stores::etcd::queue::cache::{Subscriber, Subscription};
+use crate::stores::etcd::queue::holders::LiveQueue;
+use crate::stores::etcd::queue::snapshot::Queue;
+use crate::stores::etcd::queue::watches::Watch;
 use crate::stores::etcd::state::claims::Entry;
-use crate::stores::etcd::state::holders::LiveQueue;
-use crate::stores::etcd::state::queue::Queue;
-use crate::stores::etcd::state::watches::Watch;
 use crate::types::{Mode, Name, Result};
 
 /// A waiter is far from the head if the waiters ahead outnumber the keys that it would watch by this factor.

@@ -8,8 +8,8 @@ use crate::stores::etcd::format::keys::Position;
 use crate::stores::etcd::format::messages::{
     Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
+use crate::stores::etcd::queue::proof::{Evidence, Proof};
 use crate::stores::etcd::state::claims::Entry;
-use crate::stores::etcd::state::proof::{Evidence, Proof};
 use crate::types::Error;
 
 /// What a claim finds at the lock.

@@ -6,8 +6,8 @@ use crate::clock::Instant;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::format::keys::{Position, mode_of};
 use crate::stores::etcd::format::messages::{Compare, KeyValue, RangeRequest, RangeResponse};
+use crate::stores::etcd::queue::proof::{Evidence, Proof};
 use crate::stores::etcd::state::claims::Entry;
-use crate::stores::etcd::state::proof::{Evidence, Proof};
 use crate::types::{Claim, Mode, Result};
 
 /// How many keys the transaction reads from each range.

@@ -6,9 +6,9 @@ use crate::clock::Instant;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::format::keys::Position;
 use crate::stores::etcd::format::messages::{KeyValue, RangeRequest};
-use crate::stores::etcd::state::cache::QueueCache;
+use crate::stores::etcd::queue::cache::QueueCache;
+use crate::stores::etcd::queue::snapshot::{Ahead, Queue};
 use crate::stores::etcd::state::claims::Entry;
-use crate::stores::etcd::state::queue::{Ahead, Queue};
 use crate::types::Result;
 
 /// How many keys the transaction that joins a queue reads.

@@ -13,8 +13,8 @@ use crate::stores::etcd::format::keys::{Position, suffix_of};
 use crate::stores::etcd::format::messages::{
     Compare, KeyValue, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
+use crate::stores::etcd::queue::snapshot::Queue;
 use crate::stores::etcd::state::claims::Entry;
-use crate::stores::etcd::state::queue::Queue;
 use crate::types::{ClaimId, Error, ErrorKind, Held, Name, Released, Result};
 
 /// What a release transaction also reads.

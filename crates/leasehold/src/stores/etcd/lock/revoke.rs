@@ -9,9 +9,9 @@ use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::error::CallError;
 use crate::stores::etcd::format::keys::{claim_in, revoker_value, token, value};
 use crate::stores::etcd::format::messages::{Compare, KeyValue, RangeRequest, RequestOp, TxnRequest};
-use crate::stores::etcd::state::holders::holders_in;
+use crate::stores::etcd::queue::holders::holders_in;
+use crate::stores::etcd::queue::proof::Evidence;
 use crate::stores::etcd::state::leases::{Lease, seconds};
-use crate::stores::etcd::state::proof::Evidence;
 use crate::types::{Claim, Error, ErrorKind, Held, Renewal, Result, Revoked};
 
 /// Who has a lock that is being revoked.

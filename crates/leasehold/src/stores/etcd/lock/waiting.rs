@@ -11,10 +11,10 @@ use crate::store::Woken;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::format::keys::{Position, token};
 use crate::stores::etcd::format::messages::{RangeRequest, RequestOp, TxnRequest};
+use crate::stores::etcd::queue::proof::{Evidence, Proof};
+use crate::stores::etcd::queue::snapshot::{Ahead, Queue};
+use crate::stores::etcd::queue::watches::Watch;
 use crate::stores::etcd::state::claims::{Basis, Entry};
-use crate::stores::etcd::state::proof::{Evidence, Proof};
-use crate::stores::etcd::state::queue::{Ahead, Queue};
-use crate::stores::etcd::state::watches::Watch;
 use crate::types::{Grant, Result, Ticket};
 
 /// Waiters poll because the server can lose events. Jitter makes the interval up to twice as long.

@@ -14,10 +14,10 @@ use crate::store::Woken;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::format::keys::Position;
 use crate::stores::etcd::format::messages::{Compare, RangeRequest, RequestOp, TxnRequest};
+use crate::stores::etcd::queue::holders::obstacles;
+use crate::stores::etcd::queue::proof::{Evidence, Proof};
+use crate::stores::etcd::queue::snapshot::{Ahead, Queue};
 use crate::stores::etcd::state::claims::{Basis, Entry};
-use crate::stores::etcd::state::holders::obstacles;
-use crate::stores::etcd::state::proof::{Evidence, Proof};
-use crate::stores::etcd::state::queue::{Ahead, Queue};
 use crate::types::{Error, Grant, Held, Mode, Result, Withdrawal};
 
 /// How many older keys a member's transaction compares, and reads. etcd accepts 128 operations along a nested path.

@@ -5,10 +5,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::attention::{Attention, Response};
-use super::cache::{QueueCache, Queues};
 use super::leases::{Etcd, Lease, foreign_lease, seconds};
 use super::place::Place;
-use super::proof::Proof;
 use crate::clock::collections::HashMap;
 use crate::clock::host::{self, Branch};
 use crate::clock::task::locked;
@@ -17,6 +15,8 @@ use crate::stores::common::shared_lease::{Life, ReservedName, Seat, Tenancy, Ter
 use crate::stores::etcd::format::keys::{self, Keyspace, Position};
 use crate::stores::etcd::format::messages::KeyValue;
 use crate::stores::etcd::format::suffix;
+use crate::stores::etcd::queue::cache::{QueueCache, Queues};
+use crate::stores::etcd::queue::proof::Proof;
 use crate::types::{Claim, ClaimId, Mode, Name};
 
 /// A claim tracked by this store.

@@ -12,11 +12,11 @@
 
 use std::sync::Arc;
 
-use super::cache::Subscription;
-use super::proof::Proof;
-use super::queue::Ahead;
-use super::watches::Watch;
 use crate::clock::Instant;
+use crate::stores::etcd::queue::cache::Subscription;
+use crate::stores::etcd::queue::proof::Proof;
+use crate::stores::etcd::queue::snapshot::Ahead;
+use crate::stores::etcd::queue::watches::Watch;
 
 /// The watch on the preceding key, and when to poll next.
 pub(crate) type Watching = (Arc<Watch>, Instant);

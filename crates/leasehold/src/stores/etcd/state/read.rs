@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use super::cache::QueueCache;
 use super::claims::Entry;
 use super::leases::foreign_lease;
-use super::proof::Evidence;
-use super::queue::Queue;
 use crate::clock::task::spawn_on;
 use crate::clock::{self, Instant};
 use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::format::keys::{Position, claim_in, token};
 use crate::stores::etcd::format::messages::{KeyValue, RangeRequest, RequestOp};
+use crate::stores::etcd::queue::cache::QueueCache;
+use crate::stores::etcd::queue::proof::Evidence;
+use crate::stores::etcd::queue::snapshot::Queue;
 use crate::types::{Error, Held, Mode, Name, Result};
 
 /// The number of keys that are read per page. A key can be up to a kilobyte long.

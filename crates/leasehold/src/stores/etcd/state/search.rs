@@ -1,16 +1,16 @@
-//! Reads that search the queue for a claim's rivals, in order to [prove](super::proof) that it holds the lock.
+//! Reads that search the queue for a claim's rivals, in order to [prove](crate::stores::etcd::queue::proof) that it holds the lock.
 
 use tokio::sync::oneshot;
 
-use super::cache::{ProofRequest, QueueCache};
 use super::claims::{Basis, Entry};
-use super::proof::{Evidence, Proof};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::etcd::EtcdStore;
 use crate::stores::etcd::client::connection::MAX_BATCH;
 use crate::stores::etcd::format::keys::Position;
 use crate::stores::etcd::format::messages::{RangeRequest, RequestOp};
+use crate::stores::etcd::queue::cache::{ProofRequest, QueueCache};
+use crate::stores::etcd::queue::proof::{Evidence, Proof};
 use crate::types::{Mode, Name, Result};
 
 impl EtcdStore {

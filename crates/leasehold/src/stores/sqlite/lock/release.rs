@@ -32,3 +32,24 @@ impl SqliteStore {
         self.worker.transact(lane, Database::take_existing_gate, revoke).await
     }
 }
+
+impl Database {
+    /// Releases a lock or leaves its queue.
+    pub(crate) fn release(&mut self, held: &Held) -> Result<Released> {
+        let reply = self.request(|transaction| transaction.release(held))?;
+        if held.waiting {
+            self.dequeued.push(held.id);
+        }
+        Ok(reply)
+    }
+
+    /// Leaves a lock's queue, unless the claim has been handed the lock.
+    pub(crate) fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
+        let mut reply = self.request(|transaction| transaction.withdraw(held))?;
+        if let Withdrawal::Granted(grant) = &mut reply {
+            grant.session = self.session;
+        }
+        self.dequeued.push(held.id);
+        Ok(reply)
+    }
+}

@@ -35,3 +35,25 @@ impl SqliteStore {
         }
     }
 }
+
+impl Database {
+    /// Takes the gate for [`renew`](Self::renew), which has an answer even if the files are gone.
+    pub(crate) fn take_gate_to_renew(&mut self) -> Result<()> {
+        self.take_existing_gate().or_else(|error| self.incarnation.map_or(Ok(()), |_| Err(error)))
+    }
+
+    /// Renews the holds. A hold of an earlier session is lost even if the new file has it, because a rival
+    /// may have had the lock meanwhile.
+    pub(crate) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
+        if self.incarnation.is_none() {
+            return Ok(vec![Renewal::Lost; held.len()]);
+        }
+        // A handle has session 0, and is judged by the file alone.
+        let earlier = 1..self.session;
+        let is_current = |held: &Held| !earlier.contains(&held.session);
+        let current: Vec<Held> = held.iter().filter(|held| is_current(held)).cloned().collect();
+        let mut replies = self.request(|transaction| transaction.renew(&current))?.into_iter();
+        let reply = |held| is_current(held).then(|| replies.next()).flatten().unwrap_or(Renewal::Lost);
+        Ok(held.iter().map(reply).collect())
+    }
+}

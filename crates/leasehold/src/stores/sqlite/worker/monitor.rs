@@ -21,7 +21,7 @@ use crate::stores::sqlite::state::holders::Holders;
 use crate::stores::sqlite::state::rows::{LiveHold, LockRow, QueueRow, query_all};
 use crate::stores::sqlite::state::transaction::HandOff;
 use crate::stores::sqlite::state::waiting::{Polling, Queued, hand_to};
-use crate::types::{Acquired, Claim, ClaimId, Grant, Held, Name, Released, Result, Ticket, Withdrawal};
+use crate::types::{Claim, ClaimId, Grant, Name, Result, Ticket};
 
 /// The delay before a new waiter's lock is first polled. Most waits are over by then.
 const FIRST_POLL: Duration = Duration::from_millis(50);
@@ -72,40 +72,7 @@ impl Database {
         }
     }
 
-    /// Submits a claim that was sent at `sent`, and registers it if it has to wait.
-    pub(crate) fn acquire(&mut self, claim: &Claim, sent: Now) -> Result<Acquired> {
-        let mut reply = self.request(|transaction| transaction.acquire(claim))?;
-        if let Acquired::Granted(grant) = &mut reply {
-            grant.session = self.session;
-        }
-        match &reply {
-            Acquired::Queued(ticket) => self.register(claim, ticket, sent),
-            _ if claim.queue => self.dequeued.push(claim.id),
-            _ => {}
-        }
-        Ok(reply)
-    }
-
-    /// Releases a lock or leaves its queue.
-    pub(crate) fn release(&mut self, held: &Held) -> Result<Released> {
-        let reply = self.request(|transaction| transaction.release(held))?;
-        if held.waiting {
-            self.dequeued.push(held.id);
-        }
-        Ok(reply)
-    }
-
-    /// Leaves a lock's queue, unless the claim has been handed the lock.
-    pub(crate) fn withdraw(&mut self, held: &Held) -> Result<Withdrawal> {
-        let mut reply = self.request(|transaction| transaction.withdraw(held))?;
-        if let Withdrawal::Granted(grant) = &mut reply {
-            grant.session = self.session;
-        }
-        self.dequeued.push(held.id);
-        Ok(reply)
-    }
-
-    fn register(&mut self, claim: &Claim, ticket: &Ticket, sent: Now) {
+    pub(crate) fn register(&mut self, claim: &Claim, ticket: &Ticket, sent: Now) {
         let now = clock::now();
         // The claim is queued again, so any earlier hand-off to it has expired and must not be reported.
         self.hand_offs.retain(|it| it.claim != claim.id);
@@ -467,6 +434,7 @@ mod tests {
     use super::*;
     use crate::store::Woken;
     use crate::stores::sqlite::Options;
+    use crate::types::{Acquired, Held, Released};
 
     /// A turn at the gate can outlast a lease: on a slow disk, or if the process is stopped. It may consist
     /// of one transaction or several.

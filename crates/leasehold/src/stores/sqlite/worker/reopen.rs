@@ -10,7 +10,7 @@ use crate::stores::common::waiters::News;
 use crate::stores::sqlite::files::liveness::Processes;
 use crate::stores::sqlite::files::open::Link;
 use crate::stores::sqlite::fork::barrier;
-use crate::types::{Error, Held, Renewal, Result};
+use crate::types::{Error, Result};
 
 /// The monitor's pause after a panic, which keeps a recurring panic from using a whole core.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
@@ -111,26 +111,6 @@ impl Database {
 
     pub(crate) fn take_existing_gate(&mut self) -> Result<()> {
         self.take_gate(IfMissing::Fail)
-    }
-
-    /// Takes the gate for [`renew`](Self::renew), which has an answer even if the files are gone.
-    pub(crate) fn take_gate_to_renew(&mut self) -> Result<()> {
-        self.take_existing_gate().or_else(|error| self.incarnation.map_or(Ok(()), |_| Err(error)))
-    }
-
-    /// Renews the holds. A hold of an earlier session is lost even if the new file has it, because a rival
-    /// may have had the lock meanwhile.
-    pub(crate) fn renew(&mut self, held: &[Held]) -> Result<Vec<Renewal>> {
-        if self.incarnation.is_none() {
-            return Ok(vec![Renewal::Lost; held.len()]);
-        }
-        // A handle has session 0, and is judged by the file alone.
-        let earlier = 1..self.session;
-        let is_current = |held: &Held| !earlier.contains(&held.session);
-        let current: Vec<Held> = held.iter().filter(|held| is_current(held)).cloned().collect();
-        let mut replies = self.request(|transaction| transaction.renew(&current))?.into_iter();
-        let reply = |held| is_current(held).then(|| replies.next()).flatten().unwrap_or(Renewal::Lost);
-        Ok(held.iter().map(reply).collect())
     }
 
     /// Closes the connection if the process is about to fork. The worker calls this method between turns.

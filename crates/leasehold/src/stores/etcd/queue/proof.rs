@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::queue::Queue;
+use super::snapshot::Queue;
 use crate::stores::etcd::format::keys::{Keyspace, Position, mode_of};
 use crate::stores::etcd::format::messages::KeyValue;
 use crate::types::{Mode, Name};

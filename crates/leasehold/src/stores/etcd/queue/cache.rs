@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::holders::LiveQueue;
 use super::proof::Proof;
-use super::queue::Queue;
+use super::snapshot::Queue;
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
