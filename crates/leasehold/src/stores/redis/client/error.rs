@@ -116,8 +116,7 @@ impl Rejection {
             _ if self.detail.contains("global variable 'cjson'") => rejected("the server's Lua lacks cjson")
                 .advise("Debian's build of Redis 6.0 has none: use Redis 6.2 or later, or Valkey"),
             "NOAUTH" => rejected("the server requires a login").advise(format!(
-                "set a password in the URL as :PASSWORD@HOST, with password_file or in {}",
-                PASSWORD_VARIABLE
+                "set a password in the URL as :PASSWORD@HOST, with password_file or in {PASSWORD_VARIABLE}"
             )),
             "WRONGPASS" => rejected("the server rejected the login")
                 .advise(format!("check the password of user {}", shown_user(user))),
