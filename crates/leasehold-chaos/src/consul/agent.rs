@@ -547,6 +547,20 @@ impl ConsulCluster {
         self.leader_seen_by((0..self.agents.len()).filter(|number| *number != old))
     }
 
+    /// Runs `consul join` on each server that is not ready, and returns whether all were ready. Without this,
+    /// a server that Autopilot has removed can stay "leaving" for good (hashicorp/consul#13379).
+    pub fn rejoin(&self) -> bool {
+        let neighbours = self.agents.iter().zip(self.agents.iter().cycle().skip(1));
+        let missing: Vec<_> = neighbours.filter(|(server, _)| !server.is_ready()).collect();
+        for (server, next) in &missing {
+            let gossip = format!("{}:{}", next.builder.place.ip(), next.ports.serf_lan);
+            let (path, token) = (format!("/v1/agent/join/{gossip}"), ("X-Consul-Token", MASTER_TOKEN));
+            // A server that has just restarted may not listen yet.
+            drop(http::request_within(WAIT_TIMEOUT, server.control(), "PUT", &path, &[token], ""));
+        }
+        missing.is_empty()
+    }
+
     /// Waits until every server is a voter. A server that was down for long regains its vote about ten
     /// seconds after it returns. Until then the cluster tolerates no further failure.
     #[track_caller]

@@ -59,8 +59,9 @@ impl Site for Consul {
     }
 
     fn settle(&mut self) {
-        let all = || self.servers.agents.iter().chain(&self.agents);
-        within(SETTLE_TIMEOUT, "all agents have joined", || all().all(ConsulAgent::is_ready));
+        within(SETTLE_TIMEOUT, "all agents have joined", || {
+            self.servers.rejoin() && self.agents.iter().all(ConsulAgent::is_ready)
+        });
         self.servers.wait_for_all_voters();
     }
 
