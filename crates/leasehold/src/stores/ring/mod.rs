@@ -102,7 +102,8 @@ impl RingStore {
     /// - `Invalid` if the ring is empty before or after the current change, or two nodes have the same
     ///   identity.
     /// - `Unsupported` if a node ties locks to the life of the process, since a ring could only expose one
-    ///   [`Store::liveness_file`], or if the ring is changing and a node lacks [`Guarantees::takes_ballots`].
+    ///   [`Store::liveness_file`], or if the ring is changing and a node lacks
+    ///   [`Guarantees::takes_ballots`](crate::Guarantees::takes_ballots).
     pub fn new(nodes: Vec<Node>) -> Result<Self> {
         if [Membership::Adding, Membership::Removing]
             .iter()
