@@ -5,7 +5,10 @@ pub(super) mod engine;
 #[cfg(any(feature = "kubernetes", feature = "postgres-plain"))]
 pub(super) mod hedge;
 #[cfg(any(feature = "consul", feature = "kubernetes"))]
-#[cfg_attr(not(feature = "kubernetes"), allow(dead_code, reason = "only Kubernetes uses all of it"))]
+#[cfg_attr(
+    not(all(feature = "consul", feature = "kubernetes")),
+    allow(dead_code, unused_imports, reason = "each store uses only part of it")
+)]
 pub(super) mod http;
 #[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "each store uses only part of it"))]
 pub(super) mod limiter;
