@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Handle, Locks, Mode, Renewal, Ticket};
+use leasehold::{ErrorKind, Guard, Handle, Locks, Mode, Renewal, Status, Ticket};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 use tempfile::NamedTempFile;
@@ -55,6 +55,10 @@ pub(super) fn run<S>(mut site: Site<S>, restored: Restored) {
     clients.queue(&guarded, EARLY_WAITERS..WAITERS);
     clients.queue(&HANDED_OVER, 0..WAITERS);
     journal.assert_no_problem();
+    // The journal takes every grant for one after the restore.
+    for guard in &old_holders {
+        assert_ne!(guard.status(), Status::Lost, "{} was lost before the restore", guard.name());
+    }
 
     (site.restore)(&mut site.servers);
     // No new client connects before these grants, because it could set the store up for the running ones.
