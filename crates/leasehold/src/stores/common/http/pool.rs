@@ -47,7 +47,6 @@ impl Pool {
     }
 
     /// Another pool for the same server.
-    #[allow(dead_code, reason = "only Consul uses it")]
     pub(crate) fn sibling(&self, health: Arc<Health>) -> Result<Self> {
         let current = watch::Sender::new(self.separate()?);
         Ok(Self { builder: self.builder.clone(), current, health, lookups: self.lookups.clone() })
