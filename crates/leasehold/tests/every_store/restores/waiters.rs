@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leasehold::{Guard, Locks, Mode, Status, Ticket, clock};
+use leasehold::{Guard, Locks, Mode, Ticket, clock};
 use tokio::sync::watch;
 
 use super::journal::{Journal, PERMITS};
@@ -56,10 +56,15 @@ impl Waiter {
             Err(error) => return journal.failed(lock, &error.to_string()),
         };
         journal.entered(lock, guard.mode());
-        may_release.wait_for(|may| *may).await.unwrap();
-        clock::sleep(WORK).await;
-        if guard.status() == Status::Lost {
-            journal.failed(lock, "a lock that was granted after the restore was lost");
+        let work = async {
+            may_release.wait_for(|may| *may).await.unwrap();
+            clock::sleep(WORK).await;
+        };
+        // A holder that stayed after a loss would make its successor look like a second holder.
+        tokio::select! {
+            biased;
+            loss = guard.lost() => journal.failed(lock, &format!("a waiter got the lock and lost it: {loss}")),
+            () = work => {}
         }
         journal.left(lock, guard.mode());
     }
