@@ -16,7 +16,7 @@ use leasehold_sim::scripted;
 use leasehold_sim::stores::kubernetes::{Condition, Kubernetes};
 use serde_json::{Value, json};
 
-async fn start() -> (Rc<Kubernetes>, Rc<Process>, Rc<Process>) {
+pub(crate) async fn start() -> (Rc<Kubernetes>, Rc<Process>, Rc<Process>) {
     let cluster = Kubernetes::start();
     let layout = add(cluster.clone());
     (cluster, Process::start(layout.clone()).await, Process::start(layout).await)

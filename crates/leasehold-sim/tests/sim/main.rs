@@ -27,6 +27,7 @@ mod jobs;
 mod kubernetes;
 mod kubernetes_model;
 mod kubernetes_overload;
+mod kubernetes_reservations;
 mod last_moment;
 mod late_polls;
 mod limits;

@@ -115,6 +115,26 @@ async fn readers_within_the_limits_keep_their_locks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs kubernetes"]
+async fn slow_reader_keeps_its_lock_while_a_writer_waits() {
+    let _alone = ALONE.lock().await;
+    let server = ApiServer::start();
+    let tap = super::helpers::Tap::start(&server);
+    let mutex = leasehold::connect(&tap.url()).await.unwrap().mutex("slow");
+    let reader = mutex.mode(Mode::Shared).ttl(TTL * 2).lock().await.unwrap();
+    let writer = waiters(&server, "slow", 1).await.remove(0);
+    // Longer than the usual time between two refreshes of the writer's reservation.
+    tap.proxy.delay_replies(Duration::from_secs(4));
+    clock::sleep(TTL * 3).await;
+    assert_ne!(reader.status(), Status::Lost);
+    assert!(!writer.is_finished());
+
+    tap.proxy.delay_replies(Duration::ZERO);
+    reader.unlock().await.unwrap();
+    assert!(matches!(clock::timeout_at(clock::now().plus(TTL), writer).await, Some(Ok(_))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kubernetes"]
 async fn processes_that_lock_every_order_are_stopped_near_the_limit() {
     let _alone = ALONE.lock().await;
     let (server, mut processes) = (ApiServer::start(), JoinSet::new());

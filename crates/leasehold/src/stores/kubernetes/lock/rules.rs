@@ -15,6 +15,8 @@ use crate::types::{
 /// How many tombstones a Lease keeps. Any write makes the writes in flight fail with a conflict, so a
 /// tombstone need not last.
 const MAX_TOMBSTONES: usize = 8;
+/// The longest time for which a waiter reserves a lock, and so for which a dead waiter keeps others out.
+const MAX_RESERVATION: Duration = Duration::from_secs(30);
 
 /// The advice for a claim that would exceed [`max_holders`].
 pub(crate) const FEWER_HOLDERS: &str =
@@ -205,10 +207,25 @@ impl Edit {
         let Bounds { earliest, latest } = self.now;
         if self.lease.state.reservation.is_none_or(|it| it.claim.0 == claim.id && latest >= it.due) {
             host::reached(Branch::KubernetesReservation);
-            let (due, until) = (earliest + refresh_interval(claim.ttl), latest + alive_for(claim.ttl));
+            let pause = self.pause_for_renewals(claim);
+            let due = earliest + pause + refresh_interval(claim.ttl);
+            let until = latest + pause + alive_for(claim.ttl);
             self.lease.state.reservation = Some(Reservation { claim: Id(claim.id), due, until });
             self.is_changed = true;
         }
+    }
+
+    /// Returns by how much a waiter extends its reservation, and postpones the next refresh.
+    ///
+    /// Each refresh makes a renewal in flight fail with a conflict, so regular refreshes could cost a slow holder
+    /// its lock. Once a holder has gone a quarter of its TTL without a renewal, the waiter therefore reserves the
+    /// lock for its whole TTL.
+    fn pause_for_renewals(&self, claim: &Claim) -> Duration {
+        let is_overdue = |hold: &Entry| hold.until.saturating_sub(self.now.earliest) < hold.ttl / 4 * 3;
+        if !self.lease.state.holds.iter().any(is_overdue) {
+            return Duration::ZERO;
+        }
+        claim.ttl.min(MAX_RESERVATION).saturating_sub(alive_for(claim.ttl))
     }
 
     fn cancel_reservation(&mut self, claim: ClaimId) {
