@@ -133,7 +133,8 @@ fn holder_that_cannot_start_a_thread_reconnects_to_the_last_address() {
 #[test]
 #[ignore = "needs users"]
 fn run_names_the_process_limit_if_it_cannot_start_a_thread_for_events_or_signals() {
-    let script = "for how in '$L run --status-fd 1' 'env --block-signal=TERM $L run'; do
+    // Not root's pipe: the back end for macOS opens /dev/fd/N, for which Linux checks the permissions again.
+    let script = "for how in '$L run --status-fd 3 3>/dev/null' 'env --block-signal=TERM $L run'; do
             L=$L as 41005 41005 prlimit --nproc=1 sh -c \"exec $how --store memory: x -- true\" 2>&1 | grep -c 'ulimit -u'
         done";
     as_root(script, "1\n1\n");
