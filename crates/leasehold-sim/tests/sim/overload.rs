@@ -52,7 +52,6 @@ rushes! {
     mutex_on_a_changing_ring: "redis-ring" MUTEX Timeout;
     mutex_on_a_quorum: "redis-quorum" MUTEX Timeout;
     mutex_on_postgres: "postgres" MUTEX Timeout;
-    #[ignore = "needs cpu-time"]
     mutex_on_etcd: "etcd" MUTEX Timeout;
     mutex_on_consul: "consul" MUTEX Timeout;
     mutex_on_kubernetes: "kubernetes" MUTEX Timeout;

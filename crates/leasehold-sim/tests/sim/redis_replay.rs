@@ -240,7 +240,6 @@ fn stand_in_runs_every_script_like_a_real_server() {
 
 /// New names in a batch are left out, because only about one seed in a hundred has them.
 #[test]
-#[ignore = "needs cpu-time"]
 fn seeds_reach_the_fast_paths() {
     let mut missing = vec![
         ("a new name", "GET TIME SET GET SETRANGE SET "),
