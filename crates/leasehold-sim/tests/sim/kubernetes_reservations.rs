@@ -88,3 +88,21 @@ fn dead_writer_keeps_readers_out_for_a_limited_time() {
         });
     }
 }
+
+#[test]
+fn reservation_that_is_never_cancelled_ends_soon_after_the_wait() {
+    scripted(async {
+        let (cluster, readers, writer) = start().await;
+        let _first = readers
+            .run(async |it| it.locks.mutex("a").mode(Mode::Shared).renew(false).lock().await.unwrap())
+            .await;
+        sleep(secs(20)).await;
+        let asked = elapsed();
+        let _writing = writer.run(async |it| it.locks.mutex("a").lock_for(secs(2)).await.map(drop));
+        sleep(secs(1)).await;
+        network::cut(writer.machine, cluster.servers()[0], secs(60));
+        readers.run(async |it| it.locks.mutex("a").mode(Mode::Shared).lock().await.map(drop)).await.unwrap();
+        let waited = elapsed().saturating_sub(asked);
+        assert!(waited > secs(7) && waited < secs(13), "{waited:?}");
+    });
+}

@@ -225,7 +225,9 @@ impl Edit {
         if !self.lease.state.holds.iter().any(is_overdue) {
             return Duration::ZERO;
         }
-        claim.ttl.min(MAX_RESERVATION).saturating_sub(alive_for(claim.ttl))
+        let longest = claim.ttl.min(MAX_RESERVATION).saturating_sub(alive_for(claim.ttl));
+        // A process that gives up may exit before it has cancelled its reservation.
+        longest.min(claim.time_left)
     }
 
     fn cancel_reservation(&mut self, claim: ClaimId) {
