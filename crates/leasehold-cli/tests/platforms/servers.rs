@@ -26,7 +26,7 @@ async fn postgres_keeps_the_contract() {
 #[cfg(windows)]
 #[test]
 fn unix_socket_is_rejected_with_advice() {
-    for store in ["redis+unix:///run/redis.sock", "postgres://user@/database"] {
+    for store in ["redis+unix:///run/redis.sock", "postgres://user@/database?host=/run/postgresql"] {
         let machine = crate::machine::Machine::native().with_store(store);
         let errors = machine.command(&["ls"]).output().unwrap().stderr;
         let errors = String::from_utf8_lossy(&errors);
