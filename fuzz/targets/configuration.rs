@@ -1,6 +1,7 @@
 //! Configuration files, and the durations and periods of flags. Nothing that they name is opened.
 #![no_main]
 #![expect(dead_code, unused_imports, reason = "of the command's modules, only the parsers are used")]
+#![expect(unexpected_cfgs, reason = "the command's own manifest declares them")]
 
 // A file's values are validated by the command line's parser, which refers to every module.
 #[path = "../../crates/leasehold-cli/src/child/mod.rs"]
@@ -13,6 +14,8 @@ mod commands;
 mod config;
 #[path = "../../crates/leasehold-cli/src/exit.rs"]
 mod exit;
+#[path = "../../crates/leasehold-cli/src/http.rs"]
+mod http;
 #[path = "../../crates/leasehold-cli/src/inspect/mod.rs"]
 mod inspect;
 #[path = "../../crates/leasehold-cli/src/lock/mod.rs"]
@@ -21,6 +24,8 @@ mod lock;
 mod once;
 #[path = "../../crates/leasehold-cli/src/output/mod.rs"]
 mod output;
+#[path = "../../crates/leasehold-cli/src/overview.rs"]
+mod overview;
 #[path = "../../crates/leasehold-cli/src/parse.rs"]
 mod parse;
 #[path = "../../crates/leasehold-cli/src/runtime.rs"]
