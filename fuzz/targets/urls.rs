@@ -1,8 +1,9 @@
-//! Store URLs. Parsing one opens no file and no connection.
+//! Store URLs. Parsing one opens no connection, and no file that it names.
 #![no_main]
 
 use leasehold::stores::consul::ConsulConfig;
 use leasehold::stores::etcd::EtcdConfig;
+use leasehold::stores::kubernetes::KubernetesConfig;
 use leasehold::stores::postgres::PostgresConfig;
 use leasehold::stores::redis::{ClusterConfig, RedisConfig};
 use leasehold::{Connector, ErrorKind};
@@ -59,6 +60,7 @@ fn check_secret(before: &str, after: &str) {
         hides(format!("{:?}", ClusterConfig::from_url(&url)));
         hides(format!("{:?}", EtcdConfig::from_url(&url)));
         hides(format!("{:?}", ConsulConfig::from_url(&url)));
+        hides(format!("{:?}", KubernetesConfig::from_url(&url)));
         hides(format!("{:?}", PostgresConfig::from_url(&url)));
     }
 }
