@@ -37,6 +37,7 @@ mod overload;
 mod postgres;
 mod promptness;
 mod quorum_jobs;
+mod quorum_leaders;
 mod quorum_nodes;
 mod quorum_queue;
 mod redis;

@@ -47,7 +47,7 @@ impl Policy {
         self.read_until
     }
 
-    /// Counts the time of an attempt that has timed out as waiting time. Returns false if the policy has run out.
+    /// Counts the time of a long attempt as waiting time. Returns false if the policy has run out.
     pub(super) fn skip_time_since(&mut self, asked: Instant, clock: &Clock) -> bool {
         let from = self.read_until.map_or(asked, |until| until.max(asked));
         let spent = clock.now().since(from);

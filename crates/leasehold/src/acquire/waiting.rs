@@ -98,6 +98,10 @@ impl<'a> Waiter<'a> {
         if matches!(reply, Ok(Answer::Queued(_))) {
             let late_by = self.deadline.unpolled().saturating_sub(unpolled);
             keeper.round_trips().record(self.pending.sent, clock.now().minus(late_by));
+            // The claim was waiting during this attempt too. If that ends the policy, reading ahead finds out.
+            if let Some(policy) = self.policy.as_mut().filter(|_| self.pending.has_queued) {
+                policy.skip_time_since(asked.plus(late_by), clock);
+            }
         }
         self.deadline.attempt_ended(asked);
         if reply.is_ok() {

@@ -11,8 +11,9 @@ use crate::stores::quorum::client::guarantees::require_exclusive;
 use crate::stores::quorum::state::Quorum;
 use crate::stores::quorum::state::claims::{Place, Progress};
 use crate::stores::quorum::state::contention::STALL_TIMEOUT;
+use crate::stores::quorum::state::rivals::{Changes, Rivals};
 use crate::stores::quorum::state::tally::Vote;
-use crate::types::{Acquired, Claim, ClaimId, ErrorKind, Result, Ticket};
+use crate::types::{Acquired, Claim, ErrorKind, Result, Ticket};
 
 /// How often one call tries to join a queue. After that, its caller backs off.
 const MAX_JOINS: usize = 4;
@@ -36,6 +37,7 @@ impl Quorum {
         let opening = match progress {
             Progress::QueuedAt(node) if claim.queue => Opening::Check(node),
             Progress::HandedOff => Opening::Collect,
+            Progress::Leads(rivals) => Opening::Resume(rivals),
             Progress::Holds(token) => {
                 voting.confirm(token).await;
                 if voting.tally.has_majority() {
@@ -56,21 +58,20 @@ impl Quorum {
             }
         };
         // Boxed: it is several times the size of the path of a free lock.
-        Box::pin(Contest::new(voting, opening).run(opening, place)).await
+        Box::pin(Contest::new(voting).run(opening, place)).await
     }
 
     /// Gives up a waiter's place at a node that does not answer, and tries for a majority of the others.
     pub(crate) async fn submit_without(self: &Arc<Self>, claim: &Claim, silent: usize) -> Result<Acquired> {
         let (mut voting, _) = Voting::begin(self, claim);
         voting.tally.votes[silent] = Vote::TimedOut;
-        let mut contest = Contest::new(voting, Opening::Decide);
+        let mut contest = Contest::new(voting);
         contest.start_over().await;
         contest.run(Opening::Decide, None).await
     }
 }
 
 /// How a contest begins.
-#[derive(Clone, Copy)]
 enum Opening {
     /// The first round has met a rival or an error.
     Decide,
@@ -80,6 +81,8 @@ enum Opening {
     Check(usize),
     /// The claim has been handed a node.
     Collect,
+    /// The claim was insisting against these rivals when its last call ended.
+    Resume(Rivals),
 }
 
 /// A call for a lock that others want too.
@@ -88,26 +91,27 @@ struct Contest<'a> {
     role: Role,
     has_waited: bool,
     joins: usize,
-    /// The rival that each node has last reported.
-    rivals: Vec<Option<ClaimId>>,
-    /// When one of those last changed.
-    changed_at: Instant,
+    rivals: Rivals,
 }
 
 impl<'a> Contest<'a> {
-    fn new(voting: Voting<'a>, opening: Opening) -> Self {
-        let has_waited = matches!(opening, Opening::Check(_) | Opening::Collect);
-        let rivals = vec![None; voting.quorum.nodes.len()];
-        Self { role: Role::Newcomer, has_waited, joins: 0, rivals, changed_at: clock::now(), voting }
+    fn new(voting: Voting<'a>) -> Self {
+        let rivals = Rivals::new(voting.quorum.nodes.len(), clock::now());
+        Self { role: Role::Newcomer, has_waited: false, joins: 0, rivals, voting }
     }
 
     async fn run(mut self, opening: Opening, place: Option<Place>) -> Result<Acquired> {
+        self.has_waited = !matches!(opening, Opening::Decide | Opening::Join(_));
         let mut reply = None;
         match opening {
             Opening::Decide => {}
             Opening::Join(node) => reply = self.join(node).await,
             Opening::Check(node) => reply = self.check(node, place).await.map(Ok),
             Opening::Collect => self.collect().await,
+            Opening::Resume(rivals) => {
+                (self.role, self.rivals) = (Role::Successor, rivals);
+                self.voting.resume().await;
+            }
         }
         loop {
             if let Some(reply) = reply.take() {
@@ -122,6 +126,7 @@ impl<'a> Contest<'a> {
                     }
                     self.voting.insist().await;
                 }
+                Step::CarryOver(node) => return Ok(self.voting.carry_over(node, self.rivals).await),
                 Step::AwaitReleases => {
                     self.pause(Duration::ZERO).await;
                     self.voting.poll_missing().await;
@@ -146,14 +151,8 @@ impl<'a> Contest<'a> {
     fn decide(&mut self) -> Step {
         let Voting { quorum, claim, ref tally, ref ranking, started, round_trip, .. } = self.voting;
         let is_open = self.voting.is_open();
-        let (now, mut changed_hands) = (clock::now(), Vec::new());
-        for (node, holder) in tally.rivals() {
-            let before = std::mem::replace(&mut self.rivals[node], holder.id);
-            if before.is_some() && before != holder.id {
-                changed_hands.push(node);
-                self.changed_at = now;
-            }
-        }
+        let now = clock::now();
+        let Changes { changed_hands, rival_insists } = self.rivals.observe(tally, now);
         let stalled = quorum.contention.observe(&claim.name, tally, is_open, now);
         // The time that earlier calls have given this rival to yield counts too. Otherwise:
         // 1. a holder lacks the queue node, for example because that has restarted;
@@ -169,8 +168,9 @@ impl<'a> Contest<'a> {
             ranking,
             stalled,
             changed_hands,
+            rival_insists,
             elapsed: now.since(started),
-            standstill: now.since(self.changed_at).max(unyielding_for),
+            standstill: now.since(self.rivals.changed_at).max(unyielding_for),
             round_trip,
         };
         let step = situation.decide();
@@ -184,7 +184,7 @@ impl<'a> Contest<'a> {
                 Step::Join(node) | Step::Stay(node) => node == *queue_node,
                 // A claim that was granted a node as it joined has found that queue empty.
                 Step::Win => self.role == Role::Successor && self.joins == 0,
-                Step::Insist => true,
+                Step::Insist | Step::CarryOver(_) => true,
                 _ => false,
             };
             quorum.contention.set_queue(&claim.name, situation.queue_node().filter(has_met_queue));
@@ -199,13 +199,13 @@ impl<'a> Contest<'a> {
 
     /// Asks all nodes, for a claim whose turn has come on one of them.
     async fn collect(&mut self) {
-        (self.role, self.changed_at) = (Role::Successor, clock::now());
+        (self.role, self.rivals.changed_at) = (Role::Successor, clock::now());
         self.voting.propose().await;
     }
 
     /// Asks all nodes, for a claim whose queue has failed.
     async fn start_over(&mut self) {
-        (self.role, self.changed_at) = (Role::Newcomer, clock::now());
+        (self.role, self.rivals.changed_at) = (Role::Newcomer, clock::now());
         self.voting.restart();
         self.voting.propose().await;
     }

@@ -27,6 +27,8 @@ pub(crate) enum Step {
     Win,
     /// Keep the grants, and ask to be next on the busy nodes.
     Insist,
+    /// Keep the grants and places, report this node's holder, and go on insisting in the next call.
+    CarryOver(usize),
     /// Keep the grants, and poll the nodes that this client's own releases have not reached yet.
     AwaitReleases,
     /// Release the grants, and ask again once the leader has had time to take them.
@@ -57,10 +59,12 @@ pub(crate) struct Situation<'a> {
     pub(crate) stalled: Vec<usize>,
     /// The nodes that have passed from one rival to another since the round before.
     pub(crate) changed_hands: Vec<usize>,
+    /// Whether a rival has raised its token since the round before.
+    pub(crate) rival_insists: bool,
     /// The time since the call began.
     pub(crate) elapsed: Duration,
     /// The time since then, or since a node last changed hands. Earlier calls count if they met the same holder
-    /// without the queue node.
+    /// without the queue node, or were carried over.
     pub(crate) standstill: Duration,
     pub(crate) round_trip: Duration,
 }
@@ -81,8 +85,13 @@ impl Situation<'_> {
         if self.tally.is_blocked_by_leftovers() {
             return if self.elapsed < self.time_limit() { Step::AwaitReleases } else { Step::Lose };
         }
-        if leads && has_time && self.standstill < self.patience() {
-            return Step::Insist;
+        if leads && self.standstill < self.patience() {
+            if has_time {
+                return Step::Insist;
+            }
+            if let Some(node) = self.contested().next().filter(|_| self.outlasts_call()) {
+                return Step::CarryOver(node);
+            }
         }
         if self.is_open && !leads && has_time && !self.is_being_passed_on() {
             return Step::Yield;
@@ -161,6 +170,12 @@ impl Situation<'_> {
         !self.has_waited && self.elapsed >= self.claim.time_left / 2
     }
 
+    /// Whether a leader goes on when its call has run out of time. Another queue can take any time to move over. If
+    /// the leader gave up before that, the two queues would exchange their waiters for ever.
+    fn outlasts_call(&self) -> bool {
+        self.claim.queue && self.has_waited && self.tally.majority_holder().is_none()
+    }
+
     /// For how long a leader insists while no node changes hands.
     fn patience(&self) -> Duration {
         let moment = (REACTION_TIME + self.round_trip * 4).min(STALL_TIMEOUT);
@@ -191,12 +206,15 @@ impl Situation<'_> {
         // So the smaller id stays, while the other queue moves over to its node.
         let mut rivals = self.contested().filter_map(|node| Tally::holder(&self.tally.votes[node])?.id);
         let has_priority = rivals.all(|rival| self.claim.id < rival);
-        match (self.faces_another_queue(), has_priority) {
-            (true, false) => Duration::ZERO,
-            (true, true) => moment,
-            (false, false) => STALL_TIMEOUT,
-            (false, true) => STALL_TIMEOUT * 2,
+        if !has_priority {
+            let has_met_leader = self.faces_another_queue() || self.claim.queue && self.rival_insists;
+            return if has_met_leader { Duration::ZERO } else { STALL_TIMEOUT };
         }
+        // A newcomer has no queue behind it, so it is quicker to join the other one.
+        if self.faces_another_queue() && !self.has_waited {
+            return moment;
+        }
+        STALL_TIMEOUT * 2 + self.round_trip * 4
     }
 
     /// Whether every majority needs a node on which others wait ahead of this claim.
@@ -210,7 +228,7 @@ impl Situation<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::Step::{AwaitReleases, Draw, Insist, Join, Lose, Stay, Win, Yield};
+    use super::Step::{AwaitReleases, CarryOver, Draw, Insist, Join, Lose, Stay, Win, Yield};
     use super::*;
     use crate::clock::Instant;
     use crate::types::{ClaimId, FencingToken, Holder, Name, Ticket};
@@ -253,8 +271,11 @@ mod tests {
         ChangedHands(usize),
         /// The caller's limit is 100 ms.
         Hurried,
+        RivalInsists,
+        /// The call has used a quarter of the TTL.
+        Late,
     }
-    use Fact::{ChangedHands, Hurried, Is, Note, Stalled, Waits};
+    use Fact::{ChangedHands, Hurried, Is, Late, Note, RivalInsists, Stalled, Waits};
 
     /// The votes, the milliseconds for which nothing has changed, and the step.
     const CASES: &[(&str, u64, &[Fact], Step)] = &[
@@ -310,6 +331,17 @@ mod tests {
         ("+A-", 0, &[Waits], Join(1)),
         ("+Z-", 49, &[Waits], Insist),
         ("+Z-", 50, &[Waits], Join(1)),
+        ("+Z-", 999, &[Waits, Is(Role::Successor)], Insist),
+        ("+Z-", 1000, &[Waits, Is(Role::Successor)], Join(1)),
+        ("+a-", 0, &[Waits, RivalInsists], Join(1)),
+        ("+z-", 0, &[Waits, RivalInsists], Insist),
+        ("+ab", 0, &[RivalInsists], Insist),
+        // A leader whose call runs out of time.
+        ("+z-", 999, &[Waits, Late, Is(Role::Successor)], CarryOver(1)),
+        ("+z-", 1000, &[Waits, Late, Is(Role::Successor)], Join(1)),
+        ("+z-", 0, &[Waits, Late], Join(1)),
+        ("+zz", 0, &[Waits, Late, Is(Role::Successor)], Join(1)),
+        ("+z-", 0, &[Late, Is(Role::Successor)], Lose),
         // A waiter and its scout.
         ("A..", 0, &[Waits, Is(Role::QueuedAt(0))], Stay(0)),
         (".Aa", 0, &[Waits, Is(Role::QueuedAt(1))], Stay(1)),
@@ -331,6 +363,7 @@ mod tests {
                 ranking: &[0, 1, 2],
                 stalled: Vec::new(),
                 changed_hands: Vec::new(),
+                rival_insists: false,
                 elapsed: Duration::from_millis(*millis),
                 standstill: Duration::from_millis(*millis),
                 round_trip: Duration::ZERO,
@@ -341,6 +374,8 @@ mod tests {
                     Note => situation.ranking = &[],
                     Stalled(node) => situation.stalled.push(node),
                     ChangedHands(node) => situation.changed_hands.push(node),
+                    RivalInsists => situation.rival_insists = true,
+                    Late => situation.elapsed = claim().ttl / 4,
                     Waits | Hurried => {}
                 }
             }

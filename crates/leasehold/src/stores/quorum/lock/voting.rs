@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use super::release::STRAGGLER_GRACE;
 use crate::clock::{self, Instant};
-use crate::store::drift;
 use crate::store::lease::capped_timeout;
+use crate::store::{HAND_OFF_TTL, drift};
 use crate::stores::quorum::client::race::{Call, Race};
+use crate::stores::quorum::renewal::renew::confirm_at;
 use crate::stores::quorum::state::attempt::{Attempt, Request};
 use crate::stores::quorum::state::claims::{Place, Progress};
 use crate::stores::quorum::state::contention::REACTION_TIME;
+use crate::stores::quorum::state::rivals::Rivals;
 use crate::stores::quorum::state::tally::{Tally, Vote};
 use crate::stores::quorum::state::{NEEDED_NODE_TIMEOUT, NODE_TIMEOUT, Quorum};
-use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Released, Result, Ticket};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Released, Result, Ticket};
 
 /// The maximum number of additional rounds for agreeing on a token.
 const MAX_RAISES: usize = 3;
@@ -170,6 +172,13 @@ impl<'a> Voting<'a> {
         }
         self.has_insisted = true;
         self.contend(&self.attempt.clone(), &requests).await;
+    }
+
+    /// Asks all nodes, and keeps the places that the last call has [carried over](Self::carry_over).
+    pub(crate) async fn resume(&mut self) {
+        let request = Request::Insist(self.next_ballot());
+        self.has_insisted = true;
+        self.contend(&self.attempt.clone(), &self.to_all(request)).await;
     }
 
     /// Asks the nodes that have not granted.
@@ -375,6 +384,27 @@ impl<'a> Voting<'a> {
             self.abandon();
         }
         Acquired::Queued(outer)
+    }
+
+    /// Ends the call of a leader that still needs the busy `node`. Its caller submits it again at once.
+    ///
+    /// The grants are renewed, because resending a claim does not extend them. The results do not matter: the next
+    /// call counts only its own votes.
+    pub(crate) async fn carry_over(&self, node: usize, rivals: Rivals) -> Acquired {
+        let Self { quorum, claim, ref attempt, ref tally, .. } = *self;
+        let extend = Some(claim.ttl.min(HAND_OFF_TTL));
+        // Without a tenure, a renewal cannot reclaim a grant that its node has forgotten.
+        let held = Held { extend, suspect: false, tenure: None, ..Held::unanswered(&attempt.claim) };
+        let renew = |node| Call::with(node, |node| confirm_at(node, attempt.clone(), held.clone())).untimed();
+        let granted = quorum.nodes.iter().filter(|node| tally.has_granted(node.index));
+        let mut renewals = quorum.race(granted.map(renew).collect());
+        let deadline = clock::now().plus(capped_timeout(NEEDED_NODE_TIMEOUT, claim.ttl));
+        while renewals.next_before(deadline).await.is_some() {}
+        if !quorum.claims.mark_leading(claim.id, attempt, rivals) {
+            self.abandon();
+        }
+        let ticket = Ticket::new(claim).with_session(attempt.number).with_ahead(0);
+        Acquired::Queued(ticket.with_holder(Tally::holder(&tally.votes[node]).cloned()))
     }
 
     /// Releases all grants, and reports the holder or why the claim failed.

@@ -1,5 +1,5 @@
 //! Keeps a held lock on a majority of the nodes.
 
 mod hand_over;
-mod renew;
+pub(super) mod renew;
 mod top_up;

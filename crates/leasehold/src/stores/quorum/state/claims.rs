@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::attempt::Attempt;
+use super::rivals::Rivals;
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
@@ -24,6 +25,8 @@ enum Phase {
     Queued(Place),
     /// The claim was handed one node, and has not yet been resubmitted to the others.
     HandedOff,
+    /// The claim leads without a majority, and keeps its grants and places for its next call.
+    Leading(Rivals),
     /// The claim has failed or was released. If it is submitted again, it gets another attempt.
     Ended,
 }
@@ -48,12 +51,13 @@ struct Entry {
 }
 
 /// What an attempt has achieved in earlier calls.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) enum Progress {
     None,
     Holds(FencingToken),
     QueuedAt(usize),
     HandedOff,
+    Leads(Rivals),
 }
 
 /// The state from which a call to `acquire` starts.
@@ -111,6 +115,7 @@ impl ClaimTable {
             Phase::Open => Some(Progress::None),
             Phase::Queued(Place { node, .. }) => Some(Progress::QueuedAt(node)),
             Phase::HandedOff => Some(Progress::HandedOff),
+            Phase::Leading(ref rivals) => Some(Progress::Leads(rivals.clone())),
             Phase::Ended => None,
         });
         let fresh = |attempt, replaced| Start { attempt, progress: Progress::None, replaced };
@@ -147,6 +152,11 @@ impl ClaimTable {
         self.advance(id, attempt, Phase::Queued(place), clock::now().plus(QUEUED_RETENTION))
     }
 
+    /// Returns `false` if the attempt was released in the meantime.
+    pub(crate) fn mark_leading(&self, id: ClaimId, attempt: &Arc<Attempt>, rivals: Rivals) -> bool {
+        self.advance(id, attempt, Phase::Leading(rivals), clock::now().plus(QUEUED_RETENTION))
+    }
+
     fn advance(&self, id: ClaimId, attempt: &Arc<Attempt>, phase: Phase, expires: Instant) -> bool {
         match self.entries().entry(id, attempt) {
             None | Some(Entry { phase: Phase::Ended, .. }) => false,
@@ -176,10 +186,10 @@ impl ClaimTable {
         }
     }
 
-    /// The attempt of a claim that has been handed a node, and has not asked the others yet.
+    /// The attempt of a waiter that has a node, and must ask for the others.
     pub(crate) fn handed_off(&self, id: ClaimId) -> Option<Arc<Attempt>> {
         match self.entries().by_claim.get(&id)? {
-            Entry { attempt, phase: Phase::HandedOff, .. } => Some(attempt.clone()),
+            Entry { attempt, phase: Phase::HandedOff | Phase::Leading(_), .. } => Some(attempt.clone()),
             _ => None,
         }
     }

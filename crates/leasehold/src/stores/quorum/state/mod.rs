@@ -4,6 +4,7 @@ pub(super) mod attempt;
 pub(super) mod claims;
 pub(super) mod contention;
 mod postponed;
+pub(super) mod rivals;
 pub(super) mod tally;
 mod turns;
 
