@@ -97,7 +97,9 @@ fn actor() {
     let Ok(seed) = std::env::var("LEASEHOLD_TEST_TASK") else { return };
     let path = PathBuf::from(std::env::var("LEASEHOLD_TEST_PATH").unwrap());
     let state = path.parent().unwrap().to_owned();
-    let actor = Actor { path, log: Log::open(&state.with_file_name("history")) };
+    // Not on this thread's stack, which a child of another thread reuses for the threads that it starts.
+    let actor = &*Box::leak(Box::new(Actor { path, log: Log::open(&state.with_file_name("history")) }));
+    std::panic::set_hook(Box::new(|panic| actor.log.record(Kind::Failed(panic.to_string()))));
     let kept = actor.connect().inspect_err(|error| actor.report(Err(error.clone()))).unwrap();
     let steps: [&(dyn Fn(&mut Rng) + Sync); 4] = [
         &|random| actor.fork(random),
