@@ -5,6 +5,7 @@
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -136,6 +137,12 @@ impl Family {
 
 impl Drop for Family {
     fn drop(&mut self) {
+        if thread::panicking() {
+            let pid = self.0.child.id().to_string();
+            let columns = "pid,stat,etime,wchan:24,comm";
+            let _ = Command::new("ps").args(["-L", "-o", columns, "--pid", &pid, "--ppid", &pid]).status();
+            println!("exit status of actor {pid}: {:?}", self.0.child.try_wait());
+        }
         let _ = kill_process_group(Pid::from_child(&self.0.child), Signal::KILL);
     }
 }
@@ -153,9 +160,10 @@ fn setting(name: &str, default: u64) -> u64 {
 fn forks_backups_and_kills_leave_one_holder_and_an_intact_file() {
     let (seed, wanted) = (setting("LEASEHOLD_TEST_SEED", 1), setting("LEASEHOLD_TEST_FORKS", 40));
     println!("seed {seed}");
-    let (directory, mut random) = (tempfile::tempdir().unwrap(), Rng::with_seed(seed));
-    let (path, library) = (directory.path().join("state/locks.db"), preload(directory.path()));
-    let mut log = Log::open(&directory.path().join("history"));
+    let (directory, mut random) = (tempfile::tempdir().unwrap().keep(), Rng::with_seed(seed));
+    println!("the history and the database stay in {} if the test fails", directory.display());
+    let (path, library) = (directory.join("state/locks.db"), preload(&directory));
+    let mut log = Log::open(&directory.join("history"));
     let mut families = [(); 2].map(|()| Family::start(&library, &path, random.u64(..)));
     let (mut read, mut forks, mut kills, mut has_failed) = (0, 0, 0, false);
     while forks < wanted && !has_failed {
@@ -177,4 +185,6 @@ fn forks_backups_and_kills_leave_one_holder_and_an_intact_file() {
     assert_eq!(report.violations, []);
     assert_eq!(integrity.unwrap(), "ok");
     assert!(report.holds as u64 >= wanted / 2);
+    // A killed child may still be creating a file.
+    let _ = std::fs::remove_dir_all(directory);
 }
