@@ -3,12 +3,19 @@
 use std::net::{TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A loopback port that was free a moment ago. No other test gets it until this process exits.
+const FIRST: u32 = 10_240;
+/// A Redis Cluster node also listens this far above its port. Redis 6 has no option to change that.
+const BUS_OFFSET: u32 = 10_000;
+/// The ports end where their bus ports begin.
+const COUNT: u32 = BUS_OFFSET / 2;
+/// From here on, an outgoing connection can take a port, and keeps it for a minute after it is closed.
+const FIRST_EPHEMERAL: u32 = 32_768;
+const _: () = assert!(FIRST + 2 * COUNT + BUS_OFFSET <= FIRST_EPHEMERAL);
+
+/// A loopback port that was free a moment ago. No other test gets it, or its cluster bus port, until this process
+/// exits.
 pub fn free_port() -> u16 {
-    // Stay below the ephemeral range, where an outgoing connection could take the port first. Each process
-    // starts at a different offset and tries each even port once.
-    const FIRST: u32 = 10_240;
-    const COUNT: u32 = 11_000;
+    // Each process starts at a different offset and tries each even port once.
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let begin = std::process::id().wrapping_mul(7_919);
     let mut ports = (0..COUNT).map(|_| {
