@@ -169,6 +169,9 @@ fn forks_backups_and_kills_leave_one_holder_and_an_intact_file() {
     while forks < wanted && !has_failed {
         let next_kill = forks + random.u64(1..20);
         until(|| {
+            for Family(actor) in &mut families {
+                assert_eq!(actor.child.try_wait().unwrap(), None, "an actor has ended by itself");
+            }
             let new = &log.events()[read..];
             has_failed |= new.iter().any(|event| matches!(event.kind, Kind::Failed(_)));
             (read, forks) = (read + new.len(), forks + notes(new, FORKED));
