@@ -19,7 +19,7 @@ use pollster::block_on;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, waitpid};
 
 use crate::common::{LONG, read_all_files, until};
-use crate::support::fork::{fork_now, preload};
+use crate::support::fork::{die, fork_now, preload};
 use crate::support::own_process::{rerun, test_path};
 use crate::support::processes::Process;
 
@@ -60,7 +60,7 @@ impl Actor {
         self.log.record_at(start, Kind::Lease(caller, end));
         self.log.record_at(end, Kind::Ended(caller));
         if may_exit && random.bool() {
-            std::process::exit(0);
+            die();
         }
         let released = block_on(guard.unlock())?;
         if released != Released::Released {
@@ -82,11 +82,11 @@ impl Actor {
                 }
                 locks => self.report(locks.and_then(|locks| self.hold(&locks, 0, true, &mut childs_random))),
             }
-            std::process::exit(0);
+            die();
         };
         let (_, status) = waitpid(Some(child), WaitOptions::empty()).unwrap().unwrap();
-        self.log.record(match status.exit_status() {
-            Some(0) => Kind::Note(FORKED.into()),
+        self.log.record(match status.terminating_signal().and_then(Signal::from_named_raw) {
+            Some(Signal::KILL) => Kind::Note(FORKED.into()),
             _ => Kind::Failed(format!("a child ended with {status:?}")),
         });
     }

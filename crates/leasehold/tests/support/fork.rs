@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, getpid, kill_process};
 
 /// Builds the library in `directory`, and returns the value for `LD_PRELOAD`.
 pub fn preload(directory: &Path) -> PathBuf {
@@ -21,6 +21,13 @@ pub fn preload(directory: &Path) -> PathBuf {
 pub fn fork_now() -> Option<Pid> {
     assert!(std::env::var_os("LD_PRELOAD").is_some(), "the library is not loaded");
     Pid::from_raw(std::os::unix::process::parent_id().cast_signed())
+}
+
+/// Ends a child of [`fork_now`] with SIGKILL. `process::exit` needs a mutex of Rust's runtime, which stays locked
+/// in the child if a thread was ending at the fork.
+pub fn die() -> ! {
+    let sent = kill_process(getpid(), Signal::KILL);
+    unreachable!("the process has survived SIGKILL: {sent:?}")
 }
 
 /// Forks once all other threads are asleep: a mutex that one of them holds would stay locked in the child.
