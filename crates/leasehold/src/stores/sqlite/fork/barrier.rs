@@ -98,6 +98,9 @@ pub struct Suspended {
 /// SQLite's record of its file locks crosses a fork, but the locks do not. So a child cannot open a database
 /// that was open at the fork: it gets a `Rejected` error. Starting a program, as with
 /// [`Command`](std::process::Command), needs no preparation.
+///
+/// This does not make the standard library safe to fork. If any thread starts or ends at that moment, even
+/// one of Leasehold's, the child can hang when it connects or exits. Prefer to fork before you connect.
 pub fn suspend_for_fork() -> Suspended {
     let barrier = BARRIER.get();
     let turn = barrier.changed.wait_timeout_while(locked(&barrier.state), TURN_TIMEOUT, |it| it.waiting > 0);
