@@ -16,7 +16,7 @@ WAIT = float(os.environ.get("LOCK_WAIT_SECONDS", "5"))
 
 
 def book(account_id: int, held: pyleasehold.Held) -> None:
-    """Your work. A retry runs it again afterwards, so check whether it is done."""
+    """Your work, including its reads and its commit. A retry runs it again, so check whether it is done."""
 
 
 @sync_to_async

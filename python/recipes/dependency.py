@@ -1,11 +1,16 @@
 """A FastAPI dependency that lets one request at a time work on an account.
 
 LEASEHOLD_STORE=redis://localhost uvicorn --workers 4 dependency:app
+
+A session that commits after its own `yield` does so after this lock is released. With a database, add `LockedSession`
+from "Lock around a transaction" in the manual, which reads and commits under the lock.
+
+A lost lock does not cancel the handler, not even an `async def`. The client gets a 503, but the work may have finished.
 """
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Annotated
 
 import pyleasehold
@@ -29,8 +34,14 @@ app = FastAPI(lifespan=lifespan)
 # Async even for a `def` endpoint: waiters in a plain `def` would take all 40 threads, leaving the holder none.
 async def lock_account(account_id: int) -> AsyncIterator[pyleasehold.Held]:
     try:
-        async with locks.mutex(f"lock:account:{account_id}", wait=WAIT, max_queue=50) as held:
+        # Not `async with`, which cancels the request after a loss. That can roll a session back while a `def`
+        # handler still uses it, and the handler would then commit only the rest of its transaction.
+        held = await locks.mutex(f"lock:account:{account_id}", wait=WAIT, max_queue=50).acquire_async()
+        try:
             yield held
+        finally:
+            with suppress(ConnectionError):  # the release is retried in the background
+                await held.release_async()
     except pyleasehold.Busy as error:
         raise HTTPException(409, "the account is busy") from error
     except (pyleasehold.LockLost, pyleasehold.Unavailable, pyleasehold.OutcomeUnknown) as error:
@@ -42,7 +53,7 @@ Account = Annotated[pyleasehold.Held, Depends(lock_account, scope="function")]
 
 
 def book(account_id: int, held: pyleasehold.Held) -> None:
-    """Your work. A loss cannot stop a thread, so call `held.check()` between its steps."""
+    """Your work. A loss does not stop it, so call `held.check()` between its steps."""
 
 
 @app.post("/accounts/{account_id}/charge")

@@ -3,10 +3,14 @@
 with fenced(locks.mutex("billing")):
     Account.objects.update(due=F("due") + 10)
 
+Read the rows inside the block. If `fenced` raises `LockLost`, nothing was committed, so you can start over. Callbacks of
+`on_commit` run after the commit, so do not let them raise that error.
+
 The locks are in the application's own PostgreSQL database, or `leasehold schema` has been run there.
 """
 
-from contextlib import contextmanager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 
 import pyleasehold
 from django.db import DatabaseError, connection, transaction
@@ -14,20 +18,30 @@ from django.db import DatabaseError, connection, transaction
 STALE_TOKEN = "LH001"
 
 
-def raise_fence(held):
+def raise_fence(held: pyleasehold.Held) -> None:
     """Call it first in a transaction. It raises `LockLost` if a later holder has committed."""
     try:
         with connection.cursor() as cursor:
             cursor.execute("SELECT leasehold.raise_fence(%s::text, %s)", [held.name, held.fencing_token])
     except DatabaseError as error:
-        if getattr(error.__cause__, "sqlstate", None) == STALE_TOKEN:
+        # Both psycopg and psycopg2 have `diag`.
+        diagnostics = getattr(error.__cause__, "diag", None)
+        if diagnostics and diagnostics.sqlstate == STALE_TOKEN:
             raise pyleasehold.LockLost(f"a later holder of {held.name} has committed") from error
         raise
 
 
 @contextmanager
-def fenced(lock):
-    # `durable` refuses an enclosing transaction, which would commit after the release.
-    with lock as held, transaction.atomic(durable=True):
-        raise_fence(held)
-        yield held
+def fenced(lock: AbstractContextManager[pyleasehold.Held]) -> Iterator[pyleasehold.Held]:
+    committed = False
+    try:
+        with lock as held:
+            # `durable` refuses an enclosing transaction, which would commit after the release.
+            with transaction.atomic(durable=True):
+                raise_fence(held)
+                yield held
+            committed = True
+    except pyleasehold.LockLost:
+        # After a commit, the loss did no harm: the fence made the next holder wait for this transaction.
+        if not committed:
+            raise

@@ -1,6 +1,9 @@
-"""A Celery task that skips itself while another worker runs it for the same account.
+"""A periodic Celery task that skips itself while another worker runs it for the same account.
 
 LEASEHOLD_STORE=redis://localhost CELERY_BROKER_URL=redis://localhost celery --app tasks worker
+
+The running task may have missed a recent change, which then waits for the next period. If you queue a task for each
+change, use retries.py, which does not skip it.
 """
 
 import os

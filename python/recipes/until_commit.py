@@ -1,7 +1,11 @@
 """Django locks that are taken inside a transaction, and held until it commits or rolls back.
 
 with atomic():  # or @atomic() on a view, in place of ATOMIC_REQUESTS
-    lock_until_commit("lock:account:7")  # at any depth
+    lock_until_commit("lock:account:7")
+    account = Account.objects.get(pk=7)  # after the lock, and from the primary
+
+An object that was loaded before the lock may be out of date, so call its `refresh_from_db()`. That is enough at READ
+COMMITTED, Django's default. At REPEATABLE READ, take all locks before the transaction's first query.
 
 A plain `with lock:` would end before the commit, so the next holder would read old rows. A release in
 `transaction.on_commit` would never run after a rollback.
