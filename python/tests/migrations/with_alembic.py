@@ -140,15 +140,13 @@ def test_failed_migration_starts_no_replica_and_is_tried_again(url, replica, sta
     assert columns_seen(start(*replica)) == HEAD
 
 
-def test_pause_skips_the_command_and_raises_in_python(url, start):
-    assert columns_seen(start(*shell_replica(url))) == HEAD
+def test_pause_lets_no_replica_start_on_the_old_schema(url, start):
+    assert columns_seen(start(*python_replica(url))) == HEAD
     alembic("downgrade", "v7")
     assert run(*command(url, "jobs", "pause", "migrate", "--for", "1h")).returncode == 0
-    assert columns_seen(start(*shell_replica(url))) == ["id"]
     done = run(*python_replica(url))
     assert (done.returncode, done.stdout) == (1, "") and "Paused" in done.stderr, done
-    unrecorded = [word.replace(" --record", "") for word in shell_replica(url)]
-    assert columns_seen(start(*unrecorded)) == HEAD
+    assert columns_seen(start(*shell_replica(url))) == HEAD
 
 
 def test_filter_keeps_autogenerate_away_from_our_schema(url, start):
