@@ -6,8 +6,10 @@
 # `run` needs a command to run: copy the program into your own image,
 #
 #   COPY --from=leasehold /leasehold /usr/local/bin/leasehold
+#   ENV LEASEHOLD_LOCAL_STORE=deny
 #
-# and write ENTRYPOINT ["leasehold", "run", "NAME", "--"] there.
+# and write ENTRYPOINT ["leasehold", "run", "NAME", "--"] there. Without that variable, a container that lacks
+# LEASEHOLD_STORE would lock a private file, and exclude nobody.
 FROM rust:1.89-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates musl-tools && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
