@@ -196,8 +196,8 @@ jobs:
       run:
         shell: bash
     steps:
-      # On Windows too, the scripts need their own line ends, and the packages' licences are links.
-      - run: git config --global core.autocrlf false && git config --global core.symlinks true
+      # On Windows too, the packages' licences are links.
+      - run: git config --global core.symlinks true
       - uses: actions/checkout@v7
       - name: The tag names the version in Cargo.toml
         if: github.ref_type == 'tag'
