@@ -99,6 +99,7 @@
 //! |---|---|
 //! | `redis-plain` | `stores::redis`, for one server, Sentinel and Cluster, without TLS |
 //! | `postgres-plain`, `etcd-plain` | that store's module in [`stores`], and its URLs, without TLS |
+//! | `consul-plain`, `kubernetes-plain` | the same, but these need a crypto provider even without TLS |
 //! | `tls-ring`, `tls-aws-lc-rs` | TLS for those stores, with that crypto provider |
 //! | `tls` | TLS with the provider that your application installs |
 //! | `redis` (default), `postgres`, `etcd`, `consul`, `kubernetes` | that store, and `tls-aws-lc-rs` |

@@ -13,11 +13,11 @@ use crate::store::Store;
 use crate::store::connect::login::Login;
 use crate::store::connect::schemes;
 use crate::store::connect::setup::Setup;
-#[cfg(feature = "consul")]
+#[cfg(feature = "consul-plain")]
 use crate::stores::consul::{ConsulConfig, ConsulStore};
 #[cfg(feature = "etcd-plain")]
 use crate::stores::etcd::{EtcdConfig, EtcdStore};
-#[cfg(feature = "kubernetes")]
+#[cfg(feature = "kubernetes-plain")]
 use crate::stores::kubernetes::{KubernetesConfig, KubernetesStore};
 use crate::stores::memory::MemoryStore;
 #[cfg(feature = "postgres-plain")]
@@ -65,9 +65,9 @@ macro_rules! store_configs {
 store_configs! {
     "redis-plain": RedisConfig => Redis,
     "redis-plain": ClusterConfig => Cluster,
-    "consul": ConsulConfig => Consul,
+    "consul-plain": ConsulConfig => Consul,
     "etcd-plain": EtcdConfig => Etcd,
-    "kubernetes": KubernetesConfig => Kubernetes,
+    "kubernetes-plain": KubernetesConfig => Kubernetes,
     "postgres-plain": PostgresConfig => Postgres,
 }
 
@@ -85,11 +85,11 @@ pub(super) enum StoreUrl {
     Redis(Box<RedisConfig>),
     #[cfg(feature = "redis-plain")]
     Cluster(Box<ClusterConfig>),
-    #[cfg(feature = "consul")]
+    #[cfg(feature = "consul-plain")]
     Consul(Box<ConsulConfig>),
     #[cfg(feature = "etcd-plain")]
     Etcd(Box<EtcdConfig>),
-    #[cfg(feature = "kubernetes")]
+    #[cfg(feature = "kubernetes-plain")]
     Kubernetes(Box<KubernetesConfig>),
     #[cfg(feature = "postgres-plain")]
     Postgres(Box<PostgresConfig>),
@@ -128,19 +128,19 @@ impl StoreUrl {
             "redis+cluster" | "rediss+cluster" | "valkey+cluster" | "valkeys+cluster" => {
                 ClusterConfig::from_url(url).map(|config| Self::Cluster(Box::new(config)))
             }
-            #[cfg(feature = "consul")]
+            #[cfg(feature = "consul-plain")]
             "consul" | "consuls" => ConsulConfig::from_url(url).map(|config| Self::Consul(Box::new(config))),
-            #[cfg(not(feature = "consul"))]
+            #[cfg(not(feature = "consul-plain"))]
             "consul" | "consuls" => Err(not_built_in(scheme)),
             #[cfg(feature = "etcd-plain")]
             "etcd" | "etcds" => EtcdConfig::from_url(url).map(|config| Self::Etcd(Box::new(config))),
             #[cfg(not(feature = "etcd-plain"))]
             "etcd" | "etcds" => Err(not_built_in(scheme)),
-            #[cfg(feature = "kubernetes")]
+            #[cfg(feature = "kubernetes-plain")]
             "kubernetes" | "kubernetes+http" => {
                 KubernetesConfig::from_url(url).map(|config| Self::Kubernetes(Box::new(config)))
             }
-            #[cfg(not(feature = "kubernetes"))]
+            #[cfg(not(feature = "kubernetes-plain"))]
             "kubernetes" | "kubernetes+http" => Err(not_built_in(scheme)),
             #[cfg(not(feature = "sqlite"))]
             "sqlite" => Err(not_built_in(scheme)),
@@ -181,11 +181,11 @@ impl StoreUrl {
                 Self::Redis(config) => Ok(RedisStore::connect(*config, runtime).await? as Arc<dyn Store>),
                 #[cfg(feature = "redis-plain")]
                 Self::Cluster(config) => Ok(ClusterStore::connect(*config, runtime).await? as Arc<dyn Store>),
-                #[cfg(feature = "consul")]
+                #[cfg(feature = "consul-plain")]
                 Self::Consul(config) => Ok(ConsulStore::connect(*config, runtime).await? as Arc<dyn Store>),
                 #[cfg(feature = "etcd-plain")]
                 Self::Etcd(config) => Ok(EtcdStore::connect(*config, runtime).await? as Arc<dyn Store>),
-                #[cfg(feature = "kubernetes")]
+                #[cfg(feature = "kubernetes-plain")]
                 Self::Kubernetes(config) => {
                     Ok(KubernetesStore::connect(*config, runtime).await? as Arc<dyn Store>)
                 }
@@ -209,11 +209,11 @@ impl StoreUrl {
             Self::Redis(config) => config.location(),
             #[cfg(feature = "redis-plain")]
             Self::Cluster(config) => config.location(),
-            #[cfg(feature = "consul")]
+            #[cfg(feature = "consul-plain")]
             Self::Consul(config) => config.location(),
             #[cfg(feature = "etcd-plain")]
             Self::Etcd(config) => config.location(),
-            #[cfg(feature = "kubernetes")]
+            #[cfg(feature = "kubernetes-plain")]
             Self::Kubernetes(config) => config.location(),
             #[cfg(feature = "postgres-plain")]
             Self::Postgres(config) => config.location(),
@@ -244,11 +244,11 @@ impl StoreUrl {
             Self::Sqlite(..) => true,
             #[cfg(feature = "redis-plain")]
             Self::Redis(_) | Self::Cluster(_) => false,
-            #[cfg(feature = "consul")]
+            #[cfg(feature = "consul-plain")]
             Self::Consul(_) => false,
             #[cfg(feature = "etcd-plain")]
             Self::Etcd(_) => false,
-            #[cfg(feature = "kubernetes")]
+            #[cfg(feature = "kubernetes-plain")]
             Self::Kubernetes(_) => false,
             #[cfg(feature = "postgres-plain")]
             Self::Postgres(_) => false,
@@ -296,7 +296,7 @@ impl StoreUrl {
             Self::Redis(config) => config.setup = setup.clone(),
             #[cfg(feature = "redis-plain")]
             Self::Cluster(config) => config.node.setup = setup.clone(),
-            #[cfg(feature = "consul")]
+            #[cfg(feature = "consul-plain")]
             Self::Consul(config) => config.setup = setup.clone(),
             _ => {}
         }
@@ -315,11 +315,11 @@ impl StoreUrl {
             Self::Redis(config) => Some(&mut config.login),
             #[cfg(feature = "redis-plain")]
             Self::Cluster(config) => Some(&mut config.node.login),
-            #[cfg(feature = "consul")]
+            #[cfg(feature = "consul-plain")]
             Self::Consul(config) => Some(&mut config.login),
             #[cfg(feature = "etcd-plain")]
             Self::Etcd(config) => Some(&mut config.login),
-            #[cfg(feature = "kubernetes")]
+            #[cfg(feature = "kubernetes-plain")]
             Self::Kubernetes(config) => Some(&mut config.login),
             #[cfg(feature = "postgres-plain")]
             Self::Postgres(config) => Some(&mut config.login),
@@ -505,9 +505,9 @@ fn location_of<'a>(scheme: &str, nodes: impl Iterator<Item = &'a StoreUrl>) -> A
 #[cfg(any(
     test,
     not(all(
-        feature = "consul",
+        feature = "consul-plain",
         feature = "etcd-plain",
-        feature = "kubernetes",
+        feature = "kubernetes-plain",
         feature = "postgres-plain",
         feature = "redis-plain",
         feature = "sqlite"

@@ -412,9 +412,9 @@ pub fn check_mode(mode: Mode) -> Result<()> {
 }
 
 #[cfg(any(
-    feature = "consul",
+    feature = "consul-plain",
     feature = "etcd-plain",
-    feature = "kubernetes",
+    feature = "kubernetes-plain",
     feature = "postgres-plain",
     feature = "redis-plain",
     feature = "sqlite"

@@ -3,11 +3,11 @@
 //! No store imports another. `quorum`, `ring` and `lazy` wrap other stores through the `Store` trait.
 
 mod common;
-#[cfg(feature = "consul")]
+#[cfg(feature = "consul-plain")]
 pub mod consul;
 #[cfg(feature = "etcd-plain")]
 pub mod etcd;
-#[cfg(feature = "kubernetes")]
+#[cfg(feature = "kubernetes-plain")]
 pub mod kubernetes;
 pub(crate) mod lazy;
 pub mod memory;

@@ -72,6 +72,17 @@ fn dependencies_support_the_minimum_rust_version() {
     }
 }
 
+/// Older versions compile, and fail only under load or with the application's features.
+#[test]
+fn faulty_versions_of_dependencies_are_excluded() {
+    let library = packages().into_iter().find(|package| package["name"] == "leasehold").unwrap();
+    for (name, fixed) in [("h2", [0, 4, 19]), ("redis", [1, 8, 2])] {
+        let dependency = library["dependencies"].as_array().unwrap().iter().find(|it| it["name"] == name);
+        let oldest = dependency.unwrap()["req"].as_str().unwrap().trim_start_matches('^');
+        assert!(oldest.split('.').map(|number| number.parse::<u32>().unwrap()).ge(fixed), "{name} {oldest}");
+    }
+}
+
 #[test]
 fn published_packages_are_complete() {
     let all = packages();
@@ -135,8 +146,9 @@ fn features_select_tls_and_its_provider() {
             assert!(!built.contains_key(name), "{selected} builds {name}");
         }
     }
-    for selected in ["redis-plain,tls-ring", "etcd-plain,tls-ring", "postgres-plain,tls-ring"] {
-        let built = built_with(selected);
+    for store in ["redis", "postgres", "etcd", "consul", "kubernetes"] {
+        let selected = format!("{store}-plain,tls-ring");
+        let built = built_with(&selected);
         let provider: Vec<_> = built["rustls"].split(',').collect();
         // With a single provider built in, an application need not choose one for its process.
         assert!(provider.contains(&"ring") && !provider.contains(&"aws_lc_rs"), "{selected}: {provider:?}");
@@ -145,6 +157,8 @@ fn features_select_tls_and_its_provider() {
     for selected in ["redis", "postgres", "etcd", "consul", "kubernetes"] {
         let built = built_with(selected);
         assert!(built.contains_key("aws-lc-sys") && !built.contains_key("ring"), "{selected}");
+        // The application's own HTTP clients may rely on this provider.
+        assert!(built.get("reqwest").is_none_or(|it| it.split(',').any(|it| it == "rustls")), "{selected}");
     }
 }
 

@@ -75,7 +75,7 @@ fn set_options(stream: &tokio::net::TcpStream) {
 }
 
 /// An HTTP client whose sockets have the options of [`set_options`].
-#[cfg(any(feature = "consul", feature = "kubernetes"))]
+#[cfg(any(feature = "consul-plain", feature = "kubernetes-plain"))]
 pub(crate) fn http_client() -> reqwest::ClientBuilder {
     let builder = reqwest::Client::builder().tcp_nodelay(true);
     #[cfg(target_os = "linux")]

@@ -3,9 +3,9 @@
 #[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "only etcd's URLs use all of it"))]
 pub(crate) mod address;
 #[cfg(any(
-    feature = "consul",
+    feature = "consul-plain",
     feature = "etcd-plain",
-    feature = "kubernetes",
+    feature = "kubernetes-plain",
     feature = "postgres-plain",
     feature = "redis-plain"
 ))]
@@ -17,7 +17,7 @@ pub(crate) mod dial;
 #[cfg_attr(not(feature = "etcd-plain"), allow(dead_code, reason = "only etcd uses all of it"))]
 pub(crate) mod flight;
 #[cfg_attr(
-    not(all(feature = "consul", feature = "redis-plain")),
+    not(all(feature = "consul-plain", feature = "redis-plain")),
     allow(dead_code, reason = "each store uses only part of it")
 )]
 pub(crate) mod health;
@@ -27,9 +27,9 @@ pub(crate) mod health;
 )]
 pub(crate) mod login;
 #[cfg(any(
-    feature = "consul",
+    feature = "consul-plain",
     feature = "etcd-plain",
-    feature = "kubernetes",
+    feature = "kubernetes-plain",
     feature = "postgres-plain",
     feature = "redis-plain"
 ))]
@@ -39,9 +39,9 @@ pub(crate) mod schemes;
 pub(crate) mod setup;
 pub(crate) mod small_file;
 #[cfg(any(
-    feature = "consul",
+    feature = "consul-plain",
     feature = "etcd-plain",
-    feature = "kubernetes",
+    feature = "kubernetes-plain",
     feature = "postgres-plain",
     feature = "redis-plain"
 ))]

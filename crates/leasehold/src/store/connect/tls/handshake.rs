@@ -110,7 +110,7 @@ pub(crate) fn config(options: &Options, protocols: &[&[u8]]) -> Result<ClientCon
 }
 
 /// A configuration that trusts no server, for an HTTP client that requires one even without TLS.
-#[cfg(any(feature = "consul", feature = "kubernetes"))]
+#[cfg(any(feature = "consul-plain", feature = "kubernetes-plain"))]
 pub(crate) fn unused() -> Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(provider()?);
     let builder = builder.with_safe_default_protocol_versions().map_err(unusable)?;
