@@ -82,6 +82,9 @@ fn dispatch(
     } else if let Some(lock) = cli.command.lock_args() {
         lock.warnings.extend(habits::command_without_run(argv, &lock.names));
     }
+    if !cli.command.handles_signals() {
+        child::exit_on_signal_as_init()?;
+    }
     match cli.command {
         Command::Run(args) => commands::run::run(store, *args, argv, context),
         Command::Hold(args) if args.detach && starter.is_none() => Ok(child::start_holder(argv)?.into()),

@@ -159,10 +159,42 @@ fn data_under_the_name_of_a_lock_gets_a_warning_and_is_not_printed() {
 }
 
 #[test]
+#[ignore = "needs redis"]
+fn job_whose_last_run_started_far_in_the_future_is_overdue() {
+    const HOUR: i64 = 3600;
+    for schedule in ["--cron @hourly --time-zone UTC", "--once-per 1h", "--record --overdue-after 1h"] {
+        let server = RedisServer::builder().own_clock().start();
+        let env = TestEnv::with_store(server.url());
+        let job = format!("$L run {schedule} x -- echo ran");
+        set_clock(&server, 48 * HOUR);
+        env.expect(&job, 0, "ran\n");
+        env.exits(0, ["run", "--record", "never-due", "--", "true"]);
+        set_clock(&server, 48 * HOUR - HOUR / 2);
+        env.exits(0, ["jobs", "check"]);
+
+        set_clock(&server, 46 * HOUR);
+        let report = String::from_utf8(env.exits(1, ["jobs", "check"]).stdout).unwrap();
+        assert!(report.contains("x is overdue") && report.contains("in the future"), "{report}");
+        env.exits(0, ["jobs", "check", "never-due"]);
+    }
+}
+
+#[test]
 fn capital_m_gets_a_warning() {
     let env = TestEnv::new();
     assert!(env.expect("$L run -q --once-per 5M x -- true", 0, "").contains("means months"));
     assert_eq!(env.expect("$L run -q --once-per 5months x -- echo ran", 0, ""), "");
+}
+
+#[test]
+fn shipped_cron_unit_fails_to_start_with_a_broken_crontab() {
+    let unit = read("packaging/leasehold-cron.service");
+    let check = unit.lines().find_map(|line| line.strip_prefix("ExecStartPre=/usr/local/bin/leasehold "));
+    let (env, check) = (TestEnv::new(), check.unwrap().replace("/etc/leasehold/", ""));
+    for (minute, code) in [(59, 0), (60, 64)] {
+        std::fs::write(env.path("crontab"), format!("# leasehold: x\n{minute} * * * * true\n")).unwrap();
+        env.exits(code, check.split(' '));
+    }
 }
 
 /// The options with which a shipped unit calls `run`.

@@ -17,6 +17,8 @@ use crate::types::Name;
 
 /// Long enough that a weekly mistake stays in sight.
 const OFF_SCHEDULE_SHOWN: Duration = DAY.saturating_mul(8);
+/// How far in the future a run may have started. On some stores, each host dates its runs by its own clock.
+const MAX_CLOCK_LEAD: Duration = Duration::from_secs(3600);
 
 /// How a job is doing. The order puts trouble first.
 ///
@@ -29,7 +31,8 @@ const OFF_SCHEDULE_SHOWN: Duration = DAY.saturating_mul(8);
 pub enum JobState {
     /// Its last run did not succeed, and the next is not overdue.
     Failed,
-    /// A tick has passed without a start, perhaps because the last run still works.
+    /// A tick has passed without a start, perhaps because the last run still works. Or the last run started more than
+    /// an hour in the future, so that missed ticks cannot be detected.
     Overdue,
     /// A pause is in force, whatever else is true.
     Paused,
@@ -137,9 +140,11 @@ pub(crate) fn assess(
     let now = history.read_at();
     let pause = orders.current(now);
     let overdue_at = card.and_then(|card| from_millis(millis(overdue_at(&history, card, schedule, orders)?)));
+    // Such a run postpones the deadline, and later calls may be skipped because of it.
+    let is_misdated = history.runs().first().is_some_and(|run| run.started > now + MAX_CLOCK_LEAD);
     let state = match history.runs().first().map(|run| run.state) {
         _ if pause.is_some() => JobState::Paused,
-        _ if overdue_at.is_some_and(|at| now > at) => JobState::Overdue,
+        _ if overdue_at.is_some_and(|at| now > at || is_misdated) => JobState::Overdue,
         Some(State::Running) => JobState::Running,
         Some(State::Succeeded) | None => JobState::Ok,
         Some(_) => JobState::Failed,
