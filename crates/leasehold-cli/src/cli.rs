@@ -171,6 +171,11 @@ impl Command {
         }
     }
 
+    /// Whether it listens for termination signals, because it has something to clean up.
+    pub(crate) fn handles_signals(&self) -> bool {
+        matches!(self, Self::Run(_) | Self::Hold(_) | Self::Acquire(_) | Self::Cron(_) | Self::Top(_))
+    }
+
     /// The flags that select locks, if the subcommand acquires any.
     pub(crate) fn lock_args(&mut self) -> Option<&mut LockArgs> {
         match self {

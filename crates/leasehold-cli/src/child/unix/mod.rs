@@ -41,8 +41,8 @@ pub(crate) use self::{
     guardian_handle::{GuardianHandle, start_error},
     program::{command_for, exec, find as find_program, os_string, shell},
     signals::{
-        Signals, die_if_interrupted, is_termination, name as signal_name, number as signal_number,
-        survive_file_size_limit, suspend_job,
+        Signals, die_if_interrupted, exit_on_signal_as_init, is_termination, name as signal_name,
+        number as signal_number, survive_file_size_limit, suspend_job,
     },
     system::{
         check_system_calls, enclosing_runners, identity, open_descriptor, own_identity, relation_to,

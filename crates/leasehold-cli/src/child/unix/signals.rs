@@ -14,7 +14,7 @@ use super::socket::Channel;
 use super::system::{forbid_core_dump, ignored_among};
 use crate::child::command::start_thread;
 use crate::child::protocol::{Message, SignalEvent};
-use crate::exit::ExitStatus;
+use crate::exit::{self, ExitStatus};
 
 /// The signals forwarded to the command. If another one kills this process, the guardian stops the command.
 pub(crate) const FORWARDED: [nix::sys::signal::Signal; 8] = {
@@ -22,9 +22,13 @@ pub(crate) const FORWARDED: [nix::sys::signal::Signal; 8] = {
     [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGTSTP, SIGCONT]
 };
 
-pub(crate) fn is_termination(number: i32) -> bool {
+const TERMINATING: [nix::sys::signal::Signal; 4] = {
     use nix::sys::signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
-    [SIGHUP, SIGINT, SIGQUIT, SIGTERM].iter().any(|&signal| signal as i32 == number)
+    [SIGHUP, SIGINT, SIGQUIT, SIGTERM]
+};
+
+pub(crate) fn is_termination(number: i32) -> bool {
+    TERMINATING.iter().any(|&signal| signal as i32 == number)
 }
 
 /// Whether this is the signal for ^C or ^\.
@@ -45,6 +49,18 @@ pub(crate) fn die_if_interrupted(status: ExitStatus) {
         forbid_core_dump();
         let _ = signal_hook::low_level::emulate_default_handler(number.into());
     }
+}
+
+/// Makes process 1 exit on a termination signal. The kernel discards the signals for which it has no handler.
+pub(crate) fn exit_on_signal_as_init() -> io::Result<()> {
+    if std::process::id() == 1 {
+        let ignored = ignored_among(&TERMINATING);
+        for signal in TERMINATING.into_iter().filter(|&signal| !ignored.contains(signal)) {
+            let code = exit::signalled(signal as i32).into();
+            signal_hook::flag::register_conditional_shutdown(signal as i32, code, Arc::new(true.into()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Suspends this job as ^Z does. The kernel ignores the signal if no shell could resume it. Call this on the

@@ -83,6 +83,12 @@ impl Signals {
 /// A script notices ^C by itself.
 pub(crate) fn die_if_interrupted(_: ExitStatus) {}
 
+/// No process is exempt from console events.
+#[expect(clippy::unnecessary_wraps, reason = "the signature that Unix needs")]
+pub(crate) fn exit_on_signal_as_init() -> io::Result<()> {
+    Ok(())
+}
+
 /// A console has no job control.
 pub(crate) fn suspend_job() {}
 

@@ -4,7 +4,7 @@ use std::os::unix::process::ExitStatusExt as _;
 
 use rustix::process::Signal;
 
-use crate::common::{TestEnv, eventually, is_alive, parse_pid, send, text};
+use crate::common::{TestEnv, children, eventually, is_alive, parse_pid, send, text};
 
 #[cfg(not(leasehold_posix))]
 const SERVICE: &str = "setsid sleep 100 > /dev/null 2>&1 & echo $!";
@@ -26,6 +26,28 @@ fn run_dies_of_the_interrupt_that_killed_its_command() {
         assert_eq!((status.signal(), status.code(), status.core_dumped()), (signal, code, false), "{script}");
     }
     env.expect("unshare -r --pid --fork --mount-proc $L run x -c 'kill -INT $$'", 130, "");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn subcommands_that_wait_exit_on_a_signal_as_process_1() {
+    let env = TestEnv::new();
+    env.exits(0, ["acquire", "x", "--ttl", "1h"]);
+    let has_store_open = |pid: &i32| {
+        let mut files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        files.any(|file| file.path().read_link().is_ok_and(|path| path.ends_with("locks.db")))
+    };
+    for line in ["dashboard --listen 127.0.0.1:0", "watch", "wait x --free -w 1h", "ask x --why test -w 1h"] {
+        for (signal, code) in [(Signal::TERM, 143), (Signal::INT, 130)] {
+            let script = format!("exec unshare -r --pid --fork --kill-child --mount-proc $L {line}");
+            let timeout = env.shell(&script).spawn().unwrap();
+            let init = || children(timeout.id().cast_signed()).into_iter().flat_map(children).next();
+            eventually("it opens the store", || init().as_ref().is_some_and(has_store_open));
+            send(init().unwrap(), signal);
+            let output = timeout.wait_with_output().unwrap();
+            assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+        }
+    }
 }
 
 #[test]
