@@ -31,6 +31,7 @@ impl Shell {
         let out = Command::new("/bin/sh")
             .args(["-c", lines])
             .env_clear()
+            .env("LEASEHOLD_CONFIG", "/dev/null")
             .envs([("PGHOST", host), ("PGPORT", port), ("PGUSER", user), ("PGDATABASE", database)])
             .env("HOME", self.home.path())
             .env("PATH", format!("{}:{path}", command.display()))

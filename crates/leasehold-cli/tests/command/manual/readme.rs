@@ -27,12 +27,19 @@ fn run(arguments: &str, home: &Path) -> String {
     let out = Command::new("/bin/sh")
         .args(["-c", &format!("\"$0\" {arguments}"), env!("CARGO_BIN_EXE_leasehold")])
         .env_clear()
+        .env("LEASEHOLD_CONFIG", "/dev/null")
         .env("HOME", home)
         .env("PATH", std::env::var_os("PATH").unwrap())
         .output()
         .unwrap();
     assert!(out.status.success(), "{arguments}: {out:?}");
     String::from_utf8(out.stdout).unwrap()
+}
+
+/// The system's file may name a store on which the README's locks are in real use.
+#[test]
+fn commands_read_no_configuration() {
+    assert_eq!(run("config path", tempfile::tempdir().unwrap().path()), "/dev/null\n");
 }
 
 #[test]

@@ -171,7 +171,7 @@ fn check_reports_whether_a_token_is_the_newest() {
     let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
     shell.args(["-c", script]).env("PATH", path).env("LEASEHOLD_STORE", env.url());
-    let output = shell.env("OLD", first.to_string()).output().unwrap();
+    let output = shell.env("LEASEHOLD_CONFIG", "/dev/null").env("OLD", first.to_string()).output().unwrap();
     assert!(!text(&output.stdout).contains("written"), "{output:?}");
     let json = env.run(["check", "x", "--json", "--token", &late.first_line]);
     let json = parse_json(&json.stdout);

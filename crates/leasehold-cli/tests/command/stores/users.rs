@@ -26,6 +26,27 @@ pub(crate) fn as_root(script: &str, printed: &str) -> String {
     env.expect(&format!("{root} bash script"), 0, printed)
 }
 
+/// Wraps a script for [`as_root`], so that it looks for the default configuration files but cannot see the system's.
+fn with_default_files(script: &str) -> String {
+    format!(
+        "export -f as; unshare --mount bash /dev/fd/3 3<<'END'
+        [ ! -d /etc/leasehold ] || mount -t tmpfs none /etc/leasehold || exit
+        unset LEASEHOLD_CONFIG XDG_CONFIG_HOME
+        {script}\nEND"
+    )
+}
+
+#[test]
+#[ignore = "needs users, namespaces"]
+fn users_own_configuration_is_read() {
+    let script = r#"export HOME=$PWD
+        for folder in .config xdg; do
+            mkdir -p $folder/leasehold; echo "run.label = 'from-$folder'" > $folder/leasehold/config.toml
+        done
+        { $L config show; XDG_CONFIG_HOME=$PWD/xdg $L config show; } | grep -o 'from-[.a-z]*'"#;
+    as_root(&with_default_files(script), "from-.config\nfrom-xdg\n");
+}
+
 #[test]
 #[ignore = "needs users"]
 fn files_created_by_root_in_a_users_home_belong_to_that_user() {
@@ -147,16 +168,15 @@ fn database_can_be_created_in_an_unlistable_directory() {
 }
 
 #[test]
-#[ignore = "needs users"]
+#[ignore = "needs users, namespaces"]
 fn inherited_home_that_is_closed_is_passed_over_only_if_the_store_is_set() {
     let script = "mkdir -m 700 home; install -d -o 41001 own; export HOME=$PWD/home
-        unset LEASEHOLD_CONFIG XDG_CONFIG_HOME
         as 41001 41001 $L --store sqlite:own/locks.db run x -- echo by flag
         LEASEHOLD_STORE=sqlite:$PWD/own/locks.db as 41001 41001 $L run x -- echo by variable
         as 41001 41001 $L run x -- echo no store; echo $?
         install -D -m 600 /dev/null own/.config/leasehold/config.toml
         HOME=$PWD/own as 41001 41001 $L --store sqlite:own/locks.db run x -- echo closed file; echo $?";
-    let errors = as_root(script, "by flag\nby variable\n64\n64\n");
+    let errors = as_root(&with_default_files(script), "by flag\nby variable\n64\n64\n");
     assert!(errors.contains("set HOME"), "{errors}");
 }
 

@@ -362,19 +362,20 @@ fn file_is_located_by_flag_environment_or_home() {
         (&[], &[("HOME", &home), ("XDG_CONFIG_HOME", &xdg), ("LEASEHOLD_CONFIG", &named)], "named"),
         (&["--config", "flag"], &[("HOME", &home), ("LEASEHOLD_CONFIG", &named)], "flag"),
     ] {
-        let mut command = env.leasehold([flags, &["config", "show", "--json"]].concat());
-        command.env_remove("LEASEHOLD_CONFIG").env_remove("XDG_CONFIG_HOME");
-        let output = command.envs(variables.iter().copied()).output().unwrap();
-        let shown = json_of(&output);
-        let shown = shown.iter().find(|shown| shown["setting"] == "run.label").unwrap();
-        assert_eq!(shown["value"], label);
-        let mut command = env.leasehold([flags, &["config", "path", "--json"]].concat());
-        command.env_remove("LEASEHOLD_CONFIG").env_remove("XDG_CONFIG_HOME");
-        let paths = json_of(&command.envs(variables.iter().copied()).output().unwrap());
-        assert_eq!(
-            (&paths[0]["path"], &paths[0]["exists"]),
-            (if label == "flag" { &paths[0]["path"] } else { &shown["file"] }, &json!(true))
-        );
+        let config = |verb| {
+            let mut command = env.leasehold([flags, &["config", verb, "--json"]].concat());
+            command.env_remove("LEASEHOLD_CONFIG").env_remove("XDG_CONFIG_HOME");
+            json_of(&command.envs(variables.iter().copied()).output().unwrap())
+        };
+        let paths = config("path");
+        assert_eq!(paths[0]["exists"], true);
+        assert!(fs::read_to_string(env.path(paths[0]["path"].as_str().unwrap())).unwrap().contains(label));
+        // Otherwise it would read the system's file too.
+        if matches!(label, "named" | "flag") {
+            let shown = config("show").into_iter().find(|shown| shown["setting"] == "run.label").unwrap();
+            assert_eq!(shown["value"], label);
+            assert!(shown["file"].as_str().unwrap().ends_with(label));
+        }
         let last = paths.last().unwrap()["path"].as_str().unwrap();
         assert_eq!(last == "/etc/leasehold/config.toml", matches!(label, ".config" | "xdg"), "{paths:?}");
     }

@@ -14,6 +14,7 @@ END
 echo 'hosts: files' >"$FOLDER/etc/nsswitch.conf"
 mount --bind "$FOLDER/etc/hosts" /etc/hosts
 mount --bind "$FOLDER/etc/nsswitch.conf" /etc/nsswitch.conf
+[ ! -d /etc/leasehold ] || mount -t tmpfs none /etc/leasehold || exit
 
 # held NAME [OPTION...]: holds a lock in the background.
 held() {
