@@ -1,9 +1,11 @@
 //! The code of `docs/reference/cookbook.md`.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
+use leasehold::clock::Instant;
 use leasehold::fence::{Fence, StaleToken};
 use leasehold::{ErrorKind, FencingToken, Locks, Retry};
 
@@ -89,43 +91,117 @@ async fn progress_can_be_read() -> leasehold::Result<()> {
     Ok(())
 }
 
-async fn ends_in_time(
-    locks: &Locks,
-    limit: Duration,
-    work: impl Future<Output = ()>,
-) -> leasehold::Result<bool> {
+/// A database with one item in stock. A commit that has been sent takes effect even if it is cancelled.
+struct Pool<'a> {
+    locks: &'a Locks,
+    query_time: Duration,
+    commit_time: Duration,
+    /// When each sale becomes visible.
+    sales: RefCell<Vec<Instant>>,
+}
+
+struct Transaction<'a> {
+    pool: &'a Pool<'a>,
+    has_sold: bool,
+}
+
+impl<'a> Pool<'a> {
+    fn new(locks: &'a Locks, query_time: Duration, commit_time: Duration) -> Self {
+        Self { locks, query_time, commit_time, sales: RefCell::default() }
+    }
+
+    fn begin(&self) -> impl Future<Output = std::io::Result<Transaction<'_>>> {
+        std::future::ready(Ok(Transaction { pool: self, has_sold: false }))
+    }
+}
+
+impl Transaction<'_> {
+    async fn commit(self) -> std::io::Result<()> {
+        let clock = self.pool.locks.clock();
+        if self.has_sold {
+            self.pool.sales.borrow_mut().push(clock.now().plus(self.pool.commit_time));
+            clock.sleep(self.pool.commit_time).await;
+        }
+        Ok(())
+    }
+}
+
+async fn sell(transaction: &mut Transaction<'_>) -> std::io::Result<()> {
+    let clock = transaction.pool.locks.clock();
+    clock.sleep(transaction.pool.query_time).await;
+    let is_sold_out = transaction.pool.sales.borrow().iter().any(|visible| *visible <= clock.now());
+    transaction.has_sold = !is_sold_out;
+    Ok(())
+}
+
+async fn sell_within(locks: &Locks, pool: &Pool<'_>, limit: Duration) -> anyhow::Result<()> {
     let deadline = locks.clock().now().plus(limit);
     let stock = locks.mutex("lock:stock:7").max_wait(limit / 2).max_queue(20);
-    let done = locks.clock().timeout_at(deadline, stock.run(async |_held| work.await)).await;
-    let in_time = done.transpose()?.is_some(); // None if the deadline passed
-    Ok(in_time)
+    let sale = stock.run(async |_held| {
+        let work = async {
+            let mut transaction = pool.begin().await?;
+            sell(&mut transaction).await?;
+            anyhow::Ok(transaction)
+        };
+        let transaction = locks.clock().timeout_at(deadline, work).await.context("too late")??;
+        anyhow::Ok(transaction.commit().await?)
+    });
+    sale.await??;
+    Ok(())
+}
+
+fn is_busy(error: &anyhow::Error) -> bool {
+    error.downcast_ref().map(leasehold::Error::kind) == Some(ErrorKind::Busy)
 }
 
 #[tokio::test]
 async fn deadline_covers_waiting_and_working() -> leasehold::Result<()> {
     let (world, limit) = (leasehold::testing::World::new(), Duration::from_secs(60));
     let (locks, start) = (world.locks(), world.now());
-    assert!(world.until(ends_in_time(&locks, limit, async {})).await?);
-    assert!(!world.until(ends_in_time(&locks, limit, std::future::pending())).await?);
+    let pool = Pool::new(&locks, 2 * limit, Duration::ZERO);
+    assert_eq!(world.until(sell_within(&locks, &pool, limit)).await.unwrap_err().to_string(), "too late");
     let _other = world.until(locks.mutex("lock:stock:7").lock()).await?;
-    let busy = world.until(ends_in_time(&locks, limit, async {})).await.unwrap_err();
-    assert_eq!(busy.kind(), ErrorKind::Busy);
+    assert!(is_busy(&world.until(sell_within(&locks, &pool, limit)).await.unwrap_err()));
     assert_eq!(world.now().since(start), limit + limit / 2);
+    assert!(pool.sales.borrow().is_empty());
     Ok(())
+}
+
+#[tokio::test]
+async fn deadline_keeps_the_lock_during_a_slow_commit() {
+    let (world, limit) = (leasehold::testing::World::new(), Duration::from_secs(1));
+    let locks = world.locks();
+    let pool = Pool::new(&locks, Duration::ZERO, 2 * limit);
+    for _ in 0..2 {
+        world.until(sell_within(&locks, &pool, limit)).await.unwrap();
+    }
+    assert_eq!(pool.sales.take().len(), 1);
+
+    // The control: a timeout around `run` sells the item twice.
+    let stock = locks.mutex("lock:stock:7");
+    for _ in 0..2 {
+        let sale = stock.run(async |_held| {
+            let mut transaction = pool.begin().await?;
+            sell(&mut transaction).await?;
+            transaction.commit().await
+        });
+        assert!(world.until(locks.clock().timeout_at(world.now().plus(limit), sale)).await.is_none());
+    }
+    assert_eq!(pool.sales.take().len(), 2);
 }
 
 #[tokio::test]
 async fn deadline_cancels_no_work_under_overload() {
     let world = leasehold::testing::World::new();
     let locks = world.locks();
-    let sleep = async |millis| locks.clock().sleep(Duration::from_millis(millis)).await;
+    let pool = Pool::new(&locks, Duration::from_millis(100), Duration::ZERO);
     let request = async |number: u64| {
-        sleep(number * 50).await;
-        ends_in_time(&locks, Duration::from_secs(1), sleep(100)).await
+        locks.clock().sleep(Duration::from_millis(number * 50)).await;
+        sell_within(&locks, &pool, Duration::from_secs(1)).await
     };
     let ends = world.until(futures_util::future::join_all((0..30).map(request))).await;
-    let begun: Vec<bool> = ends.into_iter().flatten().collect();
-    assert!(begun.len() >= 15 && !begun.contains(&false), "{begun:?}");
+    let errors: Vec<_> = ends.into_iter().filter_map(Result::err).collect();
+    assert!(errors.len() <= 15 && errors.iter().all(is_busy), "{errors:?}");
 }
 
 async fn try_six_times(locks: &Locks) -> leasehold::Result<()> {
@@ -174,16 +250,25 @@ async fn error_of_the_work_is_passed_on() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn key_is_acquired_and_released() -> leasehold::Result<()> {
-    acquire_and_release(leasehold::connect("memory:").await?, 7).await
+    let locks = leasehold::connect("memory:").await?;
+    let change_settings = async |tenant| {
+        assert!(locks.mutex(format!("lock:tenant:{tenant}:settings")).try_lock().await?.is_none());
+        Ok(())
+    };
+    acquire_and_release(locks.clone(), 7, change_settings).await
 }
 
-async fn acquire_and_release(locks: leasehold::Locks, tenant: u32) -> leasehold::Result<()> {
-    use leasehold::keyed::{KeyedLocks, KeyedMutex, KeyedMutexExt};
+async fn acquire_and_release(
+    locks: leasehold::Locks,
+    tenant: u32,
+    change_settings: impl AsyncFn(u32) -> leasehold::Result<()>,
+) -> leasehold::Result<()> {
+    use leasehold::keyed::{KeyedLocks, KeyedMutex, with_key};
 
     let keyed: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::new(&locks));
     let key = format!("lock:tenant:{tenant}:settings");
-    keyed.acquire(&key).await?; // held for 60 s; fails with Busy after about 5 s
-    keyed.release(&key).await?;
+    // Holds the key for up to 60 s, and fails with Busy after waiting for about 5 s.
+    with_key(&keyed, key, async |_token| change_settings(tenant).await).await??;
     assert!(locks.mutex("lock:tenant:7:settings").try_lock().await?.is_some());
     Ok(())
 }
