@@ -17,6 +17,12 @@ _T = TypeVar("_T")
 # How the tasks of Celery, Dramatiq, Huey and Taskiq are queued or run.
 _TASK_METHODS = ("apply_async", "send_with_options", "call_local", "kiq")
 
+_TRANSACTION_ADVICE = "and begin any transaction inside the function"
+_GENERATOR_ADVICE = (
+    "lock around the code that consumes it, such as in a FastAPI dependency; `with` inside it needs `max_hold`, "
+    "because an abandoned generator keeps its lock"
+)
+
 
 def is_async(function: object) -> bool:
     while isinstance(function, functools.partial) and not inspect.iscoroutinefunction(function):
@@ -28,11 +34,12 @@ def check_callable(function: Any) -> None:
     """Raises unless calling `function` does its work."""
     if not callable(function) or inspect.isclass(function):
         raise TypeError(
-            f"a lock needs a function, not {type(function).__name__}; put it directly above the `def`"
+            f"a lock needs a function, not {type(function).__name__}; put it directly above the `def`, "
+            f"{_TRANSACTION_ADVICE}"
         )
     inner = inspect.unwrap(function)
     if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
-        raise TypeError("a generator runs after its call has returned; use `with` inside it instead")
+        raise TypeError(f"a generator runs after its call has returned; {_GENERATOR_ADVICE}")
 
 
 def check_not_task(function: object) -> None:
@@ -40,7 +47,7 @@ def check_not_task(function: object) -> None:
     if any(hasattr(function.__class__, method) for method in _TASK_METHODS):
         raise TypeError(
             "workers would run this task without the lock; put the lock below the task's decorator, "
-            "directly above the `def`; to call it in this process, lock `task.run`"
+            f"{_TRANSACTION_ADVICE}; to call it in this process, lock `task.run`"
         )
 
 
@@ -50,17 +57,25 @@ def _endpoints(app: Any) -> Iterable[object]:
     modules = {base.__module__ for base in type(app).__mro__}
     if not modules.isdisjoint(("starlette.applications", "starlette.routing")):
         return [getattr(route, "endpoint", None) for route in getattr(app, "routes", ())]
-    return list(app.view_functions.values()) if "flask.app" in modules else ()
+    return list(getattr(app, "view_functions", {}).values()) if "flask.app" in modules else ()
+
+
+def _callers_variables() -> list[object]:
+    """The local variables of the code that applies the lock, such as an application factory."""
+    frame = sys._getframe(1)
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith("pyleasehold."):
+        frame = frame.f_back
+    return list(frame.f_locals.values())
 
 
 def warn_if_route(function: object) -> None:
     """A route's decorator returns its function unchanged, so only the application knows of it."""
     if inspect.isfunction(function) and ("starlette" in sys.modules or "flask" in sys.modules):
-        values = list(function.__globals__.values())
+        values = list(function.__globals__.values()) + _callers_variables()
         if any(endpoint is function for value in values for endpoint in _endpoints(value)):
             message = (
                 f"requests run {function.__name__} without the lock; put the lock below the route's decorator, "
-                "directly above the `def`"
+                f"{_TRANSACTION_ADVICE}"
             )
             code = function.__code__
             warnings.warn_explicit(message, RuntimeWarning, code.co_filename, code.co_firstlineno)
@@ -104,14 +119,15 @@ def finished(result: _T, held: Held, was_awaited: bool, is_term: bool = False) -
     if kind is None:
         return result
     if kind == "deferred" and not (is_term and getattr(value, "__name__", None) == "<genexpr>"):
+        advice = _GENERATOR_ADVICE
         if isinstance(value, Coroutine):
             value.close()
+            advice = "put the lock directly on an `async def` that awaits it, or use `with` inside"
         if held._hold.is_job:
             # The job has not run, so nothing is recorded.
             held._hold.release_in_background()
         raise TypeError(
-            f"the function returned a {type(value).__name__}, which would run without the lock; "
-            "put the lock directly on an `async def` that awaits it, or use `with` inside"
+            f"the function returned a {type(value).__name__}, which would run without the lock; {advice}"
         )
     # An `async def` could have awaited its result, which may be an ORM's row.
     if kind != "awaitable" or not was_awaited:

@@ -119,6 +119,35 @@ def test_lock_above_a_route_is_warned_of(locks, name, monkeypatch):
             def wrong(): ...
 
 
+def test_lock_above_a_route_in_a_factory_is_warned_of(locks: pyleasehold.Locks, name: str) -> None:
+    import fastapi
+    import flask
+
+    # A subclass of Flask has such a `self` before it calls `super().__init__`.
+    _uninitialized = object.__new__(flask.Flask)
+    for lock in (locks.mutex(name), locks.mutex(name).skip_if_busy, locks.once(name, per=60)):
+        for app in (fastapi.FastAPI(), fastapi.APIRouter(), flask.Flask("shop")):
+
+            @app.get("/right")
+            @lock
+            def right() -> None: ...
+
+            with pytest.warns(RuntimeWarning, match="requests run wrong without the lock.*transaction"):
+
+                @lock
+                @app.get("/wrong")
+                def wrong() -> None: ...
+
+
+def test_advice_mentions_transactions_and_abandoned_generators(locks: pyleasehold.Locks, name: str) -> None:
+    with pytest.raises(TypeError, match="transaction inside"):
+        locks.mutex(name)(property(print))
+    with pytest.raises(TypeError, match="dependency.*max_hold"):
+        locks.mutex(name)(lambda: (yield))
+    with pytest.raises(TypeError, match="dependency.*max_hold"):
+        locks.mutex(name)(lambda: (row for row in [1]))()
+
+
 def test_label_or_owner_that_cannot_be_filled_does_not_fail_the_call(locks, name):
     lock = locks.mutex(name, label="by {user.id}", owner="{user}")
     assert lock(lambda user: lock.holders()[0].label)("") == "by {user.id}"
