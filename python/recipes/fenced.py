@@ -27,7 +27,7 @@ def raise_fence(held: pyleasehold.Held) -> None:
         # Both psycopg and psycopg2 have `diag`.
         diagnostics = getattr(error.__cause__, "diag", None)
         if diagnostics and diagnostics.sqlstate == STALE_TOKEN:
-            raise pyleasehold.LockLost(f"a later holder of {held.name} has committed") from error
+            raise pyleasehold.LockLost(f"a later holder of {held.name!r} has committed") from error
         raise
 
 

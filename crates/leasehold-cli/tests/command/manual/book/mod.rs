@@ -34,6 +34,9 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/reference/python.md", "python", 5),
     // Run by `scripts/test migrations`.
     ("docs/reference/stores/postgres.md", "python", 1),
+    // Run by `scripts/test transactions`.
+    ("docs/guides/transactions.md", "python", 4),
+    ("docs/reference/fences.md", "sql", 2),
     // Run by `other_languages`.
     ("docs/guides/other-languages.md", "go", 1),
     ("docs/guides/other-languages.md", "js", 1),
