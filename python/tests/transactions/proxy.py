@@ -12,6 +12,7 @@ from support import TIMEOUT
 class Step(Enum):
     """The steps of a payment, each with the texts that identify its statement."""
 
+    LOGIN = (b"INTO logins",)
     FENCE = (b"raise_fence", b"SET lock_token")
     HAS_READ = (b"'has read'",)
     HALFWAY = (b"'halfway'",)

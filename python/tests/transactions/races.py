@@ -233,6 +233,20 @@ def test_burst_beyond_the_pool_is_served(shop: Shop) -> None:
     assert not shop.faults()
 
 
+@on(*FASTAPI)
+def test_burst_beyond_the_threads_of_fastapi_is_served(shop: Shop) -> None:
+    """All 40 threads wait for a connection, so a request must be able to free its own without one of them."""
+    shop.replicas = shop.replicas[:1]
+    connected = [shop.pay_until(Step.LOGIN) for _ in range(POOL_SIZE)]
+    requests = [shop.pay() for _ in range(45)]
+    assert shop.pay("_missing").status() == 404
+    for request, login in connected:
+        login.resume()
+        requests.append(request)
+    assert {request.status() for request in requests} == {200}
+    assert not shop.faults()
+
+
 @on(Form("stream", "sqlalchemy", POSTGRES))
 def test_dependency_locks_a_stream_until_its_client_hangs_up(shop: Shop) -> None:
     lock, request = pyleasehold.connect(shop.store).mutex(shop.lock), shop.pay()

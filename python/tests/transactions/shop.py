@@ -102,7 +102,7 @@ class Shop:
     def pay(self, variant: str = "") -> Request:
         """Sends a request to each replica in turn."""
         account = f"/accounts/{self.order}" if self.form.locks_account else ""
-        replica = self.replicas[len(self._requests) % 2]
+        replica = self.replicas[len(self._requests) % len(self.replicas)]
         self._requests.append(
             Request(replica, f"/{self.form.route}{variant}{account}/orders/{self.order}/pay")
         )

@@ -1,5 +1,6 @@
 """The work and the server that the Python replicas share."""
 
+import asyncio
 import gc
 import os
 import re
@@ -28,7 +29,7 @@ def printed(page: str, part: str) -> str:
 
 def from_guide(part: str, **names: object) -> dict[str, Any]:
     """Runs a block of the guide with these names, and returns what it defines."""
-    names |= {"WAIT": WAIT, "pyleasehold": pyleasehold}
+    names |= {"WAIT": WAIT, "asyncio": asyncio, "pyleasehold": pyleasehold}
     exec(printed("guides/transactions.md", part), names)  # noqa: S102 - the manual's own code
     return names
 
