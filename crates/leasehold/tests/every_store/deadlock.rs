@@ -194,7 +194,7 @@ async fn last_of_two_to_wait_gets_an_error_describing_the_cycle(locks: &[Locks; 
                 owners[at],
                 guard.name(),
                 guard.fencing_token(),
-                rustix::system::uname().nodename().to_string_lossy(),
+                gethostname::gethostname().to_string_lossy(),
                 std::process::id(),
                 guards[1 - at].as_ref().unwrap().name(),
             );
