@@ -29,6 +29,11 @@ AMENDMENTS = {
     # No entry of the index is shortened, so each lock has two arguments.
     "#ARGV, 3 do\n  local left, name, is_shared": "#ARGV, 2 do\n  local left, name, is_shared",
     "ARGV[i + 1], ARGV[i + 2] == 'true'": "ARGV[i + 1], true",
+    # Outside a cluster, an entry gets a new channel without LSET.
+    "call('LSET', queue.front, i - 1, VERSION .. claim .. ' ' .. process .. rest)": """
+        listed[i] = VERSION .. claim .. ' ' .. process .. rest
+        if sub(process, 1, 15) ~= 'leasehold:push:' then call('LSET', queue.front, i - 1, listed[i])
+        else for j = 1, #listed do call('RPUSH', queue.front, listed[j]) call('LPOP', queue.front) end end""",
 }
 VARIANTS = {"server": "ON_SERVER", "cluster": "IN_CLUSTER", "grace": "WITH_GRACE"}
 

@@ -1,5 +1,6 @@
 //! Connects the library's seam to the simulator.
 
+use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -25,6 +26,19 @@ pub(crate) fn origin(id: ClaimId) -> Machine {
     Machine(id.as_bytes()[ORIGIN])
 }
 
+thread_local! {
+    static ONLY_ID: Cell<Option<ClaimId>> = const { Cell::new(None) };
+}
+
+/// Makes all ids equal that are drawn during `work`. Processes that do the same things meanwhile resemble the
+/// clones of one memory snapshot.
+pub async fn with_equal_ids<T>(work: impl Future<Output = T>) -> T {
+    ONLY_ID.set(Some(Simulator.claim_id()));
+    let output = work.await;
+    ONLY_ID.set(None);
+    output
+}
+
 struct BoundWaker(Machine, Waker);
 
 impl Wake for BoundWaker {
@@ -43,7 +57,7 @@ impl Host for Simulator {
     fn claim_id(&self) -> ClaimId {
         let mut bytes = fastrand::u128(..).to_be_bytes();
         bytes[ORIGIN] = Machine::current().0;
-        ClaimId::from_bytes(bytes)
+        ONLY_ID.get().unwrap_or(ClaimId::from_bytes(bytes))
     }
 
     fn set_timer(&self, deadline: Instant, key: Option<NonZeroU64>, waker: &Waker) -> NonZeroU64 {

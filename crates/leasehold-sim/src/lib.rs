@@ -19,6 +19,7 @@ mod run;
 pub mod scheduler;
 pub mod stores;
 
+pub use host::with_equal_ids;
 pub use jobs::{simulate_cron, simulate_job};
 pub use ordinary::simulate_ordinary;
 pub use overload::simulate_overload;

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod claims;
+mod clones;
 mod conformance;
 mod connecting;
 mod consul;

@@ -7,10 +7,11 @@ use leasehold::store::Store;
 use leasehold::{Claim, Name, Released, Status, clock};
 use leasehold_chaos::checker::boot_nanos;
 use leasehold_chaos::eventually;
-use leasehold_chaos::proxy::{Proxy, PushFault};
+use leasehold_chaos::proxy::{Fault, Proxy, PushFault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
+use crate::errors::documented_acl;
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{
     Waiter, assert_no_queue, connect, in_time, lock, ms, proxied, proxied_to, queue_len, unlock,
@@ -33,6 +34,31 @@ fn waiters_keep_their_order_after_a_reconnect() {
     eventually("both processes are subscribed", || server.cli(&["PUBSUB", "CHANNELS"]).lines().count() == 2);
     assert_eq!((queue_len(&server, "a"), proxy.count(acquires("a"))), (3, 0), "no waiter had to rejoin");
     serve_in_order(holder, waiters);
+    assert_no_queue(&server, "a");
+}
+
+#[test]
+fn unconfirmed_waiter_keeps_its_place_on_a_new_channel_with_the_documented_permissions() {
+    let server = RedisServer::start();
+    let acl = documented_acl().replace("PASSWORD", "pw").replace("~lock:*", "~a");
+    assert_eq!(server.cli(&acl.split(' ').collect::<Vec<_>>()), "OK");
+    let proxy = Proxy::start(server.port());
+    let locks = connect(&format!("redis://locks:pw@127.0.0.1:{}?timeout=60s", proxy.port()));
+    let direct = connect(&server.url()).mutex("a").ttl(ms(600_000));
+    let holder = lock(&direct);
+    let joined = proxy.inject(Fault::HoldReply, |command| command.contains(r#""wait":"#));
+    let mutex = locks.mutex("a").ttl(ms(600_000));
+    let first = std::thread::spawn(move || Waiter::start(&mutex));
+    joined.wait();
+    eventually("the claim is queued", || queue_len(&server, "a") == 1);
+    let old_channel = server.cli(&["PUBSUB", "CHANNELS"]);
+    let second = Waiter::start(&direct);
+    proxy.cut_all();
+    let front = "leasehold:{a}:queue:a";
+    eventually("its entry has a new channel", || !server.cli(&["LINDEX", front, "0"]).contains(&old_channel));
+    assert_eq!(queue_len(&server, "a"), 2);
+    assert_ne!(server.cli(&["PTTL", front]), "-1");
+    serve_in_order(holder, [first.join().unwrap(), second]);
     assert_no_queue(&server, "a");
 }
 

@@ -4,13 +4,12 @@
 //! the background, so a caller never waits for one. See `docs/adr/0014-direct-sockets.md`.
 
 use std::io;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use redis::{Cmd, ProtocolVersion, RedisResult};
-use tokio::sync::OnceCell;
 
 use super::context::ServerContext;
 use super::dial::{OwnedConnection, Server};
@@ -51,7 +50,7 @@ struct Slot {
 
 impl DirectSockets {
     pub(super) fn new(context: Arc<ServerContext>, server: Server, connection: OwnedConnection) -> Self {
-        let dialler = Arc::new(Dialler { server, connection, run_id: OnceCell::new() });
+        let dialler = Arc::new(Dialler { server, connection, lacks_run_id: AtomicBool::new(false) });
         let slots = Default::default();
         Self { context, dialler, slots, misses: AtomicU32::new(0), process: clock::process() }
     }
@@ -131,28 +130,34 @@ impl DirectSockets {
 struct Dialler {
     server: Server,
     connection: OwnedConnection,
-    /// Identifies the server of the command connection, if the user may ask.
-    run_id: OnceCell<Option<String>>,
+    /// Whether the server has refused to identify itself, and so is not asked again.
+    lacks_run_id: AtomicBool,
 }
 
 impl Dialler {
     /// Connects, and verifies the server: behind a load balancer, one address can lead to several.
     async fn dial(self: Arc<Self>, context: Arc<ServerContext>) -> RedisResult<Socket> {
         let info = info_call();
-        let expected = self.run_id.get_or_try_init(|| self.ask_run_id(&info)).await?;
+        // Ask each time, which shows that the command connection is alive. A clone of this process could
+        // otherwise queue through the new socket, with the channel from its snapshot.
+        let expected = self.ask_run_id(&info).await?;
         if expected.is_none() {
+            self.lacks_run_id.store(true, Ordering::Relaxed);
             return Err(io::Error::other("the server does not report its run_id").into());
         }
         let login =
             context.login(&context.account().await.map_err(io::Error::other)?, ProtocolVersion::RESP2);
         let mut socket = self.server.direct(self.connection.peer, &login).await?;
-        if run_id(&socket.request(&info).await?.extract_error()?) != *expected {
+        if run_id(&socket.request(&info).await?.extract_error()?) != expected {
             return Err(io::Error::other("the address now leads to another server").into());
         }
         Ok(socket)
     }
 
     async fn ask_run_id(&self, info: &Cmd) -> RedisResult<Option<String>> {
+        if self.lacks_run_id.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         let reply = self.connection.clone().send_packed_command(info).await?;
         if Rejection::matches(&reply, |error| error.is_missing_permission() || error.is_unknown_command()) {
             return Ok(None);

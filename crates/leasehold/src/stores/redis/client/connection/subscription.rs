@@ -100,7 +100,7 @@ impl Connector {
         if connection.routes().plain == Plain::Rejected {
             return Ok(false);
         }
-        let channel = self.context.waiting.plain.clone();
+        let channel = self.context.waiting.plain_channel();
         let subscribe = redis::cmd("SUBSCRIBE").arg(&*channel).to_owned();
         if let Value::ServerError(error) = connection.send(&subscribe, deadline).await? {
             // In a cluster, sharded messages may still work.
@@ -124,6 +124,10 @@ impl Connector {
     /// Subscribes on the listener. Returns false if that is not currently possible.
     async fn subscribe_sharded(&self, connection: &Connection, deadline: Instant) -> Result<bool> {
         let Some(slot) = self.sharded_slot(connection) else { return Ok(false) };
+        let needs_listener = connection.routes().open_listener().is_none();
+        if needs_listener {
+            self.context.waiting.rename_sharded();
+        }
         let (channel, now) = (self.context.waiting.channel_in(slot), clock::now());
         // Leave half of the time for the fallback to plain messages.
         let deadline = now.plus(deadline.since(now) / 2);
@@ -262,7 +266,8 @@ impl Connector {
         }
         if connection.routes().plain == Plain::On {
             connection.routes().plain = Plain::Off;
-            let unsubscribe = redis::cmd("UNSUBSCRIBE").arg(&*self.context.waiting.plain).to_owned();
+            let unsubscribe =
+                redis::cmd("UNSUBSCRIBE").arg(&*self.context.waiting.plain_channel()).to_owned();
             let _ = connection.send(&unsubscribe, deadline).await;
         }
         true

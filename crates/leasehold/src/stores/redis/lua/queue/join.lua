@@ -1,6 +1,7 @@
 -- Adds a claim to the queue. A claim comes again if its reply was lost, and then keeps its position.
 --
 -- `value` is the lock's, if it is held.
+local Channel = require 'server.channel'
 local Entry = require 'format.entry'
 local Front = require 'queue.front'
 local Heartbeat = require 'format.heartbeat'
@@ -29,15 +30,23 @@ local function check_in(queue, wait, heartbeat)
   return listed
 end
 
+local function change_process(queue, listed, at, process)
+  listed[at] = Entry.with_process(listed[at], process)
+  if Channel.is_in_cluster(process) then return redis.call('LSET', queue.front, at - 1, listed[at]) end
+  -- Only a cluster's user is required to have LSET. Push before popping, or the list would lose its expiry.
+  for i = 1, #listed do
+    redis.call('RPUSH', queue.front, listed[i])
+    redis.call('LPOP', queue.front)
+  end
+end
+
 -- Returns the position and the join time of a claim that is in the front already.
 local function rejoin_front(queue, listed, id, process, heartbeat)
   for i = 1, #listed do
     local entry = listed[i]
     if Entry.claim(entry) == id then
-      -- If it joined on another node before the slot moved here, its process listens on another channel now.
-      if Entry.process(entry) ~= process then
-        redis.call('LSET', queue.front, i - 1, Entry.with_process(entry, process))
-      end
+      -- Its process may listen on another channel now, because it has reconnected or the slot has moved.
+      if Entry.process(entry) ~= process then change_process(queue, listed, i, process) end
       redis.call('HSET', queue.alive, Heartbeat.FIELD .. process, heartbeat)
       return i - 1, Entry.joined(entry)
     end

@@ -10,12 +10,25 @@ use crate::stores::redis::format::values::GrantMessage;
 use crate::types::{ClaimId, Grant, Name};
 
 impl Inbox {
+    /// Chooses new channels for later subscriptions.
+    pub(super) fn rename(&mut self) {
+        self.plain_id = clock::claim_id().to_string();
+        self.sharded_id.clone_from(&self.plain_id);
+    }
+
     fn receives_on(&self, generation: u64) -> bool {
         self.session == generation || self.listener == Some(generation)
     }
 }
 
 impl Book {
+    /// Whether the server has confirmed the place of a present waiter, which a new channel would put at risk.
+    /// An unconfirmed claim may be the first of a clone, sent on the dead connection from its snapshot.
+    fn has_place(&self) -> bool {
+        let now = clock::now();
+        self.table.waiters().any(|waiter| waiter.data.since != 0 && waiter.is_wanted(now))
+    }
+
     fn refresh_all(&mut self, now: Instant) {
         self.table.locks_mut().for_each(|queue| self.agenda.refresh_by(queue, now));
     }
@@ -49,6 +62,15 @@ impl Waiters {
         }
     }
 
+    /// Renames the sharded channel for a new listener, as [`connected`](Self::connected) does. A clone can open
+    /// a listener before it finds its command connection dead.
+    pub(crate) fn rename_sharded(&self) {
+        let mut book = self.book.lock();
+        if !book.has_place() {
+            book.inbox.sharded_id = clock::claim_id().to_string();
+        }
+    }
+
     /// Records the listener that receives messages for connection `session`.
     pub(crate) fn set_listener(&self, session: u64, generation: u64) {
         let inbox = &mut self.book.lock().inbox;
@@ -67,6 +89,13 @@ impl Waiters {
     pub(crate) fn connected(&self, session: u64) {
         let mut book = self.book.lock();
         (book.inbox.session, book.inbox.listener) = (session, None);
+        // Take new channels. Otherwise:
+        // 1. two processes are resumed from one memory snapshot, and subscribe to the same channel;
+        // 2. both receive the grant for a waiter of the first;
+        // 3. the second has no such waiter, and releases the lock while the first uses it.
+        if !book.has_place() {
+            book.inbox.rename();
+        }
         book.refresh_all(clock::now());
     }
 

@@ -35,10 +35,8 @@ const CONTENDED_WAITERS: usize = 10;
 /// All waiters at one server.
 #[derive(Debug)]
 pub(crate) struct Waiters {
-    /// Identifies this process in channel names.
-    id: ClaimId,
-    /// The channel of plain messages.
-    pub(crate) plain: Arc<str>,
+    /// The second part of the plain channel's name.
+    kind: &'static str,
     book: SharedTable<Book>,
     ledger: Arc<Ledger>,
     /// Wakes the refresh task when something is due sooner than planned.
@@ -71,6 +69,10 @@ struct Entry {
 /// Where messages arrive.
 #[derive(Debug, Default)]
 struct Inbox {
+    /// The random part of the plain channel's name.
+    plain_id: String,
+    /// The random part of a sharded channel's name.
+    sharded_id: String,
     /// The current push channel, which also identifies this process in queues.
     channel: Arc<str>,
     /// The generation of the newest connection. Late messages on older ones are only hints.
@@ -100,17 +102,25 @@ impl HasTable for Book {
 impl Waiters {
     /// `kind` is `push`, or `node` in a cluster, where plain messages reach all nodes. The scripts depend on
     /// it.
-    pub(crate) fn new(kind: &str, ledger: Arc<Ledger>) -> Self {
-        let (id, book) = (clock::claim_id(), SharedTable::<Book>::default());
-        let plain: Arc<str> = format!("leasehold:{kind}:{id}{CHANNEL_VERSION}").into();
-        book.lock().inbox.channel = plain.clone();
+    pub(crate) fn new(kind: &'static str, ledger: Arc<Ledger>) -> Self {
+        let book = SharedTable::<Book>::default();
+        book.lock().inbox.rename();
         let wake = book.lock().agenda.wake.clone();
-        Self { id, plain, book, ledger, wake }
+        let waiters = Self { kind, book, ledger, wake };
+        let channel = waiters.plain_channel();
+        waiters.book.lock().inbox.channel = channel;
+        waiters
+    }
+
+    /// The channel of plain messages.
+    pub(crate) fn plain_channel(&self) -> Arc<str> {
+        format!("leasehold:{}:{}{CHANNEL_VERSION}", self.kind, self.book.lock().inbox.plain_id).into()
     }
 
     /// The sharded channel in `slot`, which reaches only that slot's master and its replicas.
     pub(crate) fn channel_in(&self, slot: u16) -> Arc<str> {
-        format!("leasehold:shard:{{{}}}{}{CHANNEL_VERSION}", slot_tag(slot), self.id).into()
+        let id = &self.book.lock().inbox.sharded_id;
+        format!("leasehold:shard:{{{}}}{id}{CHANNEL_VERSION}", slot_tag(slot)).into()
     }
 
     /// Registers a claim that is about to be submitted and may queue.

@@ -6,7 +6,7 @@ use super::*;
 use crate::clock::Now;
 use crate::types::{Grant, Name};
 
-fn table(kind: &str) -> Waiters {
+fn table(kind: &'static str) -> Waiters {
     Waiters::new(kind, Arc::default())
 }
 
