@@ -1,4 +1,4 @@
-//! The client and each store have a safety argument, and the files, planted bugs and tests that it cites exist.
+//! The client and each store have a safety argument, and the functions, planted bugs and tests that it cites exist.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::collections::BTreeSet;
@@ -13,6 +13,8 @@ const HEADINGS: [&str; 5] =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Path,
+    /// `FILE::FUNCTION`, or `FILE::{FUNCTION, FUNCTION}`.
+    Code,
     Bug,
     Test,
 }
@@ -69,7 +71,7 @@ fn labelled(text: &str) -> Vec<(Kind, &str)> {
     for pair in parts.chunks_exact(2) {
         let before = pair[0].trim();
         kind = match before.rsplit(char::is_whitespace).next().unwrap() {
-            "Code:" => Some(Kind::Path),
+            "Code:" => Some(Kind::Code),
             "bug:" | "bugs:" => Some(Kind::Bug),
             "Test:" | "Tests:" => Some(Kind::Test),
             _ => kind.filter(|_| !before.contains('.')),
@@ -91,11 +93,30 @@ fn citations(page: &str) -> Vec<(Kind, &str)> {
 }
 
 fn exists(folder: &str, kind: Kind, name: &str) -> bool {
+    let find =
+        |path| [folder, LIBRARY].iter().map(|base| root().join(base).join(path)).find(|it| it.exists());
     match kind {
-        Kind::Path => [folder, LIBRARY].iter().any(|base| root().join(base).join(name).exists()),
+        Kind::Path => find(name).is_some(),
+        Kind::Code => name.split_once("::").is_some_and(|(file, functions)| {
+            let code = find(file).and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
+            functions.trim_matches(['{', '}']).split(", ").all(|function| has_function(&code, function))
+        }),
         Kind::Bug => root().join(format!("crates/leasehold-sim/bugs/{name}.patch")).exists(),
         Kind::Test => is_test(name),
     }
+}
+
+/// Whether Rust, Lua or SQL defines a function, outside its comments and unit tests.
+fn has_function(code: &str, name: &str) -> bool {
+    let heads = [
+        format!("fn {name}("),
+        format!("fn {name}<"),
+        format!("function {name}("),
+        format!("FUNCTION {name}("),
+    ];
+    let lines = code.lines().take_while(|line| *line != "mod tests {").map(str::trim_start);
+    let mut lines = lines.filter(|line| !line.starts_with("//") && !line.starts_with("--"));
+    lines.any(|line| heads.iter().any(|head| line.contains(head)))
 }
 
 /// Whether `PROGRAM::MODULE::FUNCTION` is a test. The program of a crate's unit tests has the crate's name.
@@ -153,7 +174,7 @@ fn every_argument_has_its_sections_and_rules_that_name_their_evidence() {
         }
         for (number, rule) in (1..).zip(&rules) {
             let kinds: Vec<_> = labelled(rule).into_iter().map(|(kind, _)| kind).collect();
-            if !kinds.contains(&Kind::Path) {
+            if !kinds.contains(&Kind::Code) {
                 problems.push(format!("rule {number} names no code"));
             }
             if !kinds.contains(&Kind::Bug) && !kinds.contains(&Kind::Test) {
@@ -176,7 +197,11 @@ fn cited_files_planted_bugs_and_tests_exist() {
 fn wrong_citation_of_each_kind_is_found() {
     let page = "
 Start at `lib.rs`, not at `gone.rs`.
-1. **A rule.** Code: `acquire/`, `acquire/gone`. Planted bugs: `lease-ignores-clock-drift`,
+1. **A rule.** Code: `clock/random.rs::{claim_id, jitter}`, `clock/random.rs`, `acquire/gone.rs::jitter`,
+   `clock/random.rs::{jitter, claim}`, `clock/random.rs::now`, `clock/random.rs::claim_ids_do_not_repeat`,
+   `stores/redis/lua/queue/join.lua::Join.enqueue`, `stores/redis/lua/queue/join.lua::Front.fill`,
+   `stores/postgres/sql/rules.sql::admit`, `stores/postgres/sql/requests.sql::admit`.
+   Planted bugs: `lease-ignores-clock-drift`,
    `gone`. Tests: `docs::arguments::wrong_citation_of_each_kind_is_found`, `docs::arguments::exists`,
    `docs::pages::wrong_citation_of_each_kind_is_found`, `every_store::conformance::sqlite::one_holder`,
    `every_store::conformance::gone::one_holder`. A `word` in a later sentence is no citation.
@@ -186,7 +211,13 @@ Start at `lib.rs`, not at `gone.rs`.
 ";
     let missing = citations(page).into_iter().filter(|(kind, name)| !exists(LIBRARY, *kind, name));
     let expected = [
-        (Kind::Path, "acquire/gone"),
+        (Kind::Code, "clock/random.rs"),
+        (Kind::Code, "acquire/gone.rs::jitter"),
+        (Kind::Code, "clock/random.rs::{jitter, claim}"),
+        (Kind::Code, "clock/random.rs::now"),
+        (Kind::Code, "clock/random.rs::claim_ids_do_not_repeat"),
+        (Kind::Code, "stores/redis/lua/queue/join.lua::Front.fill"),
+        (Kind::Code, "stores/postgres/sql/requests.sql::admit"),
         (Kind::Bug, "gone"),
         (Kind::Test, "docs::arguments::exists"),
         (Kind::Test, "docs::pages::wrong_citation_of_each_kind_is_found"),
