@@ -4,6 +4,7 @@
 mod cron;
 mod last_release;
 mod migrations;
+mod transactions;
 
 use std::fs;
 use std::os::unix::fs::symlink;
