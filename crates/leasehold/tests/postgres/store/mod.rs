@@ -6,6 +6,7 @@ mod disconnected;
 mod full_queue;
 mod helpers;
 mod requests;
+mod rewrites;
 mod schema;
 mod shedlock;
 mod shortcut;

@@ -87,7 +87,7 @@ impl StoreContext {
     pub(crate) async fn call(&self, access: Access, call: &str, params: &[Param<'_>]) -> Result<Vec<Row>> {
         let config = &self.connector.config;
         let connection = self.checked_connection().await?;
-        let condition = if access == Access::Read { ON_PRIMARY } else { "" };
+        let condition = if access == Access::Read { read_condition(&config.schema) } else { String::new() };
         let sql = format!("SELECT * FROM \"{}\".{call}{condition}", config.schema);
         let mut result = connection.query(&sql, params, self.deadline()).await;
         if result.as_ref().is_err_and(schema::is_missing) {
@@ -219,6 +219,16 @@ impl StoreContext {
             notify(spare, hand_offs, self.deadline()).await;
         }
     }
+}
+
+/// The clause for a call of a reading function. It adds an unused query to [`ON_PRIMARY`], which makes the server
+/// lock the tables while it parses the statement, and so before it takes the snapshot. Otherwise:
+/// 1. the statement takes its snapshot, which a `STABLE` function keeps;
+/// 2. the function waits for a table that `ALTER TABLE` is rewriting;
+/// 3. all rows of the new table are newer than the snapshot, so every lock looks free.
+fn read_condition(schema: &str) -> String {
+    let tables = format!(r#""{schema}".lock, "{schema}".holder, "{schema}".waiter"#);
+    format!("{ON_PRIMARY} AND (WITH unused AS (SELECT FROM {tables}) SELECT true)")
 }
 
 /// The channel and the message, if this reply has a hand-off.
