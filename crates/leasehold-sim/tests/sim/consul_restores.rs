@@ -240,3 +240,25 @@ fn sessions_of_released_handles_do_not_pile_up() {
         assert!(idle < 100, "{idle} sessions");
     });
 }
+
+#[test]
+fn retired_sessions_end_within_a_second_whatever_their_ttl() {
+    const HOUR: Duration = Duration::from_secs(3600);
+    on_one(start, async |consul, process| {
+        let store = &*process.store;
+        // After its first sweep, the pool with this session is not swept for minutes.
+        store.release(&take(store, &claim("idle", HOUR * 3)).await).await.unwrap();
+        sleep(secs(2)).await;
+        assert_eq!(consul.destroy_idle_sessions(), 1, "a reusable session stays");
+
+        let mut handle = take(store, &claim("a", HOUR)).await;
+        handle.binding = Binding::Expiry;
+        renew(store, &handle, Some(HOUR * 2)).await;
+        sleep(secs(1)).await;
+        assert_eq!(consul.destroy_idle_sessions(), 0, "the session that the lock has left");
+
+        assert_eq!(store.release(&handle).await.unwrap(), Released::Released);
+        sleep(secs(1)).await;
+        assert_eq!(consul.destroy_idle_sessions(), 0, "the session of the released handle");
+    });
+}

@@ -38,6 +38,9 @@ pub(crate) const MAX_CONCURRENT_REQUESTS: usize = 24;
 pub(crate) const MAX_CONCURRENT_RENEWALS: usize = 24;
 /// Releases have a separate limit, so that they are not delayed by the acquire requests that wait for them.
 pub(crate) const MAX_CONCURRENT_RELEASES: usize = 12;
+/// Retired sessions are destroyed under a separate limit, so that they delay no lock. Each took at least two
+/// requests under the limits for acquiring and renewing, so half of their sum keeps up.
+pub(crate) const MAX_CONCURRENT_RETIREMENTS: usize = 24;
 const INDEX_HEADER: &str = "x-consul-index";
 const TOKEN_HEADER: &str = "x-consul-token";
 const MAX_REPLY_BYTES: usize = 32 << 20;

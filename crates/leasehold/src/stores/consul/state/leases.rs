@@ -16,7 +16,7 @@ use crate::clock::{self, Instant};
 use crate::store::connect::flight::runtime_shut_down;
 use crate::stores::common::shared_lease::{Lease, LeaseKind, LeasePool, Seat};
 use crate::stores::consul::client::config::{DEFAULT_TIMEOUT, LockDelay};
-use crate::stores::consul::client::connection::Client;
+use crate::stores::consul::client::connection::{Client, MAX_CONCURRENT_RETIREMENTS};
 use crate::types::{Binding, Claim, Error, ErrorKind, Mode, Result};
 
 /// The limit on idle dedicated sessions per TTL.
@@ -25,6 +25,8 @@ const MAX_IDLE: usize = 64;
 const MAX_WARM: usize = 4;
 /// The delay before the first maintenance round. Idle sessions are often reused by then.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(1);
+/// How often a retired session is checked for operations that still use it.
+const RETIREMENT_POLL: Duration = Duration::from_millis(100);
 /// Tombstones last as long as their shared session, so a session with this many tombstones is closed to new
 /// claims.
 const MAX_TOMBSTONES: usize = 64;
@@ -169,8 +171,8 @@ impl Pool {
             destroy.extend(sessions.extract_if(.., |session| {
                 more_recent -= 1;
                 let is_warm = more_recent < MAX_WARM && session.is_recently_used(now);
-                let is_retired = session.is_empty() && !session.is_open();
-                is_retired || more_recent >= MAX_IDLE || (session.due() < now && !is_warm)
+                let is_closed = session.is_empty() && !session.is_open();
+                is_closed || more_recent >= MAX_IDLE || (session.due() < now && !is_warm)
             }));
             kept.extend_from_slice(sessions);
             !sessions.is_empty()
@@ -186,6 +188,7 @@ impl Pool {
 pub(crate) struct Sessions {
     client: Arc<Client>,
     renew_client: Client,
+    retire_client: Client,
     pub(crate) lock_delay: LockDelay,
     pub(crate) pool: Pool,
     /// Whether the task that sweeps the pool is running. It runs only while the pool has sessions.
@@ -197,7 +200,8 @@ pub(crate) struct Sessions {
 impl Sessions {
     pub(crate) fn new(client: Arc<Client>, renew_client: Client, lock_delay: LockDelay) -> Arc<Self> {
         let (pool, is_maintained, revalidate) = Default::default();
-        Arc::new(Self { client, renew_client, lock_delay, pool, is_maintained, revalidate })
+        let retire_client = client.with_limit(MAX_CONCURRENT_RETIREMENTS);
+        Arc::new(Self { client, renew_client, retire_client, lock_delay, pool, is_maintained, revalidate })
     }
 
     /// Returns a fresh session for a claim.
@@ -329,21 +333,26 @@ impl Sessions {
 
     /// Like [`recycle`](Self::recycle), for a session that a backup may show with the key of a handle. Whoever
     /// releases or moves that handle after a restore destroys the session, so no other lock may get it.
+    ///
+    /// A dedicated session is destroyed as soon as no operation uses it.
     pub(crate) fn retire(self: &Arc<Self>, session: Arc<Session>) {
-        if !session.is_shared {
-            session.close();
+        if session.is_shared || session.is_foreign {
+            return self.recycle(session);
         }
-        self.recycle(session);
+        session.close();
+        let client = self.retire_client.clone();
+        spawn_boxed(&self.client.runtime, async move {
+            while !session.is_empty() {
+                clock::sleep(RETIREMENT_POLL).await;
+            }
+            destroy(&client, &session.id).await;
+        });
     }
 
-    /// Destroys a session in a background task. If the request fails, the session is left to expire.
+    /// Destroys a session in a background task.
     pub(crate) fn destroy_in_background(&self, id: &str) {
         let (client, id) = (self.client.clone(), id.to_owned());
-        spawn_boxed(&self.client.runtime, async move {
-            if let Err(error) = client.destroy_session(&id, client.timeout).await {
-                tracing::debug!(%error, "could not destroy a session, leaving it to expire");
-            }
-        });
+        spawn_boxed(&self.client.runtime, async move { destroy(&client, &id).await });
     }
 
     fn keep(self: &Arc<Self>, session: Arc<Session>) {
@@ -352,6 +361,13 @@ impl Sessions {
         if !std::mem::replace(&mut *locked(&self.is_maintained), true) {
             spawn_boxed(&self.client.runtime, maintain(Arc::downgrade(self)));
         }
+    }
+}
+
+/// Destroys a session, or leaves it to expire if the request fails.
+async fn destroy(client: &Client, id: &str) {
+    if let Err(error) = client.destroy_session(id, client.timeout).await {
+        tracing::debug!(%error, "could not destroy a session, leaving it to expire");
     }
 }
 
@@ -368,8 +384,6 @@ async fn maintain(sessions: Weak<Sessions>) {
             }
         });
         join_all(renewals).await;
-        // Destroy the sessions concurrently, because callers can retire them faster than sequential requests
-        // would destroy them.
         for session in &sweep.destroy {
             sessions.destroy_in_background(&session.id);
         }
