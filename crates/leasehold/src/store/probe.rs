@@ -33,7 +33,8 @@ pub(crate) fn skipped(findings: &[Finding]) -> Option<Finding> {
     } else if findings.iter().any(|finding| finding.is(Finding::LIMITED_NAMES)) {
         "its name is not allowed: try one that is, with leasehold run -n NAME -- true"
     } else if findings.iter().any(grace::is_unfinished) {
-        "leasehold run test -- true waits out the grace: run doctor again after that"
+        "leasehold run test -- true waits out the grace: run doctor again after that; \
+         if this server replaces another, stop that one first"
     } else {
         return None;
     };

@@ -2,4 +2,5 @@
 
 mod messages;
 mod procedures;
+mod replacement;
 mod rounds;
