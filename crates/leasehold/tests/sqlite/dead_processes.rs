@@ -81,3 +81,72 @@ fn large_database_keeps_the_files_of_at_most_eight_dead_processes() {
     let dead: Vec<_> = (0..10).map(kill_another).collect();
     assert_eq!(dead, [1, 2, 3, 4, 5, 6, 7, 8, 1, 2], "eight deaths share one scan");
 }
+
+#[cfg(all(target_os = "linux", not(leasehold_posix)))]
+mod scan {
+    use std::os::unix::fs::MetadataExt as _;
+    use std::thread;
+
+    use leasehold::stores::sqlite::{Options, SqliteStore};
+    use nix::fcntl::{FcntlArg, fcntl};
+    use nix::libc::{F_UNLCK, F_WRLCK, c_int, flock};
+
+    use super::*;
+    use crate::common::{has_waiter, until};
+
+    /// Takes or frees the lock that a checkpoint has on the log's index. Reads outside the gate wait for it.
+    fn set_checkpoint_lock(index: &fs::File, kind: c_int) {
+        let lock = flock { l_type: kind.try_into().unwrap(), l_whence: 0, l_start: 123, l_len: 1, l_pid: 0 };
+        fcntl(index, FcntlArg::F_OFD_SETLK(&lock)).unwrap();
+    }
+
+    fn has_waiting_reader(index: &fs::File) -> bool {
+        let inode = format!(":{} ", index.metadata().unwrap().ino());
+        let locks = fs::read_to_string("/proc/locks").unwrap();
+        locks.lines().any(|line| line.contains("-> OFDLCK") && line.contains(&inode))
+    }
+
+    #[test]
+    fn opening_searches_without_the_gate_and_spares_a_lock_that_has_changed_hands_since() {
+        let (_directory, path) = temp_path();
+        let store = open(&path);
+        add_names(&path, 4);
+        holder("dead", &path).kill();
+        // The dead process has more holds than one turn at the gate removes.
+        let hold_of = |name: &str| {
+            format!(
+                "(claim, boot, expires, lifeline, granted, record) = \
+                 (SELECT claim, boot, expires, lifeline, granted, record FROM locks \
+                  WHERE name = CAST('{name}' AS BLOB))"
+            )
+        };
+        execute(
+            &path,
+            &format!("UPDATE locks SET {} WHERE CAST(name AS TEXT) LIKE '4%'", hold_of("mutex dead")),
+        );
+        let index = fs::File::options().write(true).open(beside(&path, "-shm")).unwrap();
+        set_checkpoint_lock(&index, F_WRLCK);
+
+        // The store finishes its cleanup even if opening times out.
+        let same_path = path.clone();
+        let opener = thread::spawn(move || drop(SqliteStore::open(&same_path, &Options::default())));
+        until(|| has_waiting_reader(&index) || opener.is_finished());
+        assert!(has_waiting_reader(&index), "nothing was read outside the gate");
+        take(&store, &claim("alive"));
+
+        let gate = fs::File::open(beside(&path, "-gate")).unwrap();
+        until(|| gate.try_lock().is_ok());
+        set_checkpoint_lock(&index, F_UNLCK);
+        until(|| has_waiter(&gate));
+        // The search is over. As if our store had got to the gate first, and taken one of the locks:
+        execute(&path, &format!("UPDATE locks SET {} WHERE name = CAST('4500' AS BLOB)", hold_of("alive")));
+        gate.unlock().unwrap();
+        opener.join().unwrap();
+
+        until(|| liveness_files(&path) == 1);
+        assert!(is_busy(&store, "4500"));
+        for name in ["4000", "4999", "mutex dead", "readers"] {
+            take(&store, &claim(name));
+        }
+    }
+}

@@ -1,6 +1,6 @@
 //! Deletes old tokens, expired tombstones and members, and the rows of dead processes, mostly a few at a time.
 
-use rusqlite::Row;
+use rusqlite::{Connection, Row};
 
 use super::boot::micros;
 use super::group::delete_members;
@@ -16,6 +16,35 @@ const ROWS_PER_STEP: i64 = 128;
 /// How many names one call of `continue_deleting` covers. A request adds at most one name, and a step covers
 /// two names for each request since the previous step, so deleting keeps up.
 const NAMES_PER_SHARED_STEP: i64 = 512;
+
+/// What dead processes may have left under one name.
+#[derive(Debug)]
+pub(crate) enum Leftover {
+    /// A lock whose holder is dead, or whose queue may have lost waiters.
+    Lock(Vec<u8>),
+    /// The readers or permits of a dead process.
+    Members(Name, LivenessId),
+}
+
+/// Finds what the `dead` processes have left. Reads every lock, because no index has their processes.
+pub(crate) fn find_leftovers(connection: &Connection, dead: &HashSet<LivenessId>) -> Result<Vec<Leftover>> {
+    let sql = "SELECT lifeline, line, name FROM locks WHERE lifeline IS NOT NULL OR line <> 0";
+    let locks = query_all(connection, sql, [], |row| {
+        let is_affected = dead_process(row, dead)?.is_some() || row.get(1)?;
+        Ok(if is_affected { Some(Leftover::Lock(row.get(2)?)) } else { None })
+    })?;
+    let members = query_all(connection, "SELECT DISTINCT lifeline, name FROM members", [], |row| {
+        let name = Name::stored(row.get_ref(1)?.as_blob()?);
+        Ok(name.zip(dead_process(row, dead)?).map(|(name, id)| Leftover::Members(name, id)))
+    })?;
+    Ok(locks.into_iter().chain(members).flatten().collect())
+}
+
+/// The process in the row's first column, if it is one of the `dead`.
+fn dead_process(row: &Row<'_>, dead: &HashSet<LivenessId>) -> rusqlite::Result<Option<LivenessId>> {
+    let process = row.get_ref(0)?.as_blob_or_null()?.and_then(LivenessId::from_bytes);
+    Ok(process.filter(|id| dead.contains(id)))
+}
 
 impl Transaction<'_> {
     /// Cleans the next rows after the name `after`, and returns the last name (empty at the end).
@@ -36,33 +65,22 @@ impl Transaction<'_> {
         Ok(last)
     }
 
-    /// Removes all waiters and holds of the `dead` processes. Reads every lock, because no index has their processes.
-    pub(crate) fn forget_processes(&mut self, dead: &[LivenessId]) -> Result<()> {
-        for id in dead {
-            self.forget_waiters(*id)?;
-        }
-        let dead: HashSet<_> = dead.iter().copied().collect();
-        let read = |row: &Row<'_>| {
-            let process = row.get_ref(1)?.as_blob_or_null()?.and_then(LivenessId::from_bytes);
-            Ok((row.get::<_, Vec<u8>>(0)?, process.filter(|id| dead.contains(id))))
+    /// Removes a result of [`find_leftovers`], if it is still there.
+    pub(crate) fn remove_leftover(&mut self, leftover: &Leftover, dead: &HashSet<LivenessId>) -> Result<()> {
+        let name = match leftover {
+            Leftover::Members(name, id) => return self.clean_group(name, &[*id]),
+            Leftover::Lock(name) => name,
         };
-
-        let sql = "SELECT name, lifeline, line FROM locks WHERE lifeline IS NOT NULL OR line <> 0";
-        let locks = query_all(self.connection, sql, [], |row| Ok((read(row)?, row.get::<_, bool>(2)?)))?;
-        for ((name, dead_holder), may_have_waiters) in locks {
-            if may_have_waiters && let Some(name) = Name::stored(&name) {
-                self.advance(&name)?;
-            } else if dead_holder.is_some() {
-                let sql = "UPDATE locks SET claim = NULL, lifeline = NULL, record = NULL WHERE name = ?1";
-                self.write(sql, [name])?;
-            }
-        }
-
-        let sql = "SELECT DISTINCT name, lifeline FROM members";
-        for (name, dead_member) in query_all(self.connection, sql, [], read)? {
-            if let (Some(name), Some(id)) = (Name::stored(&name), dead_member) {
-                self.clean_group(&name, &[id])?;
-            }
+        // Read the row again, because a live process may have taken the lock since the search.
+        let sql = "SELECT lifeline, line FROM locks WHERE name = ?1";
+        let read = |row: &Row<'_>| Ok((dead_process(row, dead)?.is_some(), row.get::<_, bool>(1)?));
+        let (has_dead_holder, may_have_waiters) =
+            query_one(self.connection, sql, [name], read)?.unwrap_or_default();
+        if may_have_waiters && let Some(name) = Name::stored(name) {
+            self.advance(&name)?;
+        } else if has_dead_holder {
+            let sql = "UPDATE locks SET claim = NULL, lifeline = NULL, record = NULL WHERE name = ?1";
+            self.write(sql, [name])?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Reads and writes the rows of locks, and tracks this store's waiters.
 
 pub(super) mod boot;
-mod cleanup;
+pub(super) mod cleanup;
 pub(super) mod group;
 pub(super) mod holders;
 pub(super) mod rows;

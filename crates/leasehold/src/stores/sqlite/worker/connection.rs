@@ -18,6 +18,7 @@ use crate::stores::sqlite::files::liveness::{LivenessCache, LivenessId, Processe
 use crate::stores::sqlite::files::open::{Link, location};
 use crate::stores::sqlite::files::schema::pragma;
 use crate::stores::sqlite::state::boot::{Boot, micros};
+use crate::stores::sqlite::state::cleanup::find_leftovers;
 use crate::stores::sqlite::state::group::Context;
 use crate::stores::sqlite::state::transaction::{HandOff, Transaction};
 use crate::stores::sqlite::state::waiting::Waiters;
@@ -34,6 +35,8 @@ const MAX_DEAD_PER_PASS: usize = 8;
 const MAX_DEAD_PER_SCAN: usize = 1024;
 /// How much of the database one dead process justifies scanning: 1 MiB, which takes about a millisecond.
 const SCANNED_PAGES_PER_DEAD: usize = 256;
+/// How many of the scan's results are removed in one turn at the gate.
+const LEFTOVERS_PER_TURN: usize = 128;
 
 /// What a request does if the database was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -317,7 +320,7 @@ impl Database {
         Ok(())
     }
 
-    /// Cleans up on opening, with the gate held.
+    /// Cleans up on opening. The gate must be held, and is released for the scan.
     ///
     /// Every store adds a liveness file, and may not live to finish a cleanup pass. The dead processes that
     /// the first step leaves are therefore removed with one scan of all names. In a large database, the scan
@@ -331,9 +334,24 @@ impl Database {
         if self.dead.len() < (pages / SCANNED_PAGES_PER_DEAD).min(MAX_DEAD_PER_PASS) {
             return Ok(());
         }
-        let dead = self.processes.dead(MAX_DEAD_PER_SCAN);
+        let dead: HashSet<_> = self.processes.dead(MAX_DEAD_PER_SCAN).into_iter().collect();
+        // Remove the waiters first, so that none is handed a lock that the scan has passed.
+        self.transaction(|transaction| dead.iter().try_for_each(|id| transaction.forget_waiters(*id)))?;
+        self.release_gate();
+        let session = self.session;
+        let leftovers = self.read(|| find_leftovers(self.connection()?, &dead))?;
         // Delete the rows before the files, because a hold whose liveness file is missing lasts for its TTL.
-        self.transaction(|transaction| transaction.forget_processes(&dead))?;
+        for turn in leftovers.chunks(LEFTOVERS_PER_TURN) {
+            self.take_gate(IfMissing::Fail)?;
+            if self.session != session {
+                // The database was replaced, and the scan says nothing about the new one.
+                return Ok(());
+            }
+            self.transaction(|transaction| {
+                turn.iter().try_for_each(|it| transaction.remove_leftover(it, &dead))
+            })?;
+            self.release_gate();
+        }
         self.dead.clear();
         for id in dead {
             self.processes.remove_files(id);
