@@ -363,7 +363,13 @@ fn missing_shard_permissions_fall_back_to_plain_messages_and_doctor_says_why() {
         found.starts_with("sharded messages, but unsubscribing fails") && found.contains("NOPERM")
     };
     assert!(found.len() == 3 && found.iter().all(is_reported), "{found:?}");
-    on_all_nodes(&cluster, "ACL SETUSER locks +sunsubscribe");
+    let count_advice = |advice: &str| {
+        block_on(locks[0].diagnose()).iter().filter(|found| format!("{found:?}").contains(advice)).count()
+    };
+    assert_eq!(count_advice("next: grant SUNSUBSCRIBE"), 3);
+    on_all_nodes(&cluster, "ACL SETUSER locks +sunsubscribe -ping");
+    assert_eq!(count_advice("next: grant PING"), 3);
+    on_all_nodes(&cluster, "ACL SETUSER locks +ping");
     // They also work without plain SUBSCRIBE.
     on_all_nodes(&cluster, "ACL SETUSER locks -subscribe");
     let (locks, other) = (connect(&url), connect(&url));

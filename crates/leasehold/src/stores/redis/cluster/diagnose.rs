@@ -127,6 +127,11 @@ impl ClusterStore {
             PushSupport::Sharded => {
                 ("sharded messages".to_owned(), "hand-off messages reach only this node and its replicas")
             }
+            // Unsubscribing also sends a `PING`, and the server's error quotes the command that it has refused.
+            PushSupport::ShardedWithoutUnsubscribe(reason) if reason.to_lowercase().contains("'ping'") => (
+                format!("sharded messages, but unsubscribing fails: {reason}"),
+                "their connection is closed after a second without waiters and reopened for the next: grant PING",
+            ),
             PushSupport::ShardedWithoutUnsubscribe(reason) => (
                 format!("sharded messages, but unsubscribing fails: {reason}"),
                 "their connection is closed after a second without waiters and reopened for the next: grant SUNSUBSCRIBE",
