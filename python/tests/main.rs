@@ -38,6 +38,7 @@ fn python(tools: &str, arguments: &[&str], servers: &[(&str, String)]) {
         .args(arguments)
         .current_dir(folder.path())
         .env("PYTHONPATH", folder.path())
+        .env("LEASEHOLD_CONFIG", "/dev/null")
         .env("LEASEHOLD_TEST_COMMAND", built("LEASEHOLD_TEST_COMMAND"))
         .envs(servers.iter().map(|(name, url)| (format!("LEASEHOLD_TEST_{name}"), url)))
         .status()
