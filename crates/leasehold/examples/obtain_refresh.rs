@@ -1,19 +1,18 @@
-//! Obtain a lock for 100 ms, check its TTL, extend it, and let it expire.
+//! Obtain a lock for a second, check its TTL, extend it, and let it expire.
 //!
 //! `cargo run --example obtain_refresh -- redis://127.0.0.1:6379`
 
 use std::io::Write;
 use std::time::Duration;
 
-use leasehold::clock;
+use leasehold::Locks;
 
-/// Runs the example on the store at `url` and prints to `out`.
+/// Runs the example on `locks` and prints to `out`.
 pub(crate) async fn obtain_refresh(
-    url: &str,
+    locks: &Locks,
     ttl: Duration,
     out: &mut impl Write,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let locks = leasehold::connect(url).await?;
     let mutex = locks.mutex("my-key").ttl(ttl).renew(false); // no automatic renewal
 
     // A busy lock is not an error.
@@ -23,13 +22,13 @@ pub(crate) async fn obtain_refresh(
     };
     writeln!(out, "I have a lock!")?;
 
-    clock::sleep(ttl / 2).await;
+    locks.clock().sleep(ttl / 2).await;
     if !lock.ttl().await?.is_zero() {
         writeln!(out, "Yay, I still have my lock!")?;
     }
 
     lock.extend(ttl).await?;
-    clock::sleep(ttl).await;
+    locks.clock().sleep(ttl).await;
     // The lock has expired by now, and the guard knows it.
     if lock.ttl().await?.is_zero() {
         writeln!(out, "Now, my lock has expired!")?;
@@ -43,5 +42,6 @@ pub(crate) async fn obtain_refresh(
 #[allow(dead_code, reason = "the tests include this file as a module")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = std::env::args().nth(1).unwrap_or_else(|| "redis://127.0.0.1:6379".into());
-    obtain_refresh(&url, Duration::from_millis(100), &mut std::io::stdout()).await
+    let locks = leasehold::connect(&url).await?;
+    obtain_refresh(&locks, Duration::from_secs(1), &mut std::io::stdout()).await
 }

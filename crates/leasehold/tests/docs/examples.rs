@@ -42,9 +42,10 @@ async fn six_lines(url: &str, work: Duration) {
 }
 
 async fn obtain_refresh(url: &str) {
-    // The example's own 100 ms would not survive a stall of a busy machine.
+    // The example's own second might not survive a stall of a busy machine.
     let mut out = Vec::new();
-    obtain_refresh::obtain_refresh(url, Duration::from_secs(6), &mut out).await.unwrap();
+    let locks = leasehold::connect(url).await.unwrap();
+    obtain_refresh::obtain_refresh(&locks, Duration::from_secs(6), &mut out).await.unwrap();
     assert_eq!(String::from_utf8(out).unwrap(), OBTAIN_REFRESH);
 }
 
@@ -91,4 +92,12 @@ async fn obtain_refresh_on_sqlite() {
 #[tokio::test]
 async fn obtain_refresh_on_memory() {
     obtain_refresh("memory:").await;
+}
+
+#[tokio::test]
+async fn obtain_refresh_for_100_ms_on_a_controlled_clock() {
+    let world = leasehold::testing::World::new();
+    let (locks, mut out) = (world.locks(), Vec::new());
+    world.until(obtain_refresh::obtain_refresh(&locks, Duration::from_millis(100), &mut out)).await.unwrap();
+    assert_eq!(String::from_utf8(out).unwrap(), OBTAIN_REFRESH);
 }
