@@ -2,8 +2,8 @@
 
 LEASEHOLD_STORE=redis://localhost uvicorn --workers 4 dependency:app
 
-A session that commits after its own `yield` does so after this lock is released. With a database, add `LockedSession`
-from "Lock around a transaction" in the manual, which reads and commits under the lock.
+A session that commits after its own `yield` does so after this lock is released. With a database, replace `Account`
+in your handlers with `LockedSession` from "Lock around a transaction" in the manual, which commits under the lock.
 
 A lost lock does not cancel the handler, not even an `async def`. The client gets a 503, but the work may have finished.
 """
@@ -39,8 +39,12 @@ async def lock_account(account_id: int) -> AsyncIterator[pyleasehold.Held]:
         held = await locks.mutex(f"lock:account:{account_id}", wait=WAIT, max_queue=50).acquire_async()
         try:
             yield held
-        finally:
-            with suppress(ConnectionError):  # the release is retried in the background
+        except BaseException:
+            with suppress(pyleasehold.LeaseholdError):  # keeps the handler's own error
+                await held.release_async()
+            raise
+        else:
+            with suppress(ConnectionError, pyleasehold.Rejected):  # the release is retried in the background
                 await held.release_async()
     except pyleasehold.Busy as error:
         raise HTTPException(409, "the account is busy") from error
