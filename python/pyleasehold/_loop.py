@@ -17,6 +17,8 @@ from . import _native
 from ._errors import LockLost
 
 _T = TypeVar("_T")
+# The least number of seconds between two checks for the end of a lease.
+_MIN_CHECK_INTERVAL = 0.01
 
 
 def _wake(future: asyncio.Future[None]) -> None:
@@ -81,7 +83,17 @@ class Bridge:
 class Watch:
     """Cancels the current task if a lock is lost, as `asyncio.timeout` does when its time is up."""
 
-    __slots__ = ("_bridge", "_call", "_cancelling", "_has_cancelled", "_hold", "_number", "_share", "_task")
+    __slots__ = (
+        "_bridge",
+        "_call",
+        "_cancelling",
+        "_has_cancelled",
+        "_hold",
+        "_number",
+        "_share",
+        "_task",
+        "_timer",
+    )
 
     def __init__(self, bridge: Bridge, hold: _native.Hold, share: _native.Share) -> None:
         task = asyncio.current_task()
@@ -92,19 +104,32 @@ class Watch:
         self._task, self._cancelling, self._has_cancelled = task, task.cancelling(), False
         if self._call.poll(bridge.bell, self._number) is None:
             bridge.callbacks[self._number] = self._poll
+            self._arm()
         else:
             raise LockLost(f"the lock {hold.shown_name} was lost before the work could begin")
 
+    def _arm(self) -> None:
+        """Polls again when the lease ends. After a freeze, the loop runs its timers before the bell has been rung."""
+        delay = max(self._hold.remaining, _MIN_CHECK_INTERVAL)
+        # In an empty context, because the loop keeps a cancelled timer for a while.
+        self._timer = self._task.get_loop().call_later(delay, self._poll, context=contextvars.Context())
+
+    def _disarm(self) -> None:
+        self._bridge.callbacks.pop(self._number, None)
+        self._timer.cancel()
+
     def _poll(self) -> None:
+        self._disarm()
         done = self._call.poll(self._bridge.bell, self._number)
         if done is None:
             self._bridge.callbacks[self._number] = self._poll
+            self._arm()
         elif done[0] and self._share:
             self._has_cancelled = self._task.cancel(f"the lock {self._hold.shown_name} was lost")
 
     def stop(self, error: BaseException | None) -> bool:
         """Returns whether `error` is the cancellation by this watch, and by nobody else."""
-        self._bridge.callbacks.pop(self._number, None)
+        self._disarm()
         self._call.cancel()
         if not self._has_cancelled:
             return False

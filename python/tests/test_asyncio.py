@@ -64,6 +64,24 @@ def test_loss_cancels_the_body(locks, server, name, run):
         assert asyncio.current_task().cancelling() == 0
 
 
+@pytest.mark.parametrize("is_set", [False, True])
+def test_end_of_the_lease_cancels_the_body_without_word_from_another_thread(
+    locks, name, run, monkeypatch, is_set
+):
+    """As after a freeze of the process, when the loop runs before the library's threads do."""
+    options = {"ttl": 2, "renew": False}
+    lock = locks.all([name, f"{name}-b"], **options) if is_set else locks.mutex(name, **options)
+
+    @run
+    async def _():
+        with pytest.raises(LockLost, match=name):
+            async with lock as held:
+                monkeypatch.setattr("pyleasehold._loop.Bridge._notify", lambda *_: None)
+                # The first timer then comes too early, and must be set again.
+                await asyncio.to_thread(held.extend, 2.2)
+                await forever()
+
+
 def test_task_that_lost_a_shared_mutex_does_not_release_the_next_hold(locks, server, name, run):
     mutex, entered, finished = locks.mutex(name), asyncio.Event(), asyncio.Event()
 
