@@ -4,9 +4,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{Either, join_all, select, try_join_all};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
 use leasehold::blocking::block_on;
 use leasehold::clock;
 use leasehold::once::{PendingRun, RunLog};
@@ -65,10 +64,7 @@ impl Active {
         if self.others.is_empty() {
             return Either::Left(self.guard.lost().map(drop));
         }
-        let mut losses: FuturesUnordered<_> = self.guards().map(Guard::lost).collect();
-        Either::Right(async move {
-            losses.next().await;
-        })
+        Either::Right(leasehold::internal::first_loss(&mut self.guards()).map(drop))
     }
 }
 

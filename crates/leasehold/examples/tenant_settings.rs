@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common::{Outcome, Parent, Role, Shared, Worker};
-use leasehold::keyed::{KeyedFuture, KeyedLocks, KeyedMutex, KeyedMutexExt};
+use leasehold::keyed::{KeyedFuture, KeyedLocks, KeyedMutex, with_key};
 use leasehold::{FencingToken, Released};
 
 const TENANT: u32 = 123;
@@ -31,10 +31,7 @@ struct Tenants {
 impl Tenants {
     async fn change(&self, tenant: u32, name: &str, value: &str) -> Outcome {
         let key = format!("example:tenant:{tenant}:settings");
-        self.locks.acquire(&key).await?;
-        let changed = self.update(tenant, name, value).await;
-        self.locks.release(&key).await?;
-        changed
+        with_key(&self.locks, key, async |_token| self.update(tenant, name, value).await).await?
     }
 
     async fn update(&self, tenant: u32, name: &str, value: &str) -> Outcome {

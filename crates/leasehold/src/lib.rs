@@ -226,6 +226,7 @@ pub mod admin {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::connect::{describe_store, describe_url};
+    pub use crate::api::first_loss::first_loss;
     pub use crate::api::guard::record_cancelled_work;
     pub use crate::api::set::MAX_NAMES;
     #[cfg(feature = "once")]

@@ -1,8 +1,16 @@
 //! What `Locks` adds to any store: leases, tombstones, and the order of a process's calls.
 
-use futures_util::future::{join, join_all};
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join, join_all};
 use leasehold::Status;
+use leasehold::blocking::block_on;
 use leasehold::clock::{now, sleep, timeout_at};
+use leasehold::testing::World;
 use leasehold_sim::network::Fate::{Late, Refused, Slow, SlowReply};
 use leasehold_sim::network::script;
 use leasehold_sim::process::Process;
@@ -138,5 +146,44 @@ fn fixed_lease_is_topped_up_once_after_a_wait_and_within_the_maximum_hold() {
                     .await;
             });
         }
+    }
+}
+
+/// A task that is polled within the call that wakes it.
+struct InlineTask(Mutex<BoxFuture<'static, ()>>);
+
+impl Wake for InlineTask {
+    fn wake(self: Arc<Self>) {
+        self.0.lock().unwrap().as_mut().now_or_never();
+    }
+}
+
+/// This uses a `World`, because the simulator fires all timers that are due before any task runs.
+#[test]
+fn work_under_a_set_takes_no_step_after_a_freeze_past_its_lease() {
+    // The second time, renewals have moved the earliest expiry.
+    for seconds in [1, 5] {
+        let world = World::new();
+        let (locks, steps) = (world.locks(), Arc::new(AtomicU32::new(0)));
+        let mut guards = block_on(locks.all(["a"]).ttl(secs(60)).lock()).unwrap();
+        guards.push(block_on(locks.mutex("b").ttl(secs(2)).lock()).unwrap());
+        let counter = steps.clone();
+        let work = poll_fn(move |_| {
+            counter.fetch_add(1, Ordering::SeqCst);
+            Poll::<()>::Pending
+        });
+        let running = guards.run(async move |_| work.await).map(drop).boxed();
+        let task = Waker::from(Arc::new(InlineTask(Mutex::new(running))));
+        for _ in 0..seconds {
+            world.blocking_advance(secs(1));
+            task.wake_by_ref();
+        }
+        // After the freeze, this timer runs the task before the timer of the lease has fired.
+        let mut timer = locks.clock().sleep(ms(1));
+        assert!(timer.poll_unpin(&mut Context::from_waker(&task)).is_pending());
+        world.pause(&locks);
+        world.blocking_advance(secs(3));
+        world.resume(&locks);
+        assert_eq!(steps.load(Ordering::SeqCst), seconds);
     }
 }

@@ -17,6 +17,7 @@ mod deadline;
 mod deadlock;
 pub(crate) mod local_queue;
 pub(crate) mod lock_ref;
+pub(crate) mod nesting;
 pub(crate) mod options;
 mod order;
 pub(crate) mod outage;

@@ -56,7 +56,7 @@ impl WaitOptions<'_> {
 }
 
 /// Whether a wait with these limits never gives up on a busy lock.
-pub(super) fn is_endless(retry: Option<&Retry>, deadline: Instant) -> bool {
+pub(crate) fn is_endless(retry: Option<&Retry>, deadline: Instant) -> bool {
     deadline == Instant::FAR && retry.is_some_and(Retry::is_endless)
 }
 

@@ -1,11 +1,13 @@
 //! `Guard`: a held lock, as its holder sees it.
 
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, poll_fn};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use crate::acquire::lock_ref::LockRef;
+use crate::acquire::nesting::Mark;
 use crate::acquire::self_wait::CallerHold;
 use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::task::{catch_panic, shielded};
@@ -131,6 +133,23 @@ impl Guard {
     /// Whether the lock is held, in doubt or lost. Reads the clock; no I/O.
     pub fn status(&self) -> Status {
         self.held_lock().status()
+    }
+
+    /// Fails if the lock is known to be lost, so that `?` can stop the work between two steps. A lock that is
+    /// [`Unsure`](Status::Unsure) passes, because its lease has not ended. Reads the clock; no I/O.
+    ///
+    /// The lock can still be lost right after the check, or have been removed since its last renewal. Only a
+    /// [`fence`](crate::fence) rejects a late write.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Lost`](crate::ErrorKind::Lost), with the [`Loss`] as its [cause](Error::cause).
+    pub fn check(&self) -> Result<()> {
+        match self.held_lock().expiry() {
+            Ok(_) => Ok(()),
+            Err(loss) => {
+                Err(Error::from(loss).on_store(&self.keeper().store().location()).for_name(self.name()))
+            }
+        }
     }
 
     /// Why the latest renewal failed, or `None` if it did not. No I/O.
@@ -311,7 +330,7 @@ impl Guard {
         }
     }
 
-    /// Awaits work under this lock, and warns if the caller drops it halfway.
+    /// Awaits work under this lock, and warns if the caller drops it halfway, or if it waits for this lock.
     pub(crate) fn attend<F: Future>(&self, work: F) -> impl Future<Output = F::Output> {
         Self::attend_all(std::slice::from_ref(self), work)
     }
@@ -319,9 +338,16 @@ impl Guard {
     /// Like [`attend`](Self::attend), for work under several locks.
     pub(super) async fn attend_all<F: Future>(guards: &[Self], work: F) -> F::Output {
         let unfinished = UnfinishedWork(guards);
-        let output = work.await;
+        let mark = Self::mark(guards);
+        let mut work = pin!(work);
+        let output = poll_fn(|cx| mark.around(|| work.as_mut().poll(cx))).await;
         std::mem::forget(unfinished);
         output
+    }
+
+    /// The mark for work that runs under these guards.
+    pub(super) fn mark(guards: &[Self]) -> Mark {
+        Mark::new(guards.iter().map(|guard| &guard.lock))
     }
 
     /// Releases the lock, and returns whether it was held until now.

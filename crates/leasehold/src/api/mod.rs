@@ -4,6 +4,7 @@ pub mod blocking;
 pub(crate) mod connect;
 pub(crate) mod default_limits;
 pub(crate) mod election;
+pub(crate) mod first_loss;
 mod grace;
 pub(crate) mod guard;
 pub mod keyed;

@@ -8,7 +8,8 @@ use leasehold_macros::owned_future;
 
 use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, QueueKey, QueueTurn};
 use crate::acquire::lock_ref::LockRef;
-use crate::acquire::options::{Caller, WaitEnd, WaitOptions};
+use crate::acquire::nesting::{EndlessWait, warn_if_nested};
+use crate::acquire::options::{Caller, WaitEnd, WaitOptions, is_endless};
 use crate::acquire::outage::{self, OUTAGE_RETRY_DELAY};
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
@@ -256,9 +257,12 @@ impl Mutex {
     /// expiring lease is noticed before it expires in the store; a removed lock is noticed at the next
     /// renewal. Work that blocks its thread cannot be stopped, so protect it with the fencing token.
     ///
+    /// If `work` waits for the same lock, it deadlocks. A wait without a limit logs a warning after
+    /// [`deadlock_after`](Self::deadlock_after), unless it is in another task or uses separately connected `Locks`.
+    ///
     /// # Errors
-    /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if the lock was lost before `work` finished. Any result
-    /// is then discarded, because the lock did not protect it. [`Guard::run`] returns it.
+    /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if the lock was lost before its release. **`work` may have
+    /// finished by then**, but its result is discarded, because the lock did not protect it. [`Guard::run`] returns it.
     ///
     /// # Cancel safety
     /// Dropping the future drops `work`, releases the lock, and logs a warning. **What `work` has started elsewhere,
@@ -364,17 +368,27 @@ impl Mutex {
             owner: options.owner.as_ref().map(|owner| (owner, options.deadlock_after)),
             attempt: &attempt,
         };
+        let endless = name.filter(|_| is_endless(retry, deadline)).map(|name| EndlessWait {
+            keeper: &self.keeper,
+            name,
+            mode: self.mode,
+            warn_after: options.deadlock_after,
+        });
         let outcome = match retry.map(|retry| (self.local_queue(), retry)) {
             Some((Err(error), _)) => Err(error),
             Some((Ok(Some(queue)), retry)) => {
                 // Boxed to keep the common future small.
-                attempt.within(Box::pin(shielded(self.queue_locally(&queue, retry, &wait))).as_mut()).await
+                let mut queueing = Box::pin(shielded(self.queue_locally(&queue, retry, &wait)));
+                attempt.within(pin!(warn_if_nested(endless, queueing.as_mut()))).await
             }
-            _ => attempt.within(pin!(shielded(self.claim(1, &wait)))).await,
+            _ => {
+                let claiming = pin!(shielded(self.claim(1, &wait)));
+                attempt.within(pin!(warn_if_nested(endless, claiming))).await
+            }
         };
         // Only now, because a lazy store knows its guarantees once it has replied.
         if outcome.is_ok() {
-            self.warn_if_max_queue_is_ignored();
+            self.warn_of_ignored_options();
         }
         match outcome {
             Ok(WaitEnd::Granted(lock)) => {
@@ -390,14 +404,14 @@ impl Mutex {
         }
     }
 
-    fn warn_if_max_queue_is_ignored(&self) {
+    fn warn_of_ignored_options(&self) {
+        let Ok(name) = &self.name else { return };
         let store = self.keeper.store();
-        if self.options.max_queue.is_some()
-            && store.is_connected()
-            && !store.guarantees().has_queue()
-            && let Ok(name) = &self.name
-        {
+        if self.options.max_queue.is_some() && store.is_connected() && !store.guarantees().has_queue() {
             self.keeper.observer().ignored_max_queue(name);
+        }
+        if self.options.ignores_on_disk {
+            self.keeper.observer().ignored_replicas_on_disk(name);
         }
     }
 

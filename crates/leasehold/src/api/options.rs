@@ -48,6 +48,8 @@ pub struct LockOptions {
     pub(super) fairness: Fairness,
     /// The replication to wait for, and whether it is required.
     pub(super) replicas: Option<(Replication, bool)>,
+    /// Whether `replicas_on_disk` came before there was a replication for it to change.
+    pub(super) ignores_on_disk: bool,
     pub(crate) default_limits: DefaultLimits,
 }
 
@@ -93,6 +95,7 @@ impl Default for LockOptions {
             tell_after: Duration::from_secs(10),
             fairness: Fairness::Fifo,
             replicas: None,
+            ignores_on_disk: false,
             default_limits: DefaultLimits::default(),
         }
     }
@@ -278,6 +281,8 @@ macro_rules! option_methods {
         /// It then checks every 3 s, or less often behind more than 100 waiters. With `Duration::MAX` it never
         /// checks, and a cycle that it closes remains.
         ///
+        /// With or without an owner, a wait inside a [`run`](crate::Mutex::run) of the same lock is logged after this time.
+        ///
         /// # Default
         /// 1 s, so that most waits cost nothing. A check takes one request for each owner it reaches (at most
         /// 64), and reads a cycle twice.
@@ -331,13 +336,15 @@ macro_rules! option_methods {
 
         /// Sets whether replicas must also write the lock to disk before they count. Needs `WAITAOF` (Redis
         /// 7.2, Valkey) and replicas with an append-only file. Has an effect only when called after
-        /// [`replicas`](Self::replicas) or [`require_replicas`](Self::require_replicas).
+        /// [`replicas`](Self::replicas) or [`require_replicas`](Self::require_replicas). Otherwise locking logs a
+        /// warning, once.
         ///
         /// # Default
         /// False.
         #[must_use = "this returns the changed value"]
         pub fn replicas_on_disk(self, on_disk: bool) -> Self {
             self.configure(|options| {
+                options.ignores_on_disk = on_disk && options.replicas.is_none();
                 if let Some((replication, _)) = &mut options.replicas {
                     replication.on_disk = on_disk;
                 }

@@ -19,6 +19,7 @@ use crate::acquire::options::{Callback, Caller};
 use crate::acquire::outage::{OUTAGE_RETRY_DELAY, tolerated_outage};
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
+use crate::api::first_loss::first_loss;
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
@@ -454,6 +455,14 @@ impl GuardSet {
         self.guards.iter().map(Guard::status).max_by_key(rank).unwrap_or(Status::Held)
     }
 
+    /// Fails if any of the locks is known to be lost. Reads the clock; no I/O.
+    ///
+    /// # Errors
+    /// The first error of [`Guard::check`], in the order given.
+    pub fn check(&self) -> Result<()> {
+        self.guards.iter().try_for_each(Guard::check)
+    }
+
     /// The shortest [`Guard::remaining`] among the locks. Zero once one is lost. No I/O.
     pub fn remaining(&self) -> Duration {
         self.guards.iter().map(Guard::remaining).min().unwrap_or(Duration::MAX)
@@ -469,11 +478,7 @@ impl GuardSet {
     /// # Cancel safety
     /// Safe: it only watches.
     pub fn lost(&self) -> impl Future<Output = (Name, Loss)> + Send + 'static + use<> {
-        let losses = self.guards.iter().map(|guard| {
-            let (name, lost) = (guard.name().clone(), guard.lost());
-            async move { (name, lost.await) }
-        });
-        first(losses.collect())
+        first_loss(&mut self.guards.iter())
     }
 
     /// Resolves at the next change of any lock; see [`Guard::changed`].

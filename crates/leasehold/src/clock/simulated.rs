@@ -170,6 +170,11 @@ impl SimulatedClock {
         self.touch().now
     }
 
+    pub(super) fn is_due(&self, deadline: Instant) -> bool {
+        let state = self.time.state();
+        state.now >= deadline && !state.paused.contains(&self.process)
+    }
+
     pub(super) fn read(&self) -> Now {
         let boot = self.now();
         Now { boot, wall: WALL + boot.after_boot().saturating_sub(BOOT) }

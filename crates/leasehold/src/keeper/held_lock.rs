@@ -145,6 +145,12 @@ impl HeldLock {
         self.state().lease.valid_until()
     }
 
+    /// When the lease ends unless it is renewed, or why it has ended.
+    pub(crate) fn expiry(&self) -> Result<Instant, Loss> {
+        let lease = &mut self.state().lease;
+        lease.loss(self.clock.now()).map_or(Ok(lease.valid_until()), Err)
+    }
+
     /// Resolves when the lock is lost, before the store can grant it again. It watches the clock, so it does
     /// not depend on the keeper. After a hand-off it resolves at the last expiry known to the hold of
     /// `token`.

@@ -61,6 +61,16 @@ impl Observer {
         }
     }
 
+    /// Warns of a wait inside a `run` of the same lock.
+    pub(crate) fn nested_wait(&self, name: &Name) {
+        catch_panic(|| {
+            warn_throttled!(
+                self.nested_waits, lock = %name,
+                "work is waiting for the lock that it runs under; locks are not reentrant, so pass the guard instead"
+            );
+        });
+    }
+
     /// Logs an error after which a waiter or candidate tries again.
     pub(crate) fn failed_claim(&self, name: &Name, error: &Error) {
         catch_panic(|| {

@@ -202,15 +202,6 @@ impl HoldReporter<'_> {
 }
 
 impl Observer {
-    pub(crate) fn dropped_work(&self, name: &Name, token: FencingToken) {
-        catch_panic(|| {
-            warn_throttled!(
-                self.dropped_work, lock = %name, %token,
-                "work was dropped before it finished; whatever it has started goes on without the lock"
-            );
-        });
-    }
-
     /// Reports a loss that the release of a dropped guard has discovered. The hold's span has ended by then.
     pub(crate) fn lost_before_release(&self, held: &Held, keys: Option<&Keys>) {
         let Some(token) = held.token else { return };

@@ -23,14 +23,17 @@
 //! | `renewed late`: less than half of the previous lease (`ttl_ms`) was left, unless the maximum hold caps it | warn | `lock`, `token`, `margin_ms`, `ttl_ms` |
 //! | `renewal failed, trying again` | warn | `lock`, `token`, `margin_ms`, `error` |
 //! | `lock lost` | warn | `lock`, `token`, `loss` |
-//! | `work was dropped before it finished; whatever it has started goes on without the lock`: the future of a `run` was cancelled | warn | `lock`, `token` |
+//! | `work was dropped before it finished; whatever it has started goes on without the lock`: the future of a `run` or `with_key` was cancelled | warn | `lock`, `token` |
+//! | `work is waiting for the lock that it runs under; locks are not reentrant, so pass the guard instead`: a wait without a limit has lasted 1 s inside a Rust `run` | warn | `lock` |
 //! | `most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load`: more than half of the last 16; logged once per lock in 30 s | warn | `lock` |
 //! | `max_queue has no effect, because this store has no queue`: logged once | warn | `store`, `lock` |
+//! | `replicas_on_disk has no effect unless it is set after replicas or require_replicas`: logged once | warn | `lock` |
 //! | `elected` | info | `lock`, `token` |
 //! | `resigned` | info | `lock`, `token` |
 //! | `the function for labels of locks panicked` (once; such locks are counted as `other`) | warn | `lock` |
 //!
-//! The warnings about renewals, claims, releases and dropped work are each limited to three in 30 s for one `Locks`.
+//! The warnings about renewals, claims, releases, nested waits and dropped work are each limited to three in 30 s for one `Locks`,
+//! or for one thread in the case of `with_key`.
 //! Further ones have the level debug, and the next warning counts them in its field `omitted`. `lock lost` is always a
 //! warning, also if only the release discovers the loss.
 //!
@@ -41,6 +44,7 @@
 mod abandoned;
 mod attempt;
 mod catalog;
+mod dropped_work;
 mod hold;
 mod keys;
 mod observer;
@@ -51,6 +55,7 @@ mod wait_history;
 pub(crate) use self::abandoned::AwaitedGrant;
 pub(crate) use self::attempt::Attempt;
 pub use self::catalog::*;
+pub(crate) use self::dropped_work::dropped_keyed_work;
 pub(crate) use self::hold::{HoldReporter, HoldTelemetry, HoldTracker};
 pub(crate) use self::keys::Keys;
 pub(crate) use self::observer::Observer;

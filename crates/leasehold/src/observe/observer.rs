@@ -48,6 +48,7 @@ pub(crate) struct Observer {
     labels: OnceLock<Labels>,
     met_data: Once,
     ignored_max_queue: Once,
+    ignored_replicas_on_disk: Once,
     pub(super) hand_offs: Mutex<RecentHandOffs>,
     pub(super) throttles: Throttles,
     /// The spans of this process's traced holds, by the claim ID that others see. In an `Arc`, because
@@ -65,6 +66,7 @@ impl Observer {
             labels: OnceLock::new(),
             met_data: Once::new(),
             ignored_max_queue: Once::new(),
+            ignored_replicas_on_disk: Once::new(),
             hand_offs: Mutex::default(),
             throttles: Throttles::default(),
             holds: Mutex::default(),
@@ -121,6 +123,18 @@ impl Observer {
                 tracing::warn!(
                     target: TARGET, store = %self.location, lock = %name,
                     "max_queue has no effect, because this store has no queue"
+                );
+            });
+        });
+    }
+
+    /// Warns, once, that an option was set in the wrong order.
+    pub(crate) fn ignored_replicas_on_disk(&self, name: &Name) {
+        self.ignored_replicas_on_disk.call_once_force(|_| {
+            catch_panic(|| {
+                tracing::warn!(
+                    target: TARGET, lock = %name,
+                    "replicas_on_disk has no effect unless it is set after replicas or require_replicas"
                 );
             });
         });

@@ -21,6 +21,7 @@ pub(super) struct Throttles {
     pub(super) late_renewals: Throttle,
     pub(super) failed_releases: Throttle,
     pub(super) dropped_work: Throttle,
+    pub(super) nested_waits: Throttle,
     pub(super) abandoned_grants: PerLockThrottle,
 }
 
@@ -59,13 +60,17 @@ impl PerLockThrottle {
 }
 
 /// Logs an event as a warning if the observer's throttle of this name admits it, and at the debug level otherwise.
+/// Without an observer, pass the result of [`Throttle::admit`].
 macro_rules! warn_throttled {
-    ($observer:ident . $throttle:ident, parent: $span:expr, $($event:tt)+) => {
-        if let Some(omitted) = $observer.throttles.$throttle.admit($observer.clock.now()) {
+    (admitted: $admitted:expr, parent: $span:expr, $($event:tt)+) => {
+        if let Some(omitted) = $admitted {
             tracing::warn!(target: TARGET, parent: $span, omitted = (omitted > 0).then_some(omitted), $($event)+);
         } else {
             tracing::debug!(target: TARGET, parent: $span, $($event)+);
         }
+    };
+    ($observer:ident . $throttle:ident, parent: $span:expr, $($event:tt)+) => {
+        warn_throttled!(admitted: $observer.throttles.$throttle.admit($observer.clock.now()), parent: $span, $($event)+)
     };
     ($observer:ident . $throttle:ident, $($event:tt)+) => {
         warn_throttled!($observer.$throttle, parent: &tracing::Span::current(), $($event)+)

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-
 use super::format::history::{Entry, History};
 use super::format::orders::Pause;
 use super::format::record::Run;
@@ -18,7 +16,7 @@ use crate::types::Result;
 
 impl Mutex {
     /// Waits for the lock, and runs `work` unless it has run in this period. A thread cannot be cancelled, so
-    /// long-running work should check [`Guard::status`] between steps.
+    /// long-running work should call [`Guard::check`] between steps.
     ///
     /// # Errors
     /// As [`Mutex::run_once`](crate::Mutex::run_once).
@@ -31,7 +29,7 @@ impl Mutex {
             Begun::Due(guard, run) => (Guard(guard), run),
             Begun::Done(past) => return Ok(Outcome::Skipped(past)),
         };
-        let result = guard.0.lost().now_or_never().map_or_else(|| Ok(work(&guard)), Err);
+        let result = guard.attend(work);
         self.0.warn_if_default_ended_run(&guard.0);
         block_on(finish(guard.0, run, result))
     }
@@ -46,7 +44,7 @@ impl Mutex {
             block_on(self.0.lock_for_job()).inspect_err(|error| self.0.warn_if_default_ended_wait(error))?,
         );
         let log = block_on(RunLog::start_since(&guard.0, called, None))?;
-        let result = guard.0.lost().now_or_never().map_or_else(|| Ok(work(&guard)), Err);
+        let result = guard.attend(work);
         block_on(finish_recorded(&self.0, guard.0, log, result))
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::clock::{Instant, Now};
 pub(crate) use crate::store::drift;
-use crate::types::Renewal;
+use crate::types::{Error, ErrorKind, Renewal};
 
 /// How often a lease is renewed within its TTL.
 pub const RENEWALS_PER_TTL: u32 = 10;
@@ -100,6 +100,14 @@ impl std::fmt::Display for Loss {
             Self::Removed => "the store no longer has it under this claim",
             Self::MaxHold => "its maximum hold was reached",
         })
+    }
+}
+
+impl std::error::Error for Loss {}
+
+impl From<Loss> for Error {
+    fn from(loss: Loss) -> Self {
+        Self::new(ErrorKind::Lost, "the lock was lost").caused_by(loss)
     }
 }
 

@@ -105,3 +105,23 @@ async fn outage_logs_a_few_lines_however_many_locks_are_held() {
         assert_eq!(lines[0].contains("omitted="), is_second, "{lines:?}");
     }
 }
+
+#[tokio::test]
+async fn replicas_on_disk_warns_once_if_it_comes_before_replicas() {
+    isolate!();
+    let (log, locks) = (log(), memory().1);
+    // This store has no replicas, so keep the lock busy.
+    let _held = locks.mutex("a").lock().await.unwrap();
+    let in_order = locks.mutex("a").replicas(1, secs(1)).replicas_on_disk(true);
+    let too_early = locks.mutex("a").replicas_on_disk(true).replicas(1, secs(1));
+    for (mutex, expected) in [
+        (in_order, None),
+        (too_early.clone().replicas_on_disk(true), None),
+        (locks.mutex("a").replicas_on_disk(false), None),
+        (too_early.clone(), Some("WARN replicas_on_disk has no effect")),
+        (too_early, None),
+    ] {
+        assert!(mutex.try_lock().await.unwrap().is_none());
+        assert_lines(&log(), expected.as_slice());
+    }
+}

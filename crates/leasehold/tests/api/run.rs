@@ -1,7 +1,7 @@
 //! Work under a lock: what the caller learns of a loss, and work that does not wait.
 
 use leasehold::testing::World;
-use leasehold::{ErrorKind, Loss, Name, RunOutcome, blocking};
+use leasehold::{Error, ErrorKind, Loss, Name, RunOutcome, Status, blocking};
 
 use crate::common::{memory, secs};
 
@@ -60,4 +60,28 @@ async fn try_run_skips_the_work_if_the_lock_is_busy() {
     assert_eq!(Box::pin(all()).await, [0, 1, 2, 3, 4, 5].map(Some));
     let _held = locks.mutex("a").lock().await.unwrap();
     assert_eq!((Box::pin(all()).await, runs.get()), ([None; 6], 6));
+}
+
+#[tokio::test]
+async fn check_passes_a_lock_in_doubt_and_names_one_that_is_lost() {
+    let world = World::new();
+    let locks = world.locks();
+    let sync = blocking::Locks::from(locks.clone());
+    let guard = locks.mutex("a").lock().await.unwrap();
+    let mut guards = locks.all(["long"]).ttl(secs(600)).lock().await.unwrap();
+    guards.push(locks.mutex("b").lock().await.unwrap());
+    let (sync_guard, sync_guards) = (sync.mutex("c").lock().unwrap(), sync.all(["d", "e"]).lock().unwrap());
+    let checks = || [guard.check(), guards.check(), sync_guard.check(), sync_guards.check()];
+
+    world.unavailable(true);
+    world.advance(secs(10)).await;
+    assert_eq!(guard.status(), Status::Unsure);
+    assert!(checks().iter().all(Result::is_ok));
+
+    world.advance(secs(20)).await;
+    for (error, name) in checks().map(Result::unwrap_err).iter().zip([b"a", b"b", b"c", b"d"]) {
+        assert_eq!((error.kind(), error.name().unwrap().as_bytes()), (ErrorKind::Lost, &name[..]));
+        assert_eq!(error.cause().unwrap().downcast_ref(), Some(&Loss::Expired));
+    }
+    assert_eq!(Error::from(guard.lost().await).to_string(), format!("the lock was lost: {}", Loss::Expired));
 }

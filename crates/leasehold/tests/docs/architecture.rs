@@ -46,7 +46,7 @@ const SYSTEM_CLOCK: &[&str] =
 /// What the simulator could not control. Clippy forbids the types, and the clocks.
 const BYPASSES: &[&str] = &[".spawn(", "tokio::spawn", "spawn_blocking(", ".lock().unwrap", "lookup_host"];
 /// The seams themselves, and the code with threads of its own. The keeper's thread has a seam beside it.
-const NOT_SIMULATED: &[&str] = &["clock/", "keeper/mod.rs", "api/keyed/table.rs", "stores/sqlite/"];
+const NOT_SIMULATED: &[&str] = &["clock/", "keeper/mod.rs", "api/keyed/", "stores/sqlite/"];
 
 const MAX_LINES: usize = 700;
 const MAX_FILES_PER_FOLDER: usize = 20;

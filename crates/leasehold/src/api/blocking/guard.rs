@@ -2,8 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use futures_util::FutureExt as _;
-
 use super::executor::block_on;
 use crate::api::run::RunOutcome;
 use crate::clock::Instant;
@@ -58,6 +56,14 @@ impl Guard {
     /// Whether the lock is held, in doubt or lost.
     pub fn status(&self) -> Status {
         self.0.status()
+    }
+
+    /// Fails if the lock is known to be lost. No I/O.
+    ///
+    /// # Errors
+    /// As [`Guard::check`](crate::Guard::check).
+    pub fn check(&self) -> Result<()> {
+        self.0.check()
     }
 
     /// Why the latest renewal failed, or `None` if it did not.
@@ -119,8 +125,14 @@ impl Guard {
     /// Runs `work` and releases the lock; see [`Guard::run`](crate::Guard::run). A thread cannot be
     /// cancelled, so there is a result unless the lock was lost before `work` could begin.
     pub fn run<T>(self, work: impl FnOnce(&Self) -> T) -> RunOutcome<T> {
-        let output = self.0.lost().now_or_never().map_or_else(|| Ok(work(&self)), Err);
+        let output = self.attend(work);
         RunOutcome::new(output, block_on(self.0.unlock_after_work()))
+    }
+
+    /// Runs `work` under this lock, unless the lock is already lost.
+    pub(crate) fn attend<T>(&self, work: impl FnOnce(&Self) -> T) -> Result<T, Loss> {
+        self.0.held_lock().expiry()?;
+        Ok(crate::Guard::mark(std::slice::from_ref(&self.0)).around(|| work(self)))
     }
 
     /// Leaves the lock held until it expires.

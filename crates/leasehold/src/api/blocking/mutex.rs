@@ -68,7 +68,7 @@ impl Mutex {
     }
 
     /// Waits for the lock, runs `work`, and releases the lock. A thread cannot be cancelled, so long-running
-    /// work should check [`Guard::status`] between steps.
+    /// work should call [`Guard::check`] between steps.
     ///
     /// # Errors
     /// As [`Mutex::run`](crate::Mutex::run).

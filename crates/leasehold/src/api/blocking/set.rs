@@ -116,6 +116,14 @@ impl GuardSet {
         self.0.status()
     }
 
+    /// Fails if any of the locks is known to be lost. No I/O.
+    ///
+    /// # Errors
+    /// As [`GuardSet::check`](crate::GuardSet::check).
+    pub fn check(&self) -> Result<()> {
+        self.0.check()
+    }
+
     /// The time for which all the locks are still guaranteed.
     pub fn remaining(&self) -> Duration {
         self.0.remaining()
@@ -157,7 +165,7 @@ impl GuardSet {
             block_on(self.0.unlock_after_work());
             return (RunOutcome::Cancelled(loss), Some(name));
         }
-        let output = work(&self);
+        let output = crate::Guard::mark(self.0.guards()).around(|| work(&self));
         let lost = block_on(self.0.unlock_after_work());
         (RunOutcome::new(Ok(output), lost.is_none()), lost)
     }

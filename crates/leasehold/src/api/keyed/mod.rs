@@ -1,30 +1,31 @@
 //! Locks by key, without guards, for programs built around `acquire(key)` and `release(key)`. Also
 //! [`Striped`], which maps many keys to a few locks.
 //!
+//! Start with [`with_key`], which releases the key however the work ends.
+//!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> leasehold::Result<()> {
 //! use std::sync::Arc;
-//! use leasehold::keyed::{KeyedLocks, KeyedMutex, KeyedMutexExt};
+//! use leasehold::keyed::{KeyedLocks, KeyedMutex, with_key};
 //!
 //! # let (tenant, resource) = (123, "settings");
 //! let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?); // or KeyedLocks::new(&locks)
 //! let key = format!("lock:tenant:{tenant}:resource:{resource}");
-//! locks.acquire(&key).await?;
-//! // one at a time
-//! locks.release(&key).await?;
+//! with_key(&locks, &key, async |token| println!("one at a time, with token {token}")).await?;
 //! # Ok(()) }
 //! ```
 
+mod key;
+mod mutex;
+mod scoped;
 mod table;
 
 use std::fmt;
-use std::future::Future;
-use std::ops::Deref;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::key::Key;
 use self::table::{LOG_TARGET, Table};
 use crate::acquire::retry::Retry;
 use crate::api::guard::Guard;
@@ -33,8 +34,10 @@ use crate::api::mutex::Mutex;
 use crate::api::options::TtlOrigin;
 use crate::clock::task::catch_panic;
 use crate::stores::memory::MemoryStore;
-use crate::types::{Error, ErrorKind, Escaped, FencingToken, MAX_NAME_BYTES, Name, Owner, Released, Result};
+use crate::types::{Error, ErrorKind, FencingToken, Name, Owner, Released, Result};
 
+pub use self::mutex::{KeyedFuture, KeyedMutex, KeyedMutexExt};
+pub use self::scoped::with_key;
 pub use crate::api::striped::{MAX_STRIPES, Striped};
 
 /// How long a key stays locked unless it is released or extended.
@@ -43,127 +46,6 @@ pub const DEFAULT_KEYED_TTL: Duration = Duration::from_secs(60);
 pub const DEFAULT_KEYED_TRIES: u32 = 20;
 /// The default delay between attempts.
 pub const DEFAULT_KEYED_DELAY: Duration = Duration::from_millis(250);
-
-/// The future that the methods of [`KeyedMutex`] return.
-pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
-
-/// Locks by key, for injection as `Arc<dyn KeyedMutex>`. [`KeyedLocks`] implements it over any store,
-/// including an in-memory one for tests.
-///
-/// A key is the lock's name: 1 to 512 bytes. **Import [`KeyedMutexExt`] too**, to pass it as a `&str` or `String`.
-///
-/// Through `&dyn KeyedMutex` or a type parameter, pass `format_args!("{key}")`. Then call and await
-/// in two statements, because a future that holds `format_args!` across an await is not `Send`.
-///
-/// A hold is identified only by its key. Any task with this object can release another task's lock, and a
-/// late release frees the lock of this process's next holder. If that matters, use
-/// [`release_only`](Self::release_only) or a
-/// [`Guard`](crate::Guard), which no other task can release.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> leasehold::Result<()> {
-/// # use std::sync::Arc;
-/// use leasehold::keyed::{KeyedLocks, KeyedMutex, KeyedMutexExt};
-/// let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?);
-/// let tenant = 17;
-/// let work = tokio::spawn(async move {
-///     let key = format!("lock:tenant:{tenant}");
-///     locks.acquire(&key).await?;
-///     // one at a time
-///     locks.release(&key).await
-/// });
-/// work.await.expect("it does not panic")?;
-/// # Ok(()) }
-/// ```
-pub trait KeyedMutex: fmt::Debug + Send + Sync {
-    /// Waits for the key's lock and returns its fencing token. The lock expires after its TTL, unless you
-    /// [`extend`](Self::extend) it or set [`KeyedLocks::renew_for`].
-    ///
-    /// # Errors
-    /// `Busy` after the last attempt, with the number of attempts. `Invalid` for an invalid key, `Deadlock`
-    /// with an [`owner`](KeyedLocks::owner), `Lost` if the lock expired and went to another task before this
-    /// call returned, or any store error. Errors are also logged.
-    ///
-    /// # Cancel safety
-    /// Safe: a dropped call leaves no lock behind.
-    ///
-    /// # Round trips
-    /// One if it is free.
-    fn acquire(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, FencingToken>; // for &str, use KeyedMutexExt
-
-    /// Releases a key acquired through this object. If it is not held, returns [`Released::NotHeld`] and logs
-    /// a warning.
-    ///
-    /// # Errors
-    /// Any store error, which is also logged. The release then continues in the background.
-    ///
-    /// # Cancel safety
-    /// Safe: the release continues in the background.
-    ///
-    /// # Round trips
-    /// One; none if it is not held here.
-    fn release(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, Released>;
-
-    /// Releases a key only if it is held with `token`. Otherwise returns [`Released::NotHeld`] and leaves
-    /// another task's lock alone.
-    ///
-    /// # Errors
-    /// As [`release`](Self::release).
-    fn release_only(&self, key: fmt::Arguments<'_>, token: FencingToken) -> KeyedFuture<'_, Released>;
-
-    /// Extends the lease of a key acquired through this object to at least `ttl` from now, and returns the
-    /// guaranteed time left.
-    ///
-    /// # Errors
-    /// `Lost` if this object does not hold the key, or any store error. Errors are also logged.
-    ///
-    /// # Cancel safety
-    /// Safe: the lease may or may not have been extended.
-    ///
-    /// # Round trips
-    /// One.
-    fn extend(&self, key: fmt::Arguments<'_>, ttl: Duration) -> KeyedFuture<'_, Duration>;
-}
-
-/// Lets an `Arc` or `Box` of `dyn KeyedMutex` take a `&str`, a `String` or any other `Display` as the key.
-///
-/// ```
-/// use std::sync::Arc;
-/// use leasehold::keyed::{KeyedLocks, KeyedMutex, KeyedMutexExt};
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> leasehold::Result<()> {
-/// let locks: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::in_memory()?);
-/// locks.acquire("lock:tenant:17").await?;
-/// # Ok(()) }
-/// ```
-// Inherent methods would need no import, but would make `<dyn KeyedMutex>::acquire` ambiguous.
-pub trait KeyedMutexExt: Deref<Target: KeyedMutex> {
-    /// See [`KeyedMutex::acquire`].
-    fn acquire(&self, key: impl fmt::Display) -> KeyedFuture<'_, FencingToken> {
-        KeyedMutex::acquire(&**self, format_args!("{key}"))
-    }
-
-    /// See [`KeyedMutex::release`].
-    fn release(&self, key: impl fmt::Display) -> KeyedFuture<'_, Released> {
-        KeyedMutex::release(&**self, format_args!("{key}"))
-    }
-
-    /// See [`KeyedMutex::release_only`].
-    fn release_only(&self, key: impl fmt::Display, token: FencingToken) -> KeyedFuture<'_, Released> {
-        KeyedMutex::release_only(&**self, format_args!("{key}"), token)
-    }
-
-    /// See [`KeyedMutex::extend`].
-    fn extend(&self, key: impl fmt::Display, ttl: Duration) -> KeyedFuture<'_, Duration> {
-        KeyedMutex::extend(&**self, format_args!("{key}"), ttl)
-    }
-}
-
-impl KeyedMutexExt for Arc<dyn KeyedMutex> {}
-impl KeyedMutexExt for Box<dyn KeyedMutex> {}
-impl KeyedMutexExt for Arc<dyn KeyedMutex + Send + Sync> {}
-impl KeyedMutexExt for Box<dyn KeyedMutex + Send + Sync> {}
 
 /// Locks by key over any store; see [`KeyedMutex`].
 ///
@@ -179,10 +61,10 @@ impl KeyedMutexExt for Box<dyn KeyedMutex + Send + Sync> {}
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
-/// use leasehold::keyed::KeyedLocks;
-/// let keys = KeyedLocks::new(&locks);
-/// keys.acquire("lock:tenant:17").await?;
-/// assert_eq!(keys.len(), 1);
+/// use leasehold::keyed::{KeyedLocks, with_key};
+/// let keys = std::sync::Arc::new(KeyedLocks::new(&locks));
+/// with_key(&keys, "lock:tenant:17", async |_token| assert_eq!(keys.len(), 1)).await?;
+/// assert!(keys.is_empty());
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -406,36 +288,6 @@ impl KeyedMutex for KeyedLocks {
             });
             reply
         })
-    }
-}
-
-/// A key, formatted before the call returns because `fmt::Arguments` borrows its parts.
-struct Key {
-    name: Result<Name>,
-    /// Escaped, and truncated to the maximum length of a name.
-    shown: String,
-}
-
-impl Key {
-    fn new(key: fmt::Arguments<'_>) -> Self {
-        let text = key.to_string();
-        let shown = &text.as_bytes()[..text.len().min(MAX_NAME_BYTES)];
-        Self { shown: Escaped(shown).to_string(), name: Name::new(&text).map_err(Error::from) }
-    }
-
-    fn log_release(&self, reply: Result<Released>) -> Result<Released> {
-        let key = &self.shown;
-        catch_panic(|| match &reply {
-            Ok(Released::Released) => tracing::debug!(target: LOG_TARGET, key, "released"),
-            Ok(Released::NotHeld) => {
-                tracing::warn!(target: LOG_TARGET, key, "tried to release a key that is not held");
-            }
-            Ok(Released::HeldByOther) => {
-                tracing::warn!(target: LOG_TARGET, key, "tried to release a key that another claim holds");
-            }
-            Err(error) => tracing::error!(target: LOG_TARGET, key, %error, "could not release"),
-        });
-        reply
     }
 }
 

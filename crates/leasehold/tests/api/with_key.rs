@@ -1,0 +1,179 @@
+//! `with_key` releases its key however the work ends, and never that of another task.
+
+use std::fmt::Arguments;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use leasehold::keyed::{KeyedFuture, KeyedLocks, KeyedMutex, with_key};
+use leasehold::testing::World;
+use leasehold::{Error, ErrorKind, FencingToken, Locks, Released, clock};
+use leasehold_chaos::servers::RedisServer;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+
+use crate::common::{in_time, inject_panic, isolate, memory, ms, secs, started, warnings};
+
+/// A user's implementation, whose release needs several polls, and calls a function before it takes effect.
+#[derive(Debug)]
+struct Slow(KeyedLocks, fn());
+
+impl KeyedMutex for Slow {
+    fn acquire(&self, key: Arguments<'_>) -> KeyedFuture<'_, FencingToken> {
+        self.0.acquire(key)
+    }
+
+    fn release(&self, _: Arguments<'_>) -> KeyedFuture<'_, Released> {
+        panic!("released without the token")
+    }
+
+    fn release_only(&self, key: Arguments<'_>, token: FencingToken) -> KeyedFuture<'_, Released> {
+        let key = key.to_string();
+        Box::pin(async move {
+            self.1();
+            clock::sleep(ms(20)).await;
+            self.0.release_only(key, token).await
+        })
+    }
+
+    fn extend(&self, key: Arguments<'_>, ttl: Duration) -> KeyedFuture<'_, Duration> {
+        self.0.extend(key, ttl)
+    }
+}
+
+/// Gives up long before the key would expire.
+async fn assert_released(locks: &Locks) {
+    in_time("the release", locks.mutex("a").run(async |_| ())).await.unwrap();
+}
+
+/// Returns a call whose work has begun, and never ends.
+async fn working(keys: &Arc<dyn KeyedMutex>) -> KeyedFuture<'static, ()> {
+    let (begin, begun) = oneshot::channel();
+    let mut call = Box::pin(with_key(keys, "a", async move |_| {
+        begin.send(()).unwrap();
+        pending().await
+    }));
+    tokio::select! { ended = &mut call => panic!("{ended:?}"), _ = begun => {} }
+    call
+}
+
+struct Service {
+    keys: Arc<dyn KeyedMutex>,
+    total: u32,
+}
+
+impl Service {
+    async fn add(&mut self, text: &str) -> anyhow::Result<u32> {
+        with_key(&self.keys, &"a".to_owned(), async |_| {
+            self.total += text.parse::<u32>()?;
+            Ok(self.total)
+        })
+        .await?
+    }
+}
+
+#[tokio::test]
+async fn key_is_released_however_the_work_ends() {
+    let locks = memory().1;
+    let needs_runtime = Slow(KeyedLocks::new(&locks), || drop(Handle::current()));
+    for keys in [Arc::new(KeyedLocks::new(&locks)) as Arc<dyn KeyedMutex>, Arc::new(needs_runtime)] {
+        for (text, expected) in [("7", Some(8)), ("no number", None)] {
+            let mut service = Service { keys: keys.clone(), total: 1 };
+            assert_eq!(tokio::spawn(async move { service.add(text).await }).await.unwrap().ok(), expected);
+            assert!(locks.mutex("a").try_lock().await.unwrap().is_some());
+        }
+
+        assert!(tokio::spawn(with_key(&keys, "a", async |_| inject_panic())).await.unwrap_err().is_panic());
+        assert_released(&locks).await;
+
+        let call = working(&keys).await;
+        assert!(locks.mutex("a").try_lock().await.unwrap().is_none());
+        drop(started(with_key(&keys, "a", async |_| panic!("the key is busy"))));
+        std::thread::spawn(|| drop(call)).join().unwrap();
+        assert_released(&locks).await;
+
+        // This cancels the call during its release.
+        let (finish, finished) = oneshot::channel();
+        tokio::select! { biased; _ = finished => {}, _ = with_key(&keys, "a", async |_| finish.send(())) => {} }
+        assert_released(&locks).await;
+    }
+}
+
+#[test]
+fn cancelled_call_releases_without_tokio() {
+    let locks = memory().1;
+    let keys: Arc<dyn KeyedMutex> = Arc::new(Slow(KeyedLocks::new(&locks), || ()));
+    drop(pollster::block_on(working(&keys)));
+    pollster::block_on(assert_released(&locks));
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn cancelled_call_releases_although_its_runtime_shuts_down() {
+    let server = RedisServer::start();
+    let locks = pollster::block_on(leasehold::connect(&server.url())).unwrap();
+    let keys: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::new(&locks));
+    for is_cancelled_by_shutdown in [false, true] {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let call = runtime.block_on(working(&keys));
+        if is_cancelled_by_shutdown {
+            runtime.spawn(call);
+        } else {
+            drop(call);
+        }
+        drop(runtime);
+        pollster::block_on(assert_released(&locks));
+    }
+}
+
+#[tokio::test]
+async fn panic_of_both_the_work_and_the_release_does_not_abort() {
+    isolate!();
+    let keys = Arc::new(Slow(KeyedLocks::in_memory().unwrap(), || inject_panic()));
+    assert!(tokio::spawn(with_key(&keys, "a", async |_| inject_panic())).await.unwrap_err().is_panic());
+}
+
+#[tokio::test]
+async fn work_that_outlasts_its_lock_fails_and_leaves_the_next_holder_alone() {
+    let world = World::new();
+    let keys = Arc::new(KeyedLocks::new(&world.locks()));
+    let late = with_key(&keys, "a", async |token| {
+        world.advance(secs(61)).await;
+        assert!(keys.acquire("a").await.unwrap() > token);
+    });
+    let error = late.await.unwrap_err();
+    assert_eq!((error.kind(), error.name().unwrap().as_bytes()), (ErrorKind::Lost, &b"a"[..]));
+    assert!(error.to_string().starts_with("the work finished"), "{error}");
+    assert_eq!(keys.release("a").await.unwrap(), Released::Released);
+
+    let renewed = Arc::new(KeyedLocks::new(&world.locks()).renew_for(secs(90)));
+    with_key(&renewed, "a", async |_| world.advance(secs(61)).await).await.unwrap();
+}
+
+#[tokio::test]
+async fn failed_release_does_not_look_like_a_call_without_effect() {
+    let world = World::new();
+    let keys = Arc::new(KeyedLocks::new(&world.locks()));
+    let error = with_key(&keys, "a", async |_| world.unavailable(true)).await.unwrap_err();
+    let cause: &Error = error.cause().unwrap().downcast_ref().unwrap();
+    assert_eq!((error.kind(), cause.kind()), (ErrorKind::Unknown, ErrorKind::Unavailable));
+    assert!(error.to_string().starts_with("the work finished"), "{error}");
+    world.unavailable(false);
+    world.advance(secs(10)).await;
+    assert!(world.locks().mutex("a").try_lock().await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn only_dropped_work_warns_and_does_not_flood_the_log() {
+    isolate!();
+    let warnings = warnings();
+    let keys = Arc::new(KeyedLocks::in_memory().unwrap());
+    with_key(&keys, "a", async |_| drop(started(with_key(&keys, "a", async |_| ())))).await.unwrap();
+    assert_eq!(warnings(), [""; 0]);
+    for order in 0..100 {
+        drop(started(with_key(&keys, format!("order\n{order}"), async |_| pending::<()>().await)));
+    }
+    let lines = warnings();
+    assert_eq!(lines.len(), 3, "{lines:?}");
+    assert!(lines[0].contains("work was dropped") && lines[0].contains("lock=order\\u{a}0"), "{lines:?}");
+}
