@@ -133,6 +133,8 @@ mod scan {
         until(|| has_waiting_reader(&index) || opener.is_finished());
         assert!(has_waiting_reader(&index), "nothing was read outside the gate");
         take(&store, &claim("alive"));
+        // This would block too if it began another search.
+        let second = open(&path);
 
         let gate = fs::File::open(beside(&path, "-gate")).unwrap();
         until(|| gate.try_lock().is_ok());
@@ -142,6 +144,7 @@ mod scan {
         execute(&path, &format!("UPDATE locks SET {} WHERE name = CAST('4500' AS BLOB)", hold_of("alive")));
         gate.unlock().unwrap();
         opener.join().unwrap();
+        drop(second);
 
         until(|| liveness_files(&path) == 1);
         assert!(is_busy(&store, "4500"));

@@ -141,6 +141,24 @@ impl Processes {
         };
         entries.flatten().filter_map(known).filter(|id| self.is_dead(*id)).take(limit).collect()
     }
+
+    /// Returns `None` if another store is already scanning for the rows of dead processes.
+    pub(crate) fn try_begin_scan(&self) -> Option<Scan> {
+        // Where a directory cannot be locked, as on Windows, overlapping scans only waste time.
+        let directory = File::open(&self.directory).ok();
+        let is_taken = matches!(directory.as_ref().map(File::try_lock), Some(Err(TryLockError::WouldBlock)));
+        (!is_taken).then(|| Scan(directory))
+    }
+}
+
+/// A lock on the directory, which keeps stores that open together from all doing the same scan.
+pub(crate) struct Scan(Option<File>);
+
+impl Drop for Scan {
+    fn drop(&mut self) {
+        // Closing is not enough if a forked child has inherited the descriptor.
+        let _ = self.0.as_ref().map(File::unlock);
+    }
 }
 
 /// Checks each process at most once, so that all answers within a request agree.

@@ -334,6 +334,7 @@ impl Database {
         if self.dead.len() < (pages / SCANNED_PAGES_PER_DEAD).min(MAX_DEAD_PER_PASS) {
             return Ok(());
         }
+        let Some(_scan) = self.processes.try_begin_scan() else { return Ok(()) };
         let dead: HashSet<_> = self.processes.dead(MAX_DEAD_PER_SCAN).into_iter().collect();
         // Remove the waiters first, so that none is handed a lock that the scan has passed.
         self.transaction(|transaction| dead.iter().try_for_each(|id| transaction.forget_waiters(*id)))?;
