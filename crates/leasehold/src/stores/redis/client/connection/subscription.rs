@@ -124,14 +124,14 @@ impl Connector {
     /// Subscribes on the listener. Returns false if that is not currently possible.
     async fn subscribe_sharded(&self, connection: &Connection, deadline: Instant) -> Result<bool> {
         let Some(slot) = self.sharded_slot(connection) else { return Ok(false) };
-        let needs_listener = connection.routes().open_listener().is_none();
-        if needs_listener {
+        let kept = connection.routes().open_listener();
+        if kept.is_none() {
             self.context.waiting.rename_sharded();
         }
         let (channel, now) = (self.context.waiting.channel_in(slot), clock::now());
         // Leave half of the time for the fallback to plain messages.
         let deadline = now.plus(deadline.since(now) / 2);
-        let listening = clock::timeout_at(deadline, self.listen(connection, &channel)).await;
+        let listening = clock::timeout_at(deadline, self.listen(connection, kept, &channel)).await;
         let failure = match listening.unwrap_or_else(|| Err(ListenError::timed_out())) {
             Ok(generation) => {
                 self.context.waiting.set_channel(connection.generation, channel);
@@ -158,9 +158,13 @@ impl Connector {
         Ok(false)
     }
 
-    /// Subscribes the listener to `channel`, connecting it if needed. Returns its generation.
-    async fn listen(&self, connection: &Connection, channel: &str) -> Result<u64, ListenError> {
-        let kept = connection.routes().open_listener();
+    /// Subscribes the `kept` listener to `channel`, or else a new one. Returns its generation.
+    async fn listen(
+        &self,
+        connection: &Connection,
+        kept: Option<Arc<Listener>>,
+        channel: &str,
+    ) -> Result<u64, ListenError> {
         let listener = match kept {
             Some(kept) => kept,
             None => Arc::new(Listener::open(&self.context, &connection.address).await?),
