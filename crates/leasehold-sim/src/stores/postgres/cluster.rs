@@ -78,6 +78,8 @@ pub struct Cluster {
     copies: RefCell<Copies>,
     is_standby_cut_off: Cell<bool>,
     pub(super) is_full: Cell<bool>,
+    /// Whether each read waits for a rewrite of the tables, which then look empty to an earlier snapshot.
+    pub is_rewriting: Cell<bool>,
     /// By process id.
     pub(super) processes: RefCell<BTreeMap<u32, Process>>,
     pub(super) last_pid: Cell<u32>,
@@ -99,6 +101,7 @@ impl Cluster {
             copies: RefCell::default(),
             is_standby_cut_off: Cell::default(),
             is_full: Cell::default(),
+            is_rewriting: Cell::default(),
             processes: RefCell::default(),
             last_pid: Cell::default(),
             changed: Notify::new(),

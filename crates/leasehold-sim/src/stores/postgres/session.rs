@@ -14,6 +14,7 @@ use super::grace::{Call, GRACE_LEFT, SUBMIT_WITH_GRACE};
 use super::list;
 use super::recording::{self, Exchange};
 use super::rules::{Item, REPLY, Transaction};
+use super::tables::Tables;
 use super::wire::Type::{Bool, Int4, Int8, Text};
 use super::wire::{self, Column, Kind, Request, Table, completion, elements, int4, int8, message};
 use crate::checks;
@@ -285,19 +286,19 @@ impl Session {
     fn call(&self, call: &str, parameters: &[Option<&[u8]>], exchange: &mut Exchange) -> Table {
         assert_eq!(Machine::current(), self.cluster.primary(), "a standby is asked for {call}");
         let (now, parameter) = (exchange.now, |at: usize| parameters[at].expect("a value"));
-        match call.split_once(" WHERE ").map_or("", |(read, _on_primary)| read) {
-            "list_one($1, $2::regclass)" => return list::one(&self.cluster.tables(), parameter(0), now),
-            "list_held($1, $2, $3)" => {
-                return list::held(
-                    &self.cluster.tables(),
-                    parameter(0),
-                    parameter(1),
-                    bigint(parameter(2)),
-                    now,
-                );
+        if let Some((read, condition)) = call.split_once(" WHERE ") {
+            // The server locks the tables that a statement names before it takes the snapshot.
+            let names_tables = [".lock", ".holder", ".waiter"].iter().all(|table| condition.contains(table));
+            let (stored, empty) = (self.cluster.tables(), Tables::default());
+            let tables = if self.cluster.is_rewriting.get() && !names_tables { &empty } else { &*stored };
+            match read {
+                "list_one($1, $2::regclass)" => return list::one(tables, parameter(0), now),
+                "list_held($1, $2, $3)" => {
+                    return list::held(tables, parameter(0), parameter(1), bigint(parameter(2)), now);
+                }
+                "list_waits($1)" => return list::waits(tables, parameter(0), now),
+                _ => {}
             }
-            "list_waits($1)" => return list::waits(&self.cluster.tables(), parameter(0), now),
-            _ => {}
         }
         let items = |tokens: Option<usize>, spans: usize| -> Vec<Item<'_>> {
             let [names, ids, spans] = [0, 1, spans].map(|at| elements(parameter(at)));

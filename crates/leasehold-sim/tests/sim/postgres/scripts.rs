@@ -290,3 +290,14 @@ fn released_waiter_leaves_the_queue() {
         assert_eq!(postgres.waiters(&mine.name), []);
     });
 }
+
+#[test]
+fn read_that_waits_for_a_rewrite_sees_the_holder() {
+    scripted(async {
+        let (postgres, holder, reader) = start(Replication::None).await;
+        let held = take(&holder, &claim(secs(60))).await;
+        postgres.cluster.is_rewriting.set(true);
+        let view = reader.run(async |process| process.locks.show("a").await).await.unwrap();
+        assert_eq!(view.holder.and_then(|holder| holder.id), Some(held.id));
+    });
+}
