@@ -28,6 +28,7 @@ use crate::types::{Error, Fairness, Guarantees, Name, Owner, Replication, Result
 /// # Ok::<(), leasehold::Error>(())
 /// ```
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct LockOptions {
     pub(super) ttl: Duration,
     pub(super) ttl_origin: TtlOrigin,

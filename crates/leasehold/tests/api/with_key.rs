@@ -51,7 +51,7 @@ async fn working(keys: &Arc<dyn KeyedMutex>) -> KeyedFuture<'static, ()> {
     let (begin, begun) = oneshot::channel();
     let mut call = Box::pin(with_key(keys, "a", async move |_| {
         begin.send(()).unwrap();
-        pending().await
+        pending::<()>().await;
     }));
     tokio::select! { ended = &mut call => panic!("{ended:?}"), _ = begun => {} }
     call
