@@ -9,9 +9,9 @@ from common import POOL_SIZE, WAIT, from_guide, printed, serve, work
 from dependency import Account, locks
 from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from fastapi.responses import StreamingResponse
-from sqlalchemy import create_engine, make_url, text
+from sqlalchemy import create_engine, make_url, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session, synonym
 
 url = make_url(os.environ["DATABASE_URL"])
 options: dict[str, Any] = {"pool_size": POOL_SIZE, "max_overflow": 0, "pool_timeout": WAIT}
@@ -38,6 +38,7 @@ class Base(DeclarativeBase):
 class Order(Base):
     __tablename__ = "orders"
     id: Mapped[int] = mapped_column(primary_key=True)
+    account_id: Mapped[int] = synonym("id")
     paid: Mapped[bool]
     balance: Mapped[int]
 
@@ -73,7 +74,7 @@ PlainSession = Annotated[Session, Depends(get_session)]
 # The forms of the manual.
 
 router = APIRouter()
-from_guide("@app.post", **globals() | {"app": router})
+from_guide("@app.post", **globals() | {"app": router, "select": select})
 app.include_router(router, prefix="/fastapi")
 asynchronous = from_guide("AsyncSession", **globals() | {"get_session": get_async_session})
 AsyncLockedSession = asynchronous["LockedSession"]
