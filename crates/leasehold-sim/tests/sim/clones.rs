@@ -116,7 +116,9 @@ fn clones_do_not_queue_through_a_new_direct_socket() {
         for clone in &scene.clones {
             resume(clone);
             let ask_for_a_socket = async |it: Rc<Process>| {
-                for _ in 0..16 {
+                let before = connections(it.machine).len();
+                // Stop once it opens, because a cancelled request would make it unusable.
+                for _ in (0..16).take_while(|_| connections(it.machine).len() == before) {
                     timeout_at(now().plus(ms(1)), it.store.acquire(&claim("b", secs(30)))).await;
                 }
             };
