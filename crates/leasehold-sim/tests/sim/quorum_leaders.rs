@@ -15,6 +15,7 @@ use leasehold_sim::random::{ms, secs};
 
 use crate::fleet::{Fleet, WORK, name, with_fleet};
 use crate::quorum_queue::{occupy, try_lock};
+use crate::setup::holders;
 
 /// Spreads `count` clients over the first `queues` nodes, and takes the other nodes down.
 async fn split(fleet: &Rc<Fleet>, queues: usize, count: usize, distances: &[Duration]) -> Vec<Rc<Process>> {
@@ -149,6 +150,21 @@ async fn start_long_merge() -> impl Future<Output = ()> {
     });
     sleep(ms(100)).await;
     turns
+}
+
+#[test]
+fn leader_keeps_its_node_across_its_calls() {
+    with_fleet(3, async |fleet| {
+        let clients = split(&fleet, 2, 1, &[ms(1)]).await;
+        let _merge = start_long_merge().await;
+        let leader = call(&fleet, &clients[0], secs(2), secs(60));
+        sleep(ms(300)).await;
+        let claims = holders(&*fleet.nodes[0], &name());
+        assert_eq!(claims.len(), 1);
+        sleep(secs(8)).await;
+        assert_eq!(holders(&*fleet.nodes[0], &name()), claims);
+        assert!(leader.await);
+    });
 }
 
 #[test]
