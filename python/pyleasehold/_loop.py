@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
+import math
 import os
 import threading
 import weakref
@@ -33,6 +34,9 @@ class Bridge:
         self.process = os.getpid()
         self.numbers = itertools.count()
         self.callbacks: dict[int, Callable[[], object]] = {}
+        # The last known end of each watched lease, and when they are next checked, by the loop's clock.
+        self.lease_ends: dict[int, float] = {}
+        self._next_check = math.inf
         self.bell = _native.Bell(os.name == "posix")
         try:
             if os.name != "posix":
@@ -63,6 +67,30 @@ class Bridge:
             if callback := self.callbacks.pop(number, None):
                 callback()
 
+    def notify_at_lease_end(self, loop: asyncio.AbstractEventLoop, number: int, remaining: float) -> None:
+        """Backs up the bell. After a freeze, the loop runs before the thread that would ring it.
+
+        All watches share one timer, because a timer for each would slow a free lock by a tenth.
+        """
+        self.lease_ends[number] = end = loop.time() + remaining
+        if end < self._next_check:
+            self._check_at(loop, end)
+
+    def _check_at(self, loop: asyncio.AbstractEventLoop, due: float) -> None:
+        self._next_check = due
+        delay = max(due - loop.time(), _MIN_CHECK_INTERVAL)
+        loop.call_later(delay, self._check_leases, loop, due, context=contextvars.Context())
+
+    def _check_leases(self, loop: asyncio.AbstractEventLoop, due: float) -> None:
+        if due != self._next_check:
+            # An earlier timer has replaced this one.
+            return
+        now = loop.time()
+        self._notify([number for number, end in self.lease_ends.copy().items() if end <= now])
+        self._next_check = math.inf
+        if self.lease_ends:
+            self._check_at(loop, min(self.lease_ends.values()))
+
     async def wait(self, call: _native.Call[_T]) -> _T:
         """Polls in the caller's task, so that a cancellation cannot come between a grant and its receiver."""
         number = next(self.numbers)
@@ -83,17 +111,7 @@ class Bridge:
 class Watch:
     """Cancels the current task if a lock is lost, as `asyncio.timeout` does when its time is up."""
 
-    __slots__ = (
-        "_bridge",
-        "_call",
-        "_cancelling",
-        "_has_cancelled",
-        "_hold",
-        "_number",
-        "_share",
-        "_task",
-        "_timer",
-    )
+    __slots__ = ("_bridge", "_call", "_cancelling", "_has_cancelled", "_hold", "_number", "_share", "_task")
 
     def __init__(self, bridge: Bridge, hold: _native.Hold, share: _native.Share) -> None:
         task = asyncio.current_task()
@@ -103,33 +121,26 @@ class Watch:
         self._hold, self._share = hold, share
         self._task, self._cancelling, self._has_cancelled = task, task.cancelling(), False
         if self._call.poll(bridge.bell, self._number) is None:
-            bridge.callbacks[self._number] = self._poll
             self._arm()
         else:
             raise LockLost(f"the lock {hold.shown_name} was lost before the work could begin")
 
     def _arm(self) -> None:
-        """Polls again when the lease ends. After a freeze, the loop runs its timers before the bell has been rung."""
-        delay = max(self._hold.remaining, _MIN_CHECK_INTERVAL)
-        # In an empty context, because the loop keeps a cancelled timer for a while.
-        self._timer = self._task.get_loop().call_later(delay, self._poll, context=contextvars.Context())
-
-    def _disarm(self) -> None:
-        self._bridge.callbacks.pop(self._number, None)
-        self._timer.cancel()
+        self._bridge.callbacks[self._number] = self._poll
+        self._bridge.notify_at_lease_end(self._task.get_loop(), self._number, self._hold.remaining)
 
     def _poll(self) -> None:
-        self._disarm()
+        self._bridge.lease_ends.pop(self._number, None)
         done = self._call.poll(self._bridge.bell, self._number)
         if done is None:
-            self._bridge.callbacks[self._number] = self._poll
             self._arm()
         elif done[0] and self._share:
             self._has_cancelled = self._task.cancel(f"the lock {self._hold.shown_name} was lost")
 
     def stop(self, error: BaseException | None) -> bool:
         """Returns whether `error` is the cancellation by this watch, and by nobody else."""
-        self._disarm()
+        self._bridge.lease_ends.pop(self._number, None)
+        self._bridge.callbacks.pop(self._number, None)
         self._call.cancel()
         if not self._has_cancelled:
             return False

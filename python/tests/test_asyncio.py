@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import os
+import sys
 from contextlib import suppress
 
 import pyleasehold
@@ -74,12 +75,22 @@ def test_end_of_the_lease_cancels_the_body_without_word_from_another_thread(
 
     @run
     async def _():
+        # This leaves a timer that comes too late.
+        async with locks.mutex(name, ttl=600):
+            bridge = pyleasehold._loop.running()
+        notify = bridge._notify
+
+        def notify_only_from_the_timer(numbers):
+            if sys._getframe(1).f_code.co_name == "_check_leases":
+                notify(numbers)
+
         with pytest.raises(LockLost, match=name):
             async with lock as held:
-                monkeypatch.setattr("pyleasehold._loop.Bridge._notify", lambda *_: None)
-                # The first timer then comes too early, and must be set again.
+                monkeypatch.setattr(bridge, "_notify", notify_only_from_the_timer)
+                # Its own timer then comes too early, and must be set again.
                 await asyncio.to_thread(held.extend, 2.2)
                 await forever()
+        assert not bridge.lease_ends
 
 
 def test_task_that_lost_a_shared_mutex_does_not_release_the_next_hold(locks, server, name, run):
