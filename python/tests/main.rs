@@ -11,12 +11,11 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use leasehold_chaos::built;
-use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::kubernetes::ApiServer;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
+use leasehold_chaos::{built, on_every_store};
 
 fn package() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -150,19 +149,16 @@ fn jobs() {
     pytest("jobs", &[]);
 }
 
-#[test]
-fn stores() {
-    let (redis, postgres) = (RedisServer::start(), PostgresServer::start());
-    let (etcd, consul) = (EtcdServer::start(), ConsulAgent::start());
-    let urls = [redis.url(), postgres.url(), etcd.url(), consul.url()];
-    pytest("stores", &[("STORES", format!("memory: sqlite:locks.db {}", urls.join(" ")))]);
+on_every_store! {
+    stores; gate sqlite redis postgres etcd consul;
+    except quorum: "it has only mutexes";
+    except changing_ring: "it cannot take over a handle";
 }
 
-#[test]
-#[ignore = "needs kubernetes"]
-fn stores_on_kubernetes() {
-    let server = ApiServer::start();
-    pytest("stores", &[("STORES", server.url())]);
+fn stores(kind: Kind) {
+    let site = Site::start(kind);
+    let urls = if kind == Kind::Sqlite { "memory: sqlite:locks.db".into() } else { site.url() };
+    pytest("stores", &[("STORES", urls)]);
 }
 
 #[test]

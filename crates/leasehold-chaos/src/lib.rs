@@ -1,5 +1,6 @@
 //! Real servers, fault-injecting proxies and history checkers for Leasehold's tests.
 //!
+//! - [`site`] starts any store, and [`on_every_store`] makes a test for each.
 //! - Redis: [`servers`], [`sentinel`], [`cluster`], [`sharding`] and [`twemproxy`].
 //! - Other servers: [`etcd`], [`consul`], [`kubernetes`] and [`postgres`].
 //! - Faults: [`proxy`] for Redis, PostgreSQL and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
@@ -39,6 +40,7 @@ pub mod resp;
 pub mod sentinel;
 pub mod servers;
 pub mod sharding;
+pub mod site;
 pub mod tls;
 pub mod twemproxy;
 pub mod wall_clock;

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use leasehold::clock;
 use leasehold_chaos::network::{self, Answer, Host, Network, Service};
-use leasehold_chaos::within;
+use leasehold_chaos::site::Kind;
+use leasehold_chaos::{on_every_store, within};
 
 use crate::jobs::{Job, leasehold, overlap};
-use crate::sites::{self, Site, Store};
+use crate::sites::{self, Addresses};
 
 /// Longer than the default TTL, so that a holder which cannot renew is stopped.
 pub(crate) const BEYOND_THE_TTL: u64 = 35;
@@ -44,12 +45,12 @@ enum Outcome {
 }
 
 /// The outcomes for the holder, the waiter and the new command. `None` if the fault does not apply.
-fn expected(store: Store, fault: Fault) -> Option<[Outcome; 3]> {
+fn expected(store: Kind, fault: Fault) -> Option<[Outcome; 3]> {
     use Outcome::{BlamesDns, Works};
     match (store, fault) {
         // One has no other server. The others open connections at any time, and so follow DNS at once.
-        (Store::Redis, Fault::BadServer) | (Store::Consul | Store::Kubernetes, Fault::StaleDns) => None,
-        (Store::Consul | Store::Kubernetes, Fault::DnsDown) => Some([BlamesDns, Works, BlamesDns]),
+        (Kind::Redis, Fault::BadServer) | (Kind::Consul | Kind::Kubernetes, Fault::StaleDns) => None,
+        (Kind::Consul | Kind::Kubernetes, Fault::DnsDown) => Some([BlamesDns, Works, BlamesDns]),
         (_, Fault::DnsDown) => Some([Works, Works, BlamesDns]),
         _ => Some([Works; 3]),
     }
@@ -62,7 +63,7 @@ pub(crate) fn pass(seconds: u64) {
 
 struct Case<'a> {
     net: &'a Network,
-    site: &'a Site,
+    site: &'a Addresses,
     /// The lock has its name.
     client: Host,
     addresses: Vec<Service>,
@@ -70,7 +71,7 @@ struct Case<'a> {
 }
 
 impl<'a> Case<'a> {
-    fn new(net: &'a Network, site: &'a Site, name: &str) -> Self {
+    fn new(net: &'a Network, site: &'a Addresses, name: &str) -> Self {
         let mut case =
             Self { net, site, client: net.host(name), addresses: Vec::new(), url: site.url.clone() };
         case.addresses = case.assign_addresses();
@@ -164,7 +165,7 @@ fn outcome(job: &Job) -> Outcome {
     }
 }
 
-fn check(net: &Network, site: &Site, fault: Fault, spoil: impl FnOnce() -> Option<network::Fault>) {
+fn check(net: &Network, site: &Addresses, fault: Fault, spoil: impl FnOnce() -> Option<network::Fault>) {
     let Some(expected) = expected(site.store, fault) else { return };
     let name = format!("{fault:?}").to_lowercase();
     let case = Case::new(net, site, &name);
@@ -188,7 +189,7 @@ fn check(net: &Network, site: &Site, fault: Fault, spoil: impl FnOnce() -> Optio
 }
 
 /// An idle connection survives lost probes and a firewall, and so can still carry a release.
-fn check_idle_connection(net: &Network, site: &Site) {
+fn check_idle_connection(net: &Network, site: &Addresses) {
     let case = Case::new(net, site, "idle");
     case.client.forget_idle_flows(Duration::from_secs(22));
     let holder = case.job(&["--wait", "1m", "--ttl", "30m", "idle"]);
@@ -206,7 +207,7 @@ fn check_idle_connection(net: &Network, site: &Site) {
     assert!(next.unwrap().success(), "the idle connection was lost");
 }
 
-fn check_all(store: Store) {
+fn through_every_fault(store: Kind) {
     use Fault::{BadServer, Blackout, DnsDown, NewIp, PacketLoss, ReusedIp, SilentConnection, StaleDns};
     let Some(net) = &Network::isolated() else { return };
     let (site, spoil) = &sites::start(net, store);
@@ -220,15 +221,8 @@ fn check_all(store: Store) {
     assert_eq!(failures, 0);
 }
 
-macro_rules! tests {
-    ($($name:ident: $store:ident),*) => {$(
-        #[test]
-        #[ignore = "takes minutes: scripts/test clusters"]
-        fn $name() {
-            check_all(Store::$store);
-        }
-    )*};
+on_every_store! {
+    through_every_fault; ignore "takes minutes: scripts/test clusters";
+    except sqlite: "it has no network";
+    except ring changing_ring: "they reach each node as a single server";
 }
-
-tests!(redis: Redis, sentinel: Sentinel, cluster: Cluster, quorum: Quorum);
-tests!(postgres: Postgres, etcd: Etcd, consul: Consul, kubernetes: Kubernetes);

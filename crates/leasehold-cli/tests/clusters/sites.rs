@@ -8,22 +8,11 @@ use leasehold_chaos::network::{Fault, Host, Network};
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::sentinel::{Layout, MASTER};
 use leasehold_chaos::servers::RedisServer;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Store {
-    Redis,
-    Sentinel,
-    Cluster,
-    Quorum,
-    Postgres,
-    Etcd,
-    Consul,
-    Kubernetes,
-}
+use leasehold_chaos::site::Kind;
 
 /// What clients need to know.
-pub(crate) struct Site {
-    pub(crate) store: Store,
+pub(crate) struct Addresses {
+    pub(crate) store: Kind,
     /// With default options, and `<0>`, `<1>` and so on for the host names.
     pub(crate) url: String,
     /// The hosts behind each name.
@@ -42,9 +31,9 @@ fn servers<'a, T: 'a>(all: T, spoil: impl Fn(&T) + 'a) -> Servers<'a> {
     })
 }
 
-pub(crate) fn start(net: &Network, store: Store) -> (Site, Servers<'_>) {
+pub(crate) fn start(net: &Network, store: Kind) -> (Addresses, Servers<'_>) {
     let (hosts, others) = (net.hosts("server", 6), net.hosts("stranger", 3));
-    let site = |url: &str, named: &[usize]| Site {
+    let site = |url: &str, named: &[usize]| Addresses {
         store,
         url: url.into(),
         backends: named.iter().map(|at| vec![hosts[*at].clone()]).collect(),
@@ -53,25 +42,26 @@ pub(crate) fn start(net: &Network, store: Store) -> (Site, Servers<'_>) {
     let (three, stranger) = (&hosts[..3], &others[..1]);
     let redis = |host| RedisServer::builder().on(host).start();
     match store {
-        Store::Redis => {
+        Kind::Sqlite | Kind::Ring | Kind::ChangingRing => unreachable!("{store:?} is left out"),
+        Kind::Redis => {
             (site("redis://<0>", &[0]), servers([&hosts[0], &others[0]].map(redis), |it| it[0].pause()))
         }
-        Store::Quorum => {
+        Kind::Quorum => {
             let nodes: Vec<_> = three.iter().chain(stranger).map(redis).collect();
             let url = "quorum:?node=redis://<0>&node=redis://<1>&node=redis://<2>";
             (site(url, &[0, 1, 2]), servers(nodes, |it| it[0].pause()))
         }
-        Store::Sentinel => {
+        Kind::Sentinel => {
             let both = [three, &others].map(|hosts| Layout::default().down_after_ms(30_000).start_on(hosts));
             let url = format!("redis+sentinel://<0>,<1>,<2>/{MASTER}");
             (site(&url, &[0, 1, 2]), servers(both, |it| it[0].sentinels[0].pause()))
         }
-        Store::Cluster => {
+        Kind::Cluster => {
             let both = [&hosts, &others].map(|hosts| Cluster::start_on(hosts, &[]));
             // The first seed is a replica.
             (site("redis+cluster://<0>,<1>", &[3, 0]), servers(both, |it| it[0].nodes[3].pause()))
         }
-        Store::Postgres => {
+        Kind::Postgres => {
             let both = [&hosts[1], &others[0]].map(|host| PostgresServer::builder().on(host).start());
             for server in &both {
                 server.sql("CREATE ROLE app LOGIN; GRANT CREATE ON DATABASE postgres TO app");
@@ -79,7 +69,7 @@ pub(crate) fn start(net: &Network, store: Store) -> (Site, Servers<'_>) {
             let standby = both[0].standby_on(&hosts[0]);
             (site("postgres://app@<0>,<1>/postgres", &[0, 1]), servers((standby, both), |it| it.0.pause()))
         }
-        Store::Etcd => {
+        Kind::Etcd => {
             let both = [three, stranger].map(|hosts| EtcdServer::builder().start_on(hosts));
             let order = [1, 2, 0].map(|step| (both[0].leader() + step) % 3);
             // It still hears its leader, but its proposals are lost.
@@ -89,15 +79,15 @@ pub(crate) fn start(net: &Network, store: Store) -> (Site, Servers<'_>) {
             };
             (site("etcd://<0>,<1>,<2>", &order), Box::new(spoil))
         }
-        Store::Consul => {
+        Kind::Consul => {
             let both = [three, stranger].map(|hosts| ConsulAgent::builder().start_on(hosts));
             let leader = both[0].leader();
             let site = site("consul://<0>", &[(leader + 1) % 3]);
             (site, servers(both, move |it| it[0].agents[(leader + 2) % 3].pause()))
         }
-        Store::Kubernetes => {
+        Kind::Kubernetes => {
             let both = [ControlPlane::start(three, &hosts[3..5]), ControlPlane::start(stranger, stranger)];
-            let site = Site { backends: vec![hosts[3..5].into()], ..site(&both[0].url_via("<0>"), &[]) };
+            let site = Addresses { backends: vec![hosts[3..5].into()], ..site(&both[0].url_via("<0>"), &[]) };
             (site, servers(both, |it| it[0].etcd.members[0].pause()))
         }
     }

@@ -9,7 +9,7 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::sync::{Arc, LazyLock, Once};
 
 pub(crate) use leasehold_chaos::eventually;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -190,11 +190,15 @@ impl TestEnv {
     }
 }
 
-/// One environment on SQLite and one on Redis.
-pub(crate) fn sqlite_and_redis() -> ([TestEnv; 2], RedisServer) {
-    let server = RedisServer::start();
-    let remote = TestEnv::with_store(server.url());
-    ([TestEnv::new(), remote], server)
+/// Runs a scenario on a new store.
+pub(crate) fn with_env(kind: Kind, scenario: fn(&TestEnv)) {
+    let site = Site::start(kind);
+    scenario(&match kind {
+        Kind::Sqlite => TestEnv::new(),
+        // Otherwise it keeps a job's data for only a day.
+        Kind::Consul => TestEnv::with_store(site.url_with("durable_jobs=yes")),
+        _ => TestEnv::with_store(site.url()),
+    });
 }
 
 /// The variables with which a script calls the program as `$L`. That is a bare name, because its path may have spaces.

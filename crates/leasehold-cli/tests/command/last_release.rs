@@ -2,12 +2,11 @@
 
 use std::process::{Command, Stdio};
 
-use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
 
 use crate::common::{
     LEASEHOLD, Running, TestEnv, eventually, json_lines, new_session, parse_json, read_until, text,
@@ -168,11 +167,17 @@ fn modes_are_shared(first: &Host<'_>, second: &Host<'_>) {
 type Scenario = fn(&Host<'_>, &Host<'_>);
 
 /// Each version in turn is the first to use a new store.
-fn share<Server>(start: fn() -> Server, url: fn(&Server) -> String, further: &[Scenario]) {
+fn shares(kind: Kind) {
+    let further: &[Scenario] = match kind {
+        Kind::Quorum => &[queue_is_shared],
+        Kind::Consul => &[queue_for_permits_is_shared],
+        Kind::Kubernetes => &[modes_are_shared],
+        _ => &[modes_are_shared, queue_is_shared],
+    };
     let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
     for programs in [[released.as_str(), LEASEHOLD], [LEASEHOLD, released.as_str()]] {
-        let server = start();
-        let env = TestEnv::with_store(url(&server));
+        let site = Site::start(kind);
+        let env = TestEnv::with_store(site.url());
         let [first, second] = programs.map(|program| Host { program, env: &env });
         let common =
             [lock_passes_on, handle_passes_on, job_runs_once, declaration_is_shared, running_job_is_shared];
@@ -182,23 +187,7 @@ fn share<Server>(start: fn() -> Server, url: fn(&Server) -> String, further: &[S
     }
 }
 
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_sqlite() {
-    share(TestEnv::new, TestEnv::url, &[modes_are_shared, queue_is_shared]);
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_redis() {
-    share(RedisServer::start, RedisServer::url, &[modes_are_shared, queue_is_shared]);
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_postgres() {
-    share(PostgresServer::start, PostgresServer::url, &[modes_are_shared, queue_is_shared]);
-}
+on_every_store!(shares; ignore "uses the last release: scripts/test compatibility");
 
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
@@ -258,62 +247,14 @@ fn upgrades_postgres_while_locks_are_held_and_awaited() {
     assert!(tokens.is_sorted(), "{tokens:?}");
 }
 
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_etcd() {
-    share(EtcdServer::start, EtcdServer::url, &[modes_are_shared, queue_is_shared]);
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_consul() {
-    share(ConsulAgent::start, ConsulAgent::url, &[queue_for_permits_is_shared]);
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_sentinel() {
-    share(Deployment::start, Deployment::url, &[modes_are_shared, queue_is_shared]);
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_a_cluster() {
-    share(Cluster::start, Cluster::url, &[modes_are_shared, queue_is_shared]);
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_a_ring() {
-    share(
-        three_nodes,
-        |nodes| quorum_url(nodes).replace("quorum:", "ring:"),
-        &[modes_are_shared, queue_is_shared],
-    );
-}
-
-fn three_nodes() -> [RedisServer; 3] {
-    [(); 3].map(|()| RedisServer::start())
-}
-
-fn quorum_url(nodes: &[RedisServer; 3]) -> String {
-    format!("quorum:?node={}", nodes.each_ref().map(RedisServer::url).join("&node="))
-}
-
-#[test]
-#[ignore = "uses the last release: scripts/test compatibility"]
-fn shares_a_quorum() {
-    share(three_nodes, quorum_url, &[queue_is_shared]);
-}
-
 /// Each job fails if another is running, or if it has to wait for two minutes.
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn waiters_of_both_versions_take_turns_on_a_quorum() {
     let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
     for dead in [None, Some(0), Some(1), Some(2)] {
-        let (mut nodes, folder) = (three_nodes(), tempfile::tempdir().unwrap());
-        let env = TestEnv::with_store(quorum_url(&nodes));
+        let (mut nodes, folder) = ([(); 3].map(|()| RedisServer::start()), tempfile::tempdir().unwrap());
+        let env = TestEnv::with_store(Kind::Quorum.url_of(nodes.iter().map(RedisServer::url)));
         let hosts = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
         let holder = Running::start(hosts[0].job("x"));
         eventually("all nodes have the lock", || nodes.iter().all(|node| node.cli(&["EXISTS", "x"]) == "1"));

@@ -7,6 +7,7 @@ use std::fs;
 use crate::repo::{files, read, root};
 
 const LIBRARY: &str = "crates/leasehold/src";
+const STORES: &str = include_str!("../../../leasehold-chaos/src/site/list.rs");
 const HEADINGS: [&str; 5] =
     ["## Why it is safe", "### Assumptions", "### Rules", "### After a restore", "## Where things are"];
 
@@ -120,7 +121,7 @@ fn has_function(code: &str, name: &str) -> bool {
 }
 
 /// Whether `PROGRAM::MODULE::FUNCTION` is a test. The program of a crate's unit tests has the crate's name.
-fn is_test(name: &str) -> bool {
+pub(crate) fn is_test(name: &str) -> bool {
     let path: Vec<_> = name.split("::").collect();
     let crates = fs::read_dir(root().join("crates")).unwrap().map(|entry| entry.unwrap().path());
     let mut programs: Vec<_> = crates.map(|folder| folder.join("tests").join(path[0])).collect();
@@ -145,7 +146,8 @@ fn defines(code: &str, path: &[&str]) -> bool {
     };
     let is_written = code.match_indices(&format!("fn {function}(")).any(is_marked)
         && modules.iter().all(|module| code.contains(&format!("mod {module} {{")));
-    is_written || path.iter().all(|name| words_in_macros(code).contains(name))
+    let is_store = |name: &str| code.contains("on_every_store!") && STORES.contains(&format!("   {name} "));
+    is_written || path.iter().all(|name| words_in_macros(code).contains(name) || is_store(name))
 }
 
 /// The words in a file's top-level macros and their calls, from which generated tests take their names.

@@ -6,15 +6,11 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use leasehold::Guarantees;
-use leasehold_chaos::cluster::Cluster;
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::sentinel::Deployment;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
 use pollster::block_on;
 
-use crate::repo::{files, read};
+use crate::arguments::is_test;
+use crate::repo::read;
 
 const PAGES: [&str; 2] = [
     include_str!("../../../../docs/concepts/guarantees.md"),
@@ -87,29 +83,24 @@ fn rows(heading: &str) -> Vec<&'static str> {
 #[test]
 #[ignore = "needs redis, postgres, etcd, consul"]
 fn documented_limits_match_each_store() {
-    let folder = tempfile::tempdir().unwrap();
-    let servers: Vec<_> = (0..3).map(|_| RedisServer::start()).collect();
-    let nodes: Vec<_> = servers.iter().map(|server| format!("node={}", server.url())).collect();
-    let nodes = nodes.join("&");
-    let (sentinel, cluster, consul) = (Deployment::start(), Cluster::start(), ConsulAgent::start());
-    let (etcd, postgres) = (EtcdServer::start(), PostgresServer::start());
-    let stores = [
-        ("memory", "memory:".to_owned()),
-        ("SQLite", format!("sqlite:{}", folder.path().join("locks.db").display())),
-        ("Redis, Valkey", servers[0].url()),
-        ("Sentinel", sentinel.url()),
-        ("Cluster", cluster.url()),
-        ("quorum", format!("quorum:?{nodes}")),
-        ("ring", format!("ring:?{nodes}")),
-        ("PostgreSQL", postgres.url()),
-        ("etcd", etcd.url()),
-        ("Consul", consul.url()),
-        ("Kubernetes", kubernetes_url()),
-    ];
-    let expected: Vec<_> = stores.iter().map(|(store, url)| row(store, &guarantees_of(url))).collect();
+    let mut stores = vec![("memory".to_owned(), guarantees_of("memory:"))];
+    for &kind in Kind::ALL {
+        let name = match kind {
+            // The tables have one row for rings.
+            Kind::ChangingRing => continue,
+            Kind::Sqlite => "SQLite".into(),
+            Kind::Redis => "Redis, Valkey".into(),
+            Kind::Postgres => "PostgreSQL".into(),
+            Kind::Quorum | Kind::Ring | Kind::Etcd => format!("{kind:?}").to_lowercase(),
+            _ => format!("{kind:?}"),
+        };
+        let site = (kind != Kind::Kubernetes).then(|| Site::start(kind));
+        stores.push((name, guarantees_of(&site.as_ref().map_or_else(kubernetes_url, Site::url))));
+    }
+    let expected: Vec<_> = stores.iter().map(|(store, guarantees)| row(store, guarantees)).collect();
     assert_eq!(rows(HEADING), expected, "the rows should be:\n{}", expected.join("\n"));
-    for (store, url) in &stores {
-        let start = format!("| {store} | {} |", if guarantees_of(url).all_modes { "yes" } else { "no" });
+    for (store, guarantees) in &stores {
+        let start = format!("| {store} | {} |", if guarantees.all_modes { "yes" } else { "no" });
         assert!(rows("## Modes by store").iter().any(|row| row.starts_with(&start)), "no row {start}");
     }
 }
@@ -141,17 +132,6 @@ fn failure_table_gives_a_linked_verdict_for_every_store() {
 
 fn cells(row: &str) -> Vec<&str> {
     row.trim_matches(['|', ' ']).split(" | ").collect()
-}
-
-/// Whether `PROGRAM::MODULE::FUNCTION` is a test.
-fn is_test(name: &str) -> bool {
-    let (module, function) = name.rsplit_once("::").unwrap();
-    let paths = [".rs", "/mod.rs"].map(|end| format!("/tests/{}{end}", module.replace("::", "/")));
-    paths.iter().flat_map(|path| files("crates", path)).any(|file| {
-        let code = read(&file);
-        let before = code.split_once(&format!("\nfn {function}()")).map_or("", |(before, _)| before);
-        before.lines().rev().take_while(|line| line.starts_with("#[")).any(|line| line == "#[test]")
-    })
 }
 
 #[test]

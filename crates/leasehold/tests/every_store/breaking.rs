@@ -2,120 +2,68 @@
 //! their own connection, like separate processes.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
-use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::store::Store;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::{Asked, Broken, ErrorKind, FencingToken, Handle, Locks, Loss, Released, Renewal, clock};
-use leasehold_chaos::cluster::Cluster;
-use leasehold_chaos::eventually;
-use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site, shared};
+use leasehold_chaos::{eventually, on_every_store};
 use pollster::block_on;
 
 use crate::support::faults::{Waiter, connect, in_time, lock, lock_soon, ms, proxied};
 use crate::support::requests::redis::releases;
 
-const TTL: Duration = Duration::from_secs(8);
+/// The shortest that Consul allows.
+const TTL: Duration = Duration::from_secs(10);
 const DELAY: Duration = Duration::from_secs(3);
 const REASON: &str = "hangs since noon\n\u{1b}[31m";
 
 /// A store that accepts any number of connections.
-struct Deployment {
-    connect: Box<dyn Fn() -> Locks + Send + Sync>,
-    servers: Box<dyn Any + Send + Sync>,
+enum Deployment {
+    Memory(Arc<MemoryStore>),
+    Servers(Arc<Site>),
+}
+
+impl From<Kind> for Deployment {
+    fn from(kind: Kind) -> Self {
+        Self::Servers(Site::shared(kind))
+    }
 }
 
 impl Deployment {
-    fn new(servers: impl Any + Send + Sync, connect: impl Fn() -> Locks + Send + Sync + 'static) -> Self {
-        Self { connect: Box::new(connect), servers: Box::new(servers) }
-    }
-
-    fn at(servers: impl Any + Send + Sync, url: String) -> Self {
-        Self::new(servers, move || connect(&url))
-    }
-
     fn connect(&self) -> Locks {
-        (self.connect)()
+        match self {
+            Self::Memory(store) => Locks::over(store.clone()).unwrap(),
+            Self::Servers(site) => connect(&site.patient_url()),
+        }
     }
 }
 
-fn memory() -> Deployment {
-    let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
-    Deployment::new((), move || Locks::over(store.clone()).unwrap())
+fn five_nodes() -> Site {
+    Site::Redis(Kind::Quorum, (0..5).map(|_| RedisServer::start()).collect())
 }
 
-fn sqlite() -> Deployment {
-    let dir = tempfile::tempdir().unwrap();
-    let url = format!("sqlite:{}", dir.path().join("locks.db").display());
-    Deployment::at(dir, url)
+fn with_own_lock(deployment: impl Into<Deployment>, scenario: fn(&Deployment, &str)) {
+    scenario(&deployment.into(), &format!("job-{}", clock::claim_id()));
 }
 
-fn redis() -> Deployment {
-    let server = RedisServer::start();
-    let url = server.url();
-    Deployment::at(server, url)
+on_every_store! {
+    [
+        break_with_a_wrong_token_or_of_a_free_lock_changes_nothing
+        holder_is_notified_and_the_waiter_gets_the_lock_after_the_delay
+        delay_is_not_capped_by_the_remaining_lease
+        release_request_reaches_only_the_current_holder
+        handed_over_lock_is_renewed_and_released_by_another_process
+        handle_is_taken_over_once_and_ahead_of_waiters
+    ];
+    via with_own_lock;
+    gate memory sqlite redis quorum changing_ring postgres etcd;
+    also memory: Deployment::Memory(Arc::new(MemoryStore::new()));
+    also quorum_of_five: Deployment::Servers(shared("five", five_nodes));
 }
-
-fn postgres() -> Deployment {
-    let server = PostgresServer::start();
-    let url = format!("{}?timeout=30s", server.url());
-    Deployment::at(server, url)
-}
-
-fn cluster() -> Deployment {
-    let cluster = Cluster::without_replicas(&[]);
-    let url = cluster.url();
-    Deployment::at(cluster, url)
-}
-
-/// One server per role, combined in one URL.
-fn combined(scheme: &str, roles: &[&str]) -> Deployment {
-    let servers: Vec<_> = roles.iter().map(|_| RedisServer::start()).collect();
-    let parts = servers.iter().zip(roles).map(|(server, role)| format!("{role}={}", server.url()));
-    let url = format!("{scheme}:?{}", parts.collect::<Vec<_>>().join("&"));
-    Deployment::at(servers, url)
-}
-
-fn ring() -> Deployment {
-    combined("ring", &["node"; 3])
-}
-
-/// Every lock is held on both nodes.
-fn ring_that_changes() -> Deployment {
-    combined("ring", &["removing", "adding"])
-}
-
-fn quorum() -> Deployment {
-    combined("quorum", &["node"; 5])
-}
-
-macro_rules! on_each {
-    ($($store:ident)*) => {
-        $(mod $store {
-            on_each! { @tests $store;
-                break_with_a_wrong_token_or_of_a_free_lock_changes_nothing
-                holder_is_notified_and_the_waiter_gets_the_lock_after_the_delay
-                delay_is_not_capped_by_the_remaining_lease
-                release_request_reaches_only_the_current_holder
-                handed_over_lock_is_renewed_and_released_by_another_process
-                handle_is_taken_over_once_and_ahead_of_waiters
-            }
-        })*
-    };
-    (@tests $store:ident; $($test:ident)*) => {
-        $(#[test] fn $test() { super::$test(&deployment(), stringify!($test)); })*
-
-        fn deployment() -> std::sync::Arc<super::Deployment> {
-            crate::conformance::shared(stringify!($store), super::$store)
-        }
-    };
-}
-
-on_each! { memory sqlite redis postgres cluster ring ring_that_changes quorum }
 
 fn break_lock(operator: &Locks, name: &str, token: FencingToken, delay: Duration) -> Broken {
     block_on(operator.break_lock(name, token, REASON, delay)).unwrap()
@@ -174,11 +122,12 @@ fn holder_is_notified_and_the_waiter_gets_the_lock_after_the_delay(deployment: &
 /// The holder may renew between the operator's read and the revocation, and then trusts the longer lease.
 fn delay_is_not_capped_by_the_remaining_lease(deployment: &Deployment, name: &str) {
     let (holders, operator) = (deployment.connect(), deployment.connect());
-    let guard = lock(&holders.mutex(name).ttl(DELAY).renew(false));
+    let lease = DELAY.max(holders.guarantees().least_ttl);
+    let guard = lock(&holders.mutex(name).ttl(lease).renew(false));
     let token = guard.fencing_token();
-    let broken = break_lock(&operator, name, token, 2 * DELAY);
+    let broken = break_lock(&operator, name, token, lease + DELAY);
     let Broken::Broken(broken) = broken else { panic!("{broken:?}") };
-    assert!(broken.free_in() > DELAY, "{:?}", broken.free_in());
+    assert!(broken.free_in() > lease, "{:?}", broken.free_in());
     block_on(clock::sleep(guard.valid_until().since(clock::now())));
     assert!(
         block_on(operator.mutex(name).try_lock()).unwrap().is_none(),
@@ -293,9 +242,8 @@ fn assert_handle_works(handle: &Handle, operator: &Locks, name: &str) {
 
 #[test]
 fn ask_and_hand_over_work_when_a_quorum_uses_another_claim_id() {
-    let deployment = quorum();
-    let (holders, operator) = (deployment.connect(), deployment.connect());
-    let servers = deployment.servers.downcast_ref::<Vec<RedisServer>>().unwrap();
+    let site = five_nodes();
+    let (holders, operator, servers) = (connect(&site.url()), connect(&site.url()), site.redis_servers());
     let all = |command: &[&str]| servers[..3].iter().for_each(|server| drop(server.cli(command)));
     // Another library holds a majority, so the first attempt is rolled back and the next uses a new id.
     all(&["SET", "a", "another library's"]);

@@ -1,152 +1,95 @@
 //! The store contract, clause by clause, on every store. `scripts/test-servers` repeats it on other versions of the servers.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use std::any::{Any, TypeId};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::any::Any;
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use leasehold::store::Store;
-use leasehold::store::conformance::CLAUSES;
-use leasehold::stores::consul::{ConsulConfig, ConsulStore};
-use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
-use leasehold::stores::kubernetes::{KubernetesConfig, KubernetesStore};
-use leasehold::stores::memory::MemoryStore;
-use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
-use leasehold::stores::quorum::{NodeSource, QuorumStore};
-use leasehold::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
-use leasehold::stores::ring::{Node, RingStore};
-use leasehold::stores::sqlite::{Options, SqliteStore};
+#[allow(clippy::wildcard_imports, reason = "every clause is used")]
+use leasehold::store::conformance::*;
 use leasehold::{Acquired, Claim, Result};
 use leasehold_chaos::cluster::Cluster;
-use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
-use leasehold_chaos::kubernetes::ApiServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
-use leasehold_chaos::sentinel::Deployment;
-use leasehold_chaos::servers::{RedisServer, default_program};
+use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site, shared};
 use tokio::runtime::Handle;
 
+use crate::stores::{open, open_url};
 use crate::support::faults::HOUR;
 use crate::support::hooked::{Hooked, Hooks};
+use crate::support::redis::multi_thread;
 
-/// One test per clause. `$make` yields the servers, which must stay alive, and the store.
-macro_rules! suite {
-    ($store:ident, $make:expr $(, #[$needs:meta])?) => {
-        mod $store {
-            use super::*;
-            suite! { @each $make; [$($needs)?]
-                one_holder same_claim_same_grant release_by_a_stranger_changes_nothing
-                releasing_again_is_not_an_error an_unrenewed_claim_becomes_free
-                renewing_after_a_loss_says_lost tokens_grow the_queue_is_served_in_order
-                a_cancelled_acquire_leaves_nothing a_late_request_creates_nothing names_never_collide
-                leases_are_bounded_and_counted_from_before a_dead_waiter_delays_nobody_for_long
-                a_lock_is_revoked_from_one_grant_only a_hold_is_known_by_its_claim notes_are_not_locks
-                modes_let_readers_share modes_count_permits modes_keep_holders_apart
-                modes_expire_holders_separately modes_share_one_queue modes_do_not_starve_writers
-                a_late_release_undoes_no_grant overlapping_calls_leave_nothing
-                a_late_hand_off_changes_no_lease an_unpolled_waiter_loses_its_place
-            }
-        }
-    };
-    (@one $make:expr; [$($needs:meta)?] $clause:ident) => {
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        $(#[$needs])?
-        async fn $clause() {
-            let (_server, store) = $make.await;
-            leasehold::store::conformance::$clause(&*store).await;
-        }
-    };
-    (@each $make:expr; $needs:tt $($clause:ident)*) => {
-        $(suite!(@one $make; $needs $clause);)*
-        suite!(@one $make; $needs jobs_can_be_kept);
-
-        const _: () = assert!([$(stringify!($clause)),*].len() == CLAUSES.len(), "a clause has no test");
-    };
+on_every_store! {
+    [
+        one_holder same_claim_same_grant release_by_a_stranger_changes_nothing
+        releasing_again_is_not_an_error an_unrenewed_claim_becomes_free
+        renewing_after_a_loss_says_lost tokens_grow the_queue_is_served_in_order
+        a_cancelled_acquire_leaves_nothing a_late_request_creates_nothing names_never_collide
+        leases_are_bounded_and_counted_from_before a_dead_waiter_delays_nobody_for_long
+        a_lock_is_revoked_from_one_grant_only a_hold_is_known_by_its_claim notes_are_not_locks
+        modes_let_readers_share modes_count_permits modes_keep_holders_apart
+        modes_expire_holders_separately modes_share_one_queue modes_do_not_starve_writers
+        a_late_release_undoes_no_grant overlapping_calls_leave_nothing
+        a_late_hand_off_changes_no_lease an_unpolled_waiter_loses_its_place jobs_can_be_kept
+    ];
+    via check;
+    gate memory sqlite redis sentinel cluster quorum ring changing_ring postgres etcd consul kubernetes;
+    also memory: at(Arc::new(()), |()| "memory:".into());
+    also redis_8: at(Arc::new(RedisServer::builder().program("redis-8").start()), RedisServer::url);
+    also redis_enforcing_slots: at(shared("slots", RedisServer::enforcing_slots), RedisServer::url);
+    also redis_with_grace: redis_with_grace();
+    also redis_cluster_plain: at(shared("plain", without_sharded_pubsub), Cluster::url);
+    also postgres_behind_pgbouncer: at(shared("pooled", start_pgbouncer), |(pooler, _)| pooler.url() + PATIENT);
+    also etcd_as_a_user: at(shared("users", start_etcd_with_users), |server| server.app_url() + PATIENT);
+    also etcd_of_three: at(shared("three", EtcdCluster::start), |cluster| cluster.url() + PATIENT);
+    also consul_of_renewed_claims: consul_with_shared_sessions();
+    also quorum_of_four: quorum(4, 0);
+    also quorum_of_five: quorum(5, 0);
+    also quorum_with_a_dead_node: quorum(5, 1);
 }
 
-suite!(memory, async { ((), Arc::new(MemoryStore::new())) });
-suite!(sqlite, async { sqlite() });
-suite!(redis, redis(&default_program()));
-suite!(redis_8, redis("redis-8"));
-suite!(redis_enforcing_slots, redis_enforcing_slots());
-suite!(redis_with_grace, redis_with_grace());
-suite!(redis_sentinel, redis_sentinel());
-suite!(redis_cluster, redis_cluster(shared("cluster", Cluster::start)));
-suite!(redis_cluster_plain, redis_cluster(shared("plain cluster", without_sharded_pubsub)));
-suite!(postgres, postgres(shared("postgres", PostgresServer::start), PostgresServer::url));
-suite!(postgres_behind_pgbouncer, postgres(shared("pgbouncer", start_pgbouncer), |(pooler, _)| pooler.url()));
-suite!(etcd, etcd(shared("etcd", EtcdServer::start), EtcdServer::url));
-suite!(etcd_as_a_user, etcd(shared("etcd with users", start_etcd_with_users), EtcdServer::app_url));
-suite!(etcd_of_three, etcd(shared("etcd cluster", EtcdCluster::start), EtcdCluster::url));
-suite!(consul, consul());
-suite!(consul_of_renewed_claims, consul_with_shared_sessions());
-suite!(kubernetes, kubernetes(), #[ignore = "needs kubernetes"]);
-suite!(quorum, quorum(5, 0));
-suite!(quorum_with_a_dead_node, quorum(5, 1));
-suite!(quorum_of_four, quorum(4, 0));
-suite!(ring, ring(&[|node| node, |node| node, |node| node]));
-suite!(ring_that_changes, ring(&[Node::removing, Node::adding]));
+const PATIENT: &str = "?timeout=30s";
+
+/// Yields a store, and its servers, which must stay alive.
+struct Subject(LocalBoxFuture<'static, (Arc<dyn Store>, Arc<dyn Any>)>);
+
+impl From<Kind> for Subject {
+    fn from(kind: Kind) -> Self {
+        let site = Site::shared(kind);
+        Self(Box::pin(async { (open(&site).await.unwrap(), site as _) }))
+    }
+}
+
+fn check(subject: impl Into<Subject>, clause: impl AsyncFnOnce(&dyn Store)) {
+    let runtime = multi_thread(2);
+    let (store, _servers) = runtime.block_on(subject.into().0);
+    runtime.block_on(async move { clause(&*store).await }.boxed_local());
+}
 
 /// Without its queue, Redis keeps clause 22 only for a writer that polls: see `redis::modes::polling`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_without_its_queue_keeps_modes_apart() {
     let server = RedisServer::start();
-    let store = connect_redis(format!("{}?line=no", server.url()), Handle::current()).await.unwrap();
+    let store = open_url(format!("{}?line=no", server.url()), Handle::current()).await.unwrap();
     for clause in CLAUSES.iter().filter(|clause| (17..=20).contains(&clause.number)) {
         (clause.check)(&*store).await;
     }
 }
 
-/// Shares servers, which can take seconds to start, between concurrent tests. The last user stops them.
-pub(crate) fn shared<T: Any + Send + Sync>(name: &'static str, start: impl FnOnce() -> T) -> Arc<T> {
-    type Running = BTreeMap<(TypeId, &'static str), Weak<dyn Any + Send + Sync>>;
-    static RUNNING: Mutex<Running> = Mutex::new(BTreeMap::new());
-    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
-    let key = (TypeId::of::<T>(), name);
-    let servers = running.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(start()));
-    running.insert(key, Arc::downgrade(&servers));
-    servers.downcast().unwrap()
+fn at<T: Any>(servers: Arc<T>, url: fn(&T) -> String) -> Subject {
+    Subject(Box::pin(
+        async move { (open_url(url(&servers), Handle::current()).await.unwrap(), servers as _) },
+    ))
 }
 
-fn sqlite() -> (tempfile::TempDir, Arc<dyn Store>) {
-    let dir = tempfile::tempdir().unwrap();
-    let store = SqliteStore::open(&dir.path().join("locks.db"), &Options::default()).unwrap();
-    (dir, Arc::new(store))
-}
-
-async fn connect_redis(url: String, runtime: Handle) -> Result<Arc<dyn Store>> {
-    Ok(RedisStore::connect(RedisConfig::from_url(&url)?, runtime).await?)
-}
-
-async fn redis(program: &str) -> (RedisServer, Arc<dyn Store>) {
-    let server = RedisServer::builder().program(program).start();
-    let store = connect_redis(server.url(), Handle::current()).await.unwrap();
-    (server, store)
-}
-
-async fn redis_enforcing_slots() -> (Arc<RedisServer>, Arc<dyn Store>) {
-    let server = shared("slots", RedisServer::enforcing_slots);
-    let store = connect_redis(server.url(), Handle::current()).await.unwrap();
-    (server, store)
-}
-
-async fn redis_with_grace() -> (RedisServer, Arc<dyn Store>) {
+fn redis_with_grace() -> Subject {
     let server = RedisServer::start();
     server.end_grace(HOUR);
-    let store = connect_redis(format!("{}?grace=60m", server.url()), Handle::current()).await.unwrap();
-    (server, store)
-}
-
-async fn redis_sentinel() -> (Arc<Deployment>, Arc<dyn Store>) {
-    let deployment = shared("sentinel", Deployment::start);
-    let store = connect_redis(deployment.url(), Handle::current()).await.unwrap();
-    (deployment, store)
-}
-
-async fn redis_cluster(cluster: Arc<Cluster>) -> (Arc<Cluster>, Arc<dyn Store>) {
-    let config = ClusterConfig::from_url(&cluster.url()).unwrap();
-    (cluster, ClusterStore::connect(config, Handle::current()).await.unwrap())
+    at(Arc::new(server), |server| server.url() + "?grace=60m")
 }
 
 /// Behaves like a Redis 6 cluster.
@@ -154,32 +97,15 @@ fn without_sharded_pubsub() -> Cluster {
     Cluster::without_replicas(&["--rename-command", "SSUBSCRIBE", ""])
 }
 
-async fn postgres<T>(servers: Arc<T>, url: fn(&T) -> String) -> (Arc<T>, Arc<dyn Store>) {
-    let config = PostgresConfig::from_url(&format!("{}?timeout=30s", url(&servers))).unwrap();
-    (servers, PostgresStore::connect(config, Handle::current()).await.unwrap())
-}
-
 fn start_pgbouncer() -> (PgBouncer, PostgresServer) {
     let server = PostgresServer::start();
     (PgBouncer::start(&server), server)
-}
-
-async fn etcd<T>(servers: Arc<T>, url: fn(&T) -> String) -> (Arc<T>, Arc<dyn Store>) {
-    let config = EtcdConfig::from_url(&format!("{}?timeout=30s", url(&servers))).unwrap();
-    (servers, EtcdStore::connect(config, Handle::current()).await.unwrap())
 }
 
 fn start_etcd_with_users() -> EtcdServer {
     let mut server = EtcdServer::start();
     server.enable_auth("app/");
     server
-}
-
-/// Without a lock-delay, because waiting for Consul's leases is slow enough.
-async fn consul() -> (Arc<ConsulAgent>, Arc<dyn Store>) {
-    let agent = shared("consul", ConsulAgent::start);
-    let config = ConsulConfig::from_url(&format!("{}?lock_delay=0s&timeout=30s", agent.url())).unwrap();
-    (agent, ConsulStore::connect(config, Handle::current()).await.unwrap())
 }
 
 /// Marks every claim as renewed, which lets the store put it on a shared session.
@@ -196,40 +122,21 @@ impl Hooks for Renewing {
     }
 }
 
-async fn consul_with_shared_sessions() -> (Arc<ConsulAgent>, Arc<dyn Store>) {
-    let (agent, store) = consul().await;
-    (agent, Arc::new(Hooked(Renewing(store))))
-}
-
-async fn kubernetes() -> (Arc<ApiServer>, Arc<dyn Store>) {
-    let server = shared("kubernetes", ApiServer::start);
-    let config = KubernetesConfig::from_url(&server.url()).unwrap();
-    (server, KubernetesStore::connect(config, Handle::current()).await.unwrap())
+fn consul_with_shared_sessions() -> Subject {
+    let plain = Subject::from(Kind::Consul).0;
+    Subject(Box::pin(plain.map(|(store, agent)| (Arc::new(Hooked(Renewing(store))) as _, agent))))
 }
 
 /// A quorum of `nodes` servers, `dead` of which are killed after connecting.
-async fn quorum(nodes: usize, dead: usize) -> (Arc<[RedisServer; 5]>, Arc<dyn Store>) {
-    let mut doomed: Vec<_> = (0..dead).map(|_| RedisServer::start()).collect();
-    let servers = shared("quorum", || [(); 5].map(|()| RedisServer::start()));
-    let node = |server: &RedisServer| {
-        let (url, runtime) = (server.url(), Handle::current());
-        NodeSource::new(server.url(), move || Box::pin(connect_redis(url.clone(), runtime.clone())))
-    };
-    let sources = doomed.iter().chain(&servers[dead..nodes]).map(node).collect();
-    let store = QuorumStore::connect(sources, Handle::current()).await.unwrap();
-    doomed.iter_mut().for_each(RedisServer::kill9);
-    (servers, store)
-}
-
-/// A ring with one Redis server per role.
-async fn ring(roles: &[fn(Node) -> Node]) -> (Vec<RedisServer>, Arc<dyn Store>) {
-    let (mut servers, mut nodes) = (Vec::new(), Vec::new());
-    for role in roles {
-        let (server, store) = redis(&default_program()).await;
-        servers.push(server);
-        nodes.push(role(Node::new(store)));
-    }
-    (servers, Arc::new(RingStore::new(nodes).unwrap()))
+fn quorum(nodes: usize, dead: usize) -> Subject {
+    Subject(Box::pin(async move {
+        let mut site = Site::Redis(Kind::Quorum, (0..nodes).map(|_| RedisServer::start()).collect());
+        let store = open(&site).await.unwrap();
+        if let Site::Redis(_, servers) = &mut site {
+            servers[..dead].iter_mut().for_each(RedisServer::kill9);
+        }
+        (store, Arc::new(site) as _)
+    }))
 }
 
 #[test]
@@ -241,20 +148,15 @@ fn every_clause_of_the_contract_has_a_check() {
     let checked: Vec<u8> = CLAUSES.iter().map(|clause| clause.number).chain(27..=30).collect();
     assert_eq!(written, checked);
     assert!(checked.iter().zip(1..).all(|(number, expected)| *number == expected), "{checked:?}");
+    let (list, _) = include_str!("conformance.rs").split_once("jobs_can_be_kept").unwrap();
+    let tested = list.rsplit('[').next().unwrap().split_whitespace().count();
+    assert_eq!(tested, CLAUSES.len(), "a clause has no test");
 }
 
 #[test]
 fn no_store_is_forgotten() {
-    let stores = include_str!("../../src/stores/mod.rs");
-    let suites = include_str!("conformance.rs");
-    let mut seen = 0;
-    for store in stores.lines().filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';')) {
-        seen += 1;
-        assert!(suites.contains(&format!("\nsuite!({store}, ")), "the contract is not run on {store}");
-        let has_connections = !["memory", "sqlite"].contains(&store);
-        let is_tested =
-            include_str!("recovery/mod.rs").contains(&format!("\nsuite!({store}: silence files outages)"));
-        assert_eq!(is_tested, has_connections, "recovery on {store}");
-    }
-    assert!(seen >= 1);
+    let modules = include_str!("../../src/stores/mod.rs").lines();
+    let stores = modules.filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';'));
+    let is_listed = |store: &str| Kind::ALL.iter().any(|kind| format!("{kind:?}").to_lowercase() == store);
+    assert_eq!(stores.filter(|store| !is_listed(store)).collect::<Vec<_>>(), ["memory"]);
 }

@@ -13,13 +13,13 @@ use leasehold::stores::etcd::EtcdConfig;
 use leasehold::stores::postgres::PostgresConfig;
 use leasehold::stores::redis::{ClusterConfig, RedisConfig};
 use leasehold::{Connector, Credentials, Error, ErrorKind, Guard, Released, Status, StoreConfig, clock};
-use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::sentinel::{Deployment, Layout};
+use leasehold_chaos::sentinel::Layout;
 use leasehold_chaos::servers::{RedisServer, free_port};
-use leasehold_chaos::{WAIT_TIMEOUT, eventually};
+use leasehold_chaos::site::{Kind, Site};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually, on_every_store};
 use pollster::block_on;
 use tempfile::TempDir;
 
@@ -148,11 +148,8 @@ fn points_out_stray_spaces(url: &str) {
     assert!(!error.to_string().contains("whitespace"), "{error}");
 }
 
-fn survives_on_redis<C: Into<StoreConfig>>(
-    url: &str,
-    parse: fn(&str) -> leasehold::Result<C>,
-    servers: &[RedisServer],
-) {
+fn survives_on_redis<C: Into<StoreConfig>>(site: &Site, parse: fn(&str) -> leasehold::Result<C>) {
+    let (url, servers) = (&site.url(), site.redis_servers());
     let add = |user: &str| {
         let password = format!("{PASSWORD}-{user}");
         for server in servers {
@@ -171,26 +168,23 @@ fn survives_on_redis<C: Into<StoreConfig>>(
     points_out_stray_spaces(url);
 }
 
-#[test]
-fn locks_survive_a_rotation_on_redis() {
-    let server = RedisServer::start();
-    survives_on_redis(&server.url(), RedisConfig::from_url, &[server]);
+on_every_store! {
+    locks_survive_a_rotation; gate redis postgres etcd consul;
+    except sqlite quorum ring changing_ring: "they have no login of their own";
+    except kubernetes: "the API server reads its static tokens only when it starts";
 }
 
-#[test]
-fn locks_survive_a_rotation_behind_sentinels() {
-    let deployment = Deployment::start().without_failover();
-    survives_on_redis(&deployment.url(), RedisConfig::from_url, &deployment.servers);
+fn locks_survive_a_rotation(kind: Kind) {
+    match kind {
+        Kind::Postgres => survives_on_postgres(),
+        Kind::Etcd => survives_on_etcd(),
+        Kind::Consul => survives_on_consul(),
+        Kind::Cluster => survives_on_redis(&Site::start(kind), ClusterConfig::from_url),
+        _ => survives_on_redis(&Site::start(kind), RedisConfig::from_url),
+    }
 }
 
-#[test]
-fn locks_survive_a_rotation_in_a_cluster() {
-    let cluster = Cluster::without_replicas(&[]).without_failover();
-    survives_on_redis(&cluster.url(), ClusterConfig::from_url, &cluster.nodes);
-}
-
-#[test]
-fn locks_survive_a_rotation_on_postgres() {
+fn survives_on_postgres() {
     let server = PostgresServer::builder().hba("host all +app 127.0.0.1/32 scram-sha-256").start();
     server.sql("CREATE ROLE app SUPERUSER");
     let url = format!("{}?role=app", server.url_as("nobody").replace("nobody@", ""));
@@ -220,8 +214,7 @@ fn add_etcd_user(server: &EtcdServer, user: &str) -> String {
     format!("{PASSWORD}-{user}")
 }
 
-#[test]
-fn locks_survive_a_rotation_on_etcd() {
+fn survives_on_etcd() {
     let (server, url) = etcd_with_users();
     let remove = |user: &str| drop(server.etcdctl(&["user", "delete", user]));
     survives_rotation(&url, EtcdConfig::from_url, |user| add_etcd_user(&server, user), remove);
@@ -239,8 +232,7 @@ fn etcd_logs_in_again_after_its_files_are_gone() {
     assert_eq!(block_on(guard.unlock()).unwrap(), Released::Released);
 }
 
-#[test]
-fn locks_survive_a_rotation_on_consul() {
+fn survives_on_consul() {
     let agent = ConsulAgent::builder().acl().start();
     let rules = r#"session_prefix "" { policy = "write" } key_prefix "app/" { policy = "write" }"#;
     let remove = |name: &str| {

@@ -7,92 +7,53 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::store::{Store, Withdrawal};
 use leasehold::stores::etcd::EtcdStore;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::postgres::PostgresStore;
-use leasehold::stores::redis::RedisStore;
+use leasehold::stores::redis::{ClusterStore, RedisStore};
+use leasehold::stores::ring::RingStore;
 use leasehold::stores::sqlite::SqliteStore;
 use leasehold::{
     Error, ErrorKind, Guard, Held, LockView, Locks, Owner, Page, Query, Released, Ticket, clock,
 };
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::on_every_store;
+use leasehold_chaos::site::{Kind, Site};
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::support::faults::ms;
 use crate::support::hooked::{Hooked, Hooks};
+use crate::support::redis::multi_thread;
 
-/// Runs every case on one store. `$make` yields the server and two `Locks`, standing for two processes.
-macro_rules! suite {
-    ($store:ident, $make:expr) => {
-        suite! { @each $store, $make;
-            last_of_two_to_wait_gets_an_error_describing_the_cycle
-            only_the_last_to_wait_in_a_cycle_of_three_fails
-            waits_without_an_owner_are_ignored
-            owner_that_waits_for_itself_gets_an_error
-            owner_can_span_processes
-            waiter_with_detection_off_is_never_the_victim
-            waiter_outside_the_cycle_is_not_the_victim
-            cycle_is_found_without_reading_a_thousand_other_waiters
-            random_lock_order_reports_only_real_cycles
-            consistent_lock_order_reports_no_cycle
-        }
-    };
-    (@each $store:ident, $make:expr; $($case:ident)*) => {
-        mod $store {
-            use super::*;
-
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $case() {
-                let (_server, locks) = $make.await;
-                super::$case(&locks).await;
-            })*
-        }
-    };
+on_every_store! {
+    [
+        last_of_two_to_wait_gets_an_error_describing_the_cycle
+        only_the_last_to_wait_in_a_cycle_of_three_fails
+        waits_without_an_owner_are_ignored
+        owner_that_waits_for_itself_gets_an_error
+        owner_can_span_processes
+        waiter_with_detection_off_is_never_the_victim
+        waiter_outside_the_cycle_is_not_the_victim
+        cycle_is_found_without_reading_a_thousand_other_waiters
+        random_lock_order_reports_only_real_cycles
+        consistent_lock_order_reports_no_cycle
+    ];
+    via with_two_clients;
+    gate memory redis;
+    except quorum consul kubernetes: "detection needs a FIFO queue";
+    also memory: None;
 }
 
-suite!(memory, async { ((), memory()) });
-suite!(redis, redis());
-suite!(sqlite, sqlite());
-suite!(postgres, postgres());
-suite!(etcd, etcd());
-
-async fn redis() -> (RedisServer, [Locks; 2]) {
-    let server = RedisServer::start();
-    let locks = connect_twice(&format!("{}?timeout=30s", server.url())).await;
-    (server, locks)
-}
-
-async fn sqlite() -> (tempfile::TempDir, [Locks; 2]) {
-    let dir = tempfile::tempdir().unwrap();
-    let locks = connect_twice(&format!("sqlite:{}", dir.path().join("locks.db").display())).await;
-    (dir, locks)
-}
-
-/// The cases share a server, and each has its own schema.
-async fn postgres() -> (Arc<PostgresServer>, [Locks; 2]) {
-    let server = crate::conformance::shared("postgres", PostgresServer::start);
-    let url = format!("{}?timeout=30s&lock_schema=case_{}", server.url(), clock::claim_id());
-    (server, connect_twice(&url).await)
-}
-
-async fn etcd() -> (EtcdServer, [Locks; 2]) {
-    let server = EtcdServer::start();
-    let locks = connect_twice(&format!("{}?timeout=30s", server.url())).await;
-    (server, locks)
-}
-
-/// No case is about timeouts, so each URL allows for a server that a busy machine starves.
-async fn connect_twice(url: &str) -> [Locks; 2] {
-    [leasehold::connect(url).await.unwrap(), leasehold::connect(url).await.unwrap()]
-}
-
-fn memory() -> [Locks; 2] {
-    let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
-    [(); 2].map(|()| Locks::over(Arc::new(Hooked(Delayed(store.clone())))).unwrap())
+/// The clients stand for two processes. Without a kind of store, they share one in memory.
+fn with_two_clients(kind: impl Into<Option<Kind>>, case: impl AsyncFnOnce(&[Locks; 2])) {
+    let (site, memory) = (kind.into().map(Site::start), Arc::new(MemoryStore::new()));
+    let runtime = multi_thread(2);
+    let clients = [(); 2].map(|()| match &site {
+        Some(site) => runtime.block_on(leasehold::connect(&site.patient_url())).unwrap(),
+        None => Locks::over(Arc::new(Hooked(Delayed(memory.clone())))).unwrap(),
+    });
+    runtime.block_on(case(&clients));
 }
 
 /// Delays reads and releases, so that a scan often sees stale state.
@@ -107,6 +68,10 @@ impl Hooks for Delayed {
     async fn release(&self, held: &Held) -> leasehold::Result<Released> {
         clock::sleep(clock::jitter(ms(20))).await;
         self.0.release(held).await
+    }
+    async fn withdraw(&self, held: &Held) -> leasehold::Result<Withdrawal> {
+        clock::sleep(clock::jitter(ms(20))).await;
+        self.0.withdraw(held).await
     }
     async fn inspect(&self, query: &Query) -> leasehold::Result<Page<LockView>> {
         clock::sleep(clock::jitter(ms(4))).await;
@@ -316,6 +281,8 @@ fn store_of(locks: &Locks) -> Arc<dyn Store> {
     let kinds = [
         try_as::<Hooked<Delayed>>,
         try_as::<RedisStore>,
+        try_as::<ClusterStore>,
+        try_as::<RingStore>,
         try_as::<SqliteStore>,
         try_as::<PostgresStore>,
         try_as::<EtcdStore>,

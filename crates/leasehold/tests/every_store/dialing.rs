@@ -11,10 +11,12 @@ use std::time::Duration;
 use leasehold::{Guard, Locks, Released, Status, clock};
 use leasehold_chaos::consul::{ConsulAgent, MASTER_TOKEN};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdServer};
-use leasehold_chaos::eventually;
+use leasehold_chaos::kubernetes::ApiServer;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::relay::{Relay, SilentPort};
 use leasehold_chaos::servers::{RedisServer, free_port};
+use leasehold_chaos::site::Kind;
+use leasehold_chaos::{eventually, on_every_store};
 use pollster::block_on;
 
 use crate::support::faults::{Waiter, connect, ms};
@@ -36,6 +38,24 @@ fn redis_server() -> leasehold_chaos::servers::Builder {
 }
 
 impl Remote {
+    fn start(kind: Kind, round_trip: Duration) -> Self {
+        match kind {
+            Kind::Sqlite => unreachable!("it has no network"),
+            Kind::Redis => Self::redis(round_trip),
+            Kind::Sentinel => Self::sentinel(round_trip),
+            Kind::Cluster => Self::cluster(round_trip),
+            Kind::Quorum | Kind::Ring | Kind::ChangingRing => Self::several(kind, round_trip),
+            Kind::Postgres => Self::postgres(round_trip),
+            Kind::Etcd => Self::etcd(round_trip),
+            Kind::Consul => Self::consul(round_trip),
+            Kind::Kubernetes => {
+                let server = ApiServer::start();
+                let url = server.url().replace(&server.address(), "HOST").replace("timeout=30s&", "");
+                Self::new(&url, server.port(), round_trip, server)
+            }
+        }
+    }
+
     /// `url` has `HOST` in place of the host and port.
     fn new(url: &str, port: u16, round_trip: Duration, servers: impl Any) -> Self {
         let relay = Relay::start(port, round_trip);
@@ -103,10 +123,10 @@ impl Remote {
     }
 
     /// Three schemas of one PostgreSQL server, which takes the longest to connect to.
-    fn quorum(round_trip: Duration) -> Self {
+    fn several(kind: Kind, round_trip: Duration) -> Self {
         let remote = Self::postgres(round_trip);
-        let node = |schema| format!("node={}%26lock_schema={schema}", remote.url.replace('?', "%3F"));
-        Self { url: format!("quorum:?{}", ["a", "b", "c"].map(node).join("&")), ..remote }
+        let nodes = ["a", "b", "c"].map(|schema| format!("{}&lock_schema={schema}", remote.url));
+        Self { url: kind.url_of(nodes), ..remote }
     }
 
     fn cut(&self) {
@@ -131,12 +151,12 @@ fn wait_for_renewal(guard: &Guard, ttl: Duration) {
     });
 }
 
-fn defaults_work_across_continents(start: fn(Duration) -> Remote) {
+fn defaults_work_across_continents(kind: Kind) {
     // The stores share a process. Starting their servers must not slow down another store's connections,
     // which have little time to spare.
     static STARTING: RwLock<()> = RwLock::new(());
     let starting = STARTING.read().unwrap();
-    let remote = start(FAR);
+    let remote = Remote::start(kind, FAR);
     drop(starting);
     drop(STARTING.write().unwrap());
     let [first, second] = std::thread::scope(|scope| {
@@ -155,8 +175,8 @@ fn defaults_work_across_continents(start: fn(Duration) -> Remote) {
     }
 }
 
-fn connect_timeout_covers_reconnects(start: fn(Duration) -> Remote) {
-    let remote = start(Duration::ZERO);
+fn connect_timeout_covers_reconnects(kind: Kind) {
+    let remote = Remote::start(kind, Duration::ZERO);
     let url = format!("{}&timeout=1s&connect_timeout=20", remote.url);
     let (holder, idle) = (connect(&url), connect(&url));
     let guard = try_lock(&holder, "a");
@@ -171,8 +191,8 @@ fn connect_timeout_covers_reconnects(start: fn(Duration) -> Remote) {
     unlock(guard);
 }
 
-fn stuck_attempt_to_reconnect_does_not_cost_the_lock(start: fn(Duration) -> Remote) {
-    let remote = start(Duration::ZERO);
+fn stuck_attempt_to_reconnect_does_not_cost_the_lock(kind: Kind) {
+    let remote = Remote::start(kind, Duration::ZERO);
     let (locks, relay) =
         (connect(&format!("{}&timeout=1s&connect_timeout=300", remote.url)), &remote.relays[0]);
     let guard = try_lock(&locks, "a");
@@ -184,8 +204,8 @@ fn stuck_attempt_to_reconnect_does_not_cost_the_lock(start: fn(Duration) -> Remo
 }
 
 /// The client runs in a mount namespace, in which `localhost` is 127.0.0.1 and then 127.0.0.2.
-fn silent_first_address_is_passed_over(start: fn(Duration) -> Remote) {
-    let remote = start(Duration::ZERO);
+fn silent_first_address_is_passed_over(kind: Kind) {
+    let remote = Remote::start(kind, Duration::ZERO);
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("hosts"), "127.0.0.1 localhost\n127.0.0.2 localhost\n").unwrap();
     let script = r#"mount --bind "$0/hosts" /etc/hosts && exec "$@""#;
@@ -215,26 +235,14 @@ fn client_of_a_host_with_two_addresses() {
     println!("locked twice");
 }
 
-macro_rules! suite {
-    (@one $scenario:ident $store:ident [$($needs:meta)?]) => {
-        #[test]
-        $(#[$needs])?
-        fn $store() {
-            super::$scenario(super::Remote::$store);
-        }
-    };
-    ($($scenario:ident $needs:tt: $($store:ident)*;)*) => {
-        $(mod $scenario {
-            $(suite!(@one $scenario $store $needs);)*
-        })*
-    };
+on_every_store!(defaults_work_across_continents; gate redis; except sqlite: "it has no network");
+on_every_store! {
+    [connect_timeout_covers_reconnects stuck_attempt_to_reconnect_does_not_cost_the_lock];
+    gate redis postgres etcd;
+    except sqlite quorum ring changing_ring: "they open no connection of their own";
+    except consul kubernetes: "they have no `connect_timeout`: each request connects within its own timeout";
 }
-
-// Consul has no `connect_timeout`: each request connects within its own timeout.
-suite! {
-    defaults_work_across_continents []: redis sentinel cluster postgres etcd consul quorum;
-    connect_timeout_covers_reconnects []: redis sentinel cluster postgres etcd;
-    stuck_attempt_to_reconnect_does_not_cost_the_lock []: redis postgres etcd;
-    silent_first_address_is_passed_over [ignore = "needs namespaces"]:
-        redis sentinel cluster postgres etcd consul;
+on_every_store! {
+    silent_first_address_is_passed_over; ignore "needs servers, namespaces";
+    except sqlite quorum ring changing_ring: "they open no connection of their own";
 }

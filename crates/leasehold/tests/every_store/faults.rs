@@ -5,85 +5,44 @@
 use std::time::Duration;
 
 use leasehold::{ErrorKind, Guard, Locks, Loss, Mode, Mutex, Released, Status, clock};
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::servers::RedisServer;
-use leasehold_chaos::{WAIT_TIMEOUT, within};
+use leasehold_chaos::site::{Kind, Server, Site};
+use leasehold_chaos::{WAIT_TIMEOUT, on_every_store, within};
 use pollster::block_on;
 use rustix::process::Signal;
 
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{Waiter, connect, lock, ms, unlock};
 
-/// A server that keeps its data when it is killed.
-trait Server {
-    fn url(&self) -> String;
-    fn kill9(&mut self);
-    fn restart(&mut self);
-    fn pause(&self);
-    fn resume(&self);
+on_every_store! {
+    [
+        holder_and_waiter_survive_a_server_restart
+        dead_server_fails_fast_and_the_guard_expires
+        guard_is_lost_before_a_frozen_server_can_grant_again
+    ];
+    via with_short_ttl;
+    gate redis postgres etcd consul;
+    except sqlite: "it has no server";
+}
+on_every_store!(killed_holders_lock_is_free_within_the_guaranteed_time; via with_short_ttl; gate redis);
+on_every_store!(holder_paused_past_its_lease_sees_the_loss_immediately; via with_short_ttl; gate redis);
+on_every_store! {
+    killed_holder_frees_only_its_permit_when_its_lease_expires; via with_short_ttl; gate redis;
+    except quorum: "it has only mutexes";
+    except sqlite: "it frees a dead process's permit at once";
 }
 
-macro_rules! server {
-    ($type:ty, $parameters:literal) => {
-        impl Server for $type {
-            fn url(&self) -> String {
-                format!("{}{}", self.url(), $parameters)
-            }
-            fn kill9(&mut self) {
-                self.kill9();
-            }
-            fn restart(&mut self) {
-                self.restart();
-            }
-            fn pause(&self) {
-                self.pause();
-            }
-            fn resume(&self) {
-                self.resume();
-            }
-        }
+fn with_short_ttl(kind: Kind, scenario: fn(&mut Site, &str, Duration)) {
+    let (options, ttl) = match kind {
+        Kind::Redis => ("", 1_000),
+        Kind::Etcd => ("", 4_000),
+        Kind::Kubernetes => ("timeout=5s", 6_000),
+        Kind::Consul => ("lock_delay=0s&timeout=3s", 10_000),
+        _ => ("", 2_000),
     };
+    let mut site = Site::durable(kind);
+    let url = site.url_with(options);
+    scenario(&mut site, &url, ms(ttl));
 }
-
-server!(RedisServer, "");
-server!(PostgresServer, "");
-server!(EtcdServer, "");
-server!(ConsulAgent, "?lock_delay=0s&timeout=3s");
-
-/// Runs every scenario on one store, with a short TTL that it supports.
-macro_rules! suite {
-    ($store:ident, $server:expr, $ttl:expr) => {
-        suite! { @each $store, $server, $ttl;
-            holder_and_waiter_survive_a_server_restart
-            dead_server_fails_fast_and_the_guard_expires
-            guard_is_lost_before_a_frozen_server_can_grant_again
-            killed_holders_lock_is_free_within_the_guaranteed_time
-            killed_holder_frees_only_its_permit_when_its_lease_expires
-            holder_paused_past_its_lease_sees_the_loss_immediately
-        }
-    };
-    (@each $store:ident, $server:expr, $ttl:expr; $($scenario:ident)*) => {
-        mod $store {
-            use super::*;
-
-            $(#[test]
-            fn $scenario() {
-                super::$scenario(&mut $server, $ttl);
-            })*
-        }
-    };
-}
-
-suite!(
-    redis,
-    RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "always"]).start(),
-    ms(1_000)
-);
-suite!(postgres, PostgresServer::start(), ms(2_000));
-suite!(etcd, EtcdServer::start(), ms(4_000));
-suite!(consul, ConsulAgent::builder().persistent().start(), ms(10_000));
 
 /// The time until an unrenewed lock is free, plus an allowance for a busy machine.
 fn time_to_expire(locks: &Locks, ttl: Duration) -> Duration {
@@ -97,12 +56,12 @@ fn lock_eventually(locks: &Locks, mutex: &Mutex, ttl: Duration) -> Guard {
     block_on(mutex.lock_for(time_to_expire(locks, ttl))).unwrap().expect("the lock is free in time")
 }
 
-fn holder_and_waiter_survive_a_server_restart(server: &mut impl Server, _: Duration) {
-    let (locks, others) = (connect(&server.url()), connect(&server.url()));
+fn holder_and_waiter_survive_a_server_restart(site: &mut Site, url: &str, _: Duration) {
+    let (locks, others) = (connect(url), connect(url));
     let guard = lock(&locks.mutex("a").ttl(ms(60_000)));
     let waiter = Waiter::start(&others.mutex("a").ttl(ms(60_000)));
-    server.kill9();
-    server.restart();
+    site.each(Server::kill9);
+    site.restart();
     let before = guard.valid_until();
     within(time_to_expire(&locks, ms(0)), "the restarted server renews the lock", || {
         guard.valid_until() > before && guard.status() == Status::Held
@@ -115,10 +74,10 @@ fn holder_and_waiter_survive_a_server_restart(server: &mut impl Server, _: Durat
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }
 
-fn dead_server_fails_fast_and_the_guard_expires(server: &mut impl Server, ttl: Duration) {
-    let locks = connect(&server.url());
+fn dead_server_fails_fast_and_the_guard_expires(site: &mut Site, url: &str, ttl: Duration) {
+    let locks = connect(url);
     let guard = lock(&locks.mutex("a").ttl(ttl));
-    server.kill9();
+    site.each(Server::kill9);
     // The first request may be sent before the broken connection is noticed, so its outcome may be unknown.
     assert!(block_on(locks.mutex("b").lock()).unwrap_err().is_transient());
     let error = block_on(locks.mutex("b").lock()).unwrap_err();
@@ -129,17 +88,17 @@ fn dead_server_fails_fast_and_the_guard_expires(server: &mut impl Server, ttl: D
     assert!(block_on(guard.unlock()).unwrap_err().is_transient());
 }
 
-fn guard_is_lost_before_a_frozen_server_can_grant_again(server: &mut impl Server, ttl: Duration) {
-    let (locks, others) = (connect(&server.url()), connect(&server.url()));
+fn guard_is_lost_before_a_frozen_server_can_grant_again(site: &mut Site, url: &str, ttl: Duration) {
+    let (locks, others) = (connect(url), connect(url));
     let guard = lock(&locks.mutex("a").ttl(ttl));
     let token = guard.fencing_token();
-    server.pause();
+    site.each(Server::pause);
     let frozen = clock::now();
     // The lease expires during the freeze, so the server could grant the lock as soon as it resumes.
     block_on(clock::sleep_until(frozen.plus(ttl)));
     assert_eq!((guard.status(), guard.remaining()), (Status::Lost, ms(0)));
     assert!(block_on(others.mutex("b").lock()).unwrap_err().is_transient());
-    server.resume();
+    site.each(Server::resume);
     // Renewals from the old holder may still be in the socket buffer. They must have no effect.
     let next = lock_eventually(&others, &others.mutex("a").ttl(ms(60_000)), ttl);
     assert!(next.fencing_token() > token);
@@ -148,10 +107,10 @@ fn guard_is_lost_before_a_frozen_server_can_grant_again(server: &mut impl Server
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
 }
 
-fn killed_holders_lock_is_free_within_the_guaranteed_time(server: &mut impl Server, ttl: Duration) {
-    let mut other = ClientProcess::waiting(&server.url());
+fn killed_holders_lock_is_free_within_the_guaranteed_time(_: &mut Site, url: &str, ttl: Duration) {
+    let mut other = ClientProcess::waiting(url);
     let token = other.hold("a", ttl);
-    let locks = connect(&server.url());
+    let locks = connect(url);
     let waiter = Waiter::start(&locks.mutex("a"));
     other.kill9();
     let killed = clock::now();
@@ -160,13 +119,13 @@ fn killed_holders_lock_is_free_within_the_guaranteed_time(server: &mut impl Serv
     assert!(next.fencing_token().get() > token);
 }
 
-fn killed_holder_frees_only_its_permit_when_its_lease_expires(server: &mut impl Server, ttl: Duration) {
+fn killed_holder_frees_only_its_permit_when_its_lease_expires(_: &mut Site, url: &str, ttl: Duration) {
     // The holder must keep its permit while the others queue.
     let ttl = ttl.max(ms(6_000));
-    let locks = connect(&server.url());
+    let locks = connect(url);
     let permit = locks.mutex("a").mode(Mode::Permit { count: 1, of: 2 }).ttl(ms(600_000));
     let survivor = lock(&permit);
-    let mut other = ClientProcess::waiting(&server.url());
+    let mut other = ClientProcess::waiting(url);
     let valid_until = other.hold_permit("a", ttl, 2);
     let (first, second) = (Waiter::start(&permit), Waiter::start(&permit));
     other.kill9();
@@ -188,10 +147,10 @@ fn killed_holder_frees_only_its_permit_when_its_lease_expires(server: &mut impl 
     [last.guard(), next].into_iter().for_each(unlock);
 }
 
-fn holder_paused_past_its_lease_sees_the_loss_immediately(server: &mut impl Server, ttl: Duration) {
-    let mut other = ClientProcess::waiting(&server.url());
+fn holder_paused_past_its_lease_sees_the_loss_immediately(_: &mut Site, url: &str, ttl: Duration) {
+    let mut other = ClientProcess::waiting(url);
     let token = other.hold("a", ttl);
-    let locks = connect(&server.url());
+    let locks = connect(url);
     other.signal(Signal::STOP);
     let next = lock_eventually(&locks, &locks.mutex("a"), ttl);
     assert!(next.fencing_token().get() > token);

@@ -21,6 +21,7 @@ mod recovery;
 mod restores;
 mod revoke_etcd_consul;
 mod revoke_redis;
+mod stores;
 mod tls;
 mod traces;
 mod withdrawal;

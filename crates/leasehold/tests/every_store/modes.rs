@@ -9,62 +9,34 @@ use futures_util::future::join_all;
 use leasehold::admin::Broken;
 use leasehold::store::Mode;
 use leasehold::{ErrorKind, FencingToken, Guard, Locks, Released, Status, clock};
-use leasehold_chaos::cluster::Cluster;
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::sentinel::Deployment;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::on_every_store;
+use leasehold_chaos::site::{Kind, Site};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const LIMIT: u32 = 3;
 
-/// One test per store, which runs every scenario.
-macro_rules! stores {
-    ($($store:ident: $servers:ident = $start:expr => $url:expr;)*) => {
-        $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $store() {
-            let $servers = $start;
-            let clients = connect(&$url).await;
-            in_time("contention", contention(&clients)).await;
-            in_time("readers", a_thousand_readers(&clients)).await;
-            in_time("loss", one_permit_is_lost(&clients)).await;
-            in_time("election", election(&clients)).await;
-        })*
-    };
-}
+on_every_store!([every_mode]; gate sqlite redis; except quorum: "it has only mutexes");
 
-stores! {
-    sqlite: directory = tempfile::tempdir().unwrap() => format!("sqlite:{}/locks.db", directory.path().display());
-    redis: server = RedisServer::start() => format!("{}?timeout=30s", server.url());
-    sentinel: deployment = Deployment::start().without_failover() => format!("{}?timeout=30s", deployment.url());
-    cluster: cluster = Cluster::without_replicas(&[]).without_failover()
-        => format!("{}?timeout=30s", cluster.url());
-    ring: nodes = [(); 2].map(|()| RedisServer::start()) => url_of("ring", &nodes);
-    ring_that_changes: nodes = [(); 2].map(|()| RedisServer::start())
-        => format!("ring:?removing={}&adding={}", node_url(&nodes[0]), node_url(&nodes[1]));
-    postgres: server = PostgresServer::start() => format!("{}?timeout=30s", server.url());
-    etcd: server = EtcdServer::start() => format!("{}?timeout=30s", server.url());
-    consul: agent = ConsulAgent::start() => format!("{}?lock_delay=0s&timeout=30s", agent.url());
+#[tokio::main(worker_threads = 2)]
+async fn every_mode(kind: Kind) {
+    let site = Site::start(kind);
+    let clients = connect(&site.patient_url()).await;
+    in_time("contention", contention(&clients)).await;
+    // All holders must fit into one Lease.
+    let readers = if kind == Kind::Kubernetes { 100 } else { 1_000 };
+    in_time("readers", many_readers(&clients, readers)).await;
+    in_time("loss", one_permit_is_lost(&clients)).await;
+    in_time("election", election(&clients)).await;
 }
 
 #[tokio::test]
 async fn quorum_has_elections_and_rejects_readers_and_permits() {
-    let nodes = [(); 3].map(|()| RedisServer::start());
-    let clients = connect(&url_of("quorum", &nodes)).await;
+    let site = Site::start(Kind::Quorum);
+    let clients = connect(&site.patient_url()).await;
     in_time("election", election(&clients)).await;
     for reply in [clients[0].rw_lock("a").read().await, clients[0].semaphore("a", 2).acquire().await] {
         assert_eq!(reply.unwrap_err().kind(), ErrorKind::Unsupported);
     }
-}
-
-pub(crate) fn node_url(node: &RedisServer) -> String {
-    format!("{}%3Ftimeout=30s", node.url())
-}
-
-pub(crate) fn url_of(scheme: &str, nodes: &[RedisServer]) -> String {
-    let nodes: Vec<_> = nodes.iter().map(|node| format!("node={}", node_url(node))).collect();
-    format!("{scheme}:?{}", nodes.join("&"))
 }
 
 async fn connect(url: &str) -> Vec<Locks> {
@@ -133,25 +105,25 @@ async fn contention(clients: &[Locks]) {
     unlock(last.expect("a cancelled claim was left behind")).await;
 }
 
-async fn a_thousand_readers(clients: &[Locks]) {
+async fn many_readers(clients: &[Locks], count: usize) {
     let prices = clients[0].rw_lock("prices");
     let writer = prices.write().await.unwrap();
     let spawn = |locks: &Locks| {
         let prices = locks.rw_lock("prices").wait_for_store(true);
         tokio::spawn(async move { prices.read().await.unwrap() })
     };
-    let readers: Vec<_> = clients.iter().cycle().take(1_000).map(spawn).collect();
-    while clients[0].guarantees().fifo && clients[0].show("prices").await.unwrap().waiters < 1_000 {
+    let readers: Vec<_> = clients.iter().cycle().take(count).map(spawn).collect();
+    while clients[0].guarantees().fifo && clients[0].show("prices").await.unwrap().waiters < count as u64 {
         clock::sleep(Duration::from_millis(100)).await;
     }
     unlock(writer).await;
     let mut readers: Vec<_> = join_all(readers).await.into_iter().map(Result::unwrap).collect();
     let tokens: BTreeSet<_> = readers.iter().map(|reader| Some(reader.fencing_token())).collect();
-    assert_eq!(tokens.len(), 1_000);
+    assert_eq!(tokens.len(), count);
     let view = clients[0].show("prices").await.unwrap();
     assert!(view.holders().map(|holder| &holder.token).eq(&tokens), "{} shown", view.holders().count());
 
-    let last = readers.swap_remove(500);
+    let last = readers.swap_remove(count / 2);
     join_all(readers.into_iter().map(unlock)).await;
     assert!(prices.try_write().await.unwrap().is_none());
     unlock(last).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leasehold::{ErrorKind, Guard, Locks, Loss, Mutex, Released, Status, clock};
 use leasehold_chaos::proxy::Fault;
-use leasehold_chaos::{WAIT_TIMEOUT, eventually};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually, on_every_store};
 use pollster::block_on;
 
 use crate::proxied::{Injected, Proxied, Request};
@@ -16,36 +16,33 @@ use crate::support::faults::{Waiter, abandon, lock, ms, unlock};
 /// So long that no scenario can pass because of an expiry.
 const LONG_TTL: Duration = Duration::from_secs(600);
 
-/// Runs every scenario on one store.
-macro_rules! suite {
-    ($($store:ident)*) => {
-        $(suite! { @each $store;
-            acquire_with_a_lost_reply_is_resent_and_granted_once
-            unanswered_acquire_fails_as_unknown_and_is_released
-            lost_acquire_request_is_resent
-            acquire_cancelled_before_its_reply_leaves_nothing
-            late_acquire_has_no_effect_after_cancellation
-            late_acquire_has_no_effect_after_unlock
-            release_with_a_lost_reply_passes_the_lock_on_once
-            lost_release_request_is_resent
-            unlock_cancelled_before_its_reply_still_releases
-            late_release_leaves_the_next_holder_alone
-            renewal_with_a_lost_reply_keeps_the_lock
-            short_partition_does_not_lose_the_lock
-            partitioned_holder_loses_the_lock_before_the_next_grant
-        })*
-    };
-    (@each $store:ident; $($scenario:ident)*) => {
-        mod $store {
-            $(#[test]
-            fn $scenario() {
-                super::$scenario(&super::Proxied::$store());
-            })*
-        }
-    };
+on_every_store! {
+    [
+        acquire_with_a_lost_reply_is_resent_and_granted_once
+        unanswered_acquire_fails_as_unknown_and_is_released
+        lost_acquire_request_is_resent
+        acquire_cancelled_before_its_reply_leaves_nothing
+        late_acquire_has_no_effect_after_cancellation
+        late_acquire_has_no_effect_after_unlock
+        release_with_a_lost_reply_passes_the_lock_on_once
+        lost_release_request_is_resent
+        unlock_cancelled_before_its_reply_still_releases
+        late_release_leaves_the_next_holder_alone
+        renewal_with_a_lost_reply_keeps_the_lock
+        short_partition_does_not_lose_the_lock
+        partitioned_holder_loses_the_lock_before_the_next_grant
+    ];
+    via behind_proxy;
+    gate redis postgres etcd consul;
+    except sqlite: "it has no network";
+    except quorum changing_ring: "a call is several requests, whose faults the program `several` tests";
+    except kubernetes: "each call rewrites the Lease, so a proxy cannot tell the calls apart";
+    also etcd_3_4: Proxied::etcd_3_4();
 }
 
-suite!(redis postgres etcd etcd_3_4 consul);
+fn behind_proxy(network: impl Into<Proxied>, scenario: fn(&Proxied)) {
+    scenario(&network.into());
+}
 
 /// Two clients of one lock. Only the first goes through the proxy.
 fn clients(network: &Proxied) -> (Locks, Mutex, Mutex) {

@@ -8,42 +8,18 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::{Locks, Mode, clock};
-use leasehold_chaos::cluster::Cluster;
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::sentinel::Deployment;
-use leasehold_chaos::servers::RedisServer;
-
-use crate::modes::{node_url, url_of};
+use leasehold_chaos::on_every_store;
+use leasehold_chaos::site::{Kind, Site};
 
 const TIMEOUT: Duration = Duration::from_secs(170);
 
-macro_rules! stores {
-    ($($store:ident, $rounds:literal: $servers:ident = $start:expr => $url:expr;)*) => {
-        $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $store() {
-            let $servers = $start;
-            check(&leasehold::connect(&$url).await.unwrap(), $rounds).await;
-        })*
-    };
-}
+on_every_store!([calls_see_the_releases_before_them]; gate redis postgres);
 
-stores! {
-    sqlite, 10_000: directory = tempfile::tempdir().unwrap() => format!("sqlite:{}/locks.db", directory.path().display());
-    redis, 10_000: server = RedisServer::start() => format!("{}?timeout=30s", server.url());
-    sentinel, 300: deployment = Deployment::start().without_failover() => format!("{}?timeout=30s", deployment.url());
-    cluster, 300: cluster = Cluster::without_replicas(&[]).without_failover() => format!("{}?timeout=30s", cluster.url());
-    quorum, 300: nodes = [(); 3].map(|()| RedisServer::start()) => url_of("quorum", &nodes);
-    ring, 300: nodes = [(); 2].map(|()| RedisServer::start()) => url_of("ring", &nodes);
-    ring_that_changes, 300: nodes = [(); 2].map(|()| RedisServer::start())
-        => format!("ring:?removing={}&adding={}", node_url(&nodes[0]), node_url(&nodes[1]));
-    postgres, 300: server = PostgresServer::start() => format!("{}?timeout=30s", server.url());
-    etcd, 300: server = EtcdServer::start() => format!("{}?timeout=30s", server.url());
-    consul, 300: agent = ConsulAgent::start() => format!("{}?timeout=30s", agent.url());
-}
-
-pub(crate) async fn check(locks: &Locks, rounds: u32) {
+#[tokio::main(worker_threads = 2)]
+async fn calls_see_the_releases_before_them(kind: Kind) {
+    let site = Site::start(kind);
+    let locks = &leasehold::connect(&site.patient_url()).await.unwrap();
+    let rounds = if matches!(kind, Kind::Sqlite | Kind::Redis) { 10_000 } else { 300 };
     let checks = Box::pin(async {
         free_after_drops_and_cancellations(locks, rounds).await;
         if locks.guarantees().fifo {

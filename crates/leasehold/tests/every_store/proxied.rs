@@ -1,20 +1,17 @@
 //! One lock on any store's server, behind a proxy that injects faults.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use leasehold::{FencingToken, LockView, Locks};
-use leasehold_chaos::consul::ConsulAgent;
+use leasehold::{FencingToken, LockView, Locks, clock};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::grpc::{self, GrpcProxy};
-use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::proxy::{self, Command, Fault, Proxy};
+use leasehold_chaos::sentinel::{Layout, url_via};
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site, shared};
 use pollster::block_on;
 
-use crate::conformance::shared;
 use crate::support::faults::{connect, warm_up};
 use crate::support::requests::{consul, etcd, postgres, redis};
 
@@ -35,75 +32,85 @@ enum AnyProxy {
 }
 
 pub(crate) struct Proxied {
+    kind: Kind,
     name: &'static str,
-    /// The proxy's URL, ready for one more parameter.
+    /// The URL that leads through the proxy, without parameters.
     url: String,
     direct: Locks,
     proxy: AnyProxy,
-    _server: Arc<dyn Any>,
+    _servers: (Arc<Site>, Option<RedisServer>),
+}
+
+impl AnyProxy {
+    fn start(kind: Kind, port: u16) -> Self {
+        match kind {
+            Kind::Postgres => {
+                Self::Stream(Proxy::start_postgres(port), |request, _, command| match request {
+                    Request::Acquire => postgres::acquires(command),
+                    Request::Renew => postgres::renews(command),
+                    Request::Release => postgres::releases(command),
+                })
+            }
+            Kind::Etcd => Self::Grpc(GrpcProxy::start(port), |request, name, message| match request {
+                Request::Acquire => etcd::acquires(name)(message),
+                Request::Renew => etcd::keeps_alive(message),
+                Request::Release => etcd::releases(name)(message),
+            }),
+            Kind::Consul => Self::Stream(Proxy::start_http(port), |request, name, command| match request {
+                Request::Acquire => consul::acquires(name)(command),
+                Request::Renew => consul::renews(command),
+                Request::Release => consul::releases(name)(command),
+            }),
+            _ => Self::Stream(Proxy::start(port), |request, name, command| match request {
+                Request::Acquire => redis::acquires(name)(command),
+                Request::Renew => redis::renews(name)(command),
+                Request::Release => redis::releases(name)(command),
+            }),
+        }
+    }
+}
+
+/// Sentinel, Cluster and the ring have a single server, which the direct client uses as a plain Redis.
+impl From<Kind> for Proxied {
+    fn from(kind: Kind) -> Self {
+        let site = match kind {
+            Kind::Sentinel | Kind::Ring => Arc::new(Site::start(Kind::Redis)),
+            Kind::Cluster => Arc::new(Site::Redis(Kind::Redis, vec![RedisServer::enforcing_slots()])),
+            _ => Site::shared(kind),
+        };
+        Self::new(kind, site)
+    }
 }
 
 impl Proxied {
-    pub(crate) fn redis() -> Self {
-        let server = shared("redis", RedisServer::start);
-        let proxy = Proxy::start(server.port());
-        let (url, direct) = (format!("{}?", proxy.url()), server.url());
-        let proxy = AnyProxy::Stream(proxy, |request, name, command| match request {
-            Request::Acquire => redis::acquires(name)(command),
-            Request::Renew => redis::renews(name)(command),
-            Request::Release => redis::releases(name)(command),
-        });
-        Self::new(server, proxy, url, &direct)
-    }
-
-    pub(crate) fn postgres() -> Self {
-        let server = shared("postgres", PostgresServer::start);
-        let proxy = Proxy::start_postgres(server.port());
-        let (url, direct) = (format!("{}?", proxy.url()), server.url());
-        let proxy = AnyProxy::Stream(proxy, |request, _, command| match request {
-            Request::Acquire => postgres::acquires(command),
-            Request::Renew => postgres::renews(command),
-            Request::Release => postgres::releases(command),
-        });
-        Self::new(server, proxy, url, &direct)
-    }
-
-    pub(crate) fn etcd() -> Self {
-        Self::etcd_at(shared("etcd", EtcdServer::start))
-    }
-
     pub(crate) fn etcd_3_4() -> Self {
-        Self::etcd_at(shared("etcd 3.4", || EtcdServer::builder().version(Version::V3_4).start()))
+        let start = || Site::Etcd(EtcdServer::builder().version(Version::V3_4).start());
+        Self::new(Kind::Etcd, shared("etcd 3.4", start))
     }
 
-    fn etcd_at(server: Arc<EtcdServer>) -> Self {
-        let proxy = GrpcProxy::start(server.port());
-        let (url, direct) = (format!("etcd://127.0.0.1:{}?", proxy.port()), server.url());
-        let proxy = AnyProxy::Grpc(proxy, |request, name, message| match request {
-            Request::Acquire => etcd::acquires(name)(message),
-            Request::Renew => etcd::keeps_alive(message),
-            Request::Release => etcd::releases(name)(message),
-        });
-        Self::new(server, proxy, url, &direct)
-    }
-
-    pub(crate) fn consul() -> Self {
-        let agent = shared("consul", ConsulAgent::start);
-        let proxy = Proxy::start_http(agent.port());
-        let (url, direct) = (format!("consul://127.0.0.1:{}?", proxy.port()), agent.url());
-        let proxy = AnyProxy::Stream(proxy, |request, name, command| match request {
-            Request::Acquire => consul::acquires(name)(command),
-            Request::Renew => consul::renews(command),
-            Request::Release => consul::releases(name)(command),
-        });
-        Self::new(agent, proxy, url, &direct)
-    }
-
-    fn new(server: Arc<dyn Any>, proxy: AnyProxy, url: String, direct_url: &str) -> Self {
+    fn new(kind: Kind, site: Arc<Site>) -> Self {
+        let (upstream, mut sentinel) = (site.ports()[0], None);
+        let proxy = AnyProxy::start(kind, upstream);
+        let (port, mut url) = match &proxy {
+            AnyProxy::Stream(proxy, _) => (proxy.port(), proxy.url()),
+            AnyProxy::Grpc(proxy, _) => (proxy.port(), format!("etcd://127.0.0.1:{}", proxy.port())),
+        };
+        match kind {
+            Kind::Consul => url = format!("consul://127.0.0.1:{port}"),
+            Kind::Sentinel => {
+                let layout = Layout::default().sentinels(1).down_after_ms(600_000);
+                url = url_via(&[sentinel.insert(layout.watching(port)).port()]);
+            }
+            Kind::Cluster => {
+                site.redis_servers()[0].cli(&["CONFIG", "SET", "cluster-announce-port", &port.to_string()]);
+                url = format!("redis+cluster://127.0.0.1:{port}");
+            }
+            _ => {}
+        }
         // Tests share their server, so each has its own lock.
-        static NEXT: AtomicUsize = AtomicUsize::new(0);
-        let name = format!("job-{}", NEXT.fetch_add(1, Ordering::Relaxed)).leak();
-        Self { name, url, direct: connect(&format!("{direct_url}?timeout=20s")), proxy, _server: server }
+        let name = format!("job-{}", clock::claim_id()).leak();
+        let direct = connect(&site.url_with("timeout=20s"));
+        Self { kind, name, url, direct, proxy, _servers: (site, sentinel) }
     }
 
     /// The name of the lock.
@@ -122,7 +129,7 @@ impl Proxied {
     }
 
     fn connect(&self, parameters: &str) -> Locks {
-        let locks = connect(&format!("{}{parameters}", self.url));
+        let locks = connect(&self.kind.url_of([format!("{}?{parameters}", self.url)]));
         warm_up(&locks);
         match &self.proxy {
             AnyProxy::Stream(proxy, _) => proxy.forget(),

@@ -8,8 +8,11 @@ use leasehold::{ErrorKind, Released, Result};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::kubernetes::ApiServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::{RedisServer, free_port};
+use leasehold_chaos::site::Kind;
 use pollster::block_on;
 use rustls::crypto::{CryptoProvider, ring};
 
@@ -55,16 +58,38 @@ fn certificate_beside(authority: &Path) -> PathBuf {
     authority.with_file_name("server.crt")
 }
 
-#[test]
-fn redis_certificate_is_verified() {
+on_every_store! {
+    certificate_is_verified; gate redis sentinel cluster etcd consul;
+    except sqlite quorum ring changing_ring: "they open no connection of their own";
+    except postgres: "it follows libpq's `sslmode`, which `postgres::connecting` tests";
+}
+
+fn certificate_is_verified(kind: Kind) {
+    match kind {
+        Kind::Redis => verified_on_redis(),
+        Kind::Sentinel => verified_on_sentinel(),
+        Kind::Cluster => verified_on_cluster(),
+        Kind::Etcd => verified_on_etcd(),
+        Kind::Consul => verified_on_consul(),
+        Kind::Kubernetes => {
+            let server = ApiServer::start();
+            let (url, authority) =
+                (format!("kubernetes://{}/default", server.address()), server.ca_certificate());
+            let token = format!("&token_file={}", authority.with_file_name("app.token").display());
+            check_trust(&url, &authority, &certificate_beside(&authority), &token);
+        }
+        _ => unreachable!("{kind:?} is left out"),
+    }
+}
+
+fn verified_on_redis() {
     let server = RedisServer::builder().tls().start();
     let authority = server.ca_certificate();
     let url = format!("rediss://127.0.0.1:{}", server.tls_port());
     check_trust(&url, &authority, &certificate_beside(&authority), "");
 }
 
-#[test]
-fn sentinel_and_master_certificates_are_verified() {
+fn verified_on_sentinel() {
     let master = RedisServer::builder().tls().start();
     let authority = master.ca_certificate();
     let certificate = certificate_beside(&authority);
@@ -82,8 +107,7 @@ fn sentinel_and_master_certificates_are_verified() {
     check_trust(&url, &authority, &certificate, "");
 }
 
-#[test]
-fn cluster_certificates_are_verified() {
+fn verified_on_cluster() {
     let cluster = Cluster::with_tls();
     let url = cluster.tls_url();
     let (url, authority) = url.split_once("?ca=").unwrap();
@@ -91,8 +115,7 @@ fn cluster_certificates_are_verified() {
     check_trust(url, authority, &certificate_beside(authority), "");
 }
 
-#[test]
-fn etcd_certificate_is_verified() {
+fn verified_on_etcd() {
     let server = EtcdServer::builder().client_certificates().start();
     let url = server.url();
     let (url, authority) = url.split_once("?ca=").unwrap();
@@ -100,8 +123,7 @@ fn etcd_certificate_is_verified() {
     check_trust(url, Path::new(authority), &server.certificate(), &own);
 }
 
-#[test]
-fn consul_certificate_is_verified() {
+fn verified_on_consul() {
     let agent = ConsulAgent::builder().tls().start();
     let url = format!("consuls://127.0.0.1:{}", agent.tls_port());
     check_trust(&url, &agent.ca_certificate(), &agent.certificate(), "");

@@ -4,22 +4,16 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold::admin::Query;
 use leasehold::store::{Acquired, Claim, ClaimId, Held, Mode, Name, Renewal, Revoked, Store};
-use leasehold::stores::consul::{ConsulConfig, ConsulStore};
-use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
-use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::stores::sqlite::{Options, SqliteStore};
 use leasehold::{FencingToken, Result, clock};
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::servers::RedisServer;
-use tokio::runtime::Handle;
+use leasehold_chaos::on_every_store;
+
+use crate::stores::with_store;
 
 /// The number of traces with only exclusive claims, and of those with several modes.
 const SEEDS: usize = 12;
@@ -229,38 +223,10 @@ async fn compare(store: &dyn Store) {
     }
 }
 
-#[tokio::test]
-async fn sqlite_agrees_with_the_engine() {
-    let directory = tempfile::tempdir().unwrap();
-    compare(&SqliteStore::open(&directory.path().join("locks.db"), &Options::default()).unwrap()).await;
-}
+on_every_store!([agrees_with_the_engine]; via with_store; gate sqlite redis postgres);
 
-#[tokio::test]
-async fn redis_agrees_with_the_engine() {
-    let server = RedisServer::start();
-    let config = RedisConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
-    compare(&*RedisStore::connect(config, Handle::current()).await.unwrap()).await;
-}
-
-#[tokio::test]
-async fn postgres_agrees_with_the_engine() {
-    let server = PostgresServer::start();
-    let config = PostgresConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
-    let store = PostgresStore::connect(config, Handle::current()).await.unwrap();
-    assert!(store.guarantees().fifo, "the traces would leave out the queue");
-    compare(&*store).await;
-}
-
-#[tokio::test]
-async fn etcd_agrees_with_the_engine() {
-    let server = EtcdServer::start();
-    let config = EtcdConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
-    compare(&*EtcdStore::connect(config, Handle::current()).await.unwrap()).await;
-}
-
-#[tokio::test]
-async fn consul_agrees_with_the_engine() {
-    let agent = ConsulAgent::start();
-    let config = ConsulConfig::from_url(&format!("{}?lock_delay=0s&timeout=30s", agent.url())).unwrap();
-    compare(&*ConsulStore::connect(config, Handle::current()).await.unwrap()).await;
+async fn agrees_with_the_engine(store: &Arc<dyn Store>) {
+    let is_postgres = store.location().starts_with("postgres");
+    assert!(store.guarantees().fifo || !is_postgres, "the traces would leave out the queue");
+    compare(&**store).await;
 }

@@ -5,16 +5,20 @@ use std::sync::Arc;
 
 use leasehold::store::{Store, Withdrawal};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
-use leasehold::stores::sqlite::{Options, SqliteStore};
 use leasehold::{Claim, Held, Mode, Name, Renewal, clock};
-use leasehold_chaos::postgres::PostgresServer;
-use tokio::runtime::Handle;
+use leasehold_chaos::on_every_store;
 
+use crate::stores::with_store;
 use crate::support::faults::HOUR;
 use crate::support::store_calls::{busy, hold, queued, release, renew, view};
 
-async fn check(store: &Arc<impl Store>) {
+on_every_store! {
+    [waiter_keeps_only_what_it_was_handed]; via with_store; gate sqlite redis postgres;
+    except quorum: "it has only mutexes";
+    except consul kubernetes: "they hand no lock to a waiter";
+}
+
+async fn waiter_keeps_only_what_it_was_handed(store: &Arc<dyn Store>) {
     let name = Name::new("a").unwrap();
     let claim = |mode| Claim::new(name.clone(), clock::claim_id(), HOUR).with_mode(mode);
     let enqueue = async |claim: &Claim| {
@@ -51,18 +55,5 @@ async fn check(store: &Arc<impl Store>) {
 
 #[tokio::test]
 async fn memory() {
-    check(&Arc::new(MemoryStore::new())).await;
-}
-
-#[tokio::test]
-async fn sqlite() {
-    let folder = tempfile::tempdir().unwrap();
-    check(&Arc::new(SqliteStore::open(&folder.path().join("locks.db"), &Options::default()).unwrap())).await;
-}
-
-#[tokio::test]
-async fn postgres() {
-    let server = PostgresServer::start();
-    let config = PostgresConfig::from_url(&format!("{}?timeout=30s", server.url())).unwrap();
-    check(&PostgresStore::connect(config, Handle::current()).await.unwrap()).await;
+    waiter_keeps_only_what_it_was_handed(&(Arc::new(MemoryStore::new()) as _)).await;
 }

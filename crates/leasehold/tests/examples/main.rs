@@ -3,10 +3,10 @@
 
 mod programs;
 
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
 
 use crate::programs::{Outcome, run, sqlite};
 
@@ -29,8 +29,9 @@ fn assert_outcome(outcome: &Outcome, code: i32, verdict: &str) {
 }
 
 #[track_caller]
-fn succeeds(example: &str, store: &str, verdict: &str) -> Outcome {
-    let outcome = run(example, &[store]);
+fn succeeds(example: &str, kind: Kind, verdict: &str) -> Outcome {
+    let site = Site::start(kind);
+    let outcome = run(example, &[&site.url()]);
     assert_outcome(&outcome, 0, verdict);
     outcome
 }
@@ -39,18 +40,6 @@ fn succeeds(example: &str, store: &str, verdict: &str) -> Outcome {
 fn fails_without_lock(example: &str, verdict: &str) {
     let (_folder, store) = sqlite();
     assert_outcome(&run(example, &[&store, "--without-lock"]), 1, verdict);
-}
-
-#[track_caller]
-fn succeeds_on_sqlite(example: &str, verdict: &str) -> Outcome {
-    let (_folder, store) = sqlite();
-    succeeds(example, &store, verdict)
-}
-
-#[track_caller]
-fn succeeds_on_redis(example: &str, verdict: &str) -> Outcome {
-    let server = RedisServer::start();
-    succeeds(example, &server.url(), verdict)
 }
 
 #[test]
@@ -69,29 +58,10 @@ fn commands_of_the_pages_end_with_the_lines_shown() {
     }
 }
 
-#[test]
-fn exactly_ten_coupons_are_issued_on_sqlite() {
-    succeeds_on_sqlite("coupon", TEN_COUPONS);
-}
+on_every_store!(exactly_ten_coupons_are_issued; gate sqlite redis);
 
-#[test]
-#[ignore = "needs redis"]
-fn exactly_ten_coupons_are_issued_on_redis() {
-    succeeds_on_redis("coupon", TEN_COUPONS);
-}
-
-#[test]
-#[ignore = "needs etcd"]
-fn exactly_ten_coupons_are_issued_on_etcd() {
-    let server = EtcdServer::builder().start();
-    succeeds("coupon", &server.url(), TEN_COUPONS);
-}
-
-#[test]
-#[ignore = "needs consul"]
-fn exactly_ten_coupons_are_issued_on_consul() {
-    let agent = ConsulAgent::start();
-    succeeds("coupon", &agent.url(), TEN_COUPONS);
+fn exactly_ten_coupons_are_issued(kind: Kind) {
+    succeeds("coupon", kind, TEN_COUPONS);
 }
 
 #[test]
@@ -99,15 +69,10 @@ fn too_many_coupons_are_issued_without_the_lock() {
     fails_without_lock("coupon", "30 users have one of 10 coupons.");
 }
 
-#[test]
-fn job_is_processed_once_on_sqlite() {
-    succeeds_on_sqlite("process_job", THREE_BILLS);
-}
+on_every_store!(job_is_processed_once; gate sqlite redis);
 
-#[test]
-#[ignore = "needs redis"]
-fn job_is_processed_once_on_redis() {
-    succeeds_on_redis("process_job", THREE_BILLS);
+fn job_is_processed_once(kind: Kind) {
+    succeeds("process_job", kind, THREE_BILLS);
 }
 
 #[test]
@@ -115,15 +80,10 @@ fn job_is_processed_by_every_worker_without_the_lock() {
     fails_without_lock("process_job", "9 bills were sent for 3 jobs.");
 }
 
-#[test]
-fn no_settings_update_is_lost_on_sqlite() {
-    succeeds_on_sqlite("tenant_settings", FOUR_CHANGES);
-}
+on_every_store!(no_settings_update_is_lost; gate sqlite redis);
 
-#[test]
-#[ignore = "needs redis"]
-fn no_settings_update_is_lost_on_redis() {
-    succeeds_on_redis("tenant_settings", FOUR_CHANGES);
+fn no_settings_update_is_lost(kind: Kind) {
+    succeeds("tenant_settings", kind, FOUR_CHANGES);
 }
 
 #[test]
@@ -131,15 +91,10 @@ fn settings_updates_are_lost_without_the_lock() {
     fails_without_lock("tenant_settings", "1 of 4 changes are there.");
 }
 
-#[test]
-fn rate_limit_holds_on_sqlite() {
-    succeeds_on_sqlite("rate_limit", NONE_TOO_SOON);
-}
+on_every_store!(rate_limit_holds; gate sqlite redis);
 
-#[test]
-#[ignore = "needs redis"]
-fn rate_limit_holds_on_redis() {
-    succeeds_on_redis("rate_limit", NONE_TOO_SOON);
+fn rate_limit_holds(kind: Kind) {
+    succeeds("rate_limit", kind, NONE_TOO_SOON);
 }
 
 #[test]
@@ -151,15 +106,10 @@ fn rate_limit_is_exceeded_without_the_lock() {
     assert!(outcome.code == Some(1) && count.parse::<u32>().unwrap() > 0, "{}", outcome.verdict());
 }
 
-#[test]
-fn no_view_is_lost_under_striped_locks_on_sqlite() {
-    succeeds_on_sqlite("striped_counter", ALL_VIEWS);
-}
+on_every_store!(no_view_is_lost_under_striped_locks; gate sqlite redis);
 
-#[test]
-#[ignore = "needs redis"]
-fn no_view_is_lost_under_striped_locks_on_redis() {
-    succeeds_on_redis("striped_counter", ALL_VIEWS);
+fn no_view_is_lost_under_striped_locks(kind: Kind) {
+    succeeds("striped_counter", kind, ALL_VIEWS);
 }
 
 #[test]
@@ -180,15 +130,10 @@ fn assert_prompt_takeovers(outcome: &Outcome) {
     assert!(takeovers.len() == 2 && takeovers.iter().all(|ms| *ms < 10_000), "{takeovers:?}");
 }
 
-#[test]
-fn killed_leader_is_replaced_on_sqlite() {
-    assert_prompt_takeovers(&succeeds_on_sqlite("leader", ONE_LEADER));
-}
+on_every_store!(killed_leader_is_replaced; gate sqlite redis);
 
-#[test]
-#[ignore = "needs redis"]
-fn killed_leader_is_replaced_on_redis() {
-    assert_prompt_takeovers(&succeeds_on_redis("leader", ONE_LEADER));
+fn killed_leader_is_replaced(kind: Kind) {
+    assert_prompt_takeovers(&succeeds("leader", kind, ONE_LEADER));
 }
 
 #[test]
@@ -196,15 +141,10 @@ fn all_lead_at_once_without_the_lock() {
     fails_without_lock("leader", "3 candidates were at work at once.");
 }
 
-#[test]
-fn cron_runs_once_per_period_on_sqlite() {
-    succeeds_on_sqlite("cron", THREE_RUNS);
-}
+on_every_store!(cron_runs_once_per_period; gate sqlite redis);
 
-#[test]
-#[ignore = "needs redis"]
-fn cron_runs_once_per_period_on_redis() {
-    succeeds_on_redis("cron", THREE_RUNS);
+fn cron_runs_once_per_period(kind: Kind) {
+    succeeds("cron", kind, THREE_RUNS);
 }
 
 #[test]

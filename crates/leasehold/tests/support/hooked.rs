@@ -5,10 +5,10 @@ use std::fs::File;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use leasehold::store::{Store, Woken};
+use leasehold::store::{Reachability, Store, Withdrawal, Woken};
 use leasehold::{
-    Acquired, Claim, ClaimId, Finding, Guarantees, Held, LockView, Name, Page, Query, Released, Renewal,
-    Replication, Result, Revoked, Ticket,
+    Acquired, Claim, ClaimId, FencingToken, Finding, Guarantees, Held, LockView, Name, Page, Query, Released,
+    Renewal, Replication, Result, Revoked, Ticket,
 };
 
 /// Overrides for a store's methods. Each defaults to calling [`inner`](Self::inner).
@@ -31,6 +31,9 @@ pub(crate) trait Hooks: Debug + Send + Sync + 'static {
     async fn release(&self, held: &Held) -> Result<Released> {
         self.inner().release(held).await
     }
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.inner().withdraw(held).await
+    }
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         self.inner().inspect(query).await
     }
@@ -52,6 +55,7 @@ impl<H> Deref for Hooked<H> {
 }
 
 #[async_trait::async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl<H: Hooks> Store for Hooked<H> {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.0.acquire(claim).await
@@ -97,5 +101,48 @@ impl<H: Hooks> Store for Hooked<H> {
     }
     fn liveness_file(&self) -> Option<Arc<File>> {
         self.0.inner().liveness_file()
+    }
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.0.withdraw(held).await
+    }
+    fn reachability(&self, name: &Name) -> Reachability {
+        self.0.inner().reachability(name)
+    }
+    async fn reconnect(&self, name: &Name) -> Result<()> {
+        self.0.inner().reconnect(name).await
+    }
+    fn needs_prompt_polls(&self, name: &Name) -> bool {
+        self.0.inner().needs_prompt_polls(name)
+    }
+    /// A hook may delay one request and not the next.
+    fn keeps_order(&self, _name: &Name, _record_bytes: usize) -> bool {
+        false
+    }
+    async fn token_for_handle(&self, held: &Held) -> Result<Option<FencingToken>> {
+        self.0.inner().token_for_handle(held).await
+    }
+    async fn release_lost(&self, held: &Held) {
+        self.0.inner().release_lost(held).await;
+    }
+    async fn flush_releases(&self) {
+        self.0.inner().flush_releases().await;
+    }
+    fn opened(&self) -> Option<Arc<dyn Store>> {
+        self.0.inner().opened()
+    }
+    fn is_connected(&self) -> bool {
+        self.0.inner().is_connected()
+    }
+    async fn woken(&self, ticket: &Ticket) -> Woken {
+        self.wait_for_grant(ticket).await
+    }
+    fn company(&self, name: &Name) -> u64 {
+        self.renewal_group(name)
+    }
+    async fn disturbed(&self) {
+        self.revalidation_needed().await;
+    }
+    fn lifeline(&self) -> Option<Arc<File>> {
+        self.liveness_file()
     }
 }

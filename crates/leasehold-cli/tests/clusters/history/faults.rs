@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use leasehold::clock;
 use leasehold_chaos::network::{Host, Network};
+use leasehold_chaos::site::Server;
 use pollster::block_on;
 
-use super::sites::{Server, Site};
+use super::sites::Topology;
 
 /// A fault of a single host hits that of the leader, master or primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +41,7 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// Causes the fault for this long, and ends it.
-    pub(super) fn inflict(self, span: Duration, site: &mut dyn Site, net: &Network, clients: &[Host]) {
+    pub(super) fn inflict(self, span: Duration, site: &mut dyn Topology, net: &Network, clients: &[Host]) {
         let wait = || block_on(clock::sleep(span));
         let (victim, hosts) = (site.leader(), site.hosts());
         let (host, peers) = (&hosts[victim], hosts.iter().filter(|other| **other != hosts[victim]));
@@ -56,29 +57,29 @@ impl Fault {
         };
         match self {
             Self::Crash => {
-                each(victim, |server| server.crash());
+                each(victim, |server| server.kill9());
                 wait();
-                each(victim, |server| server.reboot());
+                each(victim, |server| server.restart());
             }
             Self::Vanish => {
                 host.power_off();
                 wait();
                 host.power_on();
-                each(victim, |server| server.reboot());
+                each(victim, |server| server.restart());
             }
             Self::Freeze => {
-                each(victim, |server| server.freeze());
+                each(victim, |server| server.pause());
                 wait();
-                each(victim, |server| server.thaw());
+                each(victim, |server| server.resume());
             }
             Self::Restart => {
-                each(victim, |server| server.reboot());
+                each(victim, |server| server.restart());
                 wait();
             }
             Self::RestartAll => {
-                (0..hosts.len()).for_each(|host| each(host, |server| server.crash()));
+                (0..hosts.len()).for_each(|host| each(host, |server| server.kill9()));
                 wait();
-                (0..hosts.len()).for_each(|host| each(host, |server| server.reboot()));
+                (0..hosts.len()).for_each(|host| each(host, |server| server.restart()));
             }
             Self::Split | Self::CutFromPeers | Self::Deafen | Self::Blackout | Self::LosePackets => wait(),
             Self::StallDisk | Self::AgentLeaves | Self::Promotion => site.suffer_own_fault(victim, &wait),

@@ -12,7 +12,7 @@ use pollster::block_on;
 use super::client::{CLIENTS, ClientProcess, DEFAULT_TTL, LOCKS, Order, Role, name, waits};
 use super::faults::Fault;
 use super::plain::PlainClient;
-use super::sites::{Exception, Site};
+use super::sites::{Exception, Topology};
 
 /// Consul can keep a dead holder's lock for 160 s.
 const PATIENCE: Duration = Duration::from_secs(200);
@@ -26,11 +26,11 @@ fn nanos(span: Duration) -> u64 {
 }
 
 /// `start` is given the hosts of the clients.
-pub(super) fn run<S: Site>(start: fn(&Network, &[Host]) -> S, faults: &[(Fault, Duration)]) {
+pub(super) fn run<S: Topology>(start: fn(&Network, &[Host]) -> S, faults: &[(Fault, Duration)]) {
     run_with_ttl(DEFAULT_TTL, start, faults);
 }
 
-pub(super) fn run_with_ttl<S: Site>(
+pub(super) fn run_with_ttl<S: Topology>(
     ttl: Duration,
     start: fn(&Network, &[Host]) -> S,
     faults: &[(Fault, Duration)],
@@ -76,7 +76,7 @@ fn is_grant(kind: &Kind, to: Caller) -> bool {
 }
 
 impl Run {
-    fn suffer(&mut self, site: &mut dyn Site, fault: Fault, span: Duration) {
+    fn suffer(&mut self, site: &mut dyn Topology, fault: Fault, span: Duration) {
         site.prepare(fault, &self.net);
         let first = self.order(Order::Hold);
         self.wait_for(first, Role::Holder, "the holders have their locks", is_grant);

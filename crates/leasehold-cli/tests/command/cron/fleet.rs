@@ -6,55 +6,19 @@ use std::time::Duration;
 
 use leasehold::clock;
 use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Server, Site};
 use leasehold_chaos::wall_clock::WallClock;
-use leasehold_chaos::within;
+use leasehold_chaos::{on_every_store, within};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Mark, Runner, marks, write_crontab};
-use crate::common::{TestEnv, children, eventually, json_lines};
-use crate::processes::stopping::{assert_unused, on_three_servers};
+use crate::common::{TestEnv, children, eventually, json_lines, with_env};
+use crate::processes::stopping::assert_unused;
 
 const TTL: Duration = Duration::from_secs(10);
 const EVERY_MINUTE: &str = "# leasehold: --ttl 10s a\n* * * * * sh job";
 /// For the next tick, and its run.
 const PATIENCE: Duration = Duration::from_secs(150);
-
-enum Server {
-    Redis(Box<RedisServer>),
-    Postgres(Box<PostgresServer>),
-}
-
-impl Server {
-    fn redis() -> Self {
-        Self::Redis(RedisServer::builder().args(["--appendonly", "yes"]).start().into())
-    }
-
-    fn postgres() -> Self {
-        Self::Postgres(PostgresServer::start().into())
-    }
-
-    fn env(&self) -> TestEnv {
-        TestEnv::with_store(match self {
-            Self::Redis(server) => server.url(),
-            Self::Postgres(server) => server.url(),
-        })
-    }
-
-    fn stop(&mut self) {
-        match self {
-            Self::Redis(server) => server.stop(),
-            Self::Postgres(server) => server.stop(),
-        }
-    }
-
-    fn restart(&mut self) {
-        match self {
-            Self::Redis(server) => server.restart(),
-            Self::Postgres(server) => server.restart(),
-        }
-    }
-}
 
 struct Fleet {
     runners: Vec<Runner>,
@@ -64,12 +28,12 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn start(server: &Server, crontab: &str) -> Self {
+    fn start(server: &Site, crontab: &str) -> Self {
         Self::start_with(server, crontab, Runner::start)
     }
 
-    fn start_with(server: &Server, crontab: &str, start: impl Fn(&TestEnv, usize) -> Runner) -> Self {
-        let env = server.env();
+    fn start_with(server: &Site, crontab: &str, start: impl Fn(&TestEnv, usize) -> Runner) -> Self {
+        let env = TestEnv::with_store(server.url());
         write_crontab(&env, crontab);
         let runners: Vec<_> = (0..3).map(|host| start(&env, host)).collect();
         eventually("the jobs are declared", || runners.iter().any(|it| it.log().contains("begins on")));
@@ -146,7 +110,7 @@ fn descendants(pid: i32) -> Vec<i32> {
     list.split_whitespace().flat_map(|child| descendants(child.parse().unwrap())).chain([pid]).collect()
 }
 
-fn killed_host(server: &Server) {
+fn killed_host(server: &mut Site) {
     let mut fleet = Fleet::start(server, EVERY_MINUTE);
     let run = fleet.hold_next_run();
     // As in a power cut, none of them gets to react to the death of another.
@@ -163,7 +127,7 @@ fn killed_host(server: &Server) {
     fleet.finish();
 }
 
-fn clock_ahead(server: &Server) {
+fn clock_ahead(server: &mut Site) {
     let folder = tempfile::tempdir().unwrap();
     let wall_clock = WallClock::new(folder.path());
     wall_clock.set_offset(20_000_000);
@@ -189,7 +153,7 @@ fn clock_ahead(server: &Server) {
     }
 }
 
-fn rolling_restart(server: &Server) {
+fn rolling_restart(server: &mut Site) {
     let mut fleet = Fleet::start(server, EVERY_MINUTE);
     let run = fleet.hold_next_run();
     for host in [(run.host + 1) % 3, (run.host + 2) % 3] {
@@ -215,7 +179,7 @@ fn rolling_restart(server: &Server) {
     assert_eq!(marks(&env, "start").len(), marks(&env, "end").len(), "a run was interrupted");
 }
 
-fn reloads(server: &Server) {
+fn reloads(server: &mut Site) {
     let fleet = Fleet::start(server, &format!("{EVERY_MINUTE}\n# leasehold: b\n@yearly sh job"));
     let reload = |crontab: &str, expected: &str| {
         write_crontab(&fleet.env, crontab);
@@ -234,12 +198,12 @@ fn reloads(server: &Server) {
     fleet.finish();
 }
 
-fn outage(server: &mut Server) {
+fn outage(server: &mut Site) {
     let fleet = Fleet::start(server, EVERY_MINUTE);
     let tick = fleet.first_tick + 60;
     fleet.await_success(fleet.first_tick);
     fleet.watch("the tick is near", || unix_time() >= tick - 10);
-    server.stop();
+    server.each(Server::stop);
     for runner in &fleet.runners {
         within(PATIENCE, "it logs the outage", || runner.log().contains("a waits for the store"));
     }
@@ -249,13 +213,13 @@ fn outage(server: &mut Server) {
     fleet.finish();
 }
 
-fn short_outage_in_mid_run(server: &mut Server) {
+fn short_outage_in_mid_run(server: &mut Site) {
     let fleet = Fleet::start(server, "# leasehold: --ttl 30s a\n* * * * * sh job");
     let run = fleet.hold_next_run();
     let started = unix_time();
     // The first renewal is due after a third of the lease.
     fleet.watch("a renewal is near", || unix_time() >= started + 7);
-    server.stop();
+    server.each(Server::stop);
     within(PATIENCE, "a renewal has failed", || unix_time() >= started + 12);
     server.restart();
     within(PATIENCE, "the first lease is over", || unix_time() >= started + 35);
@@ -265,13 +229,13 @@ fn short_outage_in_mid_run(server: &mut Server) {
     assert_eq!(marks(&env, "end")[0].pid, run.pid);
 }
 
-fn outage_across_the_end_of_a_run(server: &mut Server) {
+fn outage_across_the_end_of_a_run(server: &mut Site) {
     let fleet = Fleet::start(server, EVERY_MINUTE);
     let run = fleet.hold_next_run();
     for standby in [1, 2].map(|offset| &fleet.runners[(run.host + offset) % 3]) {
         standby.awaits("a stands by");
     }
-    server.stop();
+    server.each(Server::stop);
     fleet.release();
     within(PATIENCE, "the lease is long over", || unix_time() >= run.tick.as_second() + 35);
     server.restart();
@@ -284,33 +248,21 @@ fn outage_across_the_end_of_a_run(server: &mut Server) {
     assert!(history.iter().all(is_short_success), "{history:?}");
 }
 
-macro_rules! on_both_servers {
-    ($($scenario:ident),*) => {$(
-        mod $scenario {
-            #[test]
-            #[ignore = "takes minutes: scripts/test cron"]
-            fn on_redis() {
-                super::$scenario(&mut super::Server::redis());
-            }
-
-            #[test]
-            #[ignore = "takes minutes: scripts/test cron"]
-            fn on_postgres() {
-                super::$scenario(&mut super::Server::postgres());
-            }
-        }
-    )*};
+on_every_store! {
+    [
+        killed_host clock_ahead rolling_restart reloads
+        outage short_outage_in_mid_run outage_across_the_end_of_a_run
+    ];
+    via with_site;
+    ignore "takes minutes: scripts/test cron";
+    except sqlite: "it has one host and no server";
+    except sentinel cluster quorum ring changing_ring etcd consul kubernetes:
+        "each takes minutes of real time, and `scripts/simulate --cron` runs their ticks";
 }
 
-on_both_servers!(
-    killed_host,
-    clock_ahead,
-    rolling_restart,
-    reloads,
-    outage,
-    short_outage_in_mid_run,
-    outage_across_the_end_of_a_run
-);
+fn with_site(kind: Kind, scenario: fn(&mut Site)) {
+    scenario(&mut Site::durable(kind));
+}
 
 /// A hundred jobs that are due once an hour, at this Unix time.
 fn hundred_jobs(tick: i64, command: &str) -> String {
@@ -323,7 +275,7 @@ fn hundred_jobs(tick: i64, command: &str) -> String {
 fn hundred_jobs_of_one_minute_each_succeed_once_on_a_postgres_with_default_settings() {
     let server = PostgresServer::start();
     assert_eq!(server.sql("SHOW max_connections"), "100");
-    let (server, tick) = (Server::Postgres(server.into()), next_minute() + 60);
+    let (server, tick) = (Site::Postgres(server), next_minute() + 60);
     let mut fleet = Fleet::start(&server, &hundred_jobs(tick, "sh job 1"));
     within(2 * PATIENCE, "all have ended", || marks(&fleet.env, "end").len() >= 100);
     fleet.runners.iter_mut().for_each(Runner::stop);
@@ -355,8 +307,8 @@ fn jobs_whose_connections_postgres_refuses_try_again_and_each_succeed_once() {
 #[test]
 #[ignore = "takes minutes: scripts/test cron"]
 fn hundred_long_jobs_do_not_keep_another_from_starting() {
-    let (server, tick) = (Server::redis(), next_minute() + 60);
-    let env = server.env();
+    let (server, tick) = (Site::durable(Kind::Redis), next_minute() + 60);
+    let env = TestEnv::with_store(server.url());
     let other = format!("# leasehold: other\n{} * * * * sh job", (tick / 60 + 1) % 60);
     write_crontab(&env, &(hundred_jobs(tick, "exec sleep 600") + &other));
     let mut runner = Runner::start(&env, 0);
@@ -368,22 +320,22 @@ fn hundred_long_jobs_do_not_keep_another_from_starting() {
     runner.stop();
 }
 
-#[test]
-#[ignore = "takes minutes: scripts/test cron"]
-fn stopped_runners_leave_no_holder_and_no_waiter() {
-    on_three_servers(|url| {
-        let env = TestEnv::with_store(url);
-        write_crontab(&env, "# leasehold: a\n* * * * * sh job");
-        fs::write(env.path("hold"), "").unwrap();
-        let mut runners = [0, 1].map(|host| Runner::start(&env, host));
-        within(Duration::from_secs(150), "the job starts", || !marks(&env, "start").is_empty());
-        runners.swap(0, marks(&env, "start")[0].host);
-        let [working, standby] = &mut runners;
-        standby.awaits("a stands by");
-        standby.stop();
-        working.signal(Signal::TERM);
-        fs::remove_file(env.path("hold")).unwrap();
-        working.exits(0);
-        assert_unused(&env, "a");
-    });
+on_every_store! {
+    stopped_runners_leave_no_holder_and_no_waiter; via with_env; ignore "takes minutes: scripts/test cron";
+    except consul kubernetes: "they do not count waiters";
+}
+
+fn stopped_runners_leave_no_holder_and_no_waiter(env: &TestEnv) {
+    write_crontab(env, "# leasehold: a\n* * * * * sh job");
+    fs::write(env.path("hold"), "").unwrap();
+    let mut runners = [0, 1].map(|host| Runner::start(env, host));
+    within(Duration::from_secs(150), "the job starts", || !marks(env, "start").is_empty());
+    runners.swap(0, marks(env, "start")[0].host);
+    let [working, standby] = &mut runners;
+    standby.awaits("a stands by");
+    standby.stop();
+    working.signal(Signal::TERM);
+    fs::remove_file(env.path("hold")).unwrap();
+    working.exits(0);
+    assert_unused(env, "a");
 }

@@ -12,6 +12,7 @@ use leasehold_chaos::kubernetes::ApiServer;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::sentinel::{Deployment, MASTER};
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::Kind;
 
 use super::rounds::{JOB, RIVAL};
 use crate::common::{TestEnv, eventually, read_until};
@@ -74,10 +75,10 @@ fn under_a_job(url: &str, quoted: &str, steps: impl FnOnce() + Send) {
     assert!(waiter.status.success() && !env.path("overlap").exists(), "{waiter:?}");
 }
 
-fn nodes(scheme: &str) -> ([RedisServer; 3], String) {
+fn nodes(kind: Kind) -> ([RedisServer; 3], String) {
     let servers = [(); 3].map(|()| RedisServer::start());
-    let nodes = servers.each_ref().map(|server| server.url() + "%3Fgrace=30s");
-    (servers, format!("{scheme}:?node={}", nodes.join("&node=")))
+    let url = kind.url_of(servers.iter().map(|server| server.url() + GRACE));
+    (servers, url)
 }
 
 #[test]
@@ -90,7 +91,7 @@ fn redis() {
 #[test]
 #[ignore = "takes minutes: scripts/test grace"]
 fn ring() {
-    let (mut servers, url) = nodes("ring");
+    let (mut servers, url) = nodes(Kind::Ring);
     under_a_job(&url, "Set `grace`, and restart.", || {
         for server in &mut servers {
             restart(server, RESTART);
@@ -101,7 +102,7 @@ fn ring() {
 #[test]
 #[ignore = "takes minutes: scripts/test grace"]
 fn quorum() {
-    let (mut servers, url) = nodes("quorum");
+    let (mut servers, url) = nodes(Kind::Quorum);
     let quoted = "Restart one node at a time. Before each restart, run `leasehold run test -- true` against \
                   every node separately, which waits until that node's grace period is over. Then wait one TTL.";
     under_a_job(&url, quoted, || {

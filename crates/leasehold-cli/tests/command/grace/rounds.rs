@@ -26,7 +26,7 @@ pub(super) const RIVAL: &str = r#"flock -n "$LEASEHOLD_NAME" true || touch overl
 const SIDE_BY_SIDE: usize = 5;
 
 /// Servers that will not remember any further grant.
-trait Site: Sized {
+trait Forgetful: Sized {
     /// Returns the store's URL too, which ends with `options`.
     fn prepare(options: &str) -> (Self, String);
 
@@ -39,7 +39,7 @@ fn stay_down(outage: Duration) {
     thread::sleep(outage);
 }
 
-impl Site for RedisServer {
+impl Forgetful for RedisServer {
     fn prepare(options: &str) -> (Self, String) {
         let server = Self::start();
         server.end_grace(TTL);
@@ -54,7 +54,7 @@ impl Site for RedisServer {
     }
 }
 
-impl Site for Deployment {
+impl Forgetful for Deployment {
     fn prepare(options: &str) -> (Self, String) {
         let site = Self::start().without_failover();
         let master = &site.servers[site.master()];
@@ -84,7 +84,7 @@ impl Site for Deployment {
     }
 }
 
-impl Site for Cluster {
+impl Forgetful for Cluster {
     fn prepare(options: &str) -> (Self, String) {
         let site = Self::start().without_failover();
         let home = site.home("0");
@@ -115,7 +115,7 @@ struct StaleStandby {
     standby: PostgresServer,
 }
 
-impl Site for StaleStandby {
+impl Forgetful for StaleStandby {
     fn prepare(options: &str) -> (Self, String) {
         let durable = PostgresServer::builder().setting("fsync", "on");
         let primary = durable.setting("wal_retrieve_retry_interval", "200ms").start();
@@ -171,7 +171,7 @@ struct Outcome {
     casualties: Vec<String>,
 }
 
-fn round<S: Site>(options: &str, outage: Duration) -> Outcome {
+fn round<S: Forgetful>(options: &str, outage: Duration) -> Outcome {
     let (mut site, url) = S::prepare(options);
     let env = TestEnv::with_store(url);
     let jobs =
@@ -232,7 +232,7 @@ fn round<S: Site>(options: &str, outage: Duration) -> Outcome {
 }
 
 /// Repeats a round, with a shorter outage, until the store is back within half the TTL.
-fn timely_round<S: Site>(options: &str, outage: Duration) -> Outcome {
+fn timely_round<S: Forgetful>(options: &str, outage: Duration) -> Outcome {
     (1..=3)
         .map(|attempt| round::<S>(options, outage / attempt))
         .inspect(|outcome| assert!(options.is_empty() || !outcome.has_overlap, "{outcome:#?}"))
@@ -241,7 +241,7 @@ fn timely_round<S: Site>(options: &str, outage: Duration) -> Outcome {
 }
 
 /// The outages range from none to almost half the TTL. A further round without the option must find an overlap.
-fn jobs_survive<S: Site>(rounds: u32) {
+fn jobs_survive<S: Forgetful>(rounds: u32) {
     thread::scope(|scope| {
         for first in (0..rounds).take(SIDE_BY_SIDE) {
             scope.spawn(move || {

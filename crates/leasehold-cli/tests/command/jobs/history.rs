@@ -2,11 +2,12 @@
 
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::wall_clock::WallClock;
 use rustix::process::Signal;
 
-use crate::common::{TestEnv, eventually, json_lines, parse_json, sqlite_and_redis, text};
+use crate::common::{TestEnv, eventually, json_lines, parse_json, text, with_env};
 
 const HANG: &str = "echo $LEASEHOLD_TOKEN; exec sleep 1000";
 
@@ -22,32 +23,34 @@ fn check(env: &TestEnv, code: i32) -> String {
     line
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn history_tells_how_each_run_ended() {
-    let (envs, _server) = sqlite_and_redis();
-    for (env, flags) in envs.iter().zip(["--record --ttl 6s", "--once-per 300days --retry-failed --ttl 6s"]) {
-        let start = || env.start(&flags.split(' ').collect::<Vec<_>>(), HANG);
-        assert!(check(env, 1).contains("x has no history"));
-        env.expect(&format!("$L run {flags} x -c 'exit 3'"), 3, "");
-        assert!(check(env, 1).contains("its last run failed (exit 3)"));
-        let running = start();
-        assert!(check(env, 1).contains("is still running"));
-        assert_eq!(env.show()["last_run"]["token"].to_string(), running.first_line);
-        running.terminate();
-        let broken = start();
-        env.break_now(&broken.first_line, "test");
-        broken.exits(123);
-        let killed = start();
-        killed.signal(Signal::KILL);
-        killed.finish();
-        env.exits(0, ["wait", "x", "--free", "-w", "60s"]);
-        assert!(check(env, 1).contains("and vanished"));
-        env.expect(&format!("$L run {flags} x -- true"), 0, "");
-        assert_eq!(states(env, "x"), "failed interrupted lost vanished succeeded");
-        assert!(check(env, 0).starts_with("x succeeded"));
-        assert!(text(&env.run(["show", "x"]).stdout).contains("last run    succeeded"));
-    }
+on_every_store! {
+    history_tells_how_each_run_ended; via with_env; gate sqlite redis;
+    except consul: "its shortest TTL is 10 s";
+}
+
+fn history_tells_how_each_run_ended(env: &TestEnv) {
+    let flags =
+        if env.store.is_none() { "--record --ttl 6s" } else { "--once-per 300days --retry-failed --ttl 6s" };
+    let start = || env.start(&flags.split(' ').collect::<Vec<_>>(), HANG);
+    assert!(check(env, 1).contains("x has no history"));
+    env.expect(&format!("$L run {flags} x -c 'exit 3'"), 3, "");
+    assert!(check(env, 1).contains("its last run failed (exit 3)"));
+    let running = start();
+    assert!(check(env, 1).contains("is still running"));
+    assert_eq!(env.show()["last_run"]["token"].to_string(), running.first_line);
+    running.terminate();
+    let broken = start();
+    env.break_now(&broken.first_line, "test");
+    broken.exits(123);
+    let killed = start();
+    killed.signal(Signal::KILL);
+    killed.finish();
+    env.exits(0, ["wait", "x", "--free", "-w", "60s"]);
+    assert!(check(env, 1).contains("and vanished"));
+    env.expect(&format!("$L run {flags} x -- true"), 0, "");
+    assert_eq!(states(env, "x"), "failed interrupted lost vanished succeeded");
+    assert!(check(env, 0).starts_with("x succeeded"));
+    assert!(text(&env.run(["show", "x"]).stdout).contains("last run    succeeded"));
 }
 
 #[test]

@@ -7,14 +7,15 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Output};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::wall_clock::WallClock;
 use rustix::process::Signal;
 
 use crate::common::{
-    TestEnv, children, event_names, eventually, json_lines, parse_json, read_until, send, sqlite_and_redis,
-    state, text,
+    TestEnv, children, event_names, eventually, json_lines, parse_json, read_until, send, state, text,
+    with_env,
 };
 
 /// Long enough that tests do not cross a period boundary.
@@ -51,114 +52,109 @@ fn record_is_in_the_main_database_file_after_the_run() {
     }
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn only_one_of_eight_concurrent_runs_executes() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        for flags in [&[][..], &["--slot", "release 7"]] {
-            let script = format!("{COUNT}; sleep 0.3");
-            let outputs: Vec<Output> = std::thread::scope(|scope| {
-                let all: Vec<_> = (0..8).map(|_| scope.spawn(|| once(&env, flags, &script))).collect();
-                all.into_iter().map(|one| one.join().unwrap()).collect()
-            });
-            assert_eq!(runs(&env), 1, "{flags:?}: {outputs:?}");
-            assert_eq!(outputs.iter().filter(|output| was_skipped(output)).count(), 7, "{outputs:?}");
-            assert!(outputs.iter().all(|output| output.status.code() == Some(0)), "{outputs:?}");
-            assert!(env.is_free());
-            // A different name, slot or period is a different job.
-            let others: [&[&str]; 4] = [
-                &["--once-per", PERIOD, "y"],
-                &["--once-per", PERIOD, "--slot", "another", "x"],
-                &["--once-per", "299days", "x"],
-                &["--once-per", PERIOD, "--slot", "1", "x"],
-            ];
-            for other in others.iter().filter(|_| flags.is_empty()) {
-                let output = env.run([&["run"], *other, &["-c", COUNT]].concat());
-                assert_eq!((output.status.code(), text(&output.stderr)), (Some(0), ""), "{other:?}");
-            }
-            fs::remove_file(env.path("runs")).unwrap();
+on_every_store!(only_one_of_eight_concurrent_runs_executes; via with_env; gate redis);
+
+fn only_one_of_eight_concurrent_runs_executes(env: &TestEnv) {
+    for flags in [&[][..], &["--slot", "release 7"]] {
+        let script = format!("{COUNT}; sleep 0.3");
+        let outputs: Vec<Output> = std::thread::scope(|scope| {
+            let all: Vec<_> = (0..8).map(|_| scope.spawn(|| once(env, flags, &script))).collect();
+            all.into_iter().map(|one| one.join().unwrap()).collect()
+        });
+        assert_eq!(runs(env), 1, "{flags:?}: {outputs:?}");
+        assert_eq!(outputs.iter().filter(|output| was_skipped(output)).count(), 7, "{outputs:?}");
+        assert!(outputs.iter().all(|output| output.status.code() == Some(0)), "{outputs:?}");
+        assert!(env.is_free());
+        // A different name, slot or period is a different job.
+        let others: [&[&str]; 4] = [
+            &["--once-per", PERIOD, "y"],
+            &["--once-per", PERIOD, "--slot", "another", "x"],
+            &["--once-per", "299days", "x"],
+            &["--once-per", PERIOD, "--slot", "1", "x"],
+        ];
+        for other in others.iter().filter(|_| flags.is_empty()) {
+            let output = env.run([&["run"], *other, &["-c", COUNT]].concat());
+            assert_eq!((output.status.code(), text(&output.stderr)), (Some(0), ""), "{other:?}");
         }
+        fs::remove_file(env.path("runs")).unwrap();
     }
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn skipped_run_reports_the_earlier_run_in_text_and_json() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let before = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
-        let first =
-            env.spawn(["run", "--once-per", PERIOD, "--json", "x", "-c", "echo $LEASEHOLD_TOKEN; exit 3"]);
-        let pid = first.id();
-        let first = first.wait_with_output().unwrap();
-        assert_eq!(first.status.code(), Some(3), "the exit code is forwarded");
-        let events = json_lines(&first.stderr);
-        assert_eq!(event_names(&events), ["acquired", "started", "exited", "recorded", "released"]);
-        assert_eq!((&events[3]["code"], events[3]["slot"].is_string()), (&3.into(), true));
-        let token = text(&first.stdout).trim();
+on_every_store!(skipped_run_reports_the_earlier_run_in_text_and_json; via with_env; gate redis);
 
-        // `--quiet-if-busy` does not suppress this message.
-        for flags in [&[][..], &["--quiet-if-busy"], &["-n"]] {
-            let second = once(&env, flags, COUNT);
-            assert_eq!((second.status.code(), text(&second.stdout)), (Some(3), ""), "{second:?}");
-            let message = text(&second.stderr);
-            let beginning = "leasehold: x already ran in the period since ";
-            assert!(message.starts_with(beginning) && message.lines().count() == 1, "{message}");
-            assert!(message.ends_with("failed (exit 3); --retry-failed runs it again\n"), "{message}");
+fn skipped_run_reports_the_earlier_run_in_text_and_json(env: &TestEnv) {
+    let before = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
+    let first =
+        env.spawn(["run", "--once-per", PERIOD, "--json", "x", "-c", "echo $LEASEHOLD_TOKEN; exit 3"]);
+    let pid = first.id();
+    let first = first.wait_with_output().unwrap();
+    assert_eq!(first.status.code(), Some(3), "the exit code is forwarded");
+    let events = json_lines(&first.stderr);
+    assert_eq!(event_names(&events), ["acquired", "started", "exited", "recorded", "released"]);
+    assert_eq!((&events[3]["code"], events[3]["slot"].is_string()), (&3.into(), true));
+    let token = text(&first.stdout).trim();
+
+    // `--quiet-if-busy` does not suppress this message.
+    for flags in [&[][..], &["--quiet-if-busy"], &["-n"]] {
+        let second = once(env, flags, COUNT);
+        assert_eq!((second.status.code(), text(&second.stdout)), (Some(3), ""), "{second:?}");
+        let message = text(&second.stderr);
+        let beginning = "leasehold: x already ran in the period since ";
+        assert!(message.starts_with(beginning) && message.lines().count() == 1, "{message}");
+        assert!(message.ends_with("failed (exit 3); --retry-failed runs it again\n"), "{message}");
+    }
+    let third = once(env, &["--json"], COUNT);
+    let events = json_lines(&third.stderr);
+    assert_eq!(event_names(&events), ["acquired", "done", "released"]);
+    let done = &events[1];
+    assert_eq!(
+        (&done["pid"], &done["code"], done["token"].to_string().as_str()),
+        (&pid.into(), &3.into(), token)
+    );
+    let (started, ended) =
+        (done["started_unix_ms"].as_u64().unwrap(), done["ended_unix_ms"].as_u64().unwrap());
+    assert!(before <= u128::from(started) + 1 && started <= ended, "{before} {done}");
+    assert_eq!(runs(env), 0);
+}
+
+on_every_store!(failed_run_counts_unless_retry_failed_is_given; via with_env; gate redis);
+
+fn failed_run_counts_unless_retry_failed_is_given(env: &TestEnv) {
+    for slot in [&[][..], &["--slot", "k"]] {
+        let retry = [slot, &["--retry-failed"]].concat();
+        assert_eq!(once(env, slot, &format!("{COUNT}; exit 3")).status.code(), Some(3));
+        assert!(was_skipped(&once(env, slot, COUNT)));
+        assert_eq!(once(env, &retry, &format!("{COUNT}; kill -TERM $$")).status.code(), Some(143));
+        assert_eq!(runs(env), 2);
+        assert_eq!(once(env, &retry, COUNT).status.code(), Some(0));
+        assert_eq!(runs(env), 3);
+        for flags in [&retry, slot] {
+            assert!(was_skipped(&once(env, flags, COUNT)), "{flags:?}");
         }
-        let third = once(&env, &["--json"], COUNT);
-        let events = json_lines(&third.stderr);
-        assert_eq!(event_names(&events), ["acquired", "done", "released"]);
-        let done = &events[1];
-        assert_eq!(
-            (&done["pid"], &done["code"], done["token"].to_string().as_str()),
-            (&pid.into(), &3.into(), token)
-        );
-        let (started, ended) =
-            (done["started_unix_ms"].as_u64().unwrap(), done["ended_unix_ms"].as_u64().unwrap());
-        assert!(before <= u128::from(started) + 1 && started <= ended, "{before} {done}");
-        assert_eq!(runs(&env), 0);
+        assert_eq!(runs(env), 3);
+        fs::remove_file(env.path("runs")).unwrap();
     }
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn failed_run_counts_unless_retry_failed_is_given() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        for slot in [&[][..], &["--slot", "k"]] {
-            let retry = [slot, &["--retry-failed"]].concat();
-            assert_eq!(once(&env, slot, &format!("{COUNT}; exit 3")).status.code(), Some(3));
-            assert!(was_skipped(&once(&env, slot, COUNT)));
-            assert_eq!(once(&env, &retry, &format!("{COUNT}; kill -TERM $$")).status.code(), Some(143));
-            assert_eq!(runs(&env), 2);
-            assert_eq!(once(&env, &retry, COUNT).status.code(), Some(0));
-            assert_eq!(runs(&env), 3);
-            for flags in [&retry, slot] {
-                assert!(was_skipped(&once(&env, flags, COUNT)), "{flags:?}");
-            }
-            assert_eq!(runs(&env), 3);
-            fs::remove_file(env.path("runs")).unwrap();
-        }
-    }
+on_every_store! {
+    killed_run_is_not_recorded; via with_env; gate redis;
+    except consul: "its shortest TTL is 10 s";
+}
+
+fn killed_run_is_not_recorded(env: &TestEnv) {
+    let mut running =
+        env.start(&["--once-per", PERIOD, "--ttl", "2s"], &format!("{COUNT}; echo; exec sleep 1000"));
+    running.signal(Signal::KILL);
+    let next = once(env, &["-w", "25s"], COUNT);
+    assert_eq!(next.status.code(), Some(0), "{next:?}");
+    assert!(!was_skipped(&next), "{next:?}");
+    running.child.wait().unwrap();
+    assert_eq!(runs(env), 2);
+    assert!(was_skipped(&once(env, &[], COUNT)));
 }
 
 #[test]
-#[ignore = "needs redis"]
-fn killed_or_lost_run_is_not_recorded() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let mut running =
-            env.start(&["--once-per", PERIOD, "--ttl", "2s"], &format!("{COUNT}; echo; exec sleep 1000"));
-        running.signal(Signal::KILL);
-        let next = once(&env, &["-w", "25s"], COUNT);
-        assert_eq!(next.status.code(), Some(0), "{next:?}");
-        assert!(!was_skipped(&next), "{next:?}");
-        running.child.wait().unwrap();
-        assert_eq!(runs(&env), 2);
-        assert!(was_skipped(&once(&env, &[], COUNT)));
-    }
+fn lost_run_is_not_recorded() {
     let env = TestEnv::new();
     let running =
         env.start(&["--once-per", PERIOD, "--ttl", "2s"], &format!("{COUNT}; echo; exec sleep 1000"));
@@ -168,22 +164,19 @@ fn killed_or_lost_run_is_not_recorded() {
     assert_eq!(runs(&env), 2, "a run that lost its lock must be repeated");
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn run_broken_just_before_it_ends_is_not_recorded() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let script = "echo $LEASEHOLD_TOKEN; cat";
-        let mut running =
-            env.launch_with_stdin(["run", "--once-per", PERIOD, "--ttl", "100s", "x", "-c", script]);
-        env.break_now(&running.first_line, "too late");
-        drop(running.child.stdin.take());
-        let errors = running.exits(123);
-        assert!(errors.contains("the lock x was broken by") && errors.contains(": too late"), "{errors}");
-        let next = once(&env, &[], COUNT);
-        assert!(!was_skipped(&next) && next.status.code() == Some(0), "{next:?}");
-        assert_eq!(runs(&env), 1);
-    }
+on_every_store!(run_broken_just_before_it_ends_is_not_recorded; via with_env; gate redis);
+
+fn run_broken_just_before_it_ends_is_not_recorded(env: &TestEnv) {
+    let script = "echo $LEASEHOLD_TOKEN; cat";
+    let mut running =
+        env.launch_with_stdin(["run", "--once-per", PERIOD, "--ttl", "100s", "x", "-c", script]);
+    env.break_now(&running.first_line, "too late");
+    drop(running.child.stdin.take());
+    let errors = running.exits(123);
+    assert!(errors.contains("the lock x was broken by") && errors.contains(": too late"), "{errors}");
+    let next = once(env, &[], COUNT);
+    assert!(!was_skipped(&next) && next.status.code() == Some(0), "{next:?}");
+    assert_eq!(runs(env), 1);
 }
 
 #[test]
@@ -415,38 +408,38 @@ fn connection_lost_while_recording_causes_no_second_run() {
     }
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn record_expires_with_its_period() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let flags = ["run", "--once-per", "1s", "--slot", "k", "x", "-c", COUNT];
-        env.exits(0, flags);
-        // The job runs again once the record has expired.
-        eventually("the job runs again", || {
-            env.run(flags);
-            runs(&env) == 2
-        });
-        // A run that outlasts its period leaves no record.
-        let long = |json: &[&str]| {
-            env.run(
-                [&["run", "--once-per", "1s", "--slot", "long"], json, &["x", "-c", "sleep 1.1; exit 3"]]
-                    .concat(),
-            )
-        };
-        let output = long(&[]);
-        assert_eq!(output.status.code(), Some(3));
-        assert!(
-            text(&output.stderr).starts_with("leasehold: the run of x for slot \"long\" was not recorded"),
-            "{output:?}"
-        );
-        let output = long(&["--json"]);
-        let events = json_lines(&output.stderr);
-        assert_eq!(event_names(&events), ["acquired", "started", "exited", "not-kept", "released"]);
-        assert_eq!((&events[3]["slot"], &events[3]["code"]), (&"long".into(), &3.into()));
-        let again = env.run(["run", "--once-per", "1s", "--slot", "long", "x", "-c", COUNT]);
-        assert!(!was_skipped(&again) && runs(&env) == 3, "{again:?}");
-    }
+on_every_store! {
+    record_expires_with_its_period; via with_env; gate redis;
+    except consul: "its shortest TTL is 10 s";
+}
+
+fn record_expires_with_its_period(env: &TestEnv) {
+    let flags = ["run", "--once-per", "1s", "--slot", "k", "x", "-c", COUNT];
+    env.exits(0, flags);
+    // The job runs again once the record has expired.
+    eventually("the job runs again", || {
+        env.run(flags);
+        runs(env) == 2
+    });
+    // A run that outlasts its period leaves no record.
+    let long = |json: &[&str]| {
+        env.run(
+            [&["run", "--once-per", "1s", "--slot", "long"], json, &["x", "-c", "sleep 1.1; exit 3"]]
+                .concat(),
+        )
+    };
+    let output = long(&[]);
+    assert_eq!(output.status.code(), Some(3));
+    assert!(
+        text(&output.stderr).starts_with("leasehold: the run of x for slot \"long\" was not recorded"),
+        "{output:?}"
+    );
+    let output = long(&["--json"]);
+    let events = json_lines(&output.stderr);
+    assert_eq!(event_names(&events), ["acquired", "started", "exited", "not-kept", "released"]);
+    assert_eq!((&events[3]["slot"], &events[3]["code"]), (&"long".into(), &3.into()));
+    let again = env.run(["run", "--once-per", "1s", "--slot", "long", "x", "-c", COUNT]);
+    assert!(!was_skipped(&again) && runs(env) == 3, "{again:?}");
 }
 
 #[test]

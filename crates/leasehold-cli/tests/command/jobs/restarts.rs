@@ -2,11 +2,9 @@
 
 use std::fs;
 
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::kubernetes::ApiServer;
-use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Server, Site};
 use rustix::process::Signal;
 
 use crate::common::{Running, TestEnv, read_until, text};
@@ -16,96 +14,44 @@ const TTL: &str = "--ttl=10m";
 const JOB: &str = "echo started; until [ -e finish ]; do sleep 0.1; done; exit 7";
 const RETRYING: &str = "cannot be released yet";
 
-fn survives_restarts<S>(url: String, mut servers: Vec<S>, kill: fn(&mut S), restart: fn(&mut S)) {
-    let env = TestEnv::with_store(url);
+on_every_store!(job_survives; gate redis postgres; except sqlite: "it has no server");
+
+fn job_survives(kind: Kind) {
+    let mut site = Site::durable(kind);
+    let env = TestEnv::with_store(site.url());
+    let kill = if kind == Kind::Postgres { Server::stop } else { Server::kill9 };
     // Before the acquire.
-    servers.iter_mut().for_each(kill);
+    site.each(kill);
     let mut job = env.spawn(["run", "-w", "150s", TTL, "x", "-c", JOB]);
     read_until(&mut job, "waiting for the store");
-    servers.iter_mut().for_each(restart);
+    site.restart();
     let mut job = Running::of(job);
 
     // While one holds the lock, and another waits.
     let mut waiter = env.spawn(["run", "-w", "150s", TTL, "x", "--", "test", "-e", "finish"]);
     read_until(&mut waiter, "waiting for x");
-    servers.iter_mut().for_each(kill);
-    servers.iter_mut().for_each(restart);
+    site.each(kill);
+    site.restart();
 
     // At the release.
-    servers.iter_mut().for_each(kill);
+    site.each(kill);
     fs::write(env.path("finish"), "").unwrap();
     read_until(&mut job.child, RETRYING);
-    servers.iter_mut().for_each(restart);
+    site.restart();
     let errors = job.exits(7);
     assert!(!errors.contains("could not release"), "{errors}");
     let waiter = waiter.wait_with_output().unwrap();
     assert_eq!(waiter.status.code(), Some(0), "{waiter:?}");
 }
 
-fn durable_redis() -> RedisServer {
-    RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "always"]).start()
-}
-
-fn survives_on_redis(count: usize, url: fn(Vec<String>) -> String) {
-    let servers: Vec<_> = (0..count).map(|_| durable_redis()).collect();
-    let url = url(servers.iter().map(RedisServer::url).collect());
-    survives_restarts(url, servers, RedisServer::kill9, RedisServer::restart);
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn job_survives_on_redis() {
-    survives_on_redis(1, |urls| urls.concat());
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn job_survives_on_a_quorum() {
-    survives_on_redis(3, |urls| format!("quorum:?node={}", urls.join("&node=")));
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn job_survives_on_a_ring() {
-    survives_on_redis(2, |urls| format!("ring:?node={}", urls.join("&node=")));
-}
-
-#[test]
-#[ignore = "needs postgres"]
-fn job_survives_on_postgres() {
-    let server = PostgresServer::start();
-    survives_restarts(server.url(), vec![server], PostgresServer::stop, PostgresServer::restart);
-}
-
-#[test]
-#[ignore = "needs etcd"]
-fn job_survives_on_etcd() {
-    let server = EtcdServer::start();
-    survives_restarts(server.url(), vec![server], EtcdServer::kill9, EtcdServer::restart);
-}
-
-#[test]
-#[ignore = "needs consul"]
-fn job_survives_on_consul() {
-    let agent = ConsulAgent::builder().persistent().start();
-    survives_restarts(agent.url(), vec![agent], ConsulAgent::kill9, ConsulAgent::restart);
-}
-
-#[test]
-#[ignore = "needs kubernetes"]
-fn job_survives_on_kubernetes() {
-    let server = ApiServer::start();
-    survives_restarts(server.url(), vec![server], ApiServer::kill9, ApiServer::restart);
-}
-
 #[test]
 #[ignore = "needs redis"]
 fn hold_and_release_outlast_a_restart() {
-    let mut server = durable_redis();
+    let mut server = Site::durable(Kind::Redis);
     let env = TestEnv::with_store(server.url());
     let mut holding = env.hold(&["x", TTL]);
     let acquired = env.exits(0, ["acquire", "y", TTL]);
-    server.kill9();
+    server.each(Server::kill9);
     holding.signal(Signal::TERM);
     let mut release = env.spawn(["release", text(&acquired.stdout).trim_end()]);
     read_until(&mut holding.child, RETRYING);

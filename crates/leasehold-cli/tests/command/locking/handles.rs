@@ -5,11 +5,12 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Output, Stdio};
 
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 
-use crate::common::{TestEnv, closed_port, eventually, json_lines, parse_json, send, sqlite_and_redis, text};
+use crate::common::{TestEnv, closed_port, eventually, json_lines, parse_json, send, text, with_env};
 
 /// The columns of the lines that `acquire` printed.
 fn lines(output: &Output) -> Vec<[String; 3]> {
@@ -22,101 +23,92 @@ fn is_free(env: &TestEnv, name: &str) -> bool {
     env.show_lock(name)["held"] == false
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn other_processes_renew_and_release_by_handle() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let taken = env.run(["acquire", "x", "--ttl", "100s", "--label", "freeze", "--owner", "unit 7"]);
-        let [[name, token, handle]] = &lines(&taken)[..] else { panic!("{taken:?}") };
-        let holder = &env.show()["holder"];
-        assert_eq!((name.as_str(), token), ("x", &holder["token"].to_string()));
-        assert_eq!((&holder["label"], &holder["owner"]), (&"freeze".into(), &"unit 7".into()));
-        env.exits(124, ["run", "-n", "x", "--", "true"]);
-        env.exits(9, ["acquire", "-n", "-E", "9", "x"]);
-        assert_eq!(env.run(["acquire", "-n", "--quiet-if-busy", "x"]).stdout, b"");
+on_every_store!(other_processes_renew_and_release_by_handle; via with_env; gate redis);
 
-        let renewed = env.run(["renew", "--ttl", "5m", handle]);
-        assert_eq!((renewed.status.code(), text(&renewed.stdout)), (Some(0), "x\t5m\n"), "{renewed:?}");
-        assert!(env.show()["holder"]["remaining_ms"].as_u64().unwrap() > 200_000);
-        // Renewing never shortens the lease.
-        let renewed = env.run(["renew", "--json", "--ttl", "1s", handle]);
-        let json = parse_json(&renewed.stdout);
-        assert_eq!((&json["name"], &json["held"]), (&"x".into(), &true.into()));
-        assert!(json["remaining_ms"].as_u64().unwrap() > 200_000, "{json}");
+fn other_processes_renew_and_release_by_handle(env: &TestEnv) {
+    let taken = env.run(["acquire", "x", "--ttl", "100s", "--label", "freeze", "--owner", "unit 7"]);
+    let [[name, token, handle]] = &lines(&taken)[..] else { panic!("{taken:?}") };
+    let holder = &env.show()["holder"];
+    assert_eq!((name.as_str(), token), ("x", &holder["token"].to_string()));
+    assert_eq!((&holder["label"], &holder["owner"]), (&"freeze".into(), &"unit 7".into()));
+    env.exits(124, ["run", "-n", "x", "--", "true"]);
+    env.exits(9, ["acquire", "-n", "-E", "9", "x"]);
+    assert_eq!(env.run(["acquire", "-n", "--quiet-if-busy", "x"]).stdout, b"");
 
-        // The whole line is accepted, as in `release "$(leasehold acquire x)"`.
-        let released = env.run(["release", text(&taken.stdout).trim_end()]);
-        assert_eq!((released.status.code(), text(&released.stdout)), (Some(0), ""), "{released:?}");
-        assert!(env.is_free());
-        let again = env.exits(123, ["release", handle]);
-        assert!(text(&again.stderr).contains("the lock x was no longer held"), "{again:?}");
-        let lost = env.run(["renew", handle]);
-        assert_eq!((lost.status.code(), text(&lost.stdout)), (Some(123), ""));
-        assert!(text(&lost.stderr).contains("the lock x is lost"), "{lost:?}");
-        // A stale handle does not affect the next holder.
-        let other = env.start(&[], "echo; exec sleep 100");
-        let theirs = env.exits(123, ["release", "--json", handle]);
-        assert!(text(&theirs.stdout).contains(r#""answer":"held-by-other""#), "{theirs:?}");
-        env.exits(123, ["renew", handle]);
-        assert!(!env.is_free());
-        assert_eq!(other.terminate().0, Some(143));
-    }
+    let renewed = env.run(["renew", "--ttl", "5m", handle]);
+    assert_eq!((renewed.status.code(), text(&renewed.stdout)), (Some(0), "x\t5m\n"), "{renewed:?}");
+    assert!(env.show()["holder"]["remaining_ms"].as_u64().unwrap() > 200_000);
+    // Renewing never shortens the lease.
+    let renewed = env.run(["renew", "--json", "--ttl", "1s", handle]);
+    let json = parse_json(&renewed.stdout);
+    assert_eq!((&json["name"], &json["held"]), (&"x".into(), &true.into()));
+    assert!(json["remaining_ms"].as_u64().unwrap() > 200_000, "{json}");
+
+    // The whole line is accepted, as in `release "$(leasehold acquire x)"`.
+    let released = env.run(["release", text(&taken.stdout).trim_end()]);
+    assert_eq!((released.status.code(), text(&released.stdout)), (Some(0), ""), "{released:?}");
+    assert!(env.is_free());
+    let again = env.exits(123, ["release", handle]);
+    assert!(text(&again.stderr).contains("the lock x was no longer held"), "{again:?}");
+    let lost = env.run(["renew", handle]);
+    assert_eq!((lost.status.code(), text(&lost.stdout)), (Some(123), ""));
+    assert!(text(&lost.stderr).contains("the lock x is lost"), "{lost:?}");
+    // A stale handle does not affect the next holder.
+    let other = env.start(&[], "echo; exec sleep 100");
+    let theirs = env.exits(123, ["release", "--json", handle]);
+    assert!(text(&theirs.stdout).contains(r#""answer":"held-by-other""#), "{theirs:?}");
+    env.exits(123, ["renew", handle]);
+    assert!(!env.is_free());
+    assert_eq!(other.terminate().0, Some(143));
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn unrenewed_handle_expires() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let taken = env.run(["acquire", "x", "--ttl", "2s"]);
-        let [[_, _, handle]] = &lines(&taken)[..] else { panic!("{taken:?}") };
-        env.exits(0, ["wait", "x", "--free", "-w", "20s"]);
-        env.exits(123, ["renew", handle]);
-        assert!(env.is_free(), "renewing a lost lock must not recreate it");
-    }
+on_every_store! {
+    unrenewed_handle_expires; via with_env; gate redis;
+    except consul: "its shortest TTL is 10 s";
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn several_locks_are_acquired_atomically_and_released_from_stdin() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let busy = lines(&env.run(["acquire", "b"]))[0].clone();
-        let none = env.run(["acquire", "-w", "50ms", "c", "b", "a"]);
-        assert_eq!((none.status.code(), text(&none.stdout)), (Some(124), ""));
-        assert!(is_free(&env, "a") && is_free(&env, "c"));
-        env.exits(0, ["release", &busy[2]]);
+fn unrenewed_handle_expires(env: &TestEnv) {
+    let taken = env.run(["acquire", "x", "--ttl", "2s"]);
+    let [[_, _, handle]] = &lines(&taken)[..] else { panic!("{taken:?}") };
+    env.exits(0, ["wait", "x", "--free", "-w", "20s"]);
+    env.exits(123, ["renew", handle]);
+    assert!(env.is_free(), "renewing a lost lock must not recreate it");
+}
 
-        let all = env.run(["acquire", "c", "b", "a", "c", "--json"]);
-        let objects = json_lines(&all.stdout);
-        assert_eq!(
-            objects.iter().map(|object| object["name"].as_str().unwrap()).collect::<Vec<_>>(),
-            ["c", "b", "a"]
-        );
-        assert!(
-            objects.iter().all(|object| object["token"].is_u64() && object["ttl_ms"] == 30_000),
-            "{all:?}"
-        );
-        let handles: Vec<&str> = objects.iter().map(|object| object["handle"].as_str().unwrap()).collect();
-        let given = |verb: &str, arguments: &[&str], input: String| {
-            let mut command = env.leasehold([&[verb], arguments].concat());
-            let mut child =
-                command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-            child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-            child.wait_with_output().unwrap()
-        };
-        let renewed = given("renew", &["-"], format!("\n{}\r\n  {}\n", handles[0], handles[1]));
-        assert_eq!(text(&renewed.stdout), "c\t30s\nb\t30s\n", "{renewed:?}");
-        // One stale handle does not prevent the release of the others.
-        env.exits(0, ["release", handles[1]]);
-        let released = given("release", &["-", handles[2]], format!("{}\n{}", handles[0], handles[1]));
-        assert_eq!(released.status.code(), Some(123), "{released:?}");
-        assert!(text(&released.stderr).contains("the lock b was no longer held"), "{released:?}");
-        assert!(["a", "b", "c"].iter().all(|name| is_free(&env, name)));
-        assert_eq!(given("release", &["-"], "\n".into()).status.code(), Some(64));
-        assert_eq!(given("release", &["-"], format!("{}\nwhat\n", handles[0])).status.code(), Some(64));
-    }
+on_every_store!(several_locks_are_acquired_atomically_and_released_from_stdin; via with_env; gate redis);
+
+fn several_locks_are_acquired_atomically_and_released_from_stdin(env: &TestEnv) {
+    let busy = lines(&env.run(["acquire", "b"]))[0].clone();
+    let none = env.run(["acquire", "-w", "50ms", "c", "b", "a"]);
+    assert_eq!((none.status.code(), text(&none.stdout)), (Some(124), ""));
+    assert!(is_free(env, "a") && is_free(env, "c"));
+    env.exits(0, ["release", &busy[2]]);
+
+    let all = env.run(["acquire", "c", "b", "a", "c", "--json"]);
+    let objects = json_lines(&all.stdout);
+    assert_eq!(
+        objects.iter().map(|object| object["name"].as_str().unwrap()).collect::<Vec<_>>(),
+        ["c", "b", "a"]
+    );
+    assert!(objects.iter().all(|object| object["token"].is_u64() && object["ttl_ms"] == 30_000), "{all:?}");
+    let handles: Vec<&str> = objects.iter().map(|object| object["handle"].as_str().unwrap()).collect();
+    let given = |verb: &str, arguments: &[&str], input: String| {
+        let mut command = env.leasehold([&[verb], arguments].concat());
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+        child.wait_with_output().unwrap()
+    };
+    let renewed = given("renew", &["-"], format!("\n{}\r\n  {}\n", handles[0], handles[1]));
+    assert_eq!(text(&renewed.stdout), "c\t30s\nb\t30s\n", "{renewed:?}");
+    // One stale handle does not prevent the release of the others.
+    env.exits(0, ["release", handles[1]]);
+    let released = given("release", &["-", handles[2]], format!("{}\n{}", handles[0], handles[1]));
+    assert_eq!(released.status.code(), Some(123), "{released:?}");
+    assert!(text(&released.stderr).contains("the lock b was no longer held"), "{released:?}");
+    assert!(["a", "b", "c"].iter().all(|name| is_free(env, name)));
+    assert_eq!(given("release", &["-"], "\n".into()).status.code(), Some(64));
+    assert_eq!(given("release", &["-"], format!("{}\nwhat\n", handles[0])).status.code(), Some(64));
 }
 
 #[test]
@@ -248,21 +240,21 @@ fn interrupted_acquire_leaves_the_queue() {
     assert!(env.is_free());
 }
 
+on_every_store! {
+    acquire_after_waiting_gets_the_full_ttl; via with_env; gate redis;
+    except consul kubernetes: "they do not count waiters";
+}
+
 /// A hand-off grants a short initial lease, which must be extended to the requested TTL.
-#[test]
-#[ignore = "needs redis"]
-fn acquire_after_waiting_gets_the_full_ttl() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let holder = env.start(&[], "echo; exec sleep 100");
-        let waiter = env.spawn(["acquire", "x", "--ttl", "10m"]);
-        env.await_waiters(1);
-        holder.terminate();
-        let output = waiter.wait_with_output().unwrap();
-        let handle = lines(&output)[0][2].clone();
-        assert!(env.show()["holder"]["remaining_ms"].as_u64().unwrap() > 500_000, "{}", env.show());
-        env.exits(0, ["release", &handle]);
-    }
+fn acquire_after_waiting_gets_the_full_ttl(env: &TestEnv) {
+    let holder = env.start(&[], "echo; exec sleep 100");
+    let waiter = env.spawn(["acquire", "x", "--ttl", "10m"]);
+    env.await_waiters(1);
+    holder.terminate();
+    let output = waiter.wait_with_output().unwrap();
+    let handle = lines(&output)[0][2].clone();
+    assert!(env.show()["holder"]["remaining_ms"].as_u64().unwrap() > 500_000, "{}", env.show());
+    env.exits(0, ["release", &handle]);
 }
 
 #[test]

@@ -3,17 +3,16 @@
 use std::process::Child;
 
 use leasehold::Mode;
-use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::sentinel::Deployment;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::{
     Running, TestEnv, closed_port, eventually, is_alive, json_lines, parse_json, read_until, send, text,
+    with_env,
 };
 use crate::processes::tmux::Tmux;
 
@@ -136,7 +135,9 @@ fn ask_reaches_every_holder(env: &TestEnv) {
     }
 }
 
-fn every_mode(env: &TestEnv) {
+fn every_mode_works(kind: Kind) {
+    let site = Site::start(kind);
+    let env = &TestEnv::with_store(site.url_with("timeout=30s"));
     limit_is_reached_and_not_exceeded(env);
     writer_follows_all_readers(env);
     handles_are_independent(env, "--shared", &json!({ "kind": "shared" }));
@@ -145,43 +146,7 @@ fn every_mode(env: &TestEnv) {
     ask_reaches_every_holder(env);
 }
 
-#[test]
-fn every_mode_works_on_the_embedded_store() {
-    every_mode(&TestEnv::new());
-}
-
-fn with_long_timeout(url: &str) -> TestEnv {
-    TestEnv::with_store(format!("{url}?timeout=30s"))
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn every_mode_works_on_redis() {
-    let server = RedisServer::start();
-    every_mode(&with_long_timeout(&server.url()));
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn every_mode_works_on_sentinel() {
-    let deployment = Deployment::start().without_failover();
-    every_mode(&with_long_timeout(&deployment.url()));
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn every_mode_works_on_a_cluster() {
-    let cluster = Cluster::without_replicas(&[]).without_failover();
-    every_mode(&with_long_timeout(&cluster.url()));
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn every_mode_works_on_a_ring() {
-    let servers = [RedisServer::start(), RedisServer::start()];
-    let nodes = servers.each_ref().map(|server| format!("node={}%3Ftimeout=30s", server.url()));
-    every_mode(&TestEnv::with_store(format!("ring:?{}", nodes.join("&"))));
-}
+on_every_store!(every_mode_works; gate sqlite redis; except quorum: "it has only mutexes");
 
 #[test]
 #[ignore = "needs redis"]
@@ -196,32 +161,10 @@ fn writer_on_a_changing_ring_is_not_listed_as_a_reader() {
 }
 
 #[test]
-#[ignore = "needs postgres"]
-fn every_mode_works_on_postgres() {
-    let server = PostgresServer::start();
-    every_mode(&with_long_timeout(&server.url()));
-}
-
-#[test]
-#[ignore = "needs etcd"]
-fn every_mode_works_on_etcd() {
-    let server = EtcdServer::start();
-    every_mode(&with_long_timeout(&server.url()));
-}
-
-#[test]
-#[ignore = "needs consul"]
-fn every_mode_works_on_consul() {
-    let agent = ConsulAgent::start();
-    every_mode(&with_long_timeout(&agent.url()));
-}
-
-#[test]
 #[ignore = "needs redis"]
 fn quorum_rejects_readers_and_permits() {
-    let servers = [(); 3].map(|()| RedisServer::start());
-    let nodes = servers.each_ref().map(|server| format!("node={}", server.url()));
-    let env = TestEnv::with_store(format!("quorum:?{}", nodes.join("&")));
+    let site = Site::start(Kind::Quorum);
+    let env = TestEnv::with_store(site.url());
     for command in ["run --shared x -- echo ran", "hold --permits 2 x", "acquire -w forever --shared x"] {
         assert_shows(&env.expect(&format!("$L {command}"), 125, ""), &["exclusive", "quorum"]);
     }
@@ -276,7 +219,7 @@ fn invalid_modes_are_usage_errors_before_connecting() {
     );
 }
 
-fn kill_one_permit_holder(env: &TestEnv) {
+fn killed_holder_frees_only_its_permit(env: &TestEnv) {
     let (killed, survivor) = (holder(env, "--permits 2 --ttl 6s"), holder(env, "--permits 2"));
     let (next, _) = waiter(env, "--permits 2", "true");
     killed.signal(Signal::KILL);
@@ -286,16 +229,10 @@ fn kill_one_permit_holder(env: &TestEnv) {
     finish(survivor);
 }
 
-#[test]
-fn killed_holder_frees_only_its_permit_on_the_embedded_store() {
-    kill_one_permit_holder(&TestEnv::new());
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn killed_holder_frees_only_its_permit_on_redis() {
-    let server = RedisServer::start();
-    kill_one_permit_holder(&TestEnv::with_store(server.url()));
+on_every_store! {
+    killed_holder_frees_only_its_permit; via with_env; gate sqlite redis;
+    except quorum: "it has only mutexes";
+    except consul: "its shortest TTL is 10 s";
 }
 
 #[test]

@@ -1,43 +1,44 @@
 //! Several permits for one job, numbered permits, and the recipe for at most one waiter.
 
+use leasehold_chaos::on_every_store;
 use rustix::process::Signal;
 
-use crate::common::{Running, TestEnv, read_until, sqlite_and_redis};
+use crate::common::{Running, TestEnv, read_until, with_env};
 use crate::manual::book::read;
 
 const NUMBER: &str = "echo $LEASEHOLD_PERMIT_NUMBER; exec sleep 100";
 
-#[test]
-#[ignore = "needs redis"]
-fn take_gets_all_of_its_permits_or_none() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        env.exits(0, ["acquire", "--permits", "6", "--take", "2", "x"]);
-        let holding = env.hold(&["--permits", "6", "--take", "2", "x"]);
-        env.expect("$L run -n --permits 6 --take 3 x -- true", 124, "");
-        env.expect("$L run -n --permits 6 --take 2 x -- $L run -n --permits 6 x -- true", 124, "");
-        env.expect("$L run -n --permits 6 --take 2 x -- echo ran", 0, "ran\n");
-        holding.terminate();
-    }
+on_every_store! {
+    take_gets_all_of_its_permits_or_none; via with_env; gate redis;
+    except quorum: "it has only mutexes";
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn numbers_are_the_lowest_free_ones_and_return_after_a_crash() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let start =
-            |take| env.start(&["--permits", "4", "--take", take, "--numbered", "--ttl", "3s"], NUMBER);
-        let [first, second, third] = ["1", "2", "1"].map(start);
-        assert_eq!([&first, &second, &third].map(|run| &run.first_line), ["0", "1,2", "3"]);
-        first.terminate();
-        third.signal(Signal::KILL);
-        third.finish();
-        let fourth = start("2");
-        assert_eq!(fourth.first_line, "0,3");
-        for run in [second, fourth] {
-            assert_eq!(run.terminate().2.matches("no longer held").count(), 0);
-        }
+fn take_gets_all_of_its_permits_or_none(env: &TestEnv) {
+    env.exits(0, ["acquire", "--permits", "6", "--take", "2", "x"]);
+    let holding = env.hold(&["--permits", "6", "--take", "2", "x"]);
+    env.expect("$L run -n --permits 6 --take 3 x -- true", 124, "");
+    env.expect("$L run -n --permits 6 --take 2 x -- $L run -n --permits 6 x -- true", 124, "");
+    env.expect("$L run -n --permits 6 --take 2 x -- echo ran", 0, "ran\n");
+    holding.terminate();
+}
+
+on_every_store! {
+    numbers_are_the_lowest_free_ones_and_return_after_a_crash; via with_env; gate redis;
+    except consul: "its shortest TTL is 10 s";
+    except quorum: "it has only mutexes";
+}
+
+fn numbers_are_the_lowest_free_ones_and_return_after_a_crash(env: &TestEnv) {
+    let start = |take| env.start(&["--permits", "4", "--take", take, "--numbered", "--ttl", "3s"], NUMBER);
+    let [first, second, third] = ["1", "2", "1"].map(start);
+    assert_eq!([&first, &second, &third].map(|run| &run.first_line), ["0", "1,2", "3"]);
+    first.terminate();
+    third.signal(Signal::KILL);
+    third.finish();
+    let fourth = start("2");
+    assert_eq!(fourth.first_line, "0,3");
+    for run in [second, fourth] {
+        assert_eq!(run.terminate().2.matches("no longer held").count(), 0);
     }
 }
 
@@ -55,17 +56,17 @@ fn run_that_loses_its_permit_while_it_waits_for_a_number_queues_again() {
     run.terminate();
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn concurrent_jobs_never_share_a_number() {
-    let (envs, _server) = sqlite_and_redis();
+on_every_store! {
+    concurrent_jobs_never_share_a_number; via with_env; gate redis;
+    except quorum: "it has only mutexes";
+}
+
+fn concurrent_jobs_never_share_a_number(env: &TestEnv) {
     let job =
         "n=$LEASEHOLD_PERMIT_NUMBER; mkdir busy$n && sleep 0.1 && rmdir busy$n && [ $n -lt 3 ] && echo ok";
-    for env in envs {
-        let script =
-            format!("seq 18 | xargs -P 9 -I @ $L run -q --permits 3 --numbered x -c '{job}' | grep -c ok");
-        env.expect(&script, 0, "18\n");
-    }
+    let script =
+        format!("seq 18 | xargs -P 9 -I @ $L run -q --permits 3 --numbered x -c '{job}' | grep -c ok");
+    env.expect(&script, 0, "18\n");
 }
 
 #[test]
@@ -96,21 +97,22 @@ fn impossible_permits_are_rejected_with_the_remedy() {
     assert!(!env.path("locks.db").exists());
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn recipe_lets_one_job_wait_and_skips_the_others() {
+on_every_store! {
+    recipe_lets_one_job_wait_and_skips_the_others; via with_env; gate redis;
+    except quorum: "it has only mutexes";
+    except consul kubernetes: "they do not count waiters";
+}
+
+fn recipe_lets_one_job_wait_and_skips_the_others(env: &TestEnv) {
     let page = read("docs/guides/scripts.md");
     let recipe = page.lines().find(|line| line.contains("sync:queue")).unwrap();
     let recipe = recipe.trim_start_matches("$ ").replace("leasehold", "$L").replace(" sync ", " x ");
     let job = |command| recipe.replace("./sync-orders", command);
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let first = Running::start(env.shell(&job("sh -c 'echo; until [ -e go ]; do sleep 0.05; done'")));
-        let second = env.shell(&job("echo second")).spawn().unwrap();
-        env.await_waiters(1);
-        assert_eq!(env.expect(&job("echo third"), 0, ""), "");
-        std::fs::write(env.path("go"), "").unwrap();
-        first.exits(0);
-        assert_eq!(second.wait_with_output().unwrap().stdout, b"second\n");
-    }
+    let first = Running::start(env.shell(&job("sh -c 'echo; until [ -e go ]; do sleep 0.05; done'")));
+    let second = env.shell(&job("echo second")).spawn().unwrap();
+    env.await_waiters(1);
+    assert_eq!(env.expect(&job("echo third"), 0, ""), "");
+    std::fs::write(env.path("go"), "").unwrap();
+    first.exits(0);
+    assert_eq!(second.wait_with_output().unwrap().stdout, b"second\n");
 }

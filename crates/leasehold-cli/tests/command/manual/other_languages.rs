@@ -6,11 +6,12 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
+use leasehold_chaos::site::{Kind, Site};
 use rustix::process::Signal;
 
 use super::book::read;
 use crate::common::{LEASEHOLD, Running, TestEnv, eventually, parse_pid, send, text};
-use crate::processes::stopping::{assert_unused, on_three_servers};
+use crate::processes::stopping::assert_unused;
 
 /// Prints the token, and obeys one line of input unless it is cancelled first. Then it prints the outcome, and lives
 /// until its input ends. It survives INT and TERM, and HUP cancels it. Its arguments are flags.
@@ -277,13 +278,14 @@ fn prolong_job(env: &TestEnv, file: &str, code: &str) {
 }
 
 fn stopped_scheduler_leaves_no_holder_and_no_waiter(mut env: TestEnv, program: &str) {
-    on_three_servers(|url| {
-        env.store = Some(url);
+    // Each of these has its own kind of queue. A test for each store would build the program again.
+    for site in [Kind::Redis, Kind::Postgres, Kind::Etcd].map(Site::start) {
+        env.store = Some(site.url());
         let working = Running::start(command(&env, program));
         eventually("its next call waits", || env.show_lock("report")["waiters"] != 0);
         assert_eq!(working.terminate().0, Some(0));
         assert_unused(&env, "report");
-    });
+    }
 }
 
 #[test]

@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leasehold::clock;
-use leasehold_chaos::cluster::Cluster;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{TestEnv, eventually, json_lines, text};
+use crate::common::{TestEnv, eventually, json_lines, text, with_env};
 
 fn is_listed_with_waiters(env: &TestEnv) -> bool {
     let listed = json_lines(&env.exits(0, ["ls", "--json"]).stdout);
@@ -23,9 +23,9 @@ impl Drop for Stop<'_> {
     }
 }
 
-fn saturated_semaphore_is_listed(url: String) {
-    let locks = leasehold::blocking::connect(&url).unwrap();
-    let (env, is_stopped) = (TestEnv::with_store(url), AtomicBool::new(false));
+fn short_holds_with_waiters_are_listed(env: &TestEnv) {
+    let locks = leasehold::blocking::connect(&env.url()).unwrap();
+    let is_stopped = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = Stop(&is_stopped);
         for _ in 0..12 {
@@ -37,25 +37,17 @@ fn saturated_semaphore_is_listed(url: String) {
                 }
             });
         }
-        eventually("the semaphore is listed", || is_listed_with_waiters(&env));
+        eventually("the semaphore is listed", || is_listed_with_waiters(env));
     });
     let empty = env.exits(0, ["ls"]);
     assert!(text(&empty.stdout).starts_with("no Leasehold locks found"), "{empty:?}");
     assert!(text(&empty.stderr).contains("holds of under a second"), "{empty:?}");
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn short_holds_with_waiters_are_listed_on_one_server() {
-    let server = RedisServer::start();
-    saturated_semaphore_is_listed(server.url());
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn short_holds_with_waiters_are_listed_in_a_cluster() {
-    let cluster = Cluster::without_replicas(&[]).without_failover();
-    saturated_semaphore_is_listed(cluster.url());
+on_every_store! {
+    short_holds_with_waiters_are_listed; via with_env; gate redis;
+    except quorum: "it has only mutexes";
+    except sqlite postgres etcd consul kubernetes: "they list locks without an index";
 }
 
 #[test]

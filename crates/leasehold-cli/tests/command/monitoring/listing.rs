@@ -2,26 +2,24 @@
 
 use std::io::{BufRead as _, BufReader};
 
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::wall_clock::WallClock;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::common::{LEASEHOLD, TestEnv, parse_json, send, sqlite_and_redis, text};
+use crate::common::{LEASEHOLD, TestEnv, parse_json, send, text, with_env};
 
-#[test]
-#[ignore = "needs redis"]
-fn lock_is_listed_with_user_and_program_before_the_command_starts() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let listed = env.run(["run", "x", "--", "env", "PASSWORD=hunter2", LEASEHOLD, "ls", "--json"]).stdout;
-        let holder = &parse_json(&listed)["holder"];
-        assert_eq!((&holder["command"], &holder["meta"]), (&json!("env"), &json!({})));
-        env.expect("id -un", 0, &format!("{}\n", holder["user"].as_str().unwrap()));
-        env.expect("$L ls", 0, &format!("no Leasehold locks found in {}\n", env.url()));
-        // User and program are omitted if the label needs the space.
-        env.expect(&format!("$L run --label {} x -- true", "a".repeat(3980)), 0, "");
-    }
+on_every_store!(lock_is_listed_with_user_and_program_before_the_command_starts; via with_env; gate redis);
+
+fn lock_is_listed_with_user_and_program_before_the_command_starts(env: &TestEnv) {
+    let listed = env.run(["run", "x", "--", "env", "PASSWORD=hunter2", LEASEHOLD, "ls", "--json"]).stdout;
+    let holder = &parse_json(&listed)["holder"];
+    assert_eq!((&holder["command"], &holder["meta"]), (&json!("env"), &json!({})));
+    env.expect("id -un", 0, &format!("{}\n", holder["user"].as_str().unwrap()));
+    env.expect("$L ls", 0, &format!("no Leasehold locks found in {}\n", env.url()));
+    // User and program are omitted if the label needs the space.
+    env.expect(&format!("$L run --label {} x -- true", "a".repeat(3980)), 0, "");
 }
 
 #[test]
@@ -73,22 +71,22 @@ fn ages_follow_the_servers_clock_and_killed_waiters_are_not_counted() {
     }
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn waiting_run_reports_each_holder() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let first = env.start(&["--owner", "first"], "echo; exec sleep 100");
-        let mut second = env.spawn(["hold", "-q", "x", "--owner", "second"]);
-        env.await_waiters(1);
-        let mut third = env.shell("$L run x -- true").spawn().unwrap();
-        env.await_waiters(2);
-        first.terminate();
-        let lines: Vec<_> =
-            BufReader::new(third.stderr.as_mut().unwrap()).lines().take(2).map(Result::unwrap).collect();
-        send(second.id().cast_signed(), Signal::TERM);
-        assert!(lines[0].contains("held by first for ") && lines[0].contains(&env.url()), "{lines:?}");
-        assert_eq!(lines[1], "leasehold: waiting for x, now held by second");
-        assert!(second.wait().unwrap().success() && third.wait().unwrap().success());
-    }
+on_every_store! {
+    waiting_run_reports_each_holder; via with_env; gate redis;
+    except consul kubernetes: "they do not count waiters";
+}
+
+fn waiting_run_reports_each_holder(env: &TestEnv) {
+    let first = env.start(&["--owner", "first"], "echo; exec sleep 100");
+    let mut second = env.spawn(["hold", "-q", "x", "--owner", "second"]);
+    env.await_waiters(1);
+    let mut third = env.shell("$L run x -- true").spawn().unwrap();
+    env.await_waiters(2);
+    first.terminate();
+    let lines: Vec<_> =
+        BufReader::new(third.stderr.as_mut().unwrap()).lines().take(2).map(Result::unwrap).collect();
+    send(second.id().cast_signed(), Signal::TERM);
+    assert!(lines[0].contains("held by first for ") && lines[0].contains(&env.url()), "{lines:?}");
+    assert_eq!(lines[1], "leasehold: waiting for x, now held by second");
+    assert!(second.wait().unwrap().success() && third.wait().unwrap().success());
 }

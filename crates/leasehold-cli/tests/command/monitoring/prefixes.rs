@@ -2,8 +2,9 @@
 
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::kubernetes::ApiServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
 
 use crate::common::{TestEnv, json_lines, parse_json, text};
 use crate::dashboard::Dashboard;
@@ -112,8 +113,10 @@ fn disabled_scan_is_named() {
 }
 
 /// `remembers` is whether the store keeps the token of a holder that has left.
-fn wait_admits_that_it_may_have_missed_a_holder(env: &TestEnv, remembers: bool) {
+fn wait_admits_that_it_may_have_missed_a_holder(kind: Kind) {
     const DOUBT: &str = "cannot tell whether";
+    let (site, remembers) = (Site::start(kind), !matches!(kind, Kind::Etcd | Kind::Consul));
+    let env = &TestEnv::with_store(site.url());
     let acquire = |line: &str| parse_json(&env.exits(0, line.split(' ')).stdout);
     let wait = |name: &str, token: &serde_json::Value| format!("wait {name} --token-above {token} -w 0");
 
@@ -133,34 +136,7 @@ fn wait_admits_that_it_may_have_missed_a_holder(env: &TestEnv, remembers: bool) 
     assert!(!said(env, "wait unknown --held-by nobody -w 0").contains(DOUBT));
 }
 
-#[test]
-fn sqlite_remembers_tokens_for_wait() {
-    wait_admits_that_it_may_have_missed_a_holder(&TestEnv::new(), true);
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn redis_remembers_tokens_for_wait() {
-    wait_admits_that_it_may_have_missed_a_holder(&TestEnv::with_store(RedisServer::start().url()), true);
-}
-
-#[test]
-#[ignore = "needs kubernetes"]
-fn kubernetes_remembers_tokens_for_wait() {
-    let server = ApiServer::start();
-    wait_admits_that_it_may_have_missed_a_holder(&TestEnv::with_store(server.url()), true);
-}
-
-#[test]
-#[ignore = "needs etcd"]
-fn wait_says_that_etcd_forgets_tokens() {
-    let server = EtcdServer::start();
-    wait_admits_that_it_may_have_missed_a_holder(&TestEnv::with_store(server.url()), false);
-}
-
-#[test]
-#[ignore = "needs consul"]
-fn wait_says_that_consul_forgets_tokens() {
-    let agent = ConsulAgent::start();
-    wait_admits_that_it_may_have_missed_a_holder(&TestEnv::with_store(agent.url()), false);
+on_every_store! {
+    wait_admits_that_it_may_have_missed_a_holder; gate sqlite redis etcd;
+    except quorum: "it has only mutexes";
 }

@@ -1,9 +1,10 @@
 //! `top` in a real terminal: its display, its keys, and restoring the terminal on exit.
 
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::common::{Running, TestEnv, children, eventually, send, state};
+use crate::common::{Running, TestEnv, children, eventually, send, state, with_env};
 use crate::processes::tmux::Tmux;
 
 fn end(holding: Running) {
@@ -16,7 +17,7 @@ fn names(screen: &str) -> Vec<&str> {
     rows.take_while(|row| !row.is_empty()).filter_map(|row| row.split_whitespace().next()).collect()
 }
 
-fn check_display_and_keys(env: &TestEnv) {
+fn top_works(env: &TestEnv) {
     let first = env.hold_listed(&["job\u{1b}[2J\n1", "--label", "nightly", "--meta", "k=v"]);
     let second = env.hold_listed(&["other", "--owner", "checkout 17"]);
     let mut waiting = env.spawn(["hold", "other", "--label", "urgent"]);
@@ -80,25 +81,7 @@ fn check_display_and_keys(env: &TestEnv) {
     waiting.wait().unwrap();
 }
 
-#[test]
-#[ignore = "needs tmux"]
-fn top_works_on_sqlite() {
-    check_display_and_keys(&TestEnv::new());
-}
-
-#[test]
-#[ignore = "needs etcd, tmux"]
-fn top_works_on_etcd() {
-    let server = leasehold_chaos::etcd::EtcdServer::start();
-    check_display_and_keys(&TestEnv::with_store(server.url()));
-}
-
-#[test]
-#[ignore = "needs redis, tmux"]
-fn top_works_on_redis() {
-    let server = RedisServer::start();
-    check_display_and_keys(&TestEnv::with_store(server.url()));
-}
+on_every_store!(top_works; via with_env; ignore "needs servers, tmux, extra-time");
 
 /// A way to make `top` exit.
 type End = Box<dyn Fn(&Tmux)>;

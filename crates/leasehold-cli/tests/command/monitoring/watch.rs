@@ -3,10 +3,9 @@
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout};
 
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -55,7 +54,9 @@ fn token(holding: &Running) -> &str {
 }
 
 /// Follows a lock through a hand-off to its release. Waiters are visible only if the store has a queue.
-fn check_lifecycle(env: &TestEnv, has_queue: bool) {
+fn watch_reports_the_lifecycle(kind: Kind) {
+    let (site, has_queue) = (Site::start(kind), !matches!(kind, Kind::Consul | Kind::Kubernetes));
+    let env = &TestEnv::with_store(site.url());
     let first = env.hold_listed(&["x", "--label", "a\u{9b}\n", "--meta", "k=v"]);
     let mut watching = Watcher::start(env, &[]);
     let held = watching.next("held");
@@ -106,38 +107,7 @@ fn check_lifecycle(env: &TestEnv, has_queue: bool) {
     other.terminate();
 }
 
-#[test]
-fn watch_reports_the_lifecycle_on_sqlite() {
-    check_lifecycle(&TestEnv::new(), true);
-}
-
-#[test]
-#[ignore = "needs postgres"]
-fn watch_reports_the_lifecycle_on_postgres() {
-    let server = PostgresServer::start();
-    check_lifecycle(&TestEnv::with_store(server.url()), true);
-}
-
-#[test]
-#[ignore = "needs etcd"]
-fn watch_reports_the_lifecycle_on_etcd() {
-    let server = EtcdServer::start();
-    check_lifecycle(&TestEnv::with_store(server.url()), true);
-}
-
-#[test]
-#[ignore = "needs consul"]
-fn watch_reports_the_lifecycle_on_consul() {
-    let agent = ConsulAgent::start();
-    check_lifecycle(&TestEnv::with_store(agent.url()), false);
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn watch_reports_the_lifecycle_on_redis() {
-    let server = RedisServer::start();
-    check_lifecycle(&TestEnv::with_store(server.url()), true);
-}
+on_every_store!(watch_reports_the_lifecycle; gate sqlite redis consul);
 
 #[test]
 #[ignore = "needs redis"]

@@ -6,10 +6,16 @@
 mod others;
 mod redis;
 
+use leasehold_chaos::on_every_store;
+use leasehold_chaos::site::Kind;
 use rustix::process::Signal;
 
+use self::others::{Consul, Etcd, Kubernetes, Postgres, Sqlite};
+use self::redis::{Sentinel, Servers, Shards};
 use crate::common::{Running, TestEnv, eventually, json_lines, text};
 use crate::jobs::fleet::{HANG, quiet_line, states};
+use crate::stores::consul::DURABLE;
+use crate::stores::permissions::{GRACE, PREFIX};
 use crate::stores::servers::assert_has;
 
 /// The jobs after the loss of the first host.
@@ -30,7 +36,7 @@ impl Urls {
 }
 
 /// The servers of a store, with persistence.
-trait Site {
+trait Installation {
     /// The TTL of the job that runs through the restart.
     const TTL: &str = "30s";
 
@@ -130,7 +136,7 @@ fn nothing_runs_again(host: &Host) {
     assert_has(&host.run(PURGE, 0, ""), "an audit");
 }
 
-fn repair(site: &impl Site, host: &Host, reader: &TestEnv) {
+fn repair(site: &impl Installation, host: &Host, reader: &TestEnv) {
     host.env.exits(0, ["jobs", "resume", "purge"]);
     site.await_later_time();
     host.run(PURGE, 0, "ran\n");
@@ -143,7 +149,7 @@ fn repair(site: &impl Site, host: &Host, reader: &TestEnv) {
 }
 
 /// A store that cannot keep a month refuses what is too long, and warns of the rest. It keeps that through a restart.
-fn short_month(mut site: impl Site, advice: &str) {
+fn short_month(mut site: impl Installation, advice: &str) {
     let urls = site.urls();
     let (first, second) = Host::pair(urls.first_host, urls.second_host);
     let reader = TestEnv::with_store(urls.reader);
@@ -175,7 +181,7 @@ fn short_month(mut site: impl Site, advice: &str) {
     second.run_daily("lost", 0, "ran\n");
 }
 
-fn month<S: Site>(mut site: S) {
+fn month<S: Installation>(mut site: S) {
     let urls = site.urls();
     let (first, second) = Host::pair(urls.first_host, urls.second_host);
     let reader = TestEnv::with_store(urls.reader);
@@ -198,4 +204,43 @@ fn month<S: Site>(mut site: S) {
     nothing_runs_again(&second);
     second.stop("export", export);
     repair(&site, &second, &reader);
+}
+
+fn month_on_redis(kind: Kind, options: &str) {
+    match kind {
+        Kind::Sentinel => month(Sentinel::start(options)),
+        Kind::Cluster => month(Shards::start(options)),
+        _ => month(Servers::start(kind, options)),
+    }
+}
+
+on_every_store!(without_a_grace; gate sqlite redis; ignore "repeats other stores: scripts/test month");
+
+fn without_a_grace(kind: Kind) {
+    match kind {
+        Kind::Sqlite => month(Sqlite(TestEnv::new())),
+        Kind::Postgres => month(Postgres::start(String::new())),
+        Kind::Etcd => month(Etcd::start()),
+        Kind::Consul => month(Consul::start(format!("?{DURABLE}"))),
+        Kind::Kubernetes => month(Kubernetes::start()),
+        _ => month_on_redis(kind, "prefix=lock:"),
+    }
+}
+
+on_every_store! {
+    with_a_grace; gate quorum postgres; ignore "repeats other stores: scripts/test month";
+    except sqlite etcd consul kubernetes: "they have no grace period";
+}
+
+fn with_a_grace(kind: Kind) {
+    match kind {
+        Kind::Postgres => month(Postgres::start(format!("?grace={GRACE:?}"))),
+        _ => month_on_redis(kind, &format!("{PREFIX}&grace={GRACE:?}")),
+    }
+}
+
+#[test]
+#[ignore = "is slow to restart: scripts/test month"]
+fn consul_without_durable_jobs() {
+    short_month(Consul::start(String::new()), DURABLE);
 }

@@ -7,34 +7,31 @@ use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdServer};
 use leasehold_chaos::kubernetes::ApiServer;
 use leasehold_chaos::postgres::PostgresServer;
-use tempfile::TempDir;
 
-use super::{Site, Urls, month, short_month};
+use super::{Installation, Urls};
 use crate::common::{TestEnv, eventually, text};
 use crate::manual::book;
-use crate::stores::consul::DURABLE;
 use crate::stores::permissions::GRACE;
 
-struct Sqlite(TempDir);
+pub(super) struct Sqlite(pub(super) TestEnv);
 
-impl Site for Sqlite {
+impl Installation for Sqlite {
     fn urls(&self) -> Urls {
-        let url = format!("sqlite:{}", self.0.path().join("locks.db").display());
-        Urls::new(url.clone(), url)
+        Urls::new(self.0.url(), self.0.url())
     }
 
     /// It has no server.
     fn restart(&mut self) {}
 }
 
-struct Postgres {
+pub(super) struct Postgres {
     server: PostgresServer,
     options: String,
 }
 
 impl Postgres {
     /// An administrator sets up the schema, for a role that may create nothing.
-    fn start(options: String) -> Self {
+    pub(super) fn start(options: String) -> Self {
         let site = Self { server: PostgresServer::builder().setting("fsync", "on").start(), options };
         site.server.sql("CREATE ROLE app LOGIN; CREATE ROLE reader LOGIN");
         site.server.sql(text(&TestEnv::with_store(site.urls().first_host).exits(0, ["schema"]).stdout));
@@ -45,7 +42,7 @@ impl Postgres {
     }
 }
 
-impl Site for Postgres {
+impl Installation for Postgres {
     fn urls(&self) -> Urls {
         Urls::new(self.server.url_as("app") + &self.options, self.server.url_as("reader") + &self.options)
     }
@@ -66,10 +63,10 @@ impl Site for Postgres {
     }
 }
 
-struct Etcd(EtcdServer);
+pub(super) struct Etcd(EtcdServer);
 
 impl Etcd {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let mut server = EtcdServer::start();
         server.etcdctl(&["role", "add", "readers"]);
         server.etcdctl(&["role", "grant-permission", "readers", "--prefix=true", "read", "app/"]);
@@ -80,7 +77,7 @@ impl Etcd {
     }
 }
 
-impl Site for Etcd {
+impl Installation for Etcd {
     fn urls(&self) -> Urls {
         Urls::new(self.0.app_url(), self.0.app_url().replace(&format!("//{APP}:"), "//reader:"))
     }
@@ -93,7 +90,7 @@ impl Site for Etcd {
 }
 
 /// The first host has an agent of its own.
-struct Consul {
+pub(super) struct Consul {
     server: ConsulAgent,
     client: ConsulAgent,
     writer: String,
@@ -102,7 +99,7 @@ struct Consul {
 }
 
 impl Consul {
-    fn start(query: String) -> Self {
+    pub(super) fn start(query: String) -> Self {
         let server = ConsulAgent::builder().persistent().acl().start();
         let page = book::read("docs/reference/stores/consul.md");
         let (rules, _) = page.split_once("```hcl\n").unwrap().1.split_once("```").unwrap();
@@ -112,7 +109,7 @@ impl Consul {
     }
 }
 
-impl Site for Consul {
+impl Installation for Consul {
     const TTL: &str = "60s";
 
     fn urls(&self) -> Urls {
@@ -137,11 +134,11 @@ impl Site for Consul {
     }
 }
 
-struct Kubernetes(ApiServer);
+pub(super) struct Kubernetes(ApiServer);
 
 impl Kubernetes {
     /// The user `app` has the role of `packaging/kubernetes/rbac.yaml`.
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let site = Self(ApiServer::start());
         site.0.kubectl(&["create", "role", "reader", "--verb=get,list", "--resource=leases"]);
         site.0.kubectl(&["create", "rolebinding", "reader", "--role=reader", "--user=nobody"]);
@@ -154,7 +151,7 @@ impl Kubernetes {
     }
 }
 
-impl Site for Kubernetes {
+impl Installation for Kubernetes {
     const TTL: &str = "3m";
 
     fn urls(&self) -> Urls {
@@ -172,45 +169,4 @@ impl Site for Kubernetes {
         let later = clock::wall() + Duration::from_secs(2);
         eventually("the error of its clock has passed", || clock::wall() > later);
     }
-}
-
-#[test]
-fn sqlite() {
-    month(Sqlite(TempDir::new().unwrap()));
-}
-
-#[test]
-#[ignore = "repeats other stores: scripts/test month"]
-fn postgres() {
-    month(Postgres::start(String::new()));
-}
-
-#[test]
-#[ignore = "needs postgres"]
-fn postgres_with_a_grace() {
-    month(Postgres::start(format!("?grace={GRACE:?}")));
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn etcd() {
-    month(Etcd::start());
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn consul() {
-    short_month(Consul::start(String::new()), DURABLE);
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn consul_with_durable_jobs() {
-    month(Consul::start(format!("?{DURABLE}")));
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn kubernetes() {
-    month(Kubernetes::start());
 }

@@ -3,16 +3,11 @@
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::sentinel::{Deployment, Layout, MASTER};
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::Kind;
 
-use super::{Site, Urls, month};
+use super::{Installation, Urls};
 use crate::common::eventually;
-use crate::stores::permissions::{GRACE, PREFIX, SENTINEL_LOGIN, as_user, rule, rule_adding};
-
-const PLAIN: &str = "prefix=lock:";
-
-fn graceful() -> String {
-    format!("{PREFIX}&grace={GRACE:?}")
-}
+use crate::stores::permissions::{GRACE, SENTINEL_LOGIN, as_user, rule, rule_adding};
 
 /// A server's arguments for persistence and both users, which a restart must keep.
 fn arguments(writer: &str) -> Vec<String> {
@@ -36,30 +31,21 @@ fn catch_up(replica: &RedisServer) {
 }
 
 /// One server, a ring or a quorum.
-struct Servers {
+pub(super) struct Servers {
     nodes: Vec<RedisServer>,
     url: String,
 }
 
 impl Servers {
-    fn start(count: usize, url: impl FnOnce(Vec<String>) -> String) -> Self {
+    pub(super) fn start(kind: Kind, options: &str) -> Self {
         let server = RedisServer::builder().args(arguments(&rule("stores/redis.md")));
+        let count = if kind == Kind::Redis { 1 } else { 3 };
         let nodes: Vec<_> = (0..count).map(|_| server.clone().start()).collect();
-        Self { url: url(nodes.iter().map(RedisServer::url).collect()), nodes }
-    }
-
-    fn single(options: &str) -> Self {
-        Self::start(1, |urls| format!("{}?{options}", urls[0]))
-    }
-
-    fn three(scheme: &str, options: &str) -> Self {
-        let options = options.replace('&', "%26");
-        let node = |url: &String| format!("node={url}%3F{options}");
-        Self::start(3, |urls| format!("{scheme}:?{}", urls.iter().map(node).collect::<Vec<_>>().join("&")))
+        Self { url: kind.url_of(nodes.iter().map(|node| format!("{}?{options}", node.url()))), nodes }
     }
 }
 
-impl Site for Servers {
+impl Installation for Servers {
     fn urls(&self) -> Urls {
         urls(&self.url)
     }
@@ -76,13 +62,13 @@ impl Site for Servers {
     }
 }
 
-struct Sentinel {
+pub(super) struct Sentinel {
     site: Deployment,
     options: String,
 }
 
 impl Sentinel {
-    fn start(options: &str) -> Self {
+    pub(super) fn start(options: &str) -> Self {
         let layout = Layout::default().args(arguments(&rule_adding("+role")));
         let site = layout.sentinel_user(&rule("stores/sentinel.md")).start().without_failover();
         // The default, so that a busy machine does not abort the failover.
@@ -91,7 +77,7 @@ impl Sentinel {
     }
 }
 
-impl Site for Sentinel {
+impl Installation for Sentinel {
     fn urls(&self) -> Urls {
         urls(&format!("{}?{SENTINEL_LOGIN}&{}", self.site.url(), self.options))
     }
@@ -117,13 +103,13 @@ impl Site for Sentinel {
     }
 }
 
-struct Shards {
+pub(super) struct Shards {
     site: Cluster,
     options: String,
 }
 
 impl Shards {
-    fn start(options: &str) -> Self {
+    pub(super) fn start(options: &str) -> Self {
         let mut arguments = arguments(&rule("stores/cluster.md"));
         arguments.extend(["--cluster-node-timeout", "15000"].map(String::from));
         let site = Cluster::with_replicas(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
@@ -140,7 +126,7 @@ impl Shards {
     }
 }
 
-impl Site for Shards {
+impl Installation for Shards {
     fn urls(&self) -> Urls {
         urls(&format!("{}?{}", self.site.url(), self.options))
     }
@@ -160,64 +146,4 @@ impl Site for Shards {
         let is_master = |node: &usize| self.site.nodes[*node].cli(&["ROLE"]).starts_with("master");
         self.site.end_grace([home, home + 3].into_iter().find(is_master).unwrap(), GRACE);
     }
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn server() {
-    month(Servers::single(PLAIN));
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn server_with_a_grace() {
-    month(Servers::single(&graceful()));
-}
-
-#[test]
-#[ignore = "repeats other stores: scripts/test month"]
-fn quorum() {
-    month(Servers::three("quorum", PLAIN));
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn quorum_with_a_grace() {
-    month(Servers::three("quorum", &graceful()));
-}
-
-#[test]
-#[ignore = "repeats other stores: scripts/test month"]
-fn ring() {
-    month(Servers::three("ring", PLAIN));
-}
-
-#[test]
-#[ignore = "repeats other stores: scripts/test month"]
-fn ring_with_a_grace() {
-    month(Servers::three("ring", &graceful()));
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn sentinel() {
-    month(Sentinel::start(PLAIN));
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn sentinel_with_a_grace() {
-    month(Sentinel::start(&graceful()));
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn cluster() {
-    month(Shards::start(PLAIN));
-}
-
-#[test]
-#[ignore = "is slow to restart: scripts/test month"]
-fn cluster_with_a_grace() {
-    month(Shards::start(&graceful()));
 }

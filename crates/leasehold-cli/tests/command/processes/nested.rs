@@ -1,8 +1,8 @@
 //! Runs inside runs.
 
-use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::on_every_store;
 
-use crate::common::{LEASEHOLD, TestEnv, sqlite_and_redis, text};
+use crate::common::{LEASEHOLD, TestEnv, text, with_env};
 
 #[test]
 fn waiting_for_an_enclosing_run_fails_at_any_depth_and_without_the_environment() {
@@ -17,20 +17,13 @@ fn waiting_for_an_enclosing_run_fails_at_any_depth_and_without_the_environment()
     }
 }
 
-#[test]
-#[ignore = "needs redis"]
-fn reentrant_run_uses_the_outer_token_and_leaves_the_lock_held() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        let inner = "$L run y -- $L run --reentrant x -- printenv LEASEHOLD_TOKEN";
-        env.expect(
-            &format!("$L run x -c '[ $({inner}) = $LEASEHOLD_TOKEN ] && $L run -n x -- true'"),
-            124,
-            "",
-        );
-        env.expect("$L run x -- $L run --reentrant x -c 'exit 7'", 7, "");
-        env.expect("$L run y -- $L run --reentrant x -- $L run -n x -- true", 124, "");
-    }
+on_every_store!(reentrant_run_uses_the_outer_token_and_leaves_the_lock_held; via with_env; gate redis);
+
+fn reentrant_run_uses_the_outer_token_and_leaves_the_lock_held(env: &TestEnv) {
+    let inner = "$L run y -- $L run --reentrant x -- printenv LEASEHOLD_TOKEN";
+    env.expect(&format!("$L run x -c '[ $({inner}) = $LEASEHOLD_TOKEN ] && $L run -n x -- true'"), 124, "");
+    env.expect("$L run x -- $L run --reentrant x -c 'exit 7'", 7, "");
+    env.expect("$L run y -- $L run --reentrant x -- $L run -n x -- true", 124, "");
 }
 
 #[test]
@@ -63,25 +56,23 @@ fn nested_run_of_the_same_lock_fails_at_once() {
     assert_eq!((other.status.code(), text(&other.stdout)), (Some(0), "ran\n"), "{other:?}");
 }
 
-#[test]
-#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
-#[cfg_attr(not(leasehold_posix), ignore = "needs redis")]
-fn waiting_for_the_scripts_own_hold_fails_at_once() {
-    let (envs, _server) = sqlite_and_redis();
-    for env in envs {
-        for (at, inner) in [
-            "$L run $x -- true; exit",
-            "exec $L run --shared $x -- true",
-            "$L run other$x -- sh -c \"$L acquire $x\"; exit",
-            "$L hold $x --parent $$ --detach; exit",
-        ]
-        .iter()
-        .enumerate()
-        {
-            let script = format!("x=x{at}; $L hold $x --parent $$ --detach >/dev/null; {inner}");
-            let errors = env.expect(&script, 125, "");
-            assert!(errors.contains("hold --parent") && errors.contains("remove the inner lock"), "{errors}");
-        }
+#[cfg(not(leasehold_posix))]
+on_every_store!(waiting_for_the_scripts_own_hold_fails_at_once; via with_env; gate redis);
+
+#[cfg_attr(leasehold_posix, allow(dead_code, reason = "it needs Linux"))]
+fn waiting_for_the_scripts_own_hold_fails_at_once(env: &TestEnv) {
+    for (at, inner) in [
+        "$L run $x -- true; exit",
+        "exec $L run --shared $x -- true",
+        "$L run other$x -- sh -c \"$L acquire $x\"; exit",
+        "$L hold $x --parent $$ --detach; exit",
+    ]
+    .iter()
+    .enumerate()
+    {
+        let script = format!("x=x{at}; $L hold $x --parent $$ --detach >/dev/null; {inner}");
+        let errors = env.expect(&script, 125, "");
+        assert!(errors.contains("hold --parent") && errors.contains("remove the inner lock"), "{errors}");
     }
 }
 
@@ -114,17 +105,17 @@ fn ring_of(names: &[&str]) -> String {
     format!("({} wait) | sort", runs.collect::<String>())
 }
 
-#[test]
-#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
-#[cfg_attr(not(leasehold_posix), ignore = "needs redis, postgres")]
-fn nested_runs_in_opposite_orders_fail_one_without_an_owner() {
-    let ([sqlite, redis], _server) = sqlite_and_redis();
-    let postgres = PostgresServer::start();
-    for env in [sqlite, redis, TestEnv::with_store(format!("{}?timeout=20s", postgres.url()))] {
-        let errors = env.expect(&ring_of(&["a", "b"]), 0, "0\n125\n");
-        assert!(errors.contains("deadlock: ") && errors.contains("in the same order"), "{errors}");
-        env.expect(&ring_of(&["c", "d", "e"]), 0, "0\n0\n125\n");
-    }
+#[cfg(not(leasehold_posix))]
+on_every_store! {
+    nested_runs_in_opposite_orders_fail_one_without_an_owner; via with_env; gate redis;
+    except quorum consul kubernetes: "detection needs a FIFO queue";
+}
+
+#[cfg_attr(leasehold_posix, allow(dead_code, reason = "it needs Linux"))]
+fn nested_runs_in_opposite_orders_fail_one_without_an_owner(env: &TestEnv) {
+    let errors = env.expect(&ring_of(&["a", "b"]), 0, "0\n125\n");
+    assert!(errors.contains("deadlock: ") && errors.contains("in the same order"), "{errors}");
+    env.expect(&ring_of(&["c", "d", "e"]), 0, "0\n0\n125\n");
 }
 
 #[test]

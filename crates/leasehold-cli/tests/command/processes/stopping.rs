@@ -2,12 +2,10 @@
 
 use std::fs;
 
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::on_every_store;
 use rustix::process::Signal;
 
-use crate::common::{Running, TestEnv, eventually, is_alive, parse_pid, send, state};
+use crate::common::{Running, TestEnv, eventually, is_alive, parse_pid, send, state, with_env};
 use crate::manual::book;
 
 /// Adds a line to the file `$1` for each SIGTERM, and works on until `done` exists. It starts no process.
@@ -208,35 +206,28 @@ fn runner_that_takes_over_does_not_kill_the_group_of_a_reaped_command() {
     assert!(calls.contains("SIGKILL") && !calls.contains("kill(-"), "{calls}");
 }
 
-/// Calls `test` with the URL of a Redis, a PostgreSQL and an etcd server.
-pub(crate) fn on_three_servers(mut test: impl FnMut(String)) {
-    test(RedisServer::start().url());
-    test(PostgresServer::start().url());
-    test(EtcdServer::start().url());
-}
-
 #[track_caller]
 pub(crate) fn assert_unused(env: &TestEnv, name: &str) {
     let lock = env.show_lock(name);
     assert!(lock["held"] == false && lock["waiters"] == 0, "{}: {lock}", env.url());
 }
 
-#[test]
-#[ignore = "needs redis, postgres, etcd"]
-fn stopped_worker_service_leaves_no_holder_and_no_waiter() {
+on_every_store! {
+    stopped_worker_service_leaves_no_holder_and_no_waiter; via with_env; gate redis;
+    except consul kubernetes: "they do not count waiters";
+}
+
+fn stopped_worker_service_leaves_no_holder_and_no_waiter(env: &TestEnv) {
     let unit = book::read("packaging/leasehold-worker.service");
     let line =
         unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/local/bin/leasehold ")).unwrap();
     let words = || line.split_once(" -- ").unwrap().0.split(' ').chain(["-c", "echo; exec sleep 150"]);
-    on_three_servers(|url| {
-        let env = TestEnv::with_store(url);
-        let leader = env.launch(words());
-        let mut standby = env.spawn(words());
-        eventually("the standby waits", || env.show_lock("worker")["waiters"] == 1);
-        send(standby.id().cast_signed(), Signal::TERM);
-        assert_eq!(standby.wait().unwrap().code(), Some(143));
-        assert_eq!(env.show_lock("worker")["waiters"], 0);
-        assert_eq!(leader.terminate().0, Some(143));
-        assert_unused(&env, "worker");
-    });
+    let leader = env.launch(words());
+    let mut standby = env.spawn(words());
+    eventually("the standby waits", || env.show_lock("worker")["waiters"] == 1);
+    send(standby.id().cast_signed(), Signal::TERM);
+    assert_eq!(standby.wait().unwrap().code(), Some(143));
+    assert_eq!(env.show_lock("worker")["waiters"], 0);
+    assert_eq!(leader.terminate().0, Some(143));
+    assert_unused(env, "worker");
 }

@@ -1,11 +1,10 @@
 //! Every subcommand on every kind of store, in the order in which an operator might use them.
 
-use leasehold_chaos::cluster::Cluster;
-use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::kubernetes::ApiServer;
-use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::{Kind, Site};
 use serde_json::Value;
 
 use crate::common::{TestEnv, eventually, json_lines, parse_json, text};
@@ -113,8 +112,8 @@ fn doctor(env: &TestEnv) {
     let findings = json_lines(&env.exits(0, ["doctor", "--json"]).stdout);
     let is_probe = |finding: &&Value| finding["check"].as_str().unwrap().starts_with("probe lock");
     let probes: Vec<_> = findings.iter().filter(is_probe).map(|finding| &finding["found"]).collect();
-    // A ring also probes each of its two nodes.
-    let count = if env.url().starts_with("ring:") { 3 } else { 1 };
+    // A ring also probes each of its nodes.
+    let count = if env.url().starts_with("ring:") { 1 + env.url().matches("redis:").count() } else { 1 };
     assert_eq!(probes, vec![&Value::from(probed_modes(env)); count], "{findings:#?}");
     assert_eq!(text(&env.exits(0, ["ls", "--json"]).stdout), "");
 }
@@ -143,20 +142,19 @@ fn every_command(env: &TestEnv) {
     env.expect("$L run outer -- $L run --reentrant outer -- echo inside", 0, "inside\n");
 }
 
-#[test]
-fn every_command_works_on_the_embedded_store() {
-    every_command(&TestEnv::new());
+on_every_store!(every_command_works; gate sqlite redis changing_ring postgres etcd consul);
+
+fn every_command_works(kind: Kind) {
+    let site = Site::start(kind);
+    let env = TestEnv::with_store(site.url());
+    every_command(&env);
+    if let Site::Kubernetes(server) = &site {
+        works_in_a_pod(server, &env);
+    }
 }
 
 #[test]
-#[ignore = "needs redis"]
-fn every_command_works_on_redis() {
-    let server = RedisServer::start();
-    every_command(&TestEnv::with_store(server.url()));
-}
-
-#[test]
-#[ignore = "needs redis"]
+#[ignore = "needs redis, extra-time"]
 fn every_command_works_on_an_endpoint_that_enforces_slots() {
     let server = RedisServer::enforcing_slots();
     let env = TestEnv::with_store(server.url());
@@ -166,48 +164,14 @@ fn every_command_works_on_an_endpoint_that_enforces_slots() {
 }
 
 #[test]
-#[ignore = "needs redis"]
-fn every_command_works_on_a_cluster() {
-    let cluster = Cluster::start();
-    every_command(&TestEnv::with_store(cluster.url()));
-}
-
-#[test]
-#[ignore = "needs postgres"]
-fn every_command_works_on_postgres() {
-    let server = PostgresServer::start();
-    every_command(&TestEnv::with_store(server.url()));
-}
-
-#[test]
-#[ignore = "needs etcd"]
-fn every_command_works_on_etcd() {
-    let server = EtcdServer::start();
-    every_command(&TestEnv::with_store(server.url()));
-}
-
-#[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs etcd, extra-time"]
 fn every_command_works_on_etcd_as_a_user() {
     let mut server = EtcdServer::start();
     server.enable_auth("app/");
     every_command(&TestEnv::with_store(server.app_url()));
 }
 
-#[test]
-#[ignore = "needs consul"]
-fn every_command_works_on_consul() {
-    let agent = ConsulAgent::start();
-    every_command(&TestEnv::with_store(agent.url()));
-}
-
-#[test]
-#[ignore = "needs kubernetes"]
-fn every_command_works_on_kubernetes() {
-    let server = ApiServer::start();
-    let env = TestEnv::with_store(server.url());
-    every_command(&env);
-
+fn works_in_a_pod(server: &ApiServer, env: &TestEnv) {
     // Like a pod: its variables name the server, and a private mount has its service account.
     std::fs::write(env.path("token"), server.kubectl(&["create", "token", "default"])).unwrap();
     std::fs::write(env.path("namespace"), "default").unwrap();
@@ -223,19 +187,4 @@ fn every_command_works_on_kubernetes() {
     let outside =
         env.expect("env -u KUBERNETES_SERVICE_HOST $L --store kubernetes: ls || echo failed", 0, "failed\n");
     assert!(outside.contains("this is not a pod"), "{outside}");
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn every_command_works_on_a_ring() {
-    let servers = [RedisServer::start(), RedisServer::start()];
-    every_command(&TestEnv::with_store(format!("ring:?node={}&node={}", servers[0].url(), servers[1].url())));
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn every_command_works_on_a_quorum() {
-    let servers = [RedisServer::start(), RedisServer::start(), RedisServer::start()];
-    let nodes: Vec<String> = servers.iter().map(|server| format!("node={}", server.url())).collect();
-    every_command(&TestEnv::with_store(format!("quorum:?{}", nodes.join("&"))));
 }

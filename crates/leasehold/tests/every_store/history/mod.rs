@@ -13,60 +13,23 @@ mod schedule;
 mod setup;
 mod stores;
 
-use run::run;
+use leasehold_chaos::on_every_store;
+use leasehold_chaos::site::Kind;
 
-#[test]
-fn on_sqlite() {
-    run(stores::sqlite::start);
-}
+on_every_store!([survives_its_faults]; gate sqlite redis sentinel postgres);
 
-#[test]
-fn on_redis() {
-    run(stores::redis::single);
-}
-
-#[test]
-fn on_sentinel() {
-    run(stores::sentinel::start);
-}
-
-#[test]
-fn on_cluster() {
-    run(stores::cluster::start);
-}
-
-#[test]
-fn on_quorum() {
-    run(stores::redis::quorum);
-}
-
-#[test]
-fn on_ring() {
-    run(stores::redis::ring);
-}
-
-#[test]
-fn on_changing_ring() {
-    run(stores::redis::changing_ring);
-}
-
-#[test]
-fn on_postgres() {
-    run(stores::postgres::start);
-}
-
-#[test]
-fn on_etcd() {
-    run(stores::etcd::start);
-}
-
-#[test]
-fn on_consul() {
-    run(stores::consul::start);
-}
-
-#[test]
-#[ignore = "needs kubernetes"]
-fn on_kubernetes() {
-    run(stores::kubernetes::start);
+fn survives_its_faults(kind: Kind) {
+    run::run(match kind {
+        Kind::Sqlite => stores::sqlite::start,
+        Kind::Redis => stores::redis::single,
+        Kind::Sentinel => stores::sentinel::start,
+        Kind::Cluster => stores::cluster::start,
+        Kind::Quorum => stores::redis::quorum,
+        Kind::Ring => stores::redis::ring,
+        Kind::ChangingRing => stores::redis::changing_ring,
+        Kind::Postgres => stores::postgres::start,
+        Kind::Etcd => stores::etcd::start,
+        Kind::Consul => stores::consul::start,
+        Kind::Kubernetes => stores::kubernetes::start,
+    });
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 pub(super) const LONG: Duration = Duration::from_secs(3600);
 
 pub(super) fn server() -> Arc<ApiServer> {
-    crate::conformance::shared("kubernetes", ApiServer::start)
+    leasehold_chaos::site::shared("kubernetes", ApiServer::start)
 }
 
 pub(super) fn connect(url: &str) -> Locks {

@@ -563,10 +563,3 @@ fn manifests_pass_a_dry_run_under_restricted_pod_security() {
         dry_run(manifest).unwrap_or_else(|errors| panic!("{manifest}\n{errors}"));
     }
 }
-
-#[test]
-#[ignore = "needs kubernetes"]
-fn calls_see_the_releases_before_them() {
-    let server = server();
-    block_on(crate::program_order::check(&connect(&server.url()), 200));
-}

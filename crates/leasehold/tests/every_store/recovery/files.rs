@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use leasehold::{ErrorKind, Guard, Locks, Result};
 use leasehold_chaos::tls::make_certificates;
-use leasehold_chaos::{WAIT_TIMEOUT, eventually};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually, on_every_store};
 use pollster::block_on;
 use tempfile::TempDir;
 
 use super::front::Front;
-use super::sites::Site;
+use super::routes::{Route, with_route};
 use crate::support::faults::{connect, lock};
 
 const TTL: Duration = Duration::from_secs(600);
@@ -36,19 +36,19 @@ struct Scene {
 }
 
 impl Scene {
-    fn start(site: &Site) -> Self {
+    fn start(route: &Route) -> Self {
         let (files, authority) = (TempDir::new().unwrap(), new_authority());
         copy(&authority, &files, &FILES);
         fs::write(files.path().join("secret"), "app-token").unwrap();
-        let fronts: Vec<_> = site.ports.iter().map(|port| Front::start(*port, authority.path())).collect();
+        let fronts: Vec<_> = route.ports.iter().map(|port| Front::start(*port, authority.path())).collect();
         let template =
-            format!("{}&ca=@/ca.crt&cert=@/server.crt&key=@/server.key&{}=@/secret", site.tls, site.secret)
+            format!("{}&ca=@/ca.crt&cert=@/server.crt&key=@/server.key&{}=@/secret", route.tls, route.secret)
                 .replace("=@", &format!("={}", files.path().display()));
-        let url = site.url(&template, fronts.iter().map(|front| front.port));
+        let url = route.url(&template, fronts.iter().map(|front| front.port));
         let clients = [connect(&url), connect(&url)];
-        let guard = lock(&clients[0].mutex(&site.name).ttl(TTL));
+        let guard = lock(&clients[0].mutex(&route.name).ttl(TTL));
         let (waits, waiting) = channel();
-        let mutex = clients[1].mutex(&site.name).ttl(TTL).on_wait(move |_| _ = waits.send(()));
+        let mutex = clients[1].mutex(&route.name).ttl(TTL).on_wait(move |_| _ = waits.send(()));
         // A wait with a limit outlasts only faults that count as passing.
         let waiter = thread::spawn(move || block_on(mutex.lock_for(4 * WAIT_TIMEOUT)));
         waiting.recv_timeout(WAIT_TIMEOUT).unwrap();
@@ -91,8 +91,8 @@ fn copy(from: &TempDir, to: &TempDir, names: &[&str]) {
     }
 }
 
-pub(super) fn holder_and_waiter_follow_a_rotation_of_certificates(site: &Site) {
-    let (mut scene, next) = (Scene::start(site), new_authority());
+fn holder_and_waiter_follow_a_rotation_of_certificates(route: &Route) {
+    let (mut scene, next) = (Scene::start(route), new_authority());
     // Half-way: the authority is cut short, and the certificate does not match the key.
     fs::write(scene.files.path().join("ca.crt"), "-----BEGIN CERTIFICATE-----\nMIIB").unwrap();
     copy(&next, &scene.files, &["server.crt"]);
@@ -105,8 +105,8 @@ pub(super) fn holder_and_waiter_follow_a_rotation_of_certificates(site: &Site) {
     scene.hand_over();
 }
 
-pub(super) fn holder_and_waiter_outlast_a_missing_password_file(site: &Site) {
-    let scene = Scene::start(site);
+fn holder_and_waiter_outlast_a_missing_password_file(route: &Route) {
+    let scene = Scene::start(route);
     let secret = scene.files.path().join("secret");
     fs::write(&secret, "").unwrap();
     scene.reconnect();
@@ -114,4 +114,15 @@ pub(super) fn holder_and_waiter_outlast_a_missing_password_file(site: &Site) {
     scene.reconnect();
     scene.assert_new_process_is_refused();
     scene.hand_over();
+}
+
+on_every_store! {
+    [
+        holder_and_waiter_follow_a_rotation_of_certificates
+        holder_and_waiter_outlast_a_missing_password_file
+    ];
+    via with_route;
+    gate redis etcd;
+    except sqlite: "it has no network";
+    except sentinel cluster: "their servers name each other, so no relay can stand in for them";
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use leasehold::{Connector, ErrorKind, Locks, Status, clock};
-use leasehold_chaos::WAIT_TIMEOUT;
+use leasehold_chaos::site::Kind;
+use leasehold_chaos::{WAIT_TIMEOUT, on_every_store};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{mpsc, watch};
 
-use super::sites::Site;
+use super::routes::{Route, with_route};
 use crate::support::faults::ms;
 use crate::support::redis::multi_thread;
 
@@ -76,9 +77,9 @@ async fn fails_at_once(locks: &Locks, name: &str, must_not_wait: bool) {
     }
 }
 
-async fn callers_during(fault: Link, site: &Site) {
-    let (link, name) = (watch::Sender::new(Link::Up), format!("{}-{fault:?}", site.name));
-    let url = site.url(site.plain, site.ports.iter().map(|port| relay(*port, link.subscribe())));
+async fn callers_during(fault: Link, route: &Route) {
+    let (link, name) = (watch::Sender::new(Link::Up), format!("{}-{fault:?}", route.name));
+    let url = route.url(route.plain, route.ports.iter().map(|port| relay(*port, link.subscribe())));
     let locks = leasehold::connect(&url).await.unwrap();
     let mutex = locks.mutex(&name).ttl(LIMIT * 6);
     let guard = mutex.lock().await.unwrap();
@@ -95,7 +96,7 @@ async fn callers_during(fault: Link, site: &Site) {
 
     link.send_replace(fault);
     while locks.show(&name).await.is_ok() {}
-    let must_not_wait = fault == Link::Silent && site.wrapper != Some("quorum");
+    let must_not_wait = fault == Link::Silent && route.kind != Kind::Quorum;
     let lazy = Connector::new(&url).connect_lazy().unwrap();
     join_all([fails_at_once(&locks, &name, must_not_wait), fails_at_once(&lazy, &name, must_not_wait)]).await;
     for end in join_all(limited).await {
@@ -116,8 +117,16 @@ async fn callers_during(fault: Link, site: &Site) {
     drop(unlimited.await.unwrap().unwrap());
 }
 
-pub(super) fn each_caller_sees_the_outage_and_the_recovery(site: &Site) {
-    let rows = join_all([Link::Refused, Link::Cut, Link::Silent].map(|fault| callers_during(fault, site)));
+fn each_caller_sees_the_outage_and_the_recovery(route: &Route) {
+    let rows = join_all([Link::Refused, Link::Cut, Link::Silent].map(|fault| callers_during(fault, route)));
     let deadline = clock::now().plus(LIMIT * 2 + WAIT_TIMEOUT);
     assert!(multi_thread(1).block_on(clock::timeout_at(deadline, rows)).is_some());
+}
+
+on_every_store! {
+    [each_caller_sees_the_outage_and_the_recovery];
+    via with_route;
+    gate redis;
+    except sqlite: "it has no network";
+    except sentinel cluster: "their servers name each other, so no relay can stand in for them";
 }

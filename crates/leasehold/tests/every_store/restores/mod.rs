@@ -2,48 +2,29 @@
 //! that are granted afterwards must exclude each other, and every waiter must be served without a restart.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod backups;
 mod journal;
 mod scenario;
-mod stores;
 mod waiters;
 
+use leasehold_chaos::on_every_store;
+use leasehold_chaos::site::Kind;
 use scenario::Restored::{Backup, Empty};
 
-macro_rules! restores {
-    ($($test:ident: $store:ident, $restored:ident;)*) => {
-        $(#[test]
-        #[ignore = "the whole table takes minutes: scripts/test restores"]
-        fn $test() {
-            scenario::run(stores::$store(), $restored);
-        })*
-    };
+on_every_store!(from_a_backup; gate etcd; ignore "the whole table takes minutes: scripts/test restores");
+on_every_store!(emptied; ignore "the whole table takes minutes: scripts/test restores");
+
+fn from_a_backup(kind: Kind) {
+    scenario::run(kind, "", Backup);
 }
 
-/// The only restore in the main suite.
+fn emptied(kind: Kind) {
+    scenario::run(kind, "", Empty);
+}
+
+/// An empty Consul also lacks the node to which such sessions belong.
 #[test]
-fn etcd_from_a_backup() {
-    scenario::run(stores::etcd(), Backup);
-}
-
-restores! {
-    etcd_emptied: etcd, Empty;
-    redis_from_a_backup: redis, Backup;
-    redis_emptied: redis, Empty;
-    sentinel_from_a_backup: sentinel, Backup;
-    sentinel_emptied: sentinel, Empty;
-    cluster_from_a_backup: cluster, Backup;
-    cluster_emptied: cluster, Empty;
-    quorum_from_a_backup: quorum, Backup;
-    quorum_emptied: quorum, Empty;
-    ring_from_a_backup: ring, Backup;
-    ring_emptied: ring, Empty;
-    postgres_from_a_backup: postgres, Backup;
-    postgres_emptied: postgres, Empty;
-    consul_from_a_backup: consul, Backup;
-    consul_emptied: consul, Empty;
-    consul_with_durable_sessions_emptied: consul_with_durable_sessions, Empty;
-    kubernetes_from_a_backup: kubernetes, Backup;
-    kubernetes_emptied: kubernetes, Empty;
-    sqlite_from_a_backup: sqlite, Backup;
-    sqlite_emptied: sqlite, Empty;
+#[ignore = "the whole table takes minutes: scripts/test restores"]
+fn consul_with_durable_sessions_emptied() {
+    scenario::run(Kind::Consul, "durable_sessions=yes", Empty);
 }

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use leasehold::{ErrorKind, Guard, Handle, Locks, Mode, Renewal, Status, Ticket};
 use leasehold_chaos::eventually;
+use leasehold_chaos::site::Kind;
 use pollster::block_on;
 use tempfile::NamedTempFile;
 
+use super::backups;
 use super::journal::{Journal, PERMITS};
-use super::stores::Site;
 use super::waiters::{self, PROCEED};
 use crate::support::faults::client_process::ClientProcess;
 use crate::support::faults::{HOUR, connect, in_time, lock};
@@ -34,19 +35,21 @@ pub(super) enum Restored {
     Empty,
 }
 
-pub(super) fn run<S>(mut site: Site<S>, restored: Restored) {
+pub(super) fn run(kind: Kind, options: &str, restored: Restored) {
+    let (mut site, folder) = (backups::start(kind), tempfile::tempdir().unwrap());
+    let (url, backup) = (site.url_with(options), folder.path().join("backup"));
     let file = NamedTempFile::new().unwrap();
     let journal = Journal(file.path().into());
-    let locks = connect(&site.url);
+    let locks = connect(&url);
     let guarded = [&EXCLUSIVE[..], if locks.guarantees().all_modes { &SHARED } else { &[] }].concat();
     let all = [&guarded[..], &HANDED_OVER].concat();
 
     let old_holders: Vec<Guard> = guarded.iter().map(|name| hold_whole(&locks, name)).collect();
-    let mut clients = Clients::start(&site.url, &journal);
+    let mut clients = Clients::start(&url, &journal);
     clients.queue(&guarded, 0..EARLY_WAITERS);
-    let handles = hand_over_twice(&site.url, || {
+    let handles = hand_over_twice(&url, || {
         if restored == Restored::Backup {
-            (site.back_up)(&site.servers);
+            backups::back_up(&site, &backup);
         }
     });
     for _ in 0..FORGOTTEN_GRANTS {
@@ -60,11 +63,11 @@ pub(super) fn run<S>(mut site: Site<S>, restored: Restored) {
         assert_ne!(guard.status(), Status::Lost, "{} was lost before the restore", guard.name());
     }
 
-    (site.restore)(&mut site.servers);
+    backups::restore(&mut site, &backup);
     // No new client connects before these grants, because it could set the store up for the running ones.
     drop(old_holders);
     journal.wait_until("a waiter gets the lock", &guarded, |_, tally| tally.entered > 0);
-    let newcomer = connect(&site.url);
+    let newcomer = connect(&url);
     for handles in &handles {
         handles.check(&newcomer, restored, &journal);
     }

@@ -6,7 +6,7 @@ use leasehold_chaos::consul::{ConsulAgent, ConsulCluster};
 use leasehold_chaos::network::{Host, Network};
 use leasehold_chaos::within;
 
-use super::{Exception, SETTLE_TIMEOUT, Server, Site};
+use super::{Exception, SETTLE_TIMEOUT, Server, Topology};
 use crate::history::faults::Fault;
 
 /// The agents that the clients use.
@@ -37,7 +37,7 @@ impl Consul {
     }
 }
 
-impl Site for Consul {
+impl Topology for Consul {
     fn url(&self, client: usize) -> String {
         self.agent_of(client).url() + self.options
     }

@@ -6,7 +6,7 @@ use leasehold_chaos::etcd::{EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::network::{Host, Network};
 use leasehold_chaos::within;
 
-use super::{SETTLE_TIMEOUT, Server, Site};
+use super::{SETTLE_TIMEOUT, Server, Topology};
 
 pub(crate) struct Etcd(EtcdCluster);
 
@@ -16,7 +16,7 @@ impl Etcd {
     }
 }
 
-impl Site for Etcd {
+impl Topology for Etcd {
     fn url(&self, client: usize) -> String {
         let mut members: Vec<_> = self.0.members.iter().map(EtcdServer::address).collect();
         members.rotate_left(client);

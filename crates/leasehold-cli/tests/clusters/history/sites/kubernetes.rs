@@ -5,7 +5,7 @@ use leasehold_chaos::kubernetes::{ApiServer, ControlPlane};
 use leasehold_chaos::network::{Host, Network, Service};
 use leasehold_chaos::within;
 
-use super::{SETTLE_TIMEOUT, Server, Site};
+use super::{SETTLE_TIMEOUT, Server, Topology};
 
 pub(crate) struct Kubernetes(ControlPlane, Service);
 
@@ -19,7 +19,7 @@ impl Kubernetes {
     }
 }
 
-impl Site for Kubernetes {
+impl Topology for Kubernetes {
     fn url(&self, _: usize) -> String {
         self.0.url_via(self.1.ip())
     }

@@ -8,12 +8,8 @@ pub(super) mod redis;
 
 use std::time::Duration;
 
-use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::EtcdServer;
-use leasehold_chaos::kubernetes::ApiServer;
 use leasehold_chaos::network::{Host, Network};
-use leasehold_chaos::postgres::PostgresServer;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::site::Server;
 
 use super::faults::Fault;
 
@@ -42,7 +38,7 @@ pub(crate) enum Exception {
     FirstClientLoses,
 }
 
-pub(crate) trait Site {
+pub(crate) trait Topology {
     fn url(&self, client: usize) -> String;
 
     /// Shell commands that write to the store without Leasehold. One success is enough.
@@ -74,36 +70,3 @@ pub(crate) trait Site {
     /// Waits until the manual promises that these held locks outlast the failure of a server.
     fn wait_until_redundant(&self, _names: &[String]) {}
 }
-
-pub(crate) trait Server {
-    fn crash(&mut self);
-    /// Kills it if it runs, and starts it again.
-    fn reboot(&mut self);
-    fn freeze(&self);
-    fn thaw(&self);
-}
-
-macro_rules! server {
-    ($type:ty, $restart:ident) => {
-        impl Server for $type {
-            fn crash(&mut self) {
-                self.kill9();
-            }
-            fn reboot(&mut self) {
-                self.$restart();
-            }
-            fn freeze(&self) {
-                self.pause();
-            }
-            fn thaw(&self) {
-                self.resume();
-            }
-        }
-    };
-}
-
-server!(ApiServer, restart);
-server!(ConsulAgent, restart_without_waiting);
-server!(EtcdServer, restart);
-server!(PostgresServer, restart);
-server!(RedisServer, restart);

@@ -5,7 +5,7 @@ use leasehold_chaos::network::{self, Host, Network};
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::within;
 
-use super::{Grace, SETTLE_TIMEOUT, Server, Site};
+use super::{Grace, SETTLE_TIMEOUT, Server, Topology};
 use crate::history::faults::Fault;
 
 pub(crate) struct Postgres {
@@ -24,7 +24,7 @@ impl Postgres {
     }
 }
 
-impl Site for Postgres {
+impl Topology for Postgres {
     fn url(&self, _: usize) -> String {
         format!("postgres://tester@db-0,db-1/postgres{}", self.grace.after("?"))
     }

@@ -7,7 +7,7 @@ use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::within;
 use pollster::block_on;
 
-use super::{Exception, Grace, SETTLE_TIMEOUT, Server, Site};
+use super::{Exception, Grace, SETTLE_TIMEOUT, Server, Topology};
 use crate::history::faults::Fault;
 
 fn hosts_of(servers: &[RedisServer]) -> Vec<Host> {
@@ -32,7 +32,7 @@ impl Sentinel {
     }
 }
 
-impl Site for Sentinel {
+impl Topology for Sentinel {
     fn url(&self, _: usize) -> String {
         self.0.url() + &self.1.after("?")
     }
@@ -74,7 +74,7 @@ impl Shards {
     }
 }
 
-impl Site for Shards {
+impl Topology for Shards {
     fn url(&self, _: usize) -> String {
         format!("{}?prefix={{locks}}{}", self.0.url(), self.1.after("&"))
     }
@@ -129,7 +129,7 @@ impl Quorum {
     }
 }
 
-impl Site for Quorum {
+impl Topology for Quorum {
     fn url(&self, _: usize) -> String {
         let node = |node: &RedisServer| format!("node={}{}", node.url(), self.grace.after("%3F"));
         format!("quorum:?{}", self.nodes.iter().map(node).collect::<Vec<_>>().join("&"))
