@@ -1,5 +1,7 @@
 //! Fixed seeds on every store. `scripts/simulate` runs fresh ones, much faster.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::process::Command;
 
 use leasehold_sim::simulate;
@@ -92,19 +94,27 @@ fn same_seed_gives_the_same_history_on_one_store() {
     assert_eq!(simulate(&STORES[0], 100), simulate(&STORES[0], 100));
 }
 
+/// The patches in the folder of each store.
+fn planted_bugs() -> impl Iterator<Item = PathBuf> {
+    let list = |folder: PathBuf| {
+        let entries = folder.read_dir().unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+        entries.map(|entry| entry.expect("an entry").path())
+    };
+    list(concat!(env!("CARGO_MANIFEST_DIR"), "/bugs").into()).flat_map(list)
+}
+
 #[test]
 #[ignore = "needs patch"]
 fn every_planted_bug_still_applies_and_names_its_store() {
     let crate_folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut covered = Vec::new();
-    for entry in std::fs::read_dir(crate_folder.join("bugs")).expect("the bugs") {
-        let path = entry.expect("a bug").path();
+    let (mut covered, mut names) = (Vec::new(), BTreeSet::new());
+    for path in planted_bugs() {
         let mut patch = Command::new("patch");
         patch.args(["--dry-run", "--force", "--fuzz=0", "--strip=1", "--input"]).arg(&path);
         let applied = patch.current_dir(crate_folder.join("../..")).output().expect("the command `patch`");
         assert!(applied.status.success(), "{}: {}", path.display(), String::from_utf8_lossy(&applied.stdout));
-        let text = std::fs::read_to_string(&path).expect("a patch");
-        covered.extend(text.lines().find_map(|line| line.strip_prefix("Store: ")).map(str::to_owned));
+        assert!(names.insert(path.file_name().unwrap().to_owned()), "{} is not unique", path.display());
+        covered.push(path.iter().nth_back(1).unwrap().to_owned());
     }
     covered.sort();
     covered.dedup();
@@ -120,8 +130,7 @@ fn every_planted_bug_names_a_test_that_needs_no_server() {
         String::from_utf8(output.stdout).unwrap()
     };
     let (all, ignored) = (list(&["--list"]), list(&["--list", "--ignored"]));
-    for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/bugs")).unwrap() {
-        let path = entry.unwrap().path();
+    for path in planted_bugs() {
         let text = std::fs::read_to_string(&path).unwrap();
         let Some(test) = text.lines().find_map(|line| line.strip_prefix("Test: ")) else {
             panic!("{} has no line `Test: NAME`", path.display());

@@ -102,7 +102,7 @@ fn exists(folder: &str, kind: Kind, name: &str) -> bool {
             let code = find(file).and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
             functions.trim_matches(['{', '}']).split(", ").all(|function| has_function(&code, function))
         }),
-        Kind::Bug => root().join(format!("crates/leasehold-sim/bugs/{name}.patch")).exists(),
+        Kind::Bug => !files("crates/leasehold-sim/bugs", &format!("/{name}.patch")).is_empty(),
         Kind::Test => is_test(name),
     }
 }

@@ -332,7 +332,7 @@ fn grant_as_release_1(path: &Path, claim: ClaimId) {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn file_of_release_1_is_extended_and_shows_that_release_the_longest_lease() {
     let (_directory, path) = temp_path();
-    execute(&path, include_str!("release_1.sql"));
+    execute(&path, include_str!("../frozen/0.1.0-early/sqlite.sql"));
     let last_token = || Some(FencingToken::new(number(&path, "SELECT token FROM locks").cast_unsigned()));
     let (before, store) = (last_token(), open(&path));
     assert_eq!(number(&path, "PRAGMA user_version"), 2, "release 1 rejects any later version");
@@ -352,7 +352,7 @@ fn file_of_release_1_is_extended_and_shows_that_release_the_longest_lease() {
 #[test]
 fn processes_can_extend_a_file_of_release_1_concurrently() {
     let (_directory, path) = temp_path();
-    execute(&path, include_str!("release_1.sql"));
+    execute(&path, include_str!("../frozen/0.1.0-early/sqlite.sql"));
     let mut readers = [(); 8].map(|()| start("read", &path));
     let mut granted = readers.each_mut().map(Process::token);
     granted.sort_unstable();

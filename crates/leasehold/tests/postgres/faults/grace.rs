@@ -316,7 +316,7 @@ fn owner_replaces_the_functions_that_count_from_the_uptime_and_others_are_warned
     let server = PostgresServer::start();
     let url = with_grace(&add_app_role(&server));
     server.sql(&schema_sql(&PostgresConfig::from_url(&url).unwrap()));
-    let released = include_str!("grace-0.1.2.sql").replace("{schema}", "leasehold");
+    let released = include_str!("../../frozen/0.1.2/postgres-grace.sql").replace("{schema}", "leasehold");
     server.sql(&format!(
         "SET search_path = leasehold; {released} COMMENT ON FUNCTION submit_with_grace IS NULL"
     ));

@@ -144,7 +144,7 @@ async fn waiter_is_skipped_if_the_role_may_not_ask_when_the_server_started() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn upgrade_from_0_1_6_serves_a_waiter_from_before_the_servers_start() {
     let server = PostgresServer::start();
-    server.sql(include_str!("schema-0.1.6.sql"));
+    server.sql(include_str!("../../frozen/0.1.6/postgres.sql"));
     server.sql(
         "CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA leasehold TO app;
          GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA leasehold TO app;

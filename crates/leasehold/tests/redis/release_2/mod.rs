@@ -12,8 +12,11 @@ use leasehold_chaos::servers::RedisServer;
 
 use crate::support::redis::side_key;
 
-const SHARED: &str =
-    concat!(include_str!("format.lua"), include_str!("group.lua"), include_str!("queue.lua"));
+const SHARED: &str = concat!(
+    include_str!("../../frozen/0.1.0/redis/format.lua"),
+    include_str!("../../frozen/0.1.0/redis/group.lua"),
+    include_str!("../../frozen/0.1.0/redis/queue.lua")
+);
 const STEPS: usize = 250;
 /// The commands by which each fast path shows.
 const FAST_PATHS: [(&str, &str); 8] = [
@@ -143,12 +146,16 @@ fn run(client: &mut Client, digest: &str, words: &[String]) -> [String; 3] {
 fn fast_paths_have_the_effect_of_release_2() {
     let server = RedisServer::start();
     let acquire = [
-        include_str!("acquire_plain.lua"),
+        include_str!("../../frozen/0.1.0/redis/acquire_plain.lua"),
         SHARED,
-        include_str!("reservation.lua"),
-        include_str!("acquire.lua"),
+        include_str!("../../frozen/0.1.0/redis/reservation.lua"),
+        include_str!("../../frozen/0.1.0/redis/acquire.lua"),
     ];
-    let release = [include_str!("release_plain.lua"), SHARED, include_str!("release.lua")];
+    let release = [
+        include_str!("../../frozen/0.1.0/redis/release_plain.lua"),
+        SHARED,
+        include_str!("../../frozen/0.1.0/redis/release.lua"),
+    ];
     let old = load(&server, [&acquire.concat(), &release.concat()]);
     let new = load(&server, [acquire_script(), release_script()]);
     let (mut alone, mut mixed) = (server.connect(), server.connect());

@@ -5,7 +5,8 @@ use leasehold_chaos::postgres::PostgresServer;
 use crate::common::{TestEnv, json_lines, text};
 
 /// What `leasehold schema` of release 2 prints, and what its clients run if they find no version.
-pub(super) const RELEASE_2_SQL: &str = include_str!("release-2.sql");
+pub(super) const RELEASE_2_SQL: &str =
+    include_str!("../../../../../leasehold/tests/frozen/0.1.0/postgres.sql");
 /// How clients of release 2 open the store. They accept only 1.
 pub(super) const RELEASE_2_VERSION: &str =
     "SELECT version FROM \"leasehold\".leasehold_version ORDER BY 1 DESC";
