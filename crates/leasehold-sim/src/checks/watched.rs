@@ -1,5 +1,6 @@
 //! A store that tells the checks what it is asked and what it answers, also in the background.
 
+use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,6 +99,7 @@ impl Watched {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl Store for Watched {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.sending(claim);
@@ -243,5 +245,25 @@ impl Store for Watched {
 
     async fn diagnose(&self) -> Vec<Finding> {
         self.store.diagnose().await
+    }
+
+    fn liveness_file(&self) -> Option<Arc<File>> {
+        self.store.liveness_file()
+    }
+
+    async fn woken(&self, ticket: &Ticket) -> Woken {
+        self.wait_for_grant(ticket).await
+    }
+
+    fn company(&self, name: &Name) -> u64 {
+        self.renewal_group(name)
+    }
+
+    async fn disturbed(&self) {
+        self.revalidation_needed().await;
+    }
+
+    fn lifeline(&self) -> Option<Arc<File>> {
+        self.liveness_file()
     }
 }

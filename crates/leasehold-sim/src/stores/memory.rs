@@ -140,6 +140,7 @@ impl Backend for Memory {
 }
 
 #[async_trait]
+#[allow(clippy::missing_trait_methods, reason = "it is the client of a simulated server")]
 impl Store for Memory {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let label = || format!("acquire {} {} queue={}", claim.name, short(claim.id), claim.queue);

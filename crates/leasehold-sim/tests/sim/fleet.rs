@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use leasehold::admin::{Finding, LockView, Page, Query};
 use leasehold::clock::sleep;
-use leasehold::store::{Acquired, Claim, Guarantees, Held, Name, Renewal, Store, Ticket, Withdrawal, Woken};
+use leasehold::store::{Acquired, Claim, Held, Name, Store, Withdrawal};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::{Guard, Locks, Released, Result};
 use leasehold_sim::backend::{Backend as _, Layout, add};
@@ -21,6 +20,8 @@ use leasehold_sim::random::{ms, secs};
 use leasehold_sim::scheduler::{Executor, start};
 use leasehold_sim::stores::redis::Redis;
 use leasehold_sim::{network, report, scripted};
+
+use crate::hooked::{Hooked, Hooks};
 
 pub(crate) const WORK: Duration = ms(20);
 
@@ -68,7 +69,7 @@ impl Fleet {
                 fleet.nodes.iter().cycle().skip(first).zip(&LOCATIONS[..fleet.nodes.len()])
             {
                 let store = Counted(node.open(runtime.clone()).await.unwrap(), fleet.requests.clone());
-                sources.push(NodeSource::over(*location, Arc::new(store)));
+                sources.push(NodeSource::over(*location, Arc::new(Hooked(store))));
             }
             let store = QuorumStore::connect(sources, runtime).await.unwrap();
             let locks = Locks::over(store.clone()).unwrap();
@@ -162,7 +163,11 @@ impl Counted {
 }
 
 #[async_trait]
-impl Store for Counted {
+impl Hooks for Counted {
+    fn inner(&self) -> &dyn Store {
+        &*self.0
+    }
+
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.counted().acquire(claim).await
     }
@@ -173,33 +178,5 @@ impl Store for Counted {
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
         self.counted().withdraw(held).await
-    }
-
-    async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.0.wait_for_grant(ticket).await
-    }
-
-    async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
-        self.0.renew(held).await
-    }
-
-    async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
-        self.0.inspect(query).await
-    }
-
-    async fn revalidation_needed(&self) {
-        self.0.revalidation_needed().await;
-    }
-
-    fn guarantees(&self) -> Guarantees {
-        self.0.guarantees()
-    }
-
-    fn location(&self) -> Arc<str> {
-        self.0.location()
-    }
-
-    async fn diagnose(&self) -> Vec<Finding> {
-        Vec::new()
     }
 }

@@ -24,6 +24,8 @@ mod fleet;
 mod goodput;
 mod grace;
 mod guards;
+#[path = "../../../leasehold/tests/support/hooked.rs"]
+mod hooked;
 mod jobs;
 mod kubernetes;
 mod kubernetes_model;

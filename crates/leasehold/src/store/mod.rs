@@ -191,8 +191,7 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     /// For other errors, see [`acquire`](Self::acquire).
     async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
         let _ = (held, replication);
-        let unsupported = Error::new(ErrorKind::Unsupported, "this store has no replicas to wait for");
-        Err(unsupported.on_store(&self.location()))
+        Err(no_replicas().on_store(&self.location()))
     }
 
     /// Releases the lock to the next waiter if this claim holds it, and removes the claim from the queue if
@@ -357,6 +356,10 @@ macro_rules! former_names {
     ($($method:ident),+) => { $($crate::store::former_names!($method);)+ };
 }
 pub(crate) use former_names;
+
+pub(crate) fn no_replicas() -> Error {
+    Error::new(ErrorKind::Unsupported, "this store has no replicas to wait for")
+}
 
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 

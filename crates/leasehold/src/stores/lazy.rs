@@ -98,6 +98,7 @@ impl fmt::Debug for LazyStore {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl Store for LazyStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.store().await?.acquire(claim).await

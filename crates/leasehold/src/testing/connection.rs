@@ -1,5 +1,6 @@
 //! A simulated process's connection to the store. It can be cut, and stalls while the process is paused.
 
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,8 +11,8 @@ use crate::clock::SimulatedClock;
 use crate::store::{Store, Woken};
 use crate::stores::memory::MemoryStore;
 use crate::types::{
-    Acquired, Claim, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability,
-    Released, Renewal, Result, Revoked, Ticket, Withdrawal,
+    Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Finding, Guarantees, Held, LockView, Name,
+    Page, Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
 };
 
 #[derive(Debug)]
@@ -44,6 +45,7 @@ impl Connection {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl Store for Connection {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         self.ready().await?;
@@ -106,5 +108,59 @@ impl Store for Connection {
         self.store.diagnose().await
     }
 
-    crate::store::former_names!(wait_for_grant, revalidation_needed);
+    // The memory store answers the rest without a request, so a cut connection does not affect them.
+
+    async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {
+        self.store.announce(ticket, owner).await
+    }
+
+    async fn reconnect(&self, name: &Name) -> Result<()> {
+        self.store.reconnect(name).await
+    }
+
+    fn renewal_group(&self, name: &Name) -> u64 {
+        self.store.renewal_group(name)
+    }
+
+    fn needs_prompt_polls(&self, name: &Name) -> bool {
+        self.store.needs_prompt_polls(name)
+    }
+
+    fn keeps_order(&self, name: &Name, record_bytes: usize) -> bool {
+        self.store.keeps_order(name, record_bytes)
+    }
+
+    async fn replicate(&self, held: &Held, replication: &Replication) -> Result<u32> {
+        self.store.replicate(held, replication).await
+    }
+
+    async fn token_for_handle(&self, held: &Held) -> Result<Option<FencingToken>> {
+        self.store.token_for_handle(held).await
+    }
+
+    fn shown_id(&self, held: &Held) -> ClaimId {
+        self.store.shown_id(held)
+    }
+
+    async fn release_lost(&self, held: &Held) {
+        self.store.release_lost(held).await;
+    }
+
+    async fn flush_releases(&self) {
+        self.store.flush_releases().await;
+    }
+
+    fn opened(&self) -> Option<Arc<dyn Store>> {
+        self.store.opened()
+    }
+
+    fn is_connected(&self) -> bool {
+        self.store.is_connected()
+    }
+
+    fn liveness_file(&self) -> Option<Arc<File>> {
+        self.store.liveness_file()
+    }
+
+    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed, liveness_file);
 }

@@ -16,6 +16,7 @@ use leasehold::{
 pub(crate) struct Granting(pub(crate) AtomicU64);
 
 #[async_trait]
+#[allow(clippy::missing_trait_methods, reason = "it wraps no store")]
 impl Store for Granting {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let token = FencingToken::new(self.0.fetch_add(1, Ordering::Relaxed) + 1);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leasehold::keyed::KeyedLocks;
-use leasehold::store::Store;
+use leasehold::store::{Store, Withdrawal};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
 use leasehold::{
@@ -26,6 +26,10 @@ impl Hooks for SlowReleases {
     async fn release(&self, held: &Held) -> Result<Released> {
         self.1.acquire().await.unwrap().forget();
         self.0.release(held).await
+    }
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.1.acquire().await.unwrap().forget();
+        self.0.withdraw(held).await
     }
 }
 

@@ -315,3 +315,24 @@ fn planted_clocks_and_cfgs_are_found() {
     assert_eq!(stray_cfgs("leasehold/src/keeper/mod.rs", cfgs).len(), 3);
     assert_eq!(stray_cfgs("leasehold/src/lib.rs", cfgs).len(), 0);
 }
+
+/// Otherwise a wrapper that forgets a method silently gets its default, such as a release for a withdrawal.
+#[test]
+fn wrappers_of_stores_are_linted_for_missing_methods() {
+    let mut linted = 0;
+    for file in crate::repo::files("crates", ".rs") {
+        let is_store = file.starts_with("crates/leasehold/src/stores/") && file.ends_with("/mod.rs");
+        if is_store || file.contains("/examples/") || file.contains("/release_1/") {
+            continue;
+        }
+        let code = crate::repo::read(&file);
+        for (above, line) in code.lines().zip(code.lines().skip(1)) {
+            if line.trim_start().starts_with("impl") && line.contains("Store for ") {
+                let lint = "clippy::missing_trait_methods";
+                assert!(above.contains(lint), "{file}: put #[deny({lint})] directly above `{line}`");
+                linted += 1;
+            }
+        }
+    }
+    assert!(linted > 0);
+}

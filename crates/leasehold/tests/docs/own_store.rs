@@ -81,6 +81,7 @@ impl Flawed {
 }
 
 #[async_trait]
+#[allow(clippy::missing_trait_methods, reason = "like a user's store, it relies on the defaults")]
 impl Store for Flawed {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let has_expired = self.holder(&claim.name).await.is_none()

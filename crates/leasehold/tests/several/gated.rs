@@ -2,7 +2,7 @@
 
 use std::sync::{Condvar, Mutex};
 
-use leasehold::store::Store;
+use leasehold::store::{Store, Withdrawal};
 use leasehold::stores::memory::MemoryStore;
 use leasehold::{Acquired, Claim, Held, Name, Released, Result, clock};
 use tokio::sync::watch;
@@ -50,6 +50,11 @@ impl Hooks for Gated {
         self.releases.send_modify(|count| *count += 1);
         self.delays_releases.subscribe().wait_for(|delays| !delays).await.unwrap();
         self.memory.release(held).await
+    }
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        self.releases.send_modify(|count| *count += 1);
+        self.delays_releases.subscribe().wait_for(|delays| !delays).await.unwrap();
+        self.memory.withdraw(held).await
     }
 }
 

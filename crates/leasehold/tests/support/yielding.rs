@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
-use leasehold::store::Store;
+use leasehold::store::{Store, Withdrawal};
 use leasehold::stores::memory::MemoryStore;
 use leasehold::{Acquired, Claim, Held, Released, Renewal, Result};
 
@@ -52,6 +52,12 @@ impl Hooks for Yielding {
     async fn release(&self, held: &Held) -> Result<Released> {
         tokio::task::yield_now().await;
         let reply = self.inner.release(held).await;
+        tokio::task::yield_now().await;
+        reply
+    }
+    async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
+        tokio::task::yield_now().await;
+        let reply = self.inner.withdraw(held).await;
         tokio::task::yield_now().await;
         reply
     }

@@ -8,6 +8,7 @@ mod lock;
 mod renewal;
 mod state;
 
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,10 +18,10 @@ use tokio::runtime::Handle;
 
 use crate::clock::task::spawn_on;
 use crate::store::connect::flight::runtime_shut_down;
-use crate::store::{Store, Woken};
+use crate::store::{Store, Woken, no_replicas};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, FencingToken, Finding, Guarantees, Held, LockView, Name, Page, Query,
-    Reachability, Released, Renewal, Result, Revoked, Ticket, Withdrawal,
+    Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
 };
 use state::Quorum;
 use state::attempt;
@@ -100,6 +101,7 @@ impl QuorumStore {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl Store for QuorumStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         let (call, mine) = (self.0.ledger.acquire(claim).await?, claim.clone());
@@ -195,7 +197,41 @@ impl Store for QuorumStore {
         self.0.diagnose().await
     }
 
-    crate::store::former_names!(wait_for_grant, revalidation_needed);
+    /// A quorum detects no deadlocks.
+    async fn announce(&self, _ticket: &Ticket, _owner: &str) -> Result<()> {
+        Ok(())
+    }
+
+    /// Every renewal goes to all nodes.
+    fn renewal_group(&self, _name: &Name) -> u64 {
+        0
+    }
+
+    fn keeps_order(&self, _name: &Name, _record_bytes: usize) -> bool {
+        false
+    }
+
+    async fn replicate(&self, _held: &Held, _replication: &Replication) -> Result<u32> {
+        Err(no_replicas().on_store(&self.0.location))
+    }
+
+    /// The nodes keep what they have of a lost lock until it is released or expires.
+    async fn release_lost(&self, _held: &Held) {}
+
+    fn opened(&self) -> Option<Arc<dyn Store>> {
+        None
+    }
+
+    fn is_connected(&self) -> bool {
+        true
+    }
+
+    /// No single file stands for all nodes.
+    fn liveness_file(&self) -> Option<Arc<File>> {
+        None
+    }
+
+    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed, liveness_file);
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Forwards each call to the node of its lock, or to [`migration`](super::migration) if the lock has two.
 
+use std::fs::File;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -16,6 +17,7 @@ use crate::types::{
 };
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl Store for RingStore {
     async fn acquire(&self, claim: &Claim) -> Result<Acquired> {
         if !claim.mode.is_exclusive() {
@@ -211,5 +213,18 @@ impl Store for RingStore {
         self.findings().await
     }
 
-    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed);
+    fn opened(&self) -> Option<Arc<dyn Store>> {
+        None
+    }
+
+    fn is_connected(&self) -> bool {
+        true
+    }
+
+    /// No single file stands for all nodes.
+    fn liveness_file(&self) -> Option<Arc<File>> {
+        None
+    }
+
+    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed, liveness_file);
 }

@@ -132,6 +132,7 @@ mod tests {
     }
 
     #[async_trait]
+    #[allow(clippy::missing_trait_methods, reason = "only `revoke` uses it")]
     impl Store for ChangesHands {
         async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
             let page = self.memory.inspect(query).await;
