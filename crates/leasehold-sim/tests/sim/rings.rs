@@ -4,10 +4,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join;
+use leasehold::admin::Query;
 use leasehold::clock::sleep;
-use leasehold::store::{Held, Name, Renewal, Store as _};
+use leasehold::store::{Claim, Held, Name, Renewal, Store as _};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, FencingToken, Locks, Released, Status};
+use leasehold::{ErrorKind, FencingToken, Locks, Record, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::{set_distance, take_down};
 use leasehold_sim::process::Process;
@@ -172,5 +173,42 @@ fn handle_of_a_moving_lock_does_not_count_a_member_that_got_the_lock_late() {
             assert!(matches!(it.locks.renew(&handle, secs(60)).await, Ok(Renewal::Renewed(_))));
         };
         heir.run(renew).await;
+    });
+}
+
+#[test]
+fn listing_outlasts_the_erasure_of_a_moving_note() {
+    scripted(async {
+        let [old, _new] = nodes();
+        let (eraser, lister) = (Process::start(ring(0)).await, Process::start(ring(0)).await);
+        eraser
+            .run(async |it| it.locks.write_note("a", "k", &Record::default(), secs(600)).await.unwrap())
+            .await;
+        set_distance(eraser.machine, old.machine, ms(100));
+        let erase = eraser.run(async |it| it.locks.erase_note("a", "k").await.unwrap());
+        let list = lister.run(async |it| {
+            for _ in 0..200 {
+                it.locks.notes().await.unwrap();
+                sleep(ms(10)).await;
+            }
+            assert_eq!(it.locks.notes().await.unwrap(), []);
+        });
+        join(erase, list).await;
+    });
+}
+
+#[test]
+fn listing_reports_a_note_that_the_new_node_keeps_refusing() {
+    scripted(async {
+        let [_old, new] = nodes();
+        on(ring(0), async move |it| {
+            it.locks.write_note("a", "k", &Record::default(), secs(600)).await.unwrap();
+            let all = Query::Prefix { prefix: b"leasehold:note:".to_vec(), after: None, limit: 10 };
+            let note = new.inspect(&all).await.unwrap().items.remove(0);
+            let copy = Claim::new(note.name, note.holder.unwrap().id.unwrap(), secs(600));
+            new.release(&Held::unanswered(&copy)).await.unwrap();
+            assert!(!it.locks.notes().await.unwrap_err().needs_new_claim());
+        })
+        .await;
     });
 }

@@ -1,11 +1,12 @@
 //! `--cron` and `leasehold jobs`: a fleet on the morning after.
 
 use leasehold_chaos::consul::ConsulAgent;
+use leasehold_chaos::on_every_store;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 
-use crate::common::{Running, TestEnv, eventually, json_lines, parse_json, send, text};
+use crate::common::{Running, TestEnv, eventually, json_lines, parse_json, send, text, with_env};
 
 pub(crate) const HANG: &str = "echo $LEASEHOLD_TOKEN; exec sleep 1000";
 const EACH_SECOND: &str = "* * * * * *";
@@ -257,4 +258,17 @@ fn standby_outlives_the_signals_for_its_worker_and_break_mentions_it() {
     worker.signal(Signal::HUP);
     worker.exits(129);
     leader.exits(123);
+}
+
+on_every_store!(different_jobs_are_cleared_at_the_same_time; via with_env; gate changing_ring);
+
+fn different_jobs_are_cleared_at_the_same_time(env: &TestEnv) {
+    for _ in 0..3 {
+        env.expect(
+            "seq 6 | xargs -P 6 -I @ $L run --once-per 300days job-@ -- echo ran",
+            0,
+            &"ran\n".repeat(6),
+        );
+        env.expect("seq 6 | xargs -P 6 -I @ $L jobs clear job-@ >/dev/null", 0, "");
+    }
 }

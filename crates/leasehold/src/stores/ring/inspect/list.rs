@@ -37,7 +37,7 @@ impl RingStore {
         let page = merge::pages(pages, limit);
         for view in page.items.iter().filter(|view| view.name.is_note()) {
             if let Placement::Migrating(from, to) = self.placement(&view.name) {
-                notes::read_and_copy(self.pair(from, to), &view.name).await?.1?;
+                notes::ensure_copied(self.pair(from, to), &view.name).await?;
             }
         }
         Ok(page)

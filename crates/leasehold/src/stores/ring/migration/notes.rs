@@ -1,10 +1,32 @@
 //! Moves the notes that are read while the ring changes. Unlike locks, they outlast the transition.
 
+use std::time::Duration;
+
 use futures_util::future::join;
 
 use super::Pair;
+use crate::clock;
 use crate::store::{Store, note};
-use crate::types::{Binding, Claim, Holder, LockView, Name, Query, Result};
+use crate::types::{Binding, Claim, Error, Holder, LockView, Name, Query, Result};
+
+/// How long a listing waits for another process to finish erasing a note, and how often it looks.
+const ERASURE_TIMEOUT: Duration = Duration::from_secs(5);
+const ERASURE_POLL: Duration = Duration::from_millis(20);
+
+/// Succeeds once both nodes have the note, or neither has.
+pub(crate) async fn ensure_copied(pair: Pair<'_>, name: &Name) -> Result<()> {
+    let deadline = clock::now().plus(ERASURE_TIMEOUT);
+    loop {
+        match read_and_copy(pair, name).await?.1 {
+            // A note is erased on one node after the other, and meanwhile the first refuses a copy. The refusal
+            // does not prove an erasure, because a failed copy to a quorum leaves the same tombstone.
+            Err(error) if error.needs_new_claim() && clock::now() < deadline => {
+                clock::sleep(ERASURE_POLL).await;
+            }
+            copied => return copied.map_err(Error::for_new_claim),
+        }
+    }
+}
 
 /// Reads a migrating note, and copies the newer version to the other node. The second result is that of the copy.
 pub(crate) async fn read_and_copy(pair: Pair<'_>, name: &Name) -> Result<(LockView, Result<()>)> {
