@@ -1,6 +1,7 @@
-//! Makes the errors of an HTTP client say when DNS is at fault.
+//! Looks up names for an HTTP client, and makes its errors say when DNS is at fault.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -13,9 +14,18 @@ use crate::types::{Error, Result};
 pub(crate) struct Lookups {
     resolver: Arc<Resolver>,
     name: Arc<OnceLock<String>>,
+    /// Which address this client tries first.
+    turn: usize,
+    last_turn: Arc<AtomicUsize>,
 }
 
 impl Lookups {
+    /// The lookups of another client, which begins with the next address. A client never moves on from an address
+    /// that accepts connections, even if the server there hangs.
+    pub(crate) fn rotated(&self) -> Self {
+        Self { turn: self.last_turn.fetch_add(1, Ordering::Relaxed).wrapping_add(1), ..self.clone() }
+    }
+
     /// The client replaces their port 0 with that of the URL.
     pub(crate) async fn addresses(&self, name: &Name) -> Result<Vec<SocketAddr>> {
         self.name.get_or_init(|| name.as_str().into());
@@ -34,6 +44,11 @@ impl Lookups {
 impl Resolve for Lookups {
     fn resolve(&self, name: Name) -> Resolving {
         let lookups = self.clone();
-        Box::pin(async move { Ok(Box::new(lookups.addresses(&name).await?.into_iter()) as Addrs) })
+        Box::pin(async move {
+            let mut addresses = lookups.addresses(&name).await?;
+            let first = lookups.turn % addresses.len().max(1);
+            addresses.rotate_left(first);
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
     }
 }

@@ -54,7 +54,7 @@ impl Pool {
 
     /// A client outside the pool, whose first request opens a connection.
     pub(crate) fn separate(&self) -> Result<Connections> {
-        Connections::new((self.builder)(self.lookups.clone()))
+        Connections::new((self.builder)(self.lookups.rotated()))
     }
 
     /// Makes later requests use these connections.
