@@ -42,6 +42,19 @@ impl TestEnv {
         self.store.clone().unwrap_or_else(|| format!("sqlite:{}", self.path("locks.db").display()))
     }
 
+    /// The URL as messages show it: without a login or options, and with its nodes sorted.
+    pub(crate) fn location(&self) -> String {
+        match self.url() {
+            url if url.starts_with("sqlite:") || url.starts_with("redis:") => url,
+            url => pollster::block_on(leasehold::connect(&url)).unwrap().location().to_string(),
+        }
+    }
+
+    /// Whether the store knows when a lock was granted.
+    pub(crate) fn has_clock(&self) -> bool {
+        !self.url().starts_with("etcd:") && !self.url().starts_with("consul:")
+    }
+
     /// Builds a `leasehold` command. It has no terminal, so the spawned process is the runner itself.
     pub(crate) fn leasehold<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Command {
         let mut command = new_session();

@@ -240,7 +240,7 @@ on_every_store! {
     [connect_timeout_covers_reconnects stuck_attempt_to_reconnect_does_not_cost_the_lock];
     gate redis postgres etcd;
     except sqlite quorum ring changing_ring: "they open no connection of their own";
-    except consul kubernetes: "they have no `connect_timeout`: each request connects within its own timeout";
+    except consul: "it has no `connect_timeout`: each request connects within its own timeout";
 }
 on_every_store! {
     silent_first_address_is_passed_over; ignore "needs servers, namespaces";

@@ -22,8 +22,8 @@ async fn every_mode(kind: Kind) {
     let site = Site::start(kind);
     let clients = connect(&site.patient_url()).await;
     in_time("contention", contention(&clients)).await;
-    // All holders must fit into one Lease.
-    let readers = if kind == Kind::Kubernetes { 100 } else { 1_000 };
+    // A Lease has room for 32 holders.
+    let readers = if kind == Kind::Kubernetes { 20 } else { 1_000 };
     in_time("readers", many_readers(&clients, readers)).await;
     in_time("loss", one_permit_is_lost(&clients)).await;
     in_time("election", election(&clients)).await;

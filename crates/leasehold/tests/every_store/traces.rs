@@ -190,7 +190,11 @@ async fn compare(store: &dyn Store) {
         &[permits(1, 3), permits(2, 3), Mode::Shared, Mode::Shared, Mode::Exclusive],
     ];
     let exclusive = std::iter::repeat_n(&[Mode::Exclusive][..], SEEDS);
-    for (seed, modes) in (0..).zip(exclusive.chain(mixes.into_iter().cycle().take(SEEDS))) {
+    // On a changing ring, waiters that are admitted together reach the new node in any order.
+    let has_groups = store.guarantees().all_modes && !store.location().contains("removing=");
+    for (seed, modes) in
+        (0..).zip(exclusive.chain(mixes.into_iter().cycle().take(if has_groups { SEEDS } else { 0 })))
+    {
         let (engine, name) = (MemoryStore::new(), Name::new(format!("seed-{seed}")).unwrap());
         let mut random = fastrand::Rng::with_seed(seed);
         let mut trace = Trace {
@@ -205,20 +209,10 @@ async fn compare(store: &dyn Store) {
             trace.step(&name, &mut random).await;
         }
     }
-    let always = [
-        "group",
-        "granted",
-        "busy",
-        "renewed",
-        "lost",
-        "Released",
-        "NotHeld",
-        "HeldByOther",
-        "revoked",
-        "unrevoked",
-    ];
+    let always =
+        ["granted", "busy", "renewed", "lost", "Released", "NotHeld", "HeldByOther", "revoked", "unrevoked"];
     let with_queue: &[&str] = if store.guarantees().fifo { &["queued", "QueueFull"] } else { &[] };
-    for outcome in always.iter().chain(with_queue) {
+    for outcome in always.iter().chain(with_queue).chain(has_groups.then_some(&"group")) {
         assert!(outcomes.contains(*outcome), "no trace reached {outcome}");
     }
 }

@@ -38,7 +38,7 @@ fn ask_on_a_free_lock_does_nothing(env: &TestEnv) {
     let free = ask(env, "why", &["-w", "1m"]);
     assert_eq!(
         (free.status.code(), text(&free.stdout)),
-        (Some(0), &*format!("x is free in {}: there is nobody to ask\n", env.url()))
+        (Some(0), &*format!("x is free in {}: there is nobody to ask\n", env.location()))
     );
     let free = parse_json(&ask(env, "why", &["--json"]).stdout);
     assert_eq!((&free["asked"], &free["holder"]), (&false.into(), &Value::Null));
@@ -81,7 +81,7 @@ fn holder_is_notified_once_per_request_and_may_keep_the_lock(env: &TestEnv) {
     assert_eq!(ask(env, &"y".repeat(5000), &[]).status.code(), Some(64));
     let shown = env.run(["show", "x"]);
     let line = text(&shown.stdout).lines().find(|line| line.starts_with("asked")).unwrap();
-    assert!(line.contains(" ago by ") && line.ends_with(": why"), "{line}");
+    assert!(line.contains(" ago by ") == env.has_clock() && line.ends_with(": why"), "{line}");
     assert_eq!(env.show()["asked"]["why"], "why");
     let (code, _, errors) = running.terminate();
     assert_eq!(code, Some(143));
@@ -114,13 +114,14 @@ fn on_ask_hook_gets_the_request_and_ends_with_the_command(env: &TestEnv) {
         &["--on-ask", hook, "--ttl", "10s"],
         "echo $LEASEHOLD_TOKEN; until test -s hook; do sleep 0.02; done; sleep 0.05",
     );
+    let token: u64 = running.first_line.parse().unwrap();
     assert_eq!(ask(env, "a\nb", &[]).status.code(), Some(0));
     let (code, out, errors) = running.finish();
     assert_eq!((code, out.as_str()), (Some(0), ""), "{errors}");
     assert!(errors.contains("aloud\n"), "the hook's output goes to stderr: {errors}");
     assert!(!errors.contains("left "), "the hook is not a leftover process: {errors}");
     let recorded = env.await_file("asked");
-    let token = env.show()["last_token"].to_string();
+    assert!(env.show()["last_token"] == token || !env.has_clock());
     assert!(
         recorded.starts_with(&format!("x {token} a\\u{{a}}b ")) && recorded.ends_with("\nnone"),
         "{recorded}"

@@ -92,7 +92,8 @@ fn first_waiter_gets_the_lock_after_the_delay_and_show_reports_the_break(env: &T
     let shown = env.run(["show", "x"]);
     let line = text(&shown.stdout).lines().find(|line| line.starts_with("broken")).unwrap();
     assert!(
-        line.contains(" ago by ") && line.contains(&format!(":{pid}: see OPS-42 (it was held by ")),
+        line.contains(" ago by ") == env.has_clock()
+            && line.contains(&format!(":{pid}: see OPS-42 (it was held by ")),
         "{line}"
     );
     assert!(line.contains(&format!(":{holder}, token {token}")), "{line}");
@@ -101,7 +102,7 @@ fn first_waiter_gets_the_lock_after_the_delay_and_show_reports_the_break(env: &T
         (&broken["pid"], &broken["token"], &broken["reason"]),
         (&pid.into(), &token.into(), &"see OPS-42".into())
     );
-    assert!(broken["since_unix_ms"].is_u64());
+    assert_eq!(broken["since_unix_ms"].is_u64(), env.has_clock());
     assert_eq!(env.run(["show", "y"]).stdout.windows(6).filter(|part| part == b"broken").count(), 0);
     // The holder finds out at its next renewal.
     let errors = running.exits(123);

@@ -17,7 +17,7 @@ fn lock_is_listed_with_user_and_program_before_the_command_starts(env: &TestEnv)
     let holder = &parse_json(&listed)["holder"];
     assert_eq!((&holder["command"], &holder["meta"]), (&json!("env"), &json!({})));
     env.expect("id -un", 0, &format!("{}\n", holder["user"].as_str().unwrap()));
-    env.expect("$L ls", 0, &format!("no Leasehold locks found in {}\n", env.url()));
+    env.expect("$L ls", 0, &format!("no Leasehold locks found in {}\n", env.location()));
     // User and program are omitted if the label needs the space.
     env.expect(&format!("$L run --label {} x -- true", "a".repeat(3980)), 0, "");
 }
@@ -74,6 +74,7 @@ fn ages_follow_the_servers_clock_and_killed_waiters_are_not_counted() {
 on_every_store! {
     waiting_run_reports_each_holder; via with_env; gate redis;
     except consul kubernetes: "they do not count waiters";
+    except etcd: "a waiter watches only the claim before it";
 }
 
 fn waiting_run_reports_each_holder(env: &TestEnv) {
@@ -86,7 +87,7 @@ fn waiting_run_reports_each_holder(env: &TestEnv) {
     let lines: Vec<_> =
         BufReader::new(third.stderr.as_mut().unwrap()).lines().take(2).map(Result::unwrap).collect();
     send(second.id().cast_signed(), Signal::TERM);
-    assert!(lines[0].contains("held by first for ") && lines[0].contains(&env.url()), "{lines:?}");
+    assert!(lines[0].contains("held by first for ") && lines[0].contains(&env.location()), "{lines:?}");
     assert_eq!(lines[1], "leasehold: waiting for x, now held by second");
     assert!(second.wait().unwrap().success() && third.wait().unwrap().success());
 }

@@ -81,7 +81,10 @@ fn top_works(env: &TestEnv) {
     waiting.wait().unwrap();
 }
 
-on_every_store!(top_works; via with_env; ignore "needs servers, tmux, extra-time");
+on_every_store! {
+    top_works; via with_env; ignore "needs servers, tmux, extra-time";
+    except consul kubernetes: "they do not count waiters";
+}
 
 /// A way to make `top` exit.
 type End = Box<dyn Fn(&Tmux)>;

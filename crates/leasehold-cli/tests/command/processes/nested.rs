@@ -57,7 +57,10 @@ fn nested_run_of_the_same_lock_fails_at_once() {
 }
 
 #[cfg(not(leasehold_posix))]
-on_every_store!(waiting_for_the_scripts_own_hold_fails_at_once; via with_env; gate redis);
+on_every_store! {
+    waiting_for_the_scripts_own_hold_fails_at_once; via with_env; gate redis;
+    except quorum: "it has only mutexes";
+}
 
 #[cfg_attr(leasehold_posix, allow(dead_code, reason = "it needs Linux"))]
 fn waiting_for_the_scripts_own_hold_fails_at_once(env: &TestEnv) {

@@ -1,7 +1,7 @@
 //! The current scripts beside those of release 2, which have no fast path for new names or for a queue.
 //!
 //! The same random steps run twice: with release 2 alone, and with both releases. Replies, messages and keys
-//! must not differ. Apart from `before.lua` and `after.lua`, the scripts in this directory are a frozen copy.
+//! must not differ.
 
 use std::collections::BTreeSet;
 
