@@ -35,7 +35,8 @@ impl Job {
             (Self::Recorded(log), _) => Some(log),
         };
         let Some(log) = log else { return unlock(guard).await };
-        let what = format!("the lock {} was lost: {}", guard.name(), loss(&guard).unwrap_or(Loss::Removed));
+        let loss = loss(&guard).unwrap_or_else(|| Loss::Removed.to_string());
+        let what = format!("the lock {} was lost: {loss}", guard.name());
         if log.finish(guard, code).await { Ok(()) } else { Err(Error::new(ErrorKind::Lost, what)) }
     }
 }
@@ -56,7 +57,7 @@ impl Active {
 
     fn loss(&self) -> Option<String> {
         let (guard, loss) = self.guards().find_map(|guard| Some((guard, loss(guard)?)))?;
-        Some(if self.others.is_empty() { loss.to_string() } else { format!("{}: {loss}", guard.name()) })
+        Some(if self.others.is_empty() { loss } else { format!("{}: {loss}", guard.name()) })
     }
 
     /// Resolves when any of the locks is lost.
@@ -135,8 +136,14 @@ impl Hold {
     }
 }
 
-fn loss(guard: &Guard) -> Option<Loss> {
-    (guard.status() == Status::Lost).then(|| guard.lost().now_or_never().unwrap_or(Loss::Expired))
+/// Why the lock is lost, with the evidence.
+fn loss(guard: &Guard) -> Option<String> {
+    let loss =
+        (guard.status() == Status::Lost).then(|| guard.lost().now_or_never().unwrap_or(Loss::Expired))?;
+    Some(match leasehold::internal::evidence(guard) {
+        Some(evidence) => format!("{loss}; {evidence}"),
+        None => loss.to_string(),
+    })
 }
 
 async fn unlock(guard: Guard) -> leasehold::Result<()> {
@@ -144,7 +151,7 @@ async fn unlock(guard: Guard) -> leasehold::Result<()> {
     let loss = match (known, guard.unlock().await) {
         (Some(loss), _) => loss,
         (None, Ok(Released::Released)) => return Ok(()),
-        (None, Ok(_)) => Loss::Removed,
+        (None, Ok(_)) => Loss::Removed.to_string(),
         (None, Err(error)) => return Err(error),
     };
     Err(Error::new(ErrorKind::Lost, format!("the lock {name} was lost: {loss}")))

@@ -1,4 +1,4 @@
-"""What a waiter is told when its store goes down."""
+"""What waiters and holders are told when their store goes down."""
 
 import select
 import socket
@@ -8,7 +8,8 @@ from urllib.parse import urlsplit
 
 import pyleasehold
 import pytest
-from support import TIMEOUT, eventually, waiters
+from pyleasehold.testing import World
+from support import TIMEOUT, eventually, printed, program, waiters
 
 
 def relay(listener, port, is_down):
@@ -42,3 +43,35 @@ def test_wait_that_ends_in_an_outage_is_not_busy(locks, redis_url, name):
             is_down.set()
         with pytest.raises(ConnectionError, match="could not be reached"):
             waiter.result(TIMEOUT)
+
+
+def test_loss_has_evidence_and_the_outage_an_end(lock_world: World, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    mutex = pyleasehold.connect("memory:").mutex("a")
+    with pytest.raises(pyleasehold.LockLost) as raised, mutex, lock_world.unavailable():
+        lock_world.advance(40)
+    lock_world.advance(5)
+    eventually(lambda: "store available again" in caplog.text)
+    records = {fields["event"]: fields for fields in map(vars, caplog.records)}
+    evidence = records["lock lost"]["evidence"]
+    assert evidence.startswith("renewals failed for ") and str(raised.value).endswith(evidence)
+    assert records["store available again"]["outage_ms"] > 30_000
+
+
+def test_program_that_succeeds_prints_nothing(redis_url: str, name: str) -> None:
+    """The server evicts, and has an outage between two holds."""
+    before = f"""import redis
+server = redis.Redis.from_url({redis_url!r})
+server.config_set("maxmemory", "1gb")
+server.config_set("maxmemory-policy", "volatile-ttl")"""
+    code = """
+        for replicas in (0, 1, 1, 1, 0):
+            server.config_set("min-replicas-to-write", replicas)
+            try:
+                with locks.mutex(name):
+                    print("held")
+            except ConnectionError:
+                print("down")
+        server.config_set("maxmemory", 0)
+    """
+    assert printed(*program(redis_url, name, code, before)) == ["held", "down", "down", "down", "held"]

@@ -228,9 +228,13 @@ pub mod internal {
     pub use crate::api::connect::{describe_store, describe_url};
     pub use crate::api::first_loss::first_loss;
     pub use crate::api::guard::record_cancelled_work;
+    pub use crate::api::incident::{evidence, find_break, find_removal};
     pub use crate::api::set::MAX_NAMES;
+    pub use crate::observe::evidence::Evidence;
+    pub use crate::observe::removals::Removal;
     #[cfg(feature = "once")]
     pub use crate::once::internal::{declare_if_missing, failures, has_gap_beyond, overdue_warning};
+    pub use crate::store::breaking::RecordedBreak;
     pub use crate::store::connect::small_file::read_text;
 }
 

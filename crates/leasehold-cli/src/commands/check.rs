@@ -3,11 +3,12 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use leasehold::internal::find_break;
 use leasehold::{FencingToken, Guarantees, LockView, Name, Result};
 use serde_json::json;
 
 use crate::exit;
-use crate::inspect::notes::{BreakNote, find_break};
+use crate::inspect::notes::BreakNote;
 use crate::inspect::poll::show_reclaimed;
 use crate::lock::environment;
 use crate::output::{group, json, stray, text};
@@ -45,7 +46,7 @@ pub(crate) async fn run(store: &str, args: &CheckArgs) -> Result<(String, u8)> {
     let locks = crate::inspect::connect(store).await?;
     let view = show_reclaimed(&locks, &name).await?;
     let token = FencingToken::new(args.token);
-    let broken = find_break(&locks, &view, token).await?;
+    let broken = find_break(&locks, &view, token).await?.map(BreakNote::from);
     let (is_newest, why) = match &broken {
         Some(note) => (false, format!("token {token} of {name} was broken {}", note.describe(&view))),
         None if group::holds(&view) => evaluate_in_group(&view.without_values(), token),

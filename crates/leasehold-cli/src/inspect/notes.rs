@@ -1,7 +1,6 @@
 //! Reads the notes that `ask` and `break` leave on a lock.
 
-use std::time::Duration;
-
+use leasehold::internal::RecordedBreak;
 use leasehold::{FencingToken, Holder, LockView, Locks, Name, Note, Record, Result};
 use serde_json::{Value, json};
 
@@ -20,9 +19,6 @@ const BREAK_KIND: &str = "break";
 const TOKEN_KEY: &str = "broken-token";
 const HOLDER_KEY: &str = "broken-holder";
 
-/// The time limit for finding out who broke a lost lock.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The record of a break.
 #[derive(Debug)]
 pub(crate) struct BreakNote {
@@ -31,10 +27,6 @@ pub(crate) struct BreakNote {
 }
 
 impl BreakNote {
-    fn has_token(&self, token: FencingToken) -> bool {
-        self.token() == Some(token)
-    }
-
     fn token(&self) -> Option<FencingToken> {
         self.record.metadata.get(TOKEN_KEY)?.parse().ok().map(FencingToken::new)
     }
@@ -76,37 +68,15 @@ impl From<Note> for BreakNote {
     }
 }
 
-/// The most recent break on record. One round trip.
-pub(crate) async fn last_break(locks: &Locks, name: &Name) -> Result<Option<BreakNote>> {
-    Ok(locks.note(name.as_bytes(), BREAK_KIND).await?.map(BreakNote::from))
-}
-
-/// The break that ended the grant with this token, if any. At most one round trip.
-pub(crate) async fn find_break(
-    locks: &Locks,
-    view: &LockView,
-    token: FencingToken,
-) -> Result<Option<BreakNote>> {
-    // During the delay the breaker appears as a holder, and its note may not have been written yet.
-    let breaker = view.holders().find_map(|holder| {
-        let (record, since_unix_micros) = (holder.record.clone()?, holder.since_unix_micros);
-        Some(BreakNote { record, since_unix_micros }).filter(|note| note.has_token(token))
-    });
-    match breaker {
-        Some(note) => Ok(Some(note)),
-        None => Ok(last_break(locks, &view.name).await?.filter(|note| note.has_token(token))),
+impl From<RecordedBreak> for BreakNote {
+    fn from(found: RecordedBreak) -> Self {
+        Self { record: found.record, since_unix_micros: found.since_unix_micros }
     }
 }
 
-/// Looks up who broke a lost lock. `None` if it was not broken, or if the store does not reply in time.
-pub(crate) async fn find_breaker(locks: Locks, name: Name, token: FencingToken) -> Option<(Name, BreakNote)> {
-    let lookup = async {
-        let view = locks.show(name.as_bytes()).await?;
-        find_break(&locks, &view, token).await
-    };
-    let deadline = leasehold::clock::now().plus(LOOKUP_TIMEOUT);
-    let note = leasehold::clock::timeout_at(deadline, lookup).await?.ok()??;
-    Some((name, note))
+/// The most recent break on record. One round trip.
+pub(crate) async fn last_break(locks: &Locks, name: &Name) -> Result<Option<BreakNote>> {
+    Ok(locks.note(name.as_bytes(), BREAK_KIND).await?.map(BreakNote::from))
 }
 
 /// The pending release request for any of the holders. At most one round trip.
@@ -161,7 +131,6 @@ mod tests {
             "{text}"
         );
         assert_eq!(note.json()["token"], 17);
-        assert!(note.has_token(FencingToken::new(17)) && !note.has_token(FencingToken::new(18)));
         let odd = BreakNote { record: Record::default(), since_unix_micros: None };
         assert_eq!((odd.describe(&view), odd.token()), ("by :0: ".to_owned(), None));
     }

@@ -4,9 +4,10 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use leasehold::clock;
-use leasehold::{Error, ErrorKind, FencingToken, Finding, Guard, GuardSet, Locks, Loss, Name, Status};
+use leasehold::internal::{self, Evidence};
+use leasehold::{ErrorKind, FencingToken, Finding, Guard, GuardSet, Locks, Loss, Name, Status};
 
-use crate::inspect::notes::{BreakNote, find_breaker};
+use crate::inspect::notes::BreakNote;
 use crate::output::text;
 
 /// The time limit for asking the store what happened to a lost lock.
@@ -21,10 +22,17 @@ pub(crate) enum Removal {
     Store(String),
 }
 
-/// Looks up who broke a lost lock, or else whether a restore has taken all locks with it.
-pub(crate) async fn find_removal(locks: Locks, name: Name, token: FencingToken) -> Option<Removal> {
-    if let Some((name, note)) = find_breaker(locks.clone(), name, token).await {
-        return Some(Removal::Broken(name, Box::new(note)));
+/// Looks up who broke a lost lock, or else whether a restart, an eviction or a restore has removed it.
+pub(crate) async fn find_removal(
+    locks: Locks,
+    name: Name,
+    token: FencingToken,
+    ttl: Duration,
+) -> Option<Removal> {
+    match internal::find_removal(&locks, &name, token, ttl).await {
+        Some(internal::Removal::Broken(found)) => return Some(Removal::Broken(name, Box::new(found.into()))),
+        Some(internal::Removal::Server(found)) => return Some(Removal::Store(found)),
+        Some(internal::Removal::Unexplained) | None => {}
     }
     // No other store can tell, so its checks would only delay the exit.
     if !locks.location().contains("postgres://") {
@@ -39,7 +47,7 @@ pub(crate) async fn find_removal(locks: Locks, name: Name, token: FencingToken) 
 /// reply.
 pub(crate) fn break_lookup(locks: &Locks, guard: &GuardSet, name: &Name, why: Loss) -> Option<BreakLookup> {
     let lost = guard.guards().iter().find(|guard| guard.name() == name && why == Loss::Removed)?;
-    Some(Box::pin(find_removal(locks.clone(), name.clone(), lost.fencing_token())))
+    Some(Box::pin(find_removal(locks.clone(), name.clone(), lost.fencing_token(), lost.lease_ttl())))
 }
 
 /// Updates `is_unsure`, and returns a message if renewals have just started to fail or have recovered.
@@ -56,8 +64,9 @@ pub(crate) fn renewal_change(guard: &GuardSet, names: &[Name], is_unsure: &mut b
             format!("the lock {name} is being renewed again")
         } else {
             // A missing reply explains nothing, unless the store suspects a cause.
-            let cause =
-                renewal_cause(guard, |error| error.kind() != ErrorKind::Unknown || error.advice().is_some());
+            let mut errors = guard.guards().iter().filter_map(Guard::renewal_error);
+            let error = errors.find(|error| error.kind() != ErrorKind::Unknown || error.advice().is_some());
+            let cause = error.map(|error| format!(": {}", text::cause(&error))).unwrap_or_default();
             format!(
                 "the lock {name} could not be renewed, retrying; it expires in {left} unless that \
                  succeeds{cause}"
@@ -66,12 +75,22 @@ pub(crate) fn renewal_change(guard: &GuardSet, names: &[Name], is_unsure: &mut b
     })
 }
 
-/// The end of a message about a loss: the store's reason if it rejected the latest renewal, or nothing.
-pub(crate) fn rejection(guard: &GuardSet) -> String {
-    renewal_cause(guard, |error| error.kind() == ErrorKind::Rejected)
-}
-
-fn renewal_cause(guard: &GuardSet, is_shown: fn(&Error) -> bool) -> String {
-    let mut errors = guard.guards().iter().filter_map(Guard::renewal_error);
-    errors.find(is_shown).map(|error| format!(": {}", text::cause(&error))).unwrap_or_default()
+/// The end of a message about the lock `name`, or else about the one that expires first: what is known about its
+/// loss or its renewals, or nothing.
+pub(crate) fn evidence(locks: &Locks, guard: &GuardSet, name: Option<&Name>) -> String {
+    let named = guard.guards().iter().filter(|guard| name.is_none_or(|name| guard.name() == name));
+    let Some(evidence) = named.min_by_key(|guard| guard.valid_until()).and_then(internal::evidence) else {
+        return String::new();
+    };
+    let late = |by: &Duration| format!("leasehold ran {} late (was it paused or starved?)", text::rough(*by));
+    match &*evidence {
+        Evidence::Late(by, None) => format!(": no renewal failed, but {}", late(by)),
+        Evidence::Late(by, Some(last)) => {
+            format!(": {}, and a renewal failed: {}", late(by), text::cause(last))
+        }
+        Evidence::Failed(span, last) => {
+            format!(": renewals failed for {}, last: {}", text::rough(*span), text::cause(last))
+        }
+        other => format!(": {other}, on {}", locks.location()),
+    }
 }

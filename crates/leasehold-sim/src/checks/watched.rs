@@ -227,6 +227,14 @@ impl Store for Watched {
         self.store.revalidation_needed().await;
     }
 
+    fn outage_group(&self, name: &Name) -> u64 {
+        self.store.outage_group(name)
+    }
+
+    async fn explain_removal(&self, name: &Name, ttl: Duration) -> Option<String> {
+        self.store.explain_removal(name, ttl).await
+    }
+
     fn opened(&self) -> Option<Arc<dyn Store>> {
         self.store.opened().or_else(|| Some(self.store.clone()))
     }

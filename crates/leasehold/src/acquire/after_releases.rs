@@ -5,12 +5,20 @@ use crate::acquire::options::{WaitOptions, is_endless};
 use crate::acquire::order::Earlier;
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::resend;
+use crate::observe::outages::RequestKind;
 use crate::types::{ErrorKind, Result};
 
 /// Asks for the lock.
 pub(super) async fn ask(pending: &mut PendingClaim<'_>, options: &WaitOptions<'_>) -> Result<Answer> {
     loop {
+        let request = pending.keeper.outages().request();
         let reply = resend::until_usable(pending, options.deadline).await;
+        pending.keeper.outages().record(
+            request,
+            RequestKind::Claim,
+            &pending.claim().name,
+            reply.as_ref().err(),
+        );
         let Earlier::Pending(earlier) = &pending.order.earlier else { return reply };
         if !is_refusal(&reply, options) {
             return reply;

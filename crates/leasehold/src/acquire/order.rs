@@ -47,12 +47,13 @@ impl ProgramOrder {
     pub(super) async fn send(
         &mut self,
         keeper: &Keeper,
-        claim: &Claim,
+        claim: &mut Claim,
         deadline: Instant,
         is_repeated: bool,
     ) -> (Result<Acquired>, Now) {
         let store = keeper.store();
         let called = keeper.clock().read();
+        claim.time_left = deadline.since(called.boot);
         let place = self.place.take();
         let turn = place.as_ref().and_then(|place| self.turn_to_await(place, &**store, claim, deadline));
         self.unsent = None;

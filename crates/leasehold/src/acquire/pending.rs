@@ -83,7 +83,6 @@ impl<'a> PendingClaim<'a> {
 
     /// Sends one request, and returns its reply. The outer error means that the id may no longer be used.
     pub(super) async fn send_once(&mut self, deadline: Instant, is_repeated: bool) -> Result<Result<Answer>> {
-        self.claim.time_left = deadline.since(self.keeper.clock().now());
         // Record the request before sending it. If the caller is cancelled during the request, `drop` must
         // release whatever the request may acquire.
         self.state.sending(self.claim)?;
@@ -180,6 +179,7 @@ impl<'a> PendingClaim<'a> {
         if may_hold && error.kind() == ErrorKind::Unavailable {
             return Error::new(ErrorKind::Unknown, "the store became unreachable before it replied")
                 .for_name(&self.claim.name)
+                .on_store(&self.keeper.store().location())
                 .caused_by(error)
                 .advise(RELEASE_ADVICE);
         }

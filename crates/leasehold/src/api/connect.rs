@@ -8,6 +8,7 @@ use crate::api::locks::{Locks, check_fencing};
 use crate::api::url::{StoreConfig, StoreUrl};
 use crate::clock::task::shielded;
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, PendingKeeper};
+use crate::observe;
 use crate::store::connect::login::{Callback, Credentials};
 use crate::store::connect::setup::Setup;
 use crate::store::{check_ttl, probe};
@@ -309,6 +310,7 @@ impl Connector {
         let keeper = PendingKeeper::start()?;
         let prefix_text = prefix_text(&parsed);
         let store = shielded(parsed.open(keeper.runtime())).await?;
+        observe::connected(&*store);
         let mut locks = Locks::with_keeper(keeper, store, self.close_timeout)?;
         locks.prefix_text = prefix_text;
         if let Some(min) = self.require {
@@ -336,6 +338,7 @@ impl Connector {
             Box::pin(async move {
                 let store = opening.await?;
                 require.map_or(Ok(()), |min| check_fencing(&*store, min))?;
+                observe::connected(&*store);
                 Ok(store)
             })
         });

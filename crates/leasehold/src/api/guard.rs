@@ -147,7 +147,8 @@ impl Guard {
         match self.held_lock().expiry() {
             Ok(_) => Ok(()),
             Err(loss) => {
-                Err(Error::from(loss).on_store(&self.keeper().store().location()).for_name(self.name()))
+                let error = Error::from(loss).with_evidence(self.held_lock().evidence());
+                Err(error.on_store(&self.keeper().store().location()).for_name(self.name()))
             }
         }
     }

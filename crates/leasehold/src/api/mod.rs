@@ -7,6 +7,7 @@ pub(crate) mod election;
 pub(crate) mod first_loss;
 mod grace;
 pub(crate) mod guard;
+pub(crate) mod incident;
 pub mod keyed;
 pub(crate) mod locks;
 pub(crate) mod mutex;

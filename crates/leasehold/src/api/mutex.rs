@@ -19,6 +19,7 @@ use crate::api::options::{LockOptions, Terms, option_methods};
 use crate::api::run::RunOutcome;
 use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
+use crate::keeper::held_lock::HeldLock;
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper};
 use crate::observe::{AwaitedGrant, BusyReport};
 use crate::store::lease::capped_timeout;
@@ -316,12 +317,13 @@ impl Mutex {
         guard: Guard,
         work: Box<impl AsyncFnOnce(&Guard) -> T>,
     ) -> Result<T> {
-        self.protected(guard.run(*work).await)
+        let lock = guard.held_lock().clone();
+        self.protected(guard.run(*work).await, &lock)
     }
 
     /// The result of work under this lock, unless the lock was lost.
-    pub(crate) fn protected<T>(&self, outcome: RunOutcome<T>) -> Result<T> {
-        outcome.protected(|message| self.error(ErrorKind::Lost, message))
+    pub(crate) fn protected<T>(&self, outcome: RunOutcome<T>, lock: &HeldLock) -> Result<T> {
+        outcome.protected(|message| self.error(ErrorKind::Lost, message).with_evidence(lock.evidence()))
     }
 
     /// Applies `max_wait` to a policy and a deadline. Zero means a single attempt, however long it takes.

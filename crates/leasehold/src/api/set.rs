@@ -8,6 +8,7 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -27,6 +28,7 @@ use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::Instant;
 use crate::clock::collections::{HashMap, HashSet};
 use crate::observe::BusyReport;
+use crate::observe::evidence::Evidence;
 use crate::store::lease::{Loss, Status};
 use crate::types::{Error, ErrorKind, Fairness, FencingToken, InvalidName, Mode, Name, Released, Result};
 
@@ -210,8 +212,14 @@ impl MutexSet {
     }
 
     /// The result of work under these locks, unless the named one was lost.
-    pub(super) fn protected<T>(&self, (outcome, lost): (RunOutcome<T>, Option<Name>)) -> Result<T> {
-        outcome.protected(|message| lost.iter().fold(self.error(ErrorKind::Lost, message), Error::for_name))
+    pub(super) fn protected<T>(&self, (outcome, lost): (RunOutcome<T>, Option<LostLock>)) -> Result<T> {
+        outcome.protected(|message| {
+            let error = self.error(ErrorKind::Lost, message);
+            match lost {
+                Some(lost) => error.for_name(&lost.name).with_evidence(lost.evidence),
+                None => error,
+            }
+        })
     }
 
     /// Acquires all the locks, or says which one was busy when the wait ended.
@@ -536,23 +544,36 @@ impl GuardSet {
     async fn run_naming_loss<T>(
         self,
         work: Box<impl AsyncFnOnce(&Self) -> T>,
-    ) -> (RunOutcome<T>, Option<Name>) {
+    ) -> (RunOutcome<T>, Option<LostLock>) {
         let working = unless(self.lost(), Box::pin((*work)(&self)));
         let output = Guard::attend_all(&self.guards, working).await;
+        let output = output.map_err(|(name, loss)| (self.lost_lock(name), loss));
         let lost = self.unlock_after_work().await;
         match output {
             Ok(output) => (RunOutcome::new(Ok(output), lost.is_none()), lost),
-            Err((name, loss)) => (RunOutcome::Cancelled(loss), Some(name)),
+            Err((first, loss)) => (RunOutcome::Cancelled(loss), Some(first)),
         }
     }
 
-    /// Releases the locks, and names one that was not held until now.
-    pub(super) async fn unlock_after_work(self) -> Option<Name> {
-        let lost = self.guards.iter().find(|guard| guard.status() == Status::Lost);
-        let lost = lost.map(|guard| guard.name().clone());
-        let replies = self.unlock().await;
-        replies.into_iter().find(|(_, reply)| shows_loss(reply)).map(|(name, _)| name).or(lost)
+    pub(super) fn lost_lock(&self, name: Name) -> LostLock {
+        let guard = self.guards.iter().find(|guard| *guard.name() == name);
+        LostLock { evidence: guard.and_then(|guard| guard.held_lock().evidence()), name }
     }
+
+    /// Releases the locks, and names one that was not held until now.
+    pub(super) async fn unlock_after_work(self) -> Option<LostLock> {
+        let lost = self.guards.iter().find(|guard| guard.status() == Status::Lost);
+        let lost = lost.map(|guard| self.lost_lock(guard.name().clone()));
+        let replies = self.unlock().await;
+        let gone = replies.into_iter().find(|(_, reply)| shows_loss(reply));
+        lost.or(gone.map(|(name, _)| LostLock { name, evidence: None }))
+    }
+}
+
+/// The lock of a set that an error names.
+pub(super) struct LostLock {
+    name: Name,
+    evidence: Option<Arc<Evidence>>,
 }
 
 impl fmt::Debug for GuardSet {

@@ -8,9 +8,10 @@ use tracing::Span;
 
 use crate::clock::task::{catch_panic, locked};
 use crate::clock::{Clock, Instant, Now};
+use crate::observe::evidence::{Evidence, RenewalHistory};
 use crate::observe::{HoldReporter, HoldTelemetry, Keys, Observer};
 use crate::store::lease::{Lease, Loss, Margin, Next, Status};
-use crate::types::{Error, FencingToken, Held, Renewal, Result, Stage};
+use crate::types::{Error, ErrorKind, FencingToken, Held, Renewal, Result, Stage};
 
 /// A granted claim and its lease.
 #[derive(Debug)]
@@ -41,6 +42,9 @@ pub(crate) struct Upkeep {
     pub(crate) replicas: Option<u32>,
     /// Why the latest renewal failed, if it did.
     pub(crate) renewal_error: Option<Error>,
+    pub(super) history: RenewalHistory,
+    /// Whether the evidence for the loss is final, so that the log and the errors agree.
+    is_explained: bool,
     /// A counter that is incremented for each change that `changed` signals.
     pub(super) version: u64,
     /// The current hold's telemetry, if a recorder or subscriber is installed.
@@ -56,6 +60,38 @@ impl Upkeep {
         let loss = self.lease.found_loss().filter(|_| should_report)?;
         self.is_loss_reported = true;
         Some(loss)
+    }
+
+    fn evidence_for(&self, loss: Loss, now: Instant) -> Option<Arc<Evidence>> {
+        self.history.explain(loss, &self.lease, self.renewal_error.as_ref(), now).map(Arc::new)
+    }
+
+    /// Returns the evidence for a loss, as of the first call.
+    fn explain(&mut self, loss: Loss, now: Instant) -> Option<Arc<Evidence>> {
+        if !std::mem::replace(&mut self.is_explained, true) {
+            self.history.conclusion = self.evidence_for(loss, now);
+        }
+        self.history.conclusion.clone()
+    }
+
+    /// Adds the reply to a renewal to the history. Call this method before applying the reply.
+    fn record_renewal(&mut self, sent: Instant, reply: &Result<Renewal>, now: Instant) {
+        self.history.keeper_ran(now);
+        if let Some(loss) = self.lease.loss(now) {
+            // The reply has come too late to be the cause.
+            self.explain(loss, now);
+            return;
+        }
+        match reply {
+            Ok(Renewal::Renewed(_)) => {
+                if self.lease.margin(now).is_late() {
+                    self.history.conclusion = self.evidence_for(Loss::Expired, now);
+                }
+                self.history.succeeded();
+            }
+            Ok(Renewal::Lost) => {}
+            Err(_) => self.history.failed(sent),
+        }
     }
 
     /// How long to postpone a due renewal, if another is in flight or a hand-off has not been accepted. The
@@ -90,6 +126,8 @@ impl HeldLock {
             unconfirmed_until: Instant::since_boot(Duration::ZERO),
             replicas: None,
             renewal_error: None,
+            history: RenewalHistory::default(),
+            is_explained: false,
             version: 0,
             telemetry: None,
             is_loss_reported: false,
@@ -151,6 +189,26 @@ impl HeldLock {
         lease.loss(self.clock.now()).map_or(Ok(lease.valid_until()), Err)
     }
 
+    /// What is known about the loss of the lock. While it is held: about what has delayed its renewal.
+    pub(crate) fn evidence(&self) -> Option<Arc<Evidence>> {
+        let now = self.clock.now();
+        let mut state = self.state();
+        if state.phase == Phase::Stopped {
+            // Nothing that happens after the renewals have been stopped is evidence.
+            return state.history.conclusion.clone().filter(|_| state.is_explained);
+        }
+        match state.lease.loss(now) {
+            Some(loss) => state.explain(loss, now),
+            None => state.evidence_for(Loss::Expired, now).or_else(|| state.history.conclusion.clone()),
+        }
+    }
+
+    /// The error for a call that needs the lock. Its state must not be locked.
+    pub(super) fn lost_error(&self, loss: Loss) -> Error {
+        let error = Error::new(ErrorKind::Lost, format!("the lock was lost: {loss}"));
+        error.for_name(&self.held.name).with_evidence(self.evidence())
+    }
+
     /// Resolves when the lock is lost, before the store can grant it again. It watches the clock, so it does
     /// not depend on the keeper. After a hand-off it resolves at the last expiry known to the hold of
     /// `token`.
@@ -199,10 +257,10 @@ impl HeldLock {
 
     /// Stops renewals, and reports a loss that has not been reported or even noticed yet.
     pub(crate) fn end(&self, observer: &Observer) {
-        let now = Observer::reports_losses().then(|| self.clock.now());
+        let now = self.clock.now();
         let mut state = self.state();
-        if let Some(now) = now {
-            state.lease.loss(now);
+        if let Some(loss) = state.lease.loss(now).filter(|_| state.phase == Phase::Held) {
+            state.explain(loss, now);
         }
         let loss = state.take_unreported_loss();
         state.phase = Phase::Stopped;
@@ -228,11 +286,13 @@ impl HeldLock {
 
     /// Reports the loss to the observer. No mutex may be locked, because a subscriber may use the guard.
     pub(crate) fn report_loss(&self, observer: &Observer, loss: Loss) {
+        let now = self.clock.now();
+        let evidence = self.state().explain(loss, now);
         self.report(observer, |reporter, telemetry| {
             if let Some(telemetry) = telemetry {
                 telemetry.mark_ended();
             }
-            reporter.loss(loss);
+            reporter.loss(&self.held, loss, evidence.as_deref());
         });
     }
 
@@ -282,6 +342,7 @@ impl HeldLock {
     ) -> (Next, RenewalReport) {
         let mut state = self.state();
         state.in_flight = false;
+        state.record_renewal(sent.boot, reply, now.boot);
         state.renewal_error = reply.as_ref().err().cloned();
         let outcome = reply.as_ref().ok().copied();
         let (was_lost, margin) = (state.lease.loss(now.boot).is_some(), state.lease.margin(now.boot));
@@ -345,6 +406,15 @@ impl RenewalPermit {
         Self(Some(lock))
     }
 
+    /// Records that the keeper's thread runs while the renewal is in flight, and when it will do so again.
+    pub(super) fn attend(&self, now: Instant, next: Instant) {
+        if let Some(lock) = &self.0 {
+            let history = &mut lock.state().history;
+            history.keeper_ran(now);
+            history.expect_keeper_at(next);
+        }
+    }
+
     pub(crate) fn is_stopped(&self) -> bool {
         self.0.as_ref().is_some_and(|lock| lock.state().phase == Phase::Stopped)
     }
@@ -360,6 +430,7 @@ impl Drop for RenewalPermit {
         let Some(lock) = self.0.take() else { return };
         let mut state = lock.state();
         state.in_flight = false;
+        state.history.sent = None;
         state.version += 1;
         drop(state);
         lock.notify_changed();

@@ -12,14 +12,18 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use crate::clock::task::catch_panic;
+use crate::observe::outages::Request;
 use crate::store::Store;
 use crate::types::{Held, Released, Result};
 
-pub(super) struct SentRelease(BoxFuture<'static, Result<Released>>);
+pub(super) struct SentRelease {
+    pub(super) request: Request,
+    reply: BoxFuture<'static, Result<Released>>,
+}
 
 impl SentRelease {
     /// Never blocks. Returns `None` if the keeper must send the release.
-    pub(super) fn send(store: &Arc<dyn Store>, held: &Held) -> Option<Self> {
+    pub(super) fn send(store: &Arc<dyn Store>, held: &Held, request: Request) -> Option<Self> {
         if !store.keeps_order(&held.name, 0) {
             return None;
         }
@@ -28,13 +32,13 @@ impl SentRelease {
         let mut reply = async move { store.release(&held).await }.boxed();
         // It needs no waker, because the keeper polls it again in any case.
         Some(match catch_panic(|| reply.poll_unpin(&mut Context::from_waker(Waker::noop())))? {
-            Poll::Pending => Self(reply),
-            Poll::Ready(reply) => Self(ready(reply).boxed()),
+            Poll::Pending => Self { request, reply },
+            Poll::Ready(reply) => Self { request, reply: ready(reply).boxed() },
         })
     }
 
     pub(super) async fn reply(self) -> Result<Released> {
-        self.0.await
+        self.reply.await
     }
 }
 

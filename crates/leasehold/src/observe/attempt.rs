@@ -141,16 +141,18 @@ impl Attempt<'_> {
 
     /// Records a wait, with the holder and the number of waiters ahead if known.
     pub(crate) fn waits(&self, holder: Option<&Holder>, ahead: Option<u64>) {
-        let is_new = self.record(|history, now| history.record_reply(holder, ahead, now));
-        let Some(traced) = &self.traced else { return };
-        catch_panic(|| {
-            if let Some(ahead) = ahead {
-                traced.span.record("position", ahead);
-            }
-            if let Some(holder) = holder.filter(|_| is_new) {
-                self.link(&traced.span, holder);
-            }
+        let new_holder = self.record(|history, now| {
+            let is_new = history.record_reply(holder, ahead, now);
+            history.traced_position = ahead.or(history.traced_position);
+            let holder = holder.filter(|_| is_new && self.traced.is_some())?;
+            history.traced_holder = Some(holder.clone());
+            holder.id
         });
+        if let Some(hold) = new_holder.and_then(|claim| self.observer.hold(claim)) {
+            self.follows(Some(&hold));
+            // The hold may have ended meanwhile, and closing its span calls the subscriber.
+            catch_panic(|| drop(hold));
+        }
     }
 
     /// Changes the history of the wait, which begins with the first call.
@@ -167,21 +169,7 @@ impl Attempt<'_> {
         result
     }
 
-    /// Records the holder in `span`, and links to the holder's span if it is local.
-    fn link(&self, span: &Span, holder: &Holder) {
-        span.record("holder", tracing::field::display(holder));
-        if let Some(token) = holder.token {
-            span.record("holder_token", token.get());
-        }
-        if let Some(claim) = holder.id {
-            span.record("holder_claim", tracing::field::display(claim));
-            if let Some(hold) = self.observer.hold(claim) {
-                span.follows_from(&*hold);
-            }
-        }
-    }
-
-    /// Links to the local hold that passed the lock on.
+    /// Links to a local hold that this acquisition has waited for.
     pub(crate) fn follows(&self, hold: Option<&Span>) {
         if let Some((traced, hold)) = self.traced.as_ref().zip(hold) {
             catch_panic(|| {
@@ -325,11 +313,29 @@ impl Drop for Attempt<'_> {
             // A panic here would lose a granted lock on its way to the caller, and a second one would abort.
             let Traced { span, outer } = *traced;
             catch_panic(|| {
+                if let Ok(Some(history)) = self.history.get_mut() {
+                    record_wait(&span, history);
+                }
                 span.record("outcome", RESULTS[outcome]);
                 span.record("waited_ms", millis(waited));
             });
             catch_panic(|| drop(span));
             catch_panic(|| drop(outer));
         }
+    }
+}
+
+/// Records the position and the holder. Call it only once, because some subscribers append every value of a field.
+fn record_wait(span: &Span, history: &WaitHistory) {
+    if let Some(ahead) = history.traced_position {
+        span.record("position", ahead);
+    }
+    let Some(holder) = &history.traced_holder else { return };
+    span.record("holder", tracing::field::display(holder));
+    if let Some(token) = holder.token {
+        span.record("holder_token", token.get());
+    }
+    if let Some(claim) = holder.id {
+        span.record("holder_claim", tracing::field::display(claim));
     }
 }

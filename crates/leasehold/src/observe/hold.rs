@@ -1,13 +1,15 @@
 //! Metrics and the span of one hold, from the grant until it is released, passed on or dropped.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tracing::Span;
-use tracing::field::Empty;
+use tracing::field::{Empty, display};
 
 use super::attempt::{Attempt, Traced};
 use super::catalog::TARGET;
+use super::evidence::Evidence;
 use super::keys::{Keys, add, count, measure};
 use super::observer::{Observer, millis};
 use super::throttle::warn_throttled;
@@ -183,7 +185,7 @@ impl HoldReporter<'_> {
         }
     }
 
-    pub(crate) fn loss(self, loss: Loss) {
+    pub(crate) fn loss(self, held: &Held, loss: Loss, evidence: Option<&Evidence>) {
         let Self { observer, keys, span, name, token } = self;
         let index = match loss {
             Loss::Expired => 0,
@@ -191,7 +193,18 @@ impl HoldReporter<'_> {
             Loss::MaxHold => 2,
         };
         observer.with_keys(keys, |keys| count(&keys.lost[index]));
-        tracing::warn!(target: TARGET, parent: span, lock = %name, %token, %loss, "lock lost");
+        // Fields are evaluated only if the event is logged. `tracing::enabled!` would overlook the crate `log`.
+        let is_logged = Cell::new(false);
+        let evidence = || {
+            is_logged.set(true);
+            evidence.map(display)
+        };
+        tracing::warn!(target: TARGET, parent: span, lock = %name, %token, %loss, evidence = evidence(), "lock lost");
+        if let Some(removals) =
+            observer.removals.as_ref().filter(|_| loss == Loss::Removed && is_logged.get())
+        {
+            removals.explain(held, &observer.clock);
+        }
     }
 
     pub(crate) fn reclaim(self) {
@@ -206,6 +219,6 @@ impl Observer {
     pub(crate) fn lost_before_release(&self, held: &Held, keys: Option<&Keys>) {
         let Some(token) = held.token else { return };
         let reporter = HoldReporter { observer: self, keys, span: &Span::none(), name: &held.name, token };
-        catch_panic(|| reporter.loss(Loss::Removed));
+        catch_panic(|| reporter.loss(held, Loss::Removed, None));
     }
 }

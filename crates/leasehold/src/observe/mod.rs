@@ -22,7 +22,12 @@
 //! | `could not release; it ends by its TTL` | warn | `lock`, `claim` |
 //! | `renewed late`: less than half of the previous lease (`ttl_ms`) was left, unless the maximum hold caps it | warn | `lock`, `token`, `margin_ms`, `ttl_ms` |
 //! | `renewal failed, trying again` | warn | `lock`, `token`, `margin_ms`, `error` |
-//! | `lock lost` | warn | `lock`, `token`, `loss` |
+//! | `lock lost` | warn | `lock`, `token`, `loss`; `evidence` if the client has any |
+//! | `after a loss`: what the store says about a lock that it no longer has | warn | `lock`, `locks` (how many were lost together), `found` |
+//! | `store unavailable` | info | `store`, `error` |
+//! | `store still unavailable`: the cause has changed | info | `store`, `outage_ms`, `error` |
+//! | `store available again` | info | `store`, `outage_ms`, `after` (the same as text), `last_failure_ms` (how long ago), `failures` |
+//! | `the server evicts keys when its memory is full, including held locks; set maxmemory-policy noeviction`: logged on connecting to Redis | info | `store` |
 //! | `work was dropped before it finished; whatever it has started goes on without the lock`: the future of a `run` or `with_key` was cancelled | warn | `lock`, `token` |
 //! | `work is waiting for the lock that it runs under; locks are not reentrant, so pass the guard instead`: a wait without a limit has lasted 1 s inside a Rust `run` | warn | `lock` |
 //! | `most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load`: more than half of the last 16; logged once per lock in 30 s | warn | `lock` |
@@ -35,7 +40,8 @@
 //! The warnings about renewals, claims, releases, nested waits and dropped work are each limited to three in 30 s for one `Locks`,
 //! or for one thread in the case of `with_key`.
 //! Further ones have the level debug, and the next warning counts them in its field `omitted`. `lock lost` is always a
-//! warning, also if only the release discovers the loss.
+//! warning, also if only the release discovers the loss. `store unavailable` and `after a loss` are limited to three in 30 s too,
+//! and further ones are dropped.
 //!
 //! An [`ACQUIRE_SPAN`] `follows_from` the [`HOLD_SPAN`] it waited for, if that is in this process. Otherwise
 //! its fields `holder_token` and `holder_claim` match the [`HOLD_SPAN`] in the other process. Stores log
@@ -45,10 +51,13 @@ mod abandoned;
 mod attempt;
 mod catalog;
 mod dropped_work;
+pub(crate) mod evidence;
 mod hold;
 mod keys;
 mod observer;
+pub(crate) mod outages;
 mod recent_hand_offs;
+pub(crate) mod removals;
 mod throttle;
 mod wait_history;
 
@@ -58,6 +67,6 @@ pub use self::catalog::*;
 pub(crate) use self::dropped_work::dropped_keyed_work;
 pub(crate) use self::hold::{HoldReporter, HoldTelemetry, HoldTracker};
 pub(crate) use self::keys::Keys;
-pub(crate) use self::observer::Observer;
 pub use self::observer::lock_label;
+pub(crate) use self::observer::{Observer, connected};
 pub(crate) use self::wait_history::BusyReport;

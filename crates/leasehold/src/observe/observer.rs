@@ -10,10 +10,12 @@ use tracing::Span;
 use super::catalog::{LOCK_LABEL, OTHER_LOCKS, TARGET};
 use super::keys::{Keys, count, describe, has_recorder, set};
 use super::recent_hand_offs::RecentHandOffs;
+use super::removals::Removals;
 use super::throttle::{Throttles, warn_throttled};
 use crate::clock::Clock;
 use crate::clock::collections::HashMap;
 use crate::clock::task::{catch_panic, locked};
+use crate::store::Store;
 use crate::types::{ClaimId, Error, Escaped, FencingToken, Held, Holder, Name, Released, stable_hash};
 
 /// The maximum length of a store or lock label.
@@ -51,13 +53,14 @@ pub(crate) struct Observer {
     ignored_replicas_on_disk: Once,
     pub(super) hand_offs: Mutex<RecentHandOffs>,
     pub(super) throttles: Throttles,
+    pub(super) removals: Option<Removals>,
     /// The spans of this process's traced holds, by the claim ID that others see. In an `Arc`, because
     /// cloning a span calls the subscriber.
     holds: Mutex<HashMap<ClaimId, Arc<Span>>>,
 }
 
 impl Observer {
-    pub(crate) fn new(clock: Clock, location: Arc<str>) -> Self {
+    pub(crate) fn new(clock: Clock, location: Arc<str>, removals: Option<Removals>) -> Self {
         describe();
         Self {
             clock,
@@ -69,6 +72,7 @@ impl Observer {
             ignored_replicas_on_disk: Once::new(),
             hand_offs: Mutex::default(),
             throttles: Throttles::default(),
+            removals,
             holds: Mutex::default(),
         }
     }
@@ -191,12 +195,6 @@ impl Observer {
         }
     }
 
-    /// Whether a loss would be counted or logged.
-    pub(crate) fn reports_losses() -> bool {
-        let is_logged = || tracing::enabled!(target: TARGET, tracing::Level::WARN);
-        has_recorder() || catch_panic(is_logged).unwrap_or(true)
-    }
-
     /// Calls `count` with the keys that the acquisition chose, if a recorder is installed. Never calls the
     /// user's label function, because this may be the keeper's thread.
     pub(super) fn with_keys(&self, keys: Option<&Keys>, count: impl FnOnce(&Keys)) {
@@ -264,6 +262,18 @@ impl Observer {
     }
 }
 
+/// Logs what a client has learnt by connecting to `store`.
+pub(crate) fn connected(store: &dyn Store) {
+    if store.guarantees().is_eviction_on {
+        catch_panic(|| {
+            tracing::info!(
+                target: TARGET, store = %store.location(),
+                "the server evicts keys when its memory is full, including held locks; set maxmemory-policy noeviction"
+            );
+        });
+    }
+}
+
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -319,7 +329,7 @@ mod tests {
 
     #[test]
     fn labels_are_escaped_truncated_and_limited_in_number() {
-        let observer = Observer::new(Clock::default(), Arc::from("memory:"));
+        let observer = Observer::new(Clock::default(), Arc::from("memory:"), None);
         assert_eq!(label(&observer, "a"), None);
         observer.label(2, |name| {
             let text = name.to_string();

@@ -28,6 +28,9 @@ pub(super) struct WaitHistory {
     outage: Option<(Instant, Error)>,
     longest_outage: Duration,
     pub(super) next_log: Instant,
+    /// The last position and holder that a reply has named, if the wait has a span.
+    pub(super) traced_position: Option<u64>,
+    pub(super) traced_holder: Option<Holder>,
 }
 
 #[derive(Debug)]
@@ -51,6 +54,8 @@ impl WaitHistory {
             outage: None,
             longest_outage: Duration::ZERO,
             next_log: started.plus(slow_after),
+            traced_position: None,
+            traced_holder: None,
         }
     }
 

@@ -285,3 +285,34 @@ async fn views_of(store: &dyn Store, name: &Name) -> Result<Vec<LockView>> {
     }
     Ok(page.items)
 }
+
+/// The record of a break.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct RecordedBreak {
+    /// The process that broke the lock, with its reason as the label.
+    pub record: Record,
+    /// The time of the break on the store's wall clock, if known.
+    pub since_unix_micros: Option<u64>,
+}
+
+/// Returns the break that ended the grant of `token`, if any. Takes at most one round trip.
+pub(crate) async fn find_break(
+    store: &dyn Store,
+    view: &LockView,
+    token: FencingToken,
+) -> Result<Option<RecordedBreak>> {
+    let token = token.to_string();
+    let matching = |record: &Record, since_unix_micros| {
+        let is_match = record.metadata.get(BROKEN_TOKEN) == Some(&token);
+        is_match.then(|| RecordedBreak { record: record.clone(), since_unix_micros })
+    };
+    // During the delay the breaker appears as a holder, and its note may not have been written yet.
+    let breaker =
+        view.holders().find_map(|holder| matching(holder.record.as_ref()?, holder.since_unix_micros));
+    if breaker.is_some() {
+        return Ok(breaker);
+    }
+    let note = note::read(store, note::BREAK, &view.name).await?;
+    Ok(note.and_then(|note| matching(&note.record, note.since_unix_micros)))
+}

@@ -203,6 +203,10 @@ impl Lease {
         self.ttl
     }
 
+    pub(crate) fn is_renewing(&self) -> bool {
+        self.renewing
+    }
+
     /// Why the lock is lost, if it is. The first call after expiry makes the loss final.
     pub(crate) fn loss(&mut self, now: Instant) -> Option<Loss> {
         if self.lost.is_none() && now >= self.valid_until {

@@ -272,6 +272,19 @@ pub trait Store: Any + Debug + Send + Sync + 'static {
     #[doc(hidden)]
     async fn flush_releases(&self) {}
 
+    /// Locks with equal numbers share a server, and so its outages. Only the log depends on it.
+    #[doc(hidden)]
+    fn outage_group(&self, name: &Name) -> u64 {
+        self.renewal_group(name)
+    }
+
+    /// Asks the server of `name` for anything that could have removed that lock within the last `ttl`, such as a
+    /// restart. Returns text for the log.
+    #[doc(hidden)]
+    async fn explain_removal(&self, _name: &Name, _ttl: Duration) -> Option<String> {
+        None
+    }
+
     /// The underlying store of a lazy store, once it is connected.
     #[doc(hidden)]
     fn opened(&self) -> Option<Arc<dyn Store>> {
@@ -359,6 +372,12 @@ pub(crate) use former_names;
 
 pub(crate) fn no_replicas() -> Error {
     Error::new(ErrorKind::Unsupported, "this store has no replicas to wait for")
+}
+
+/// Calls [`Store::explain_removal`] on one of several nodes, and names that node.
+pub(crate) async fn explain_on_node(node: &dyn Store, name: &Name, ttl: Duration) -> Option<String> {
+    let found = node.explain_removal(name, ttl).await?;
+    Some(format!("on {}, {found}", node.location()))
 }
 
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -218,6 +218,14 @@ impl Store for LazyStore {
         weakest
     }
 
+    fn outage_group(&self, name: &Name) -> u64 {
+        self.store.get().map_or(0, |store| store.outage_group(name))
+    }
+
+    async fn explain_removal(&self, name: &Name, ttl: Duration) -> Option<String> {
+        self.store.get()?.explain_removal(name, ttl).await
+    }
+
     fn location(&self) -> Arc<str> {
         self.store.get().map_or_else(|| self.location.clone(), |store| store.location())
     }

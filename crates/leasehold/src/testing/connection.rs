@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::sync::watch;
@@ -148,6 +149,14 @@ impl Store for Connection {
 
     async fn flush_releases(&self) {
         self.store.flush_releases().await;
+    }
+
+    fn outage_group(&self, name: &Name) -> u64 {
+        self.store.outage_group(name)
+    }
+
+    async fn explain_removal(&self, name: &Name, ttl: Duration) -> Option<String> {
+        self.store.explain_removal(name, ttl).await
     }
 
     fn opened(&self) -> Option<Arc<dyn Store>> {

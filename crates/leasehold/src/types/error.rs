@@ -102,6 +102,10 @@ struct Inner {
     name: Option<Name>,
     advice: Option<Cow<'static, str>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
+    /// What is known about a loss.
+    evidence: Option<String>,
+    /// Advice that applies only until the server has answered once.
+    doubt: Option<&'static str>,
     needs_new_claim: bool,
     has_passing_cause: bool,
     is_unanswered: bool,
@@ -126,6 +130,8 @@ impl Error {
             name: None,
             advice: None,
             source: None,
+            evidence: None,
+            doubt: None,
             needs_new_claim: false,
             has_passing_cause: false,
             is_unanswered: false,
@@ -141,10 +147,46 @@ impl Error {
 
     /// What happened and why, without the lock, the store and the advice.
     pub(crate) fn brief(&self) -> String {
+        if let Some(inner) = self.inner() {
+            return format!("{}: {}", self.0.what, inner.brief());
+        }
         match &self.0.source {
             Some(source) => format!("{}: {source}", self.0.what),
             None => self.0.what.to_string(),
         }
+    }
+
+    pub(crate) fn what(&self) -> &str {
+        &self.0.what
+    }
+
+    /// The cause, if it is one of our errors too.
+    fn inner(&self) -> Option<&Self> {
+        self.cause()?.downcast_ref()
+    }
+
+    /// The first of our errors in the chain of causes.
+    pub(crate) fn innermost(&self) -> &Self {
+        self.inner().map_or(self, Self::innermost)
+    }
+
+    /// Ends the message with what is known about a loss.
+    pub(crate) fn with_evidence(mut self, evidence: Option<impl fmt::Display>) -> Self {
+        self.0.evidence = evidence.map(|evidence| evidence.to_string());
+        self
+    }
+
+    /// Adds advice that questions the URL. Any other advice replaces it.
+    #[allow(dead_code, reason = "only the stores with a server connect")]
+    pub(crate) fn doubt_url(mut self, advice: &'static str) -> Self {
+        self.0.doubt = Some(advice);
+        self
+    }
+
+    /// Removes the advice of [`doubt_url`](Self::doubt_url).
+    pub(crate) fn trust_url(mut self) -> Self {
+        self.0.doubt = None;
+        self
     }
 
     pub(crate) fn unavailable(what: impl Into<Cow<'static, str>>) -> Self {
@@ -369,32 +411,42 @@ impl Error {
 
     /// Advice for the caller, if any.
     pub fn advice(&self) -> Option<&str> {
-        self.0.advice.as_deref()
+        self.0.advice.as_deref().or(self.0.doubt)
     }
 
     /// Whether a retry may succeed without intervention.
     pub fn is_transient(&self) -> bool {
         matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Unknown)
     }
+
+    /// Writes the message, without the lock and the store if an `outer` error has just named them.
+    fn write(&self, f: &mut fmt::Formatter<'_>, outer: Option<&Self>) -> fmt::Result {
+        f.write_str(self.what())?;
+        if let Some(name) = self.name().filter(|name| outer.and_then(Self::name) != Some(name)) {
+            write!(f, ", lock {name}")?;
+        }
+        if let Some(store) = self.store().filter(|store| outer.and_then(Self::store) != Some(store)) {
+            write!(f, ", on {store}")?;
+        }
+        if let Some(inner) = self.inner() {
+            f.write_str(": ")?;
+            inner.write(f, Some(self))?;
+        } else if let Some(source) = self.cause() {
+            write!(f, ": {source}")?;
+        }
+        if let Some(advice) = self.advice() {
+            write!(f, " ({advice})")?;
+        }
+        if let Some(evidence) = &self.0.evidence {
+            write!(f, "; {evidence}")?;
+        }
+        Ok(())
+    }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Inner { what, store, name, advice, source, .. } = &*self.0;
-        f.write_str(what)?;
-        if let Some(name) = name {
-            write!(f, ", lock {name}")?;
-        }
-        if let Some(store) = store {
-            write!(f, ", on {store}")?;
-        }
-        if let Some(source) = source {
-            write!(f, ": {source}")?;
-        }
-        if let Some(advice) = advice {
-            write!(f, " ({advice})")?;
-        }
-        Ok(())
+        self.write(f, None)
     }
 }
 

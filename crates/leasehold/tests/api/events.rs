@@ -101,7 +101,11 @@ async fn outage_logs_a_few_lines_however_many_locks_are_held() {
         world.unavailable(false);
         world.advance(secs(30)).await;
         let lines = log();
-        assert_lines(&lines, &["WARN renewal failed"; 3]);
+        let failed = "WARN renewal failed";
+        assert_lines(
+            &lines,
+            &[failed, failed, failed, "INFO store unavailable", "INFO store available again"],
+        );
         assert_eq!(lines[0].contains("omitted="), is_second, "{lines:?}");
     }
 }

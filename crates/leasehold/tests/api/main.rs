@@ -21,6 +21,7 @@ mod fork;
 mod futures;
 mod gated;
 mod granting;
+mod incidents;
 mod job_answers;
 mod job_schedules;
 mod jobs;

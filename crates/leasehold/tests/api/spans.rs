@@ -23,6 +23,8 @@ struct Entry {
     fields: BTreeMap<String, String>,
     follows: Vec<u64>,
     parent: Option<u64>,
+    /// How often a value was added to the span.
+    records: usize,
     handles: u32,
     closed: bool,
 }
@@ -89,7 +91,10 @@ impl Subscriber for LogSubscriber {
         Id::from_u64(u64::try_from(spans.len()).unwrap())
     }
     fn record(&self, span: &Id, record: &Record<'_>) {
-        self.change(span, |entry| record.record(entry));
+        self.change(span, |entry| {
+            entry.records += 1;
+            record.record(entry);
+        });
     }
     fn record_follows_from(&self, span: &Id, follows: &Id) {
         // Some subscribers panic on a link to a closed span.
@@ -319,4 +324,16 @@ async fn lock_that_is_taken_over_has_its_spans() {
         |name| log.spans(name, "a").iter().map(|(_, it)| it.get("outcome").to_owned()).collect::<Vec<_>>();
     assert_eq!(outcomes(ACQUIRE_SPAN), ["granted", "granted", "lost"]);
     assert_eq!(outcomes(HOLD_SPAN), ["left", "unlocked"]);
+}
+
+#[tokio::test]
+async fn long_wait_records_each_field_once() {
+    isolate!();
+    let (log, world) = (install_log(), World::new());
+    let mutex = world.locks().mutex("a");
+    let _held = mutex.lock().await.unwrap();
+    assert!(world.until(mutex.lock_for(ms(20_000))).await.unwrap().is_none());
+    let span = log.spans(ACQUIRE_SPAN, "a").remove(1).1;
+    // The position, three fields of the holder, the outcome and the duration.
+    assert_eq!((span.get("position"), span.records), ("0", 6));
 }

@@ -12,6 +12,7 @@ mod dropped;
 mod errors;
 mod grace;
 mod holder;
+mod messages;
 mod modes;
 mod names;
 mod network;

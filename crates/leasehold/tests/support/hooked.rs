@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::fs::File;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use leasehold::store::{Reachability, Store, Withdrawal, Woken};
 use leasehold::{
@@ -126,6 +127,12 @@ impl<H: Hooks> Store for Hooked<H> {
     }
     async fn flush_releases(&self) {
         self.0.inner().flush_releases().await;
+    }
+    fn outage_group(&self, name: &Name) -> u64 {
+        self.renewal_group(name)
+    }
+    async fn explain_removal(&self, name: &Name, ttl: Duration) -> Option<String> {
+        self.0.inner().explain_removal(name, ttl).await
     }
     fn opened(&self) -> Option<Arc<dyn Store>> {
         self.0.inner().opened()

@@ -12,6 +12,7 @@ pub(crate) mod contest;
 pub(crate) mod faults;
 pub(crate) mod fork;
 pub(crate) mod hooked;
+pub(crate) mod log_bridge;
 pub(crate) mod modes_client;
 pub(crate) mod own_process;
 pub(crate) mod processes;

@@ -13,7 +13,7 @@ use crate::child::{self, Process, SignalEvent, Signals};
 use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::acquire::{acquire_again, acquire_locks, register};
 use crate::lock::ask_listener::AskListener;
-use crate::lock::held::{Removal, break_lookup, renewal_change};
+use crate::lock::held::{Removal, break_lookup, evidence, renewal_change};
 use crate::lock::process_info::{Parent, ProcessInfo};
 use crate::lock::release::{Effort, release_locks};
 use crate::lock::reporter::Reporter;
@@ -242,7 +242,8 @@ impl Holding<'_> {
                         // First, because the report can wait for the store.
                         self.reporter.output("lost\n".into());
                     }
-                    let message = format!("the lock {name} is lost: {why}");
+                    let evidence = evidence(&self.locks, guard, Some(&name));
+                    let message = format!("the lock {name} is lost: {why}{evidence}");
                     self.reporter.event("lost", json!({ "reason": why.to_string() }), Some(message));
                     self.report_break(guard, &name, why).await;
                     break true;

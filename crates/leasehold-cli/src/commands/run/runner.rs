@@ -26,7 +26,7 @@ use crate::lock::acquire::{acquire_again, acquire_locks, register, termination_s
 use crate::lock::ask_listener::{AskListener, ReleaseRequest};
 use crate::lock::enclosing;
 use crate::lock::environment::{self, Variables};
-use crate::lock::held::{BreakLookup, Removal, break_lookup, find_removal, rejection, renewal_change};
+use crate::lock::held::{BreakLookup, Removal, break_lookup, evidence, find_removal, renewal_change};
 use crate::lock::numbers;
 use crate::lock::release::{Answer, Effort, describe_release, release_locks};
 use crate::lock::reporter::Reporter;
@@ -329,7 +329,8 @@ impl<'a> Run<'a> {
     fn report_loss(&mut self, guard: &GuardSet, name: &Name, why: Loss) {
         let ignore = self.plan.policy.on_lost == OnLost::Ignore;
         let then = if ignore { "the command keeps running" } else { "stopping the command" };
-        let message = format!("the lock {name} is lost: {why}; {then}{}", rejection(guard));
+        let message =
+            format!("the lock {name} is lost: {why}; {then}{}", evidence(&self.locks, guard, Some(name)));
         let details = self.details(name, json!({ "reason": why.to_string() }));
         self.reporter.event("lost", details, Some(message));
         self.break_lookup = break_lookup(&self.locks, guard, name, why);
@@ -384,7 +385,7 @@ impl<'a> Run<'a> {
                 "the lock {} was not renewed in time; {}{}",
                 text::names(&self.plan.lock.names),
                 self.fate("the command was stopped before the lease expired"),
-                rejection(guard)
+                evidence(&self.locks, guard, None)
             ));
         }
         let stopped = if self.has_named_survivors.get() { "tried to stop" } else { "stopped" };
@@ -433,7 +434,12 @@ impl<'a> Run<'a> {
                 code = status;
             } else {
                 outcome.lost = true;
-                let lookup = find_removal(self.locks.clone(), first.name().clone(), first.fencing_token());
+                let lookup = find_removal(
+                    self.locks.clone(),
+                    first.name().clone(),
+                    first.fencing_token(),
+                    first.lease_ttl(),
+                );
                 self.break_lookup = Some(Box::pin(lookup));
             }
             // A lock that was removed may have had another holder while the command ran.
@@ -454,7 +460,8 @@ impl<'a> Run<'a> {
             match hold.await {
                 Ok(None) => {}
                 Ok(Some((name, why))) => {
-                    self.reporter.note(&format!("the lock {name} is lost: {why}"));
+                    let evidence = evidence(&self.locks, &guard, Some(&name));
+                    self.reporter.note(&format!("the lock {name} is lost: {why}{evidence}"));
                     outcome.lost = true;
                 }
                 Err(status) => (code, self.terminated) = (status, Some(status)),
@@ -523,7 +530,8 @@ impl<'a> Run<'a> {
                     self.report_released(&name, reply, loss_is_known);
                     let was_lost = reply.is_some_and(|reply| reply != Released::Released);
                     if was_lost && !std::mem::replace(&mut outcome.lost, true) {
-                        self.break_lookup = Some(Box::pin(find_removal(self.locks.clone(), name, token)));
+                        self.break_lookup =
+                            Some(Box::pin(find_removal(self.locks.clone(), name, token, self.plan.lock.ttl)));
                     }
                 }
                 Err(message) => self.reporter.note(&message),

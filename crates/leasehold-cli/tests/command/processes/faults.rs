@@ -101,6 +101,7 @@ fn command_is_killed_when_the_runner_is_stopped_past_its_ttl() {
         let (code, _, err) = running.finish();
         assert_eq!(code, Some(123), "{name}: {err}");
         assert!(err.contains("the lock x was not renewed in time"), "{name}: {err}");
+        assert!(err.contains("late (was it paused or starved?)"), "{name}: {err}");
     });
 }
 

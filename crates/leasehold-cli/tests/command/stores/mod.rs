@@ -6,6 +6,7 @@ mod database;
 mod every_store;
 mod foreign_keys;
 mod gate;
+mod incidents;
 pub(super) mod permissions;
 mod postgres;
 mod quorum_nodes;

@@ -93,5 +93,6 @@ pub(super) fn run_holding<T>(
     guard: Guard,
     work: impl FnOnce(&Guard) -> T,
 ) -> Result<T> {
-    mutex.protected(guard.run(work))
+    let lock = guard.0.held_lock().clone();
+    mutex.protected(guard.run(work), &lock)
 }

@@ -8,6 +8,7 @@ use super::Guard;
 use super::executor::block_on;
 use crate::api::options::{LockOptions, option_methods};
 use crate::api::run::RunOutcome;
+use crate::api::set::LostLock;
 use crate::clock::Instant;
 use crate::store::lease::{Loss, Status};
 use crate::types::{FencingToken, Mode, Name, Released, Result};
@@ -160,10 +161,11 @@ impl GuardSet {
         self.run_naming_loss(work).0
     }
 
-    fn run_naming_loss<T>(self, work: impl FnOnce(&Self) -> T) -> (RunOutcome<T>, Option<Name>) {
+    fn run_naming_loss<T>(self, work: impl FnOnce(&Self) -> T) -> (RunOutcome<T>, Option<LostLock>) {
         if let Some((name, loss)) = self.0.lost().now_or_never() {
+            let lost = self.0.lost_lock(name);
             block_on(self.0.unlock_after_work());
-            return (RunOutcome::Cancelled(loss), Some(name));
+            return (RunOutcome::Cancelled(loss), Some(lost));
         }
         let output = crate::Guard::mark(self.0.guards()).around(|| work(&self));
         let lost = block_on(self.0.unlock_after_work());

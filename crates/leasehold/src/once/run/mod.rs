@@ -168,8 +168,9 @@ pub(super) async fn finish_recorded<T, E>(
 ) -> Result<Result<T, E>> {
     mutex.warn_if_default_ended_run(&guard);
     let code = work.as_ref().ok().map(|result| u8::from(result.is_err()));
+    let lock = guard.held_lock().clone();
     let was_held = log.finish(guard, code).await;
-    mutex.protected(RunOutcome::new(work, was_held))
+    mutex.protected(RunOutcome::new(work, was_held), &lock)
 }
 
 impl RunLog {
@@ -204,6 +205,7 @@ pub(super) async fn finish<T, E>(
     }
     let result = work.map_err(|loss| {
         Error::new(ErrorKind::Lost, format!("the work was cancelled because the lock was lost: {loss}"))
+            .with_evidence(guard.held_lock().evidence())
             .on_store(&guard.keeper().store().location())
             .for_name(guard.name())
     })?;

@@ -129,7 +129,7 @@ impl PendingRun {
         let loss = job.lock.state().lease.loss(job.clock().now());
         if let Some(loss) = loss {
             let what = format!("the lock was lost before the run could be recorded: {loss}");
-            return Err(job.located(Error::new(ErrorKind::Lost, what)));
+            return Err(job.located(Error::new(ErrorKind::Lost, what).with_evidence(job.lock.evidence())));
         }
         job.retry(job.lock.valid_until(), may_pass, || guard.extending(ttl)).await?;
         self.draft.write(&job, code).await

@@ -207,7 +207,8 @@ async fn wait(guard: &Guard, span: Duration) {
 
 fn check_held(job: &Job) -> Result<()> {
     if job.lock.status() == Status::Lost {
-        return Err(job.located(Error::new(ErrorKind::Lost, "the lock was lost before the job could start")));
+        let error = Error::new(ErrorKind::Lost, "the lock was lost before the job could start");
+        return Err(job.located(error.with_evidence(job.lock.evidence())));
     }
     Ok(())
 }

@@ -105,6 +105,7 @@ impl Dialler {
                     let took = clock::now().since(started).min(self.limit);
                     self.latest_millis.store(took.as_millis().try_into().unwrap_or(0), Ordering::Relaxed);
                 }
+                let outcome = outcome.map_err(|error| self.health.vouch(error));
                 connecting.ended(outcome.as_ref().err());
                 return outcome;
             }

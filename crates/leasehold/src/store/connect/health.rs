@@ -74,6 +74,11 @@ impl Health {
         state.silence = None;
     }
 
+    /// Removes any doubt about the URL from `error`, if the server has ever answered.
+    pub(crate) fn vouch(&self, error: Error) -> Error {
+        if locked(&self.state).answered_at.is_some() { error.trust_url() } else { error }
+    }
+
     pub(crate) fn has_answered_since(&self, time: Instant) -> bool {
         locked(&self.state).answered_at > Some(time)
     }

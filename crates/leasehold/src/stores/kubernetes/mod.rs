@@ -194,6 +194,10 @@ impl Store for KubernetesStore {
         self.guarantees.clone()
     }
 
+    fn outage_group(&self, _name: &Name) -> u64 {
+        0
+    }
+
     fn location(&self) -> Arc<str> {
         self.client.location.clone()
     }

@@ -16,9 +16,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
-use crate::clock::task::spawn_on;
+use crate::clock::task::{join_all, spawn_on};
 use crate::store::connect::flight::runtime_shut_down;
-use crate::store::{Store, Woken, no_replicas};
+use crate::store::{Store, Woken, explain_on_node, no_replicas};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, FencingToken, Finding, Guarantees, Held, LockView, Name, Page, Query,
     Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
@@ -187,6 +187,16 @@ impl Store for QuorumStore {
 
     fn guarantees(&self) -> Guarantees {
         self.0.guarantees()
+    }
+
+    fn outage_group(&self, _name: &Name) -> u64 {
+        0
+    }
+
+    async fn explain_removal(&self, name: &Name, ttl: Duration) -> Option<String> {
+        let stores = self.0.nodes.iter().filter(|node| node.is_in_service()).filter_map(|node| node.opened());
+        let questions = stores.map(|store| explain_on_node(&**store, name, ttl)).collect();
+        join_all(questions).await.into_iter().flatten().next()
     }
 
     fn location(&self) -> Arc<str> {

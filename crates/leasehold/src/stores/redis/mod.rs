@@ -17,6 +17,7 @@ mod state;
 mod store;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::runtime::Handle;
@@ -29,7 +30,7 @@ use crate::types::{
     Replication, Result, Revoked, Ticket, Withdrawal,
 };
 use client::{guarantees, sentinel};
-use inspect::{diagnose, job_index, list};
+use inspect::{diagnose, job_index, list, removal};
 use lock::acquire::{self, Routing};
 use lock::{failover, release, renew, revoke, withdraw};
 
@@ -178,6 +179,10 @@ impl Store for RedisStore {
 
     fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
+    }
+
+    async fn explain_removal(&self, _name: &Name, ttl: Duration) -> Option<String> {
+        removal::explain(&self.client, ttl).await
     }
 
     fn location(&self) -> Arc<str> {

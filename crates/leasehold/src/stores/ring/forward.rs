@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::{join, select_all};
@@ -10,7 +11,7 @@ use super::migration::renew::{Legs, merge_renewals};
 use super::migration::revoke;
 use super::{Placement, RingStore, merge};
 use crate::clock::task::join_all;
-use crate::store::{Store, Woken};
+use crate::store::{Store, Woken, explain_on_node};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, FencingToken, Finding, Guarantees, Held, LockView, Name,
     Page, Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
@@ -203,6 +204,14 @@ impl Store for RingStore {
 
     fn guarantees(&self) -> Guarantees {
         merge::weakest(self.server.clone(), self.nodes.iter().map(|node| node.store.guarantees()))
+    }
+
+    fn outage_group(&self, name: &Name) -> u64 {
+        self.renewal_group(name)
+    }
+
+    async fn explain_removal(&self, name: &Name, ttl: Duration) -> Option<String> {
+        explain_on_node(self.first_obstacle(name), name, ttl).await
     }
 
     fn location(&self) -> Arc<str> {

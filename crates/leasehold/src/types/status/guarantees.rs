@@ -113,6 +113,8 @@ pub struct Guarantees {
     pub lock_delay: Option<Duration>,
     /// Whether a held lock can be evicted when the server runs out of memory.
     pub may_evict: bool,
+    /// Whether eviction is known to be on. `may_evict` is also true if the server does not say.
+    pub(crate) is_eviction_on: bool,
     /// Whether it is known to evict keys without an expiry too.
     pub(crate) may_evict_any: bool,
     /// Whether the server was a replica when it was first reached.
@@ -159,6 +161,7 @@ impl Guarantees {
             notes_end_with_sessions: false,
             lock_delay: None,
             may_evict: false,
+            is_eviction_on: false,
             may_evict_any: false,
             is_replica: false,
             is_quorum: false,
@@ -202,6 +205,7 @@ impl Guarantees {
             lock_delay: self.lock_delay.into_iter().chain(other.lock_delay).min(),
             is_replica: self.is_replica || other.is_replica,
             is_quorum: self.is_quorum || other.is_quorum,
+            is_eviction_on: self.is_eviction_on || other.is_eviction_on,
             may_evict_any: self.may_evict_any || other.may_evict_any,
             may_evict: self.may_evict || other.may_evict,
             lost_at_failover: self.lost_at_failover || other.lost_at_failover,

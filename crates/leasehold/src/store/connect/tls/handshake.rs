@@ -54,7 +54,7 @@ impl Client {
             failed(&error).unwrap_or_else(|| {
                 Error::new(ErrorKind::Unavailable, "the server ended the connection during the TLS handshake")
                     .caused_by(error)
-                    .advise("does it speak TLS on this port?")
+                    .doubt_url("does it speak TLS on this port?")
             })
         })
     }

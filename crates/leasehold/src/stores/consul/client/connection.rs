@@ -238,6 +238,7 @@ impl Client {
             let mut exchanging = pin!(exchange(pool.connections(), token, request, effect));
             let reply = if let Some(reply) = clock::timeout_at(sent.plus(timeout), exchanging.as_mut()).await
             {
+                let reply = reply.map_err(|error| pool.health.vouch(error));
                 ended(reply.as_ref().err());
                 reply
             } else {

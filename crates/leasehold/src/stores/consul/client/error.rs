@@ -132,7 +132,7 @@ pub(crate) fn transport_error(unanswered: ErrorKind, error: reqwest::Error) -> E
         }
         return Error::unavailable("could not connect to the Consul agent")
             .caused_by(with_causes(&error))
-            .advise(
+            .doubt_url(
                 "is it running at this address, and is the scheme right (consul: for HTTP, consuls: for \
                  HTTPS)?",
             )

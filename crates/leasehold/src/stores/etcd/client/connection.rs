@@ -187,9 +187,9 @@ impl Client {
         );
         clock::timeout_at(deadline, dialling.outcome()).await.unwrap_or_else(|| {
             let timed_out = Error::unavailable("timed out connecting to etcd")
-                .advise("is it running, and is this its address?");
+                .doubt_url("is it running, and is this its address?");
             let lookup_error = (0..self.endpoints.len()).find_map(|index| self.lookup_error(index));
-            Err(lookup_error.unwrap_or(timed_out).on_store(&self.location))
+            Err(lookup_error.unwrap_or(self.dialler.health.vouch(timed_out)).on_store(&self.location))
         })
     }
 

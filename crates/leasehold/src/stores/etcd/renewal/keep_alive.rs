@@ -54,7 +54,7 @@ impl EtcdStore {
         let shortest = leases.iter().map(|lease| lease.ttl()).min();
         let round = self.send_keep_alives(leases.clone(), self.client.deadline(shortest)).await;
         for (lease, _) in round.answered.values().filter(|(_, ttl)| ttl.is_zero()) {
-            tracing::warn!(lease = lease.id, store = %self.client.location, "an etcd lease expired early");
+            tracing::warn!(lease = lease.id, store = %self.client.location, "etcd no longer has a lease of this client");
         }
         if round.has_replies() {
             self.count_keep_alives(&round, Vec::new(), self.client.deadline(shortest)).await?;

@@ -376,7 +376,7 @@ impl Client {
         let ended = self.pool.observe(deadline);
         let reply = clock::timeout_at(deadline, self.transmit(request, token)).await;
         let reply = reply.unwrap_or_else(|| Err(timed_out(request.unanswered())));
-        let reply = reply.map_err(|error| self.pool.lookups.explain(error));
+        let reply = reply.map_err(|error| self.pool.health.vouch(self.pool.lookups.explain(error)));
         if request.via.is_some() && reply.is_err() {
             return reply;
         }

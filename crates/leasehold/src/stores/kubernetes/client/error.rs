@@ -65,7 +65,7 @@ pub(crate) fn transport_error(unanswered: ErrorKind, error: reqwest::Error) -> E
     tls::failed(&error).unwrap_or_else(|| {
         Error::unavailable("could not connect to the API server")
             .caused_by(with_causes(&error))
-            .advise("is the address right, and does a NetworkPolicy allow it?")
+            .doubt_url("is the address right, and does a NetworkPolicy allow it?")
             .or_blame_limits()
     })
 }

@@ -134,7 +134,7 @@ pub(crate) fn login_failed(error: tokio_postgres::Error) -> Error {
         }
         (None, Some(reason)) if !reason.is::<io::Error>() => Error::rejected("could not log in"),
         (None, _) => Error::unavailable("the connection failed during the login")
-            .advise("is PostgreSQL listening on this port?"),
+            .doubt_url("is PostgreSQL listening on this port?"),
     }
     .caused_by(Cause(error))
 }

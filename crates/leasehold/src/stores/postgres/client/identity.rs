@@ -37,6 +37,10 @@ impl Identity {
         Some(Self { system: system.parse().ok()?, timeline: u32::from_str_radix(timeline, 16).ok()? })
     }
 
+    pub(super) fn system(self) -> i64 {
+        self.system
+    }
+
     pub(super) fn is_superseded_by(self, other: Self) -> bool {
         self.system == other.system && self.timeline < other.timeline
     }

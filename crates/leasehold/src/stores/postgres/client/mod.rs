@@ -207,6 +207,11 @@ impl Connector {
         Ok(weak)
     }
 
+    /// The system identifier of the latest server, if it has revealed it.
+    pub(super) fn system_identifier(&self) -> Option<i64> {
+        locked(&self.latest).as_ref().and_then(|(_, identity)| identity.map(Identity::system))
+    }
+
     fn attempt_deadline(&self) -> Instant {
         clock::now().plus(self.config.timeout).plus(self.dialler.allowance())
     }

@@ -45,6 +45,10 @@ pub(crate) struct StoreContext {
     pub(crate) push_needed: Notify,
     /// The identity of the first schema that this store saw.
     pub(crate) first_schema: OnceLock<i64>,
+    /// The system identifier of the first server.
+    first_system: Option<i64>,
+    /// Whether the schema has been logged as missing since it was last seen.
+    is_schema_missed: AtomicBool,
     /// The newest connection on which the schema's version was checked.
     checked_generation: AtomicU64,
     /// Whether the schema had the function `shortcut` when it was last seen. A schema that is yet to be
@@ -66,6 +70,8 @@ impl StoreContext {
         Ok(Self {
             shedlock: Candidates::new(&connector.config),
             conditions: Conditions::new(&connector.config),
+            first_system: connector.system_identifier(),
+            is_schema_missed: AtomicBool::new(false),
             connector,
             channel: format!("leasehold_{}", clock::claim_id()),
             waiters: Waiters::default(),
@@ -162,7 +168,22 @@ impl StoreContext {
         Ok(())
     }
 
+    fn log_missing_schema(&self) {
+        if self.is_schema_missed.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let systems = self.first_system.zip(self.connector.system_identifier());
+        let why = if systems.is_some_and(|(first, latest)| first != latest) {
+            " (this is a new database server: its system identifier has changed)"
+        } else {
+            ""
+        };
+        let schema = &self.connector.config.schema;
+        tracing::warn!(schema, "the schema no longer exists, and its locks are lost{why}");
+    }
+
     fn found(&self, installed: &Installed) {
+        self.is_schema_missed.store(false, Ordering::Relaxed);
         self.has_shortcut.store(installed.has_shortcut, Ordering::Relaxed);
         self.has_withdrawal.store(installed.has_withdrawal(), Ordering::Relaxed);
     }
@@ -180,7 +201,7 @@ impl StoreContext {
         }
         let exists = Surroundings::read(connection, config).await?.identity.is_some();
         if !exists && access == Access::Update && self.first_schema.get().is_some() {
-            tracing::warn!(schema = config.schema, "the schema was dropped, and its locks are lost");
+            self.log_missing_schema();
         }
         if exists && access == Access::Update {
             schema::ensure_grace(connection, config).await?;

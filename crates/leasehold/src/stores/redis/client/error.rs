@@ -62,6 +62,11 @@ impl Rejection {
             || self.detail.contains("The user executing the script can't")
     }
 
+    /// Whether the user may run the command, but not on this key or channel.
+    pub(crate) fn is_missing_pattern(&self) -> bool {
+        self.code == "NOPERM" && self.detail.contains("permissions to access")
+    }
+
     pub(crate) fn is_cross_slot(&self) -> bool {
         self.code == "CROSSSLOT"
     }
@@ -182,6 +187,10 @@ pub(crate) fn refused_scan(reply: &Value, user: Option<&str>) -> Option<Error> {
     Some(error.caused_by(rejection))
 }
 
+pub(crate) fn server_is_sentinel() -> Error {
+    Error::rejected("the server is a sentinel").advise("use redis+sentinel://HOST/MASTER")
+}
+
 pub(crate) fn grace_on_cluster() -> Error {
     Error::new(ErrorKind::Unsupported, "a cluster cannot keep a grace period unless all locks share a slot")
         .advise("use redis+cluster:// with a hash tag in the prefix, as in prefix={locks}")
@@ -249,7 +258,7 @@ pub(crate) fn not_connected(error: &RedisError, closing_error: Option<String>, u
         }
         _ if rejection.code.is_empty() => Error::unavailable("could not connect")
             .caused_by(error.clone())
-            .advise("is the server running, and is the address right?")
+            .doubt_url("is the server running, and is the address right?")
             .or_blame_limits(),
         _ => rejection.into_error(user),
     }

@@ -13,6 +13,7 @@ use crate::clock;
 use crate::clock::collections::HashMap;
 use crate::stores::redis::format::limits::{MAX_TTL, MIN_TTL};
 use crate::stores::redis::format::reply;
+use crate::stores::redis::state::identity::FirstSeen;
 use crate::types::{Error, ErrorKind, Fencing, Guarantees, Persistence, Result};
 
 /// The settings that affect durability.
@@ -129,6 +130,21 @@ impl ServerInfo {
         limited && policy != Some("noeviction") && !self.is_kvrocks()
     }
 
+    /// The policy, if eviction is known to be on.
+    pub(crate) fn eviction_policy(&self) -> Option<&str> {
+        let is_limit_known = self.field("maxmemory").or(self.setting("maxmemory")).is_some();
+        let policy = self.field("maxmemory_policy").or(self.setting("maxmemory-policy"));
+        policy.filter(|_| is_limit_known && self.may_evict())
+    }
+
+    fn first_seen(&self) -> Option<FirstSeen> {
+        Some(FirstSeen {
+            run_id: self.field("run_id")?.to_owned(),
+            evicted_keys: self.number("evicted_keys").unwrap_or(0),
+            is_sentinel: self.field("sentinel_masters").is_some(),
+        })
+    }
+
     /// Whether `INFO` describes a single server. A proxy could pass that on from a shard, so no lock may depend on it.
     pub(crate) fn is_standalone(&self) -> bool {
         self.field("cluster_enabled") == Some("0")
@@ -169,6 +185,9 @@ pub(crate) async fn setting(
 /// Determines the server's guarantees, and disables queueing if messages cannot be used.
 pub(crate) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> {
     let info = ServerInfo::fetch(connector).await?;
+    if let Some(first) = info.first_seen() {
+        connector.context.first_seen.get_or_init(|| first);
+    }
     let grace = connector.context.config.grace;
     if grace.is_some() {
         let context = &connector.context;
@@ -186,6 +205,7 @@ pub(crate) async fn of_server(connector: &Arc<Connector>) -> Result<Guarantees> 
     guarantees.lists_immediately = false;
     guarantees.lists_all_notes = !info.may_be_proxy || info.is_standalone();
     guarantees.may_evict = info.may_evict();
+    guarantees.is_eviction_on = info.eviction_policy().is_some();
     guarantees.may_evict_any = info.may_evict()
         && info.field("maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys"));
     guarantees.is_replica = info.is_replica();

@@ -81,6 +81,8 @@ impl Client {
             Error::unavailable("a failover is in progress: this server rejects writes")
                 .caused_by(rejection)
                 .advise("the sentinels will be asked for the new master")
+        } else if self.context.is_sentinel() && rejection.is_unknown_command() {
+            error::server_is_sentinel()
         } else {
             rejection.into_error(self.context.user().as_deref())
         };

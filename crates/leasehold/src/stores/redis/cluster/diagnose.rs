@@ -154,7 +154,10 @@ impl ClusterStore {
         probes.cmd("LSET").arg(key).arg(0).arg("").cmd("ASKING").cmd("PING");
         let replies = connection.send_all(&probes, self.deadline(None)).await?;
         let permissions = ["CLUSTER SLOTS", "CLUSTER INFO", "PUBSUB NUMSUB", "LSET", "ASKING"];
-        let is_missing = |reply: &Value| Rejection::matches(reply, Rejection::is_missing_permission);
+        // A missing key pattern has been reported already.
+        let is_missing = |reply: &Value| {
+            Rejection::matches(reply, |it| it.is_missing_permission() && !it.is_missing_pattern())
+        };
         let missing = permissions.into_iter().zip(replies).filter(|(_, reply)| is_missing(reply));
         let findings = missing.map(|(permission, _)| {
             Check("rights").failure(

@@ -37,7 +37,7 @@ use crate::store::lease::capped_timeout;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
-    Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
+    Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal, stable_hash,
 };
 use map::{Redirect, not_routed};
 use nodes::Nodes;
@@ -410,6 +410,16 @@ impl Store for ClusterStore {
 
     fn guarantees(&self) -> Guarantees {
         self.guarantees.clone()
+    }
+
+    fn outage_group(&self, name: &Name) -> u64 {
+        let owner = self.slot(name).and_then(|slot| self.nodes.owner(slot));
+        owner.map_or(0, |node| stable_hash(b"", node.store.location().as_bytes()))
+    }
+
+    async fn explain_removal(&self, name: &Name, ttl: Duration) -> Option<String> {
+        let owner = self.slot(name).and_then(|slot| self.nodes.owner(slot)).ok()?;
+        owner.store.explain_removal(name, ttl).await
     }
 
     fn location(&self) -> Arc<str> {

@@ -8,17 +8,23 @@ use crate::clock;
 use crate::stores::common::round_trip;
 use crate::stores::redis::client::Client;
 use crate::stores::redis::client::connection::Connection;
-use crate::stores::redis::client::error::Rejection;
+use crate::stores::redis::client::error::{Rejection, server_is_sentinel};
 use crate::stores::redis::client::guarantees::ServerInfo;
 use crate::stores::redis::client::sentinel::diagnose::check_sentinels;
 use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply::{self, server_time};
 use crate::stores::redis::grace;
-use crate::types::{Check, Finding, Name, Persistence, Result};
+use crate::types::{Check, Escaped, Finding, Name, Persistence, Result};
 
 const SAMPLED_SLOTS: usize = 256;
+const SET_LOCK: &str = "SET on the lock's key";
+const SET_SIDE: &str = "SET on the keys leasehold:*";
+const PUBLISH: &str = "PUBLISH on the channels leasehold:*";
 
 pub(crate) async fn findings(client: &Client) -> Vec<Finding> {
+    if client.context.is_sentinel() {
+        return vec![Check("role").failure(server_is_sentinel(), "a sentinel stores no locks")];
+    }
     let (mut findings, master) = match check_server(client).await {
         Ok((findings, connection, info)) => (findings, Some((connection, info))),
         Err(error) => (round_trip::unreachable(error), None),
@@ -142,7 +148,9 @@ async fn push_messages(client: &Client, connection: &Arc<Connection>) -> Result<
     let mut findings = Vec::new();
     for (command, scope) in [("SUBSCRIBE", " on the channels leasehold:*"), ("UNSUBSCRIBE", "")] {
         let probe = redis::cmd(command).arg("leasehold:push:probe").to_owned();
-        if let Value::ServerError(_) = connection.send(&probe, client.deadline(None)).await? {
+        let reply = connection.send(&probe, client.deadline(None)).await?;
+        // The probe of `PUBLISH` reports missing channels.
+        if Rejection::matches(&reply, |rejection| !rejection.is_missing_pattern()) {
             let found = format!("missing permission: {command}{scope}");
             let meaning = "there is no queue without it: waiters poll according to their retry policy";
             findings.push(Check("rights").failure(found, meaning));
@@ -167,11 +175,14 @@ pub(crate) async fn permissions(
     let replies = connection.send_all(&calls, client.deadline(None)).await?;
     let mut findings = push_messages(client, connection).await?;
     let mut refusal = None;
+    let mut outside_patterns = Vec::new();
     for ((permission, _), reply) in probes.iter().zip(&replies) {
         let Value::ServerError(error) = reply else { continue };
         let rejection = Rejection::of(error);
         if rejection.suggests_replacement() {
             refusal = Some(rejection);
+        } else if rejection.is_missing_pattern() {
+            outside_patterns.push(*permission);
         } else if let Some((_, meaning)) =
             OPTIONAL_PERMISSIONS.iter().find(|(optional, _)| optional == permission)
         {
@@ -191,6 +202,7 @@ pub(crate) async fn permissions(
             );
         }
     }
+    findings.extend(missing_patterns(client, &outside_patterns));
     if let Some(refusal) = refusal {
         let meaning = "the server rejects all writes, so the permissions for them could not be verified";
         findings.push(Check("rights").warning(refusal.to_string(), meaning));
@@ -200,6 +212,40 @@ pub(crate) async fn permissions(
         findings.push(Check("rights").good(permissions, "each was tested on temporary keys"));
     }
     Ok(findings)
+}
+
+/// Reports the patterns that the user's ACL lacks, given the probes that were `refused` for their keys or channels.
+fn missing_patterns(client: &Client, refused: &[&str]) -> Vec<Finding> {
+    let user = client.context.user().unwrap_or_else(|| "default".into());
+    let user = Escaped(user.as_bytes());
+    let mut patterns = Vec::new();
+    if refused.contains(&SET_LOCK) {
+        // A mistyped separator, as in `?prefix=a?password=b`, puts a password into the prefix.
+        patterns.push(match client.keyspace.prefix().split(|byte| *byte == b'=').next() {
+            None | Some([]) => "leasehold-probe-*".to_owned(),
+            Some(prefix) => format!("{}*", Escaped(prefix)),
+        });
+    }
+    if refused.contains(&SET_SIDE) || patterns.is_empty() && refused.iter().any(|probe| *probe != PUBLISH) {
+        patterns.push("leasehold:*".to_owned());
+    }
+    let mut findings = Vec::new();
+    if !patterns.is_empty() {
+        findings.push(Check("rights").failure(
+            format!("missing permission: the keys {}", patterns.join(" and ")),
+            format!(
+                "a lock needs its own key and the keys leasehold:*: run ACL SETUSER {user} ~{}",
+                patterns.join(" ~")
+            ),
+        ));
+    }
+    if refused.contains(&PUBLISH) {
+        findings.push(Check("rights").warning(
+            "missing permission: PUBLISH and SUBSCRIBE on the channels leasehold:*",
+            format!("locks work, but waiters poll instead of queueing: run ACL SETUSER {user} &leasehold:*"),
+        ));
+    }
+    findings
 }
 
 /// Optional commands for replication and compare-and-delete.
@@ -227,8 +273,8 @@ fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
         ("EVALSHA", call(&[b"EVALSHA", unknown, b"0"])),
         ("EVAL", call(&[b"EVAL", b"return 1", b"0"])),
         ("TIME", call(&[b"TIME"])),
-        ("SET on the lock's key", call(&[b"SET", lock, b"probe", b"NX", b"PX", b"5000"])),
-        ("SET on the keys leasehold:*", call(&[b"SET", side, b"0", b"NX", b"PX", b"5000"])),
+        (SET_LOCK, call(&[b"SET", lock, b"probe", b"NX", b"PX", b"5000"])),
+        (SET_SIDE, call(&[b"SET", side, b"0", b"NX", b"PX", b"5000"])),
         ("GET", call(&[b"GET", lock])),
         ("MGET", call(&[b"MGET", lock, side])),
         ("EXISTS", call(&[b"EXISTS", lock])),
@@ -260,7 +306,7 @@ fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
         ("LPOP", call(&[b"LPOP", side])),
         ("RPOP", call(&[b"RPOP", side])),
         ("DEL", call(&[b"DEL", side])),
-        ("PUBLISH on the channels leasehold:*", call(&[b"PUBLISH", b"leasehold:push:probe", b"0"])),
+        (PUBLISH, call(&[b"PUBLISH", b"leasehold:push:probe", b"0"])),
     ]
 }
 
@@ -368,6 +414,9 @@ fn memory(info: &ServerInfo) -> Finding {
             let found = format!("{} of {} KiB ({percent} %)", used / 1024, max / 1024);
             match percent {
                 0..90 => check.good(found, "there is room for locks"),
+                _ if info.eviction_policy().is_some() => {
+                    check.warning(found, "a full server evicts keys, including held locks: raise maxmemory")
+                }
                 90..100 => check.warning(found, "once it is full, locks cannot be acquired: raise maxmemory"),
                 _ => check.failure(found, "locks cannot be acquired: raise maxmemory, or free some"),
             }

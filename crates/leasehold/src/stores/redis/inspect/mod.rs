@@ -5,3 +5,4 @@ pub(super) mod index;
 pub(super) mod job_index;
 pub(super) mod list;
 pub(super) mod members;
+pub(super) mod removal;

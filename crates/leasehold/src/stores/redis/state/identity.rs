@@ -44,3 +44,11 @@ pub(crate) fn not_a_member() -> Error {
     Error::unavailable("the server at this address does not belong to the cluster")
         .advise("a rebuilt cluster is accepted once most hosts in the URL lead to it")
 }
+
+/// What a server's `INFO` said when the store connected.
+#[derive(Debug)]
+pub(crate) struct FirstSeen {
+    pub(crate) run_id: String,
+    pub(crate) evicted_keys: u64,
+    pub(crate) is_sentinel: bool,
+}

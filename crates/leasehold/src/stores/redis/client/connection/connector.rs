@@ -10,7 +10,7 @@ use super::Connection;
 use super::context::ServerContext;
 use super::identify::{Identified, reopen};
 use crate::clock::host::{self, Branch};
-use crate::clock::task::spawn_boxed;
+use crate::clock::task::{catch_panic, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::store::connect::flight::{Flight, SingleFlight};
 use crate::store::connect::resolver::Remembered;
@@ -142,9 +142,9 @@ impl Connector {
         if let Some(error) = dispute.or_else(|| context.dialler.resolver.outage(&host?.host)) {
             return error.on_store(&context.location);
         }
-        self.context.unavailable("could not connect in time").advise(
+        context.dialler.health.vouch(context.unavailable("could not connect in time").doubt_url(
             "is the server reachable, and does the scheme (rediss: for TLS, otherwise redis:) match this port?",
-        )
+        ))
     }
 
     async fn connect(self: Arc<Self>) -> Result<Arc<Connection>> {
@@ -156,7 +156,16 @@ impl Connector {
             self.context.shared.request_revalidation();
         }
         self.begin_term();
+        self.log_new_master(&connection);
         Ok(connection)
+    }
+
+    fn log_new_master(&self, connection: &Connection) {
+        let Some(master) = self.context.sentinels().and(Endpoint::of(&connection.address)) else { return };
+        let previous = self.context.tracker().last_used.replace(master.clone());
+        if previous.is_some_and(|previous| previous != master) {
+            catch_panic(|| tracing::info!(store = %self.context.location, %master, "the master has changed"));
+        }
     }
 
     async fn dial(&self, deadline: Instant) -> Result<Identified> {
@@ -212,7 +221,6 @@ impl Connector {
                 return;
             }
             host::reached(Branch::MasterReplaced);
-            tracing::info!(store = %self.context.location, master = %master.host, "the master has changed");
             connection.abandon();
         }
         if stale.is_some() || has_changed {

@@ -1,6 +1,6 @@
 //! What the connections to one server have in common.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use redis::{ProtocolVersion, RedisConnectionInfo};
@@ -15,6 +15,7 @@ use crate::store::connect::tls;
 use crate::stores::redis::client::sentinel::tracker::{Master, MasterTracker};
 use crate::stores::redis::config::RedisConfig;
 use crate::stores::redis::config::address::{Address, Sentinels};
+use crate::stores::redis::state::identity::FirstSeen;
 use crate::stores::redis::state::shared::StoreContext;
 use crate::stores::redis::state::waiting::Waiters;
 use crate::types::{Error, Result};
@@ -30,6 +31,7 @@ pub(crate) struct ServerContext {
     pub(crate) waiting: Arc<Waiters>,
     pub(crate) shared: Arc<StoreContext>,
     pub(crate) dialler: Dialler,
+    pub(crate) first_seen: OnceLock<FirstSeen>,
     tracker: Mutex<MasterTracker>,
 }
 
@@ -44,6 +46,7 @@ impl ServerContext {
             runtime,
             waiting,
             shared,
+            first_seen: OnceLock::new(),
             tracker: Mutex::default(),
         })
     }
@@ -84,6 +87,11 @@ impl ServerContext {
             Address::Sentinel(sentinels) => Some(sentinels),
             Address::Tcp { .. } | Address::Unix(_) => None,
         }
+    }
+
+    /// Whether the URL names a sentinel as if it were a server.
+    pub(crate) fn is_sentinel(&self) -> bool {
+        self.first_seen.get().is_some_and(|first| first.is_sentinel)
     }
 
     /// Whether a failover can bring back a lock that was released.

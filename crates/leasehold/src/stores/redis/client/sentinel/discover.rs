@@ -1,6 +1,5 @@
 //! Finds the master and connects to it.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -173,28 +172,58 @@ impl Discovery<'_> {
     }
 }
 
-/// The error for a failed discovery, with each sentinel's reply.
-fn no_master(discovery: &Discovery<'_>) -> Error {
+/// Describes a failed discovery. Sentinels with the same outcome are listed together.
+fn describe(discovery: &Discovery<'_>) -> String {
     let Discovery { context, sentinels, reports, servers, epoch, .. } = discovery;
-    let mut message = format!("no master {} was found:", sentinels.master);
-    let mut rejections = 0;
+    // An unfinished step reads the same as one whose own timer fired first.
+    let failed = |error: Option<&Error>, host| {
+        let error = error.cloned().unwrap_or_else(|| not_reached(context, host));
+        format!("failed: {}", context.dialler.health.vouch(error))
+    };
+    let mut groups: Vec<(Outcome<'_>, Vec<String>)> = Vec::new();
     for (number, sentinel) in sentinels.hosts.iter().enumerate() {
-        let mark = if number == 0 { "" } else { ";" };
-        let _ = write!(message, "{mark} sentinel {sentinel} ");
-        let _ = match reports.get(&number) {
-            // An unfinished step reads the same as one whose own timer fired first.
-            None => write!(message, "failed: {}", not_reached(context, sentinel)),
-            Some(Err(error)) => {
-                rejections += usize::from(!error.is_transient());
-                write!(message, "failed: {error}")
-            }
+        let outcome = match reports.get(&number) {
+            None => Outcome::Failed(failed(None, sentinel)),
+            Some(Err(error)) => Outcome::Failed(failed(Some(error), sentinel)),
             Some(Ok(Master { host, .. })) => match servers.get(host) {
-                Some((_, Some(error))) => write!(message, "reports {host}, which failed: {error}"),
-                Some(_) => write!(message, "reports {host}, which failed: {}", not_reached(context, host)),
-                None => write!(message, "reports {host}, {}", outdated(*epoch)),
+                Some((_, error)) => Outcome::MasterFailed(host, failed(error.as_ref(), host)),
+                None => Outcome::Outdated(host),
             },
         };
+        match groups.iter_mut().find(|(known, _)| *known == outcome) {
+            Some((_, group)) => group.push(sentinel.to_string()),
+            None => groups.push((outcome, vec![sentinel.to_string()])),
+        }
     }
+    let (name, count) = (&sentinels.master, sentinels.hosts.len());
+    if let ([(Outcome::MasterFailed(host, failed), _)], 2..) = (&groups[..], count) {
+        return format!("master {name} at {host}, which all {count} sentinels report, {failed}");
+    }
+    let parts = groups.iter().map(|(outcome, group)| {
+        let (noun, report) = if group.len() == 1 { ("sentinel", "reports") } else { ("sentinels", "report") };
+        let group = group.join(", ");
+        match outcome {
+            Outcome::Failed(failed) => format!("{noun} {group} {failed}"),
+            Outcome::MasterFailed(host, failed) => format!("{noun} {group} {report} {host}, which {failed}"),
+            Outcome::Outdated(host) => format!("{noun} {group} {report} {host}, {}", outdated(*epoch)),
+        }
+    });
+    format!("no master {name} was found: {}", parts.collect::<Vec<_>>().join("; "))
+}
+
+/// Why one sentinel has not led to a master.
+#[derive(PartialEq)]
+enum Outcome<'a> {
+    Failed(String),
+    MasterFailed(&'a Endpoint, String),
+    Outdated(&'a Endpoint),
+}
+
+/// The error for a failed discovery.
+fn no_master(discovery: &Discovery<'_>) -> Error {
+    let Discovery { sentinels, reports, servers, .. } = discovery;
+    let of_sentinels = reports.values().filter_map(|report| report.as_ref().err());
+    let rejections = of_sentinels.clone().filter(|error| !error.is_transient()).count();
     // Retrying outlasts a failover, but cannot fix a rejected login.
     let is_rejected = servers
         .values()
@@ -204,9 +233,8 @@ fn no_master(discovery: &Discovery<'_>) -> Error {
     } else {
         ErrorKind::Unavailable
     };
-    let of_sentinels = reports.values().filter_map(|report| report.as_ref().err());
     let mut errors = servers.values().filter_map(|(_, error)| error.as_ref()).chain(of_sentinels);
-    Error::new(kind, message).passing_if(errors.any(Error::has_passing_cause))
+    Error::new(kind, describe(discovery)).passing_if(errors.any(Error::has_passing_cause))
 }
 
 /// Connects to a server and verifies that it is a master.

@@ -31,6 +31,8 @@ pub(crate) struct MasterTracker {
     reset: Option<(Master, Instant)>,
     /// The last master that was connected, and its `run_id`.
     pub(super) connected: Option<(Endpoint, String)>,
+    /// The last master that was connected, even if it hides its `run_id`.
+    pub(crate) last_used: Option<Endpoint>,
 }
 
 impl MasterTracker {
