@@ -1,8 +1,9 @@
 //! What `run` says about a lock that it loses on Redis.
 
 use leasehold_chaos::servers::RedisServer;
+use rustix::process::Signal;
 
-use crate::common::{TestEnv, text};
+use crate::common::{TestEnv, eventually, text};
 
 const JOB: &str = "echo $$; exec sleep 100";
 
@@ -30,4 +31,19 @@ fn eviction_is_mentioned_only_after_a_loss() {
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
     let errors = running.exits(123);
     assert!(errors.contains("its policy volatile-ttl can evict locks"), "{errors}");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn freeze_during_a_renewal_is_not_blamed_on_the_store() {
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
+    let holding = env.hold(&["--ttl", "6s", "x"]);
+    server.cli(&["CLIENT", "PAUSE", "60000", "WRITE"]);
+    eventually("a renewal waits", || !server.cli(&["INFO", "clients"]).contains("blocked_clients:0"));
+    holding.signal(Signal::STOP);
+    eventually("the lock expires", || server.cli(&["EXISTS", "x"]) == "0");
+    holding.signal(Signal::CONT);
+    let errors = holding.exits(123);
+    assert!(errors.contains("late (was it paused or starved?)"), "{errors}");
 }
