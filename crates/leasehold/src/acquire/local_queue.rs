@@ -388,7 +388,7 @@ mod tests {
         let queue = Arc::new(Queues::default()).get(key("a"));
         let first = turn(&queue);
         let (clock, retry) = (Clock::default(), Retry::default());
-        let observer = Arc::new(Observer::new(clock.clone(), Arc::from("memory:")));
+        let observer = Arc::new(Observer::new(clock.clone(), Arc::from("memory:"), None));
         let attempt = observer.attempt(None, Duration::ZERO, true, Duration::MAX);
         let accept = |lock, _: &Attempt<'_>| Entered::Passed(lock);
         let mut waiting: Vec<_> =
