@@ -330,9 +330,10 @@ async fn lock_that_is_taken_over_has_its_spans() {
 async fn long_wait_records_each_field_once() {
     isolate!();
     let (log, world) = (install_log(), World::new());
-    let mutex = world.locks().mutex("a");
+    let mutex = world.locks().mutex("a").ttl(ms(1000));
     let _held = mutex.lock().await.unwrap();
     assert!(world.until(mutex.lock_for(ms(20_000))).await.unwrap().is_none());
+    assert!(world.store().calls(Verb::Acquire) > 5, "the waiter learns its position repeatedly");
     let span = log.spans(ACQUIRE_SPAN, "a").remove(1).1;
     // The position, three fields of the holder, the outcome and the duration.
     assert_eq!((span.get("position"), span.records), ("0", 6));
