@@ -1,7 +1,6 @@
 //! Looks up names for an HTTP client, and makes its errors say when DNS is at fault.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -16,14 +15,13 @@ pub(crate) struct Lookups {
     name: Arc<OnceLock<String>>,
     /// Which address this client tries first.
     turn: usize,
-    last_turn: Arc<AtomicUsize>,
 }
 
 impl Lookups {
-    /// The lookups of another client, which begins with the next address. A client never moves on from an address
+    /// The lookups of another client, which begins with this address. A client never moves on from an address
     /// that accepts connections, even if the server there hangs.
-    pub(crate) fn rotated(&self) -> Self {
-        Self { turn: self.last_turn.fetch_add(1, Ordering::Relaxed).wrapping_add(1), ..self.clone() }
+    pub(crate) fn rotated(&self, turn: usize) -> Self {
+        Self { turn, ..self.clone() }
     }
 
     /// The client replaces their port 0 with that of the URL.

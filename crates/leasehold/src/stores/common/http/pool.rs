@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use reqwest::{Client, ClientBuilder};
 use tokio::sync::watch;
@@ -20,18 +21,28 @@ pub(crate) struct Connections {
     pub(crate) client: Client,
     /// None of them is older than this.
     pub(crate) since: Instant,
+    /// Which address of the name they try first.
+    turn: usize,
 }
 
 impl Connections {
-    fn new(builder: ClientBuilder) -> Result<Self> {
+    fn new(builder: ClientBuilder, turn: usize) -> Result<Self> {
         let invalid = |error| Error::invalid("the HTTP client cannot be set up").caused_by(error);
-        Ok(Self { client: builder.build().map_err(invalid)?, since: clock::now() })
+        Ok(Self { client: builder.build().map_err(invalid)?, since: clock::now(), turn })
     }
+}
+
+/// Separate clients take turns among the addresses. The pool changes its address only for one that has answered.
+#[derive(Default)]
+struct Turns {
+    tried: AtomicUsize,
+    answered: AtomicUsize,
 }
 
 pub(crate) struct Pool {
     builder: Arc<dyn Fn(Lookups) -> ClientBuilder + Send + Sync>,
     current: watch::Sender<Connections>,
+    turns: Turns,
     pub(crate) health: Arc<Health>,
     pub(crate) lookups: Lookups,
 }
@@ -42,19 +53,34 @@ impl Pool {
         builder: impl Fn(Lookups) -> ClientBuilder + Send + Sync + 'static,
     ) -> Result<Self> {
         let lookups = Lookups::default();
-        let current = watch::Sender::new(Connections::new(builder(lookups.clone()))?);
-        Ok(Self { builder: Arc::new(builder), current, health, lookups })
+        let current = watch::Sender::new(Connections::new(builder(lookups.clone()), 0)?);
+        Ok(Self { builder: Arc::new(builder), current, turns: Turns::default(), health, lookups })
     }
 
     /// Another pool for the same server.
     pub(crate) fn sibling(&self, health: Arc<Health>) -> Result<Self> {
         let current = watch::Sender::new(self.separate()?);
-        Ok(Self { builder: self.builder.clone(), current, health, lookups: self.lookups.clone() })
+        Ok(Self {
+            builder: self.builder.clone(),
+            current,
+            turns: Turns::default(),
+            health,
+            lookups: self.lookups.clone(),
+        })
     }
 
     /// A client outside the pool, whose first request opens a connection.
     pub(crate) fn separate(&self) -> Result<Connections> {
-        Connections::new((self.builder)(self.lookups.rotated()))
+        self.open(self.turns.tried.fetch_add(1, Ordering::Relaxed).wrapping_add(1))
+    }
+
+    fn open(&self, turn: usize) -> Result<Connections> {
+        Connections::new((self.builder)(self.lookups.rotated(turn)), turn)
+    }
+
+    /// Makes the pool's next generation begin at the address of this separate client.
+    pub(crate) fn has_answered(&self, separate: &Connections) {
+        self.turns.answered.store(separate.turn, Ordering::Relaxed);
     }
 
     /// Makes later requests use these connections.
@@ -95,7 +121,7 @@ impl Pool {
             return;
         }
         // It has succeeded before, with the same settings.
-        let Ok(fresh) = self.separate() else { return };
+        let Ok(fresh) = self.open(self.turns.answered.load(Ordering::Relaxed)) else { return };
         self.current.send_if_modified(|current| {
             let is_replaced = is_suspect(current);
             if is_replaced {

@@ -269,6 +269,9 @@ impl Client {
             409 if body["kind"] == "Status" => Outcome::Conflict,
             status => return Err(self.unexpected(status, &body, unanswered)),
         };
+        if let Some(via) = &request.via {
+            self.pool.has_answered(via);
+        }
         let time = response.time.ok_or_else(|| {
             Error::new(unanswered, "the reply has no Date header, which tells when a lease ends")
                 .advise("does a proxy remove it?")
@@ -400,7 +403,8 @@ impl Client {
         let (url, unanswered) = (format!("{}{}", self.base, request.path), request.unanswered());
         let body = request.body.as_ref().map(Json::to_string).unwrap_or_default();
         let sent = clock::now();
-        let Connections { client, since } = request.via.clone().unwrap_or_else(|| self.pool.connections());
+        let Connections { client, since, .. } =
+            request.via.clone().unwrap_or_else(|| self.pool.connections());
         let simulated =
             host::current().map(|host| host.http(since, request.method.as_str(), &url, body.as_bytes()));
         if let Some(simulated) = simulated {
