@@ -31,10 +31,11 @@ pub(crate) struct Request {
     after: u64,
 }
 
-/// A full store rejects claims, but goes on serving the other requests.
+/// A full store rejects claims, but goes on serving the other requests. A read-only one still serves reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestKind {
     Claim,
+    Read,
     Other,
 }
 
@@ -55,6 +56,12 @@ struct State {
     servers: Vec<FailingServer>,
 }
 
+impl State {
+    fn forget_isolated_failures(&mut self, now: Instant) {
+        self.servers.retain(|it| !it.causes.is_empty() || now.since(it.latest.at) < MAX_IDLE);
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Failure {
     number: u64,
@@ -70,6 +77,8 @@ struct FailingServer {
     latest: Failure,
     failures: u64,
     rejects_only_claims: bool,
+    /// Whether the latest failure was that of a read.
+    fails_reads: bool,
     /// The causes that were logged. Empty until the start is logged.
     causes: Vec<Error>,
 }
@@ -86,7 +95,12 @@ impl FailingServer {
     }
 
     fn is_back(&self, request: Request, kind: RequestKind) -> bool {
-        request.after >= self.latest.number && (kind == RequestKind::Claim || !self.rejects_only_claims)
+        let would_have_failed = match kind {
+            RequestKind::Claim => true,
+            RequestKind::Read => self.fails_reads,
+            RequestKind::Other => !self.rejects_only_claims,
+        };
+        request.after >= self.latest.number && would_have_failed
     }
 }
 
@@ -113,7 +127,7 @@ impl Outages {
         // A store that is in a grace period has answered.
         catch_panic(|| match error.filter(|error| error.grace_left().is_none()) {
             None => self.answered(request, kind, name),
-            Some(error) if error.is_cut_short() => {}
+            Some(error) if error.is_cut_short() || error.innermost().is_about_one_lock() => {}
             Some(error) if error.is_transient() || error.has_passing_cause() => {
                 self.failed(request, kind, name, error.innermost());
             }
@@ -127,6 +141,7 @@ impl Outages {
         let group = self.store.outage_group(name);
         let is_rejected_claim = kind == RequestKind::Claim && !error.is_transient();
         let mut state = locked(&self.state);
+        state.forget_isolated_failures(now);
         state.failures += 1;
         self.latest.store(state.failures, Ordering::Relaxed);
         let failure = Failure { number: state.failures, at: now };
@@ -140,6 +155,7 @@ impl Outages {
                     latest: failure,
                     failures: 1,
                     rejects_only_claims: is_rejected_claim,
+                    fails_reads: kind == RequestKind::Read,
                     causes: Vec::new(),
                 });
             }
@@ -148,6 +164,7 @@ impl Outages {
         server.latest = failure;
         server.failures += 1;
         server.rejects_only_claims &= is_rejected_claim;
+        server.fails_reads = kind == RequestKind::Read;
         if !server.is_outage(request, error) || !server.is_new_cause(error) {
             return;
         }
@@ -171,7 +188,7 @@ impl Outages {
         let now = self.clock.now();
         let group = self.store.outage_group(name);
         let mut state = locked(&self.state);
-        state.servers.retain(|it| !it.causes.is_empty() || now.since(it.latest.at) < MAX_IDLE);
+        state.forget_isolated_failures(now);
         let is_back =
             |it: &FailingServer| it.is_back(request, kind) && self.store.outage_group(&it.name) == group;
         let ended = state.servers.iter().position(is_back).map(|index| state.servers.swap_remove(index));

@@ -108,9 +108,10 @@ fn log(store: &dyn Store, name: &Name, locks: u64, removal: Removal) {
         Removal::Server(text) => (locks, text),
         // Only the program itself can delete a lock from its own memory.
         Removal::Unexplained if store.guarantees().fencing == Fencing::Process => return,
-        Removal::Unexplained => {
-            (locks, "no break is recorded (did the store lose its data, or was the lock deleted?)".to_owned())
-        }
+        Removal::Unexplained => (
+            locks,
+            format!("no break is recorded for {name} (did the store lose its data, or was it deleted?)"),
+        ),
     };
     // As a string, which subscribers quote, so that a break's reason cannot pass for further fields.
     tracing::warn!(target: TARGET, lock = %name, locks, found, "after a loss");

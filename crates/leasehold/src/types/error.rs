@@ -95,6 +95,7 @@ impl fmt::Display for ErrorKind {
 pub struct Error(Box<Inner>);
 
 #[derive(Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 struct Inner {
     kind: ErrorKind,
     what: Cow<'static, str>,
@@ -109,6 +110,7 @@ struct Inner {
     needs_new_claim: bool,
     has_passing_cause: bool,
     is_unanswered: bool,
+    is_about_one_lock: bool,
     limit: Option<Limit>,
     grace_left: Option<Duration>,
 }
@@ -135,6 +137,7 @@ impl Error {
             needs_new_claim: false,
             has_passing_cause: false,
             is_unanswered: false,
+            is_about_one_lock: false,
             limit: None,
             grace_left: None,
         }))
@@ -181,6 +184,17 @@ impl Error {
     pub(crate) fn doubt_url(mut self, advice: &'static str) -> Self {
         self.0.doubt = Some(advice);
         self
+    }
+
+    /// Marks a transient error of a store that works, such as contention, so that it is not logged as an outage.
+    #[allow(dead_code, reason = "only some stores have such errors")]
+    pub(crate) fn about_one_lock(mut self) -> Self {
+        self.0.is_about_one_lock = true;
+        self
+    }
+
+    pub(crate) fn is_about_one_lock(&self) -> bool {
+        self.0.is_about_one_lock
     }
 
     /// Removes the advice of [`doubt_url`](Self::doubt_url).

@@ -166,6 +166,8 @@ async fn outage_ends_only_with_a_later_request_to_its_server() {
     let earlier = started(locks.mutex("a:slow").ttl(secs(600)).try_lock());
     fail_twice(&store, &locks, refused).await;
     cycle(&locks, "b").await;
+    // A read-only server would answer this too.
+    locks.show("a").await.unwrap();
     store.ignores_renewals.store(true, Ordering::SeqCst);
     store.slow_reply.notify_one();
     let _held = earlier.await.unwrap();

@@ -230,7 +230,7 @@ impl Editor<'_> {
     pub(crate) async fn after_conflict(&mut self) -> Result<()> {
         self.snapshot.read_at = None;
         if self.conflicts >= MAX_CONFLICTS {
-            return Err(Error::unavailable("the lock's holders kept changing"));
+            return Err(Error::unavailable("the lock's holders kept changing").about_one_lock());
         }
         if self.conflicts > 0 {
             clock::sleep(clock::jitter(CONFLICT_BACKOFF * self.conflicts)).await;

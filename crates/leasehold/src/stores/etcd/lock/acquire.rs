@@ -85,7 +85,7 @@ impl Submission<'_> {
             }
         }
         let message = "the keys of nested names change too quickly to read the lock";
-        Err(Error::unavailable(message).advise("do not nest the names of busy locks"))
+        Err(Error::unavailable(message).advise("do not nest the names of busy locks").about_one_lock())
     }
 
     /// Returns the claim's lease. Takes a new lease first if the claim has none, or if its lease has expired.

@@ -128,6 +128,7 @@ impl Transaction {
             if !is_guess {
                 if since >= deadline {
                     return Err(Error::unavailable("other processes keep changing the Lease")
+                        .about_one_lock()
                         .advise("a lock that is taken this often needs Redis, PostgreSQL or etcd"));
                 }
                 // The loser of a race for a mutex reads at once, and so finds the winner. A pause could

@@ -82,7 +82,9 @@ impl Reply {
 }
 
 pub(crate) fn row_locked() -> Error {
-    Error::unavailable("an open transaction has locked ShedLock's row").advise("is a Java process frozen?")
+    Error::unavailable("an open transaction has locked ShedLock's row")
+        .advise("is a Java process frozen?")
+        .about_one_lock()
 }
 
 /// The message that announces a hand-off.

@@ -72,6 +72,11 @@ impl SlotMap {
         self.masters.get(usize::from(*self.owners.get(usize::from(slot))?))
     }
 
+    /// The number of the slot's master in this map.
+    pub(super) fn shard(&self, slot: u16) -> Option<u16> {
+        self.owners.get(usize::from(slot)).copied()
+    }
+
     /// Records a `MOVED` redirect.
     pub(super) fn assign(&mut self, slot: u16, endpoint: Endpoint) {
         if let Some(number) = self.number(endpoint)

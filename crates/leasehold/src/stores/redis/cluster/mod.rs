@@ -37,7 +37,7 @@ use crate::store::lease::capped_timeout;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, ClaimId, Error, ErrorKind, Finding, Guarantees, Held, LockView, Name, Page, Persistence,
-    Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal, stable_hash,
+    Query, Reachability, Released, Renewal, Replication, Result, Revoked, Ticket, Withdrawal,
 };
 use map::{Redirect, not_routed};
 use nodes::Nodes;
@@ -413,8 +413,7 @@ impl Store for ClusterStore {
     }
 
     fn outage_group(&self, name: &Name) -> u64 {
-        let owner = self.slot(name).and_then(|slot| self.nodes.owner(slot));
-        owner.map_or(0, |node| stable_hash(b"", node.store.location().as_bytes()))
+        self.slot(name).ok().and_then(|slot| self.nodes.shard(slot)).map_or(u64::MAX, u64::from)
     }
 
     async fn explain_removal(&self, name: &Name, ttl: Duration) -> Option<String> {

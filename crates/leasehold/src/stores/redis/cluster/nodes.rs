@@ -95,6 +95,11 @@ impl Nodes {
         Ok(self.open(&mut topology, &endpoint))
     }
 
+    /// The number of the master that owns `slot`. Unlike [`owner`](Self::owner), it has no effect.
+    pub(super) fn shard(&self, slot: u16) -> Option<u16> {
+        self.topology().map.shard(slot)
+    }
+
     /// The masters that own slots, each with its first slot.
     pub(super) fn masters(&self) -> Vec<(Node, u16)> {
         let mut topology = self.topology();

@@ -24,7 +24,7 @@ fn compare(first: &FirstSeen, info: &ServerInfo, ttl: Duration) -> Option<String
     // The lock was renewed within its TTL, so an earlier restart is not to blame. The uptime is rounded.
     if !is_same_server && uptime <= ttl.as_secs() + 1 {
         found.push(format!(
-            "the server restarted or was replaced: it has been up for {uptime}s (see `grace`)"
+            "the server restarted or was replaced: it has been up for {uptime}s (was the lock older? see `grace`)"
         ));
     }
     let (before, since) =
@@ -33,7 +33,8 @@ fn compare(first: &FirstSeen, info: &ServerInfo, ttl: Duration) -> Option<String
     if let Some(policy) = info.eviction_policy().filter(|_| evicted > 0) {
         let policy = Escaped(policy.as_bytes());
         found.push(format!(
-            "the server has evicted {evicted} keys since {since}; its policy {policy} can evict locks (use noeviction)"
+            "the server has evicted {evicted} keys since {since}; its policy {policy} can evict locks \
+             (was this one evicted, or deleted? use noeviction)"
         ));
     }
     (!found.is_empty()).then(|| found.join("; "))
