@@ -147,7 +147,11 @@ fn defines(code: &str, path: &[&str]) -> bool {
     let is_written = code.match_indices(&format!("fn {function}(")).any(is_marked)
         && modules.iter().all(|module| code.contains(&format!("mod {module} {{")));
     let is_store = |name: &str| code.contains("on_every_store!") && STORES.contains(&format!("   {name} "));
-    is_written || path.iter().all(|name| words_in_macros(code).contains(name) || is_store(name))
+    let mut omitted = code.split("except ").skip(1).filter_map(|rest| rest.split_once(": \""));
+    let is_omitted =
+        omitted.any(|(stores, _)| stores.split(' ').any(|it| is_store(it) && path.contains(&it)));
+    is_written
+        || !is_omitted && path.iter().all(|name| words_in_macros(code).contains(name) || is_store(name))
 }
 
 /// The words in a file's top-level macros and their calls, from which generated tests take their names.

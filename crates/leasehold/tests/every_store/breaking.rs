@@ -37,7 +37,8 @@ impl Deployment {
     fn connect(&self) -> Locks {
         match self {
             Self::Memory(store) => Locks::over(store.clone()).unwrap(),
-            Self::Servers(site) => connect(&site.patient_url()),
+            Self::Servers(site) if site.redis_servers().is_empty() => connect(&site.patient_url()),
+            Self::Servers(site) => connect(&site.url()),
         }
     }
 }

@@ -5,7 +5,6 @@
 use std::any::Any;
 use std::net::ToSocketAddrs;
 use std::process::Command;
-use std::sync::RwLock;
 use std::time::Duration;
 
 use leasehold::{Guard, Locks, Released, Status, clock};
@@ -152,13 +151,7 @@ fn wait_for_renewal(guard: &Guard, ttl: Duration) {
 }
 
 fn defaults_work_across_continents(kind: Kind) {
-    // The stores share a process. Starting their servers must not slow down another store's connections,
-    // which have little time to spare.
-    static STARTING: RwLock<()> = RwLock::new(());
-    let starting = STARTING.read().unwrap();
     let remote = Remote::start(kind, FAR);
-    drop(starting);
-    drop(STARTING.write().unwrap());
     let [first, second] = std::thread::scope(|scope| {
         [(); 2].map(|()| scope.spawn(|| connect(&remote.url))).map(|thread| thread.join().unwrap())
     });
@@ -237,8 +230,13 @@ fn client_of_a_host_with_two_addresses() {
 
 on_every_store!(defaults_work_across_continents; gate redis; except sqlite: "it has no network");
 on_every_store! {
-    [connect_timeout_covers_reconnects stuck_attempt_to_reconnect_does_not_cost_the_lock];
-    gate redis postgres etcd;
+    connect_timeout_covers_reconnects; gate redis postgres etcd;
+    except sqlite quorum ring changing_ring: "they open no connection of their own";
+    except consul: "it has no `connect_timeout`: each request connects within its own timeout";
+    except kubernetes: "a renewal gets at most one more `timeout` to connect, to leave time for another";
+}
+on_every_store! {
+    stuck_attempt_to_reconnect_does_not_cost_the_lock; gate redis postgres etcd;
     except sqlite quorum ring changing_ring: "they open no connection of their own";
     except consul: "it has no `connect_timeout`: each request connects within its own timeout";
 }

@@ -18,7 +18,7 @@ on_every_store!([calls_see_the_releases_before_them]; gate redis postgres);
 #[tokio::main(worker_threads = 2)]
 async fn calls_see_the_releases_before_them(kind: Kind) {
     let site = Site::start(kind);
-    let locks = &leasehold::connect(&site.patient_url()).await.unwrap();
+    let locks = &leasehold::connect(&site.url_with("timeout=30s")).await.unwrap();
     let rounds = if matches!(kind, Kind::Sqlite | Kind::Redis) { 10_000 } else { 300 };
     let checks = Box::pin(async {
         free_after_drops_and_cancellations(locks, rounds).await;

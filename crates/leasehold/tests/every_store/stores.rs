@@ -46,6 +46,7 @@ pub(crate) async fn open(site: &Site) -> Result<Arc<dyn Store>> {
             }
             Arc::new(RingStore::new(nodes)?)
         }
+        Site::Redis(..) | Site::Sentinel(_) | Site::Cluster(_) => open_url(site.url(), runtime).await?,
         _ => open_url(site.patient_url(), runtime).await?,
     })
 }

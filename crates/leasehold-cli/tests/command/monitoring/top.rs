@@ -81,8 +81,15 @@ fn top_works(env: &TestEnv) {
     waiting.wait().unwrap();
 }
 
+#[test]
+#[ignore = "needs tmux"]
+fn top_works_on_sqlite() {
+    top_works(&TestEnv::new());
+}
+
 on_every_store! {
     top_works; via with_env; ignore "needs servers, tmux, extra-time";
+    except sqlite: "the gate runs it, above";
     except consul kubernetes: "they do not count waiters";
 }
 

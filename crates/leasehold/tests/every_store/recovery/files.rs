@@ -124,5 +124,5 @@ on_every_store! {
     via with_route;
     gate redis etcd;
     except sqlite: "it has no network";
-    except sentinel cluster: "their servers name each other, so no relay can stand in for them";
+    except sentinel cluster: "clients go to the addresses that the servers announce, past this test's relays";
 }
