@@ -330,7 +330,9 @@ fn documented_spans_and_events_match_the_library() {
     for call in calls {
         let Some((level, rest)) = call.split_once("!(") else { continue };
         let body = rest.split(");").next().unwrap();
-        let Some(message) = body.split('"').nth(1) else { continue };
+        // The format of a field may precede the message.
+        let mut literals = body.split('"').skip(1).step_by(2);
+        let Some(message) = literals.find(|literal| !literal.starts_with('{')) else { continue };
         let level = level.trim_end_matches("_span");
         let row = page.lines().find(|line| line.starts_with(&format!("| `{message}`")));
         let row = row.unwrap_or_else(|| panic!("{message} is not on the page"));
