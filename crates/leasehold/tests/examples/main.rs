@@ -91,7 +91,10 @@ fn settings_updates_are_lost_without_the_lock() {
     fails_without_lock("tenant_settings", "1 of 4 changes are there.");
 }
 
-on_every_store!(rate_limit_holds; gate sqlite redis);
+on_every_store! {
+    rate_limit_holds; gate sqlite redis;
+    except etcd consul kubernetes: "their shortest TTLs exceed the interval that the guide quotes";
+}
 
 fn rate_limit_holds(kind: Kind) {
     succeeds("rate_limit", kind, NONE_TOO_SOON);
@@ -130,7 +133,10 @@ fn assert_prompt_takeovers(outcome: &Outcome) {
     assert!(takeovers.len() == 2 && takeovers.iter().all(|ms| *ms < 10_000), "{takeovers:?}");
 }
 
-on_every_store!(killed_leader_is_replaced; gate sqlite redis);
+on_every_store! {
+    killed_leader_is_replaced; gate sqlite redis;
+    except consul: "it takes 30 s to free the lock of a dead leader";
+}
 
 fn killed_leader_is_replaced(kind: Kind) {
     assert_prompt_takeovers(&succeeds("leader", kind, ONE_LEADER));

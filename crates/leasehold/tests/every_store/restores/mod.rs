@@ -11,7 +11,10 @@ use leasehold_chaos::on_every_store;
 use leasehold_chaos::site::Kind;
 use scenario::Restored::{Backup, Empty};
 
-on_every_store!(from_a_backup; gate etcd; ignore "the whole table takes minutes: scripts/test restores");
+on_every_store! {
+    from_a_backup; gate etcd; ignore "the whole table takes minutes: scripts/test restores";
+    except changing_ring: "it cannot take over the restored handle";
+}
 on_every_store!(emptied; ignore "the whole table takes minutes: scripts/test restores");
 
 fn from_a_backup(kind: Kind) {
