@@ -197,7 +197,7 @@ fn every_file_of_tests_is_run() {
     for entry in fs::read_dir(package().join("tests")).unwrap() {
         let file = entry.unwrap().file_name().into_string().unwrap();
         if let Some(name) = file.strip_prefix("test_").and_then(|rest| rest.strip_suffix(".py")) {
-            assert!(this.contains(&format!("fn {name}()")), "{file}");
+            assert!(this.contains(&format!("fn {name}(")), "{file}");
         }
     }
 }
