@@ -262,7 +262,7 @@ impl ApiServer {
 
     /// Sends SIGKILL and waits for the exit. etcd keeps running.
     pub fn kill9(&mut self) {
-        self.process.take().expect("the server is running").kill();
+        drop(Running(self.process.take()));
     }
 
     /// Kills it if it is running, starts it again on the same port, and waits until it is ready.
