@@ -116,12 +116,36 @@
 //! with every write, and have it reject older tokens ([`fence`]).
 //!
 //! A store can also lose a held lock, for example in a restart or failover of Redis. The holder then learns
-//! of the loss when its next renewal is answered, or at the end of its lease if it cannot reach the store.
-//! Until then there can be two holders. The same delay applies after a pause that stopped the clocks.
+//! of the loss when its next renewal is answered. If it cannot reach the store, or its lock is not renewed, it
+//! may trust the lock until the end of its lease. Until then there can be two holders. The same delay applies
+//! after a pause that stopped the clocks.
 //!
 //! On Redis and PostgreSQL, add `grace=30s` to the URL to survive a restart or failover: the store then grants nothing
 //! new for that long, while the holders reclaim their locks. This does not help if the old master is cut off and keeps
 //! granting locks. See `docs/concepts/grace.md`.
+//!
+//! # Releases in the background
+//!
+//! If you drop a guard, or a future that is waiting for a lock, a background thread releases the lock or the
+//! place in the queue. It retries until the lease would have expired. If the store stays unreachable, or the
+//! process exits first, other callers may have to wait for that expiry. [`Locks::close`] waits for these releases.
+//!
+//! While such a release keeps failing, locking the same name through the same [`Locks`] can fail with
+//! [`Unavailable`](ErrorKind::Unavailable), and [`Locks::show`] can still report the old holder.
+//!
+//! # Round trips
+//!
+//! Methods say how many round trips they take on an open connection to Redis or PostgreSQL. Connecting and
+//! resending a lost request add to that count, and some stores need more:
+//!
+//! | store | needs more round trips |
+//! |---|---|
+//! | Redis with `replicas=N` in its URL | for each lock request, hand-off and renewal, to wait for the replicas |
+//! | quorum | if the nodes reject the proposed token, or the lock is contended |
+//! | ring | for a lock that is moving to another node, which takes twice as many |
+//! | etcd, Consul | to create a lease or session, which a lock that is not renewed cannot share; to extend a lock; to use a handle |
+//! | Consul | for a busy lock, to read its holder |
+//! | Kubernetes | to read the Lease before writing it, so a free lock takes two. A renewal or release can skip that read if it has a recent copy |
 //!
 //! # Runtimes
 //!

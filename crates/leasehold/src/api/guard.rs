@@ -28,9 +28,12 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A held lock, renewed in the background until it is unlocked or dropped.
 ///
 /// Dropping a guard releases the lock in the background; [`unlock`](Self::unlock) waits and returns the
-/// result. Either way, later calls through the same [`Locks`](crate::Locks) see the release. `drop` never blocks.
-/// A guard can be dropped anywhere, even outside a runtime. After `std::mem::forget` the lock is
-/// renewed for as long as the process lives.
+/// result. Either way, later calls through the same [`Locks`](crate::Locks) see the release, unless it
+/// [fails](crate#releases-in-the-background). After `std::mem::forget` the lock is renewed for as long as the
+/// process lives.
+///
+/// A guard can be dropped anywhere, even outside a runtime. `drop` does not block, unless the guard is the last
+/// handle of its [`Locks`](crate::Locks): it then waits for the release, by default for up to 500 ms.
 ///
 /// # Process exit
 /// If a guard is never dropped, or the process exits before the release is sent, others wait until the TTL
@@ -40,10 +43,13 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// # What a guard can know
 /// [`status`](Self::status) and [`remaining`](Self::remaining) count the lease from before the request was
-/// sent, and [`lost`](Self::lost) resolves before the store can grant the lock to another claim. (The clocks
-/// of a paused virtual machine may stop too; the next renewal then reports the loss.) But a paused process
-/// notices nothing. Only a resource that checks the [`fencing_token`](Self::fencing_token) is safe from a
-/// holder that resumes too late.
+/// sent. So if the lease runs out, [`lost`](Self::lost) resolves before the store can grant the lock to another
+/// claim. If the store [loses the lock](crate#what-a-lock-cannot-promise), as in a restart of Redis, the guard
+/// finds out only at its next renewal, and another holder may have started by then. The same goes for a paused
+/// virtual machine whose clocks have stopped.
+///
+/// A process notices nothing while it is paused. Only a resource that checks the
+/// [`fencing_token`](Self::fencing_token) is safe from a holder that resumes too late.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -130,7 +136,8 @@ impl Guard {
         self.held_lock().state().replicas
     }
 
-    /// Whether the lock is held, in doubt or lost. Reads the clock; no I/O.
+    /// Whether the lock is held, in doubt or lost. Reads the clock; no I/O. A lock that the store has
+    /// [lost](crate#what-a-lock-cannot-promise) is still reported as held until the next renewal.
     pub fn status(&self) -> Status {
         self.held_lock().status()
     }
@@ -158,7 +165,10 @@ impl Guard {
         self.held_lock().state().renewal_error.clone()
     }
 
-    /// The confirmed time during which no incompatible claim can get the lock. Zero once lost. No I/O.
+    /// The time left on the lease that the store has confirmed. Zero once lost. No I/O.
+    ///
+    /// No incompatible claim can get the lock during that time, unless the store
+    /// [loses the lock](crate#what-a-lock-cannot-promise) or somebody [breaks](crate::Locks::break_lock) it.
     pub fn remaining(&self) -> Duration {
         self.held_lock().remaining()
     }
@@ -168,9 +178,14 @@ impl Guard {
         self.held_lock().state().lease.promised_until()
     }
 
-    /// Resolves with the reason when the lock is lost, before the store can grant it again. The future does
-    /// not borrow the guard. After the guard is unlocked or dropped, it resolves when the lease would have
-    /// expired.
+    /// Resolves with the reason when the lock is lost.
+    ///
+    /// If the lease runs out, that is before the store can grant the lock again. If the store
+    /// [loses the lock](crate#what-a-lock-cannot-promise), as in a restart of Redis, the next renewal finds out,
+    /// and another holder may have started by then.
+    ///
+    /// The future does not borrow the guard. After the guard is unlocked or dropped, it resolves when the lease
+    /// would have expired.
     ///
     /// # Cancel safety
     /// Safe: it only watches.
@@ -216,8 +231,8 @@ impl Guard {
         })
     }
 
-    /// Resolves at the next change of [`valid_until`](Self::valid_until) or [`status`](Self::status) after
-    /// this call.
+    /// Resolves when [`valid_until`](Self::valid_until) or [`status`](Self::status) may have changed: at the
+    /// next successful or failed renewal after this call, or as soon as the lock is lost.
     ///
     /// # Cancel safety
     /// Safe: it only watches.
@@ -239,7 +254,7 @@ impl Guard {
     /// request that arrives during the next extension makes that one fail with `Unavailable`.
     ///
     /// # Round trips
-    /// One.
+    /// One. [Several](crate#round-trips) on etcd and Consul, where the lock may move to another lease.
     pub async fn extend(&self, ttl: Duration) -> Result<Duration> {
         self.extending(ttl).await
     }
@@ -283,7 +298,7 @@ impl Guard {
     /// Safe: it only reads.
     ///
     /// # Round trips
-    /// One. Like [`Locks::show`](crate::Locks::show), it also reads the queue.
+    /// One on [most stores](crate#round-trips). Like [`Locks::show`](crate::Locks::show), it also reads the queue.
     pub async fn ttl(&self) -> Result<Duration> {
         let page = shielded(self.keeper().store().inspect(&Query::One(self.name().clone()))).await?;
         let own = self.keeper().store().shown_id(&self.held_lock().held);
@@ -293,7 +308,9 @@ impl Guard {
 
     /// Releases the lock. Returns [`Released::Released`] if this claim held it until now, and `NotHeld` or
     /// `HeldByOther` if it was already lost, which is also logged and counted as a loss.
-    /// Once the store has replied, nothing more is sent for this claim.
+    ///
+    /// No renewal is sent after that. A quorum replies once a majority has released the lock, so await
+    /// [`Locks::close`](crate::Locks::close) if the process is about to exit.
     ///
     /// A hand-off within the process ([`Fairness::LocalFirst`](crate::Fairness)) returns `Released` without a
     /// request, because the lock was [`Held`](Status::Held) at that moment.
@@ -303,10 +320,10 @@ impl Guard {
     /// expires, and never renews it.
     ///
     /// # Cancel safety
-    /// Safe: the release continues in the background.
+    /// Safe: the release continues [in the background](crate#releases-in-the-background).
     ///
     /// # Round trips
-    /// One; none for a hand-off within the process.
+    /// One on [most stores](crate#round-trips); none for a hand-off within the process.
     pub async fn unlock(self) -> Result<Released> {
         let reply = shielded(self.lock.unlock()).await;
         if let Some(term) = self.term.filter(|_| shows_loss(&reply)) {
@@ -362,7 +379,7 @@ impl Guard {
     }
 
     /// Renews the lock to its full TTL one last time and leaves it held. It expires after that TTL, whether
-    /// or not this process is alive.
+    /// or not this process is alive. Some stores [take longer](crate::Guarantees::free_after) to free it.
     ///
     /// # Errors
     /// As [`extend`](Self::extend); the lock is then released.
@@ -371,7 +388,7 @@ impl Guard {
     /// Dropping the future releases the lock.
     ///
     /// # Round trips
-    /// One.
+    /// As [`extend`](Self::extend).
     pub async fn leak(mut self) -> Result<FencingToken> {
         self.leave().await?;
         Ok(self.fencing_token())
@@ -388,7 +405,7 @@ impl Guard {
     /// Dropping the future releases the lock.
     ///
     /// # Round trips
-    /// One; up to three on a quorum whose nodes have different tokens.
+    /// As [`extend`](Self::extend); up to three on a quorum whose nodes have different tokens.
     pub async fn hand_over(mut self) -> Result<Handle> {
         let claimed =
             self.keeper().token_for_handle(self.held_lock()).await?.unwrap_or_else(|| self.fencing_token());

@@ -32,6 +32,9 @@ use crate::types::{
 /// (`Locks`, [`Mutex`] or [`Guard`](crate::Guard)) waits for releases in flight, by default for up to 500 ms.
 /// A `static` is never dropped: see [`close`](Self::close).
 ///
+/// The round trips that its methods state are those on Redis and PostgreSQL. [Other stores](crate#round-trips) can
+/// need more.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
@@ -204,7 +207,7 @@ impl Locks {
     /// Safe: it only reads.
     ///
     /// # Round trips
-    /// One.
+    /// One. If these locks are still releasing `name`, it waits for that and reads again.
     pub async fn show(&self, name: impl AsRef<[u8]>) -> Result<LockView> {
         self.mutex(name).show().await
     }
@@ -229,6 +232,9 @@ impl Locks {
     /// one round trip, and the time the holder needs to stop. A holder that is paused or disconnected stops
     /// only when its lease expires; a delay of one TTL is enough for every holder that respects its lease and
     /// has not [extended](crate::Guard::extend) it further.
+    ///
+    /// A holder whose lock is [not renewed](Mutex::renew) may also continue until its lease expires. A store that
+    /// [loses data](crate#what-a-lock-cannot-promise) can forget the break, or end its delay early.
     ///
     /// The break and its `reason` are recorded in a [note](Locks::note) of the kind `break`, for thirty days
     /// or the store's maximum TTL.
@@ -258,7 +264,8 @@ impl Locks {
     /// ([`Break`](crate::Break) says when).
     ///
     /// # Round trips
-    /// Three; on etcd and Consul, which need a lease for it, up to twice as many.
+    /// Three, and two more to replace the note of an earlier break. On etcd and Consul, which need a lease for
+    /// the break, it takes up to twice as many.
     pub async fn break_lock(
         &self,
         name: impl AsRef<[u8]>,
@@ -362,6 +369,8 @@ impl Locks {
     ///
     /// # Round trips
     /// One; three on a quorum if a node lacks the lock and the claim is sent there again.
+    /// [Several](crate#round-trips) on etcd, Consul and Kubernetes, which first read the lock. On etcd, every
+    /// renewal also moves the lock to a new lease.
     pub async fn renew(&self, handle: &Handle, ttl: Duration) -> Result<Renewal> {
         self.renew_handle(handle, ttl, false).await
     }
@@ -393,7 +402,7 @@ impl Locks {
     /// The lock may or may not have been released.
     ///
     /// # Round trips
-    /// One.
+    /// One. [More](crate#round-trips) on etcd, Consul and Kubernetes, which first read the lock.
     pub async fn release(&self, handle: &Handle) -> Result<Released> {
         shielded(self.keeper.release(&handle.held())).await
     }
@@ -462,13 +471,13 @@ impl Locks {
         self.liveness_file()
     }
 
-    /// Waits for all releases in flight, for at most one TTL. Other clones keep working, and locks with a
-    /// live guard stay held.
+    /// Waits for all releases in flight. Other clones keep working, and locks with a live guard stay held.
     ///
     /// Dropped guards are released in the background, which stops when the process exits. So await this at
     /// the end of a program that keeps its locks in a `static` or calls `std::process::exit`.
     ///
-    /// During an outage, a release is retried until its lease has expired. Use a timeout if you must exit sooner.
+    /// During an outage, a release is retried until its lease has certainly expired. That takes a little over one
+    /// TTL, or longer if the lock was [extended](crate::Guard::extend). Use a timeout if you must exit sooner.
     ///
     /// A spawned task keeps its guard until it ends. So first stop your tasks, then await them, and close last;
     /// `docs/guides/web-service.md` has an example.

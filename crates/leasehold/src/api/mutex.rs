@@ -38,7 +38,8 @@ const LONG_QUEUE: u64 = 100;
 /// The limit on local hand-offs per claim. The claim reserves one token more than this.
 const MAX_PASSES: u32 = 999_999;
 
-/// A handle to a named lock. Creating, cloning and dropping it is cheap and does no I/O.
+/// A handle to a named lock. Creating, cloning and dropping it is cheap and does no I/O, except that dropping the
+/// last handle of its [`Locks`](crate::Locks) waits for releases in flight.
 ///
 /// Each acquisition is a separate claim: two tasks that lock the same `Mutex` exclude each other just as two
 /// machines do. So a task that locks it twice waits for itself. The futures own a clone of the handle, and can be
@@ -154,15 +155,16 @@ impl Mutex {
     /// - `Unsupported` for a read lock or permit on a store without them, such as a quorum.
     ///
     /// # Cancel safety
-    /// Safe: dropping the future at any point leaves neither a lock nor a queue entry behind. Any necessary
-    /// release continues in the background.
+    /// Safe: if the future is dropped at any point, its lock or queue entry is released in the background. If that
+    /// release [cannot reach the store](crate#releases-in-the-background), the lock or entry stays until it expires.
     ///
     /// Under an outer timeout, also set a shorter [`max_wait`](Self::max_wait). Otherwise an overloaded lock always goes
     /// to a caller that has no time left for its work.
     ///
     /// # Round trips
-    /// One if the lock is free. Giving up after a wait takes one more (at most 250 ms), to name the holder in
-    /// the error. Waiters that give up together share it, and one that had 100 others ahead of it omits it.
+    /// One if the lock is free, on [most stores](crate#round-trips). Giving up after a wait takes one to
+    /// [leave the queue](Self::lock_for), and a read of at most 250 ms to name the holder in the error. Waiters
+    /// that give up together share that read, and one that had 100 others ahead of it omits it.
     pub fn lock(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
         let mutex = self.owned();
         async move {
@@ -206,7 +208,7 @@ impl Mutex {
     /// As [`lock`](Self::lock).
     ///
     /// # Round trips
-    /// One.
+    /// One on [most stores](crate#round-trips). Right after `drop(guard)`, it can take a second request.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -240,7 +242,7 @@ impl Mutex {
     /// As [`lock`](Self::lock).
     ///
     /// # Round trips
-    /// One if the lock is free.
+    /// One if the lock is free, on [most stores](crate#round-trips).
     pub fn lock_for(&self, timeout: Duration) -> impl Future<Output = Result<Option<Guard>>> + Send + use<> {
         let mutex = self.owned();
         async move {
@@ -255,8 +257,9 @@ impl Mutex {
     /// Waits for the lock, runs `work`, and releases the lock.
     ///
     /// If the lock is lost, `work` is dropped at its next await, and only then is the lock released. An
-    /// expiring lease is noticed before it expires in the store; a removed lock is noticed at the next
-    /// renewal. Work that blocks its thread cannot be stopped, so protect it with the fencing token.
+    /// expiring lease is noticed before it expires in the store. If the store
+    /// [loses the lock](crate#what-a-lock-cannot-promise), `work` continues until the next renewal, possibly beside
+    /// another holder. Work that blocks its thread cannot be stopped, so protect it with the fencing token.
     ///
     /// If `work` waits for the same lock, it deadlocks. A wait without a limit logs a warning after
     /// [`deadlock_after`](Self::deadlock_after), unless it is in another task or uses separately connected `Locks`.
@@ -265,13 +268,16 @@ impl Mutex {
     /// As [`lock`](Self::lock); [`ErrorKind::Lost`] if the lock was lost before its release. **`work` may have
     /// finished by then**, but its result is discarded, because the lock did not protect it. [`Guard::run`] returns it.
     ///
+    /// A release that fails is not an error, and is [retried in the background](crate#releases-in-the-background).
+    /// The call then cannot tell whether the store has lost the lock since the last renewal.
+    ///
     /// # Cancel safety
     /// Dropping the future drops `work`, releases the lock, and logs a warning. **What `work` has started elsewhere,
     /// as with `spawn_blocking`, goes on without the lock.** A web server drops a handler when its client hangs up, so
     /// [spawn this future](crate#in-a-web-handler) there.
     ///
     /// # Round trips
-    /// Two if the lock is free.
+    /// Two if the lock is free, on [most stores](crate#round-trips).
     ///
     /// Work that uses `?` must name its error type, and its result is inside that of the lock:
     ///
@@ -303,7 +309,7 @@ impl Mutex {
     /// As [`run`](Self::run).
     ///
     /// # Round trips
-    /// Two; one if the lock is busy.
+    /// Two on [most stores](crate#round-trips); one if the lock is busy.
     pub fn try_run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<Option<T>>) {
         let (mutex, work) = (self.owned(), Box::new(work));
         async move {

@@ -108,8 +108,11 @@ impl Default for LockOptions {
 macro_rules! option_methods {
     (common) => {
         /// Sets how long the lock outlives its last renewal, and thus how long a crashed holder can block
-        /// others. A TTL outside the store's range ([`Guarantees`](crate::Guarantees)) is an error when
-        /// locking, before any I/O.
+        /// others. Some stores [take longer](crate::Guarantees::free_after) to free the lock, Consul over three
+        /// times as long.
+        ///
+        /// A TTL outside the store's range ([`Guarantees`](crate::Guarantees)) is an error when locking. That
+        /// takes no I/O, unless the store has yet to connect.
         ///
         /// # Default
         /// 30 s, renewed every 3 s. Failed renewals are retried until the lease expires. If the store's
@@ -131,8 +134,11 @@ macro_rules! option_methods {
         }
 
         /// Sets whether the lock is renewed in the background while its guard lives. Without renewal it
-        /// expires after one TTL. After a wait, the lease can start shorter. If more than a tenth of the TTL is missing,
-        /// it is extended once in the background, within the maximum hold, which starts as early as the lease.
+        /// expires after one TTL, and its guard may not notice if the store
+        /// [loses the lock](crate#what-a-lock-cannot-promise) before that.
+        ///
+        /// After a wait, both the lease and [`max_hold`](Self::max_hold) count from the waiter's last request. If
+        /// that costs more than a tenth of the TTL, the lease is extended once in the background, up to `max_hold`.
         ///
         /// # Default
         /// True, because work often takes longer than expected.
@@ -194,10 +200,10 @@ macro_rules! option_methods {
         /// means a single attempt. Any other limit shorter than the store's response time results in
         /// `Unknown`, even if the lock is free. `lock_for` takes the shorter of this limit and its own.
         ///
-        /// A call may return a guard up to 100 ms after the limit, if the lock is handed over while it leaves the
-        /// queue. This keeps an overloaded lock in use. On a distant store, a release at the last moment
-        /// can be missed. A set of locks has [another 100 ms](crate::MutexSet::lock_for),
-        /// and a quorum another 250 ms.
+        /// A call may return a guard shortly after the limit, if the lock is handed over while it leaves the
+        /// queue. This keeps an overloaded lock in use. [`Mutex::lock_for`](crate::Mutex::lock_for) and
+        /// [`MutexSet::lock_for`](crate::MutexSet::lock_for) say how late that can be, and when a release at the
+        /// last moment can be missed.
         ///
         /// # Default
         /// No limit other than the [`retry`](Self::retry) policy.
@@ -218,7 +224,8 @@ macro_rules! option_methods {
         /// The waiter then queues anew.
         ///
         /// # Default
-        /// False: locking fails immediately with [`Unavailable`](crate::ErrorKind::Unavailable). A waiter
+        /// False: locking fails with [`Unavailable`](crate::ErrorKind::Unavailable) as soon as the store is found
+        /// to be unreachable, or with `Unknown` if a request went unanswered. A waiter
         /// that has found the lock busy tolerates an outage of at least 30 s or one TTL, whichever is longer.
         /// True for an [`Election`](crate::Election).
         #[must_use = "this returns the changed value"]
@@ -311,6 +318,10 @@ macro_rules! option_methods {
         /// promoted, a replica may lose its memory, and renewals do not wait. Only a resource that checks the
         /// [fencing token](crate::Guard::fencing_token) is safe.
         ///
+        /// The URL option `replicas=N` is stronger than this method. It makes every grant and renewal wait, and
+        /// together with `grace` it does keep a lock safe through a failover, if N is the total number of
+        /// replicas. See `docs/reference/grace.md`.
+        ///
         /// # Default
         /// No waiting, and no cost.
         ///
@@ -356,7 +367,7 @@ macro_rules! option_methods {
         /// Sets which waiter gets the lock next; see [`Fairness`](crate::Fairness). Sets of locks ignore it.
         ///
         /// # Default
-        /// `Fifo`: no waiter is overtaken.
+        /// `Fifo`: waiters are served in order of arrival, if the store [keeps that order](crate::Guarantees::fifo).
         #[must_use = "this returns the changed value"]
         pub fn fairness(self, fairness: $crate::types::Fairness) -> Self {
             self.configure(|options| options.fairness = fairness)

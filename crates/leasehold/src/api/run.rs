@@ -26,7 +26,8 @@ use crate::types::{Error, Released, Result};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "the lock may have been lost"]
 pub enum RunOutcome<T> {
-    /// The work finished while the lock was held.
+    /// The work finished while the lock was held. If the release failed, that is known only from the lease, and
+    /// the store may have [lost the lock](crate#what-a-lock-cannot-promise) since the last renewal.
     Finished(T),
     /// The work finished, but the lock had been lost by its release. Another holder may have overlapped it.
     Unprotected(T),

@@ -21,6 +21,9 @@ impl Mutex {
     /// lock in between, and the handle is void afterwards, for every process. The fencing token grows, except
     /// on etcd, where it stays. During a [grace period](crate::Guarantees::grace), it renews the handle and waits.
     ///
+    /// A store that [loses data](crate#what-a-lock-cannot-promise) can forget the takeover, and the handle then
+    /// works again.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> leasehold::Result<()> {

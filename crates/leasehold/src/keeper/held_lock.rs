@@ -209,9 +209,9 @@ impl HeldLock {
         error.for_name(&self.held.name).with_evidence(self.evidence())
     }
 
-    /// Resolves when the lock is lost, before the store can grant it again. It watches the clock, so it does
-    /// not depend on the keeper. After a hand-off it resolves at the last expiry known to the hold of
-    /// `token`.
+    /// Resolves when the lease runs out, or a renewal finds the lock gone. It watches the clock, so noticing
+    /// an expiry does not depend on the keeper. After a hand-off it resolves at the last expiry known to the
+    /// hold of `token`.
     pub(crate) fn lost(self: Arc<Self>, token: FencingToken) -> impl Future<Output = Loss> + Send + use<> {
         let mut until = self.valid_until();
         async move {

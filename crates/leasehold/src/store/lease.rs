@@ -42,6 +42,9 @@ fn max_until(from: Instant, max_hold: Option<Duration>) -> Instant {
 
 /// How sure a holder can be of its lock.
 ///
+/// The status follows from the lease. If the store [loses the lock](crate#what-a-lock-cannot-promise), the status
+/// does not show that until a renewal is answered or the lease ends.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {

@@ -71,7 +71,7 @@ impl Guard {
         self.0.renewal_error()
     }
 
-    /// The time for which the lock is still guaranteed.
+    /// The time left on the confirmed lease; see [`Guard::remaining`](crate::Guard::remaining).
     pub fn remaining(&self) -> Duration {
         self.0.remaining()
     }
@@ -82,6 +82,7 @@ impl Guard {
     }
 
     /// Blocks until the lock is lost, and returns the reason. Call it from a second thread.
+    /// [`Guard::lost`](crate::Guard::lost) says how soon a loss is noticed.
     #[inline]
     pub fn lost(&self) -> Loss {
         block_on(self.0.lost())

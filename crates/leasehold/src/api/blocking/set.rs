@@ -125,7 +125,7 @@ impl GuardSet {
         self.0.check()
     }
 
-    /// The time for which all the locks are still guaranteed.
+    /// The shortest [`Guard::remaining`](crate::Guard::remaining) among the locks.
     pub fn remaining(&self) -> Duration {
         self.0.remaining()
     }

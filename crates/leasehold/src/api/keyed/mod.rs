@@ -53,6 +53,10 @@ pub const DEFAULT_KEYED_DELAY: Duration = Duration::from_millis(250);
 /// Expired keys are removed automatically, so memory use is proportional to the keys held. Clones share the
 /// keys.
 ///
+/// A key is exclusive until it is released or its TTL has passed, unless the store
+/// [loses the lock](crate#what-a-lock-cannot-promise). The holder is not told of such a loss until it extends or
+/// releases the key.
+///
 /// # Default
 /// A TTL of 60 s, and 20 attempts 250 ms apart (about 5 s). On a store with a queue, a waiter is handed the
 /// lock without polling, and gives up after the same time.
@@ -135,7 +139,7 @@ impl KeyedLocks {
     /// [`Mutex::wait_for_store`](crate::Mutex::wait_for_store).
     ///
     /// # Default
-    /// False: acquiring fails immediately.
+    /// False: acquiring fails as soon as the store is found to be unreachable.
     #[must_use]
     pub fn wait_for_store(self, wait: bool) -> Self {
         self.with(|mutex| mutex.wait_for_store(wait))

@@ -49,10 +49,11 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
     /// call returned, or any store error. Errors are also logged.
     ///
     /// # Cancel safety
-    /// Safe: a dropped call leaves no lock behind.
+    /// Safe: if the call is dropped, its lock is released in the background. If that release
+    /// [cannot reach the store](crate#releases-in-the-background), the key stays locked until it expires.
     ///
     /// # Round trips
-    /// One if it is free.
+    /// One if the key is free, on [most stores](crate#round-trips).
     fn acquire(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, FencingToken>; // for &str, use KeyedMutexExt
 
     /// Releases a key acquired through this object. If it is not held, returns [`Released::NotHeld`] and logs
@@ -62,10 +63,11 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
     /// Any store error, which is also logged. The release then continues in the background.
     ///
     /// # Cancel safety
-    /// Safe: the release continues in the background.
+    /// Once the future has been polled, the release continues in the background. A future that is dropped before
+    /// its first poll releases nothing.
     ///
     /// # Round trips
-    /// One; none if it is not held here.
+    /// One on [most stores](crate#round-trips); none if the key is not held here.
     fn release(&self, key: fmt::Arguments<'_>) -> KeyedFuture<'_, Released>;
 
     /// Releases a key only if it is held with `token`. Otherwise returns [`Released::NotHeld`] and leaves
@@ -76,7 +78,11 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
     fn release_only(&self, key: fmt::Arguments<'_>, token: FencingToken) -> KeyedFuture<'_, Released>;
 
     /// Extends the lease of a key acquired through this object to at least `ttl` from now, and returns the
-    /// guaranteed time left.
+    /// [time left on the lease](crate::Guard::remaining).
+    ///
+    /// The extension does not go beyond the limit of [`renew_for`](super::KeyedLocks::renew_for). If renewals
+    /// [make up the default TTL](super::KeyedLocks::ttl), they also make up the extension, so the result can be
+    /// much less than `ttl`.
     ///
     /// # Errors
     /// `Lost` if this object does not hold the key, or any store error. Errors are also logged.
@@ -85,7 +91,7 @@ pub trait KeyedMutex: fmt::Debug + Send + Sync {
     /// Safe: the lease may or may not have been extended.
     ///
     /// # Round trips
-    /// One.
+    /// As [`Guard::extend`](crate::Guard::extend).
     fn extend(&self, key: fmt::Arguments<'_>, ttl: Duration) -> KeyedFuture<'_, Duration>;
 }
 

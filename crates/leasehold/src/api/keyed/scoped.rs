@@ -36,7 +36,7 @@ use crate::types::{Error, ErrorKind, FencingToken, Released, Result};
 /// [`KeyedLocks`](super::KeyedLocks) continues it in the background.
 ///
 /// # Round trips
-/// Two if the key is free.
+/// Two if the key is free, on [most stores](crate#round-trips).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 /// holder that lost its lock without noticing. Tokens are below 2^53, so every language can represent them
 /// exactly.
 ///
+/// A loss of data or a server's clock that goes back can break the order, [depending on the store](crate::store::Fencing).
+/// On etcd, a [takeover](crate::Mutex::take_over) keeps the token.
+///
 /// The idea is Chubby's sequencer (Burrows, "The Chubby lock service", 2006); the name is Kleppmann's (2016).
 ///
 /// ```
