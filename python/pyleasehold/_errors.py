@@ -10,7 +10,11 @@ class Unavailable(LeaseholdError, ConnectionError):
 
 
 class OutcomeUnknown(LeaseholdError, ConnectionError):
-    """The store did not reply. Act as if the lock is not held; it is freed in the background."""
+    """The store did not reply, so the request may or may not have had an effect.
+
+    After acquiring or releasing, act as if the lock is not held; it is freed in the background. After `extend`, the
+    lock is still held, but do not rely on the extension.
+    """
 
 
 class InvalidArgument(LeaseholdError, ValueError):

@@ -35,6 +35,10 @@ class Held(Block):
     `with held:` and `async with held:` release it at their end. If it is garbage-collected first, it is renewed
     one last time, even with `renew=False`, and expires after its TTL. In a forked child it counts as lost, and
     releasing it does nothing.
+
+    If the lease runs out, the hold counts as lost before the store can grant the lock again. If the store loses the
+    lock, as in a restart of Redis, the next renewal finds out, and another holder may have started by then. See
+    docs/concepts/guarantees.md in Leasehold's repository.
     """
 
     __slots__ = ("__weakref__", "_hold", "_names")
@@ -54,7 +58,10 @@ class Held(Block):
 
     @property
     def fencing_token(self) -> int:
-        """A number that grows with every grant. Have your resource reject writes with a smaller one."""
+        """A number that grows with every grant. Have your resource reject writes with a smaller one.
+
+        A loss of data or a server's clock that goes back can break the order: see docs/reference/limits.md#tokens.
+        """
         if len(self._names) > 1:
             raise TypeError("each of several locks has its own token; use fencing_tokens[name]")
         return self._hold.fencing_token(self._keys[0])
@@ -82,18 +89,25 @@ class Held(Block):
 
     @property
     def remaining(self) -> float:
-        """The seconds for which the lock is guaranteed even if no renewal succeeds."""
+        """The seconds left on the lease that the store has confirmed, even if no further renewal succeeds.
+
+        Nobody else gets the lock during that time, unless it is broken or the store loses it; see `Held`.
+        """
         return self._hold.remaining
 
     def check(self) -> None:
-        """Raises `LockLost` if the lock is lost or released. No I/O; call it between the steps of long work."""
+        """Raises `LockLost` if the lock is released or known to be lost. No I/O.
+
+        Call it between the steps of long work. The lock can still be lost right after the check, or have been removed
+        since its last renewal. Only a resource that checks `fencing_token` rejects a late write.
+        """
         if loss := self._hold.loss():
             raise LockLost(f"the lock {self._hold.shown_name} was lost: {loss}")
         if self._hold.status == "released":
             raise LockLost(f"the lock {self._hold.shown_name} was released")
 
     def wait_lost(self, timeout: float | timedelta | None = None) -> bool:
-        """Waits until the lock is lost, and returns true. Returns false after `timeout` or the release."""
+        """Waits until the lock is known to be lost, and returns true. Returns false after `timeout` or the release."""
         return block(self._hold.lost(timeout))
 
     async def wait_lost_async(self, timeout: float | timedelta | None = None) -> bool:
@@ -149,7 +163,7 @@ class Held(Block):
         block(self._releasing())
 
     async def release_async(self) -> None:
-        """Like `release`. If it is cancelled, the release goes on in the background."""
+        """Like `release`. If it is cancelled while it waits, the release goes on in the background."""
         await bridge().wait(self._releasing())
 
     def _releasing(self) -> _native.Call[None]:

@@ -111,7 +111,11 @@ class Lock(_Decorator):
 
     @takes_only_wait
     async def acquire_async(self, *, wait: _Seconds | None = _OWN_WAIT) -> Held:
-        """Like `acquire`. A cancellation leaves nothing behind. Unlike `async with`, a loss cancels nothing."""
+        """Like `acquire`. Unlike `async with`, a loss cancels nothing.
+
+        After a cancellation, the lock or the place in the queue is released in the background. If that release cannot
+        reach the store, others may have to wait for it to expire.
+        """
         return self._acquired(await bridge().wait(self._with_wait(wait)._waiting(False)))
 
     def try_acquire(self) -> Held | None:
@@ -127,7 +131,8 @@ class Lock(_Decorator):
     def take_over(self, handle: str) -> Held:
         """Continues a hold that `Held.hand_over` gave up, with this lock's options. Its fencing token may grow.
 
-        A handle works once. Raises `LockLost` if it has been used, or if the lock expired meanwhile.
+        A handle works once, unless the store loses data and forgets the takeover. Raises `LockLost` if the handle has
+        been used, or if the lock expired meanwhile.
         """
         return self._acquired(block(self._filled_store().take_over(self._names, self._options, handle)))
 
@@ -387,13 +392,14 @@ class Locks:
 
     name: 1 to 512 bytes, not starting with "leasehold:".
     ttl: how long a crashed holder blocks others. The lock is renewed, so the work may take longer.
+        Some stores take longer to free the lock: see docs/reference/limits.md#limits-by-store.
         The default is 30 s, or while the lock is renewed the store's `grace` if that is shorter.
     beyond_grace: allow a lease above the store's `grace`. After a restart or failover, it can get a second holder.
     wait: how long to wait before raising `Busy`. Zero tries once, and None has no limit.
         A job also waits out a grace period, however short its `wait`.
-        A call may get the lock up to 100 ms after this limit, or 200 ms with `all`. A quorum adds 250 ms.
-        A store with slower replies
-        needs `max_queue` under overload. Under an outer timeout, choose a `wait` that leaves time for the work.
+        A call may get the lock or raise `Busy` shortly after this limit, because leaving the queue takes a round
+        trip: see docs/reference/limits.md#the-end-of-a-wait. A slow store needs `max_queue` under overload.
+        Under an outer timeout, choose a `wait` that leaves time for the work.
     max_queue: raise `QueueFull`, a kind of `Busy`, if this many are already waiting. A store without a queue, such
         as Consul or Kubernetes, ignores it and logs a warning once.
     max_hold: the lock is lost after this time, even if its holder is stuck.
