@@ -17,6 +17,7 @@
 //! | an error that [needs a new claim](Error::needs_new_claim) | the store knows of such a release | `resend` |
 //! | "busy", or a full queue | the store may have released some of its nodes | `waiting`, `after_releases` |
 //! | a rejection that the waiter outlasts | the store considers the claim finished, and may have released it | `waiting` |
+//! | a withdrawal that ends so early that there is time to queue again | a withdrawal can release the claim | `waiting` |
 //! | a grant that is lost before the caller gets it | we release what some nodes may still have of it | `resend` |
 //! | a deadlock in which the claim holds one node of a ring and waits for another | we release that node | `queued` |
 

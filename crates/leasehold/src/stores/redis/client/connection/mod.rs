@@ -1,4 +1,24 @@
 //! The command connection to a server.
+//!
+//! A claim, release or withdrawal is a [`Job`]. [`Connection::route`] sends it on the first of these paths that suits it:
+//!
+//! | path | how it is sent | when | why |
+//! |---|---|---|---|
+//! | `Direct` | the caller writes it to a [`direct`] socket, and reads the reply | a socket can take it, and fewer than eight other jobs are in flight: four for a dropped guard's release, and two if the lock is contended | it saves two thread switches |
+//! | `Alone` | as a command of its own on the command connection | fewer than two other jobs are in flight | there is little to share a batch with |
+//! | `Batch` | together with other jobs, in one command on the command connection | otherwise | a script call costs more than the work for one lock |
+//!
+//! These rules take precedence over the table:
+//!
+//! - A job that needs `ASKING`, because its slot is migrating, always goes alone.
+//! - While a dropped guard's release is unanswered, later jobs for that lock follow it on its path if they can,
+//!   so that they do not overtake it.
+//! - A job for a claim that may be queued never takes a direct socket. Its reply must keep its order relative to
+//!   the grant messages, which arrive on the command connection.
+//! - A dropped guard's release is batched instead of going alone, because only the batcher completes a job whose
+//!   caller does not poll. So is a withdrawal from a crowded queue, which waits for others to share its command.
+//!
+//! `docs/adr/0014-direct-sockets.md` and `docs/adr/0028-dropped-guards.md` have the alternatives and the costs.
 
 pub(crate) mod connector;
 pub(crate) mod context;
