@@ -89,9 +89,9 @@ class Held(Block):
 
     @property
     def remaining(self) -> float:
-        """The seconds left on the lease that the store has confirmed, even if no further renewal succeeds.
+        """The seconds left on the lease that the store has confirmed.
 
-        Nobody else gets the lock during that time, unless it is broken or the store loses it; see `Held`.
+        Even if no renewal succeeds, the lock lasts that long, unless it is broken or the store loses it; see `Held`.
         """
         return self._hold.remaining
 

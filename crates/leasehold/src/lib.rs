@@ -141,7 +141,7 @@
 //! | store | needs more round trips |
 //! |---|---|
 //! | Redis with `replicas=N` in its URL | for each lock request, hand-off and renewal, to wait for the replicas |
-//! | quorum | if the nodes reject the proposed token, or the lock is contended |
+//! | quorum | if the nodes reject the proposed token, or the lock is contended; to break or take over a lock |
 //! | ring | for a lock that is moving to another node, which takes twice as many |
 //! | etcd, Consul | to create a lease or session, which a lock that is not renewed cannot share; to extend a lock; to use a handle |
 //! | Consul | for a busy lock, to read its holder |

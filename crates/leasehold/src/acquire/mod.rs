@@ -1,12 +1,12 @@
 //! From a claim to a grant.
 //!
-//! `Mutex::lock` reaches the store through these steps. Each calls the next, and four of them are loops that
-//! repeat that call for their own reasons:
+//! `Mutex::lock` reaches the store through these steps. Each calls the next, and may repeat that call for
+//! its own reasons:
 //!
 //! | step | repeats the call |
 //! |---|---|
 //! | `Mutex::claim_in_turn`, only with `LocalFirst` | during an outage, if the task has already waited in the process's [`local_queue`] |
-//! | `Mutex::claim` | never, but it starts over if a lazy store has just connected and its range of TTLs is narrower than assumed |
+//! | `Mutex::claim` | only if a lazy store has just connected and its range of TTLs is narrower than assumed |
 //! | [`waiting`] | while the lock is busy, or an [`outage`] may pass. In between it is [`queued`], or sleeps by its [`policy`] |
 //! | [`after_releases`] | once, if it was refused while this process was still releasing the lock |
 //! | [`resend`] | at once, if a reply was lost, came too late or asks for a new id |
@@ -15,8 +15,9 @@
 //! The last four work on one [`pending`] claim. That file says when the claim gets a new id, and why.
 //! [`deadline`] says when the wait ends.
 //!
-//! [`order`] calls `Store::acquire`. On Redis, that leads through `stores/redis/lock/acquire.rs` to
-//! `stores/redis/client/connection/mod.rs`, which has a table of the paths to the server.
+//! [`order`] calls `Store::acquire`. On Redis, that leads to `stores/redis/lock/acquire.rs`, which resends a
+//! claim once if a replaced server has refused it. `stores/redis/client/connection/mod.rs` has a table of the
+//! paths from there to the server.
 
 mod after_releases;
 mod deadline;

@@ -309,8 +309,8 @@ impl Guard {
     /// Releases the lock. Returns [`Released::Released`] if this claim held it until now, and `NotHeld` or
     /// `HeldByOther` if it was already lost, which is also logged and counted as a loss.
     ///
-    /// No renewal is sent after that. A quorum replies once a majority has released the lock, so await
-    /// [`Locks::close`](crate::Locks::close) if the process is about to exit.
+    /// No renewal is sent once this call has returned a result. On a quorum, it can return before the release has
+    /// reached the slower nodes, so await [`Locks::close`](crate::Locks::close) if the process is about to exit.
     ///
     /// A hand-off within the process ([`Fairness::LocalFirst`](crate::Fairness)) returns `Released` without a
     /// request, because the lock was [`Held`](Status::Held) at that moment.

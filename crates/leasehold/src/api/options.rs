@@ -108,8 +108,8 @@ impl Default for LockOptions {
 macro_rules! option_methods {
     (common) => {
         /// Sets how long the lock outlives its last renewal, and thus how long a crashed holder can block
-        /// others. Some stores [take longer](crate::Guarantees::free_after) to free the lock, Consul over three
-        /// times as long.
+        /// others. Some stores [take longer](crate::Guarantees::free_after) to free the lock. On Consul, it can
+        /// take more than three TTLs.
         ///
         /// A TTL outside the store's range ([`Guarantees`](crate::Guarantees)) is an error when locking. That
         /// takes no I/O, unless the store has yet to connect.
@@ -225,8 +225,8 @@ macro_rules! option_methods {
         ///
         /// # Default
         /// False: locking fails with [`Unavailable`](crate::ErrorKind::Unavailable) as soon as the store is found
-        /// to be unreachable, or with `Unknown` if a request went unanswered. A waiter
-        /// that has found the lock busy tolerates an outage of at least 30 s or one TTL, whichever is longer.
+        /// to be unreachable, or with `Unknown` if a request went unanswered. A waiter that has found the lock busy
+        /// tolerates an outage of at least 30 s or one TTL, whichever is longer.
         /// True for an [`Election`](crate::Election).
         #[must_use = "this returns the changed value"]
         pub fn wait_for_store(self, wait: bool) -> Self {

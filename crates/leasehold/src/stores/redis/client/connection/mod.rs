@@ -4,7 +4,7 @@
 //!
 //! | path | how it is sent | when | why |
 //! |---|---|---|---|
-//! | `Direct` | the caller writes it to a [`direct`] socket, and reads the reply | a socket can take it, and fewer than eight other jobs are in flight: four for a dropped guard's release, and two if the lock is contended | it saves two thread switches |
+//! | `Direct` | the caller writes it to a [`direct`] socket, and reads the reply | a socket can take it, and fewer than eight other jobs are in flight: four for a dropped guard's release, and two if the lock is contended | it avoids the detour through the keeper's thread |
 //! | `Alone` | as a command of its own on the command connection | fewer than two other jobs are in flight | there is little to share a batch with |
 //! | `Batch` | together with other jobs, in one command on the command connection | otherwise | a script call costs more than the work for one lock |
 //!
