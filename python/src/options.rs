@@ -135,7 +135,8 @@ impl Options {
 
     /// The same for a candidate, which waits out an unreachable store.
     fn candidate(&self) -> Self {
-        Self { lock: self.lock.clone().wait_for_store(true), is_candidate: true, ..*self }
+        let lock = leasehold::internal::as_candidate(self.lock.clone()).wait_for_store(true);
+        Self { lock, is_candidate: true, ..*self }
     }
 }
 

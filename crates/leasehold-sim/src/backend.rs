@@ -41,6 +41,11 @@ pub trait Backend: Debug {
     /// The claims in a lock's queue, likewise.
     fn waiters(&self, name: &Name) -> Vec<ClaimId>;
 
+    /// The keys of waiters that are not claims, such as the places in an advisory queue.
+    fn hints(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// How far a new token may be behind the servers' clocks.
     fn token_lag(&self) -> Duration {
         Duration::ZERO

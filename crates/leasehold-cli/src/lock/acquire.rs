@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
-use leasehold::internal::MAX_NAMES;
+use leasehold::internal::{MAX_NAMES, try_before_waiting};
 use leasehold::{Connector, Error, ErrorKind, GuardSet, Holder, LockView, Locks, Mode, MutexSet, Name};
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -206,7 +206,7 @@ async fn lock_all(
 ) -> Result<Option<GuardSet>, Error> {
     let mutex =
         locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone()).mode(lock.mode);
-    let mut tried = mutex.try_lock().await;
+    let mut tried = try_before_waiting(&mutex, *deadline).await;
     loop {
         let is_in_grace = tried.as_ref().is_err_and(|error| error.grace_left().is_some());
         let may_wait =

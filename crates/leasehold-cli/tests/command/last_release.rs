@@ -1,6 +1,8 @@
 //! The command of the last release shares each store with today's, as during an upgrade or a rollback.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::on_every_store;
@@ -188,6 +190,51 @@ fn shares(kind: Kind) {
 }
 
 on_every_store!(shares; ignore "uses the last release: scripts/test compatibility");
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn works_beside_an_advisory_queue_on_consul() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let agent = ConsulAgent::start();
+    let env = TestEnv::with_store(agent.url());
+    let [old, new] = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
+    let has_place = || agent.call("GET", "/v1/kv/?keys", "").body.contains(".lock-line-");
+
+    let holder = Running::start(old.job("x"));
+    let waiter = new.job("x").spawn().unwrap();
+    eventually("the waiter has a place", has_place);
+    let listed = json_lines(old.exits(0, "ls --json").as_bytes());
+    assert_eq!(listed.iter().map(|lock| &lock["name"]).collect::<Vec<_>>(), ["x"]);
+    assert!(old.exits(0, "show --json x").contains(&holder.first_line));
+    assert!(finish(holder) < finish(Running::of(waiter)));
+
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                while !is_over.load(Ordering::Relaxed) {
+                    new.exits(0, "run x -- sleep 0.1");
+                }
+            });
+        }
+        let served = catch_unwind(AssertUnwindSafe(|| {
+            eventually("the workers take turns", has_place);
+            old.exits(0, "run --wait 60s x -- true");
+        }));
+        is_over.store(true, Ordering::Relaxed);
+        served.unwrap();
+    });
+
+    // What a killed waiter leaves.
+    for name in ["x", "r", "p"] {
+        for key in [".lock-line".to_owned(), format!(".lock-line-1-{}", leasehold::clock::claim_id())] {
+            agent.ask("PUT", &format!("/v1/kv/{name}/{key}"), "");
+        }
+    }
+    old.exits(0, "run -n x -- true");
+    modes_are_shared(&old, &old);
+    assert_eq!(old.exits(0, "ls --json"), "");
+}
 
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use leasehold::clock::sleep;
 
 use self::wants::Wants;
-use crate::backend::Layout;
+use crate::backend::{Layout, backends};
 use crate::machine::{Machine, elapsed};
 use crate::plan::{Feature, LONG_TTL, Plan, STORM_START, plan};
 use crate::process::Process;
@@ -116,6 +116,9 @@ async fn watch_for_standstill(day: Rc<Day>) {
 async fn rest(day: &Day) {
     day.spend(settling_time()).await;
     checks::nothing_is_left(|_| false);
+    if let Some(key) = backends().iter().flat_map(|backend| backend.hints()).next() {
+        fail(Violation::Leak, format!("{key} is left although nobody waits"));
+    }
     // Idle connections and sessions may be closed meanwhile.
     day.spend(span(ms(100), secs(30))).await;
 }

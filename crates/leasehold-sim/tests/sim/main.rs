@@ -6,6 +6,8 @@ mod clones;
 mod conformance;
 mod connecting;
 mod consul;
+mod consul_distant;
+mod consul_line;
 mod consul_model;
 mod consul_notes;
 mod consul_orphans;

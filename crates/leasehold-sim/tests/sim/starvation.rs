@@ -1,4 +1,4 @@
-//! A waiter behind a worker that locks in a loop, on the stores whose waiters race.
+//! A waiter behind a worker that locks in a loop, on the stores that cannot hand a lock over.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -24,9 +24,11 @@ struct Workers {
     tasks: usize,
     work: Duration,
     drops: bool,
+    /// Whether the waiter ignores Consul's advisory queue, as `consul lock` does.
+    waiter_races: bool,
 }
 
-const ONE: Workers = Workers { processes: 1, tasks: 1, work: ms(100), drops: false };
+const ONE: Workers = Workers { processes: 1, tasks: 1, work: ms(100), drops: false, waiter_races: true };
 
 impl Workers {
     async fn repeat(self, process: &Process, is_done: &Cell<bool>) {
@@ -60,7 +62,13 @@ impl Workers {
                 #[expect(clippy::disallowed_methods, reason = "the simulator seeds it")]
                 sleep(ms(fastrand::u64(100..400))).await;
                 let began = now();
-                let is_granted = matches!(process.locks.mutex("a").lock_for(LIMIT).await, Ok(Some(_)));
+                let reply = if self.waiter_races {
+                    process.locks.election("a").campaign_for(LIMIT).await
+                } else {
+                    process.locks.mutex("a").lock_for(LIMIT).await
+                };
+                let is_granted = matches!(reply, Ok(Some(_)));
+                drop(reply);
                 waits.push(if is_granted { now().since(began) } else { LIMIT });
             }
             is_done.set(true);
@@ -151,7 +159,7 @@ fn short_wait_on_consul_gets_a_free_lock_during_the_pause() {
 fn measure() {
     let stores: [fn() -> Rc<dyn Backend>; 2] = [|| Consul::with_query(""), || Kubernetes::start()];
     for (store, start) in ["Consul", "Kubernetes"].into_iter().zip(stores) {
-        for workers in [ONE, Workers { processes: 2, ..ONE }] {
+        for workers in [1, 2].map(|processes| Workers { processes, waiter_races: false, ..ONE }) {
             for further in [0, 2, 40, 200].map(ms) {
                 scripted(async move {
                     let waits = workers.waits(start(), further, 10).await;

@@ -28,6 +28,7 @@ pub(crate) mod nesting;
 pub(crate) mod options;
 mod order;
 pub(crate) mod outage;
+pub(crate) mod patience;
 mod pending;
 mod policy;
 mod queued;

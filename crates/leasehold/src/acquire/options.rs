@@ -23,6 +23,8 @@ impl<T> fmt::Debug for Callback<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
     New,
+    /// A new call that first tries the lock, and otherwise waits until this time.
+    AboutToWait(Instant),
     Waiting,
 }
 
@@ -32,6 +34,8 @@ pub(crate) struct WaitOptions<'a> {
     /// `None` means a single attempt.
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) deadline: Instant,
+    /// Until when the caller leaves a free lock to [earlier waiters](super::patience), if at all.
+    pub(crate) patient_until: Option<Instant>,
     /// Whether the caller has already spent some of its time in a local queue.
     pub(crate) has_queued_locally: bool,
     /// Whether to wait for an unreachable store as for a busy lock, even on the first attempt.

@@ -82,6 +82,10 @@ impl<'a> PendingClaim<'a> {
         self.claim
     }
 
+    pub(super) fn set_patience(&mut self, patience: Duration) {
+        self.claim.patience = patience;
+    }
+
     /// Sends one request, and returns its reply. The outer error means that the id may no longer be used.
     pub(super) async fn send_once(&mut self, deadline: Instant, is_repeated: bool) -> Result<Result<Answer>> {
         // Record the request before sending it. If the caller is cancelled during the request, `drop` must

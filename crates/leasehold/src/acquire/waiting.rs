@@ -81,6 +81,7 @@ impl<'a> Waiter<'a> {
         let clock = keeper.clock();
         let has_queued = self.pending.has_queued || self.options.has_queued_locally;
         let unpolled = self.deadline.unpolled();
+        self.pending.set_patience(self.options.patient_until.map_or(Duration::ZERO, |end| end.since(asked)));
         let reply = {
             let mut asking = pin!(after_releases::ask(&mut self.pending, self.options));
             let reply = self.deadline.limit(clock, asking.as_mut()).await;

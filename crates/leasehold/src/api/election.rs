@@ -43,10 +43,16 @@ pub struct Election {
     terms: Arc<std::sync::Mutex<Vec<WeakGuard>>>,
 }
 
+/// Marks the options of an election's candidate that does not use [`Election`].
+pub fn as_candidate(options: LockOptions) -> LockOptions {
+    LockOptions { is_candidate: true, ..options }
+}
+
 impl Election {
     pub(super) fn new(mutex: Mutex) -> Self {
         // Limits that suit a request's lock would end a standby's campaign, or a leader's term.
         let mutex = mutex.configure(LockOptions::clear_limits).wait_for_store(true);
+        let mutex = mutex.configure(|options| options.is_candidate = true);
         Self { mutex, terms: Arc::default() }
     }
 
@@ -55,7 +61,7 @@ impl Election {
     /// Replaces all options, and then turns [`wait_for_store`](Self::wait_for_store) on.
     #[must_use = "this returns the changed value"]
     pub fn options(self, options: LockOptions) -> Self {
-        Self { mutex: self.mutex.options(options).wait_for_store(true), ..self }
+        Self { mutex: self.mutex.options(as_candidate(options)).wait_for_store(true), ..self }
     }
 
     pub(super) fn configure(self, change: impl FnOnce(&mut LockOptions)) -> Self {

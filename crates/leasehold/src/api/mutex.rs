@@ -11,6 +11,7 @@ use crate::acquire::lock_ref::LockRef;
 use crate::acquire::nesting::{EndlessWait, warn_if_nested};
 use crate::acquire::options::{Caller, WaitEnd, WaitOptions, is_endless};
 use crate::acquire::outage::{self, OUTAGE_RETRY_DELAY};
+use crate::acquire::patience::patient_until;
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
 use crate::acquire::waiting;
@@ -366,9 +367,12 @@ impl Mutex {
             attempt.end_failed(&error);
             return Err(error);
         }
+        let is_patient = (retry.is_some() || caller != Caller::New) && !options.is_candidate;
+        let policy = is_patient.then(|| retry.unwrap_or(&options.retry));
         let wait = WaitOptions {
             retry,
             deadline,
+            patient_until: policy.and_then(|policy| patient_until(&self.keeper, policy, deadline, caller)),
             has_queued_locally: false,
             wait_for_store: options.wait_for_store,
             on_wait: options.on_wait.as_ref(),

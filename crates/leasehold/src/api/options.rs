@@ -40,6 +40,8 @@ pub struct LockOptions {
     pub(super) retry: Retry,
     pub(crate) max_wait: Option<Duration>,
     pub(crate) wait_for_store: bool,
+    /// Whether the caller stands in an election, where a quick failover matters more than taking turns.
+    pub(super) is_candidate: bool,
     pub(crate) max_queue: Option<u32>,
     pub(super) on_wait: Option<Callback<Ticket>>,
     pub(super) on_outage: Option<Callback<Error>>,
@@ -88,6 +90,7 @@ impl Default for LockOptions {
             retry: Retry::default(),
             max_wait: None,
             wait_for_store: false,
+            is_candidate: false,
             max_queue: None,
             on_wait: None,
             on_outage: None,

@@ -228,8 +228,18 @@ impl MutexSet {
         retry: Option<&Retry>,
         deadline: Instant,
     ) -> Result<std::result::Result<GuardSet, Busy>> {
-        let mutexes = self.sorted()?;
         let (retry, deadline) = self.template.limit_wait(retry, deadline);
+        let caller = if retry.is_some() { Caller::AboutToWait(deadline) } else { Caller::New };
+        self.acquire_as(caller, retry, deadline).await
+    }
+
+    async fn acquire_as(
+        &self,
+        first: Caller,
+        retry: Option<&Retry>,
+        deadline: Instant,
+    ) -> Result<std::result::Result<GuardSet, Busy>> {
+        let mutexes = self.sorted()?;
         let is_outage = |error: &Error| self.template.is_outage(error, retry, deadline);
         let is_awaited = |error: &Error| {
             error.grace_left().is_some() || self.template.options.wait_for_store && is_outage(error)
@@ -239,7 +249,7 @@ impl MutexSet {
         let (mut waited, mut was_busy, mut outage) = (false, false, None);
         let (clock, mut postponed, mut overtime_end) = (self.template.clock(), deadline, deadline);
         let ended = loop {
-            let caller = if waited { Caller::Waiting } else { Caller::New };
+            let caller = if waited { Caller::Waiting } else { first };
             let trying = try_all(&mutexes[held.len()..], postponed.max(overtime_end), caller);
             let tried = postponing(clock, &mut postponed, pin!(trying)).await;
             held.extend(tried.granted);
@@ -366,6 +376,11 @@ impl MutexSet {
     fn error(&self, kind: ErrorKind, message: String) -> Error {
         Error::new(kind, message).on_store(&self.template.location())
     }
+}
+
+/// Like [`MutexSet::try_lock`], for a caller that will otherwise wait until `deadline`, and so takes its turn.
+pub async fn try_before_waiting(set: &MutexSet, deadline: Instant) -> Result<Option<GuardSet>> {
+    Ok(set.acquire_as(Caller::AboutToWait(deadline), None, Instant::FAR).await?.ok())
 }
 
 /// The lock that was busy, if known, and what is known about its holder.

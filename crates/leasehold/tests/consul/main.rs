@@ -10,6 +10,7 @@ mod faults;
 mod ingress;
 mod late_requests;
 mod lazy;
+mod line;
 mod modes;
 mod modes_acl;
 mod modes_faults;

@@ -54,7 +54,10 @@ impl RunPlan {
         }
         info.slot.clone_from(&args.once.slot);
         let mut lock = LockRequest::check(&args.lock, info)?;
-        lock.is_candidate = args.campaign;
+        if args.campaign {
+            lock.is_candidate = true;
+            lock.options = leasehold::internal::as_candidate(lock.options);
+        }
         if args.numbered {
             numbers::check(&lock)?;
             lock.is_numbered = true;

@@ -1,7 +1,7 @@
 //! A model of a Consul cluster behind one agent. The library's client reaches it in whole HTTP exchanges.
 //!
-//! Faults: restarts that may forget the lock-delays, elections, rate limits, an agent that leaves, and sessions that
-//! end early, even while a claim is being committed. Servers that are behind the leader, ACLs
+//! Faults: restarts that may forget the lock-delays, elections, rate limits, an agent that leaves, sessions that
+//! end early, even while a claim is being committed, and advisory queues that are deleted or restored. Servers that are behind the leader, ACLs
 //! and `consul lock` are not simulated.
 
 mod keys;
@@ -213,6 +213,28 @@ impl Consul {
         deletions.len()
     }
 
+    /// The places and flags of all advisory queues.
+    pub fn line_keys(&self) -> Vec<String> {
+        self.keys().into_iter().filter(|key| key.contains("/.lock-line")).collect()
+    }
+
+    /// Like an operator, applies the verb `set` or `delete` to each key.
+    pub fn change_keys(&self, verb: &str, keys: &[String]) {
+        for key in keys {
+            let ops = serde_json::json!([{"KV": {"Verb": verb, "Key": key}}]);
+            self.apply(&Request::put("txn", &ops.to_string()));
+        }
+    }
+
+    /// Deletes some keys of the advisory queues, and later puts all of them back. That excuses nothing.
+    async fn meddle_with_lines(&self) {
+        let keys = self.line_keys();
+        trace!("an operator deletes and restores some of {keys:?}");
+        self.change_keys("delete", &Vec::from_iter(keys.iter().filter(|_| chance(0.6)).cloned()));
+        sleep(plan().long_delay()).await;
+        self.change_keys("set", &keys);
+    }
+
     fn now(&self) -> Duration {
         self.machine.now().boot.after_boot()
     }
@@ -372,8 +394,15 @@ impl Backend for Consul {
         locks::waiters(&self.model.borrow(), &key_of(name))
     }
 
+    fn hints(&self) -> Vec<String> {
+        self.line_keys()
+    }
+
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
+            if !self.line_keys().is_empty() && chance(0.3) {
+                return self.meddle_with_lines().await;
+            }
             if chance(0.25) {
                 return self.interrupt_sessions().await;
             }

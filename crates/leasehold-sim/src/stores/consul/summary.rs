@@ -7,7 +7,8 @@ use super::model::{Reply, Request};
 /// A key without its prefix, and with only the start of a claim id.
 fn key(key: &Value) -> String {
     let key = key.as_str().unwrap_or_default().trim_start_matches("locks/");
-    let has_id = key.contains("-member-") || key.contains("-waiter-") || key.starts_with(".gone/");
+    let has_id =
+        ["-member-", "-waiter-", "-line-"].iter().any(|kind| key.contains(kind)) || key.starts_with(".gone/");
     key[..key.len() - if has_id && !key.ends_with('-') { 26 } else { 0 }].replace("/.lock", "")
 }
 
@@ -34,7 +35,7 @@ pub(super) fn reply(reply: &Reply) -> String {
     } else if let Some(results) = body.get("Results") {
         list(results, |result| entry(&result["KV"]))
     } else if body[0].get("Key").is_some() {
-        entry(&body[0])
+        list(&body, entry)
     } else {
         reply.body.clone()
     };

@@ -27,8 +27,8 @@ use super::common::round_trip;
 use super::common::shared_lease::SecondLooks;
 use crate::store::{Store, Woken};
 use crate::types::{
-    Acquired, Claim, Error, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released,
-    Renewal, Result, Revoked, Ticket, Withdrawal,
+    Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released, Renewal,
+    Result, Revoked, Ticket, Withdrawal,
 };
 use cleanup::expired_notes::Sweeper;
 use cleanup::orphans::Orphans;
@@ -37,6 +37,7 @@ use client::connection::{self, Client};
 use format::keys::Keyspace;
 use lock::groups::Groups;
 use lock::streaks::Streaks;
+use lock::turn::Crowded;
 use lock::waiting::Waiting;
 use state::claims::{self, Claims};
 use state::leases::Sessions;
@@ -81,6 +82,7 @@ pub struct ConsulStore {
     claims: Claims,
     second_looks: SecondLooks<claims::Leftover>,
     streaks: Streaks,
+    crowded: Crowded,
     waiting: Arc<Waiting>,
     groups: Groups,
     guarantees: Guarantees,
@@ -121,6 +123,7 @@ impl ConsulStore {
             claims: Claims::default(),
             second_looks: SecondLooks::default(),
             streaks: Streaks::default(),
+            crowded: Crowded::default(),
             waiting: Arc::new(Waiting::new(client.clone())),
             groups: Groups::default(),
             arrivals: LimitPerLock::new(connection::MAX_CONCURRENT_REQUESTS),
@@ -174,10 +177,11 @@ impl Store for ConsulStore {
         }
         self.warn_of_long_ttl(claim.ttl);
         let call = self.claims.ledger.acquire(claim).await?;
+        let was_waiting = self.waiting.contains(&claim.name, claim.id);
         let reply = self.located(&claim.name, call.answered(self.acquire_claim(claim).await));
-        if reply.as_ref().is_err_and(Error::needs_new_claim) {
-            // Forget the waiter here, because the claim's release may have ended before the claim became a
-            // waiter.
+        // After these errors no release need follow, or it may have ended before the claim became a waiter.
+        if reply.as_ref().is_err_and(|error| error.needs_new_claim() || !error.is_transient() || !was_waiting)
+        {
             self.waiting.forget(&claim.name, claim.id);
         }
         reply
@@ -222,6 +226,9 @@ impl Store for ConsulStore {
 
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
         self.claims.ledger.check_not_granted(held.id)?;
+        if let Some(grant) = self.located(&held.name, self.claim_while_leaving(held).await)? {
+            return Ok(Withdrawal::Granted(grant));
+        }
         if let Some(grant) = self.located(&held.name, self.join_while_leaving(held).await)? {
             return Ok(Withdrawal::Granted(grant));
         }

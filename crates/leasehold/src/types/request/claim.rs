@@ -121,6 +121,8 @@ pub struct Claim {
     pub(crate) beyond_grace: bool,
     /// For how long the caller awaits the reply. A store that takes several rounds tries to finish in that time.
     pub(crate) time_left: Duration,
+    /// For how long the claim leaves a free lock to earlier waiters, on a store whose queue is only advisory.
+    pub(crate) patience: Duration,
 }
 
 impl Claim {
@@ -142,6 +144,7 @@ impl Claim {
             tenure: None,
             beyond_grace: false,
             time_left: Duration::MAX,
+            patience: Duration::ZERO,
         }
     }
 

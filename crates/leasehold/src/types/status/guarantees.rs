@@ -87,6 +87,8 @@ pub struct Guarantees {
     pub fifo: bool,
     /// Whether waiters queue even though `fifo` is false.
     pub(crate) has_unordered_queue: bool,
+    /// Whether waiters take turns by their own choice, although the store would grant any claim.
+    pub(crate) has_advisory_queue: bool,
     /// Whether the store has readers and permits: every [`Mode`](crate::Mode), not only the exclusive one.
     pub all_modes: bool,
     /// Whether the locks of a killed process are freed before they expire.
@@ -149,6 +151,7 @@ impl Guarantees {
             is_log_off: false,
             fifo: false,
             has_unordered_queue: false,
+            has_advisory_queue: false,
             all_modes: false,
             frees_at_process_death: false,
             slack: Duration::ZERO,
@@ -188,6 +191,7 @@ impl Guarantees {
             is_log_off: self.is_log_off || other.is_log_off,
             fifo: self.fifo && other.fifo,
             has_unordered_queue: self.has_queue() && other.has_queue() && !(self.fifo && other.fifo),
+            has_advisory_queue: self.has_advisory_queue || other.has_advisory_queue,
             all_modes: self.all_modes && other.all_modes,
             frees_at_process_death: self.frees_at_process_death && other.frees_at_process_death,
             slack: self.slack.max(other.slack),

@@ -1,4 +1,4 @@
-//! Deletes the keys that ended sessions have left behind, for names that nobody locks again.
+//! Deletes the keys that ended sessions and dead waiters have left behind, for names that nobody locks again.
 //!
 //! Each such key comes from a claim, so the processes that claim locks also sweep. They do not take turns,
 //! because a process whose token covers only a few keys would use up the turns of the others.
@@ -15,7 +15,8 @@ use crate::clock::task::{locked, spawn_boxed};
 use crate::stores::consul::client::connection::{Client, MAX_TXN_OPS};
 use crate::stores::consul::client::error::is_permission_error;
 use crate::stores::consul::format::keys::{KeyKind, Keyspace, orphan_kind};
-use crate::stores::consul::format::messages::Entry;
+use crate::stores::consul::format::line::lock_of;
+use crate::stores::consul::format::messages::{Entry, Op, Txn};
 use crate::stores::consul::group::change::{Change, Edit};
 use crate::stores::consul::group::editor::SnapshotCache;
 use crate::stores::consul::group::snapshot::Document;
@@ -144,10 +145,35 @@ impl Orphans {
     }
 
     async fn sweep_keys(&self, mut keys: Vec<String>) {
-        keys.retain(|key| KeyKind::of(key).is_some());
+        keys.retain(|key| KeyKind::of(key).is_some() || lock_of(key).is_some());
         // Start at a random key, so that sweeps that are cut short do not all miss the same keys.
         let start = keys.len() * usize::from(random_byte()) / 256;
         keys.rotate_left(start);
+        let (in_lines, keys): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| lock_of(key).is_some());
+        self.sweep_orphans(&keys).await;
+        self.sweep_lines(&in_lines).await;
+    }
+
+    /// Deletes the places and flags of locks that have no key. A live waiter writes its place again.
+    async fn sweep_lines(&self, keys: &[String]) {
+        let lines = keys.chunk_by(|a, b| lock_of(a) == lock_of(b));
+        let mut idle_batches = 0;
+        for keys in lines.flat_map(|line| line.chunks(MAX_TXN_OPS - 1)) {
+            let is_free = lock_of(&keys[0]).map(|lock| Op::new("check-not-exists", lock));
+            let ops: Vec<_> =
+                is_free.into_iter().chain(keys.iter().map(|key| Op::new("delete", key))).collect();
+            match self.client.write(&ops, self.client.timeout).await {
+                Ok(Txn::Done(_)) => {}
+                Err(error) if error.kind() != ErrorKind::Rejected => break,
+                Ok(Txn::Conflict(_)) | Err(_) => idle_batches += 1,
+            }
+            if idle_batches == MAX_IDLE_BATCHES {
+                break;
+            }
+        }
+    }
+
+    async fn sweep_orphans(&self, keys: &[String]) {
         let mut idle_batches = 0;
         for keys in keys.chunks(MAX_TXN_OPS) {
             match self.sweep_batch(keys).await {

@@ -68,6 +68,7 @@ pub(crate) async fn guarantees(client: &Client, config: &ConsulConfig) -> Result
     guarantees.all_modes = true;
     guarantees.takes_ballots = false;
     guarantees.knows_waiters = false;
+    guarantees.has_advisory_queue = true;
     Ok(guarantees)
 }
 

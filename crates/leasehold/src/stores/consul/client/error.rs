@@ -51,6 +51,12 @@ pub(crate) fn is_permission_error(text: &str) -> bool {
     unquoted(text).to_ascii_lowercase().contains("permission denied") || is_unknown_token(text)
 }
 
+/// Whether Consul knows the token, but has denied it a request.
+pub(crate) fn lacks_permission(error: &Error) -> bool {
+    let text = || error.to_string();
+    error.kind() == ErrorKind::Rejected && is_permission_error(&text()) && !is_unknown_token(&text())
+}
+
 /// Whether the token has expired, was deleted or never existed.
 pub(crate) fn is_unknown_token(text: &str) -> bool {
     unquoted(text).to_ascii_lowercase().contains("acl not found")

@@ -372,6 +372,10 @@ pub(crate) fn lock_delay_holder() -> Holder {
     placeholder("nobody: Consul's lock-delay, after a holder that was lost")
 }
 
+pub(crate) fn earlier_waiter() -> Holder {
+    placeholder("nobody: the lock is passing to an earlier waiter")
+}
+
 fn foreign(entry: &Entry, session: Option<&str>) -> String {
     let kind = match entry.flags {
         LOCK_FLAGS => "consul lock",

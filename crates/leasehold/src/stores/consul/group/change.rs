@@ -50,8 +50,8 @@ pub(crate) struct Edit<'a> {
     pub(crate) dequeue: Option<&'a str>,
     /// A key that must still be on its session. See [`Snapshot::witness`].
     pub(crate) witness: Option<&'a Entry>,
-    /// Whether to leave the pruning to a remaining holder, so that a removal need not win a race for the
-    /// document.
+    /// Whether to remove a member without touching the document, so that the removal need not win a race for it.
+    /// The document then lists the member's sessions until its next change, which admits nobody too early.
     pub(crate) is_contended: bool,
 }
 
@@ -87,7 +87,7 @@ impl Change {
             change.lock(new.key, new.session, marked.unwrap_or_else(|| new.value.clone()), LOCK_FLAGS);
         } else if stays_locked || stays_orphaned || snapshot.foreign_data().is_some() {
             change.require_unchanged(snapshot, &snapshot.key);
-        } else {
+        } else if !(edit.is_contended && member.is_some()) {
             change.update_document(snapshot, edit, &sessions, waiter.map(|waiter| &*waiter.key));
         }
         if let Some(member) = member {
@@ -151,9 +151,7 @@ impl Change {
             holders
                 .extend(new.extra_sessions.iter().chain([&new.session]).map(|id| ((*id).to_owned(), true)));
         } else if self.require_any_holder(snapshot, &holders) {
-            if edit.is_contended {
-                return;
-            }
+            // That holder will delete the document.
         } else if let Some(entry) = waiter.and_then(|key| snapshot.entry(key)) {
             self.require_held(&entry.key, entry.session());
         } else if holders.is_empty() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::change::Change;
+use super::change::{Change, Edit};
 use super::snapshot::Snapshot;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
@@ -237,6 +237,17 @@ impl Editor<'_> {
         }
         self.conflicts += 1;
         self.refresh().await
+    }
+
+    /// Reads the lock, and updates a document without waiters, or deletes it if nobody needs it. One try is enough,
+    /// because whoever has changed the lock since the read does the same when leaving.
+    pub(crate) async fn prune(&mut self) -> Result<()> {
+        self.snapshot.read_at = None;
+        self.refresh().await?;
+        if self.snapshot.document.is_some() && self.snapshot.queue().next().is_none() {
+            self.send(&Change::of(&self.snapshot, Edit::default())).await?;
+        }
+        Ok(())
     }
 
     /// Marks the lock's key if there are waiters. If the key keeps changing, this call gives up, and the

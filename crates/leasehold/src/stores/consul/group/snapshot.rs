@@ -9,8 +9,8 @@ use crate::clock::Instant;
 use crate::clock::collections::HashMap;
 use crate::stores::consul::client::error::not_a_lock;
 use crate::stores::consul::format::keys::{
-    KeyKind, LOCK_FLAGS, MEMBER, Occupant, SEMAPHORE_FLAGS, SESSION, Value, WAITER, has_queue, is_member,
-    lock_delay_holder, orphan_kind, placeholder, session_key,
+    KeyKind, LOCK_FLAGS, MEMBER, Occupant, SEMAPHORE_FLAGS, SESSION, Value, WAITER, earlier_waiter,
+    has_queue, is_member, lock_delay_holder, orphan_kind, placeholder, session_key,
 };
 use crate::stores::consul::format::messages::Entry;
 use crate::types::{ClaimId, Error, Holder, Mode, Result};
@@ -297,7 +297,7 @@ impl Snapshot {
         match self.holders().next() {
             Some(holder) => holder,
             None if self.is_delayed || !self.delayed.is_empty() => lock_delay_holder(),
-            None => placeholder("nobody: the lock is passing to an earlier waiter"),
+            None => earlier_waiter(),
         }
     }
 

@@ -3,21 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::reading::Reading;
+use super::turn::Turn;
+use super::waiting::Obstacle;
 use crate::clock::{self, Instant};
 use crate::store::{check_mode, check_record, check_ttl};
 use crate::stores::common::shared_lease::Seat;
-use crate::stores::consul::client::error::{missing_entry, not_a_lock};
+use crate::stores::consul::client::error::{lacks_permission, missing_entry, not_a_lock};
 use crate::stores::consul::format::keys::{
-    LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, encode_value, has_queue, holder_value, is_member,
+    LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, earlier_waiter, encode_value, has_queue, holder_value, is_member,
     lock_delay_holder, version_of,
 };
-use crate::stores::consul::format::messages::{Entry, Op, Txn, mentions};
+use crate::stores::consul::format::messages::{Entry, Op, Txn, TxnError, mentions};
 use crate::stores::consul::group::change::MAX_PERMITS_PER_CLAIM;
 use crate::stores::consul::state::claims::{Attempt, Granted};
 use crate::stores::consul::state::extra_sessions::renew_extra;
 use crate::stores::consul::state::leases::{Session, whole_millis};
 use crate::stores::consul::{ConsulStore, MAX_ATTEMPTS};
-use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Holder, Result, Ticket};
+use crate::types::{Acquired, Claim, Error, ErrorKind, FencingToken, Grant, Held, Holder, Result, Ticket};
 
 /// What a claim finds at the lock.
 pub(crate) enum Arrival {
@@ -27,6 +30,8 @@ pub(crate) enum Arrival {
     Busy(Holder, u64),
     /// The lock is free, but its lock-delay has not elapsed.
     Delayed,
+    /// The lock is free, but others are ahead in its line.
+    Behind,
     /// The lock has a group or a queue.
     Group,
 }
@@ -61,12 +66,21 @@ impl ConsulStore {
         {
             return self.join(claim).await;
         }
+        let (key, patient_until) = (self.keyspace.key(&claim.name), self.patient_until(claim));
+        if let Some(until) = patient_until
+            && let Some(queued) = self.return_to_line(claim, &key, until).await
+        {
+            return Ok(queued);
+        }
+        let mut turn = self.begin_turn(claim, &key, patient_until);
+        if turn.has_queue {
+            return self.join(claim).await;
+        }
         self.streaks.pause(claim).await;
         let started = clock::now();
         let timeout = self.client.timeout_for(ttl);
-        let key = self.keyspace.key(&claim.name);
         let mut attempt = self.begin_attempt(claim, timeout).await?;
-        let locking = self.lock_key(&key, claim, &mut attempt, started, timeout);
+        let locking = self.lock_in_turn(&key, claim, &mut attempt, &mut turn, started, timeout);
         let arrival = self.arrivals.enter(&claim.name).in_turn(timeout, locking).await;
         if let Ok(Arrival::Granted(granted, lease)) = arrival {
             let grant = attempt.granted(granted, lease, started);
@@ -75,19 +89,36 @@ impl ConsulStore {
             return Ok(Acquired::Granted(grant));
         }
         self.end_attempt(attempt, arrival.as_ref().err());
-        match arrival? {
-            Arrival::Group => self.join(claim).await,
-            Arrival::Busy(holder, index) if claim.queue => {
-                self.waiting.busy(&claim.name, claim.id, index);
-                Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(holder))))
+        let (holder, obstacle) = match arrival? {
+            Arrival::Group => return self.join(claim).await,
+            Arrival::Busy(holder, index) => (holder, Obstacle::Holder(index)),
+            Arrival::Behind => (earlier_waiter(), Obstacle::Line),
+            Arrival::Delayed | Arrival::Granted(..) => {
+                (lock_delay_holder(), Obstacle::Delay(self.sessions.lock_delay.for_ttl(ttl)))
             }
-            Arrival::Delayed if claim.queue => {
-                self.waiting.delayed(&claim.name, claim.id, self.sessions.lock_delay.for_ttl(ttl));
-                Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(lock_delay_holder()))))
-            }
-            Arrival::Busy(holder, _) => Ok(Acquired::Busy(holder)),
-            Arrival::Delayed | Arrival::Granted(..) => Ok(Acquired::Busy(lock_delay_holder())),
+        };
+        if !claim.queue {
+            return Ok(Acquired::Busy(holder));
         }
+        self.wait_behind(claim, &turn, obstacle);
+        Ok(Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(holder))))
+    }
+
+    /// Sends the [last claim](Self::last_claim) of a waiter that withdraws, if it has one.
+    pub(crate) async fn claim_while_leaving(&self, held: &Held) -> Result<Option<Grant>> {
+        if held.suspect || !self.claims.ledger.state(held.id).can_withdraw() {
+            return Ok(None);
+        }
+        let Some(claim) = self.last_claim(held) else { return Ok(None) };
+        let call = self.claims.ledger.acquire(&claim).await?;
+        // A release that has ended since the check above would not cover this attempt.
+        if !self.waiting.contains(&held.name, held.id) {
+            return call.answered(Err(Error::withdrawn_claim())).map(|_| None);
+        }
+        Ok(match call.answered(self.acquire_claim(&claim).await)? {
+            Acquired::Granted(grant) => Some(grant),
+            Acquired::Queued(_) | Acquired::Busy(_) => None,
+        })
     }
 
     pub(crate) async fn begin_attempt(&self, claim: &Claim, timeout: Duration) -> Result<Attempt<'_>> {
@@ -124,6 +155,34 @@ impl ConsulStore {
         Ok(())
     }
 
+    /// Calls [`lock_key`](Self::lock_key), and repeats that without the line if the ACL token is denied.
+    async fn lock_in_turn(
+        &self,
+        key: &str,
+        claim: &Claim,
+        attempt: &mut Attempt<'_>,
+        turn: &mut Turn,
+        started: Instant,
+        timeout: Duration,
+    ) -> Result<Arrival> {
+        let mut refusal = None;
+        loop {
+            match self.lock_key(key, claim, attempt, turn, started, timeout).await {
+                Err(error) if turn.has_ops() && lacks_permission(&error) => {
+                    *turn = Turn::IGNORED;
+                    refusal = Some(error);
+                }
+                arrival => {
+                    // Otherwise the token may lack access to this lock only.
+                    if let Some(refusal) = refusal.filter(|_| arrival.is_ok()) {
+                        self.waiting.places.refused(&refusal);
+                    }
+                    return arrival;
+                }
+            }
+        }
+    }
+
     /// Tries to lock the key. Each request is conditional on the state last seen, so a late or duplicate
     /// request has no effect.
     async fn lock_key(
@@ -131,6 +190,7 @@ impl ConsulStore {
         key: &str,
         claim: &Claim,
         attempt: &mut Attempt<'_>,
+        turn: &mut Turn,
         started: Instant,
         timeout: Duration,
     ) -> Result<Arrival> {
@@ -152,11 +212,12 @@ impl ConsulStore {
             session.renew_if_old(&self.client, started, timeout).await?;
             let value = encode_value(claim.id, session.ttl(), session.is_shared, None, &claim.record);
             let value = holder_value(claim.mode, &[], value);
-            let mut ops = match unlocked {
+            let mut ops = turn.ops();
+            ops.extend(match unlocked {
                 None => vec![Op::new("check-not-exists", key)],
                 // Each grant needs a new create index, or the lost holder could take the key for its own.
                 Some(index) => vec![Op::new("check-index", key).at(index), Op::new("delete", key)],
-            };
+            });
             let tombstone = self.keyspace.tombstone(claim.id, &session.id);
             let lock = Op::new("lock", key).session(&session.id).with(&value, LOCK_FLAGS);
             ops.extend([lock, Op::new("check-not-exists", &tombstone)]);
@@ -165,6 +226,7 @@ impl ConsulStore {
                 Txn::Done(entries) => {
                     let version = entries.last().map(Entry::version).ok_or_else(missing_entry)?;
                     let granted = Granted { token: FencingToken::new(version.index), version };
+                    self.end_turn(claim, key, turn, &entries, version.index).await;
                     return Ok(Arrival::Granted(granted, session.remaining(started)));
                 }
             };
@@ -174,11 +236,12 @@ impl ConsulStore {
             if mentions(&errors, "lock delay") {
                 return Ok(Arrival::Delayed);
             }
-            let entry = self.client.entry(key, timeout).await?;
-            if let Some(arrival) =
-                self.judge_occupant(entry.as_ref(), claim, attempt, started, timeout).await?
-            {
-                return Ok(arrival);
+            let (entry, is_behind) = self.read_obstacle(key, turn, &errors, timeout).await?;
+            match self.judge_occupant(entry.as_ref(), claim, attempt, started, timeout).await? {
+                None | Some(Arrival::Busy(..)) if turn.has_queue => return Ok(Arrival::Group),
+                None if is_behind => return Ok(Arrival::Behind),
+                None => {}
+                Some(arrival) => return Ok(arrival),
             }
             unlocked = entry.map(|entry| entry.modify_index);
             self.streaks.pause(claim).await;
@@ -193,6 +256,22 @@ impl ConsulStore {
         }
         // On every attempt the lock was held, but released before its holder could be read.
         Ok(Arrival::Busy(Holder::default(), 0))
+    }
+
+    /// Reads the key after a conflict. Also returns whether the claim must leave a free lock to those in line.
+    async fn read_obstacle(
+        &self,
+        key: &str,
+        turn: &mut Turn,
+        errors: &[TxnError],
+        timeout: Duration,
+    ) -> Result<(Option<Entry>, bool)> {
+        if !turn.has_met_flag(errors) {
+            return Ok((self.client.entry(key, timeout).await?, false));
+        }
+        let reading = Reading::of(key, self.client.tree(key, timeout).await?);
+        let is_behind = turn.yields_to(key, &reading);
+        Ok((reading.lock, is_behind))
     }
 
     /// Interprets a key that could not be locked. Returns `None` if the lock is free.

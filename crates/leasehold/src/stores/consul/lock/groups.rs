@@ -13,7 +13,9 @@ use crate::clock::{self, Instant};
 use crate::stores::common::shared_lease::Seat;
 use crate::stores::consul::client::connection::Client;
 use crate::stores::consul::format::keys::Keyspace;
+use crate::stores::consul::format::line::Rank;
 use crate::stores::consul::format::messages::Entry;
+use crate::stores::consul::group::change::Change;
 use crate::stores::consul::group::editor::SnapshotCache;
 use crate::stores::consul::group::snapshot::{Position, Snapshot};
 use crate::stores::consul::state::leases::Consul;
@@ -25,6 +27,10 @@ pub(crate) const WAITER_TTL: Duration = Duration::from_secs(10);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After reading a large lock, a watcher pauses this many times as long as the read took.
 const LARGE_READ_PAUSES: u32 = 4;
+/// For how long a process's claims hold back behind an admitted waiter, which may be dead.
+pub(crate) const MAX_HOLD_BACK: Duration = Duration::from_secs(2);
+/// How often they do that for the same waiter, which may have missed its first chance.
+const HOLD_BACK_PERIOD: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
@@ -128,6 +134,8 @@ struct Waiters {
     is_watched: bool,
     /// Whether the watcher's latest read failed.
     is_watch_failing: bool,
+    /// The key of the admitted waiter behind which claims hold back, and since when they do.
+    awaited: Option<(String, Instant)>,
 }
 
 impl Group {
@@ -181,12 +189,33 @@ impl Group {
         locked(&self.waiters).retired.values().filter(|place| filter(place)).cloned().collect()
     }
 
-    pub(crate) fn is_retired(&self, place: &Place) -> bool {
-        locked(&self.waiters).retired.contains_key(&place.id)
+    /// Returns whether that was the process's last place.
+    pub(crate) fn forget(&self, place: &Place) -> bool {
+        let mut waiters = locked(&self.waiters);
+        waiters.retired.remove(&place.id).is_some() && waiters.retired.is_empty() && waiters.active.is_empty()
     }
 
-    pub(crate) fn forget(&self, place: &Place) {
-        locked(&self.waiters).retired.remove(&place.id);
+    /// The key of the first waiter, if later claims should leave the document to it for now. Otherwise:
+    /// 1. a distant waiter is admitted, reads the document, and sends its check-and-set;
+    /// 2. meanwhile, a nearer claim that fits beside it enters, which changes the document;
+    /// 3. the waiter reads again, and loses to the next one.
+    pub(crate) fn waiter_to_await(&self, snapshot: &Snapshot) -> Option<String> {
+        let (mut waiters, now) = (locked(&self.waiters), clock::now());
+        let first = snapshot.admitted().next().filter(|it| !waiters.active.contains_key(&it.value.id))?;
+        waiters.awaited.take_if(|(key, since)| *key != first.key || now.since(*since) >= HOLD_BACK_PERIOD);
+        let (key, since) = waiters.awaited.get_or_insert_with(|| (first.key.clone(), now));
+        (now.since(*since) < MAX_HOLD_BACK).then(|| key.clone())
+    }
+
+    /// Gives the oldest waiter a place in the line. That makes exclusive claims read the lock's keys, find the queue,
+    /// and mark the lock. A distant waiter cannot mark a key that changes more often than it can read and write it.
+    fn stand_in_line(&self, snapshot: &Snapshot, waiting: &Waiting) {
+        let waiters = locked(&self.waiters);
+        let Some(oldest) = snapshot.queue().find(|it| waiters.active.contains_key(&it.value.id)) else {
+            return;
+        };
+        let index = snapshot.entry(&oldest.key).map_or(0, |entry| entry.create_index);
+        waiting.places.write(&self.cache.key, Rank { index, id: oldest.value.id }, index);
     }
 
     /// Waits until the claim should try again.
@@ -235,10 +264,10 @@ impl Group {
         while self.keep_watching() {
             let changed = tokio::select! {
                 biased;
-                changed = waiting.prefix_changed(&self.cache.key, index, max_wait) => changed,
+                changed = waiting.reader.prefix_changed(&self.cache.key, index, max_wait) => changed,
                 () = self.emptied.notified() => continue,
             };
-            let checked = async { Result::<_>::Ok((changed?, self.check(&client).await?)) }.await;
+            let checked = async { Result::<_>::Ok((changed?, self.check(&client, &waiting).await?)) }.await;
             locked(&self.waiters).is_watch_failing = checked.is_err();
             match checked {
                 Ok((new_index, wait)) => (index, max_wait, backoff) = (new_index, wait, MIN_BACKOFF),
@@ -254,11 +283,14 @@ impl Group {
     }
 
     /// Reads the lock and wakes the waiters that must act. Returns how long to wait for the next change.
-    async fn check(&self, client: &Client) -> Result<Duration> {
+    async fn check(&self, client: &Client, waiting: &Waiting) -> Result<Duration> {
         let mut editor = self.cache.edit(client, client.timeout).await?;
         let sent = clock::now();
         editor.refresh().await?;
         let took = clock::now().since(sent);
+        if editor.snapshot.document.is_none() && Change::mark(&editor.snapshot).is_some() {
+            self.stand_in_line(&editor.snapshot, waiting);
+        }
         editor.mark_queue().await?;
         let snapshot = &editor.snapshot;
         self.wake_if(|place| place.is_missing_from(snapshot) || snapshot.foreign_data().is_some());

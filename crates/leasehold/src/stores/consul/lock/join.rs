@@ -5,15 +5,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::acquire::Arrival;
-use super::groups::Group;
-use crate::clock;
+use super::groups::{Group, MAX_HOLD_BACK};
+use crate::clock::{self, Instant};
 use crate::stores::consul::ConsulStore;
 use crate::stores::consul::client::error::missing_entry;
 use crate::stores::consul::format::keys::{Value, is_member, session_key, version_of};
 use crate::stores::consul::format::messages::mentions;
 use crate::stores::consul::group::change::{Change, Edit};
 use crate::stores::consul::group::editor::Editor;
-use crate::stores::consul::group::snapshot::Position;
+use crate::stores::consul::group::snapshot::{Position, Snapshot};
 use crate::stores::consul::state::claims::{Attempt, Granted};
 use crate::stores::consul::state::extra_sessions::ExtraSessions;
 use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Held, Holder, Name, Result, Ticket};
@@ -23,6 +23,8 @@ use crate::types::{Acquired, Claim, Error, FencingToken, Grant, Held, Holder, Na
 /// 1. after one slow reply, a leaving waiter gets its turn just before its caller cancels it;
 /// 2. its request is wasted, and the turn passes to the next, which has waited almost as long.
 const LAST_TRY: Duration = Duration::from_millis(50);
+/// The first and the longest pause between the reads of a claim that holds back. The pause doubles.
+const HOLD_BACK_PAUSES: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(128)];
 
 /// One submission of a claim.
 struct Join<'a> {
@@ -36,6 +38,34 @@ struct Join<'a> {
     attempt: Option<Attempt<'a>>,
     extra: ExtraSessions<'a>,
     queueing: Queueing,
+    hold_back: &'a mut HoldBack,
+}
+
+/// A claim's wait for [one admitted waiter](Group::waiter_to_await). The claim does not queue for that, or else
+/// every later claim would have to queue behind it in turn.
+struct HoldBack {
+    until: Instant,
+    /// That waiter's key.
+    behind: Option<String>,
+}
+
+impl HoldBack {
+    fn new(patience: Duration) -> Self {
+        Self { until: clock::now().plus(patience.min(MAX_HOLD_BACK)), behind: None }
+    }
+
+    /// Whether a claim that could enter should look again later.
+    fn is_due(&mut self, group: &Group, snapshot: &Snapshot) -> bool {
+        let first = (clock::now() < self.until).then(|| group.waiter_to_await(snapshot)).flatten();
+        first.is_some_and(|first| *self.behind.get_or_insert_with(|| first.clone()) == first)
+    }
+}
+
+/// How a turn ends.
+enum Outcome {
+    Entered(Arrival),
+    MustWait,
+    HoldsBack,
 }
 
 /// How a claim without a waiter key relates to the queue.
@@ -60,6 +90,9 @@ impl ConsulStore {
             acquired = self.join_in_turn(claim, &group, Queueing::InTurn).await?;
         }
         self.waiting.forget(&claim.name, claim.id);
+        if matches!(acquired, Acquired::Granted(_)) {
+            self.waiting.places.leave(claim.id);
+        }
         Ok(acquired)
     }
 
@@ -82,7 +115,7 @@ impl ConsulStore {
         }
         let mut entering = pin!(self.join_in_turn(&place.claim, &group, Queueing::Leaving(position)));
         let mut leaving = pin!(self.leave_queue(&group, held));
-        // The last waiter of a process needs the turn to leave, so it tries to enter first.
+        // The last waiter of a process delays nobody here, so it tries to enter first, which also deletes its key.
         let (acquired, left) = tokio::select! {
             biased;
             left = &mut leaving, if group.has_waiters() => (entering.await, Some(left)),
@@ -97,22 +130,40 @@ impl ConsulStore {
     }
 
     async fn join_in_turn(&self, claim: &Claim, group: &Group, queueing: Queueing) -> Result<Acquired> {
+        let (mut hold_back, mut pause) = (HoldBack::new(claim.patience), HOLD_BACK_PAUSES[0]);
+        loop {
+            if let Some(acquired) = self.take_turn(claim, group, queueing, &mut hold_back).await? {
+                return Ok(acquired);
+            }
+            clock::sleep_until(clock::now().plus(pause).min(hold_back.until)).await;
+            pause = (pause * 2).min(HOLD_BACK_PAUSES[1]);
+        }
+    }
+
+    /// Returns `None` if the claim holds back.
+    async fn take_turn(
+        &self,
+        claim: &Claim,
+        group: &Group,
+        queueing: Queueing,
+        hold_back: &mut HoldBack,
+    ) -> Result<Option<Acquired>> {
         let was_queued = group.touch(claim.id).is_some();
         let mut editor = group.cache.edit(&self.client, self.client.timeout_for(claim.ttl)).await?;
         // A member skips the read, and guesses that the snapshot is current. Any other claim that is not
-        // queued yet has just found the key in use, so it reads the lock.
-        if !is_member(claim.mode) && !was_queued {
+        // queued yet has just found the key in use, so it reads the lock. So does one that holds back.
+        if !is_member(claim.mode) && !was_queued || hold_back.behind.is_some() {
             editor.refresh().await?;
         }
         let key = self.keyspace.holder_key(&claim.name, claim.id, claim.mode);
         let (attempt, extra) = (self.claims.resume(claim)?, ExtraSessions::new(&self.sessions));
-        let mut join = Join { store: self, claim, group, editor, key, attempt, extra, queueing };
-        let arrival = match queueing {
+        let mut join = Join { store: self, claim, group, editor, key, attempt, extra, queueing, hold_back };
+        let outcome = match queueing {
             Queueing::Leaving(position) => join.run_from(position).await,
             Queueing::InTurn | Queueing::AfterTurn => join.run().await,
         };
-        let acquired = match (arrival, join.attempt.take()) {
-            (Ok(Some(Arrival::Granted(granted, lease))), Some(attempt)) => {
+        let acquired = match (outcome, join.attempt.take()) {
+            (Ok(Outcome::Entered(Arrival::Granted(granted, lease))), Some(attempt)) => {
                 let grant = attempt.granted(granted, lease, join.editor.started);
                 if let Some(place) = group.retire(claim.id)
                     && !place.is_tainted.load(Ordering::Relaxed)
@@ -122,11 +173,13 @@ impl ConsulStore {
                 }
                 Acquired::Granted(grant)
             }
-            (arrival, attempt) => {
+            (outcome, attempt) => {
                 if let Some(attempt) = attempt {
-                    self.end_attempt(attempt, arrival.as_ref().err());
+                    self.end_attempt(attempt, outcome.as_ref().err());
                 }
-                arrival?;
+                if matches!(outcome?, Outcome::HoldsBack) {
+                    return Ok(None);
+                }
                 let holder = self.with_remaining(&claim.name, join.editor.snapshot.obstacle());
                 if claim.queue {
                     Acquired::Queued(Ticket::without_queue(claim).with_holder(Some(holder)))
@@ -135,7 +188,7 @@ impl ConsulStore {
                 }
             }
         };
-        Ok(acquired)
+        Ok(Some(acquired))
     }
 
     /// Adds the remaining time, if this process knows it.
@@ -145,9 +198,9 @@ impl ConsulStore {
 }
 
 impl Join<'_> {
-    /// Returns the grant, or `None` if the claim must wait.
-    async fn run(&mut self) -> Result<Option<Arrival>> {
+    async fn run(&mut self) -> Result<Outcome> {
         let (claim, group) = (self.claim, self.group);
+        let will_wait = claim.queue || !claim.patience.is_zero();
         loop {
             let (snapshot, is_fresh) = (&self.editor.snapshot, self.editor.is_fresh());
             let place = group.touch(claim.id).filter(|place| snapshot.entry(&place.key).is_some());
@@ -156,7 +209,7 @@ impl Join<'_> {
             let can_enter = match &place {
                 Some(place) => snapshot.admitted().any(|waiter| waiter.key == place.key),
                 // A claim that keeps losing races queues, which makes the others leave room for it.
-                None => snapshot.admits(claim.mode, ..) && !(claim.queue && self.editor.is_contended()),
+                None => snapshot.admits(claim.mode, ..) && !(will_wait && self.editor.is_contended()),
             };
             let needs_read = if can_enter {
                 // Only the first waiter changes the lock's key, so no condition detects later ones.
@@ -178,26 +231,28 @@ impl Join<'_> {
                 self.resume().await?
             } else {
                 checked?;
-                if can_enter {
+                if can_enter && self.hold_back.is_due(group, snapshot) {
+                    return Ok(Outcome::HoldsBack);
+                } else if can_enter {
                     self.enter(place.as_ref().map(|place| &*place.key)).await?
                 } else if !claim.queue
                     || place.is_some()
                     || (self.queueing == Queueing::AfterTurn && snapshot.is_marked())
                     || self.store.enqueue(group, &mut self.editor, claim).await?
                 {
-                    return Ok(None);
+                    return Ok(Outcome::MustWait);
                 } else {
                     None
                 }
             };
-            if granted.is_some() {
-                return Ok(granted);
+            if let Some(granted) = granted {
+                return Ok(Outcome::Entered(granted));
             }
         }
     }
 
     /// Like [`run`](Self::run), for a claim that is leaving `position`.
-    async fn run_from(&mut self, position: Position) -> Result<Option<Arrival>> {
+    async fn run_from(&mut self, position: Position) -> Result<Outcome> {
         let until = self.editor.started.plus(LAST_TRY);
         let has_time = || clock::now() < until;
         if has_time() {
@@ -210,10 +265,10 @@ impl Join<'_> {
             let own = self.editor.snapshot.queue().find(|waiter| waiter.value.id == self.claim.id);
             let key = own.map(|waiter| waiter.key.clone());
             if let Some(granted) = self.enter(key.as_deref()).await? {
-                return Ok(Some(granted));
+                return Ok(Outcome::Entered(granted));
             }
         }
-        Ok(None)
+        Ok(Outcome::MustWait)
     }
 
     /// Repeats the grant of a claim that already holds the lock. Returns `None` if the claim has just lost

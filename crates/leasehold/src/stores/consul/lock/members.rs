@@ -151,6 +151,10 @@ impl ConsulStore {
                 if let Some(entry) = &entry {
                     destroy_extra(&self.sessions, entry);
                 }
+                // The other holders may have left meanwhile, and kept the document for this one.
+                if is_contended && let Err(error) = editor.prune().await {
+                    tracing::debug!(lock = %held.name, %error, "could not prune a lock's document");
+                }
                 return Ok((released, entry));
             }
         }

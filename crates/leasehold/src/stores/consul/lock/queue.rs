@@ -1,7 +1,7 @@
 //! Joining and leaving the queue that forms once a reader or permit is involved.
 //!
-//! A waiter needs a turn for its key only if it may have to mark the lock, or to remove that mark. At one round trip
-//! each, the turns of a crowd would leave the holders none.
+//! A waiter needs a turn for its key only if it may have to mark the lock. At one round trip each, the turns of a crowd
+//! would leave the holders none.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -12,10 +12,11 @@ use tokio::sync::Notify;
 use super::groups::{Group, Place, WAITER_TTL};
 use crate::clock;
 use crate::clock::host::{self, Branch};
+use crate::clock::task::spawn_boxed;
 use crate::stores::consul::ConsulStore;
 use crate::stores::consul::format::keys::{WAITER, encode_value, waiter_value};
 use crate::stores::consul::format::messages::{Op, Txn, TxnError, mentions};
-use crate::stores::consul::group::change::{Change, Edit};
+use crate::stores::consul::group::change::Change;
 use crate::stores::consul::group::editor::Editor;
 use crate::stores::consul::state::claims::Leftover;
 use crate::stores::consul::state::leases::whole_millis;
@@ -138,32 +139,36 @@ impl ConsulStore {
     }
 
     /// Removes the claim from the queue, even if an earlier try failed.
-    pub(crate) async fn leave_queue(&self, group: &Group, held: &Held) -> Result<()> {
+    pub(crate) async fn leave_queue(&self, group: &Arc<Group>, held: &Held) -> Result<()> {
         group.retire(held.id);
         for place in group.retired(|place| place.claim.id == held.id) {
-            if group.has_waiters() {
-                self.departures
-                    .enter(&held.name)
-                    .in_turn(self.client.timeout, self.delete_place(&place))
-                    .await?;
-                // If the others have left meanwhile, they may have seen this key, and kept the mark for it.
-                if group.has_waiters() {
-                    group.forget(&place);
-                    continue;
-                }
-            }
-            self.dequeue(group, &place).await?;
+            self.departures
+                .enter(&held.name)
+                .in_turn(self.client.timeout, self.dequeue(group, &place))
+                .await?;
         }
         Ok(())
     }
 
-    /// Deletes the key of a retired place, beside the lock's other operations. It leaves the mark to other waiters.
-    async fn delete_place(&self, place: &Place) -> Result<()> {
+    /// Deletes the key of a retired place, beside the lock's other operations. A condition on the lock's key would let
+    /// nearer clients defeat the deletion again and again.
+    async fn dequeue(&self, group: &Arc<Group>, place: &Place) -> Result<()> {
+        self.waiting.places.leave(place.claim.id);
         self.block_late_write(place).await?;
-        match self.release_client.write(&[Op::new("delete", &place.key)], self.client.timeout).await? {
-            Txn::Done(_) => Ok(()),
-            Txn::Conflict(_) => Err(Error::unavailable("could not delete the waiter's key")),
+        let ops = [Op::new("delete", &place.key)];
+        if let Txn::Conflict(_) = self.release_client.write(&ops, self.client.timeout).await? {
+            return Err(Error::unavailable("could not delete the waiter's key"));
         }
+        if group.forget(place) {
+            let (group, client) = (group.clone(), self.release_client.clone());
+            spawn_boxed(&self.client.runtime, async move {
+                let unmarking = async { group.cache.edit(&client, client.timeout).await?.prune().await };
+                if let Err(error) = unmarking.await {
+                    tracing::debug!(key = group.cache.key, %error, "could not remove the mark of a queue");
+                }
+            });
+        }
+        Ok(())
     }
 
     async fn block_late_write(&self, place: &Place) -> Result<()> {
@@ -174,28 +179,8 @@ impl ConsulStore {
         Ok(())
     }
 
-    /// Deletes the key of a retired place.
-    async fn dequeue(&self, group: &Group, place: &Place) -> Result<()> {
-        let mut editor = group.cache.edit(&self.release_client, self.client.timeout).await?;
-        if !group.is_retired(place) {
-            return Ok(());
-        }
-        self.block_late_write(place).await?;
-        // The last waiter removes the mark.
-        if editor.snapshot.queue().all(|waiter| waiter.key == place.key) {
-            editor.refresh().await?;
-        }
-        let mut edit = Edit { dequeue: Some(&place.key), ..Edit::default() };
-        while !editor.commit(&Change::of(&editor.snapshot, edit)).await? {
-            edit.is_contended = editor.is_contended();
-        }
-        group.forget(place);
-        group.wake_admitted(&editor.snapshot);
-        Ok(())
-    }
-
     /// Removes abandoned waiters, and those whose removal failed. Their shared session would keep them queued.
-    pub(crate) async fn reap_waiters(&self, group: &Group) -> Result<()> {
+    pub(crate) async fn reap_waiters(&self, group: &Arc<Group>) -> Result<()> {
         if !group.expired().is_empty() {
             // A claim that is waiting for its turn is not abandoned.
             let _turn = group.cache.edit(&self.release_client, self.client.timeout).await?;

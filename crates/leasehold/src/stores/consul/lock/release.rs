@@ -44,6 +44,7 @@ impl ConsulStore {
             self.release_any(held, view.as_ref(), Scope::AnySession).await?
         };
         self.waiting.forget(&held.name, held.id);
+        self.waiting.places.left(held.id).await;
         Ok(released)
     }
 
@@ -54,12 +55,14 @@ impl ConsulStore {
             return self.release_claim(held).await.map(drop);
         }
         self.waiting.forget(&held.name, held.id);
-        let Some(group) = self.groups.find(&held.name) else { return Ok(()) };
-        self.leave_queue(&group, held).await?;
-        if !group.has_waiters() {
-            // The release reads the lock, and deletes the document if nobody needs it.
-            self.release_claim(held).await?;
+        if let Some(group) = self.groups.find(&held.name) {
+            self.leave_queue(&group, held).await?;
+            if !group.has_waiters() {
+                // The release reads the lock, and deletes the document if nobody needs it.
+                self.release_claim(held).await?;
+            }
         }
+        self.waiting.places.left(held.id).await;
         Ok(())
     }
 

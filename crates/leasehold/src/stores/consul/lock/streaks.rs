@@ -1,6 +1,6 @@
-//! Keeps a process that locks in a loop from starving the others.
+//! Keeps a process that locks in a loop from starving the waiters that are not in line, such as `consul lock`.
 //!
-//! A mutex's waiters store nothing, so a holder cannot know of them. They hear of its release only when its next claim
+//! Those waiters store nothing, so a holder cannot know of them. They hear of its release only when its next claim
 //! is already on the way. So after a *streak* of holds, a process leaves the lock free for a moment.
 
 use std::sync::Mutex;

@@ -1,35 +1,27 @@
-//! Waiting for a lock. All local waiters for a lock share one blocking query. When it reports the lock free,
-//! one waiter is woken to try it.
+//! Waiting for a mutex. All local waiters for a lock share one blocking query. When it reports the lock free,
+//! one waiter is woken to try it, as soon as the [line](super::watch) allows.
 //!
-//! There is no queue across processes: their first waiters race. `streaks` gives a distant one its chance.
 //! Waiters that meet a group or its queue move to `groups`.
 
-use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use reqwest::StatusCode;
-use tokio::sync::{Notify, Semaphore};
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, oneshot};
 
+use super::places::Places;
+use super::reading::{Reader, Reading};
+use super::watch::{InLine, TURN, Target, Watch};
 use crate::clock::collections::HashMap;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
-use crate::stores::common::limiter::Limiter;
-use crate::stores::consul::client::connection::{Client, Reply};
-use crate::stores::consul::format::keys::{Value, has_queue};
+use crate::stores::consul::client::connection::Client;
+use crate::stores::consul::client::error::lacks_permission;
+use crate::stores::consul::format::keys::Value;
 use crate::stores::consul::format::messages::Entry;
 use crate::types::{ClaimId, Error, Name, Result};
 
-/// How long a blocking query may block. A lost reply goes unnoticed for this long.
-const QUERY_WAIT: Duration = Duration::from_secs(8);
-/// Keeps the queries of many processes from ending at the same time.
-const QUERY_JITTER: Duration = Duration::from_secs(4);
-/// Each blocking query occupies a connection. Locks beyond this limit are polled instead.
-const MAX_BLOCKING_QUERIES: usize = 32;
-/// The limit on concurrent non-blocking reads: polls, and the burst when the agent comes back.
-const MAX_CONCURRENT_READS: usize = 8;
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a reply with no change. A query for a missing key returns whenever another key changes.
 const NO_CHANGE_PAUSE: Duration = Duration::from_millis(100);
 /// When to wake the next waiter if the previous one has neither taken the lock nor reported back.
@@ -49,111 +41,85 @@ pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// All waiters of one store.
 #[derive(Debug)]
 pub(crate) struct Waiting {
-    client: Arc<Client>,
+    runtime: Handle,
     watches: Mutex<HashMap<Name, Watch>>,
-    queries: Arc<Semaphore>,
-    reads: Limiter,
+    pub(super) reader: Reader,
+    pub(super) places: Arc<Places>,
 }
 
-/// The waiters for one lock, in order of arrival.
-#[derive(Debug, Default)]
-struct Watch {
-    waiters: VecDeque<Waiter>,
-    notify: Arc<Notify>,
-    has_watcher: bool,
-    /// The latest index at which the lock was seen held.
-    seen: u64,
-    /// Set when a waiter hits a lock-delay, to that waiter's own lock-delay.
-    delayed: Option<Duration>,
-    /// A waiter that holds the lock, and has not been told since it last tried.
-    late_holder: Option<ClaimId>,
-}
-
-#[derive(Debug)]
-struct Waiter {
-    id: ClaimId,
-    notify: Arc<Notify>,
-    listeners: u32,
-    last_active: Instant,
-    is_woken: bool,
+/// Why a waiter's attempt has failed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Obstacle {
+    /// The lock was held at this index.
+    Holder(u64),
+    /// A lock-delay, estimated to last this long.
+    Delay(Duration),
+    /// The lock was free, but others are ahead in line.
+    Line,
 }
 
 /// The state of a lock's waiters, as seen by its watcher task.
 #[derive(Debug, PartialEq, Eq)]
 enum Status {
-    NoWaiters,
     /// A waiter hit a lock-delay, estimated to last this long from when the lock became free.
     Delayed(Duration),
-    /// A waiter can be woken, and none is currently trying the lock.
-    Wakeable,
+    /// None is currently trying the lock, and one can be woken at this time.
+    Wakeable(Instant),
     None,
 }
 
 impl Waiting {
     pub(crate) fn new(client: Arc<Client>) -> Self {
-        let (queries, reads) =
-            (Arc::new(Semaphore::new(MAX_BLOCKING_QUERIES)), Limiter::new(MAX_CONCURRENT_READS));
-        Self { client, watches: Mutex::default(), queries, reads }
+        let (runtime, places) = (client.runtime.clone(), Places::new(&client));
+        Self { runtime, watches: Mutex::default(), reader: Reader::new(client), places }
     }
 
     pub(crate) fn len(&self) -> usize {
-        locked(&self.watches).values().map(|watch| watch.waiters.len()).sum()
+        locked(&self.watches).values().map(|watch| watch.waiters.len()).sum::<usize>() + self.places.len()
     }
 
     pub(crate) fn contains(&self, name: &Name, id: ClaimId) -> bool {
-        locked(&self.watches)
-            .get(name)
-            .is_some_and(|watch| watch.waiters.iter().any(|waiter| waiter.id == id))
+        self.with(name, |watch| watch.find(id).is_some()) == Some(true)
     }
 
-    /// Waits until a key that starts with `key` may have changed since `index`, and returns the next index.
-    pub(crate) async fn prefix_changed(&self, key: &str, index: u64, max_wait: Duration) -> Result<u64> {
-        if let Ok(_permit) = self.queries.try_acquire() {
-            let wait = max_wait.min(QUERY_WAIT + clock::jitter(QUERY_JITTER));
-            let (index, millis) = (index.to_string(), format!("{}ms", wait.as_millis()));
-            // The separator folds all members and waiters into one name.
-            let query = [("keys", ""), ("separator", "-"), ("index", &*index), ("wait", &*millis)];
-            let reply =
-                self.client.query(&["kv", key], &query, wait + wait / 8 + self.client.timeout).await?;
-            // An agent that rejects the path sends no index.
-            if reply.index > 0 {
-                return Ok(reply.index);
+    /// Calls `access` if the lock has waiters or a watcher.
+    pub(super) fn with<T>(&self, name: &Name, access: impl FnOnce(&mut Watch) -> T) -> Option<T> {
+        locked(&self.watches).get_mut(name).map(access)
+    }
+
+    /// Like [`with`](Self::with), for a caller that may add the lock's first waiter.
+    pub(super) fn with_new<T>(&self, name: &Name, access: impl FnOnce(&mut Watch) -> T) -> T {
+        access(locked(&self.watches).entry(name.clone()).or_default())
+    }
+
+    /// Records that a waiter has tried the lock in vain. Only a new waiter uses `in_line`.
+    pub(super) fn failed(&self, name: &Name, id: ClaimId, in_line: Option<InLine>, obstacle: Obstacle) {
+        self.with_new(name, |watch| {
+            watch.waiter(id, in_line).finish_attempt();
+            match obstacle {
+                Obstacle::Holder(index) => watch.saw_held(index, clock::now()),
+                Obstacle::Line => watch.free_since = watch.free_since.or(Some(clock::now())),
+                Obstacle::Delay(delay) => {
+                    watch.delayed = Some(delay);
+                    watch.notify.notify_one();
+                }
             }
-        }
-        clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL)).await;
-        Ok(0)
-    }
-
-    /// Records that a waiter found the lock held at `index`.
-    pub(crate) fn busy(&self, name: &Name, id: ClaimId, index: u64) {
-        let mut watches = locked(&self.watches);
-        let watch = watches.entry(name.clone()).or_default();
-        watch.seen = watch.seen.max(index);
-        watch.waiter(id).finish_attempt();
-    }
-
-    /// Records that a waiter hit a lock-delay, estimated to last for `delay`.
-    pub(crate) fn delayed(&self, name: &Name, id: ClaimId, delay: Duration) {
-        let mut watches = locked(&self.watches);
-        let watch = watches.entry(name.clone()).or_default();
-        watch.waiter(id).finish_attempt();
-        watch.delayed = Some(delay);
-        watch.notify.notify_one();
+        });
     }
 
     /// Records that a claim took the lock at `index`.
     pub(crate) fn granted(&self, name: &Name, id: ClaimId, index: u64) {
-        let mut watches = locked(&self.watches);
-        if let Some(watch) = watches.get_mut(name) {
-            watch.seen = watch.seen.max(index);
-            watch.leave(id);
-        }
+        self.with(name, |watch| watch.saw_held(index, clock::now()));
+        self.forget(name, id);
     }
 
+    /// Removes a waiter, and starts to delete its place.
     pub(crate) fn forget(&self, name: &Name, id: ClaimId) {
         let mut watches = locked(&self.watches);
         let Some(watch) = watches.get_mut(name) else { return };
-        watch.leave(id);
+        if watch.leave(id).is_some() {
+            self.places.leave(id);
+        }
         if watch.waiters.is_empty() && !watch.has_watcher {
             watches.remove(name);
         }
@@ -161,113 +127,90 @@ impl Waiting {
 
     /// Waits until the claim should try again.
     pub(crate) async fn wait_for_grant(self: &Arc<Self>, name: &Name, id: ClaimId, key: String) {
-        let listening = {
-            let mut watches = locked(&self.watches);
-            let watch = watches.entry(name.clone()).or_default();
-            let waiter = watch.waiter(id);
+        let notify = self.with_new(name, |watch| {
+            let waiter = watch.waiter(id, None);
             waiter.listeners += 1;
             let notify = waiter.notify.clone();
             if watch.late_holder.take_if(|holder| *holder == id).is_some() {
                 notify.notify_one();
             }
             if !std::mem::replace(&mut watch.has_watcher, true) {
-                let watcher = Watcher { waiting: self.clone(), name: name.clone(), key, seen: watch.seen };
-                spawn_boxed(&self.client.runtime, watcher.run(watch.notify.clone()));
+                let watcher = Watcher::new(self.clone(), name.clone(), key, watch);
+                spawn_boxed(&self.runtime, watcher.run(watch.notify.clone()));
             }
             watch.notify.notify_one();
-            Listening { waiting: self, name, id, notify }
-        };
-        listening.notify.notified().await;
+            notify
+        });
+        let _listening = Listening { waiting: self, name, id };
+        notify.notified().await;
     }
 
-    /// Wakes the oldest waiter that has not been woken yet.
-    fn wake_next(&self, name: &Name) {
-        let mut watches = locked(&self.watches);
-        let Some(watch) = watches.get_mut(name) else { return };
-        let mut waiters = watch.waiters.iter_mut().filter(|waiter| waiter.listeners > 0);
-        if let Some(waiter) = waiters.find(|waiter| !waiter.is_woken) {
-            waiter.is_woken = true;
-            waiter.notify.notify_one();
-            return;
+    /// Wakes the next waiter that has not been woken yet. If the line does not allow that yet, returns when it will.
+    fn wake_next(&self, name: &Name) -> Option<Instant> {
+        let (mut watches, now) = (locked(&self.watches), clock::now());
+        let watch = watches.get_mut(name)?;
+        match watch.next(now) {
+            Some((_, due)) if due > now => return Some(due),
+            Some((at, _)) => watch.waiters[at].wake(now),
+            // All have been woken and the lock is still free. Start again from the front.
+            None => watch.waiters.iter_mut().for_each(|waiter| waiter.is_woken = false),
         }
-        // All have been woken and the lock is still free. Start again from the front.
-        for waiter in &mut watch.waiters {
-            waiter.is_woken = false;
-        }
+        None
     }
 
     /// Wakes a waiter for which a late request has taken the lock.
     fn wake_holder(&self, name: &Name, id: ClaimId) {
-        let mut watches = locked(&self.watches);
-        let Some(watch) = watches.get_mut(name) else { return };
-        match watch.waiters.iter().find(|waiter| waiter.id == id) {
+        self.with(name, |watch| match watch.find(id) {
             Some(waiter) if waiter.listeners > 0 => waiter.notify.notify_one(),
             // The end of its attempt would discard a notification.
             Some(_) => watch.late_holder = Some(id),
             None => {}
-        }
+        });
     }
 
     /// Wakes every waiter during an outage, so that each can apply its own retry policy.
     fn wake_all(&self, name: &Name) {
-        if let Some(watch) = locked(&self.watches).get_mut(name) {
-            for waiter in &mut watch.waiters {
-                waiter.notify.notify_one();
-            }
-        }
+        self.with(name, |watch| watch.waiters.iter().for_each(|waiter| waiter.notify.notify_one()));
     }
 
-    /// `index` is that of the caller's latest read.
-    fn status(&self, name: &Name, index: u64) -> Status {
-        let mut watches = locked(&self.watches);
-        let Some(watch) = watches.get_mut(name) else { return Status::NoWaiters };
-        let now = clock::now();
-        watch.waiters.retain(|waiter| waiter.listeners > 0 || now.since(waiter.last_active) < WAITER_TIMEOUT);
+    /// Takes a lock's waiters out of its line.
+    fn leave_line(&self, name: &Name) {
+        self.with(name, |watch| {
+            for in_line in watch.waiters.iter_mut().filter_map(|waiter| waiter.in_line.take()) {
+                self.places.leave(in_line.rank.id);
+            }
+        });
+    }
+
+    /// Starts to write the process's place if it is missing, and returns a receiver of the lock's keys.
+    fn write_place(&self, name: &Name, key: &str) -> Option<oneshot::Receiver<Vec<Entry>>> {
+        self.with(name, |watch| self.places.write(key, watch.missing_place(clock::now())?, watch.line_index))?
+    }
+
+    /// Returns `None` if no waiter is left. `index` is that of the caller's latest read.
+    fn review(&self, name: &Name, index: u64) -> Option<(Status, Target)> {
+        let (mut watches, now) = (locked(&self.watches), clock::now());
+        let watch = watches.get_mut(name)?;
+        watch.waiters.retain(|waiter| {
+            let stays = waiter.listeners > 0 || now.since(waiter.last_active) < WAITER_TIMEOUT;
+            if !stays {
+                self.places.leave(waiter.id);
+            }
+            stays
+        });
         if watch.waiters.is_empty() {
             watches.remove(name);
-            return Status::NoWaiters;
-        }
-        if let Some(delay) = watch.delayed.take() {
-            return Status::Delayed(delay);
+            return None;
         }
         // A waiter has seen a newer state, which the query is about to report.
         let is_stale = watch.seen > index;
         let is_trying = watch.waiters.iter().any(|waiter| waiter.is_woken);
-        let is_listening = watch.waiters.iter().any(|waiter| waiter.listeners > 0);
-        if is_stale || is_trying || !is_listening { Status::None } else { Status::Wakeable }
-    }
-}
-
-impl Watch {
-    /// Finds a claim's waiter, or appends a new one.
-    fn waiter(&mut self, id: ClaimId) -> &mut Waiter {
-        let at = self.waiters.iter().position(|waiter| waiter.id == id).unwrap_or_else(|| {
-            self.waiters.push_back(Waiter {
-                id,
-                notify: Arc::default(),
-                listeners: 0,
-                last_active: clock::now(),
-                is_woken: false,
-            });
-            self.waiters.len() - 1
-        });
-        &mut self.waiters[at]
-    }
-
-    fn leave(&mut self, id: ClaimId) {
-        let Some(at) = self.waiters.iter().position(|waiter| waiter.id == id) else { return };
-        drop(self.waiters.remove(at));
-        // If this waiter had been woken, the next one must be.
-        self.notify.notify_one();
-    }
-}
-
-impl Waiter {
-    /// Resets the waiter after it has tried the lock.
-    fn finish_attempt(&mut self) {
-        self.last_active = clock::now();
-        self.notify = Arc::default();
-        self.is_woken = false;
+        let status = match (watch.delayed.take(), watch.next(now)) {
+            (Some(delay), _) => Status::Delayed(delay),
+            (None, Some((_, due))) if !is_stale && !is_trying => Status::Wakeable(due),
+            _ => Status::None,
+        };
+        Some((status, watch.target(now)))
     }
 }
 
@@ -276,17 +219,16 @@ struct Listening<'a> {
     waiting: &'a Waiting,
     name: &'a Name,
     id: ClaimId,
-    notify: Arc<Notify>,
 }
 
 impl Drop for Listening<'_> {
     fn drop(&mut self) {
-        let mut watches = locked(&self.waiting.watches);
-        let Some(watch) = watches.get_mut(self.name) else { return };
-        if let Some(waiter) = watch.waiters.iter_mut().find(|waiter| waiter.id == self.id) {
-            waiter.listeners = waiter.listeners.saturating_sub(1);
-            waiter.last_active = clock::now();
-        }
+        self.waiting.with(self.name, |watch| {
+            if let Some(waiter) = watch.find(self.id) {
+                waiter.listeners = waiter.listeners.saturating_sub(1);
+                waiter.last_active = clock::now();
+            }
+        });
     }
 }
 
@@ -311,129 +253,170 @@ impl LastSeen {
     }
 }
 
-/// A non-blocking read, subject to the limiter.
-///
-/// # Errors
-/// See [`Client::query`]. Also `Unavailable` if no read gets a reply within the timeout.
-async fn read_now(
-    limiter: &Limiter,
-    client: &Client,
-    path: &[&str],
-    query: &[(&str, &str)],
-) -> Result<Reply> {
-    let timed_out = || Error::unavailable("reads of locks are getting no reply").on_store(&client.location);
-    let _permit = limiter.permit(client.timeout).await.ok_or_else(timed_out)?;
-    let reply = client.query(path, query, client.timeout).await;
-    if reply.is_ok() {
-        limiter.record_reply();
-    }
-    reply
-}
-
-type Reading = Pin<Box<dyn Future<Output = Result<(Option<Entry>, u64)>> + Send>>;
-
 /// The task that watches one lock and wakes its waiters.
 struct Watcher {
     waiting: Arc<Waiting>,
     name: Name,
     key: String,
-    seen: u64,
+    seen: LastSeen,
+    /// The index of the latest read, or 0 if the next one must not block.
+    index: u64,
+    /// What the read in flight waits for.
+    target: Target,
+    first_reading: Option<Reading>,
+    wake_at: Instant,
+    /// During a lock-delay, only the timer wakes waiters.
+    is_delayed: bool,
+    has_woken: bool,
+    doublings: u32,
+    /// The number of consecutive errors.
+    errors: u32,
 }
 
 impl Watcher {
-    async fn run(self, notify: Arc<Notify>) {
-        let mut seen = if self.seen == 0 { LastSeen::Unknown } else { LastSeen::Held };
-        // During a lock-delay, only the timer wakes waiters.
-        let (mut wake_at, mut is_delayed, mut has_woken) = (Instant::FAR, false, false);
-        let mut doublings = 0;
-        let (mut backoff, mut errors) = (MIN_BACKOFF, 0);
-        let mut index = self.seen;
-        let mut reading = self.read(index, Duration::ZERO);
-        loop {
-            tokio::select! {
-                biased;
-                reply = &mut reading => match reply {
-                    Ok((entry, new_index)) => {
-                        if let Some(holder) = entry.as_ref().and_then(Value::of) {
-                            self.waiting.wake_holder(&self.name, holder.id);
-                        }
-                        let previous = seen;
-                        let is_rewritten = entry.as_ref().is_some_and(|it| index > 0 && it.modify_index > index);
-                        // If there is a queue, the waiters must wake to join it.
-                        let is_held = entry.is_some_and(|it| it.session().is_some() && !has_queue(&it));
-                        seen = seen.updated(is_held);
-                        if seen == LastSeen::Held {
-                            (wake_at, is_delayed, doublings) = (Instant::FAR, false, 0);
-                        } else if seen != previous && !is_delayed {
-                            wake_at = clock::now();
-                        }
-                        // An index that goes backwards has been reset, so start over.
-                        index = if new_index < index { 0 } else { new_index };
-                        (backoff, errors) = (MIN_BACKOFF, 0);
-                        // A woken waiter may have taken and released the lock between two reads that show it
-                        // free.
-                        let has_changed = seen != previous || is_rewritten || std::mem::take(&mut has_woken);
-                        let pause = if has_changed { Duration::ZERO } else { NO_CHANGE_PAUSE };
-                        reading = self.read(index, pause);
-                    }
-                    Err(error) => {
-                        tracing::debug!(lock = %self.name, %error, "could not watch a lock in Consul");
-                        (seen, wake_at, index, is_delayed) = (LastSeen::Unknown, Instant::FAR, 0, false);
-                        errors += 1;
-                        if errors >= OUTAGE_ERRORS {
-                            self.waiting.wake_all(&self.name);
-                        } else {
-                            self.waiting.wake_next(&self.name);
-                        }
-                        reading = self.read(0, backoff.saturating_add(clock::jitter(backoff)));
-                        backoff = (backoff * 2).min(MAX_BACKOFF);
-                    }
-                },
-                () = clock::sleep_until(wake_at) => {
-                    self.waiting.wake_next(&self.name);
-                    has_woken = true;
-                    wake_at = clock::now().plus(WAKE_NEXT_AFTER);
-                }
-                () = notify.notified() => {}
-            }
-            match (self.waiting.status(&self.name, index), seen) {
-                (Status::NoWaiters, _) => return,
+    fn new(waiting: Arc<Waiting>, name: Name, key: String, watch: &mut Watch) -> Self {
+        Self {
+            waiting,
+            name,
+            key,
+            seen: if watch.seen == 0 { LastSeen::Unknown } else { LastSeen::Held },
+            index: watch.seen,
+            target: Target::Lock,
+            first_reading: watch.first_reading.take(),
+            wake_at: Instant::FAR,
+            is_delayed: false,
+            has_woken: false,
+            doublings: 0,
+            errors: 0,
+        }
+    }
+
+    async fn run(mut self, notify: Arc<Notify>) {
+        if !self.waiting.reader.can_block() {
+            self.waiting.leave_line(&self.name);
+        }
+        let mut reading: BoxFuture<'static, Result<Reading>> = Box::pin(std::future::pending());
+        // The pause before the next read, if one must be sent.
+        let mut pause = Some(Duration::ZERO);
+        while let Some((status, target)) = self.waiting.review(&self.name, self.index) {
+            match (status, self.seen) {
                 (Status::Delayed(delay), _) => {
-                    (wake_at, is_delayed) = (lock_delay_retry_at(seen, delay, doublings), true);
-                    doublings = (doublings + 1).min(MAX_DOUBLINGS);
+                    self.wake_at = lock_delay_retry_at(self.seen, delay, self.doublings);
+                    self.is_delayed = true;
+                    self.doublings = (self.doublings + 1).min(MAX_DOUBLINGS);
                 }
-                (Status::Wakeable, LastSeen::Free | LastSeen::FreeSince(_)) if !is_delayed => {
-                    wake_at = wake_at.min(clock::now());
+                (Status::Wakeable(due), LastSeen::Free | LastSeen::FreeSince(_)) if !self.is_delayed => {
+                    self.wake_at = self.wake_at.min(due);
                 }
                 _ => {}
+            }
+            let written =
+                (self.errors == 0).then(|| self.waiting.write_place(&self.name, &self.key)).flatten();
+            if pause.is_some() || self.would_miss(&target) {
+                self.target = target;
+                reading = self.read(pause.take().unwrap_or_default(), written);
+            }
+            tokio::select! {
+                biased;
+                reply = &mut reading => pause = Some(match reply {
+                    Ok(reading) => self.record(&reading),
+                    Err(error) => self.record_error(&error),
+                }),
+                () = clock::sleep_until(self.wake_at) => {
+                    let due = self.waiting.wake_next(&self.name);
+                    self.has_woken |= due.is_none();
+                    self.wake_at = due.unwrap_or_else(|| clock::now().plus(WAKE_NEXT_AFTER));
+                }
+                () = notify.notified() => {}
             }
         }
     }
 
-    /// Reads the key once it has changed since `index`.
-    fn read(&self, index: u64, pause: Duration) -> Reading {
-        let (client, key) = (self.waiting.client.clone(), self.key.clone());
-        let (queries, reads) = (self.waiting.queries.clone(), self.waiting.reads.clone());
+    /// Whether the read in flight could miss what the waiters now wait for.
+    fn would_miss(&self, wanted: &Target) -> bool {
+        match (&self.target, wanted) {
+            (Target::Place(_, until), Target::Place(_, wanted_until)) => wanted_until < until,
+            (Target::Place(..), _) | (Target::Lock, Target::Line) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns the pause before the next read.
+    fn record(&mut self, reading: &Reading) -> Duration {
+        if let Some(holder) = reading.lock.as_ref().and_then(Value::of) {
+            self.waiting.wake_holder(&self.name, holder.id);
+        }
+        // A waiter that polls would leave the lock idle at each of its turns.
+        if reading.is_polled || !self.waiting.places.are_allowed() {
+            self.waiting.leave_line(&self.name);
+        }
+        let has_line_changed = self.waiting.with(&self.name, |watch| {
+            let has_changed = watch.line != reading.line;
+            watch.record(reading, clock::now());
+            has_changed
+        });
+        let previous = self.seen;
+        self.seen = previous.updated(reading.is_held());
+        if self.seen == LastSeen::Held {
+            (self.wake_at, self.is_delayed, self.doublings) = (Instant::FAR, false, 0);
+        } else if self.seen != previous && !self.is_delayed {
+            self.wake_at = clock::now();
+        }
+        let is_rewritten =
+            reading.lock.as_ref().is_some_and(|it| self.index > 0 && it.modify_index > self.index);
+        // An index that goes backwards has been reset, so start over.
+        self.index = if reading.index < self.index { 0 } else { reading.index };
+        self.errors = 0;
+        // A woken waiter may have taken and released the lock between two reads that show it free.
+        let has_changed = self.seen != previous || is_rewritten || std::mem::take(&mut self.has_woken);
+        if has_changed || has_line_changed == Some(true) { Duration::ZERO } else { NO_CHANGE_PAUSE }
+    }
+
+    /// Returns the pause before the next read.
+    fn record_error(&mut self, error: &Error) -> Duration {
+        tracing::debug!(lock = %self.name, %error, "could not watch a lock in Consul");
+        (self.seen, self.wake_at, self.index, self.is_delayed) = (LastSeen::Unknown, Instant::FAR, 0, false);
+        self.waiting.with(&self.name, Watch::forget_line);
+        if self.target != Target::Lock && lacks_permission(error) {
+            self.waiting.places.refused(error);
+            self.waiting.leave_line(&self.name);
+            return Duration::ZERO;
+        }
+        let backoff = MIN_BACKOFF.saturating_mul(2_u32.saturating_pow(self.errors)).min(MAX_BACKOFF);
+        self.errors = self.errors.saturating_add(1);
+        if self.errors >= OUTAGE_ERRORS {
+            self.waiting.wake_all(&self.name);
+        } else {
+            self.waiting.wake_next(&self.name);
+        }
+        backoff + clock::jitter(backoff)
+    }
+
+    /// Reads the lock once the target has changed. The reply to the write of a place serves as well.
+    fn read(
+        &mut self,
+        pause: Duration,
+        written: Option<oneshot::Receiver<Vec<Entry>>>,
+    ) -> BoxFuture<'static, Result<Reading>> {
+        if let Some(reading) = self.first_reading.take() {
+            return Box::pin(async { Ok(reading) });
+        }
+        let (waiting, key) = (self.waiting.clone(), self.key.clone());
+        let (target, index) = (self.target.clone(), self.index);
         Box::pin(async move {
+            if let Some(written) = written
+                && let Some(Ok(entries)) = clock::timeout_at(clock::now().plus(TURN), written).await
+            {
+                return Ok(Reading::of(&key, entries));
+            }
+            if let Target::Place(place, until) = &target {
+                waiting.reader.place_changed(place, *until).await?;
+                return waiting.reader.read(&key, true, 0).await;
+            }
             if !pause.is_zero() {
                 clock::sleep(pause).await;
             }
-            let path = ["kv", &key];
-            if index == 0 {
-                let reply = read_now(&reads, &client, &path, &[("consistent", "")]).await?;
-                return parse_reply(&client, &key, reply).await;
-            }
-            let Ok(permit) = queries.try_acquire() else {
-                clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL)).await;
-                return parse_reply(&client, &key, read_now(&reads, &client, &path, &[]).await?).await;
-            };
-            let wait = QUERY_WAIT + clock::jitter(QUERY_JITTER);
-            let query = [("index", &*index.to_string()), ("wait", &*format!("{}ms", wait.as_millis()))];
-            // The server adds up to a sixteenth as jitter.
-            let timeout = wait + wait / 8 + client.timeout;
-            let reply = client.query(&path, &query, timeout).await?;
-            drop(permit);
-            parse_reply(&client, &key, reply).await
+            waiting.reader.read(&key, target == Target::Line, index).await
         })
     }
 }
@@ -449,18 +432,4 @@ fn lock_delay_retry_at(seen: LastSeen, delay: Duration, doublings: u32) -> Insta
     } else {
         soon
     }
-}
-
-/// Extracts the key and the index from a reply, or polls by transaction if the agent rejected the path.
-async fn parse_reply(client: &Client, key: &str, reply: Reply) -> Result<(Option<Entry>, u64)> {
-    if reply.is_path_rejected() {
-        clock::sleep(POLL_INTERVAL + clock::jitter(POLL_INTERVAL)).await;
-        let entry = client.entry(key, client.timeout).await?;
-        let index = entry.as_ref().map_or(u64::MAX, |entry| entry.modify_index);
-        return Ok((entry, index));
-    }
-    if reply.status == StatusCode::NOT_FOUND {
-        return Ok((None, reply.index.max(1)));
-    }
-    Ok((reply.json::<Vec<Entry>>()?.pop(), reply.index.max(1)))
 }

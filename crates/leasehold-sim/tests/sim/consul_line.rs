@@ -1,0 +1,336 @@
+//! The advisory queue of a mutex on Consul.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use leasehold::clock::{now, sleep, timeout_at};
+use leasehold::{Guard, Mode, Retry};
+use leasehold_sim::backend::{Backend as _, Layout, add};
+use leasehold_sim::network::Fate::{Delivered, Late};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::stores::consul::{Consul, Request, record};
+use leasehold_sim::{network, report, scripted};
+
+/// A cluster, and the processes that a test starts on it.
+pub(crate) struct Scene {
+    pub(crate) consul: Rc<Consul>,
+    layout: Layout,
+    /// Ends the loops of the workers.
+    pub(crate) is_over: Rc<Cell<bool>>,
+}
+
+pub(crate) fn scene(script: impl AsyncFnOnce(Scene) + 'static) {
+    scripted(async move {
+        report::set_tracing(false);
+        let consul = Consul::with_query("");
+        script(Scene { layout: add(consul.clone()), consul, is_over: Rc::default() }).await;
+    });
+}
+
+impl Scene {
+    /// Starts a process whose round trip is longer by `further`.
+    pub(crate) async fn process(&self, further: Duration) -> Rc<Process> {
+        let process = Process::start(self.layout.clone()).await;
+        network::set_distance(process.machine, self.consul.servers()[0], further / 2);
+        process
+    }
+
+    /// Starts a process that locks `a` in a loop. The future returns its number of grants.
+    pub(crate) async fn worker(
+        &self,
+        further: Duration,
+        mode: Mode,
+        work: Duration,
+    ) -> impl Future<Output = usize> + use<> {
+        let is_over = self.is_over.clone();
+        self.process(further).await.run(async move |process| {
+            let mut grants = 0;
+            while !is_over.get() {
+                let guard = process.locks.mutex("a").mode(mode).lock().await.unwrap();
+                sleep(work).await;
+                guard.unlock().await.unwrap();
+                grants += 1;
+            }
+            grants
+        })
+    }
+
+    async fn holder(&self) -> (Rc<Process>, Guard) {
+        let process = self.process(ms(0)).await;
+        let guard = process.run(async |it| it.locks.mutex("a").lock().await.unwrap()).await;
+        (process, guard)
+    }
+
+    /// Starts a process that waits for `a`, and returns once it has a place. The future returns its token.
+    async fn waiter(&self) -> (Rc<Process>, impl Future<Output = u64> + use<>) {
+        let (process, before) = (self.process(ms(0)).await, self.places());
+        let token = process.run(async |process| {
+            let guard = process.locks.mutex("a").lock().await.unwrap();
+            let token = guard.fencing_token().get();
+            guard.unlock().await.unwrap();
+            token
+        });
+        self.until("the waiter has a place", || self.places() > before).await;
+        (process, token)
+    }
+
+    async fn dead_waiters(&self, count: usize) {
+        for _ in 0..count {
+            network::crash(self.waiter().await.0.machine);
+        }
+    }
+
+    /// Leaves `a` free, behind the places of dead waiters.
+    async fn abandon_line(&self, count: usize) {
+        let holder = self.holder().await;
+        self.dead_waiters(count).await;
+        unlock(holder).await;
+    }
+
+    fn places(&self) -> usize {
+        self.consul.keys().iter().filter(|key| key.contains("-line-")).count()
+    }
+
+    pub(crate) async fn until(&self, what: &str, is_done: impl Fn() -> bool) {
+        let limit = now().plus(secs(30));
+        while !is_done() {
+            assert!(now() < limit, "waited in vain until {what}: {:?}", self.consul.keys());
+            sleep(ms(2)).await;
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_no_keys(&self) {
+        assert_eq!(self.consul.keys().into_iter().find(|key| key.contains(".lock")), None);
+    }
+}
+
+async fn unlock((process, guard): (Rc<Process>, Guard)) {
+    process.run(async |_| guard.unlock().await.unwrap()).await;
+}
+
+async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
+    let began = now();
+    (work.await, now().since(began))
+}
+
+#[test]
+fn replicas_at_any_distance_get_equal_shares() {
+    scene(async |scene| {
+        let mut workers = Vec::new();
+        for further in [0, 2, 10, 40] {
+            workers.push(scene.worker(ms(further), Mode::Exclusive, ms(20)).await);
+        }
+        sleep(secs(5)).await;
+        scene.is_over.set(true);
+        let grants = join_all(workers).await;
+        assert!(grants.iter().all(|count| count * 5 >= grants.iter().sum()), "{grants:?}");
+        scene.assert_no_keys();
+    });
+}
+
+#[test]
+fn distant_waiter_gets_its_turn_behind_looping_sets() {
+    scene(async |scene| {
+        let mut workers = Vec::new();
+        for _ in 0..3 {
+            let is_over = scene.is_over.clone();
+            workers.push(scene.process(ms(0)).await.run(async move |process| {
+                while !is_over.get() {
+                    let guards = process.locks.all(["a"]).lock().await.unwrap();
+                    sleep(ms(100)).await;
+                    guards.unlock().await;
+                }
+            }));
+        }
+        let visit =
+            async |process: Rc<Process>| process.locks.mutex("a").lock_for(secs(3)).await.unwrap().is_some();
+        assert!(scene.process(ms(200)).await.run(visit).await);
+        scene.is_over.set(true);
+        join_all(workers).await;
+    });
+}
+
+#[test]
+fn crowd_is_served_in_order_with_few_requests() {
+    const CROWD: usize = 20;
+    let requests = record(|| {
+        scene(async move |scene| {
+            let (holder, mut waiters) = (scene.holder().await, Vec::new());
+            for _ in 0..CROWD {
+                waiters.push(scene.waiter().await.1);
+            }
+            unlock(holder).await;
+            let tokens = join_all(waiters).await;
+            assert!(tokens.is_sorted(), "{tokens:?}");
+            scene.assert_no_keys();
+        });
+    });
+    let claims = requests.iter().filter(|it| it.path == "txn" && it.body.contains(r#""Verb":"lock""#));
+    assert_eq!(claims.count(), 1 + 2 * CROWD, "one on arrival, and one in its turn");
+}
+
+#[test]
+fn idle_waiters_write_nothing() {
+    scene(async |scene| {
+        let holder = scene.holder().await;
+        let mut waiters = Vec::new();
+        for _ in 0..6 {
+            waiters.push(scene.waiter().await.1);
+        }
+        let index = scene.consul.index();
+        sleep(secs(60)).await;
+        assert_eq!(scene.consul.index(), index);
+        join(unlock(holder), join_all(waiters)).await;
+    });
+}
+
+#[test]
+fn dead_waiters_delay_the_next_one_once() {
+    for (dead, limit) in [(1, ms(1100)), (3, ms(1600)), (4, secs(13)), (70, secs(13))] {
+        scene(async move |scene| {
+            let holder = scene.holder().await;
+            scene.dead_waiters(dead).await;
+            let (_, waiter) = scene.waiter().await;
+            unlock(holder).await;
+            let (_, idle) = timed(waiter).await;
+            assert!((secs(1)..limit).contains(&idle), "{dead}: {idle:?}");
+            scene.assert_no_keys();
+        });
+    }
+}
+
+#[test]
+fn callers_in_a_hurry_ignore_the_line() {
+    scene(async |scene| {
+        scene.abandon_line(2).await;
+        let calls = async |process: Rc<Process>| {
+            let (mutex, election) = (process.locks.mutex("a"), process.locks.election("a"));
+            mutex.try_lock().await.unwrap().unwrap().unlock().await.unwrap();
+            mutex.lock_for(ms(400)).await.unwrap().unwrap().unlock().await.unwrap();
+            mutex.retry(Retry::constant(ms(100)).at_most(4)).lock().await.unwrap().unlock().await.unwrap();
+            election.campaign().await.unwrap().unlock().await.unwrap();
+            process.locks.all(["a"]).try_lock().await.unwrap().unwrap().unlock().await;
+        };
+        let ((), took) = timed(scene.process(ms(0)).await.run(calls)).await;
+        assert!(took < ms(100), "{took:?}");
+        assert_eq!(scene.places(), 2);
+    });
+}
+
+#[test]
+fn no_wait_ends_as_busy_behind_dead_waiters() {
+    for (limit, retries) in [(ms(600), 1000), (ms(1200), 1000), (secs(100), 7)] {
+        scene(async move |scene| {
+            scene.abandon_line(5).await;
+            let call = async move |process: Rc<Process>| {
+                let mutex = process.locks.mutex("a").retry(Retry::constant(ms(100)).at_most(retries));
+                mutex.lock_for(limit).await.unwrap().expect("the lock is free").unlock().await.unwrap();
+            };
+            scene.process(ms(0)).await.run(call).await;
+            scene.assert_no_keys();
+        });
+    }
+}
+
+#[test]
+fn waiters_that_give_up_together_leave_no_key() {
+    scene(async |scene| {
+        let holder = scene.holder().await;
+        let mut processes = Vec::new();
+        for _ in 0..3 {
+            processes.push(scene.process(ms(0)).await);
+        }
+        let wait = async |process: Rc<Process>| {
+            assert!(process.locks.mutex("a").lock_for(secs(2)).await.unwrap().is_none());
+            network::crash(process.machine);
+        };
+        join_all(processes.iter().map(|process| timeout_at(now().plus(secs(3)), process.run(wait)))).await;
+        unlock(holder).await;
+        scene.assert_no_keys();
+    });
+}
+
+#[test]
+fn waiters_keep_their_order_when_the_line_is_deleted() {
+    scene(async |scene| {
+        let (holder, mut waiters) = (scene.holder().await, Vec::new());
+        for _ in 0..6 {
+            waiters.push(scene.waiter().await.1);
+        }
+        let keys = scene.consul.line_keys();
+        scene.consul.change_keys("delete", &keys);
+        scene.until("the places are back", || scene.consul.line_keys() == keys).await;
+        unlock(holder).await;
+        assert!(join_all(waiters).await.is_sorted());
+
+        scene.consul.change_keys("set", &keys);
+        let (holder, idle) = timed(scene.holder()).await;
+        assert!(idle < ms(2100), "{idle:?}");
+        unlock(holder).await;
+        scene.assert_no_keys();
+    });
+}
+
+#[test]
+fn waiter_that_is_not_polled_costs_one_turn() {
+    scene(async |scene| {
+        let (holder, stuck) = (scene.holder().await, Rc::new(RefCell::new(None)));
+        let parked = stuck.clone();
+        let process = scene.process(ms(0)).await;
+        let park = async move |process: Rc<Process>| {
+            let mut waiting = Box::pin(process.locks.mutex("a").lock());
+            assert!(timeout_at(now().plus(ms(200)), waiting.as_mut()).await.is_none());
+            parked.replace(Some(waiting));
+        };
+        process.run(park).await;
+        assert_eq!(scene.places(), 1);
+        unlock(holder).await;
+        let worker = scene.worker(ms(0), Mode::Exclusive, ms(20)).await;
+        sleep(secs(4)).await;
+        scene.is_over.set(true);
+        let grants = worker.await;
+        assert!(grants > 50, "{grants}");
+        process.run(async move |_| drop(stuck.take())).await;
+    });
+}
+
+#[test]
+fn place_that_is_written_late_is_deleted_again() {
+    scene(async |scene| {
+        let (holder, process) = (scene.holder().await, scene.process(ms(0)).await);
+        // The session, the claim, a read, and the place.
+        network::script(scene.consul.servers()[0], [Delivered, Delivered, Delivered, Late(secs(3))]);
+        process.run(async |it| assert!(it.locks.mutex("a").lock_for(secs(1)).await.unwrap().is_none())).await;
+        scene.until("the place arrives", || scene.places() == 1).await;
+        scene.until("it is deleted", || scene.consul.line_keys().is_empty()).await;
+        unlock(holder).await;
+    });
+}
+
+#[test]
+fn sweep_deletes_a_line_only_while_its_lock_is_free() {
+    scene(async |scene| {
+        let holder = scene.holder().await;
+        scene.dead_waiters(2).await;
+        sleep(secs(250)).await;
+        assert_eq!(scene.places(), 2);
+        unlock(holder).await;
+        let claim = async |it: Rc<Process>| it.locks.mutex("b").lock().await.unwrap().unlock().await.unwrap();
+        let process = scene.process(ms(0)).await;
+        process.run(claim).await;
+        sleep(secs(250)).await;
+        scene.assert_no_keys();
+    });
+}
+
+#[test]
+fn free_lock_takes_two_requests() {
+    let requests = record(|| scene(async |scene| unlock(scene.holder().await).await));
+    let is_about_the_lock =
+        |request: &&Request| request.body.contains(".lock") || request.path.contains(".lock");
+    assert_eq!(requests.iter().filter(is_about_the_lock).count(), 2);
+}

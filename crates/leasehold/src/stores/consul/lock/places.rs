@@ -1,0 +1,217 @@
+//! Writes and deletes this process's places in the [line](crate::stores::consul::format::line).
+//!
+//! No request here has a condition, so a nearer client cannot defeat it. Nor does any lock depend on one: a missing
+//! place costs its waiter a turn, and a leftover delays the next waiter once. So errors reach no caller.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::clock::collections::HashMap;
+use crate::clock::task::{locked, spawn_boxed};
+use crate::clock::{self, Instant};
+use crate::stores::consul::client::connection::{Client, MAX_CONCURRENT_RELEASES, MAX_TXN_OPS};
+use crate::stores::consul::client::error::lacks_permission;
+use crate::stores::consul::format::line::{Line, Rank, flag_key};
+use crate::stores::consul::format::messages::{Entry, Op, Txn};
+use crate::types::{ClaimId, Error, Result};
+
+/// For how long a store does without the line after its ACL token was denied a part of it.
+const REFUSAL_LASTS: Duration = Duration::from_secs(600);
+/// When a place is deleted again, if the deletion failed or a write of it may still arrive.
+const DELETE_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const MAX_REPEATED_DELETIONS: usize = 6;
+/// The most keys of the line that one transaction deletes, which leaves room for a claim's operations.
+const MAX_DELETIONS: usize = MAX_TXN_OPS - 8;
+
+#[derive(Debug)]
+pub(crate) struct Places {
+    client: Client,
+    /// The places that may exist, by their claims.
+    own: Mutex<HashMap<ClaimId, Arc<OwnPlace>>>,
+    refused_until: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug)]
+struct OwnPlace {
+    lock_key: String,
+    key: String,
+    /// Locked during each request, so that a deletion follows the write.
+    writes: Arc<tokio::sync::Mutex<Writes>>,
+    is_leaving: AtomicBool,
+    /// Closed after the first deletion.
+    left: Semaphore,
+}
+
+#[derive(Debug, Default)]
+struct Writes {
+    /// The index of the latest one that was answered.
+    index: u64,
+    has_unanswered: bool,
+}
+
+/// The deletion of some keys of a line, which can be part of a claim's transaction.
+#[derive(Debug)]
+pub(crate) struct Removal {
+    lock_key: String,
+    flag: String,
+    keys: Vec<String>,
+}
+
+impl Removal {
+    pub(crate) fn new(lock_key: &str, keys: Vec<String>) -> Self {
+        Self { lock_key: lock_key.to_owned(), flag: flag_key(lock_key), keys }
+    }
+
+    /// The operations end with a read of the line, which shows what remains to be deleted.
+    pub(crate) fn ops(&self) -> Vec<Op<'_>> {
+        let deletions = self.keys.iter().take(MAX_DELETIONS).map(|key| Op::new("delete", key));
+        deletions.chain([Op::new("get-tree", &self.flag)]).collect()
+    }
+
+    /// The deletion of the keys that did not fit, and of a flag that two waiters have left to each other.
+    pub(crate) fn rest(&self, results: &[Entry]) -> Option<Self> {
+        let keys = Line::of(&self.lock_key, results).remains_of(&self.keys);
+        (!keys.is_empty()).then(|| Self::new(&self.lock_key, keys))
+    }
+}
+
+impl Places {
+    pub(crate) fn new(client: &Client) -> Arc<Self> {
+        let client = client.with_limit(MAX_CONCURRENT_RELEASES);
+        Arc::new(Self { client, own: Mutex::default(), refused_until: Mutex::default() })
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        locked(&self.own).len()
+    }
+
+    pub(crate) fn are_allowed(&self) -> bool {
+        locked(&self.refused_until).is_none_or(|until| clock::now() >= until)
+    }
+
+    /// Records that the ACL token was denied a key of a line.
+    pub(crate) fn refused(&self, error: &Error) {
+        tracing::debug!(%error, "waiting for mutexes without the advisory queue");
+        *locked(&self.refused_until) = Some(clock::now().plus(REFUSAL_LASTS));
+    }
+
+    /// Starts to write a place and the flag, which a read at the index `seen` did not show. Returns a receiver of the
+    /// lock's keys after the write, or `None` if an earlier write is under way or newer than that read.
+    pub(crate) fn write(
+        self: &Arc<Self>,
+        lock_key: &str,
+        rank: Rank,
+        seen: u64,
+    ) -> Option<oneshot::Receiver<Vec<Entry>>> {
+        let new = || Arc::new(OwnPlace::new(lock_key, rank));
+        let place =
+            self.are_allowed().then(|| locked(&self.own).entry(rank.id).or_insert_with(new).clone())?;
+        let mut writes = place.writes.clone().try_lock_owned().ok()?;
+        if writes.index > seen || place.is_leaving.load(Ordering::Relaxed) {
+            return None;
+        }
+        let (places, (sender, receiver)) = (self.clone(), oneshot::channel());
+        spawn_boxed(&self.client.runtime, async move {
+            let flag = flag_key(&place.lock_key);
+            let ops =
+                [Op::new("set", &place.key), Op::new("set", &flag), Op::new("get-tree", &place.lock_key)];
+            match places.send(&ops).await {
+                Ok(mut entries) => {
+                    let written = entries.drain(..entries.len().min(2));
+                    writes.index = written.map(|entry| entry.modify_index).max().unwrap_or_default();
+                    drop(writes);
+                    drop(sender.send(entries));
+                }
+                Err(error) => writes.has_unanswered |= error.is_transient(),
+            }
+        });
+        Some(receiver)
+    }
+
+    /// The key of a claim's place, if deleting it once leaves nothing behind.
+    pub(crate) fn settled_key(&self, claim: ClaimId) -> Option<String> {
+        let place = locked(&self.own).get(&claim).cloned()?;
+        let is_settled = place.writes.try_lock().is_ok_and(|writes| !writes.has_unanswered);
+        is_settled.then(|| place.key.clone())
+    }
+
+    /// Forgets the claim's place if the committed `removal` has deleted it.
+    pub(crate) fn removed_by(&self, claim: ClaimId, removal: &Removal) {
+        if self.settled_key(claim).is_some_and(|key| removal.keys.first() == Some(&key)) {
+            locked(&self.own).remove(&claim);
+        }
+    }
+
+    /// Starts to delete the claim's place, if it has one.
+    pub(crate) fn leave(self: &Arc<Self>, claim: ClaimId) {
+        let Some(place) = locked(&self.own).get(&claim).cloned() else { return };
+        if place.is_leaving.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let places = self.clone();
+        spawn_boxed(&self.client.runtime, async move {
+            let removal = || Removal::new(&place.lock_key, vec![place.key.clone()]);
+            let has_unanswered = place.writes.lock().await.has_unanswered;
+            let mut is_gone = places.remove(removal()).await && !has_unanswered;
+            locked(&places.own).remove(&claim);
+            place.left.close();
+            for _ in 0..MAX_REPEATED_DELETIONS {
+                if is_gone {
+                    break;
+                }
+                clock::sleep(DELETE_AGAIN_AFTER).await;
+                is_gone = places.remove(removal()).await;
+            }
+        });
+    }
+
+    /// Like [`leave`](Self::leave), but waits for the first deletion, because the process may be about to exit.
+    pub(crate) async fn left(self: &Arc<Self>, claim: ClaimId) {
+        self.leave(claim);
+        let Some(place) = locked(&self.own).get(&claim).cloned() else { return };
+        drop(place.left.acquire().await);
+    }
+
+    /// Deletes keys of a line. Returns false if that is worth repeating.
+    pub(crate) async fn remove(&self, mut removal: Removal) -> bool {
+        // The last round is for a flag that the others have shown to be unused.
+        for _ in 0..=removal.keys.len().div_ceil(MAX_DELETIONS) {
+            match self.send(&removal.ops()).await.map(|results| removal.rest(&results)) {
+                Ok(Some(rest)) => removal = rest,
+                Ok(None) => break,
+                Err(error) => return !error.is_transient(),
+            }
+        }
+        true
+    }
+
+    async fn send(&self, ops: &[Op<'_>]) -> Result<Vec<Entry>> {
+        match self.client.write(ops, self.client.timeout).await {
+            Ok(Txn::Done(entries)) => Ok(entries),
+            Ok(Txn::Conflict(_)) => Err(Error::rejected("Consul refused to change the advisory queue")),
+            Err(error) => {
+                if lacks_permission(&error) {
+                    self.refused(&error);
+                } else {
+                    tracing::debug!(%error, "could not change an advisory queue in Consul");
+                }
+                Err(error)
+            }
+        }
+    }
+}
+
+impl OwnPlace {
+    fn new(lock_key: &str, rank: Rank) -> Self {
+        Self {
+            lock_key: lock_key.to_owned(),
+            key: rank.key(lock_key),
+            writes: Arc::default(),
+            is_leaving: AtomicBool::new(false),
+            left: Semaphore::new(0),
+        }
+    }
+}
