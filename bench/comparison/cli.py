@@ -39,6 +39,7 @@ OPEN_LOOP = {
     "overload-postgres",
     "overload-etcd",
     "overload-quorum",
+    "peers",
     "rush",
     "quorum-contention",
     "quorum-faults",
@@ -48,15 +49,14 @@ OPEN_LOOP = {
     "quorum-commands",
     "quorum-burst",
 }
-# These use that build too, and need Consul.
-CONSUL = {"overload-consul", "consul-loop", "peers"}
+# These need Consul, and no other store in the Rust client.
+CONSUL = {"overload-consul", *(name for name in SCENARIOS if name.startswith("consul-"))}
 # These run a benchmark with clients of its own.
 POSTGRES = {"postgres", "delayed-postgres"}
 # These need requests that the clients of earlier commits lack.
 DROPPING = {"dropped", "delayed-dropped", "service"}
 # These need more than the Rust client with mutexes on Redis.
-WITHOUT_COMMITS = {"command", "python", "modes", "holders", *FEATURES, *CONSUL, *POSTGRES, *DROPPING}
-WITHOUT_COMMITS.remove("overload-consul")
+WITHOUT_COMMITS = {"command", "python", "modes", "holders", "peers", *FEATURES, *POSTGRES, *DROPPING}
 
 # The clients of each chosen scenario.
 Plan = dict[str, list[str]]
@@ -128,6 +128,13 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     return options, plan
 
 
+def stores(plan: Plan) -> list[str]:
+    """The library's features for the open loops and for Consul, which `--commits` gets too."""
+    if OPEN_LOOP & set(plan):
+        return install.OPEN_LOOP_FEATURES
+    return install.CONSUL_FEATURES if CONSUL & set(plan) else []
+
+
 def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Versions:
     versions = {}
     if set(plan) - {"sqlite", "overload-sqlite", *POSTGRES}:
@@ -141,12 +148,11 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
     needed.update(plan.get("command", []))
     if any("etcd" in name or name in ("overload-distant", "peers") for name in plan):
         needed.add("etcdctl")
-    features = [FEATURES[name] for name in plan if name in FEATURES]
-    if (OPEN_LOOP | CONSUL) & set(plan):
-        features += [install.OPEN_LOOP_FEATURES, "postgres-peers"]
-    if CONSUL & set(plan):
+    features = [FEATURES[name] for name in plan if name in FEATURES] + stores(plan)
+    if OPEN_LOOP & set(plan):
+        features.append("postgres-peers")
+    if CONSUL & set(plan) or "peers" in plan:
         needed.add("consul")
-    install.HOME.mkdir(parents=True, exist_ok=True)
     if "rust" in needed or "delayed-postgres" in plan:
         versions |= install.rust(",".join(features))
     if POSTGRES & set(plan):
@@ -182,9 +188,11 @@ def describe(versions: install.Versions) -> dict[str, str]:
 
 
 def run_all(options: argparse.Namespace, plan: Plan) -> Results:
-    results = Results(describe(prepare(plan, build_command=not options.leasehold, wheel=options.wheel)))
+    install.HOME.mkdir(parents=True, exist_ok=True)
+    # These builds replace the programs in target/release, so today's build must come last.
     for commit in options.commits:
-        install.earlier(commit, is_open_loop=bool((OPEN_LOOP | CONSUL) & set(plan)))
+        install.earlier(commit, ",".join(stores(plan)))
+    results = Results(describe(prepare(plan, build_command=not options.leasehold, wheel=options.wheel)))
     leasehold = (options.leasehold or install.TARGET / "release/leasehold").resolve()
     for name, clients in plan.items():
         scenario, start = SCENARIOS[name], time.monotonic()

@@ -18,7 +18,8 @@ SOURCES = ROOT / "bench/clients"
 TARGET = ROOT / "target"
 HOME = TARGET / "compare"
 JAVA_CLASSES = f"{HOME}/java:{HOME}/java/target/dependency/*"
-OPEN_LOOP_FEATURES = "leasehold/postgres-plain,leasehold/etcd-plain,leasehold/consul"
+CONSUL_FEATURES = ["leasehold/consul"]
+OPEN_LOOP_FEATURES = ["leasehold/postgres-plain", "leasehold/etcd-plain", *CONSUL_FEATURES]
 
 Versions = dict[str, str]
 
@@ -59,27 +60,36 @@ def client_of(commit: str) -> Path:
     return HOME / "commits" / commit
 
 
-def earlier(commit: str, is_open_loop: bool) -> None:
-    """Builds the Rust client of another commit, once. An open loop needs today's client with that library."""
+def earlier(commit: str, features: str) -> None:
+    """Builds the Rust client of another commit, once. With features, builds today's client with that library."""
     sources, stamp = SOURCES / "rust/src", client_of(commit).with_suffix(".sources")
-    text = "".join(file.read_text() for file in sorted(sources.rglob("*.rs")))
+    text = features + "".join(file.read_text() for file in sorted(sources.rglob("*.rs")))
     is_current = stamp.exists() and stamp.read_text() == text
-    if client_of(commit).exists() and (is_current or not is_open_loop):
+    if client_of(commit).exists() and (is_current or not features):
         return
-    # Cargo tells checkouts apart only by the times of their files. So the commits keep out of this checkout's
-    # folder, and `--touch` makes each newer than the last build.
-    target = HOME / "commits/target"
     with tempfile.TemporaryDirectory(dir=HOME) as name:
         folder = Path(name)
         run("git", "archive", "--output", folder / "tree.tar", commit)
         run("tar", "--extract", "--touch", "--file", "tree.tar", cwd=folder)
-        options = ["--locked", "--profile", "bench", "-p", "leasehold-bench-client"]
-        if is_open_loop:
+        if features:
             run("cp", "--recursive", sources, folder / sources.parent.relative_to(ROOT))
-            options += ["--features", OPEN_LOOP_FEATURES]
-        run("cargo", "build", *options, "--target-dir", target, cwd=folder)
-    shutil.copy(target / "release/leasehold-bench-client", client_of(commit))
-    stamp.write_text(text if is_open_loop else "")
+        # Cargo tells checkouts apart only by the times of their files, so `--touch` makes each commit newer than
+        # the last. With a wrapper, Cargo caches the commit's crates apart from today's, but shares dependencies.
+        cargo = [
+            "env",
+            "RUSTC_WORKSPACE_WRAPPER=env",
+            "cargo",
+            "build",
+            "--locked",
+            "--target-dir",
+            str(TARGET),
+        ]
+        run(*cargo, "--profile", "bench", "-p", "leasehold-bench-client", "--features", features, cwd=folder)
+    built = TARGET / "release/leasehold-bench-client"
+    client_of(commit).parent.mkdir(exist_ok=True)
+    shutil.copy(built, client_of(commit))
+    built.unlink()
+    stamp.write_text(text if features else "")
 
 
 def go() -> Versions:

@@ -322,6 +322,10 @@ SCENARIOS = {
     "quorum-commands": Scenario("Quorum of 3, new processes", "queue node", distances.commands, OURS, 1, 5),
     "quorum-burst": Scenario("Quorum of 5, a burst", "callers", quorum.burst, OURS, 1, 20),
     "consul-loop": Scenario("A looping worker on Consul", "waiter", consul.looping, OURS, 1, 10),
+    "consul-shares": Scenario("Shares of distant replicas on Consul", "replicas", consul.shares, OURS, 1, 6),
+    "consul-requests": Scenario("Requests for each grant on Consul", "case", consul.requests, OURS, 1, 5),
+    "consul-killed": Scenario("A free lock behind killed waiters", "killed", consul.killed, OURS, 1, 1),
+    "consul-rate": Scenario("Four looping clients near Consul", "hold", consul.rate, OURS, 3, 2.5),
     "etcd-queues": Scenario(
         "Queues on etcd, for each grant", "store, case", peers.etcd_queues, ON_ETCD, 5, 0.5
     ),
