@@ -17,6 +17,13 @@ pub(crate) fn has_modes(view: &LockView) -> bool {
     holds(view) || view.queue.iter().any(|waiter| !waiter.mode.is_exclusive())
 }
 
+/// Describes the reservation with which a waiter keeps new claims out on Kubernetes. That store counts no waiters,
+/// and lists only this one.
+pub(crate) fn reservation(view: &LockView) -> Option<String> {
+    let waiter = view.queue.first().filter(|_| view.waiters == 0)?;
+    Some(format!("a waiter's reservation (claim {})", waiter.id))
+}
+
 /// `3 readers` or `2 of 5 permits`. Of different limits, the largest is shown.
 pub(crate) fn summary<'a>(holders: impl Iterator<Item = &'a Holder>) -> String {
     let modes: Vec<Mode> = holders.map(|holder| holder.mode).collect();

@@ -1,14 +1,19 @@
 //! A waiter's reservation is stored in the Lease that the holders renew.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join;
+use leasehold::admin::Query;
 use leasehold::clock::{claim_id, sleep};
 use leasehold::store::{Acquired, Claim, Name};
 use leasehold::{Mode, Status};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::machine::elapsed;
-use leasehold_sim::random::secs;
-use leasehold_sim::{network, scripted};
+use leasehold_sim::process::Process;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::{network, report, scripted};
 
 use crate::kubernetes::start;
 
@@ -104,5 +109,98 @@ fn reservation_that_is_never_cancelled_ends_soon_after_the_wait() {
         readers.run(async |it| it.locks.mutex("a").mode(Mode::Shared).lock().await.map(drop)).await.unwrap();
         let waited = elapsed().saturating_sub(asked);
         assert!(waited > secs(7) && waited < secs(13), "{waited:?}");
+    });
+}
+
+/// Runs `script` in a distant process, while one reader keeps the lock and another changes the Lease so often that
+/// every distant write conflicts. The script can stop the second reader.
+fn behind_looping_readers(round_trip: Duration, script: impl AsyncFnOnce(&Process, &Cell<bool>) + 'static) {
+    scripted(async move {
+        report::set_tracing(false);
+        let (cluster, readers, writer) = start().await;
+        network::set_distance(writer.machine, cluster.servers()[0], round_trip / 2);
+        let is_done = Rc::new(Cell::new(false));
+        let must_stop = is_done.clone();
+        let reading = readers.run(async move |it| {
+            let mutex = it.locks.mutex("a").mode(Mode::Shared);
+            let first = mutex.lock().await.unwrap();
+            while !must_stop.get() {
+                let guard = mutex.lock().await.unwrap();
+                sleep(ms(40)).await;
+                guard.unlock().await.unwrap();
+                sleep(ms(40)).await;
+            }
+            first
+        });
+        let writing = writer.run(async move |it| {
+            sleep(secs(1)).await;
+            script(&it, &is_done).await;
+            is_done.set(true);
+        });
+        let (first, ()) = join(reading, writing).await;
+        readers.run(async |_| first.unlock().await.unwrap()).await;
+    });
+}
+
+#[test]
+fn writer_that_cannot_store_its_reservation_is_busy_at_its_limit() {
+    // The last limit exceeds the timeout of a transaction.
+    for limit in [ms(450), ms(550), secs(6)] {
+        behind_looping_readers(ms(100), async move |writer, _| {
+            let asked = elapsed();
+            let reply = writer.locks.mutex("a").lock_for(limit).await;
+            assert!(matches!(reply, Ok(None)), "{limit:?}: {reply:?}");
+            assert!(elapsed() >= asked + limit);
+        });
+    }
+}
+
+#[test]
+fn writer_that_could_not_store_its_reservation_can_wait_again() {
+    for round_trip in [ms(100), ms(300)] {
+        behind_looping_readers(round_trip, async move |writer, _| {
+            // The limits end in different phases of an attempt.
+            for limit in [1000, 1100, 1200, 1300, 1400, 1500].map(ms) {
+                let reply = writer.locks.mutex("a").lock_for(limit).await;
+                assert!(matches!(reply, Ok(None)), "{round_trip:?} away, {limit:?}: {reply:?}");
+            }
+        });
+    }
+}
+
+#[test]
+fn writer_stores_its_reservation_as_soon_as_the_readers_pause() {
+    behind_looping_readers(ms(100), async |writer, must_stop| {
+        let mutex = writer.locks.mutex("a");
+        let pause = async {
+            sleep(secs(1)).await;
+            must_stop.set(true);
+            sleep(secs(1)).await;
+            assert_eq!(writer.locks.show("a").await.unwrap().queue.len(), 1);
+        };
+        assert!(join(mutex.lock_for(secs(3)), pause).await.0.unwrap().is_none());
+    });
+}
+
+#[test]
+fn reservation_of_a_dead_writer_is_shown_as_a_waiter_until_it_expires() {
+    scripted(async {
+        let (_, process, _) = start().await;
+        let script = process.run(async |it| {
+            let reader = it.locks.mutex("a").mode(Mode::Shared).lock().await.unwrap();
+            let claim = Claim::new(Name::new("a").unwrap(), claim_id(), secs(30)).with_queue(true);
+            assert!(matches!(it.store.acquire(&claim).await, Ok(Acquired::Queued(_))));
+            let all = Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
+            assert_eq!(it.locks.inspect(&all).await.unwrap().items[0].queue, []);
+            reader.unlock().await.unwrap();
+
+            let view = it.locks.show("a").await.unwrap();
+            assert_eq!(view.queue.iter().map(|waiter| waiter.id).collect::<Vec<_>>(), [claim.id]);
+            assert_eq!((view.holder, view.waiters), (None, 0));
+            assert!(it.locks.inspect(&all).await.unwrap().items.is_empty());
+            sleep(secs(10)).await;
+            assert_eq!(it.locks.show("a").await.unwrap().queue, []);
+        });
+        script.await;
     });
 }

@@ -132,10 +132,12 @@ async fn reachable(locks: &Locks, names: Vec<Name>) -> Result<Vec<LockView>> {
 
 fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) -> String {
     let mut lines: Vec<(&str, String)> = vec![("name", view.name.to_string()), ("store", store.into())];
+    let reservation = group::reservation(view);
     match &view.holder {
         None => {
+            let vacant = if reservation.is_some() { styled(WARN, "reserved") } else { styled(GOOD, "free") };
             let unsure = |left| format!("unknown: a holder may reclaim it for another {}", text::brief(left));
-            lines.push(("state", view.grace_left.map_or_else(|| styled(GOOD, "free"), unsure)));
+            lines.push(("state", view.grace_left.map_or(vacant, unsure)));
             lines.extend(view.last_token.map(|token| ("last token", token.to_string())));
         }
         Some(_) if group::holds(view) => {
@@ -165,6 +167,7 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
             }
         }
     }
+    lines.extend(reservation.iter().map(|it| ("blocked", format!("{it} keeps new claims out"))));
     lines.extend(notes.asked.as_ref().map(|note| ("asked", describe_ask(note, view))));
     lines.extend(notes.broken.as_ref().map(|note| ("broken", note.describe(view))));
     lines.extend(notes.last_run().map(|(all, run)| ("last run", history::describe(all, run))));
@@ -178,7 +181,7 @@ fn describe(view: &LockView, notes: &Notes, store: &str, knows_waiters: bool) ->
         text.push('\n');
         text += &holder_table(view);
     }
-    if !view.queue.is_empty() {
+    if !view.queue.is_empty() && reservation.is_none() {
         text.push('\n');
         text += &queue_table(view);
         if let Some(more) = text::unlisted_waiters(view) {

@@ -7,6 +7,7 @@ mod every_store;
 mod foreign_keys;
 mod gate;
 mod incidents;
+mod kubernetes;
 pub(super) mod permissions;
 mod postgres;
 mod quorum_nodes;

@@ -176,7 +176,11 @@ impl Store for KubernetesStore {
     async fn inspect(&self, query: &Query) -> Result<Page<LockView>> {
         let items = match query {
             Query::One(name) => {
-                let view = |edit: &mut Edit| Ok(edit.lease.view(edit.now));
+                let view = |edit: &mut Edit| {
+                    // `waiters` stays 0, because the number of waiters is unknown.
+                    let queue = edit.lease.reserver().into_iter().collect();
+                    Ok(LockView { queue, ..edit.lease.view(edit.now) })
+                };
                 vec![self.change(name, (Purpose::Other, self.client.timeout), view).await?]
             }
             Query::Prefix { prefix, after, limit } => {

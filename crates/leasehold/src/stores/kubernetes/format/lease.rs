@@ -10,7 +10,8 @@ use super::names;
 use super::time::{Bounds, MAX_SKEW};
 use crate::stores::common::engine::Hold;
 use crate::types::{
-    ClaimId, Error, Escaped, FencingToken, Holder, LockView, Name, PERIOD_PREFIX, Record, Result, stable_hash,
+    ClaimId, Error, Escaped, FencingToken, Holder, LockView, Name, PERIOD_PREFIX, Record, Result, Waiter,
+    stable_hash,
 };
 
 /// Marks the Leases that Leasehold has created, and so may delete.
@@ -162,6 +163,11 @@ impl Lease {
             now_unix_micros: self.state.written.clamp(now.earliest, now.latest).as_micros().try_into().ok(),
             ..LockView::free(self.name.clone()).with_holders(holders)
         }
+    }
+
+    /// The waiter that has reserved the lock. The Lease has nothing but its id.
+    pub(crate) fn reserver(&self) -> Option<Waiter> {
+        self.state.reservation.map(|reservation| Waiter::new(reservation.claim.0, None, None))
     }
 
     /// Whether no other claim can be granted, whatever its mode.

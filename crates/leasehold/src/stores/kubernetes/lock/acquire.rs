@@ -19,10 +19,16 @@ impl KubernetesStore {
         if is_new {
             locked(&lock.unwritten).insert(claim.id);
         }
+        let was_unwritten = locked(&lock.unwritten).contains(&claim.id);
         let reply = self.submit(claim, &lock).await;
+        let mut unwritten = locked(&lock.unwritten);
         if !matches!(reply, Ok(Acquired::Queued(_))) {
-            locked(&lock.unwritten).remove(&claim.id);
+            unwritten.remove(&claim.id);
+        } else if was_unwritten && self.ledger.check_live(claim.id).is_ok() {
+            // Every write of this call has been answered, so none can take effect late.
+            unwritten.insert(claim.id);
         }
+        drop(unwritten);
         call.answered(reply)
     }
 

@@ -50,7 +50,7 @@ pub(crate) struct Lock {
     /// All tasks but holders lock this mutex before `turn`, so that a release waits for at most one such
     /// task.
     pub(crate) lobby: tokio::sync::Mutex<()>,
-    /// The unfinished claims of this process that have only read the Lease.
+    /// The unfinished claims of this process that hold nothing, and have no write that may still arrive.
     pub(crate) unwritten: Mutex<BTreeSet<ClaimId>>,
     pub(crate) changed: Notify,
     pub(crate) watch: Mutex<Watch>,

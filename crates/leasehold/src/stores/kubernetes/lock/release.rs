@@ -8,7 +8,7 @@ use crate::types::{Claim, Held, Released, Result, Revoked};
 impl KubernetesStore {
     pub(crate) async fn release_claim(&self, held: &Held) -> Result<Released> {
         let mut call = self.ledger.release(held);
-        // A claim that has sent no write needs no tombstone, because only a write can take effect late. Under
+        // A claim without an unanswered write needs no tombstone, because nothing can take effect late. Under
         // contention, needless tombstones would compete with the holders' writes.
         if locked(&self.locks.get(&held.name).unwritten).remove(&held.id) {
             call.held.suspect = false;

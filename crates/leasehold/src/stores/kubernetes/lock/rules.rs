@@ -68,15 +68,17 @@ impl Queue for Tombstones {
 pub(crate) struct Edit {
     pub(crate) lease: Lease,
     pub(crate) now: Bounds,
-    /// Whether the reply is valid only once the Lease has been written.
+    /// Whether the Lease needs a write. The reply is valid only after that write, unless `only_reserves`.
     pub(crate) is_changed: bool,
+    /// Whether the reply makes a claim wait, and any change concerns only its reservation.
+    pub(crate) only_reserves: bool,
     /// The claims that get more time.
     pub(crate) extended: Vec<ClaimId>,
 }
 
 impl Edit {
     pub(crate) fn new(lease: Lease, now: Bounds) -> Self {
-        Self { lease, now, is_changed: false, extended: Vec::new() }
+        Self { lease, now, is_changed: false, only_reserves: false, extended: Vec::new() }
     }
 
     pub(crate) fn acquire(&mut self, claim: &Claim) -> Result<Acquired> {
@@ -109,6 +111,7 @@ impl Edit {
         if !claim.queue {
             return Ok(Acquired::Busy(holder));
         }
+        self.only_reserves = !self.is_changed;
         self.reserve(claim);
         let ticket = Ticket::without_queue(claim).with_holder(Some(holder));
         Ok(Acquired::Queued(ticket.with_session(self.lease.obstacles())))

@@ -114,9 +114,23 @@ impl Transaction {
             may_guess = false;
             let mut edit = Edit::new(base.lease.clone(), base.time.at(clock::now()));
             match rule(&mut edit) {
+                // The caller would give up during this write. Its release would then need a tombstone, which is as
+                // hard to store as the reservation, and its next call would have to wait for that release.
+                Ok(reply) if edit.only_reserves && self.ends_within_a_round_trip(&base) => {
+                    return Ok((reply, base));
+                }
                 Ok(reply) if edit.is_changed => {
+                    let only_reserves = edit.only_reserves;
                     if let Some(written) = self.write(&base, edit).await? {
                         return Ok((reply, written));
+                    }
+                    // The read has shown that the claim must wait. Starting over could hide that from its caller:
+                    // 1. nearer readers change the Lease between each read and the write of the reservation;
+                    // 2. the call fails at its timeout, as if the server were down.
+                    // The waiter soon tries again, because the Lease lacks the reservation that its ticket expects.
+                    if only_reserves {
+                        host::reached(Branch::KubernetesConflict);
+                        return Ok((reply, base));
                     }
                 }
                 // The cached reading may be stale and no write has confirmed it, so read the Lease.
@@ -167,6 +181,12 @@ impl Transaction {
             .latest()
             .is_some_and(|reading| reading.time.sent > entered && !reading.lease.is_closed());
         has_waited && clock::now().since(entered) > wanted_until.since(clock::now())
+    }
+
+    /// Whether a claim's wait ends before another request like that for `reading` would be answered.
+    fn ends_within_a_round_trip(&self, reading: &Reading) -> bool {
+        let Purpose::Claim { wanted_until, .. } = self.purpose else { return false };
+        wanted_until.since(clock::now()) < reading.time.received.since(reading.time.sent)
     }
 
     fn lane(&self) -> Lane {
