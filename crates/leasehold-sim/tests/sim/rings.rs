@@ -1,5 +1,6 @@
 //! Rings: who is reported as the holder, and what an outage of one node means.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -210,5 +211,31 @@ fn listing_reports_a_note_that_the_new_node_keeps_refusing() {
             assert!(!it.locks.notes().await.unwrap_err().needs_new_claim());
         })
         .await;
+    });
+}
+
+#[test]
+fn distant_permit_agrees_on_a_token_while_a_nearer_one_loops() {
+    scripted(async {
+        let nodes = nodes::<2>();
+        let (near, distant) = (Process::start(ring(0)).await, Process::start(ring(0)).await);
+        for node in nodes {
+            set_distance(distant.machine, node.machine, ms(50));
+        }
+        let is_done = Rc::new(Cell::new(false));
+        let must_stop = is_done.clone();
+        let working = near.run(async move |it| {
+            while !must_stop.get() {
+                let permit = it.locks.semaphore("a", 2).acquire().await.unwrap();
+                sleep(ms(50)).await;
+                permit.unlock().await.unwrap();
+            }
+        });
+        let waiting = distant.run(async move |it| {
+            let reply = it.locks.semaphore("a", 2).acquire_for(secs(5)).await;
+            is_done.set(true);
+            reply.unwrap().expect("a permit is free").unlock().await.unwrap();
+        });
+        join(working, waiting).await;
     });
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::future::join;
+
 use super::ballots::too_many_claims;
 use super::holder::true_holder;
 use super::renew::merge_renewals;
@@ -75,7 +77,7 @@ impl Migrations {
         };
         for defeats in 0..MAX_GROUP_ROUNDS {
             let ballot = proposer.ballot(claim, ballot_above(claim, tokens), turn.as_ref());
-            tokens = match self.round(pair, claim, Some(ballot)).await? {
+            tokens = match Box::pin(self.round_in_group(pair, claim, ballot)).await? {
                 Round::Decided(reply) => return Ok(reply),
                 Round::Split(tokens) => tokens,
             };
@@ -108,11 +110,38 @@ impl Migrations {
             Err(error) if raise_to.is_some() => return Err(self.withdraw(pair, claim, error).await?),
             other => return self.new_not_granted(pair, claim, other, was_queued).await.map(Round::Decided),
         };
-        Ok(if first.token == second.token {
+        Ok(self.compare_grants(claim, first, second, sent))
+    }
+
+    /// Proposes a ballot to both nodes at once, for a reader or permit holder that already holds both. Asking one
+    /// after the other would starve a distant claim:
+    /// 1. the old node accepts its ballot;
+    /// 2. a nearer member gets the next token there, and stores it on the new node;
+    /// 3. the ballot reaches the new node a round trip later, and is too low, however far ahead it was.
+    async fn round_in_group(&self, pair: Pair<'_>, claim: &Claim, ballot: FencingToken) -> Result<Round> {
+        let proposal = Claim { ballot: Some(ballot), ..claim.clone() };
+        let sent = clock::now();
+        let propose = |side| self.submit(pair, side, &proposal);
+        let replies = join(propose(Side::Old), propose(Side::New)).await;
+        match replies {
+            (Ok(Acquired::Granted(first)), Ok(Acquired::Granted(second))) => {
+                Ok(self.compare_grants(claim, first, second, sent))
+            }
+            (Err(error), _) | (_, Err(error)) => Err(self.withdraw(pair, claim, error).await?),
+            (Ok(Acquired::Granted(_)), new) => {
+                self.new_not_granted(pair, claim, new, false).await.map(Round::Decided)
+            }
+            (old, _) => self.old_not_granted(pair, claim, old).await.map(Round::Decided),
+        }
+    }
+
+    /// Ends a round that began at `sent`, and in which both nodes granted the claim.
+    fn compare_grants(&self, claim: &Claim, first: Grant, second: Grant, sent: Instant) -> Round {
+        if first.token == second.token {
             Round::Decided(self.combine_grants(claim, first, second, sent))
         } else {
             Round::Split((first.token, second.token))
-        })
+        }
     }
 
     /// Handles a claim that the old node granted but the new one did not.
