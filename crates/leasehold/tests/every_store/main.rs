@@ -22,6 +22,7 @@ mod recovery;
 mod restores;
 mod revoke_etcd_consul;
 mod revoke_redis;
+mod starvation;
 mod stores;
 mod tls;
 mod traces;

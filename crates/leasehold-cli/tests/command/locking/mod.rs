@@ -11,4 +11,5 @@ mod modes;
 mod permits;
 mod run;
 mod scripts;
+mod starvation;
 mod waiting;
