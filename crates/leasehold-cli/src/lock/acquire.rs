@@ -401,13 +401,15 @@ async fn find_holder(
 
 /// Describes the holders, if a claim of this mode has to wait.
 fn describe_obstacle(view: &LockView, mode: Mode) -> Option<String> {
-    let holder = view.holder.as_ref()?;
+    let Some(holder) = &view.holder else { return group::reservation(view) };
     if !group::holds(view) {
         let age = text::age(holder.since_unix_micros, view);
         let age = age.map_or_else(String::new, |age| format!(" for {}", text::brief(age)));
         Some(text::holder_with_label(holder) + &age)
     } else if mode.can_join(view.holders().map(|holder| holder.mode)) {
-        (view.waiters > 0).then(|| format!("{}, with {} in the queue", group::describe(view), view.waiters))
+        let queue = (view.waiters > 0).then(|| format!("{} in the queue", view.waiters));
+        let ahead = queue.or_else(|| group::reservation(view))?;
+        Some(format!("{}, with {ahead}", group::describe(view)))
     } else {
         Some(group::describe(view))
     }

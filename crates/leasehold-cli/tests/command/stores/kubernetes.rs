@@ -37,8 +37,12 @@ fn reservation_of_a_dead_writer_is_named_but_is_no_holder() {
 
     let shown = text(&env.exits(0, ["show", "x"]).stdout).to_owned();
     assert!(shown.contains("state       held\n") && shown.contains(&reservation), "{shown}");
+    let errors = env.expect("$L run -n --shared x -- true || echo busy", 0, "busy\n");
+    assert!(errors.contains(&format!("(1 reader), with {reservation}")), "{errors}");
 
     reader.terminate();
+    let errors = env.expect("$L run -n x -- true || echo busy", 0, "busy\n");
+    assert!(errors.contains(&format!("x is held by {reservation}")), "{errors}");
     let shown = text(&env.exits(0, ["show", "x"]).stdout).to_owned();
     assert!(shown.contains("state       reserved\n") && shown.contains(&reservation), "{shown}");
 

@@ -102,7 +102,8 @@ pub struct LockView {
     /// The length of the queue. For [`Query::Waits`], a store may count only the owner's waiters.
     pub waiters: u64,
     /// The waiters in queue order: all of them for [`Query::One`] (on Redis, the first 1,000), at least the
-    /// owner's for [`Query::Waits`], and none in a listing.
+    /// owner's for [`Query::Waits`], and none in a listing. Kubernetes lists only a waiter that has reserved the
+    /// lock, with nothing but its id, and does not count it in `waiters`.
     pub queue: Vec<Waiter>,
     /// The store's wall clock in microseconds since the Unix epoch, if it is separate from this host's. Use
     /// it to compute ages.
