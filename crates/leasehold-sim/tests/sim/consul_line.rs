@@ -128,6 +128,8 @@ fn replicas_at_any_distance_get_equal_shares() {
         scene.is_over.set(true);
         let grants = join_all(workers).await;
         assert!(grants.iter().all(|count| count * 5 >= grants.iter().sum()), "{grants:?}");
+        // A round takes four holds, and two round trips of each replica.
+        assert!(grants.iter().all(|count| *count >= 21), "{grants:?}");
         scene.assert_no_keys();
     });
 }
@@ -234,6 +236,45 @@ fn no_wait_ends_as_busy_behind_dead_waiters() {
             scene.assert_no_keys();
         });
     }
+}
+
+#[test]
+fn wait_far_behind_dead_waiters_finds_a_lock_that_is_released_meanwhile() {
+    let deadlines = (0..8).map(|step| (ms(7700 + 100 * step), 1000));
+    for (limit, retries) in deadlines.chain([(secs(100), 50)]) {
+        scene(async move |scene| {
+            let holder = scene.holder().await;
+            scene.dead_waiters(4).await;
+            let call =
+                scene.process(ms(if retries == 50 { 0 } else { 200 })).await.run(async move |process| {
+                    let mutex = process.locks.mutex("a").retry(Retry::constant(ms(100)).at_most(retries));
+                    mutex.lock_for(limit).await.unwrap().is_some()
+                });
+            sleep(secs(2)).await;
+            unlock(holder).await;
+            assert!(call.await, "{limit:?}");
+        });
+    }
+}
+
+#[test]
+fn dead_waiter_is_passed_although_tries_keep_taking_the_lock() {
+    scene(async |scene| {
+        scene.abandon_line(1).await;
+        let is_over = scene.is_over.clone();
+        let tries = scene.process(ms(0)).await.run(async move |process| {
+            while !is_over.get() {
+                let guard = process.locks.mutex("a").try_lock().await.unwrap();
+                sleep(ms(10)).await;
+                drop(guard);
+                sleep(ms(500)).await;
+            }
+        });
+        let (_, waiter) = scene.waiter().await;
+        assert!(timeout_at(now().plus(secs(2)), waiter).await.is_some());
+        scene.is_over.set(true);
+        tries.await;
+    });
 }
 
 #[test]

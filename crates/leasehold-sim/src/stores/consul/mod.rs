@@ -230,7 +230,7 @@ impl Consul {
     async fn meddle_with_lines(&self) {
         let keys = self.line_keys();
         trace!("an operator deletes and restores some of {keys:?}");
-        self.change_keys("delete", &Vec::from_iter(keys.iter().filter(|_| chance(0.6)).cloned()));
+        self.change_keys("delete", &keys.iter().filter(|_| chance(0.6)).cloned().collect::<Vec<_>>());
         sleep(plan().long_delay()).await;
         self.change_keys("set", &keys);
     }

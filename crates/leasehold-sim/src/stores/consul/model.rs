@@ -221,7 +221,7 @@ impl Model {
 
     fn query(&self, key: &str, query: &BTreeMap<String, String>) -> Reply {
         if query.contains_key("recurse") {
-            return Reply::found(self.keys.index_of_prefix(key), &Vec::from_iter(self.keys.under(key)));
+            return Reply::found(self.keys.index_of_prefix(key), &self.keys.under(key).collect::<Vec<_>>());
         }
         if !query.contains_key("keys") {
             return Reply::found(self.keys.index_of_key(key), self.keys.get(key).as_slice());

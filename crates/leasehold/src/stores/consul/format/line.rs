@@ -90,9 +90,8 @@ impl Line {
         &self.places[..self.position(rank.id).unwrap_or_else(by_rank)]
     }
 
-    /// Whether the first place of an `earlier` read has gone.
-    pub(crate) fn has_advanced_from(&self, earlier: &Self) -> bool {
-        earlier.places.first().is_some_and(|first| self.position(first.rank.id).is_none())
+    pub(crate) fn first(&self) -> Option<ClaimId> {
+        self.places.first().map(|place| place.rank.id)
     }
 
     /// Adds the flag to the keys of some places, unless another place needs it.
@@ -135,7 +134,7 @@ mod tests {
             let line = Line::of(LOCK, &entries);
             let mut positions: Vec<_> = ranks.iter().map(|rank| line.ahead_of(*rank).len()).collect();
             positions.sort_unstable();
-            assert_eq!(positions, Vec::from_iter(0..8));
+            assert_eq!(positions, [0, 1, 2, 3, 4, 5, 6, 7]);
         });
     }
 

@@ -63,7 +63,8 @@ impl HoldBack {
 
 /// How a turn ends.
 enum Outcome {
-    Entered(Arrival),
+    /// The claim holds the lock for the given duration.
+    Entered(Granted, Duration),
     MustWait,
     HoldsBack,
 }
@@ -163,7 +164,7 @@ impl ConsulStore {
             Queueing::InTurn | Queueing::AfterTurn => join.run().await,
         };
         let acquired = match (outcome, join.attempt.take()) {
-            (Ok(Outcome::Entered(Arrival::Granted(granted, lease))), Some(attempt)) => {
+            (Ok(Outcome::Entered(granted, lease)), Some(attempt)) => {
                 let grant = attempt.granted(granted, lease, join.editor.started);
                 if let Some(place) = group.retire(claim.id)
                     && !place.is_tainted.load(Ordering::Relaxed)
@@ -245,8 +246,10 @@ impl Join<'_> {
                     None
                 }
             };
-            if let Some(granted) = granted {
-                return Ok(Outcome::Entered(granted));
+            match granted {
+                Some(Arrival::Granted(granted, lease)) => return Ok(Outcome::Entered(granted, lease)),
+                Some(_) => return Ok(Outcome::MustWait),
+                None => {}
             }
         }
     }
@@ -264,8 +267,8 @@ impl Join<'_> {
         {
             let own = self.editor.snapshot.queue().find(|waiter| waiter.value.id == self.claim.id);
             let key = own.map(|waiter| waiter.key.clone());
-            if let Some(granted) = self.enter(key.as_deref()).await? {
-                return Ok(Outcome::Entered(granted));
+            if let Some(Arrival::Granted(granted, lease)) = self.enter(key.as_deref()).await? {
+                return Ok(Outcome::Entered(granted, lease));
             }
         }
         Ok(Outcome::MustWait)

@@ -85,12 +85,19 @@ impl Reader {
     /// Waits until a place may have been deleted, but not beyond `until`.
     pub(super) async fn place_changed(&self, place: &Place, until: Instant) -> Result<()> {
         // If all waiters ahead have died, nothing changes. This wait then adds to the time that the lock is idle.
-        let max_wait = (QUERY_WAIT + clock::jitter(QUERY_JITTER / 2)).min(until.since(clock::now()));
-        let reply = self.block(&place.key, &[], place.modify_index, max_wait).await?;
-        if reply.is_none_or(|reply| reply.is_path_rejected()) {
-            pause_between_polls().await;
-        }
-        Ok(())
+        let max_wait = QUERY_WAIT + clock::jitter(QUERY_JITTER / 2);
+        let waiting = async {
+            if self
+                .block(&place.key, &[], place.modify_index, max_wait)
+                .await?
+                .is_none_or(|it| it.is_path_rejected())
+            {
+                pause_between_polls().await;
+            }
+            Ok(())
+        };
+        // The query's own limit would not do, because the server adds jitter to it.
+        clock::timeout_at(until, waiting).await.unwrap_or(Ok(()))
     }
 
     /// Reads a lock once it has changed since `index`, or at once if that is 0.
@@ -131,8 +138,7 @@ impl Reader {
     ) -> Result<Option<Reply>> {
         let Ok(_permit) = self.queries.try_acquire() else { return Ok(None) };
         let wait = max_wait.min(QUERY_WAIT + clock::jitter(QUERY_JITTER));
-        // Consul replaces a wait of 0 by five minutes.
-        let (index, millis) = (index.to_string(), format!("{}ms", wait.as_millis().max(1)));
+        let (index, millis) = (index.to_string(), format!("{}ms", wait.as_millis()));
         let query = [options, &[("index", &*index), ("wait", &*millis)]].concat();
         // The server adds up to a sixteenth as jitter.
         self.client.query(&["kv", key], &query, wait + wait / 8 + self.client.timeout).await.map(Some)

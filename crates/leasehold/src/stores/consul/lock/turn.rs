@@ -127,7 +127,6 @@ impl ConsulStore {
             if reading.index > watch.line_index {
                 watch.record(&reading, clock::now());
             }
-            watch.first_reading = (blocked.is_some() && !watch.has_watcher).then_some(reading);
         });
         let (holder, obstacle) = blocked?;
         self.waiting.failed(&claim.name, claim.id, None, obstacle);
@@ -193,15 +192,17 @@ impl ConsulStore {
         self.waiting.failed(&claim.name, claim.id, in_line, obstacle);
     }
 
-    /// The claim of a waiter that gives up while it is leaving a free lock to others, which may be dead. Only a retry
+    /// The claim of a waiter that gives up behind others, which may be dead and leave the lock free. Only a retry
     /// policy ends a wait like that, because the store does not know when a policy runs out.
     pub(super) fn last_claim(&self, held: &Held) -> Option<Claim> {
         let claim = self.waiting.with(&held.name, |watch| {
             let now = clock::now();
-            watch.free_since?;
-            let waiter = watch.find(held.id)?;
-            let claim = waiter.in_line.as_ref().filter(|in_line| now < in_line.patient_until)?.claim.clone();
-            waiter.trying_since = Some(now);
+            let in_line = watch.find(held.id)?.in_line.as_ref().filter(|it| now < it.patient_until)?;
+            let (claim, rank) = (in_line.claim.clone(), in_line.rank);
+            if !watch.may_be_free(rank) {
+                return None;
+            }
+            watch.find(held.id)?.trying_since = Some(now);
             Some(Claim { patience: Duration::ZERO, time_left: Duration::ZERO, ..claim })
         });
         claim.flatten()

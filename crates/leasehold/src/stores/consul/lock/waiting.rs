@@ -263,7 +263,6 @@ struct Watcher {
     index: u64,
     /// What the read in flight waits for.
     target: Target,
-    first_reading: Option<Reading>,
     wake_at: Instant,
     /// During a lock-delay, only the timer wakes waiters.
     is_delayed: bool,
@@ -274,15 +273,19 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn new(waiting: Arc<Waiting>, name: Name, key: String, watch: &mut Watch) -> Self {
+    fn new(waiting: Arc<Waiting>, name: Name, key: String, watch: &Watch) -> Self {
+        let seen = match (watch.seen, watch.free_since) {
+            (_, Some(_)) if watch.line_index > 0 => LastSeen::Free,
+            (0, _) => LastSeen::Unknown,
+            _ => LastSeen::Held,
+        };
         Self {
             waiting,
             name,
             key,
-            seen: if watch.seen == 0 { LastSeen::Unknown } else { LastSeen::Held },
-            index: watch.seen,
+            seen,
+            index: watch.seen.max(watch.line_index),
             target: Target::Lock,
-            first_reading: watch.first_reading.take(),
             wake_at: Instant::FAR,
             is_delayed: false,
             has_woken: false,
@@ -394,13 +397,10 @@ impl Watcher {
 
     /// Reads the lock once the target has changed. The reply to the write of a place serves as well.
     fn read(
-        &mut self,
+        &self,
         pause: Duration,
         written: Option<oneshot::Receiver<Vec<Entry>>>,
     ) -> BoxFuture<'static, Result<Reading>> {
-        if let Some(reading) = self.first_reading.take() {
-            return Box::pin(async { Ok(reading) });
-        }
         let (waiting, key) = (self.waiting.clone(), self.key.clone());
         let (target, index) = (self.target.clone(), self.index);
         Box::pin(async move {

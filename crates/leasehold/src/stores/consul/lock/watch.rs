@@ -31,13 +31,14 @@ pub(super) struct Watch {
     pub(super) delayed: Option<Duration>,
     /// A waiter that holds the lock, and has not been told since it last tried.
     pub(super) late_holder: Option<ClaimId>,
-    /// The reply to the write of a place, which saves a new watcher its first read.
-    pub(super) first_reading: Option<Reading>,
     pub(super) line: Line,
     /// The index of the read that showed `line`, or 0 if there is none to rely on.
     pub(super) line_index: u64,
-    /// Since when the lock has been seen free, and the line has not advanced.
+    /// When the lock was last seen free, unless it has been seen held since.
     pub(super) free_since: Option<Instant>,
+    /// For how long the lock was free before that, with the same first place. Without this sum, a caller that
+    /// ignores the line and takes the lock once a second would keep a dead waiter from ever being passed.
+    was_free_for: Duration,
 }
 
 #[derive(Debug)]
@@ -106,13 +107,21 @@ impl Watch {
     pub(super) fn saw_held(&mut self, index: u64, now: Instant) {
         self.seen = self.seen.max(index);
         // The watcher may have seen the next release already.
-        self.free_since = self.free_since.filter(|_| index <= self.line_index).map(|_| now);
+        if index > self.line_index {
+            self.end_free_time(now);
+        }
+    }
+
+    fn end_free_time(&mut self, now: Instant) {
+        self.was_free_for += self.free_since.take().map_or(Duration::ZERO, |since| now.since(since));
     }
 
     pub(super) fn record(&mut self, reading: &Reading, now: Instant) {
-        let has_advanced = reading.line.has_advanced_from(&self.line);
-        let since = self.free_since.filter(|_| !has_advanced).unwrap_or(now);
-        self.free_since = (!reading.is_held()).then_some(since);
+        self.end_free_time(now);
+        if reading.line.first() != self.line.first() {
+            self.was_free_for = Duration::ZERO;
+        }
+        self.free_since = (!reading.is_held()).then_some(now);
         self.line = reading.line.clone();
         self.line_index = reading.index;
         for in_line in self.waiters.iter_mut().filter_map(|waiter| waiter.in_line.as_mut()) {
@@ -141,7 +150,7 @@ impl Watch {
         let Some(in_line) = waiter.in_line.as_ref().filter(|_| !self.line.has_queue) else { return now };
         let ahead = u32::try_from(self.line.ahead_of(in_line.rank).len()).unwrap_or(u32::MAX);
         let Some(further) = ahead.checked_sub(1) else { return now };
-        let since = self.free_since.unwrap_or(now);
+        let since = self.free_since.unwrap_or(now).minus(self.was_free_for);
         let turn = TURN.saturating_add(TURN_STEP.saturating_mul(further)).min(MAX_TURN);
         since.plus(turn.min(in_line.patient_until.since(since) / 2))
     }
@@ -168,6 +177,11 @@ impl Watch {
             return Target::Lock;
         }
         self.distant_place(now).map_or(Target::Line, |(place, until)| Target::Place(place.clone(), until))
+    }
+
+    /// Whether the lock is free, or could be without the knowledge of a waiter that is this far back.
+    pub(super) fn may_be_free(&self, rank: Rank) -> bool {
+        self.free_since.is_some() || self.line.ahead_of(rank).len() >= FRONT
     }
 
     /// The place to watch if no waiter can have its turn soon, and until when.
