@@ -48,6 +48,7 @@ OPEN_LOOP = {
     "quorum-mixed",
     "quorum-commands",
     "quorum-burst",
+    "timeouts",
 }
 # These need Consul, and no other store in the Rust client.
 CONSUL = {"overload-consul", *(name for name in SCENARIOS if name.startswith("consul-"))}

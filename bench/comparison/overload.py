@@ -1,6 +1,7 @@
 """The open-loop scenarios: callers of one lock arrive at random, and give up after a time limit."""
 
 import itertools
+import os
 import statistics
 import time
 from collections.abc import Iterator
@@ -9,9 +10,10 @@ from typing import NamedTuple
 
 from . import measure
 from .clients import Client, library_of
-from .results import COMPLETED, OFFERED, Metrics, median, percentile
+from .processes import idle_seconds
+from .results import CLIENT_PER_CALLER, COMPLETED, OFFERED, Metrics, median, percentile
 from .run import Run
-from .servers import Consul, Delay, Etcd, Postgres, Redis, Server
+from .servers import Consul, Delay, DelayedRedis, Etcd, Postgres, Redis, Server
 
 
 class Workload(NamedTuple):
@@ -29,13 +31,37 @@ class Call(NamedTuple):
     outcome: str
 
 
+class Cores(NamedTuple):
+    """CPU seconds per second."""
+
+    clients: float
+    server: float
+    idle: float
+
+    def metrics(self, rate: float) -> Metrics:
+        return {
+            CLIENT_PER_CALLER: 1e6 * self.clients / rate,
+            "server CPU µs per caller": 1e6 * self.server / rate,
+            SERVER_BUSY: 100 * self.server,
+            BUSY: 100 * (1 - self.idle / len(os.sched_getaffinity(0))),
+        }
+
+
 OVERLOAD = Workload(round_trip=0.01, work=0.02, limit=1)
 RUSH = Workload(round_trip=0.001, work=0.001, limit=0.5)
 DISTANT = Workload(round_trip=0.2, work=0.02, limit=2)
 CROWD_PROCESSES = 32
 # Of the lock that a process holds beside an overloaded one, in seconds.
 UNRELATED_TTL = 3
+RUSH_RATES = (500, 1000, 1500, 2000, 3000, 4000, 6000, 8000, 12000, 16000, 24000, 32000)
+# Every rush goes up to this rate, which the summary shows.
 RUSH_RATE = 2000
+# Too few waiters in each process for Leasehold to treat them as a crowd, and enough.
+TIMEOUT_RATES = (400, RUSH_RATE)
+BUSY = "% of all cores busy"
+SERVER_BUSY = "server's % of a core"
+# From this percentage on, the processors count as full.
+FULL = 85
 RUSH_PROCESSES = 8
 # The request that sets up each further client of the rush.
 REMEDIES = {"leasehold, max_queue(32)": "max-queue 32", "leasehold, LocalFirst": "local-first 16"}
@@ -66,12 +92,36 @@ def closed_loop(clients: list[Client], workers: int, seconds: float) -> Metrics:
     return {COMPLETED: len(holders) / seconds}
 
 
-def open_loop(clients: list[Client], rate: float, limit: float, seconds: float) -> Metrics:
+def cores_in_use(clients: list[Client], server: Server, seconds: float) -> Cores:
+    """Watches the processors for this long."""
+
+    def read() -> list[float]:
+        in_clients = sum(client.cpu_seconds() for client in clients)
+        return [time.monotonic(), in_clients, server.cpu_seconds(), idle_seconds()]
+
+    before = read()
+    time.sleep(seconds)
+    took, *times = (new - old for old, new in zip(before, read(), strict=True))
+    return Cores(*(each / took for each in times))
+
+
+def open_loop(
+    clients: list[Client],
+    rate: float,
+    limit: float,
+    seconds: float,
+    *,
+    name: str = "",
+    server: Server | None = None,
+) -> Metrics:
+    """With a `server`, also measures the processor time. The lock's `name` is a new one by default."""
     # At twice the capacity, it takes this long until the first caller times out.
     warm_up = 2 * limit
-    name, start = next(measure.NAMES), time.monotonic() + warm_up
+    name, start = name or next(measure.NAMES), time.monotonic() + warm_up
     for client in clients:
         client.send("arrive", name, rate / len(clients), warm_up + seconds, limit)
+    time.sleep(warm_up)
+    cores = cores_in_use(clients, server, seconds) if server else None
     calls = [Call(*call) for client in clients for call in client.receive(warm_up + seconds)]
     arrived = [call for call in calls if start <= call.due < start + seconds]
     if not arrived:
@@ -83,7 +133,7 @@ def open_loop(clients: list[Client], rate: float, limit: float, seconds: float) 
         "errors": sum(call.outcome == "failed" for call in calls),
         "wait p99 ms": percentile([call.answered - call.called for call in arrived], 99) * 1e3,
         "arrival lag ms": statistics.mean(call.called - call.due for call in arrived) * 1e3,
-    }
+    } | (cores.metrics(len(arrived) / seconds) if cores else {})
 
 
 def capacity_of(clients: list[Client], lock: str, seconds: float) -> float:
@@ -180,12 +230,36 @@ def etcd_crowd(run: Run) -> None:
             run.record(f"{load:g} x", name, share_of(capacity, metrics) | lost)
 
 
+def rush_servers(run: Run) -> tuple[Redis, Redis]:
+    """A server, and the proxy through which the clients reach it."""
+    [server] = run.redis()
+    return server, run.stack.enter_context(DelayedRedis(run.folder, server, RUSH.round_trip))
+
+
 def rush(run: Run) -> None:
-    servers = run.redis(delay=RUSH.round_trip)
+    """Raises the rate until the first client, which is normally Leasehold, fills the cores or Redis's thread."""
+    server, proxy = rush_servers(run)
     setups: dict[str, list[str]] = {name: [] for name in run.names}
     if "leasehold" in run.names:
         setups |= {label: [request] for label, request in REMEDIES.items()}
-    for label in run.turns(list(setups)):
-        name, requests = label.partition(",")[0], [f"work {RUSH.work}", *setups[label]]
-        with processes(name, run.urls(name, servers), RUSH_PROCESSES, requests) as clients:
-            run.record(f"{RUSH_RATE:,}", label, open_loop(clients, RUSH_RATE, RUSH.limit, run.seconds))
+    for rate in RUSH_RATES:
+        case = f"{rate:,}"
+        for label in run.turns(list(setups)):
+            name, requests = label.partition(",")[0], [f"work {RUSH.work}", *setups[label]]
+            with processes(name, run.urls(name, [proxy]), RUSH_PROCESSES, requests) as clients:
+                run.record(case, label, open_loop(clients, rate, RUSH.limit, run.seconds, server=server))
+        rounds = run.cases[case][run.names[0]]
+        if rate >= RUSH_RATE and max(median(rounds, BUSY), median(rounds, SERVER_BUSY)) >= FULL:
+            return
+
+
+def timeouts(run: Run) -> None:
+    """A rush on a lock that is held throughout, so that every wait times out."""
+    server, proxy = rush_servers(run)
+    for rate in TIMEOUT_RATES:
+        for name in run.turns(run.names):
+            with processes(name, run.urls(name, [proxy]), 1 + RUSH_PROCESSES, []) as (holder, *clients):
+                lock = next(measure.NAMES)
+                holder.ask("keep", lock, 1)
+                metrics = open_loop(clients, rate, RUSH.limit, run.seconds, name=f"{lock}/0", server=server)
+                run.record(f"{rate:,}", name, metrics)

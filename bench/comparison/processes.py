@@ -69,6 +69,14 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
+def idle_seconds() -> float:
+    """For how long the cores that this process may use have been idle, in total."""
+    cores = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    rows = (line.split() for line in Path("/proc/stat").read_text().splitlines())
+    # The columns `idle` and `iowait`.
+    return sum(int(row[4]) + int(row[5]) for row in rows if row[0] in cores) / os.sysconf("SC_CLK_TCK")
+
+
 def wait_until_idle(*processes: Process) -> None:
     """Waits until the processes together use less than a tenth of a core."""
     interval = 0.1

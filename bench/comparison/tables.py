@@ -8,6 +8,7 @@ from .overload import RUSH_RATE
 from .results import (
     BYTES_PER_NAME,
     CHANGES,
+    CLIENT_PER_CALLER,
     COMPLETED,
     CPU,
     CYCLES,
@@ -29,7 +30,18 @@ from .results import (
 )
 from .scenarios import NEW_NAMES, SCENARIOS
 
-COMPARED = (P50, CYCLES, CHANGES, GRANTS, COMPLETED, PER_GRANT, PER_HAND_OFF, CPU, RECOVERY)
+COMPARED = (
+    P50,
+    CYCLES,
+    CHANGES,
+    GRANTS,
+    COMPLETED,
+    PER_GRANT,
+    PER_HAND_OFF,
+    CPU,
+    CLIENT_PER_CALLER,
+    RECOVERY,
+)
 FITTED = {"waiters": (PER_HAND_OFF, SERVER_PER_HAND_OFF), "held": (CPU,)}
 # Label, scenario, case and metric.
 SUMMARY = (
