@@ -202,5 +202,5 @@ fn crowd_withdraws_in_batches_and_within_its_overtime() {
     });
     // The first 31 have joined no crowd. The limits of the others span six or seven groups.
     let withdrawals = calls.iter().filter(|call| call.name == "withdraw").count();
-    assert!((31..=41).contains(&withdrawals), "{withdrawals}");
+    assert!((31..=40).contains(&withdrawals), "{withdrawals}");
 }
