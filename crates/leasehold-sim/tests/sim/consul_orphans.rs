@@ -82,6 +82,8 @@ fn waiter_that_gives_up_leaves_the_key_of_a_lost_holder() {
         consul.destroy_holder(&take(store, &claim("a", secs(60))).await.name);
         enqueue(store, &reader).await;
         store.release(&Held::queued(&reader, 0)).await.unwrap();
+        // The mark is removed in the background.
+        sleep(secs(1)).await;
         assert_eq!(consul.keys(), ["locks/a/.lock"]);
     });
 }

@@ -1,6 +1,7 @@
 //! Acquires, awaits, renews, releases and revokes locks.
 
 mod acquire;
+pub(super) mod crowded;
 pub(super) mod groups;
 mod join;
 mod members;
@@ -12,6 +13,6 @@ pub(super) mod release;
 mod renew;
 mod revoke;
 pub(super) mod streaks;
-pub(super) mod turn;
+mod turn;
 pub(super) mod waiting;
 mod watch;

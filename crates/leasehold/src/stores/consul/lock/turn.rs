@@ -2,22 +2,19 @@
 //!
 //! The line decides only when a claim is sent. It adds operations to the claim's transaction, and removes none.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use super::places::Removal;
 use super::reading::Reading;
 use super::waiting::Obstacle;
-use super::watch::{InLine, TURN, Watch};
-use crate::clock::collections::HashMap;
-use crate::clock::task::{locked, spawn_boxed};
+use super::watch::{InLine, Watch};
+use crate::clock::task::spawn_boxed;
 use crate::clock::{self, Instant};
-use crate::store::swept::Swept;
 use crate::stores::consul::ConsulStore;
 use crate::stores::consul::format::keys::{LOCK_FLAGS, Occupant, earlier_waiter};
 use crate::stores::consul::format::line::{Line, Rank, flag_key};
 use crate::stores::consul::format::messages::{Entry, Op, TxnError};
-use crate::types::{Acquired, Claim, Held, Name, Ticket};
+use crate::types::{Acquired, Claim, Held, Ticket};
 
 /// How long a grant waits for the deletions that its own transaction could not make.
 const MAX_CLEANUP_WAIT: Duration = Duration::from_millis(100);
@@ -75,23 +72,6 @@ impl Turn {
             self.step = Step::Ignore;
         }
         matches!(self.step, Step::CheckFlag(_))
-    }
-}
-
-/// The locks whose latest grant to this process left others in line, with the index and the time of that grant.
-#[derive(Debug, Default)]
-pub(crate) struct Crowded(Mutex<Swept<HashMap<Name, (u64, Instant)>>>);
-
-impl Crowded {
-    fn insert(&self, name: &Name, index: u64) {
-        let (mut locks, now) = (locked(&self.0), clock::now());
-        locks.sweep(|all| all.retain(|_, (_, at)| now.since(*at) < TURN));
-        locks.insert(name.clone(), (index, now));
-    }
-
-    fn take_recent(&self, name: &Name) -> Option<u64> {
-        let (index, at) = locked(&self.0).remove(name)?;
-        (clock::now().since(at) < TURN).then_some(index)
     }
 }
 
