@@ -200,7 +200,7 @@ fn crowd_withdraws_in_batches_and_within_its_overtime() {
             assert_eq!(redis.waiters(&holder.name), []);
         });
     });
-    // The first 31 have joined no crowd. The limits of the others span six or seven groups.
+    // The last 31 are no crowd.
     let withdrawals = calls.iter().filter(|call| call.name == "withdraw").count();
     assert!((31..=40).contains(&withdrawals), "{withdrawals}");
 }

@@ -74,11 +74,7 @@ impl Queued<'_, '_> {
             if std::mem::take(&mut is_new_ticket) {
                 self.options.attempt.waits(ticket.holder(), ticket.ahead());
             }
-            let mut wake = until.min(self.options.deadline).minus(lead());
-            if ticket.is_in_crowd && until >= self.options.deadline {
-                wake = self.deadline.join_group(wake, keeper.offset());
-            }
-            match self.next_news(&ticket, wake).await {
+            match self.next_news(&ticket, until.min(self.options.deadline).minus(lead())).await {
                 Ok(Some(Woken::Granted { grant, sent })) => return Ok(self.accept_hand_off(grant, sent)),
                 Ok(Some(Woken::Waiting(new))) => {
                     ticket = new;
@@ -117,10 +113,10 @@ impl Queued<'_, '_> {
         let logging = log_while_queued(keeper, ticket, self.options);
         let woken = keeper.clock().timeout_at(until, async {
             let woken = pin!(woken);
-            let woken = deadline.watch(keeper.clock(), woken);
+            let woken = deadline.limit(keeper.clock(), woken);
             tokio::select! { biased; woken = woken => woken, never = logging => match never {} }
         });
-        DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, woken).await
+        Ok(DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, woken).await?.flatten())
     }
 
     /// Accepts a grant from the queue. Returns `None` if the claim must be sent again instead.

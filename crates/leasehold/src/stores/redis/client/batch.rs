@@ -130,8 +130,8 @@ const MAX_COMMANDS_IN_FLIGHT: usize = 8;
 const HIGH_LOAD: usize = 32;
 /// Bounds the wait for a larger batch, because a distant server is idle for most of a round trip.
 const MAX_LINGER: Duration = Duration::from_millis(1);
-/// The same for withdrawals from a crowd. Their callers time out in groups, but are polled one after another.
-const WITHDRAWAL_LINGER: Duration = Duration::from_millis(1);
+/// The same for withdrawals from a crowd. Their callers still accept a hand-off meanwhile, within their overtime.
+const WITHDRAWAL_LINGER: Duration = Duration::from_millis(20);
 /// A larger batch of them saves the server too little to wait for.
 const ENOUGH_WITHDRAWALS: usize = 10;
 

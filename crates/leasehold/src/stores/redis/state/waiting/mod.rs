@@ -31,8 +31,6 @@ pub(crate) const HANDED_OFF: u64 = 1 << 63;
 const CHANNEL_VERSION: &str = ":2";
 /// With more local waiters than this for a lock, the next claim is expected to queue.
 const CONTENDED_WAITERS: usize = 10;
-/// From this many on, a claim that joins them is [in a crowd](Ticket::is_in_crowd).
-const CROWD: usize = 32;
 
 /// All waiters at one server.
 #[derive(Debug)]
@@ -65,6 +63,7 @@ struct Entry {
     since: u64,
     /// The channel it was last submitted with.
     channel: Option<Arc<str>>,
+    is_on_node: bool,
 }
 
 /// Where messages arrive.
@@ -131,7 +130,13 @@ impl Waiters {
         let (number, sent) = attempts.current(now);
         let earlier = table.get(claim.id);
         let former = earlier.map(Waiter::phase);
-        let first = Entry { registered_at: now.boot, acknowledged: number, since: 0, channel: None };
+        let first = Entry {
+            registered_at: now.boot,
+            acknowledged: number,
+            since: 0,
+            channel: None,
+            is_on_node: claim.on_node,
+        };
         let entry = earlier.map_or(first, |earlier| earlier.data.clone());
         let (waiter, lock) = table.register(claim, sent.boot, alive_for(claim.ttl), entry);
         // It is refreshed even if this request gets no reply.
@@ -161,9 +166,7 @@ impl Waiters {
         let now = clock::now();
         let Book { table, agenda, .. } = &mut *self.book.lock();
         let ticket = Ticket::new(claim).with_session(lock.session).with_ahead(ahead);
-        let mut ticket = ticket.with_holder(lock.holder.clone());
-        // A node's waiter has no time to spare, because its caller may still have to ask other nodes.
-        ticket.is_in_crowd = table.count_for(&claim.name) >= CROWD && !claim.on_node;
+        let ticket = ticket.with_holder(lock.holder.clone());
         table.update(claim.id, |waiter| {
             waiter.ticket = ticket.clone();
             waiter.data.since = since;
@@ -198,9 +201,12 @@ impl Waiters {
         self.book.lock().table.find(name, id).map(|waiter| waiter.ticket.clone())
     }
 
-    /// Whether the claim has joined a crowd, and so is likely to withdraw together with others.
+    /// Whether so many claims wait with this one that their withdrawals are worth gathering. A node's are not, because
+    /// its caller may still have to ask other nodes.
     pub(crate) fn is_in_crowd(&self, name: &Name, id: ClaimId) -> bool {
-        self.book.lock().table.find(name, id).is_some_and(|waiter| waiter.ticket.is_in_crowd)
+        const CROWD: usize = 32;
+        let table = &self.book.lock().table;
+        table.count_for(name) >= CROWD && table.get(id).is_some_and(|waiter| !waiter.data.is_on_node)
     }
 
     /// Unregisters a claim.
