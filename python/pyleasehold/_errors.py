@@ -12,8 +12,8 @@ class Unavailable(LeaseholdError, ConnectionError):
 class OutcomeUnknown(LeaseholdError, ConnectionError):
     """The store did not reply, so the request may or may not have had an effect.
 
-    After acquiring or releasing, act as if the lock is not held; it is freed in the background. After `extend`, the
-    lock is still held, but do not rely on the extension.
+    After acquiring or releasing, act as if the lock is not held. It is released in the background, or expires if
+    the store stays unreachable. After `extend`, rely only on the earlier lease: see `Held.remaining`.
     """
 
 

@@ -61,6 +61,7 @@ class Held(Block):
         """A number that grows with every grant. Have your resource reject writes with a smaller one.
 
         A loss of data or a server's clock that goes back can break the order: see docs/reference/limits.md#tokens.
+        On etcd, `Lock.take_over` keeps the token.
         """
         if len(self._names) > 1:
             raise TypeError("each of several locks has its own token; use fencing_tokens[name]")

@@ -129,6 +129,8 @@
 //! If you drop a guard, or a future that is waiting for a lock, a background thread releases the lock or the
 //! place in the queue. It retries until the lease would have expired. If the store stays unreachable, or the
 //! process exits first, other callers may have to wait for that expiry. [`Locks::close`] waits for these releases.
+//! A place in Consul's advisory queue does not expire. The next waiter skips it, which usually leaves the lock idle
+//! for 1 to 2 s, and at most for 15 s.
 //!
 //! While such a release keeps failing, locking the same name through the same [`Locks`] can fail with
 //! [`Unavailable`](ErrorKind::Unavailable), and [`Locks::show`] can still report the old holder.
@@ -144,8 +146,11 @@
 //! | quorum | if the nodes reject the proposed token, or the lock is contended; to break or take over a lock |
 //! | ring | for a lock that is moving to another node, which takes twice as many |
 //! | etcd, Consul | to create a lease or session, which a lock that is not renewed cannot share; to extend a lock; to use a handle |
-//! | Consul | for a busy lock, to read its holder |
+//! | Consul | for a busy lock, to read its holder; to join or leave the advisory queue of a mutex |
 //! | Kubernetes | to read the Lease before writing it, so a free lock takes two. A renewal or release can skip that read if it has a recent copy |
+//!
+//! A lock that is [not renewed](Mutex::renew) and has a TTL above 30 s, as a key has by default, needs an extension
+//! after a hand-off. On etcd, a call that can wait needs it even if the lock is free.
 //!
 //! # Runtimes
 //!

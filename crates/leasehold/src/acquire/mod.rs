@@ -16,8 +16,9 @@
 //! [`deadline`] says when the wait ends.
 //!
 //! [`order`] calls `Store::acquire`. On Redis, that leads to `stores/redis/lock/acquire.rs`, which resends a
-//! claim once if a replaced server has refused it. `stores/redis/client/connection/mod.rs` has a table of the
-//! paths from there to the server.
+//! claim once if a replaced server has refused it. If the connection is not yet subscribed, it first tries without
+//! queueing, and subscribes only for a busy lock. In a cluster, `stores/redis/cluster/mod.rs` comes first, and follows
+//! redirections. `stores/redis/client/connection/mod.rs` has a table of the paths from there to the server.
 
 mod after_releases;
 mod deadline;

@@ -254,7 +254,7 @@ impl Guard {
     /// request that arrives during the next extension makes that one fail with `Unavailable`.
     ///
     /// # Round trips
-    /// One. [Several](crate#round-trips) on etcd and Consul, where the lock may move to another lease.
+    /// One on [most stores](crate#round-trips). Several on etcd and Consul, where the lock may move to another lease.
     pub async fn extend(&self, ttl: Duration) -> Result<Duration> {
         self.extending(ttl).await
     }

@@ -157,7 +157,8 @@ impl Mutex {
     ///
     /// # Cancel safety
     /// Safe: if the future is dropped at any point, its lock or queue entry is released in the background. If that
-    /// release [cannot reach the store](crate#releases-in-the-background), the lock or entry stays until it expires.
+    /// release [cannot reach the store](crate#releases-in-the-background), the lock or entry stays until it expires
+    /// or is skipped.
     ///
     /// Under an outer timeout, also set a shorter [`max_wait`](Self::max_wait). Otherwise an overloaded lock always goes
     /// to a caller that has no time left for its work.
@@ -230,7 +231,8 @@ impl Mutex {
     ///
     /// Leaving the queue takes one more round trip. If the lock is handed over meanwhile, the call returns the guard, up
     /// to 100 ms after `timeout`, or 350 ms on a quorum. On a distant store the waiter leaves the queue a little
-    /// early instead, and can miss a release at the last moment.
+    /// early instead, and can miss a release at the last moment. Waiting for [`replicas`](Self::replicas), or
+    /// extending a lock that is [not renewed](Self::renew), can add to that time.
     ///
     /// Match on the `Some`: `let Some(_guard) = bill.lock_for(limit).await? else { return .. };`. To treat a
     /// busy lock as an error, write `bill.max_wait(limit).lock().await?`.

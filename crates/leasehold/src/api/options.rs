@@ -143,6 +143,9 @@ macro_rules! option_methods {
         /// After a wait, both the lease and [`max_hold`](Self::max_hold) count from the waiter's last request. If
         /// that costs more than a tenth of the TTL, the lease is extended once in the background, up to `max_hold`.
         ///
+        /// A hand-off grants at most 30 s. With a longer TTL, the call extends the lease before it returns. If that
+        /// fails, it still returns the guard, and retries in the background.
+        ///
         /// # Default
         /// True, because work often takes longer than expected.
         #[must_use = "this returns the changed value"]

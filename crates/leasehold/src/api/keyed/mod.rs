@@ -53,9 +53,11 @@ pub const DEFAULT_KEYED_DELAY: Duration = Duration::from_millis(250);
 /// Expired keys are removed automatically, so memory use is proportional to the keys held. Clones share the
 /// keys.
 ///
-/// A key is exclusive until it is released or its TTL has passed, unless the store
-/// [loses the lock](crate#what-a-lock-cannot-promise). The holder is not told of such a loss until it extends or
-/// releases the key.
+/// A key is exclusive until it is released or its lease ends, unless the store
+/// [loses the lock](crate#what-a-lock-cannot-promise) or somebody [breaks](crate::Locks::break_lock) it. The holder
+/// is not told of a loss until it extends or releases the key. The lease can be shorter than the TTL
+/// [after a wait](crate::Mutex::renew), with a shorter [`renew_for`](Self::renew_for), or if
+/// [renewals make up the TTL](Self::ttl) and they fail.
 ///
 /// # Default
 /// A TTL of 60 s, and 20 attempts 250 ms apart (about 5 s). On a store with a queue, a waiter is handed the

@@ -13,8 +13,8 @@
 //! - A job that needs `ASKING`, because its slot is migrating, always goes alone.
 //! - While a dropped guard's release is unanswered, later jobs for that lock follow it on its path if they can,
 //!   so that they do not overtake it.
-//! - A job for a claim that may be queued never takes a direct socket. Its reply must keep its order relative to
-//!   the grant messages, which arrive on the command connection.
+//! - A job for a claim that may already be in the queue, such as a withdrawal, never takes a direct socket. Its reply
+//!   must keep its order relative to the grant messages, which arrive on the command connection.
 //! - A dropped guard's release is batched instead of going alone, because only the batcher completes a job whose
 //!   caller does not poll. So is a withdrawal from a crowded queue, which waits for others to share its command.
 //!
