@@ -206,6 +206,15 @@ fn works_beside_an_advisory_queue_on_consul() {
     let listed = json_lines(old.exits(0, "ls --json").as_bytes());
     assert_eq!(listed.iter().map(|lock| &lock["name"]).collect::<Vec<_>>(), ["x"]);
     assert!(old.exits(0, "show --json x").contains(&holder.first_line));
+    // A lock's key without a session, which the old sweep must delete. One run in 32 sweeps.
+    let flags = &parse_json(agent.ask("GET", "/v1/kv/x/.lock", "").as_bytes())[0]["Flags"];
+    let value = agent.ask("GET", "/v1/kv/x/.lock?raw", "");
+    agent.ask("PUT", &format!("/v1/kv/orphan/.lock?flags={flags}"), &value);
+    let is_swept = |_| {
+        old.exits(0, "run -n other -- true");
+        !agent.call("GET", "/v1/kv/?keys", "").body.contains("orphan")
+    };
+    assert!((0..1000).any(is_swept) && has_place());
     assert!(finish(holder) < finish(Running::of(waiter)));
 
     let is_over = AtomicBool::new(false);
