@@ -19,6 +19,7 @@ use crate::claims::{claim, take};
 use crate::setup::{enqueue, holders, on_one};
 
 const TTL: Duration = secs(10);
+const LIMIT: Duration = secs(1);
 /// By then, a waiter has replaced a silent connection.
 const RECONNECT: Duration = secs(7);
 
@@ -203,4 +204,90 @@ fn crowd_withdraws_in_batches_and_within_its_overtime() {
     // The last 31 are no crowd.
     let withdrawals = calls.iter().filter(|call| call.name == "withdraw").count();
     assert!((31..=40).contains(&withdrawals), "{withdrawals}");
+}
+
+#[test]
+fn large_crowd_times_out_in_groups_while_its_queue_moves() {
+    let calls = recording::record(|| {
+        on_one(Redis::start, async |redis, process| {
+            let holder = take(&*process.store, &claim("a", TTL)).await;
+            // With a short TTL, the waiters often learn their new positions.
+            let mutex = process.locks.mutex("a").ttl(ms(500));
+            let time_out = async |number: u64| {
+                let (began, limit) = (now(), ms(1000 + 4 * number));
+                assert!(mutex.lock_for(limit).await.unwrap().is_none());
+                assert!((limit..limit + ms(26)).contains(&now().since(began)), "{number}");
+            };
+            join_all((0..200).map(time_out)).await;
+            assert_eq!(redis.waiters(&holder.name), []);
+        });
+    });
+    // One for every 20 ms, and one for each of the last 31.
+    let withdrawals = calls.iter().filter(|call| call.name == "withdraw").count();
+    assert!((55..=80).contains(&withdrawals), "{withdrawals}");
+}
+
+/// Lets waiters with these limits time out, and requires room for a newcomer with `max_queue` just after `LIMIT`.
+fn newcomer_is_queued_behind(limits: Vec<Duration>, max_queue: u32) {
+    on_one(Redis::start, async move |_, process| {
+        take(&*process.store, &claim("a", TTL)).await;
+        let other = Process::start(process.layout.clone()).await;
+        let mutex = process.locks.mutex("a");
+        let crowd = join_all(limits.into_iter().map(|limit| mutex.lock_for(limit)));
+        let newcomer = async {
+            sleep(LIMIT + ms(8)).await;
+            other.locks.mutex("a").max_queue(max_queue).lock_for(ms(50)).await
+        };
+        let (replies, reply) = join(crowd, newcomer).await;
+        assert!(replies.iter().all(|reply| matches!(reply, Ok(None))));
+        assert!(matches!(reply, Ok(None)), "{reply:?}");
+    });
+}
+
+#[test]
+fn full_group_leaves_the_queue_at_its_limit() {
+    newcomer_is_queued_behind(vec![LIMIT; 100], 10);
+    newcomer_is_queued_behind((0..100).map(|number| LIMIT.saturating_sub(ms(number) / 100)).collect(), 10);
+}
+
+#[test]
+fn last_waiter_of_a_crowd_leaves_the_queue_at_its_limit() {
+    newcomer_is_queued_behind([vec![LIMIT / 2; 80], vec![LIMIT]].concat(), 1);
+}
+
+#[test]
+fn waiting_for_a_group_is_part_of_the_overtime() {
+    on_one(Redis::start, async |_, process| {
+        take(&*process.store, &claim("a", TTL)).await;
+        let time_out = async |number: u64| {
+            let (began, limit) = (now(), LIMIT + ms(4 * number));
+            assert!(process.locks.mutex("a").lock_for(limit).await.unwrap().is_none());
+            assert!((limit + ms(100)..limit + ms(102)).contains(&now().since(began)), "{number}");
+        };
+        let withhold_replies = async {
+            sleep(ms(900)).await;
+            for gate in connections(process.machine) {
+                gate.hold(Down);
+            }
+        };
+        join(join_all((0..100).map(time_out)), withhold_replies).await;
+    });
+}
+
+#[test]
+fn waiter_takes_a_hand_off_while_it_waits_for_its_group() {
+    on_one(Redis::start, async |redis, process| {
+        let other = Process::start(process.layout.clone()).await;
+        let holder = take(&*other.store, &claim("a", TTL)).await;
+        let mutex = process.locks.mutex("a");
+        let limits = [vec![LIMIT / 2; 40], vec![LIMIT], vec![LIMIT * 2; 40]].concat();
+        let release = async {
+            sleep(LIMIT + ms(5)).await;
+            other.store.release(&holder).await.unwrap();
+        };
+        let (replies, ()) =
+            join(join_all(limits.into_iter().map(|limit| mutex.lock_for(limit))), release).await;
+        let Ok(Some(guard)) = &replies[40] else { panic!("{:?}", replies[40]) };
+        assert_eq!(holders(&*redis, guard.name()), [guard.claim_id()]);
+    });
 }

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use crate::acquire::reply_timeout::reply_by;
+use crate::acquire::reply_timeout::{postponing, reply_by};
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
 
@@ -49,15 +49,24 @@ impl Deadline {
         reply_by(clock, &mut self.postponed, work)
     }
 
+    /// Awaits `work` without a limit, and notes for how long the caller does not poll.
+    pub(super) fn watch<F: Future>(
+        &mut self,
+        clock: &Clock,
+        work: Pin<&mut F>,
+    ) -> impl Future<Output = F::Output> {
+        postponing(clock, &mut self.postponed, work)
+    }
+
     /// Begins the overtime unless it has begun, and returns its end.
     pub(super) fn overtime(&mut self, keeper: &Keeper) -> Instant {
         let length = if keeper.store().guarantees().is_quorum { OVERTIME + VOTING_ROUND } else { OVERTIME };
         *self.overtime_end.get_or_insert_with(|| keeper.clock().now().plus(length))
     }
 
-    /// Lets the overtime begin at `limit`, for a waiter that withdraws before that.
-    pub(super) fn begin_overtime_at(&mut self, limit: Instant) {
-        self.overtime_end = Some(limit.plus(OVERTIME));
+    /// Lets the overtime begin at `start`, for a waiter that withdraws before its limit, or has waited for its group.
+    pub(super) fn begin_overtime_at(&mut self, start: Instant) {
+        self.overtime_end = Some(start.plus(OVERTIME));
     }
 
     /// For how long the caller is known not to have polled.

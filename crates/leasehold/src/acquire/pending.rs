@@ -129,10 +129,15 @@ impl<'a> PendingClaim<'a> {
     /// Leaves the queue. If the claim was granted first, returns the grant and the start of its lease. The id
     /// must not be sent again. If no reply arrives by `until`, or if this call is cancelled, `drop` releases
     /// the claim.
-    pub(super) async fn withdraw(&mut self, until: Instant) -> Result<Option<(Grant, Now)>> {
-        let Some(held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else {
+    pub(super) async fn withdraw(
+        &mut self,
+        until: Instant,
+        is_in_group: bool,
+    ) -> Result<Option<(Grant, Now)>> {
+        let Some(mut held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else {
             return Ok(None);
         };
+        held.is_in_group = is_in_group;
         let clock = self.keeper.clock();
         let sent = clock.read();
         match clock.timeout_at(until, self.keeper.withdraw(&held)).await {

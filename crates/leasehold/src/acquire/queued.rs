@@ -11,6 +11,7 @@ use crate::acquire::pending::PendingClaim;
 use crate::acquire::policy::Policy;
 use crate::clock::host::{self, Branch};
 use crate::clock::{Instant, Now};
+use crate::keeper::timeout_groups::MAX_GROUP_DELAY;
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::store::Woken;
 use crate::store::lease::valid_until;
@@ -34,7 +35,18 @@ pub(super) enum Exit {
     GiveUp {
         ticket: Box<Ticket>,
         limit: Instant,
+        group_delay: GroupDelay,
     },
+}
+
+/// For how long a waiter in a crowd has waited for the rest of its group. `None` if it has timed out alone.
+pub(super) type GroupDelay = Option<Duration>;
+
+/// What ends a queued waiter's sleep.
+#[expect(clippy::large_enum_variant, reason = "it is matched at once")]
+enum Event {
+    News(Woken),
+    Timer(GroupDelay),
 }
 
 /// One stay in the queue. The borrowed state lasts for the whole acquisition.
@@ -63,28 +75,33 @@ impl Queued<'_, '_> {
         let may_withdraw = ticket.is_queued() && !is_endless(self.options.retry, self.options.deadline);
         let keeper = self.pending.keeper;
         let lead = || if may_withdraw { withdrawal_lead(keeper) } else { Duration::ZERO };
-        let limit = 'wait: loop {
+        let (limit, group_delay) = 'wait: loop {
             let horizon = clock.now().plus(lead());
             while horizon >= until {
                 let Some(later) = self.policy.read_ahead(clock) else {
-                    break 'wait until.min(self.options.deadline);
+                    break 'wait (until.min(self.options.deadline), None);
                 };
                 until = later;
             }
             if std::mem::take(&mut is_new_ticket) {
                 self.options.attempt.waits(ticket.holder(), ticket.ahead());
             }
-            match self.next_news(&ticket, until.min(self.options.deadline).minus(lead())).await {
-                Ok(Some(Woken::Granted { grant, sent })) => return Ok(self.accept_hand_off(grant, sent)),
-                Ok(Some(Woken::Waiting(new))) => {
+            let wake = until.min(self.options.deadline).minus(lead());
+            // A waiter that is late already may have used up its overtime.
+            let is_in_group = ticket.is_in_crowd && self.has_deadline_by(until) && clock.now() < wake;
+            match self.next_event(&ticket, wake, is_in_group).await {
+                Ok(Event::News(Woken::Granted { grant, sent })) => {
+                    return Ok(self.accept_hand_off(grant, sent));
+                }
+                Ok(Event::News(Woken::Waiting(new))) => {
                     ticket = new;
                     is_new_ticket = true;
                     self.report(&ticket);
                 }
-                Ok(Some(Woken::Look)) => return Ok(None),
-                Ok(None) if clock.now().plus(lead()) < self.options.deadline => {}
-                Ok(None) if self.deadline.allows_last_attempt(clock) => return Ok(None),
-                Ok(None) => break self.options.deadline,
+                Ok(Event::News(Woken::Look)) => return Ok(None),
+                Ok(Event::Timer(_)) if clock.now().plus(lead()) < self.options.deadline => {}
+                Ok(Event::Timer(_)) if self.deadline.allows_last_attempt(clock) => return Ok(None),
+                Ok(Event::Timer(group_delay)) => break (self.options.deadline, group_delay),
                 // The claim holds one node of a changing ring, and that hold is part of a deadlock. Replacing
                 // the id releases the node.
                 Err(error) if error.needs_new_claim() => {
@@ -94,7 +111,7 @@ impl Queued<'_, '_> {
                 Err(error) => return Err(error),
             }
         };
-        Ok(Some(Exit::GiveUp { ticket: Box::new(ticket), limit }))
+        Ok(Some(Exit::GiveUp { ticket: Box::new(ticket), limit, group_delay }))
     }
 
     fn report(&mut self, ticket: &Ticket) {
@@ -104,19 +121,52 @@ impl Queued<'_, '_> {
         }
     }
 
-    /// Waits until the store wakes the waiter, or returns `None` at `until`. All errors come from the
-    /// deadlock detector.
-    async fn next_news(&mut self, ticket: &Ticket, until: Instant) -> Result<Option<Woken>> {
+    /// Whether the caller has a deadline that is no later than `until`.
+    fn has_deadline_by(&self, until: Instant) -> bool {
+        self.options.deadline != Instant::FAR && self.options.deadline <= until
+    }
+
+    /// Waits until the store wakes the waiter, or until `until`. All errors come from the deadlock detector.
+    async fn next_event(&mut self, ticket: &Ticket, until: Instant, is_in_group: bool) -> Result<Event> {
         let keeper = self.pending.keeper;
         let deadline = &mut *self.deadline;
         let woken = keeper.store().wait_for_grant(ticket);
         let logging = log_while_queued(keeper, ticket, self.options);
-        let woken = keeper.clock().timeout_at(until, async {
+        let timer = async {
+            if is_in_group {
+                return Some(keeper.timeout_groups().sleep_until(&ticket.name, until).await);
+            }
+            keeper.clock().sleep_until(until).await;
+            None
+        };
+        let event = async {
             let woken = pin!(woken);
-            let woken = deadline.limit(keeper.clock(), woken);
-            tokio::select! { biased; woken = woken => woken, never = logging => match never {} }
-        });
-        Ok(DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, woken).await?.flatten())
+            tokio::select! {
+                biased;
+                woken = deadline.watch(keeper.clock(), woken) => Event::News(woken),
+                never = logging => match never {},
+                group_delay = timer => Event::Timer(group_delay),
+            }
+        };
+        Ok(match DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, event).await? {
+            Event::News(news) if is_in_group => self.news_in_group(news, until),
+            event => event,
+        })
+    }
+
+    /// After `until`, a waiter is queued only for the sake of its group. Only a hand-off then keeps it from leaving.
+    fn news_in_group(&mut self, news: Woken, until: Instant) -> Event {
+        let now = self.pending.keeper.clock().now();
+        if now.since(until) <= self.deadline.unpolled() {
+            return Event::News(news);
+        }
+        let delay = now.since(until).min(MAX_GROUP_DELAY);
+        if !matches!(news, Woken::Granted { .. }) {
+            return Event::Timer(Some(delay));
+        }
+        // The claim of an aged hand-off is sent again.
+        self.deadline.begin_overtime_at(self.options.deadline.max(now.minus(delay)));
+        Event::News(news)
     }
 
     /// Accepts a grant from the queue. Returns `None` if the claim must be sent again instead.

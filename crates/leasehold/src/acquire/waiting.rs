@@ -9,7 +9,7 @@ use crate::acquire::options::{WaitEnd, WaitOptions};
 use crate::acquire::outage::Outage;
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::policy::{MIN_DELAY, Policy};
-use crate::acquire::queued::{Exit, Position, Queued};
+use crate::acquire::queued::{Exit, GroupDelay, Position, Queued};
 use crate::acquire::resend::is_nearly_over;
 use crate::acquire::retry::Retry;
 use crate::clock::Instant;
@@ -121,20 +121,29 @@ impl<'a> Waiter<'a> {
         let exit = Queued { pending, options, policy, deadline, reported }.wait(ticket).await?;
         match exit {
             Some(Exit::Granted(granted)) => Ok(Some(WaitEnd::Granted(granted))),
-            Some(Exit::GiveUp { ticket, limit }) => self.give_up_in_queue(&ticket, limit).await,
+            Some(Exit::GiveUp { ticket, limit, group_delay }) => {
+                self.give_up_in_queue(&ticket, limit, group_delay).await
+            }
             None => Ok(None),
         }
     }
 
     /// Withdraws from the queue now, but does not end the wait before `limit` unless the lock was granted.
     /// Returns `None` if the claim must be sent again.
-    async fn give_up_in_queue(&mut self, ticket: &Ticket, limit: Instant) -> Result<Option<Outcome>> {
+    async fn give_up_in_queue(
+        &mut self,
+        ticket: &Ticket,
+        limit: Instant,
+        group_delay: GroupDelay,
+    ) -> Result<Option<Outcome>> {
         let clock = self.pending.keeper.clock();
         let began = clock.now();
         if began < limit {
             self.deadline.begin_overtime_at(limit);
+        } else if let Some(delay) = group_delay {
+            self.deadline.begin_overtime_at(limit.max(began.minus(delay)));
         }
-        let left = match self.leave_queue().await {
+        let left = match self.leave_queue(group_delay.is_some()).await {
             Ok(Some(granted)) => return Ok(Some(WaitEnd::Granted(granted))),
             left => left.map(drop),
         };
@@ -157,13 +166,13 @@ impl<'a> Waiter<'a> {
     /// 1. the first waiter's limit passes, and it sends a release;
     /// 2. the store hands it the lock, and then that release passes the lock on;
     /// 3. the next waiter's limit has just passed too, so nobody ever uses the lock.
-    async fn leave_queue(&mut self) -> Result<Option<ReceivedGrant>> {
+    async fn leave_queue(&mut self, is_in_group: bool) -> Result<Option<ReceivedGrant>> {
         if let Err(unreleased) = self.pending.check_earlier_releases() {
             self.pending.check_outage()?;
             return Err(unreleased);
         }
         let until = self.deadline.overtime(self.pending.keeper);
-        let Some((grant, sent)) = self.pending.withdraw(until).await? else { return Ok(None) };
+        let Some((grant, sent)) = self.pending.withdraw(until, is_in_group).await? else { return Ok(None) };
         if is_nearly_over(&self.pending, &grant, sent) {
             // The grant would need a renewal before use, and the wait has no time left for one.
             return Ok(None);

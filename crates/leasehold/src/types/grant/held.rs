@@ -52,6 +52,8 @@ pub struct Held {
     pub(crate) is_renewed: bool,
     /// For a renewal: work goes on meanwhile, so the store must release nothing. See `Store::release_lost`.
     pub(crate) is_relied_on: bool,
+    /// For a withdrawal: others follow at once. See `Ticket::is_in_crowd`.
+    pub(crate) is_in_group: bool,
 }
 
 impl Held {
@@ -84,6 +86,7 @@ impl Held {
             is_handle: false,
             is_renewed: claim.renewed,
             is_relied_on: false,
+            is_in_group: false,
         }
     }
 

@@ -26,13 +26,16 @@ pub struct Ticket {
     ahead: Option<u64>,
     holder: Option<Holder>,
     is_queued: bool,
+    /// Whether so many claims of this process wait for the lock that they should time out in groups. Only a store
+    /// that batches withdrawals sets it.
+    pub(crate) is_in_crowd: bool,
 }
 
 impl Ticket {
     /// A ticket for a queued claim.
     pub fn new(claim: &Claim) -> Self {
         let (name, id) = (claim.name.clone(), claim.id);
-        Self { name, id, session: 0, ahead: None, holder: None, is_queued: true }
+        Self { name, id, session: 0, ahead: None, holder: None, is_queued: true, is_in_crowd: false }
     }
 
     /// A ticket from a store that notifies waiters but has no queue. The claim is not stored, and the first

@@ -54,9 +54,10 @@ pub(crate) struct Job {
     /// Only jobs in the same slot share a command. Always 0 if the server has no slots.
     slot: u16,
     pub(crate) variant: Variant,
-    /// Whether the lock is expected to have a queue, which a claim joins and a release serves. For a withdrawal,
-    /// whether a crowd waits.
+    /// Whether the lock is expected to have a queue, which a claim joins and a release serves.
     pub(crate) is_contended: bool,
+    /// For a withdrawal: how long it may wait for others to share its command.
+    pub(crate) linger: Duration,
     /// Whether it is the release of a dropped guard, whose reply nobody waits for.
     pub(crate) is_unattended: bool,
     /// Set from when such a release is sent until it has its reply.
@@ -72,6 +73,7 @@ impl Job {
             slot,
             variant: Variant::Server,
             is_contended: false,
+            linger: Duration::ZERO,
             is_unattended: false,
             unanswered: None,
             bytes: Vec::with_capacity(capacity),
@@ -85,7 +87,7 @@ impl Job {
 
     /// Whether it waits for other jobs to share its command.
     pub(crate) fn may_linger(&self) -> bool {
-        self.operation == Operation::Withdraw && self.is_contended
+        !self.linger.is_zero()
     }
 
     /// Adds an argument.
@@ -130,9 +132,7 @@ const MAX_COMMANDS_IN_FLIGHT: usize = 8;
 const HIGH_LOAD: usize = 32;
 /// Bounds the wait for a larger batch, because a distant server is idle for most of a round trip.
 const MAX_LINGER: Duration = Duration::from_millis(1);
-/// The same for withdrawals from a crowd. Their callers still accept a hand-off meanwhile, within their overtime.
-const WITHDRAWAL_LINGER: Duration = Duration::from_millis(20);
-/// A larger batch of them saves the server too little to wait for.
+/// A larger batch of withdrawals saves the server too little to wait for.
 const ENOUGH_WITHDRAWALS: usize = 10;
 
 /// How to send a job.
@@ -248,7 +248,7 @@ async fn serve(
                 Operation::Acquire => acquires.push(job),
                 Operation::Release => releases.push(job),
                 Operation::Withdraw if job.may_linger() => {
-                    linger_until = linger_until.min(clock::now().plus(WITHDRAWAL_LINGER));
+                    linger_until = linger_until.min(clock::now().plus(job.linger));
                     lingering.push(job);
                 }
                 Operation::Withdraw => withdrawals.push(job),

@@ -1,6 +1,7 @@
 //! Leaves a lock's queue, unless the waiter has been handed the lock.
 
 use std::io::Write;
+use std::time::Duration;
 
 use redis::Value;
 
@@ -15,6 +16,11 @@ use crate::stores::redis::format::limits::MAX_TTL;
 use crate::stores::redis::format::values::parse_member;
 use crate::stores::redis::state::waiting::HANDED_OFF;
 use crate::types::{Error, Grant, Held, Holder, Result, Withdrawal};
+
+/// How long a withdrawal from a crowd waits for others. Its caller still accepts a hand-off meanwhile, within its overtime.
+const CROWD_LINGER: Duration = Duration::from_millis(20);
+/// The same if the caller has already waited for its group, whose members only remain to be polled.
+const GROUP_LINGER: Duration = Duration::from_millis(1);
 
 /// Withdraws a waiter. After an error or a cancellation, the waiter stays registered until its release.
 pub(crate) async fn withdraw(client: &Client, held: &Held, asking: bool) -> Result<Withdrawal> {
@@ -66,7 +72,9 @@ async fn send_withdrawal(client: &Client, held: &Held, asking: bool) -> Result<W
 fn withdrawal_job(client: &Client, keys: &Keys<'_>, held: &Held) -> Job {
     let slot = client.keyspace.slot_of(keys);
     let mut job = Job::new(Operation::Withdraw, keys.is_plain(), slot, 2 * keys.max_len() + 40);
-    job.is_contended = client.context.waiting.is_in_crowd(&held.name, held.id);
+    if client.context.waiting.is_in_crowd(&held.name, held.id) {
+        job.linger = if held.is_in_group { GROUP_LINGER } else { CROWD_LINGER };
+    }
     job.variant = client.keyspace.variant_of(keys);
     job.push(|out| keys.write_lock(out));
     job.push(|out| keys.write_fence(out));
