@@ -237,11 +237,12 @@ def rush_servers(run: Run) -> tuple[Redis, Redis]:
 
 
 def rush(run: Run) -> None:
-    """Raises the rate until the first client, which is normally Leasehold, fills the cores or Redis's thread."""
+    """Raises the rate until the first client, normally Leasehold, has twice filled the cores or Redis's thread."""
     server, proxy = rush_servers(run)
     setups: dict[str, list[str]] = {name: [] for name in run.names}
     if "leasehold" in run.names:
         setups |= {label: [request] for label, request in REMEDIES.items()}
+    full_rates = 0
     for rate in RUSH_RATES:
         case = f"{rate:,}"
         for label in run.turns(list(setups)):
@@ -249,7 +250,9 @@ def rush(run: Run) -> None:
             with processes(name, run.urls(name, [proxy]), RUSH_PROCESSES, requests) as clients:
                 run.record(case, label, open_loop(clients, rate, RUSH.limit, run.seconds, server=server))
         rounds = run.cases[case][run.names[0]]
-        if rate >= RUSH_RATE and max(median(rounds, BUSY), median(rounds, SERVER_BUSY)) >= FULL:
+        full_rates += max(median(rounds, BUSY), median(rounds, SERVER_BUSY)) >= FULL
+        # The throughput falls only after the first of them.
+        if rate >= RUSH_RATE and full_rates >= 2:
             return
 
 

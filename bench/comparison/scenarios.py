@@ -86,7 +86,9 @@ def python(run: Run) -> None:
 
     for case, names, variant in (("with", run.names, ":with"), ("async with", PYTHON[:2], ":asyncio")):
         groups = warm(list(names), 1, variant)
-        run.interleave(case, {name: partial(measure.free, group, 1) for name, group in groups.items()})
+        for label, workers in ((case, 1), (f"{case}, 16", 16)):
+            steps = {name: partial(measure.free, group, workers) for name, group in groups.items()}
+            run.interleave(label, steps)
     pairs = warm([name for name in PYTHON if not LIBRARIES[name].polls], 2, "")
     run.interleave(
         "hand-off", {name: partial(measure.hand_off, one, other) for name, (one, other) in pairs.items()}

@@ -21,7 +21,7 @@ Waits = list[tuple[float, float]]
 
 
 class Session:
-    """Has one method for each request. A worker is a thread."""
+    """Has one method for each request. A worker is a thread, or a task in the variant `asyncio`."""
 
     def __init__(self, library: str, ttl: str, url: str) -> None:
         self.library, _, self.variant = library.partition(":")
@@ -57,6 +57,14 @@ class Session:
                 pass
             times.append(time.monotonic() - began)
 
+    async def _cycle_tasks(self, names: list[str], end: float, times: list[float]) -> None:
+        await asyncio.gather(*(self._cycle_async(name, end, times) for name in names))
+
+    async def _connect_async(self, count: int) -> None:
+        pool = self.async_redis.connection_pool
+        for connection in [await pool.get_connection() for _ in range(count)]:
+            await pool.release(connection)
+
     def _connect(self, count: int) -> None:
         """Fills the pool in advance, because connecting is slow."""
         pool = self.redis.connection_pool
@@ -83,11 +91,13 @@ class Session:
                 ended = time.monotonic()
                 times.append(ended - began)
 
+        names = [f"{prefix}/{worker}" for worker in range(int(workers))]
         if self.variant == "asyncio":
+            self.runner.run(self._connect_async(len(names)))
             start.append(time.monotonic())
-            self.runner.run(self._cycle_async(f"{prefix}/0", start[0] + float(span), times))
+            self.runner.run(self._cycle_tasks(names, start[0] + float(span), times))
         else:
-            list(self.pool.map(work, [f"{prefix}/{worker}" for worker in range(int(workers))]))
+            list(self.pool.map(work, names))
         seconds, count = time.monotonic() - start[0], len(times)
         times.sort()
         return {
