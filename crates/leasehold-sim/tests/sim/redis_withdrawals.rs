@@ -222,9 +222,9 @@ fn large_crowd_times_out_in_groups_while_its_queue_moves() {
             assert_eq!(redis.waiters(&holder.name), []);
         });
     });
-    // One for every 20 ms, and one for each of the last 31.
+    // One for each of the first and the last 31, and between them one for every 20 ms.
     let withdrawals = calls.iter().filter(|call| call.name == "withdraw").count();
-    assert!((55..=80).contains(&withdrawals), "{withdrawals}");
+    assert!((70..=100).contains(&withdrawals), "{withdrawals}");
 }
 
 /// Lets waiters with these limits time out, and requires room for a newcomer with `max_queue` just after `LIMIT`.
@@ -253,6 +253,13 @@ fn full_group_leaves_the_queue_at_its_limit() {
 #[test]
 fn last_waiter_of_a_crowd_leaves_the_queue_at_its_limit() {
     newcomer_is_queued_behind([vec![LIMIT / 2; 80], vec![LIMIT]].concat(), 1);
+}
+
+#[test]
+fn at_most_nine_waiters_of_a_crowd_outstay_their_limit() {
+    // The first 31 have joined no crowd, and so wake alone.
+    let nine_of = |count: usize| [vec![LIMIT; 9], vec![LIMIT * 2; count - 9]].concat();
+    newcomer_is_queued_behind([nine_of(31), nine_of(49)].concat(), 22 + 40 + 10);
 }
 
 #[test]
@@ -289,5 +296,56 @@ fn waiter_takes_a_hand_off_while_it_waits_for_its_group() {
             join(join_all(limits.into_iter().map(|limit| mutex.lock_for(limit))), release).await;
         let Ok(Some(guard)) = &replies[40] else { panic!("{:?}", replies[40]) };
         assert_eq!(holders(&*redis, guard.name()), [guard.claim_id()]);
+    });
+}
+
+#[test]
+fn new_position_of_a_waiter_that_waits_for_its_group_does_not_extend_its_overtime() {
+    on_one(Redis::start, async |_, process| {
+        take(&*process.store, &claim("a", TTL)).await;
+        // The waiters are refreshed every 200 ms, and so once while the replies are withheld.
+        let (mutex, began) = (process.locks.mutex("a").ttl(ms(600)), now());
+        let wait = async |limit: Duration| {
+            drop(mutex.lock_for(limit).await);
+            now().since(began)
+        };
+        let limits = [vec![ms(900); 40], vec![ms(1080)], vec![ms(1300); 40]].concat();
+        let deliver_late = async {
+            sleep(ms(950)).await;
+            let command = connections(process.machine)[0];
+            command.hold(Down);
+            sleep(ms(140)).await;
+            command.hold(Up);
+            command.open(Down);
+        };
+        let (waits, ()) = join(join_all(limits.into_iter().map(wait)), deliver_late).await;
+        assert!((ms(1180)..ms(1182)).contains(&waits[40]), "{:?}", waits[40]);
+    });
+}
+
+#[test]
+fn replicas_confirm_a_late_hand_off_to_a_crowd_in_one_round_trip() {
+    let start = || {
+        let sentinel = Sentinel::start();
+        sentinel.awaits_replicas.set(true);
+        sentinel
+    };
+    after_grace(start, async |sentinel, process| {
+        let other = Process::start(process.layout.clone()).await;
+        let holder = take(&*other.store, &claim("a", TTL)).await;
+        network::set_distance(process.machine, sentinel.shard.master().machine, ms(10));
+        let (mutex, began) = (process.locks.mutex("a").ttl(TTL), now());
+        let limits = [vec![secs(3); 40], vec![secs(4)], vec![secs(5); 70]].concat();
+        let wait = async |(number, limit): (u64, Duration)| {
+            // Each of the first claims has its reply before the next is sent.
+            sleep(ms(50 * number.min(41))).await;
+            (mutex.lock_for(began.plus(limit).since(now())).await, now().since(began))
+        };
+        let release = async {
+            sleep(ms(3995)).await;
+            other.store.release(&holder).await.unwrap();
+        };
+        let (replies, ()) = join(join_all((0..).zip(limits).map(wait)), release).await;
+        assert!(matches!(replies[40], (Ok(Some(_)), waited) if waited < ms(4040)), "{:?}", replies[40]);
     });
 }

@@ -71,7 +71,7 @@ impl Queued<'_, '_> {
         if *self.reported != Some(Position::of(&ticket)) {
             self.report(&ticket);
         }
-        let mut is_new_ticket = true;
+        let (mut is_new_ticket, is_in_crowd) = (true, ticket.is_in_crowd);
         let may_withdraw = ticket.is_queued() && !is_endless(self.options.retry, self.options.deadline);
         let keeper = self.pending.keeper;
         let lead = || if may_withdraw { withdrawal_lead(keeper) } else { Duration::ZERO };
@@ -88,7 +88,7 @@ impl Queued<'_, '_> {
             }
             let wake = until.min(self.options.deadline).minus(lead());
             // A waiter that is late already may have used up its overtime.
-            let is_in_group = ticket.is_in_crowd && self.has_deadline_by(until) && clock.now() < wake;
+            let is_in_group = is_in_crowd && self.has_deadline_by(until) && clock.now() < wake;
             match self.next_event(&ticket, wake, is_in_group).await {
                 Ok(Event::News(Woken::Granted { grant, sent })) => {
                     return Ok(self.accept_hand_off(grant, sent));
@@ -128,7 +128,7 @@ impl Queued<'_, '_> {
 
     /// Waits until the store wakes the waiter, or until `until`. All errors come from the deadlock detector.
     async fn next_event(&mut self, ticket: &Ticket, until: Instant, is_in_group: bool) -> Result<Event> {
-        let keeper = self.pending.keeper;
+        let (keeper, unpolled) = (self.pending.keeper, self.deadline.unpolled());
         let deadline = &mut *self.deadline;
         let woken = keeper.store().wait_for_grant(ticket);
         let logging = log_while_queued(keeper, ticket, self.options);
@@ -148,18 +148,19 @@ impl Queued<'_, '_> {
                 group_delay = timer => Event::Timer(group_delay),
             }
         };
-        Ok(match DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, event).await? {
-            Event::News(news) if is_in_group => self.news_in_group(news, until),
+        let event = DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, event).await?;
+        let polled_late_by = self.deadline.unpolled().saturating_sub(unpolled);
+        Ok(match event {
+            Event::News(news) if is_in_group && keeper.clock().now() > until.plus(polled_late_by) => {
+                self.late_news(news, until)
+            }
             event => event,
         })
     }
 
     /// After `until`, a waiter is queued only for the sake of its group. Only a hand-off then keeps it from leaving.
-    fn news_in_group(&mut self, news: Woken, until: Instant) -> Event {
+    fn late_news(&mut self, news: Woken, until: Instant) -> Event {
         let now = self.pending.keeper.clock().now();
-        if now.since(until) <= self.deadline.unpolled() {
-            return Event::News(news);
-        }
         let delay = now.since(until).min(MAX_GROUP_DELAY);
         if !matches!(news, Woken::Granted { .. }) {
             return Event::Timer(Some(delay));

@@ -143,7 +143,10 @@ impl<'a> Waiter<'a> {
         } else if let Some(delay) = group_delay {
             self.deadline.begin_overtime_at(limit.max(began.minus(delay)));
         }
-        let left = match self.leave_queue(group_delay.is_some()).await {
+        // If the store gathered other withdrawals beside the groups, twice as many entries would outstay their limits.
+        let is_in_group =
+            group_delay.is_some() || self.pending.keeper.timeout_groups().has_crowd(&ticket.name);
+        let left = match self.leave_queue(is_in_group).await {
             Ok(Some(granted)) => return Ok(Some(WaitEnd::Granted(granted))),
             left => left.map(drop),
         };

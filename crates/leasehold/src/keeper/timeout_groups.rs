@@ -78,6 +78,11 @@ impl TimeoutGroups {
         MAX_GROUP_DELAY
     }
 
+    /// Whether this lock's sleepers wait for their groups.
+    pub(crate) fn has_crowd(&self, name: &Name) -> bool {
+        locked(&self.crowds).get(name).is_some_and(|crowd| crowd.sleepers.len() >= MIN_CROWD)
+    }
+
     fn insert<'a>(
         self: &'a Arc<Self>,
         name: &'a Name,

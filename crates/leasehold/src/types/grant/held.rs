@@ -52,7 +52,7 @@ pub struct Held {
     pub(crate) is_renewed: bool,
     /// For a renewal: work goes on meanwhile, so the store must release nothing. See `Store::release_lost`.
     pub(crate) is_relied_on: bool,
-    /// For a withdrawal: others follow at once. See `Ticket::is_in_crowd`.
+    /// For a withdrawal: the lock's waiters time out in groups, so the store need not gather them. See `Ticket::is_in_crowd`.
     pub(crate) is_in_group: bool,
 }
 

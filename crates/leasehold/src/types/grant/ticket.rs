@@ -27,7 +27,7 @@ pub struct Ticket {
     holder: Option<Holder>,
     is_queued: bool,
     /// Whether so many claims of this process wait for the lock that they should time out in groups. Only a store
-    /// that batches withdrawals sets it.
+    /// that batches withdrawals sets it, in its reply to the claim.
     pub(crate) is_in_crowd: bool,
 }
 

@@ -196,7 +196,12 @@ impl Request<'_> {
                 let holder = Some(lock_value.into_holder(left));
                 let state =
                     Occupancy { holder, left: reply::remaining(left), session: connection.generation };
-                Ok(Acquired::Queued(client.context.waiting.queued(claim, attempt, (ahead, since), &state)))
+                let waiting = &client.context.waiting;
+                let mut ticket = waiting.queued(claim, attempt, (ahead, since), &state);
+                // With replicas, only a withdrawal confirms a late hand-off in one round trip.
+                let may_sleep_on = client.context.config.replicas == 0;
+                ticket.is_in_crowd = may_sleep_on && waiting.is_in_crowd(&claim.name, claim.id);
+                Ok(Acquired::Queued(ticket))
             }
         }
     }

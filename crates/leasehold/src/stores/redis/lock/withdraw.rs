@@ -19,7 +19,7 @@ use crate::types::{Error, Grant, Held, Holder, Result, Withdrawal};
 
 /// How long a withdrawal from a crowd waits for others. Its caller still accepts a hand-off meanwhile, within its overtime.
 const CROWD_LINGER: Duration = Duration::from_millis(20);
-/// The same if the caller has already waited for its group, whose members only remain to be polled.
+/// The same if the callers time out in groups, whose members only remain to be polled.
 const GROUP_LINGER: Duration = Duration::from_millis(1);
 
 /// Withdraws a waiter. After an error or a cancellation, the waiter stays registered until its release.

@@ -31,8 +31,6 @@ pub(crate) const HANDED_OFF: u64 = 1 << 63;
 const CHANNEL_VERSION: &str = ":2";
 /// With more local waiters than this for a lock, the next claim is expected to queue.
 const CONTENDED_WAITERS: usize = 10;
-/// From this many on, their withdrawals are worth gathering.
-const CROWD: usize = 32;
 
 /// All waiters at one server.
 #[derive(Debug)]
@@ -99,12 +97,6 @@ impl HasTable for Book {
         }
         self.table.take(id)
     }
-}
-
-/// Whether so many claims wait with this one that their withdrawals are worth gathering. A node's are not, because
-/// its caller may still have to ask other nodes.
-fn is_in_crowd(table: &Table<Entry, Queue>, name: &Name, id: ClaimId) -> bool {
-    table.count_for(name) >= CROWD && table.get(id).is_some_and(|waiter| !waiter.data.is_on_node)
 }
 
 impl Waiters {
@@ -174,8 +166,7 @@ impl Waiters {
         let now = clock::now();
         let Book { table, agenda, .. } = &mut *self.book.lock();
         let ticket = Ticket::new(claim).with_session(lock.session).with_ahead(ahead);
-        let mut ticket = ticket.with_holder(lock.holder.clone());
-        ticket.is_in_crowd = is_in_crowd(table, &claim.name, claim.id);
+        let ticket = ticket.with_holder(lock.holder.clone());
         table.update(claim.id, |waiter| {
             waiter.ticket = ticket.clone();
             waiter.data.since = since;
@@ -210,9 +201,12 @@ impl Waiters {
         self.book.lock().table.find(name, id).map(|waiter| waiter.ticket.clone())
     }
 
-    /// See [`is_in_crowd`].
+    /// Whether so many claims wait with this one that their withdrawals are worth gathering. A node's are not, because
+    /// its caller may still have to ask other nodes.
     pub(crate) fn is_in_crowd(&self, name: &Name, id: ClaimId) -> bool {
-        is_in_crowd(&self.book.lock().table, name, id)
+        const CROWD: usize = 32;
+        let table = &self.book.lock().table;
+        table.count_for(name) >= CROWD && table.get(id).is_some_and(|waiter| !waiter.data.is_on_node)
     }
 
     /// Unregisters a claim.
