@@ -118,6 +118,26 @@ fn member_far_from_the_head_enters_neither_early_nor_late() {
 }
 
 #[test]
+fn member_far_from_the_head_enters_whichever_key_stays_ahead_of_it() {
+    for stays in 20..30 {
+        on_one(start, async move |_, process| {
+            let store = &*process.store;
+            let mut ahead = vec![take(store, &waiter(Exclusive)).await];
+            for _ in 1..30 {
+                let claim = waiter(ONE_OF_THREE);
+                ahead.push(Held::queued(&claim, enqueue(store, &claim).await.session));
+            }
+            let (_, ticket) = queued(store, ONE_OF_THREE).await;
+            sleep(ms(50)).await;
+            ahead.remove(stays);
+            join_all(ahead.iter().map(|held| store.release(held))).await;
+            let woken = timeout_at(now().plus(ms(50)), store.wait_for_grant(&ticket)).await;
+            assert!(matches!(woken, Some(Woken::Granted { .. })), "{woken:?} behind key {stays}");
+        });
+    }
+}
+
+#[test]
 fn reader_behind_many_others_enters_promptly_after_many_writers() {
     on_one(start, async |_, process| {
         let store = &*process.store;

@@ -71,7 +71,10 @@ fn all_are_served(nodes: usize, queues: usize, waiters: u32, ttl: Duration, dist
 
 #[test]
 fn queues_merge_even_if_that_takes_several_leases() {
-    all_are_served(3, 2, 24, secs(1), vec![ms(50)]);
+    // How long a merge takes depends on the ids that are drawn.
+    for (waiters, distance) in [(24, 50), (24, 60), (30, 60)] {
+        all_are_served(3, 2, waiters, secs(1), vec![ms(distance)]);
+    }
 }
 
 #[test]
