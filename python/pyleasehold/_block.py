@@ -184,7 +184,11 @@ class Block:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Releases the lock. Raises `LockLost` if it was lost and the body raised nothing."""
+        """Releases the lock. Raises `LockLost` if it was lost and the body raised nothing.
+
+        If the store does not answer a lock's release, this only logs a warning. The release is retried in the
+        background.
+        """
         self._exit(self._take(sys._getframe(1)), kind, error, traceback)
 
     async def __aexit__(
