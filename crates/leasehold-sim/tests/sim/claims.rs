@@ -537,7 +537,7 @@ fn quorum_releases_a_ring_that_has_reported_a_loss() {
                 assert_eq!(nodes[1].holds(&held.name).len(), 1);
                 process.store.release(&held).await.unwrap();
                 // The release is repeated with the next probe, up to 1.25 s later.
-                sleep(secs(2)).await;
+                sleep(ms(1300)).await;
                 checks::nothing_is_left(|_| false);
             })
             .await;
