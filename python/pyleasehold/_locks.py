@@ -33,6 +33,10 @@ if TYPE_CHECKING:
     class _Nothing:
         """Only `Any` matches it, which keeps a function that returns `Any` from being taken for a coroutine."""
 
+    # For mypy, a function that returns a type variable matches too. A `ParamSpec` would fix that variable to
+    # `_Nothing`, and so reject every call. The result is joined with `Any`, because a skipped call returns None.
+    _Untyped = TypeVar("_Untyped", bound=Callable[..., _Nothing])
+
 
 # The seconds between a lost term and the next campaign.
 _PAUSE = 0.1
@@ -56,7 +60,7 @@ class _Decorator(Scope):
     if TYPE_CHECKING:
 
         @overload
-        def skip_if_busy(self, function: Callable[_P, _Nothing]) -> Callable[_P, Any]: ...
+        def skip_if_busy(self, function: _Untyped) -> _Untyped | Callable[..., Any]: ...
         @overload
         def skip_if_busy(
             self, function: Callable[_P, _Coroutine[_T]]
@@ -357,7 +361,7 @@ class Once(_Job):
     if TYPE_CHECKING:
 
         @overload
-        def __call__(self, function: Callable[_P, _Nothing]) -> Callable[_P, Any]: ...
+        def __call__(self, function: _Untyped) -> _Untyped | Callable[..., Any]: ...
         @overload
         def __call__(self, function: Callable[_P, _Coroutine[_T]]) -> Callable[_P, _Coroutine[_T | None]]: ...
         @overload

@@ -2,7 +2,7 @@
 # pyright: strict, reportUnnecessaryTypeIgnoreComment=true
 
 from datetime import datetime, timedelta
-from typing import Any, TypeVar, assert_type
+from typing import Any, NoReturn, TypeVar, assert_type
 
 import pyleasehold
 from pyleasehold import Election, Held, Lock, Once
@@ -43,7 +43,25 @@ async def generic(key: T) -> T:
     return key
 
 
+@daily
+def same(key: T) -> T:
+    return key
+
+
+@account.skip_if_busy
+def first(key: list[T]) -> T:
+    return key[0]
+
+
+@daily
+def exits(key: int) -> NoReturn:
+    raise SystemExit(key)
+
+
 class Account:
+    @daily
+    def untyped(self, key: int) -> Any: ...
+
     @account
     @staticmethod
     def static(key: int) -> int:
@@ -63,6 +81,10 @@ async def use(world: World) -> None:
     assert_type(await awaited(1), int | None)
     assert_type(listed([len("")]), list[int] | None)
     assert_type(await generic(len("")), int | None)
+    numbers: list[int | None] = [same(1), first([1])]
+    texts: list[str | None] = [same(1), first(["1"])]  # type: ignore[list-item]
+    exits(len(numbers + texts))
+    assert_type(Account().untyped(1), Any)
     assert_type(Account().static(1), int)
     assert_type(await Account().method(1), int | None)
     assert_type(daily.format(key=1), Once)
