@@ -31,6 +31,17 @@ _next_warning = 0.0
 _WITH = {opmap.get(it) for it in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")}
 
 
+def _raise_if_only_loss(group: BaseExceptionGroup[BaseException], hold: _native.Hold) -> None:
+    """Raises a plain `LockLost` if the group, as from a `TaskGroup`, contains nothing but the loss of this hold."""
+    _, others = group.split(lambda it: isinstance(it, LockLost) and it._hold_id == id(hold))
+    if others is not None:
+        return
+    first: BaseException = group
+    while isinstance(first, BaseExceptionGroup):
+        first = first.exceptions[0]
+    raise LockLost(*first.args)._of(hold) from group
+
+
 class _OwningExit:
     """Gives a statement an exit that owns its entry, and anyone else the plain method. See src/exit.rs."""
 
@@ -174,6 +185,8 @@ class Block:
         self, hold: _native.Hold, failure: LeaseholdError, error: BaseException | None
     ) -> None:
         """Raises `failure` if the caller must know, and unless it would hide the body's own error."""
+        if isinstance(failure, LockLost):
+            failure._of(hold)
         if error is None and (self._is_job or isinstance(failure, LockLost)):
             raise failure
         if not isinstance(failure, LockLost):
@@ -211,6 +224,8 @@ class Block:
                 raise LockLost(f"the lock {hold.shown_name} was lost: {loss}")
         except LeaseholdError as failure:
             self._release_failed(hold, failure, error)
+        if isinstance(error, BaseExceptionGroup):
+            _raise_if_only_loss(error, hold)
 
     async def _aexit(
         self, entry: Entry, kind: object, error: BaseException | None, traceback: object
@@ -226,7 +241,8 @@ class Block:
                 # The store may be unreachable, and a coroutine that is being closed cannot wait.
                 hold.release_in_background()
             if error is None or was_cancelled_by_loss:
-                raise LockLost(f"the lock {hold.shown_name} was lost: {loss or 'see the log'}") from error
+                message = f"the lock {hold.shown_name} was lost: {loss or 'see the log'}"
+                raise LockLost(message)._of(hold) from error
         elif is_last:
             if isinstance(error, sys.modules["asyncio"].CancelledError) and hold.is_held:
                 self._cancelled(hold)
@@ -234,6 +250,8 @@ class Block:
                 await self._end_async(hold, error)
             except LeaseholdError as failure:
                 self._release_failed(hold, failure, error)
+        if isinstance(error, BaseExceptionGroup):
+            _raise_if_only_loss(error, hold)
 
 
 _PLAIN_ENTER, _PLAIN_AENTER = Block.__enter__, Block.__aenter__

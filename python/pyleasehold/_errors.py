@@ -32,6 +32,13 @@ class QueueFull(Busy):
 class LockLost(LeaseholdError):
     """The lock was lost, so another holder may have overlapped the work."""
 
+    # The `id` of the hold that was lost. The hold itself could not be pickled.
+    _hold_id: int | None = None
+
+    def _of(self, hold: object) -> "LockLost":
+        self._hold_id = id(hold)
+        return self
+
 
 class Rejected(LeaseholdError):
     """The store refused, for example because of permissions. Retrying does not help."""

@@ -103,7 +103,7 @@ class Held(Block):
         since its last renewal. Only a resource that checks `fencing_token` rejects a late write.
         """
         if loss := self._hold.loss():
-            raise LockLost(f"the lock {self._hold.shown_name} was lost: {loss}")
+            raise LockLost(f"the lock {self._hold.shown_name} was lost: {loss}")._of(self._hold)
         if self._hold.status == "released":
             raise LockLost(f"the lock {self._hold.shown_name} was released")
 
@@ -117,11 +117,19 @@ class Held(Block):
 
     def extend(self, ttl: float | timedelta) -> float:
         """Makes the lease last at least `ttl` from now, within `max_hold`. Returns `remaining`, or raises `LockLost`."""
-        return block(self._hold.extend(ttl))
+        try:
+            return block(self._hold.extend(ttl))
+        except LockLost as loss:
+            loss._of(self._hold)
+            raise
 
     async def extend_async(self, ttl: float | timedelta) -> float:
         """Like `extend`."""
-        return await bridge().wait(self._hold.extend(ttl))
+        try:
+            return await bridge().wait(self._hold.extend(ttl))
+        except LockLost as loss:
+            loss._of(self._hold)
+            raise
 
     def hand_over(self, ttl: float | timedelta | None = None) -> str:
         """Gives the lock up without freeing it, and returns a text that another process passes to `Lock.take_over`.
@@ -152,7 +160,9 @@ class Held(Block):
 
     def _abandon(self, call: _native.Call[Any], error: BaseException) -> None:
         call.cancel()
-        if not isinstance(error, LeaseholdError):
+        if isinstance(error, LockLost):
+            error._of(self._hold)
+        elif not isinstance(error, LeaseholdError):
             # Nobody gets a handle, and the lease may already be long.
             self._hold.release_in_background()
 
@@ -161,11 +171,19 @@ class Held(Block):
 
         Raises `LockLost` if it had been lost. After a `ConnectionError`, the release is retried in the background.
         """
-        block(self._releasing())
+        try:
+            block(self._releasing())
+        except LockLost as loss:
+            loss._of(self._hold)
+            raise
 
     async def release_async(self) -> None:
         """Like `release`. If it is cancelled while it waits, the release goes on in the background."""
-        await bridge().wait(self._releasing())
+        try:
+            await bridge().wait(self._releasing())
+        except LockLost as loss:
+            loss._of(self._hold)
+            raise
 
     def _releasing(self) -> _native.Call[None]:
         self._check_can_end()

@@ -123,7 +123,7 @@ class Watch:
         if self._call.poll(bridge.bell, self._number) is None:
             self._arm()
         else:
-            raise LockLost(f"the lock {hold.shown_name} was lost before the work could begin")
+            raise LockLost(f"the lock {hold.shown_name} was lost before the work could begin")._of(hold)
 
     def _arm(self) -> None:
         self._bridge.callbacks[self._number] = self._poll

@@ -3,13 +3,16 @@
 import asyncio
 import gc
 import os
+import pickle
 import sys
 from contextlib import suppress
+from typing import Any
 
 import pyleasehold
 import pytest
 import uvloop
-from pyleasehold import Busy, LockLost
+from pyleasehold import Busy, Held, LockLost
+from pyleasehold.testing import World
 from support import TIMEOUT, eventually
 
 
@@ -209,3 +212,128 @@ def test_consumer_of_a_generator_is_told_why_it_is_cancelled(locks, server, name
                 await asyncio.sleep(TIMEOUT)
 
     asyncio.run(main())
+
+
+async def in_group(*steps: Any) -> None:
+    async with asyncio.TaskGroup() as group:
+        for step in steps:
+            group.create_task(step)
+
+
+async def see_loss(world: World, held: Held, how: str = "check") -> None:
+    """Learns of the loss before the loop does."""
+    world.lose(held.name)
+    match how:
+        case "extend":
+            held.extend(60)
+        case "extend_async":
+            await held.extend_async(60)
+        case "release_async" | "hand_over_async":
+            await getattr(held, how)()
+        case _:
+            getattr(held, how)()
+
+
+# Under `async with`, a task that waits could be cancelled before it sees the loss.
+@pytest.mark.parametrize(
+    ("is_async", "how"),
+    [(True, "check"), (False, "check")]
+    + [(False, it + suffix) for it in ("extend", "release", "hand_over") for suffix in ("", "_async")],
+)
+def test_loss_that_a_task_of_a_group_sees_is_raised_plainly(
+    lock_world: World, locks: pyleasehold.Locks, is_async: bool, how: str
+) -> None:
+    async def work(held: Held) -> None:
+        await in_group(in_group(see_loss(lock_world, held, how)), forever())
+
+    async def main() -> None:
+        with pytest.raises(LockLost, match="report") as raised:
+            if is_async:
+                async with locks.mutex("report") as held:
+                    await work(held)
+            else:
+                with locks.mutex("report") as held:
+                    await work(held)
+        assert isinstance(raised.value.__cause__, ExceptionGroup)
+        assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
+        # No cancellation is left over.
+        await asyncio.sleep(0)
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_leader_campaigns_again_and_a_job_is_repeated_after_a_loss_in_a_group(
+    lock_world: World, locks: pyleasehold.Locks, is_async: bool
+) -> None:
+    seen = set()
+
+    async def work(held: Held) -> str:
+        if held.name not in seen:
+            seen.add(held.name)
+            await in_group(see_loss(lock_world, held))
+        return "done"
+
+    def run(step: Any) -> Any:
+        return asyncio.run(asyncio.wait_for(step, TIMEOUT))
+
+    election, once = locks.election("leader"), locks.once("job", per="1day")
+    led = run(election.run_async(work)) if is_async else election.run(lambda term: run(work(term)))
+    assert led == "done"
+
+    async def job() -> str:
+        return await work(pyleasehold.current())
+
+    call = (lambda: run(once(job)())) if is_async else once(lambda: run(job()))
+    with pytest.raises(LockLost):
+        call()
+    assert call() == "done"
+
+
+def test_loss_that_both_cancels_the_body_and_fails_a_task_leaves_no_cancellation(
+    lock_world: World, locks: pyleasehold.Locks
+) -> None:
+    async def step(held: Held) -> None:
+        try:
+            lock_world.lose("report")
+            await forever()
+        finally:
+            held.check()
+
+    async def main() -> None:
+        with pytest.raises(LockLost):
+            async with locks.mutex("report") as held:
+                await in_group(step(held))
+        await asyncio.sleep(0)
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+@pytest.mark.parametrize("other", ["error", "lock"])
+def test_group_with_anything_but_the_loss_of_the_blocks_lock_stays(
+    lock_world: World, locks: pyleasehold.Locks, other: str
+) -> None:
+    async def fail() -> None:
+        raise ValueError("the work failed")
+
+    async def main() -> None:
+        with pytest.raises(ExceptionGroup) as raised:
+            async with locks.mutex("report") as held:
+                step = fail() if other == "error" else see_loss(lock_world, locks.mutex("other").acquire())
+                await in_group(see_loss(lock_world, held), step)
+        assert len(raised.value.exceptions) == 2
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+def test_group_passes_an_inner_block_on_its_way_to_that_of_its_lock(
+    lock_world: World, locks: pyleasehold.Locks
+) -> None:
+    async def main() -> None:
+        with pytest.raises(LockLost, match="outer"), locks.mutex("outer") as outer:
+            with pytest.raises(ExceptionGroup) as raised, locks.mutex("inner"):
+                lock_world.lose("inner")
+                await in_group(see_loss(lock_world, outer))
+            raise raised.value
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
