@@ -10,6 +10,7 @@ from weakref import ref
 
 from . import _native, _process
 from ._errors import LockLost
+from ._modules import loaded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ _TAKES_RESULT = ("POP_TOP", "STORE_", "UNPACK_")
 
 
 def running_task() -> Any:
-    asyncio = sys.modules.get("asyncio")
+    asyncio = loaded("asyncio")
     return asyncio and asyncio._get_running_loop() and asyncio.current_task()
 
 

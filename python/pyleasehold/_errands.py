@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import _thread
+import os
+import sys
 
 from . import _native
+from ._modules import loaded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,14 +20,34 @@ start_thread = _thread.start_new_thread
 
 def log(level: int, message: str, fields: Mapping[str, object] | None = None) -> None:
     """The fields become attributes of the record, except those that it already has."""
-    import logging
-
+    logging = loaded("logging")
+    if logging is None:
+        # Nothing has configured it, and by default it prints only warnings and errors.
+        if level >= WARNING:
+            _print(message)
+        return
     logger = logging.getLogger("pyleasehold")
     if logger.isEnabledFor(level):
         record = logger.makeRecord(logger.name, level, __file__, 0, "%s", (message,), None)
         for name, value in (fields or {}).items():
             vars(record).setdefault(name, value)
         logger.handle(record)
+
+
+def _print(message: str) -> None:
+    stream = sys.stderr
+    if stream is None:
+        return
+    try:
+        if stream is sys.__stderr__ and hasattr(os, "fork"):
+            # A child that is forked during `stream.write` finds the stream's buffer locked forever.
+            os.write(stream.fileno(), f"{message}\n".encode(stream.encoding, "backslashreplace"))
+        else:
+            stream.write(f"{message}\n")
+            stream.flush()
+    except (OSError, ValueError):
+        # As in `logging`, a closed stream does not fail the caller.
+        return
 
 
 def deliver_logs() -> None:

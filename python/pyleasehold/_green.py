@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import itertools
 import os
-import sys
 
 from . import _errands, _native
+from ._modules import loaded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -96,8 +96,8 @@ def _relay_of(library: Any, hub: Any, is_main: bool, has_green_threads: bool) ->
 
 def relay() -> Relay | None:
     """That of this thread's hub, if gevent or eventlet has patched the process or runs the caller."""
-    if gevent := sys.modules.get("gevent"):
-        monkey: Any = sys.modules.get("gevent.monkey")
+    if gevent := loaded("gevent"):
+        monkey = loaded("gevent.monkey")
         patched = [it for it in ("socket", "threading") if monkey and monkey.is_module_patched(it)]
         if patched or isinstance(gevent.getcurrent(), gevent.Greenlet):
             is_main = gevent.hub.get_thread_ident() == gevent.hub.MAIN_THREAD_IDENT
@@ -105,7 +105,7 @@ def relay() -> Relay | None:
                 _errands.start_thread = monkey.get_original("_thread", "start_new_thread")
             hub = gevent.get_hub() if is_main else gevent.hub._get_hub()
             return _relay_of(gevent, hub, is_main, "threading" in patched)
-    if eventlet := sys.modules.get("eventlet"):
+    if eventlet := loaded("eventlet"):
         patched = [it for it in ("socket", "thread") if eventlet.patcher.is_monkey_patched(it)]
         if patched or isinstance(eventlet.getcurrent(), eventlet.greenthread.GreenThread):
             threading = eventlet.patcher.original("threading")

@@ -9,6 +9,7 @@ from weakref import ref
 
 from . import _green, _native
 from ._errands import deliver_logs
+from ._modules import loaded
 
 # Importing `typing`, `logging` or `asyncio` takes several times as long as importing this package.
 TYPE_CHECKING = False
@@ -54,7 +55,7 @@ def flush_logs() -> None:
 
 
 def forward_logs() -> None:
-    logging = sys.modules.get("logging")
+    logging = loaded("logging")
     _native.forward_logs(bool(logging and logging.getLogger("pyleasehold").isEnabledFor(logging.DEBUG)))
     # The main thread may connect, and leave the locking to others.
     _green.relay()
@@ -68,7 +69,7 @@ def prepare() -> None:
     _prepared_in = os.getpid()
     forward_logs()
     # A child of `multiprocessing` can skip `atexit`, and forgets its parent's finalizers.
-    multiprocessing = sys.modules.get("multiprocessing")
+    multiprocessing = loaded("multiprocessing")
     if multiprocessing and multiprocessing.parent_process():
         from multiprocessing.util import Finalize
 
@@ -95,7 +96,7 @@ def _at_exit() -> None:
 
 def _awaited_threads() -> list[Thread]:
     """The other threads that keep the process alive."""
-    if not (threading := sys.modules.get("threading")):
+    if not (threading := loaded("threading")):
         return []
     others = set(threading.enumerate()) - {threading.current_thread(), threading.main_thread()}
     return [thread for thread in others if not thread.daemon and thread.is_alive()]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from . import _green, _native, _process
+from ._modules import loaded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,10 +25,9 @@ def block(call: _native.Call[_T], is_prepared: bool = False) -> _T:
     try:
         done = call.wait(True)
         while done is None:
-            import threading
-
+            threading = loaded("threading")
             # Other threads get no signals, and keep their place in a queue better without asking for the GIL.
-            done = call.wait(threading.get_ident() == threading.main_thread().ident)
+            done = call.wait(threading is None or threading.get_ident() == threading.main_thread().ident)
         return done[0]
     except BaseException:
         call.cancel()

@@ -59,6 +59,12 @@ fn on_redis(name: &str) {
 }
 
 #[test]
+fn scripts() {
+    let redis = RedisServer::builder().args(["--maxmemory", "30mb", "--maxmemory-policy", "volatile-lru"]).start();
+    pytest("scripts", &[("REDIS", redis.url())]);
+}
+
+#[test]
 fn locks() {
     on_redis("locks");
 }
