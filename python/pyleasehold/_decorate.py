@@ -2,7 +2,9 @@
 
 import functools
 import inspect
+import sys
 from collections.abc import Callable
+from types import FunctionType, MethodType
 from typing import Any
 
 # As modules, so that cloudpickle, which copies a wrapper's globals, refers to them by name.
@@ -12,10 +14,32 @@ from ._scope import Scope
 from ._template import Template
 
 
+def _unannotated(function: Any) -> Any:
+    """Returns a callable with the same parameters, and without the deferred annotations of Python 3.14.
+
+    `inspect.signature` runs those in every `annotation_format`. They may name what is not defined yet, or start a
+    lazy import.
+    """
+    function = inspect.unwrap(function, stop=lambda it: hasattr(it, "__signature__") or inspect.ismethod(it))
+    if isinstance(function, MethodType):
+        return MethodType(_unannotated(function.__func__), function.__self__)
+    if getattr(function, "__signature__", None) is not None:
+        return function
+    if isinstance(function, functools.partial):
+        return functools.partial(_unannotated(function.func), *function.args, **function.keywords)
+    if isinstance(function, FunctionType) and getattr(function, "__annotate__", None):
+        copy = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+        copy.__kwdefaults__ = function.__kwdefaults__
+        return copy
+    if inspect.isfunction(inspect.getattr_static(type(function), "__call__", None)):
+        return MethodType(_unannotated(type(function).__call__), function)
+    return function
+
+
 def _scopes(function: Callable[..., Any], scope: Scope, changes: dict[str, Any]) -> Callable[..., Scope]:
     """Returns a function from the `args` and `kwargs` of a call to its lock."""
     try:
-        signature = inspect.signature(function)
+        signature = inspect.signature(_unannotated(function) if sys.version_info >= (3, 14) else function)
     except ValueError:
         # Some built-in functions have none.
         signature = inspect.Signature()

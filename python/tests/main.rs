@@ -65,6 +65,11 @@ fn scripts() {
 }
 
 #[test]
+fn annotations() {
+    pytest("annotations", &[]);
+}
+
+#[test]
 fn locks() {
     on_redis("locks");
 }
