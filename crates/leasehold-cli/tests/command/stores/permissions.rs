@@ -44,6 +44,11 @@ fn both_users_work(url: &str) {
     let findings = json_lines(&writer.exits(0, ["doctor", "--json"]).stdout);
     let mut rights = findings.iter().filter(|it| it["check"].as_str().unwrap().starts_with("rights"));
     assert!(rights.all(|it| it["severity"] == "good"), "{findings:#?}");
+    let advises_an_admin = |check: &str| {
+        findings.iter().any(|it| it["check"] == check && it.to_string().contains("once as an admin"))
+    };
+    assert_eq!(advises_an_admin("min-replicas-to-write"), url.contains("+sentinel"), "{findings:#?}");
+    assert_eq!(advises_an_admin("cluster-node-timeout"), url.contains("+cluster"), "{findings:#?}");
 
     writer.exits(3, ["run", "--record", "broken", "-c", "exit 3"]);
     let running = writer.start(&["--record"], "echo up; exec sleep 300");
@@ -154,4 +159,51 @@ fn reader_can_change_no_key_and_no_function() {
         assert!(matches!(reply, Reply::Error(_)), "{command:?}: {reply}");
     }
     assert_eq!(reader.call(&["GET", "stock"]).unwrap().to_string(), "7");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn no_user_reads_the_servers_passwords() {
+    for page in ["stores/redis.md", "stores/cluster.md", "jobs.md"] {
+        let (server, rule) = (RedisServer::builder().args(["--masterauth", "s3cret"]).start(), rule(page));
+        add_user(&server, &rule);
+        let mut user = server.connect();
+        assert_eq!(user.call(&["AUTH", rule.split(' ').next().unwrap(), "pw"]).unwrap().to_string(), "OK");
+        for command in [
+            &["CONFIG", "GET", "masterauth"][..],
+            &["CONFIG", "GET", "requirepass"],
+            &["EVAL", "return redis.call('CONFIG', 'GET', 'masterauth')", "0"],
+            &["ACL", "LIST"],
+            &["ACL", "GETUSER", "default"],
+            &["SLOWLOG", "GET"],
+        ] {
+            let reply = user.call(command).unwrap();
+            assert!(matches!(reply, Reply::Error(_)), "{page}: {command:?}: {reply}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn doctor_lists_the_settings_that_only_an_admin_can_check() {
+    let server = server_with(&rule("stores/redis.md"));
+    let doctor = |url: &str| {
+        let findings = TestEnv::with_store(format!("{url}?prefix=lock:")).exits(0, ["doctor", "--json"]);
+        let findings = json_lines(&findings.stdout);
+        move |check: &str| findings.iter().find(|it| it["check"] == check).cloned().unwrap_or_default()
+    };
+    assert!(doctor(&server.url())("settings").is_null());
+
+    let finding = doctor(&as_user(&server.url(), "locks"));
+    assert_eq!(finding("settings")["severity"], "note");
+    assert_eq!(finding("settings")["found"], "not checked: appendfsync, save");
+    assert_has(&finding("settings").to_string(), "once as an admin");
+    assert_eq!(finding("persistence")["severity"], "warning");
+    assert_eq!(finding("eviction policy")["severity"], "good");
+
+    add_user(&server, "locks -info");
+    let finding = doctor(&as_user(&server.url(), "locks"));
+    assert_has(&finding("settings").to_string(), "maxmemory-policy, maxmemory, appendonly");
+    assert_eq!(finding("eviction policy")["severity"], "warning");
+    assert!(!finding("persistence").to_string().contains("CONFIG"));
 }

@@ -19,6 +19,10 @@ use crate::types::{Error, ErrorKind, Fencing, Guarantees, Persistence, Result};
 /// The settings that affect durability.
 const SETTINGS: [&str; 5] = ["maxmemory-policy", "maxmemory", "appendonly", "appendfsync", "save"];
 
+/// What `doctor` advises for a setting that the server withholds.
+pub(crate) const CHECK_AS_ADMIN: &str = "run `leasehold doctor` once as an admin, or ask the server's provider; \
+    do not let an application's user run CONFIG GET, which also returns the server's passwords";
+
 /// What a server reports about itself. Values that it withholds are absent.
 #[derive(Debug, Default)]
 pub(crate) struct ServerInfo {
@@ -28,7 +32,7 @@ pub(crate) struct ServerInfo {
     lacks_publish: bool,
     /// Whether the handshake has not identified a Redis server.
     pub(crate) may_be_proxy: bool,
-    /// The error reply to `CONFIG GET`, if any.
+    /// The error reply to `CONFIG GET`, unless the user merely lacks the permission.
     pub(crate) config_error: Option<String>,
 }
 
@@ -62,7 +66,9 @@ impl ServerInfo {
             info.fields = lines.map(|(key, value)| (key.to_owned(), value.trim().to_owned())).collect();
         }
         for reply in replies {
-            if let Value::ServerError(error) = reply {
+            if let Value::ServerError(error) = reply
+                && !Rejection::of(error).is_missing_permission()
+            {
                 info.config_error = Some(error.to_string());
             }
             info.settings.extend(reply::fields(reply));
@@ -80,6 +86,15 @@ impl ServerInfo {
 
     pub(crate) fn setting(&self, key: &str) -> Option<&str> {
         self.settings.get(key).map(String::as_str)
+    }
+
+    /// The settings that neither `CONFIG GET` nor `INFO` has revealed.
+    pub(crate) fn unknown_settings(&self) -> Vec<&'static str> {
+        let is_in_info = |setting: &str| match setting {
+            "appendonly" => self.field("aof_enabled").is_some(),
+            _ => self.field(&setting.replace('-', "_")).is_some(),
+        };
+        SETTINGS.into_iter().filter(|name| self.setting(name).is_none() && !is_in_info(name)).collect()
     }
 
     pub(crate) fn server(&self) -> String {

@@ -10,7 +10,7 @@ use crate::clock;
 use crate::stores::common::round_trip;
 use crate::stores::redis::client::connection::subscription::PushSupport;
 use crate::stores::redis::client::error::Rejection;
-use crate::stores::redis::client::guarantees::{ServerInfo, setting};
+use crate::stores::redis::client::guarantees::{CHECK_AS_ADMIN, ServerInfo, setting};
 use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply;
 use crate::stores::redis::grace;
@@ -79,7 +79,10 @@ impl ClusterStore {
             let millis = setting(&client.context, &connection, name).await;
             slowest = slowest.max(millis.and_then(|millis| millis.parse().ok()));
         }
-        let (millis, ttl) = (slowest?, self.nodes.config.node.expected_ttl());
+        let Some(millis) = slowest else {
+            return Some(check.note("not reported by any master", CHECK_AS_ADMIN));
+        };
+        let ttl = self.nodes.config.node.expected_ttl();
         (Duration::from_millis(millis) > ttl / 3).then(|| {
             let risk = "if a master dies, jobs can be stopped before it is replaced";
             check.warning(

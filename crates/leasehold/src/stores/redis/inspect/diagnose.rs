@@ -9,7 +9,7 @@ use crate::stores::common::round_trip;
 use crate::stores::redis::client::Client;
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::error::{Rejection, server_is_sentinel};
-use crate::stores::redis::client::guarantees::ServerInfo;
+use crate::stores::redis::client::guarantees::{CHECK_AS_ADMIN, ServerInfo};
 use crate::stores::redis::client::sentinel::diagnose::check_sentinels;
 use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply::{self, server_time};
@@ -330,7 +330,12 @@ pub(crate) fn storage(info: &ServerInfo, has_grace: bool) -> Vec<Finding> {
         let meaning = "a crash of the machine can lose recent locks unless rocksdb.write_options.sync is yes";
         return vec![Check("persistence").note("RocksDB, which evicts nothing", meaning)];
     }
-    vec![persistence(info, has_grace), eviction(info), memory(info)]
+    let mut findings = vec![persistence(info, has_grace), eviction(info), memory(info)];
+    let unknown = info.unknown_settings();
+    if !unknown.is_empty() {
+        findings.push(Check("settings").note(format!("not checked: {}", unknown.join(", ")), CHECK_AS_ADMIN));
+    }
+    findings
 }
 
 fn role(info: &ServerInfo) -> Finding {
@@ -385,8 +390,9 @@ fn persistence(info: &ServerInfo, has_grace: bool) -> Finding {
             "no append-only file, snapshots not reported",
             format!("a crash forgets recent or all {lost}: set appendonly yes"),
         ),
-        Persistence::Unknown => check
-            .note("not reported by the server", "grant INFO and CONFIG GET to see what survives a restart"),
+        Persistence::Unknown => {
+            check.note("not reported by the server", "grant INFO to see whether it has an append-only file")
+        }
     };
     if let Some(error) = &info.config_error {
         finding.found = format!("{} (CONFIG GET: {error})", finding.found);

@@ -12,7 +12,7 @@ use crate::clock::task::{join_all, spawn_on};
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::connection::context::ServerContext;
 use crate::stores::redis::client::error;
-use crate::stores::redis::client::guarantees::{ServerInfo, setting};
+use crate::stores::redis::client::guarantees::{CHECK_AS_ADMIN, ServerInfo, setting};
 use crate::stores::redis::config::address::Endpoint;
 use crate::stores::redis::format::reply::{self, server_time};
 use crate::types::{Check, Error, Finding, Result};
@@ -137,9 +137,7 @@ fn assess(check: Check<'_>, report: &Report) -> Finding {
 fn min_replicas(required: Option<&str>, info: &ServerInfo) -> Finding {
     let check = Check(MIN_REPLICAS);
     match required {
-        None => {
-            check.note("not reported by the server", "grant CONFIG GET to see it")
-        }
+        None => check.note(format!("not reported by the server, nor is {MAX_LAG}"), CHECK_AS_ADMIN),
         Some("0") => check.warning("0", "a master that is cut off from its replicas keeps granting locks that its successor does not know: set it to 1, and min-replicas-max-lag to a few seconds"),
         Some(count) if info.ignores_min_replicas() => check.warning(format!("{count}, which the scripts of {} ignore", info.server()), "a master that is cut off from its replicas keeps granting locks: upgrade to 6.2.7 or later"),
         Some(count) => check.good(count, "a master that is cut off from its replicas soon stops granting locks"),
