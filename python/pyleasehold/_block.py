@@ -31,6 +31,24 @@ _next_warning = 0.0
 _WITH = {opmap.get(it) for it in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")}
 
 
+def log_replaced(error: object, hold: _native.Hold | None = None) -> None:
+    """Logs the body's exception, because what has interrupted the end of the block replaces it.
+
+    A cancelled scope of anyio interrupts every wait, and then swallows the cancellation with its context.
+    """
+    if not isinstance(error, Exception):
+        return
+    import traceback
+
+    fields = {"event": "exception replaced", "error": repr(error)}
+    step = "closing the connection"
+    if hold is not None:
+        fields["lock"] = hold.shown_name
+        step = f"releasing the lock {hold.shown_name}"
+    trace = "".join(traceback.format_exception(error)).rstrip()
+    log(WARNING, f"a cancellation or interrupt while {step} replaced this exception:\n{trace}", fields)
+
+
 def _raise_if_only_loss(group: BaseExceptionGroup[BaseException], hold: _native.Hold) -> None:
     """Raises a plain `LockLost` if the group, as from a `TaskGroup`, contains nothing but the loss of this hold."""
     _, others = group.split(lambda it: isinstance(it, LockLost) and it._hold_id == id(hold))
@@ -224,6 +242,9 @@ class Block:
                 raise LockLost(f"the lock {hold.shown_name} was lost: {loss}")
         except LeaseholdError as failure:
             self._release_failed(hold, failure, error)
+        except BaseException:
+            log_replaced(error, hold)
+            raise
         if isinstance(error, BaseExceptionGroup):
             _raise_if_only_loss(error, hold)
 
@@ -250,6 +271,9 @@ class Block:
                 await self._end_async(hold, error)
             except LeaseholdError as failure:
                 self._release_failed(hold, failure, error)
+            except BaseException:
+                log_replaced(error, hold)
+                raise
         if isinstance(error, BaseExceptionGroup):
             _raise_if_only_loss(error, hold)
 

@@ -7,6 +7,7 @@ import time
 from weakref import ref
 
 from . import _native, _process
+from ._block import log_replaced
 from ._entries import blocked_by_wait
 from ._errands import WARNING, log
 from ._errors import AlreadyRan, Busy, InvalidArgument, LeaseholdError, LockLost
@@ -695,13 +696,21 @@ class Locks:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self.close()
+        try:
+            self.close()
+        except BaseException:
+            log_replaced(error[1] if error else None)
+            raise
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        await self.close_async()
+        try:
+            await self.close_async()
+        except BaseException:
+            log_replaced(error[1] if error else None)
+            raise
 
     def __copy__(self) -> Self:
         return self

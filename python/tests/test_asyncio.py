@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from typing import Any
 
+import anyio
 import pyleasehold
 import pytest
 import uvloop
@@ -337,3 +338,41 @@ def test_group_passes_an_inner_block_on_its_way_to_that_of_its_lock(
             raise raised.value
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+@pytest.mark.parametrize("kind", ["mutex", "recorded", "connection"])
+def test_error_of_the_work_is_logged_if_a_cancellation_replaces_it(
+    locks: pyleasehold.Locks, server: Any, name: str, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    # Only a release can free it in time.
+    lock = locks.recorded(name, ttl=3600) if kind == "recorded" else locks.mutex(name, ttl=3600)
+
+    async def main() -> None:
+        with anyio.CancelScope() as scope:
+            async with locks if kind == "connection" else lock:
+                held = await lock.acquire_async() if kind == "connection" else None
+                # The release must not finish before the task has waited for it.
+                server.client_pause(TIMEOUT * 1000, all=False)
+                if held:
+                    held._hold.release_in_background()
+                scope.cancel()
+                raise ValueError("the work failed")
+        assert scope.cancelled_caught
+
+    try:
+        asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+    finally:
+        server.client_unpause()
+    [record] = [it for it in caplog.records if getattr(it, "event", None) == "exception replaced"]
+    assert "ValueError: the work failed" in record.getMessage() and "in main" in record.getMessage()
+    eventually(lambda: not server.exists(name))
+
+
+def test_error_of_the_work_is_logged_if_an_exit_interrupts_the_release(
+    locks: pyleasehold.Locks, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(SystemExit), locks.mutex(name):
+        # As a signal handler does during the wait for the store.
+        monkeypatch.setattr("pyleasehold._block.block", lambda *_, **__: sys.exit(0))
+        raise ValueError("the work failed")
+    assert "ValueError: the work failed" in caplog.text
