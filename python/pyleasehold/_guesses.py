@@ -1,13 +1,24 @@
-"""Shows the right call to those who pass the arguments of `threading.Lock` or redis-py."""
+"""Points out likely mistakes, such as passing the arguments of `threading.Lock` or redis-py."""
 
 from __future__ import annotations
 
+from ._errands import WARNING, log
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from typing import Any, TypeVar
 
     _F = TypeVar("_F", bound=Callable[..., Any])
+
+_warned: dict[object, object] = {}
+
+
+def warn_once(key: object, message: str, fields: Mapping[str, object]) -> None:
+    """Logs only the first warning with this key, even if several threads come at once."""
+    mark = object()
+    if _warned.setdefault(key, mark) is mark:
+        log(WARNING, message, fields)
 
 
 def _wrong_arguments(is_async: bool) -> TypeError:

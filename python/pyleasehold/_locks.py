@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from weakref import ref
 
@@ -11,7 +12,7 @@ from ._block import log_replaced
 from ._entries import blocked_by_wait
 from ._errands import WARNING, log
 from ._errors import AlreadyRan, Busy, InvalidArgument, LeaseholdError, LockLost
-from ._guesses import check_url, takes_only_wait
+from ._guesses import check_url, takes_only_wait, warn_once
 from ._held import Acquired, Held
 from ._native import Options
 from ._recipe import Recipe
@@ -23,6 +24,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable
     from datetime import timedelta, tzinfo
+    from types import FrameType
     from typing import Any, ParamSpec, Self, TypeAlias, TypeVar, overload
 
     _Seconds: TypeAlias = float | timedelta
@@ -596,6 +598,7 @@ class Locks:
         period_start: such as "12:00", "sun 06:00" or "15 06:00". Choose a time well before the job's.
         slot: run once for this key instead, and remember that for `per`. If the caller goes on to rely on the work, add
             `raise_failed`. A slot stays done after a rollback, so use `recorded` for a migration tool such as Alembic.
+            `time_zone`, `period_start` and `tick_window` have no effect on a slot, and log a warning.
         retry_failed: run again if the earlier run raised an exception.
         raise_failed: after a failed run, a decorated function raises `AlreadyRan` instead of returning None.
         tick_window: calls this close together are one tick; 5 s by default, and at most a quarter of `per`.
@@ -621,7 +624,10 @@ class Locks:
 
             warnings.warn(f"M in per={per!r} means months; write '5min' or '5months'", stacklevel=2)
         options = Options(ttl, wait, max_queue, max_hold, label, None, beyond_grace=beyond_grace)
-        return Once(recipe, name, options.patient() if wait else options, schedule, slot)
+        once = Once(recipe, name, options.patient() if wait else options, schedule, slot)
+        if slot is not None:
+            _warn_of_ignored_options(once, sys._getframe(1))
+        return once
 
     def recorded(
         self,
@@ -727,6 +733,21 @@ class Locks:
 
     def __repr__(self) -> str:
         return f"<Locks {self.location}>"
+
+
+def _warn_of_ignored_options(once: Once, caller: FrameType) -> None:
+    """Warns once for each line that makes such a job with a slot. Its names may be countless."""
+    if caller.f_code is Recipe.make.__code__:
+        # It is a copy, as for each call of a decorated function.
+        return
+    for option in ("time_zone", "period_start", "tick_window"):
+        if once._recipe.arguments[option] is not None:
+            message = (
+                f"{option} has no effect on the job {once._shown_name}, because a slot is remembered for the length "
+                "of `per`, whatever the calendar says; to run once per period for each key, put the key into the name"
+            )
+            fields = {"event": "option ignored", "lock": once._shown_name}
+            warn_once((option, caller.f_code.co_filename, caller.f_lineno), message, fields)
 
 
 def _check_local_store(store: _native.Store) -> None:

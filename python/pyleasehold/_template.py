@@ -4,9 +4,11 @@ import re
 import string
 from collections import deque
 from collections.abc import Collection, Mapping, MappingView, Sequence
+from enum import Enum
 from typing import Any
 
 from ._errors import InvalidArgument
+from ._guesses import warn_once
 from ._recipe import Recipe
 
 # These decide who excludes whom, so every process must arrive at the same text.
@@ -24,7 +26,22 @@ class _Formatter(string.Formatter):
                 f"{{{field_name}}} is a {type(value).__name__}, whose {'address' if has_address else 'order'} "
                 "differs between processes; use a part of it, such as {user.id} or {options[kind]}"
             )
+        if isinstance(value, Enum):
+            _warn_if_unlike_its_value(field_name, value)
         return value, key
+
+
+def _warn_if_unlike_its_value(field: str, member: Enum) -> None:
+    """Only warns, because a corrected name would not exclude processes with an earlier release."""
+    if not isinstance(member, str | int | float) or format(member) == format(member.value):
+        return
+    kind = f"{type(member).__module__}.{type(member).__qualname__}"
+    message = (
+        f"{{{field}}} is filled in as {format(member)!r} for this member of {kind}, but as {format(member.value)!r} "
+        "for the equal plain value, so such calls do not exclude each other; pass the member's .value, or use "
+        "enum.StrEnum or IntEnum, in all processes at once (logged once for each enum)"
+    )
+    warn_once(kind, message, {"event": "enum in a template"})
 
 
 _FORMATTER = _Formatter()

@@ -2,6 +2,8 @@
 
 import asyncio
 import copy
+import dataclasses
+import enum
 import functools
 import inspect
 import pickle
@@ -391,3 +393,53 @@ def test_wait_of_a_call_is_checked_and_fills_no_template(locks, name):
 def test_client_in_place_of_a_url_gets_the_right_call(server):
     with pytest.raises(TypeError, match=r'not Redis.*connect\("redis://'):
         pyleasehold.connect(server)
+
+
+@pytest.mark.parametrize(("base", "value"), [(str, "bank"), (int, 7)])
+@pytest.mark.parametrize("use", ["decorator", "format", "all", "slot"])
+def test_enum_that_names_another_lock_than_its_value_is_warned_of_once(
+    locks: pyleasehold.Locks, name: str, caplog: pytest.LogCaptureFixture, base: type, value: object, use: str
+) -> None:
+    member = enum.Enum(f"{use}_{base.__name__}", {"BANK": value}, type=base).BANK
+    template = name + ":{key}"
+    lock = {
+        "all": locks.all([template, name]),
+        "slot": locks.once(name, per="1day", slot="{key}"),
+    }.get(use, locks.mutex(template))
+    call = (lambda key: lock.format(key=key).name) if use == "format" else lock(lambda key: current().name)
+    assert call(member) == (name if use == "slot" else f"{name}:{use}_{base.__name__}.BANK")
+    call(member)
+    [record] = [it for it in caplog.records if getattr(it, "event", None) == "enum in a template"]
+    assert record.levelname == "WARNING" and f"{use}_{base.__name__}.BANK" in record.getMessage()
+
+
+def test_values_that_name_one_lock_are_not_warned_of(
+    locks: pyleasehold.Locks, caplog: pytest.LogCaptureFixture
+) -> None:
+    mixed = enum.Enum("Mixed", {"BANK": "bank"}, type=str).BANK
+    order = dataclasses.make_dataclass("Order", ["id", "status"])(7, "new")
+    for template, key, filled in [
+        ("{key}", enum.StrEnum("Text", {"BANK": "bank"}).BANK, "bank"),
+        ("{key}", enum.IntEnum("Number", {"BANK": 7}).BANK, "7"),
+        ("{key}", enum.Enum("Plain", {"BANK": "bank"}).BANK, "Plain.BANK"),
+        ("{key.value}", mixed, "bank"),
+        ("{key}", order, "Order(id=7, status='new')"),
+    ]:
+        assert locks.mutex(template, label="{key}").format(key=key).name == filled
+    assert "enum" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("option", "value"), [("time_zone", "Europe/Berlin"), ("period_start", "12:00"), ("tick_window", 0)]
+)
+def test_option_that_a_slot_ignores_is_warned_of_once(
+    locks: pyleasehold.Locks, name: str, caplog: pytest.LogCaptureFixture, option: str, value: object
+) -> None:
+    locks.once(name, per="1day", **{option: value})
+    locks.once(name, per="1day", slot="a")
+    for attempt in range(2):
+        once = locks.once(f"{name}:{attempt}:{{key}}", per="1day", slot="{key}", **{option: value})
+        job = once(lambda key: key)
+        assert [job("a"), job("b"), job("a")] == ["a", "b", None]
+    [record] = [it for it in caplog.records if getattr(it, "event", None) == "option ignored"]
+    assert record.levelname == "WARNING" and option in record.getMessage()
