@@ -1,7 +1,7 @@
 //! Real servers, fault-injecting proxies and history checkers for Leasehold's tests.
 //!
 //! - [`site`] starts any store, and [`on_every_store`] makes a test for each.
-//! - Redis: [`servers`], [`sentinel`], [`cluster`], [`sharding`] and [`twemproxy`].
+//! - Redis: [`servers`], [`rented`], [`sentinel`], [`cluster`], [`sharding`] and [`twemproxy`].
 //! - Other servers: [`etcd`], [`consul`], [`kubernetes`] and [`postgres`].
 //! - Faults: [`proxy`] for Redis, PostgreSQL and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
 //! - [`network`] gives servers hosts of their own, with partitions, DNS and Services. [`disk`] stalls their writes.
@@ -36,6 +36,7 @@ mod process;
 pub mod proxy;
 pub mod pty;
 pub mod relay;
+pub mod rented;
 pub mod resp;
 pub mod sentinel;
 pub mod servers;

@@ -16,7 +16,7 @@ pub use crate::ports::free_port;
 use crate::process::{self, Process};
 use crate::resp::{Client, Reply};
 use crate::wall_clock::WallClock;
-use crate::{WAIT_TIMEOUT, tls};
+use crate::{WAIT_TIMEOUT, rented, tls};
 
 /// The servers that `scripts/install-test-tools` installs, as names for [`Builder::program`].
 pub const NEWER: [&str; 3] = ["valkey-8", "redis-8", "valkey-9"];
@@ -58,6 +58,8 @@ pub struct Builder {
     own_clock: bool,
     /// The configuration, if this is a sentinel.
     sentinel: Option<String>,
+    /// The prefix of the restricted user's keys, if the server is rented.
+    rented: Option<String>,
 }
 
 impl Builder {
@@ -108,6 +110,15 @@ impl Builder {
     pub fn user(self, rule: &str) -> Self {
         let words = rule.split_whitespace().map(String::from).collect::<Vec<_>>();
         self.args(["--user".to_owned()]).args(words)
+    }
+
+    /// Imitates a [rented] server, whose restricted user may use the keys with this prefix. [`RedisServer::url`]
+    /// logs in as that user, and the test's own commands run as the admin.
+    #[must_use]
+    pub fn rented(mut self, prefix: &str) -> Self {
+        self.rented = Some(prefix.into());
+        let rule = format!("{} on >{} {}", rented::USER, rented::PASSWORD, rented::permissions(prefix));
+        self.args(rented::SETTINGS).requirepass(rented::ADMIN_PASSWORD).user(&rule)
     }
 
     /// Also listens on the Unix socket [`RedisServer::socket`].
@@ -215,6 +226,7 @@ impl RedisServer {
             tls: false,
             own_clock: false,
             sentinel: None,
+            rented: None,
         }
     }
 
@@ -223,6 +235,13 @@ impl RedisServer {
     #[track_caller]
     pub fn start() -> Self {
         Self::builder().start()
+    }
+
+    /// Starts a [rented](Builder::rented) server whose restricted user may use any key.
+    #[must_use]
+    #[track_caller]
+    pub fn rented() -> Self {
+        Self::builder().rented("").start()
     }
 
     /// Starts a cluster of one node, which rejects commands across slots like some managed endpoints.
@@ -359,9 +378,27 @@ impl RedisServer {
         self.folder.path()
     }
 
-    /// The store URL, without a password.
+    /// The store URL. Only that of a rented server has a login, and its user's prefix unless that is empty.
     pub fn url(&self) -> String {
-        format!("redis://{}", self.address())
+        self.url_at(&self.address())
+    }
+
+    /// Like [`url`](Self::url), for another way to the server, such as a proxy's `HOST:PORT`.
+    pub fn url_at(&self, address: &str) -> String {
+        let login = format!("{}:{}", rented::USER, rented::PASSWORD);
+        match self.builder.rented.as_deref() {
+            None => format!("redis://{address}"),
+            Some("") => format!("redis://{login}@{address}"),
+            Some(prefix) => format!("redis://{login}@{address}?prefix={prefix}"),
+        }
+    }
+
+    /// The URL of the default user, with any password.
+    pub fn admin_url(&self) -> String {
+        match &self.builder.password {
+            None => format!("redis://{}", self.address()),
+            Some(password) => format!("redis://:{password}@{}", self.address()),
+        }
     }
 
     /// The ID of the running process.

@@ -9,6 +9,7 @@ macro_rules! with_stores {
         $crate::on_every_store! { $($rule)*
             sqlite        Sqlite       []                   ["needs extra-time"]
             redis         Redis        ["needs redis"]      ["needs redis, extra-time"]
+            rented        Rented       ["needs redis"]      ["needs redis, extra-time"]
             sentinel      Sentinel     ["needs redis"]      ["needs redis, extra-time"]
             cluster       Cluster      ["needs redis"]      ["needs redis, extra-time"]
             quorum        Quorum       ["needs redis"]      ["needs redis, extra-time"]

@@ -16,6 +16,7 @@ use crate::consul::ConsulAgent;
 use crate::etcd::EtcdServer;
 use crate::kubernetes::ApiServer;
 use crate::postgres::PostgresServer;
+use crate::rented;
 use crate::sentinel::{Deployment, Layout};
 use crate::servers::RedisServer;
 
@@ -25,7 +26,7 @@ use crate::servers::RedisServer;
 pub enum Site {
     /// A directory for the file `locks.db`.
     Sqlite(TempDir),
-    /// Independent Redis servers: a single one, a quorum or a ring.
+    /// Independent Redis servers: a single one, which may be [rented], a quorum or a ring.
     Redis(Kind, Vec<RedisServer>),
     /// A master, its replicas and its sentinels.
     Sentinel(Deployment),
@@ -52,7 +53,7 @@ impl Site {
             Kind::Etcd => Self::Etcd(EtcdServer::start()),
             Kind::Consul => Self::Consul(ConsulAgent::start()),
             Kind::Kubernetes => Self::Kubernetes(ApiServer::start()),
-            Kind::Redis | Kind::Sentinel | Kind::Quorum | Kind::Ring | Kind::ChangingRing => {
+            Kind::Redis | Kind::Rented | Kind::Sentinel | Kind::Quorum | Kind::Ring | Kind::ChangingRing => {
                 Self::with_redis_arguments(kind, &[])
             }
         }
@@ -65,6 +66,7 @@ impl Site {
         let nodes = |count| Self::Redis(kind, (0..count).map(|_| node.clone().start()).collect());
         match kind {
             Kind::Redis => nodes(1),
+            Kind::Rented => Self::Redis(kind, vec![node.rented(rented::PREFIX).start()]),
             Kind::ChangingRing => nodes(2),
             Kind::Quorum | Kind::Ring => nodes(3),
             Kind::Sentinel => {
@@ -105,7 +107,11 @@ impl Site {
 
     /// The URL with these options, such as `a=1&b=2`, for each server. SQLite has no server, and gets none.
     pub fn url_with(&self, options: &str) -> String {
-        let with_options = |url: String| if options.is_empty() { url } else { format!("{url}?{options}") };
+        let with_options = |url: String| match options {
+            "" => url,
+            _ if url.contains('?') => format!("{url}&{options}"),
+            _ => format!("{url}?{options}"),
+        };
         match self {
             Self::Sqlite(folder) => format!("sqlite:{}", folder.path().join("locks.db").display()),
             Self::Redis(kind, nodes) => kind.url_of(nodes.iter().map(|node| with_options(node.url()))),

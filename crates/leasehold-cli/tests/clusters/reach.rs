@@ -49,7 +49,8 @@ fn expected(store: Kind, fault: Fault) -> Option<[Outcome; 3]> {
     use Outcome::{BlamesDns, Works};
     match (store, fault) {
         // One has no other server. The others open connections at any time, and so follow DNS at once.
-        (Kind::Redis, Fault::BadServer) | (Kind::Consul | Kind::Kubernetes, Fault::StaleDns) => None,
+        (Kind::Redis | Kind::Rented, Fault::BadServer)
+        | (Kind::Consul | Kind::Kubernetes, Fault::StaleDns) => None,
         (Kind::Consul | Kind::Kubernetes, Fault::DnsDown) => Some([BlamesDns, Works, BlamesDns]),
         (_, Fault::DnsDown) => Some([Works, Works, BlamesDns]),
         _ => Some([Works; 3]),

@@ -46,6 +46,10 @@ pub(crate) fn start(net: &Network, store: Kind) -> (Addresses, Servers<'_>) {
         Kind::Redis => {
             (site("redis://<0>", &[0]), servers([&hosts[0], &others[0]].map(redis), |it| it[0].pause()))
         }
+        Kind::Rented => {
+            let both = [&hosts[0], &others[0]].map(|host| RedisServer::builder().on(host).rented("").start());
+            (site(&both[0].url_at("<0>"), &[0]), servers(both, |it| it[0].pause()))
+        }
         Kind::Quorum => {
             let nodes: Vec<_> = three.iter().chain(stranger).map(redis).collect();
             let url = "quorum:?node=redis://<0>&node=redis://<1>&node=redis://<2>";

@@ -45,7 +45,7 @@ impl TestEnv {
     /// The URL as messages show it: without a login or options, and with its nodes sorted.
     pub(crate) fn location(&self) -> String {
         match self.url() {
-            url if url.starts_with("sqlite:") || url.starts_with("redis:") => url,
+            url if url.starts_with("sqlite:") || url.starts_with("redis:") && !url.contains('@') => url,
             url => pollster::block_on(leasehold::connect(&url)).unwrap().location().to_string(),
         }
     }

@@ -86,8 +86,8 @@ fn documented_limits_match_each_store() {
     let mut stores = vec![("memory".to_owned(), guarantees_of("memory:"))];
     for &kind in Kind::ALL {
         let name = match kind {
-            // The tables have one row for rings.
-            Kind::ChangingRing => continue,
+            // The tables have one row for rings, and one for a single Redis.
+            Kind::ChangingRing | Kind::Rented => continue,
             Kind::Sqlite => "SQLite".into(),
             Kind::Redis => "Redis, Valkey".into(),
             Kind::Postgres => "PostgreSQL".into(),

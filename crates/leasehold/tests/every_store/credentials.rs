@@ -19,7 +19,7 @@ use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::sentinel::Layout;
 use leasehold_chaos::servers::{RedisServer, free_port};
 use leasehold_chaos::site::{Kind, Site};
-use leasehold_chaos::{WAIT_TIMEOUT, eventually, on_every_store};
+use leasehold_chaos::{WAIT_TIMEOUT, eventually, on_every_store, rented};
 use pollster::block_on;
 use tempfile::TempDir;
 
@@ -149,23 +149,28 @@ fn points_out_stray_spaces(url: &str) {
 }
 
 fn survives_on_redis<C: Into<StoreConfig>>(site: &Site, parse: fn(&str) -> leasehold::Result<C>) {
-    let (url, servers) = (&site.url(), site.redis_servers());
+    let servers = site.redis_servers();
+    let (url, permissions) = match site {
+        Site::Redis(Kind::Rented, _) => (
+            format!("redis://{}?prefix={}", servers[0].address(), rented::PREFIX),
+            rented::permissions(rented::PREFIX),
+        ),
+        _ => (site.url(), "~* &* +@all".into()),
+    };
     let add = |user: &str| {
         let password = format!("{PASSWORD}-{user}");
+        let command = format!("ACL SETUSER {user} on >{password} {permissions}");
         for server in servers {
-            assert_eq!(
-                server.cli(&["ACL", "SETUSER", user, "on", &format!(">{password}"), "~*", "&*", "+@all"]),
-                "OK"
-            );
+            assert_eq!(server.cli(&command.split(' ').collect::<Vec<_>>()), "OK");
         }
         password
     };
-    survives_rotation(url, parse, add, |user| {
+    survives_rotation(&url, parse, add, |user| {
         for server in servers {
             assert_eq!(server.cli(&["ACL", "DELUSER", user]), "1");
         }
     });
-    points_out_stray_spaces(url);
+    points_out_stray_spaces(&url);
 }
 
 on_every_store! {

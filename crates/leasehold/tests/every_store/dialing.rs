@@ -15,7 +15,7 @@ use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::relay::{Relay, SilentPort};
 use leasehold_chaos::servers::{RedisServer, free_port};
 use leasehold_chaos::site::Kind;
-use leasehold_chaos::{eventually, on_every_store};
+use leasehold_chaos::{eventually, on_every_store, rented};
 use pollster::block_on;
 
 use crate::support::faults::{Waiter, connect, ms};
@@ -41,6 +41,7 @@ impl Remote {
         match kind {
             Kind::Sqlite => unreachable!("it has no network"),
             Kind::Redis => Self::redis(round_trip),
+            Kind::Rented => Self::rented(round_trip),
             Kind::Sentinel => Self::sentinel(round_trip),
             Kind::Cluster => Self::cluster(round_trip),
             Kind::Quorum | Kind::Ring | Kind::ChangingRing => Self::several(kind, round_trip),
@@ -65,6 +66,13 @@ impl Remote {
     fn redis(round_trip: Duration) -> Self {
         let server = redis_server().start();
         let url = format!("rediss://:s3cret@HOST/1?ca={}", server.ca_certificate().display());
+        Self::new(&url, server.tls_port(), round_trip, server)
+    }
+
+    fn rented(round_trip: Duration) -> Self {
+        let server = RedisServer::builder().tls().rented(rented::PREFIX).start();
+        let url = server.url_at("HOST").replace("redis:", "rediss:");
+        let url = format!("{url}&ca={}", server.ca_certificate().display());
         Self::new(&url, server.tls_port(), round_trip, server)
     }
 

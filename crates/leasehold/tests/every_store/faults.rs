@@ -33,7 +33,7 @@ on_every_store! {
 
 fn with_short_ttl(kind: Kind, scenario: fn(&mut Site, &str, Duration)) {
     let (options, ttl) = match kind {
-        Kind::Redis => ("", 1_000),
+        Kind::Redis | Kind::Rented => ("", 1_000),
         Kind::Etcd => ("", 4_000),
         Kind::Kubernetes => ("timeout=5s", 6_000),
         Kind::Consul => ("lock_delay=0s&timeout=3s", 10_000),

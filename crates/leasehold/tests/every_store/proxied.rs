@@ -76,6 +76,8 @@ impl From<Kind> for Proxied {
         let site = match kind {
             Kind::Sentinel | Kind::Ring => Arc::new(Site::start(Kind::Redis)),
             Kind::Cluster => Arc::new(Site::Redis(Kind::Redis, vec![RedisServer::enforcing_slots()])),
+            // Requests are recognised by their keys, so these have no prefix.
+            Kind::Rented => shared("any key", || Site::Redis(kind, vec![RedisServer::rented()])),
             _ => Site::shared(kind),
         };
         Self::new(kind, site)
@@ -97,6 +99,7 @@ impl Proxied {
         };
         match kind {
             Kind::Consul => url = format!("consul://127.0.0.1:{port}"),
+            Kind::Rented => url = site.redis_servers()[0].url_at(&format!("127.0.0.1:{port}")),
             Kind::Sentinel => {
                 let layout = Layout::default().sentinels(1).down_after_ms(600_000);
                 url = url_via(&[sentinel.insert(layout.watching(port)).port()]);

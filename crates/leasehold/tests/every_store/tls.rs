@@ -66,7 +66,8 @@ on_every_store! {
 
 fn certificate_is_verified(kind: Kind) {
     match kind {
-        Kind::Redis => verified_on_redis(),
+        Kind::Redis => verified_on_redis(&RedisServer::builder().tls().start()),
+        Kind::Rented => verified_on_redis(&RedisServer::builder().tls().rented("").start()),
         Kind::Sentinel => verified_on_sentinel(),
         Kind::Cluster => verified_on_cluster(),
         Kind::Etcd => verified_on_etcd(),
@@ -82,10 +83,9 @@ fn certificate_is_verified(kind: Kind) {
     }
 }
 
-fn verified_on_redis() {
-    let server = RedisServer::builder().tls().start();
+fn verified_on_redis(server: &RedisServer) {
     let authority = server.ca_certificate();
-    let url = format!("rediss://127.0.0.1:{}", server.tls_port());
+    let url = server.url_at(&format!("127.0.0.1:{}", server.tls_port())).replace("redis:", "rediss:");
     check_trust(&url, &authority, &certificate_beside(&authority), "");
 }
 

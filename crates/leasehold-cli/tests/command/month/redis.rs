@@ -1,6 +1,7 @@
 //! The stores that consist of Redis servers.
 
 use leasehold_chaos::cluster::Cluster;
+use leasehold_chaos::rented;
 use leasehold_chaos::sentinel::{Deployment, Layout, MASTER};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::site::Kind;
@@ -38,8 +39,11 @@ pub(super) struct Servers {
 
 impl Servers {
     pub(super) fn start(kind: Kind, options: &str) -> Self {
-        let server = RedisServer::builder().args(arguments(&rule("stores/redis.md")));
-        let count = if kind == Kind::Redis { 1 } else { 3 };
+        let mut server = RedisServer::builder().args(arguments(&rule("stores/redis.md")));
+        if kind == Kind::Rented {
+            server = server.args(rented::SETTINGS);
+        }
+        let count = if matches!(kind, Kind::Redis | Kind::Rented) { 1 } else { 3 };
         let nodes: Vec<_> = (0..count).map(|_| server.clone().start()).collect();
         Self { url: kind.url_of(nodes.iter().map(|node| format!("{}?{options}", node.url()))), nodes }
     }

@@ -142,7 +142,7 @@ fn every_command(env: &TestEnv) {
     env.expect("$L run outer -- $L run --reentrant outer -- echo inside", 0, "inside\n");
 }
 
-on_every_store!(every_command_works; gate sqlite redis changing_ring postgres etcd consul);
+on_every_store!(every_command_works; gate sqlite rented changing_ring postgres etcd consul);
 
 fn every_command_works(kind: Kind) {
     let site = Site::start(kind);

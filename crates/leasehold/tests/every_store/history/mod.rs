@@ -22,6 +22,7 @@ fn survives_its_faults(kind: Kind) {
     run::run(match kind {
         Kind::Sqlite => stores::sqlite::start,
         Kind::Redis => stores::redis::single,
+        Kind::Rented => stores::redis::rented,
         Kind::Sentinel => stores::sentinel::start,
         Kind::Cluster => stores::cluster::start,
         Kind::Quorum => stores::redis::quorum,

@@ -8,9 +8,9 @@ use std::time::Duration;
 use leasehold::{Broken, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::APP_PASSWORD as PASSWORD;
-use leasehold_chaos::on_every_store;
 use leasehold_chaos::postgres::PostgresServer;
 use leasehold_chaos::site::{Kind, Server, Site};
+use leasehold_chaos::{on_every_store, rented};
 use pollster::block_on;
 use rustix::process::Signal;
 
@@ -23,7 +23,7 @@ on_every_store!(changed_password; via play; gate redis; except sqlite: "it has n
     except kubernetes: "the test's API server has fixed tokens");
 on_every_store!(frozen_holder; via play; gate redis);
 on_every_store!(broken; via play; gate redis);
-on_every_store!(eviction; via play; gate redis; except sqlite postgres etcd consul kubernetes: "it never evicts");
+on_every_store!(eviction; via play; gate rented; except sqlite postgres etcd consul kubernetes: "it never evicts");
 
 const DOWN: &str = "INFO store unavailable";
 const BACK: &str = "INFO store available again";
@@ -37,8 +37,9 @@ const EVICTED: &str = "the server has evicted";
 /// A log has these only if its incident expects them.
 const SIGNS: [&str; 9] = [DOWN, BACK, LOST, FAILED, MISSING, LATE, BROKEN, RESTARTED, EVICTED];
 /// Secrets, doubts about a URL that has worked, and guesses.
-const NEVER: [&str; 8] = [
+const NEVER: [&str; 9] = [
     PASSWORD,
+    rented::PASSWORD,
     SECRET,
     "for TLS",
     "for HTTPS",
@@ -185,6 +186,7 @@ fn with_login(kind: Kind) -> (Site, String) {
             );
             url = format!("consul://:{SECRET}@{}", agent.address());
         }
+        Site::Redis(Kind::Rented, _) => url = site.url(),
         site => on_redis(site, &format!("ACL SETUSER app on >{PASSWORD} ~* &* +@all")),
     }
     (site, url)
@@ -231,6 +233,8 @@ fn change_password(site: &mut Site, _: &Holder) {
         }
         Site::Etcd(server) => drop(server.etcdctl(&["user", "delete", "app"])),
         Site::Consul(agent) => drop(agent.ask("DELETE", &format!("/v1/acl/token/{ACCESSOR}"), "")),
+        // It has no `CLIENT KILL`, but a user's connections end with it.
+        Site::Redis(Kind::Rented, _) => on_redis(site, &format!("ACL DELUSER {}", rented::USER)),
         site => {
             on_redis(site, "ACL SETUSER app resetpass >other");
             on_redis(site, "CLIENT KILL USER app");
@@ -251,6 +255,9 @@ fn break_lock(site: &mut Site, _: &Holder) {
 }
 
 fn evict(site: &mut Site, holder: &Holder) {
-    on_redis(site, "CONFIG SET maxmemory 1");
+    match site {
+        Site::Redis(Kind::Rented, _) => on_redis(site, "SETRANGE filler 40000000 x"),
+        _ => on_redis(site, "CONFIG SET maxmemory 1"),
+    }
     holder.wait_for(LOST);
 }

@@ -6,6 +6,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use leasehold::{ErrorKind, Guard, Locks, Result};
+use leasehold_chaos::rented::PASSWORD;
+use leasehold_chaos::site::Kind;
 use leasehold_chaos::tls::make_certificates;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, on_every_store};
 use pollster::block_on;
@@ -39,7 +41,8 @@ impl Scene {
     fn start(route: &Route) -> Self {
         let (files, authority) = (TempDir::new().unwrap(), new_authority());
         copy(&authority, &files, &FILES);
-        fs::write(files.path().join("secret"), "app-token").unwrap();
+        let secret = if route.kind == Kind::Rented { PASSWORD } else { "app-token" };
+        fs::write(files.path().join("secret"), secret).unwrap();
         let fronts: Vec<_> = route.ports.iter().map(|port| Front::start(*port, authority.path())).collect();
         let template =
             format!("{}&ca=@/ca.crt&cert=@/server.crt&key=@/server.key&{}=@/secret", route.tls, route.secret)

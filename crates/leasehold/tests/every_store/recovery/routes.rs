@@ -19,7 +19,7 @@ pub(super) struct Route {
     /// The URL of one server, in which `PORT` stands for its port. It has a query.
     pub(super) plain: &'static str,
     pub(super) tls: &'static str,
-    /// The parameter that names the file with a password or token. The servers accept any.
+    /// The parameter that names the file with a password or token. The rented Redis needs its own; the others accept any.
     pub(super) secret: &'static str,
     /// Silences the connections that servers have made their clients open to other ports.
     pub(super) silence_others: Box<dyn Fn()>,
@@ -70,6 +70,10 @@ fn templates(kind: Kind) -> [&'static str; 2] {
         Kind::Redis | Kind::Ring | Kind::ChangingRing => {
             ["redis://default@127.0.0.1:PORT?timeout=2s", rediss]
         }
+        Kind::Rented => [
+            "redis://locks:tenant-secret@127.0.0.1:PORT?prefix=lock:&timeout=2s",
+            "rediss://locks@127.0.0.1:PORT?prefix=lock:&timeout=2s",
+        ],
         // A quorum tries three times, for a second each. The nodes' timeout must clearly precede the last try.
         Kind::Quorum => ["redis://127.0.0.1:PORT?timeout=1500ms", rediss],
         Kind::Sentinel => ["redis+sentinel://127.0.0.1:PORT/mymaster", ""],

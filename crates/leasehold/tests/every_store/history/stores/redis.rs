@@ -10,7 +10,7 @@ use leasehold::stores::ring::{Node, RingStore};
 use leasehold_chaos::checker::boot_nanos;
 use leasehold_chaos::eventually;
 use leasehold_chaos::history::Caller;
-use leasehold_chaos::servers::RedisServer;
+use leasehold_chaos::servers::{Builder, RedisServer};
 
 use crate::history::network::{Link, Network};
 use crate::history::schedule::Fault::{Client, Network as Cut, NextStage, Server};
@@ -39,12 +39,23 @@ struct Nodes {
 }
 
 pub(crate) fn single() -> Setup {
+    alone(RedisServer::builder())
+}
+
+pub(crate) fn rented() -> Setup {
+    alone(RedisServer::builder().rented(""))
+}
+
+fn alone(server: Builder) -> Setup {
     let faults = Faults::new(
         &[Kill, Freeze, LoseData],
         &[Scope::Clients],
         &[Client(ClientFault::Kill), Server(LoseData), Cut(LateRequests, Scope::Clients)],
     );
-    Setup { patience: Duration::from_secs(20), ..Nodes::start(Shape::Single, 1, 2).setup(faults) }
+    Setup {
+        patience: Duration::from_secs(20),
+        ..Nodes::start_like(server, Shape::Single, 1, 2).setup(faults)
+    }
 }
 
 pub(crate) fn quorum() -> Setup {
@@ -112,9 +123,13 @@ pub(super) fn leftovers(server: &RedisServer) -> Vec<String> {
 
 impl Nodes {
     fn start(shape: Shape, count: usize, sides: usize) -> Self {
+        Self::start_like(RedisServer::builder(), shape, count, sides)
+    }
+
+    fn start_like(server: Builder, shape: Shape, count: usize, sides: usize) -> Self {
         // Only processes are killed, so what they have written survives without a sync.
-        let durable = || RedisServer::builder().args(["--appendonly", "yes", "--appendfsync", "no"]).start();
-        let servers: Vec<_> = (0..count).map(|_| durable()).collect();
+        let durable = server.args(["--appendonly", "yes", "--appendfsync", "no"]);
+        let servers: Vec<_> = (0..count).map(|_| durable.clone().start()).collect();
         let ports: Vec<_> = servers.iter().map(RedisServer::port).collect();
         Self { shape, servers, network: Network::start(sides, &ports, Link::redis) }
     }
@@ -125,7 +140,8 @@ impl Nodes {
     }
 
     fn urls(&self, client: usize) -> Vec<String> {
-        self.network.ports(client).iter().map(|port| format!("redis://127.0.0.1:{port}")).collect()
+        let ports = self.network.ports(client);
+        self.servers.iter().zip(ports).map(|(it, port)| it.url_at(&format!("127.0.0.1:{port}"))).collect()
     }
 
     /// Whether a lock works without the minority.
