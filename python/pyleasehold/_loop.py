@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from heapq import heapify, heappop, heappush, heapreplace
 from typing import TypeVar
 
 from . import _native
@@ -20,6 +21,8 @@ from ._errors import LockLost
 _T = TypeVar("_T")
 # The least number of seconds between two checks for the end of a lease.
 _MIN_CHECK_INTERVAL = 0.01
+# The heap of lease ends is rebuilt when it has this many entries more than twice the watched leases.
+_HEAP_SLACK = 64
 
 
 def _wake(future: asyncio.Future[None]) -> None:
@@ -37,6 +40,8 @@ class Bridge:
         # The last known end of each watched lease, and when they are next checked, by the loop's clock.
         self.lease_ends: dict[int, float] = {}
         self._next_check = math.inf
+        # A heap of ends and numbers. Each watched lease has an entry that is no later than its end.
+        self._by_end: list[tuple[float, int]] = []
         self.bell = _native.Bell(os.name == "posix")
         try:
             if os.name != "posix":
@@ -72,7 +77,16 @@ class Bridge:
 
         All watches share one timer, because a timer for each would slow a free lock by a tenth.
         """
+        earlier = self.lease_ends.get(number, math.inf)
         self.lease_ends[number] = end = loop.time() + remaining
+        if end >= earlier:
+            # The lease was renewed. Its entry is moved when it reaches the top of the heap.
+            return
+        heappush(self._by_end, (end, number))
+        if len(self._by_end) > 2 * len(self.lease_ends) + _HEAP_SLACK:
+            # From a copy, because the garbage collector can stop a watch at any time.
+            self._by_end = [(known, watch) for watch, known in self.lease_ends.copy().items()]
+            heapify(self._by_end)
         if end < self._next_check:
             self._check_at(loop, end)
 
@@ -85,11 +99,27 @@ class Bridge:
         if due != self._next_check:
             # An earlier timer has replaced this one.
             return
-        now = loop.time()
-        self._notify([number for number, end in self.lease_ends.copy().items() if end <= now])
+        self._notify(self._take_due(loop.time()))
         self._next_check = math.inf
-        if self.lease_ends:
-            self._check_at(loop, min(self.lease_ends.values()))
+        if self._by_end:
+            self._check_at(loop, self._by_end[0][0])
+
+    def _take_due(self, now: float) -> list[int]:
+        """Takes the leases that have ended, and leaves the next one to end at the top of the heap."""
+        numbers = []
+        while self._by_end:
+            listed, number = self._by_end[0]
+            end = self.lease_ends.get(number)
+            if end is None:
+                heappop(self._by_end)
+            elif end <= now:
+                self.lease_ends.pop(number, None)
+                numbers.append(number)
+            elif end > listed:
+                heapreplace(self._by_end, (end, number))
+            else:
+                break
+        return numbers
 
     async def wait(self, call: _native.Call[_T]) -> _T:
         """Polls in the caller's task, so that a cancellation cannot come between a grant and its receiver."""
@@ -130,11 +160,12 @@ class Watch:
         self._bridge.notify_at_lease_end(self._task.get_loop(), self._number, self._hold.remaining)
 
     def _poll(self) -> None:
-        self._bridge.lease_ends.pop(self._number, None)
         done = self._call.poll(self._bridge.bell, self._number)
         if done is None:
             self._arm()
-        elif done[0] and self._share:
+            return
+        self._bridge.lease_ends.pop(self._number, None)
+        if done[0] and self._share:
             self._has_cancelled = self._task.cancel(f"the lock {self._hold.shown_name} was lost")
 
     def stop(self, error: BaseException | None) -> bool:

@@ -376,3 +376,82 @@ def test_error_of_the_work_is_logged_if_an_exit_interrupts_the_release(
         monkeypatch.setattr("pyleasehold._block.block", lambda *_, **__: sys.exit(0))
         raise ValueError("the work failed")
     assert "ValueError: the work failed" in caplog.text
+
+
+class SteppedLoop:
+    """Runs timers without waiting, and counts the comparisons of its times."""
+
+    def __init__(self) -> None:
+        self.now, self.comparisons, self.timers = 0.0, 0, []
+
+        def counted(compare: Any) -> Any:
+            def method(one: float, other: float) -> bool:
+                self.comparisons += 1
+                return compare(one, other)
+
+            return method
+
+        methods = {f"__{it}__": counted(getattr(float, f"__{it}__")) for it in ("lt", "le", "gt", "ge")}
+        methods["__add__"] = lambda one, other: self.Time(float(one) + other)
+        self.Time = type("Time", (float,), methods)
+
+    def time(self) -> float:
+        return self.Time(self.now)
+
+    def add_reader(self, *_: object) -> None:
+        pass
+
+    def call_later(self, delay: float, callback: Any, *arguments: object, context: object) -> None:
+        self.timers.append((self.now + delay, callback, arguments))
+
+    def advance(self, span: float) -> None:
+        self.now += span
+        for timer in [it for it in self.timers if it[0] <= self.now]:
+            self.timers.remove(timer)
+            timer[1](*timer[2])
+
+
+def test_lease_timer_does_not_look_at_leases_that_are_not_due() -> None:
+    from pyleasehold._loop import Bridge
+
+    loop, notified = SteppedLoop(), []
+    bridge = Bridge(loop)
+
+    def watch(number: int, remaining: float) -> None:
+        def end() -> None:
+            bridge.lease_ends.pop(number, None)
+            notified.append(number)
+
+        bridge.callbacks[number] = end
+        bridge.notify_at_lease_end(loop, number, remaining)
+
+    for number in range(100, 10_100):
+        watch(number, 1000 + number)
+    loop.comparisons = 0
+    for number in range(10):
+        watch(number, 1)
+        loop.advance(2)
+    assert notified == list(range(10))
+    # A single pass over the others would take 10,000.
+    assert 0 < loop.comparisons < 1000
+    # A renewal.
+    watch(100, 30_000)
+    loop.advance(20_000)
+    assert sorted(notified[10:]) == list(range(101, 10_100))
+    loop.advance(20_000)
+    assert notified[-1] == 100 and len(notified) == 10_010 and not loop.timers
+
+
+def test_lease_timer_forgets_blocks_that_have_ended() -> None:
+    locks = pyleasehold.connect("memory:")
+
+    async def main() -> None:
+        async with locks.mutex("open", ttl=600):
+            for _ in range(300):
+                async with locks.mutex("brief", ttl=3600):
+                    pass
+            bridge = pyleasehold._loop.running()
+            [number] = bridge.lease_ends
+            assert number in [it for _, it in bridge._by_end] and len(bridge._by_end) < 100
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
