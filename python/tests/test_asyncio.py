@@ -225,6 +225,9 @@ async def see_loss(world: World, held: Held, how: str = "check") -> None:
     """Learns of the loss before the loop does."""
     world.lose(held.name)
     match how:
+        case "with":
+            with held:
+                pass
         case "extend":
             held.extend(60)
         case "extend_async":
@@ -238,7 +241,7 @@ async def see_loss(world: World, held: Held, how: str = "check") -> None:
 # Under `async with`, a task that waits could be cancelled before it sees the loss.
 @pytest.mark.parametrize(
     ("is_async", "how"),
-    [(True, "check"), (False, "check")]
+    [(True, "check"), (False, "check"), (False, "with")]
     + [(False, it + suffix) for it in ("extend", "release", "hand_over") for suffix in ("", "_async")],
 )
 def test_loss_that_a_task_of_a_group_sees_is_raised_plainly(
