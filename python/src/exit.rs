@@ -70,7 +70,8 @@ struct State {
 impl State {
     fn unlist(&mut self) {
         while let Some(place) = self.places.pop() {
-            locked(&OPEN).remove(&place);
+            // It is dropped after the mutex is unlocked.
+            let _entry = locked(&OPEN).remove(&place);
         }
     }
 
@@ -125,13 +126,12 @@ impl Share {
         thread: u64,
     ) -> PyResult<Option<String>> {
         let entry = PyWeakrefReference::new(entry)?;
-        let mut state = locked(&self.0);
         for key in keys {
             let place = (key.hash()?, thread, SERIAL.fetch_add(1, Relaxed));
-            state.places.push(place);
+            locked(&self.0).places.push(place);
             locked(&OPEN).insert(place, entry.clone().unbind());
         }
-        Ok(state.hold.as_ref().and_then(|hold| hold.get().obstacle()))
+        Ok(locked(&self.0).hold.as_ref().and_then(|hold| hold.get().obstacle()))
     }
 
     /// Undoes `join` and `open`. Returns whether no statement is left.

@@ -21,7 +21,7 @@ mod world;
 use pyo3::prelude::*;
 
 /// The compiled part of pyleasehold. Not a stable interface.
-#[pymodule]
+#[pymodule(gil_used = false)]
 mod _native {
     #[pymodule_export]
     use crate::bell::Bell;

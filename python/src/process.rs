@@ -60,8 +60,11 @@ impl<T: Default> PerProcess<T> {
     }
 }
 
-/// Locks a mutex, ignoring poisoning. The mutex of a Python object is locked only with the GIL, and never
-/// across Python code, so a fork finds it unlocked.
+/// Locks a mutex, ignoring poisoning. The mutex of a Python object is locked only while the thread is attached to
+/// the interpreter, and never across Python code, so a fork finds it unlocked.
+///
+/// Without the GIL, reading a list or dropping a Python object can detach the thread too. If a fork or the garbage
+/// collector then stops all threads, it waits forever for one that is blocked on this mutex.
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -43,8 +43,17 @@ impl Store {
             return Ok(locks);
         }
         world::check_no_parent_has_one(py)?;
-        let locks = self.connector.clone().connect_lazy().map_err(|error| raised(py, &error))?;
-        *locked(&self.locks) = Some(Owned::new(locks.clone()));
+        self.connect_once().map_err(|error| raised(py, &error))
+    }
+
+    /// Without the GIL, several threads can get here at once. Two connections to `memory:` would be two stores.
+    fn connect_once(&self) -> leasehold::Result<Locks> {
+        let mut current = locked(&self.locks);
+        if let Some(locks) = current.as_mut().and_then(Owned::get) {
+            return Ok(locks.clone());
+        }
+        let locks = self.connector.clone().connect_lazy()?;
+        *current = Some(Owned::new(locks.clone()));
         Ok(locks)
     }
 

@@ -5,6 +5,7 @@ import math
 import pickle
 import socket
 import sys
+import sysconfig
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -14,7 +15,7 @@ from types import SimpleNamespace
 import pyleasehold
 import pytest
 from pyleasehold import Busy, InvalidArgument, LockLost
-from support import TIMEOUT, command, eventually, line, printed, run, waiters
+from support import TIMEOUT, command, eventually, line, printed, program, run, waiters
 
 
 def test_tokens_grow_and_holders_are_shown(locks, name):
@@ -314,3 +315,94 @@ def test_data_under_the_name_of_a_lock_is_shown_only_by_inspection(locks, server
         pass
     assert "private" not in f"{raised.value} {caplog.text}"
     assert "private-words" in str(locks.mutex(name).holders()[0])
+
+
+def test_first_callers_of_a_client_share_one_connection() -> None:
+    """With two connections, `memory:` has two holders. They can race only on a free-threaded build."""
+    threads = 4
+    together = threading.Barrier(threads, timeout=TIMEOUT)
+
+    def first_call(mutex: pyleasehold.Lock) -> pyleasehold.Held | None:
+        together.wait()
+        return mutex.try_acquire()
+
+    with ThreadPoolExecutor(threads) as pool:
+        for _ in range(100 if sysconfig.get_config_var("Py_GIL_DISABLED") else 1):
+            mutex = pyleasehold.connect("memory:").mutex("first")
+            holds = [held for held in pool.map(first_call, [mutex] * threads, timeout=TIMEOUT) if held]
+            for held in holds:
+                held.release()
+            assert len(holds) == 1
+
+
+@pytest.mark.parametrize("store", ["memory", "redis"])
+def test_threads_that_share_a_client_keep_a_counter_exact(redis_url: str, name: str, store: str) -> None:
+    """In a new process, because any other extension module could turn the GIL on."""
+    code = """
+        import asyncio, contextlib, gc, sysconfig, threading
+        from concurrent.futures import ThreadPoolExecutor
+
+        is_free = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
+        rounds = 100 if is_free else 5
+        mutex, nested = locks.mutex(name), locks.mutex(name, reentrant=True)
+        tokens, counter = [], 0
+
+        def count(held):
+            global counter
+            seen = counter
+            os.sched_yield()
+            tokens.append(held.fencing_tokens[name])
+            counter = seen + 1
+
+        def in_with():
+            with mutex as held:
+                count(held)
+
+        def in_nested_with():
+            with nested, nested as held:
+                count(held)
+
+        def in_stack():
+            with contextlib.ExitStack() as stack:
+                count(stack.enter_context(mutex))
+
+        def by_hand():
+            held = mutex.acquire()
+            count(held)
+            held.release()
+
+        def in_set():
+            with locks.all([name, name + "-b"]) as held:
+                count(held)
+
+        @locks.mutex("{key}")
+        def decorated(key=name):
+            count(pyleasehold.current())
+
+        async def in_task():
+            async with mutex as held:
+                count(held)
+
+        def in_loop():
+            asyncio.run(in_task())
+
+        ways = [in_with, in_nested_with, in_stack, by_hand, in_set, decorated, in_loop] * 2
+        together = threading.Barrier(len(ways))
+
+        def work(way):
+            together.wait()
+            # Threads that don't wait for each other meet in the package's own state.
+            own = locks.mutex(f"{name}-{threading.get_ident()}")
+            for _ in range(rounds):
+                with own:
+                    way()
+            gc.collect(0)
+
+        with ThreadPoolExecutor(len(ways)) as pool:
+            list(pool.map(work, ways))
+        assert not (is_free and sys._is_gil_enabled()), "the GIL is on"
+        assert counter == rounds * len(ways), counter
+        assert tokens == sorted(set(tokens))
+        print("exact")
+    """
+    assert printed(*program(redis_url if store == "redis" else "memory:", name, code)) == ["exact"]
