@@ -139,9 +139,8 @@ class Entry:
                 _INDIRECT.set((*(it for it in _INDIRECT.get() if it()), ref(self)))
         self.position, self.lock = self.anchor.f_lasti, id(lock)
         if loss := self.share.open(self, self.keys, self.thread):
-            raise LockLost(f"the lock {hold.shown_name} was lost before the work could begin: {loss}")._of(
-                hold
-            )
+            message = f"the lock {hold.shown_name} was lost before the work could begin: {loss}"
+            raise LockLost(message)._of(hold)
         if self.is_by_hand:
             lock._entries[self] = None
             # A lock that was entered by hand may be meant for good. An `ExitStack` that is dropped has missed its exit.
