@@ -36,10 +36,11 @@ def log(level: int, message: str, fields: Mapping[str, object] | None = None) ->
 
 def _print(message: str) -> None:
     stream = sys.stderr
+    is_original = stream is sys.__stderr__
     if stream is None:
         return
     try:
-        if stream is sys.__stderr__ and hasattr(os, "fork"):
+        if is_original and hasattr(os, "fork"):
             # A child that is forked during `stream.write` finds the stream's buffer locked forever.
             os.write(stream.fileno(), f"{message}\n".encode(stream.encoding, "backslashreplace"))
         else:

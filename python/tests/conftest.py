@@ -3,12 +3,18 @@
 import os
 import signal
 import subprocess
+import sysconfig
 import uuid
 from contextlib import suppress
 
 import pyleasehold
 import pytest
 import redis
+
+
+def pytest_runtest_setup(item):
+    if "gevent" in item.name and sysconfig.get_config_var("Py_GIL_DISABLED"):
+        pytest.skip("gevent has no wheels for a free-threaded Python")
 
 
 @pytest.fixture

@@ -21,6 +21,11 @@ fn package() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
+/// The environment with the frameworks. It has the newest Python, unless `scripts/test python` chooses another.
+fn main_tools() -> String {
+    std::env::var("LEASEHOLD_TEST_PYTHON").unwrap_or_else(|_| "pyleasehold".into())
+}
+
 /// Runs the Python of `target/test-tools/{tools}` in a temporary directory, with the package on its path.
 fn python(tools: &str, arguments: &[&str], servers: &[(&str, String)]) {
     let folder = tempfile::tempdir().unwrap();
@@ -31,7 +36,7 @@ fn python(tools: &str, arguments: &[&str], servers: &[(&str, String)]) {
     for file in files.filter(|file| file.is_file() && file.extension().is_some_and(|it| it != "so")) {
         fs::copy(&file, staged.join(file.file_name().unwrap())).unwrap();
     }
-    symlink(built("LEASEHOLD_TEST_EXTENSION"), staged.join("_native.abi3.so")).unwrap();
+    symlink(built("LEASEHOLD_TEST_EXTENSION"), staged.join("_native.so")).unwrap();
     let program: PathBuf = package().join("../target/test-tools").join(tools).join("bin/python");
     let status = Command::new(&program)
         .args(arguments)
@@ -47,10 +52,14 @@ fn python(tools: &str, arguments: &[&str], servers: &[(&str, String)]) {
 
 /// Runs `test_{name}.py`. Only `scripts/test python` includes the tests that are marked as long.
 fn pytest(name: &str, servers: &[(&str, String)]) {
+    pytest_with(&main_tools(), name, servers);
+}
+
+fn pytest_with(tools: &str, name: &str, servers: &[(&str, String)]) {
     let file = package().join(format!("tests/test_{name}.py"));
     let marks = if std::env::var_os("LEASEHOLD_TEST_PYTHON_LONG").is_some() { "" } else { "not long" };
     let arguments = ["-m", "pytest", "-q", "--basetemp=tmp", "-m", marks, file.to_str().unwrap()];
-    python("pyleasehold", &arguments, servers);
+    python(tools, &arguments, servers);
 }
 
 fn on_redis(name: &str) {
@@ -58,10 +67,26 @@ fn on_redis(name: &str) {
     pytest(name, &[("REDIS", redis.url())]);
 }
 
+fn on_rented_redis(name: &str) {
+    let site = Site::start(Kind::Rented);
+    pytest(name, &[("REDIS", site.url())]);
+}
+
+/// The package reads its caller's bytecode and frames, which differ between versions.
+#[test]
+fn sample_on_the_oldest_python() {
+    let redis = RedisServer::start();
+    pytest_with("pyleasehold-oldest", "nesting", &[("REDIS", redis.url())]);
+}
+
 #[test]
 fn scripts() {
-    let redis = RedisServer::builder().args(["--maxmemory", "30mb", "--maxmemory-policy", "volatile-lru"]).start();
-    pytest("scripts", &[("REDIS", redis.url())]);
+    on_rented_redis("scripts");
+}
+
+#[test]
+fn examples() {
+    on_rented_redis("examples");
 }
 
 #[test]
@@ -161,7 +186,7 @@ fn jobs() {
 }
 
 on_every_store! {
-    stores; gate sqlite redis postgres etcd consul;
+    stores; gate sqlite rented postgres etcd consul;
     except quorum: "it has only mutexes";
     except changing_ring: "it cannot take over a handle";
 }
@@ -186,7 +211,7 @@ fn shutdown() {
 
 #[test]
 fn stubs_match_the_extension() {
-    python("python", &["-m", "mypy.stubtest", "pyleasehold._native"], &[]);
+    python(&main_tools(), &["-m", "mypy.stubtest", "pyleasehold._native"], &[]);
 }
 
 #[test]

@@ -234,7 +234,7 @@ def test_forks_during_the_first_lock_of_a_process(redis_url, name):
     assert printed(*program(redis_url, name, code, before)) == []
 
 
-def test_waiting_greenlet_blocks_no_other(redis_url, name):
+def test_waiting_greenlet_of_gevent_blocks_no_other(redis_url, name):
     code = """
         import gevent
         mutex, tokens = locks.mutex(name), []
@@ -252,17 +252,6 @@ def test_waiting_greenlet_blocks_no_other(redis_url, name):
     assert printed(*program(redis_url, name, code, "from gevent import monkey; monkey.patch_all()")) == [
         "5 True"
     ]
-
-
-def test_examples_of_the_pages_run(url):
-    guide, manual = (
-        re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
-        for page in ("docs/guides/python.md", "docs/reference/python.md")
-    )
-    first = printed(sys.executable, "-c", "\n".join(guide).replace('"sqlite:"', repr(url)))
-    assert first[0].startswith("working with token ") and first[1:] == ["sending invoices", "paying order 7"]
-    done = run(sys.executable, "-c", "\n".join(manual).replace('"sqlite:"', repr(url)))
-    assert (done.returncode, done.stderr) == (0, "") and done.stdout.strip().isdigit()
 
 
 def test_tests_in_the_manual_pass(tmp_path):

@@ -8,7 +8,7 @@ use leasehold_chaos::servers::RedisServer;
 
 /// Runs the races whose names match `filter`, with the Python of `target/test-tools/{tools}`.
 fn races(tools: &str, filter: &str) {
-    let (redis, postgres) = (RedisServer::start(), PostgresServer::start());
+    let (redis, postgres) = (RedisServer::rented(), PostgresServer::start());
     let file = crate::package().join("tests/transactions/races.py");
     let program = std::env::current_exe().unwrap().display().to_string();
     let arguments =
@@ -22,7 +22,7 @@ fn races(tools: &str, filter: &str) {
 
 #[test]
 fn django_pays_once_despite_a_slow_commit() {
-    races("pyleasehold", "django-django-postgres-slow_commit or old_below_atomic-postgres");
+    races(&crate::main_tools(), "django-django-postgres-slow_commit or old_below_atomic-postgres");
 }
 
 #[test]
