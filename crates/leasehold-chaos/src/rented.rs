@@ -28,7 +28,8 @@ pub fn permissions(prefix: &str) -> String {
     let page = std::fs::read_to_string(page).expect("the manual is in the checkout");
     let start = format!("ACL SETUSER {USER} on >PASSWORD ~{PREFIX}* ");
     let rest = page.lines().find_map(|line| line.strip_prefix(&start)).expect("the page has the ACL line");
-    format!("~{prefix}* {rest} +scan")
+    // Redis accepts no pattern after `~*`.
+    format!("{rest} +scan ~{prefix}*")
 }
 
 #[cfg(test)]

@@ -241,6 +241,7 @@ on_every_store! {
     connect_timeout_covers_reconnects; gate redis postgres etcd;
     except sqlite quorum ring changing_ring: "they open no connection of their own";
     except consul: "it has no `connect_timeout`: each request connects within its own timeout";
+    except rented: "its idle timeout closes a connection that the relay holds up for so long";
     except kubernetes: "a renewal gets at most one more `timeout` to connect, to leave time for another";
 }
 on_every_store! {
