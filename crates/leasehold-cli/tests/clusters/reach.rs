@@ -48,9 +48,10 @@ enum Outcome {
 fn expected(store: Kind, fault: Fault) -> Option<[Outcome; 3]> {
     use Outcome::{BlamesDns, Works};
     match (store, fault) {
-        // One has no other server. The others open connections at any time, and so follow DNS at once.
+        // A single Redis has no other server. The others open connections at any time, for example after an idle
+        // timeout, and so follow DNS at once.
         (Kind::Redis | Kind::Rented, Fault::BadServer)
-        | (Kind::Consul | Kind::Kubernetes, Fault::StaleDns) => None,
+        | (Kind::Rented | Kind::Consul | Kind::Kubernetes, Fault::StaleDns) => None,
         (Kind::Consul | Kind::Kubernetes, Fault::DnsDown) => Some([BlamesDns, Works, BlamesDns]),
         (_, Fault::DnsDown) => Some([Works, Works, BlamesDns]),
         _ => Some([Works; 3]),

@@ -9,6 +9,7 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::sync::{Arc, LazyLock, Once};
 
 pub(crate) use leasehold_chaos::eventually;
+use leasehold_chaos::rented;
 use leasehold_chaos::site::{Kind, Site};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -17,6 +18,10 @@ use tokio::net::TcpSocket;
 
 /// The program under test.
 pub(crate) const LEASEHOLD: &str = env!("CARGO_BIN_EXE_leasehold");
+
+/// Bash code that closes the descriptors above 2, which the tests may inherit, for example from `time -o FILE`.
+pub(crate) const CLOSE_INHERITED: &str =
+    r#"for fd in /proc/self/fd/*; do fd=${fd##*/}; [ "$fd" -le 2 ] || exec {fd}>&-; done"#;
 
 /// A temporary working directory and the store to use.
 pub(crate) struct TestEnv {
@@ -45,9 +50,27 @@ impl TestEnv {
     /// The URL as messages show it: without a login or options, and with its nodes sorted.
     pub(crate) fn location(&self) -> String {
         match self.url() {
-            url if url.starts_with("sqlite:") || url.starts_with("redis:") && !url.contains('@') => url,
+            url if url.starts_with("sqlite:") || url.starts_with("redis:") && !self.is_rented() => url,
             url => pollster::block_on(leasehold::connect(&url)).unwrap().location().to_string(),
         }
+    }
+
+    fn is_rented(&self) -> bool {
+        self.url().contains(rented::PASSWORD)
+    }
+
+    /// The location and any prefix, as in the messages that say that no lock was found.
+    pub(crate) fn searched(&self) -> String {
+        let prefix =
+            if self.is_rented() { format!(" with prefix {:?}", rented::PREFIX) } else { String::new() };
+        self.location() + &prefix
+    }
+
+    /// What a run with `--slot` prints first.
+    pub(crate) fn eviction_warning(&self) -> &'static str {
+        let warning = "leasehold: warning: the store may evict the record of this run, and the job then runs again; \
+                       set maxmemory-policy noeviction, or accept that with --allow-eviction\n";
+        if self.is_rented() { warning } else { "" }
     }
 
     /// Whether the store knows when a lock was granted.

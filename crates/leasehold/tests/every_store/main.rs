@@ -11,6 +11,7 @@ mod dialing;
 mod faults;
 mod frameworks;
 mod history;
+mod idle;
 mod incidents;
 mod kubernetes;
 mod modes;

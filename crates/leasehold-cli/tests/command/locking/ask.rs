@@ -38,7 +38,7 @@ fn ask_on_a_free_lock_does_nothing(env: &TestEnv) {
     let free = ask(env, "why", &["-w", "1m"]);
     assert_eq!(
         (free.status.code(), text(&free.stdout)),
-        (Some(0), &*format!("x is free in {}: there is nobody to ask\n", env.location()))
+        (Some(0), &*format!("x is free in {}: there is nobody to ask\n", env.searched()))
     );
     let free = parse_json(&ask(env, "why", &["--json"]).stdout);
     assert_eq!((&free["asked"], &free["holder"]), (&false.into(), &Value::Null));

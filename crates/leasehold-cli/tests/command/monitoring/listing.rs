@@ -17,7 +17,7 @@ fn lock_is_listed_with_user_and_program_before_the_command_starts(env: &TestEnv)
     let holder = &parse_json(&listed)["holder"];
     assert_eq!((&holder["command"], &holder["meta"]), (&json!("env"), &json!({})));
     env.expect("id -un", 0, &format!("{}\n", holder["user"].as_str().unwrap()));
-    env.expect("$L ls", 0, &format!("no Leasehold locks found in {}\n", env.location()));
+    env.expect("$L ls", 0, &format!("no Leasehold locks found in {}\n", env.searched()));
     // User and program are omitted if the label needs the space.
     env.expect(&format!("$L run --label {} x -- true", "a".repeat(3980)), 0, "");
 }
