@@ -22,8 +22,11 @@ const REJECTED: i32 = 41;
 /// Holds a lock with only `left` descriptors available, and returns the outcome as an exit code.
 fn hold_with_descriptors(left: u64) -> i32 {
     use std::os::fd::AsRawFd;
-    let next = File::open("/dev/null").map(|file| u64::try_from(file.as_raw_fd()).unwrap()).unwrap();
-    let limit = Rlimit { current: Some(next + left), ..getrlimit(Resource::Nofile) };
+    // The free numbers need not be consecutive, because the tests may inherit descriptors.
+    let free: Vec<_> = (0..=left).map(|_| File::open("/dev/null").unwrap()).collect();
+    let first_too_many = u64::try_from(free.last().unwrap().as_raw_fd()).unwrap();
+    drop(free);
+    let limit = Rlimit { current: Some(first_too_many), ..getrlimit(Resource::Nofile) };
     setrlimit(Resource::Nofile, limit).unwrap();
     let locks = match block_on(leasehold::connect("memory:")) {
         Ok(locks) => locks,

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::common::{
-    LEASEHOLD, Running, TestEnv, children, closed_port, event_names, events, eventually, is_alive,
-    json_lines, parse_json, parse_pid, send, state, text,
+    CLOSE_INHERITED, LEASEHOLD, Running, TestEnv, children, closed_port, event_names, events, eventually,
+    is_alive, json_lines, parse_json, parse_pid, send, state, text,
 };
 
 /// A hand-off grants an initial lease of only 30 s.
@@ -328,11 +328,10 @@ fn explain_prints_the_plan_and_does_nothing() {
 #[test]
 fn unopened_status_fd_is_rejected() {
     let env = TestEnv::new();
-    // Close any descriptors inherited from the test runner.
-    let closed = "for n in {3..40}; do eval \"exec $n>&-\"; done; exec \"$@\"";
+    let closed = format!("{CLOSE_INHERITED}; exec \"$@\"");
     for number in (3..=20).chain([0]) {
         let arguments = [LEASEHOLD, "run", "--status-fd", &number.to_string(), "x", "--", "touch", "ran"];
-        let output = env.script("bash", closed).args(arguments).output().unwrap();
+        let output = env.script("bash", &closed).args(arguments).output().unwrap();
         assert_eq!(output.status.code(), Some(64), "{number}: {output:?}");
         assert!(text(&output.stderr).contains("--status-fd"), "{number}: {output:?}");
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::terminal::Terminal;
-use crate::common::{Running, TestEnv, eventually, is_alive, parse_pid, send, text};
+use crate::common::{CLOSE_INHERITED, Running, TestEnv, eventually, is_alive, parse_pid, send, text};
 
 /// Shell code that executes the words after it.
 pub(crate) const PARENTS: [&str; 7] = [
@@ -21,7 +21,7 @@ pub(crate) const PARENTS: [&str; 7] = [
 
 /// Runs `leasehold` under one of the `PARENTS`, with the test's directory in `$DIR`.
 pub(crate) fn under(env: &TestEnv, parent: &str, arguments: &str) -> Command {
-    env.script("bash", &format!("export DIR=$PWD; {parent} $L {arguments}"))
+    env.script("bash", &format!("{CLOSE_INHERITED}; export DIR=$PWD; {parent} $L {arguments}"))
 }
 
 #[test]

@@ -409,6 +409,8 @@ fn descendants(pid: i32) -> Vec<i32> {
 fn unopened_status_fd_is_rejected_on_a_terminal() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);
+    // The shell may have inherited these from the test runner.
+    terminal.type_text("exec 3>&- 4>&- 7>&-\n");
     for number in [0, 3, 4, 7] {
         terminal.type_text(&format!("$L run --status-fd {number} x -- touch ran; echo co''de $?\n"));
         let message = terminal.wait_for("code ");

@@ -128,7 +128,8 @@ const USAGE: &[Row] = &[
     (64, &["run", "--on-lost", "ignore", "-k", "1m", "x", "--", "touch", "ran"], "17s at most"),
     (64, &["run", "-n", "-w", "1s", "x", "--", "touch", "ran"], "cannot be used with"),
     (64, &["run", "--quiet-if-busy", "-E", "1", "x", "--", "touch", "ran"], "cannot be used with"),
-    (64, &["run", "--status-fd", "99", "x", "--", "touch", "ran"], "--status-fd 99"),
+    // No process can have this descriptor, so the test cannot inherit it.
+    (64, &["run", "--status-fd", "2147483647", "x", "--", "touch", "ran"], "--status-fd 2147483647: "),
     (64, &["--store", "nonsense:", "run", "x", "--", "touch", "ran"], "nonsense"),
     (64, &["hold"], "required"),
     (64, &["hold", ""], "name is empty"),
@@ -171,7 +172,7 @@ const USAGE: &[Row] = &[
     (64, &["run", "--ttl", "30x", "x", "--", "true"], "30s, 250ms"),
     (64, &["run", "--on-lost", "nonsense", "x", "--", "true"], "SIGUSR1"),
     (64, &["run", "--meta", "novalue", "x", "--", "true"], "KEY=VALUE"),
-    (64, &["run", "--status-fd", "77", "x", "--", "true"], "--status-fd 77"),
+    (64, &["run", "--status-fd", "2147483647", "x", "--", "true"], "--status-fd 2147483647: "),
     (64, &["--store", "nonsense://x", "run", "x", "--", "true"], "nonsense"),
 ];
 

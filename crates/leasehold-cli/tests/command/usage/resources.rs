@@ -1,6 +1,6 @@
 //! Files that are too large, and connections without a free descriptor.
 
-use crate::common::{TestEnv, closed_port, text};
+use crate::common::{CLOSE_INHERITED, TestEnv, closed_port, text};
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
@@ -24,7 +24,8 @@ fn lack_of_descriptors_is_not_blamed_on_the_address() {
     for url in by_name.into_iter().chain(by_address).chain([format!("rediss://127.0.0.1:{port}")]) {
         // The highest limit that is too low leaves no descriptor for the lookup or the socket.
         let script = format!(
-            "for limit in $(seq 4 40); do
+            "{CLOSE_INHERITED}
+            for limit in $(seq 4 40); do
                 said=$(ulimit -n $limit; exec $L --store '{url}' ls 2>&1)
                 [[ $said == *refused* ]] && break
                 last=$said
