@@ -29,9 +29,12 @@ use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::lock::reporter::Reporter;
 use crate::output::text::{self, escaped};
+use crate::parse;
 
 /// How long to wait for the collector on exit, after the locks are released.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Replaces [`FLUSH_TIMEOUT`]. The standard timeouts do not, because they are usually set for long-lived services.
+const FLUSH_VARIABLE: &str = "LEASEHOLD_TRACES_FLUSH_TIMEOUT";
 /// Few and quick retries, so that an unreachable collector does not delay the exit.
 const RETRIES: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
@@ -54,6 +57,7 @@ struct Active {
     failure: Arc<Mutex<Option<String>>>,
     /// Limits warnings to one per run.
     has_warned: bool,
+    flush_timeout: Duration,
 }
 
 impl Traces {
@@ -62,9 +66,9 @@ impl Traces {
         if !is_enabled() {
             return Self::default();
         }
-        let result = check_supported().and_then(|()| exporter());
-        let exporter = match result {
-            Ok(exporter) => exporter,
+        let result = check_supported().and_then(|()| Ok((flush_timeout()?, exporter()?)));
+        let (flush_timeout, exporter) = match result {
+            Ok(settings) => settings,
             Err(why) => {
                 reporter.note(&format!("traces are not sent: {why}"));
                 return Self::default();
@@ -98,7 +102,8 @@ impl Traces {
         );
         // Cannot fail: the layer is installed and the span has not been entered.
         let _ = span.set_parent(parent_context());
-        Self { active: Some(Active { provider, span, failure, has_warned: compression.is_some() }) }
+        let has_warned = compression.is_some();
+        Self { active: Some(Active { provider, span, failure, has_warned, flush_timeout }) }
     }
 
     /// Runs `work` inside the root span.
@@ -107,9 +112,9 @@ impl Traces {
         work.instrument(span).await
     }
 
-    /// Records the exit code and flushes, waiting at most [`FLUSH_TIMEOUT`].
+    /// Records the exit code and flushes, waiting at most the flush timeout.
     pub(crate) fn end(self, code: u8, reporter: &Reporter) {
-        let Some(Active { provider, span, failure, has_warned }) = self.active else { return };
+        let Some(Active { provider, span, failure, has_warned, flush_timeout }) = self.active else { return };
         span.record("exit_code", i64::from(code));
         if code != 0 {
             span.record("otel.status_code", "error");
@@ -117,11 +122,11 @@ impl Traces {
         drop(span);
         let (sender, receiver) = channel();
         // On a separate thread, because shutting down the exporter can block past the timeout.
-        let closing = move || drop(sender.send(provider.shutdown_with_timeout(FLUSH_TIMEOUT)));
+        let closing = move || drop(sender.send(provider.shutdown_with_timeout(flush_timeout)));
         let is_closing = thread::Builder::new().name("leasehold-traces".into()).spawn(closing).is_ok();
-        let is_done = is_closing && receiver.recv_timeout(FLUSH_TIMEOUT).is_ok_and(|sent| sent.is_ok());
+        let is_done = is_closing && receiver.recv_timeout(flush_timeout).is_ok_and(|sent| sent.is_ok());
         let failure = failure.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let late = || format!("the collector did not accept them within {FLUSH_TIMEOUT:?}");
+        let late = || format!("the collector did not accept them within {flush_timeout:?}");
         let why = failure.or_else(|| (!is_done).then(late));
         if let Some(why) = why.filter(|_| !has_warned) {
             reporter.note(&format!("some traces were not delivered: {why}"));
@@ -168,6 +173,11 @@ fn check_supported() -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+fn flush_timeout() -> Result<Duration, String> {
+    let Some((name, value)) = first_set(&[FLUSH_VARIABLE]) else { return Ok(FLUSH_TIMEOUT) };
+    parse::duration(&value).map_err(|why| format!("{name}: {why}"))
 }
 
 fn exporter() -> Result<SpanExporter, String> {

@@ -116,8 +116,11 @@ fn string<'a>(span: &'a Span, name: &str) -> &'a str {
     }
 }
 
-/// Points the command at the collector.
+const FLUSH_TIMEOUT: &str = "LEASEHOLD_TRACES_FLUSH_TIMEOUT";
+
+/// Points the command at the collector, and gives it time to export even on a busy machine.
 fn export_to<'a>(command: &'a mut Command, endpoint: &str) -> &'a mut Command {
+    command.env(FLUSH_TIMEOUT, "1m").env("OTEL_EXPORTER_OTLP_TIMEOUT", "60000");
     command.env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint).env("NO_PROXY", "*").stderr(Stdio::piped())
 }
 
@@ -243,18 +246,33 @@ fn hold_and_failed_acquisition_are_exported() {
 }
 
 #[test]
-fn silent_collector_delays_the_exit_briefly_and_the_release_not_at_all() {
+fn silent_collector_does_not_delay_the_release() {
+    let (env, silent) = (TestEnv::new(), Collector::start(""));
+    let mut command = env.leasehold(["run", "x", "-c", "exit 5"]);
+    // Otherwise a slow run would send its first span while it still holds the lock.
+    export_to(&mut command, &silent.url()).env("OTEL_BSP_SCHEDULE_DELAY", "3600000");
+    let mut running = command.spawn().unwrap();
+    eventually("the export starts", || !silent.requests().is_empty());
+    let (is_free, is_exporting) = (env.is_free(), running.try_wait().unwrap().is_none());
+    running.kill().unwrap();
+    running.wait().unwrap();
+    assert_eq!((is_free, is_exporting), (true, true));
+}
+
+#[test]
+fn silent_collector_delays_the_exit_briefly() {
     let (env, silent) = (TestEnv::new(), Collector::start(""));
     let mut command = env.leasehold(["run", "x", "-c", "exit 5"]);
     // The exporter itself would wait for an hour.
-    let mut running =
-        export_to(&mut command, &silent.url()).env("OTEL_EXPORTER_OTLP_TIMEOUT", "3600000").spawn().unwrap();
-    eventually("the export starts", || !silent.requests().is_empty());
-    assert!(env.is_free(), "the release must not wait for the export");
+    export_to(&mut command, &silent.url()).env("OTEL_EXPORTER_OTLP_TIMEOUT", "3600000");
+    let mut running = command.env_remove(FLUSH_TIMEOUT).spawn().unwrap();
     eventually("it exits", || running.try_wait().unwrap().is_some());
     let output = running.wait_with_output().unwrap();
     let line = "leasehold: some traces were not delivered: the collector did not accept them within 1s\n";
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(5), line));
+
+    let output = run(&env, &silent.url(), &[(FLUSH_TIMEOUT, "1500ms")], "true");
+    assert_eq!(text(&output.stderr), line.replace("1s", "1.5s"));
 }
 
 #[test]
@@ -266,7 +284,7 @@ fn export_failure_prints_one_line_without_secrets_and_keeps_the_exit_code() {
     let good = Collector::good();
     // A server without TLS: the handshake fails.
     let plain = refused.replace("http:", "https:");
-    let cases: [(&str, Variables<'_>, &str); 10] = [
+    let cases: [(&str, Variables<'_>, &str); 11] = [
         (
             &unreachable,
             &[],
@@ -284,6 +302,7 @@ fn export_failure_prints_one_line_without_secrets_and_keeps_the_exit_code() {
         (&refused, &[("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")], "OTEL_EXPORTER_OTLP_PROTOCOL asks for grpc"),
         (&refused, &[("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/json")], "asks for http/json"),
         (&refused, &[("OTEL_TRACES_EXPORTER", "console\u{1b}")], "asks for console\\u{1b}, but only otlp"),
+        (&refused, &[(FLUSH_TIMEOUT, "soon")], "LEASEHOLD_TRACES_FLUSH_TIMEOUT: expected a duration"),
         (&good.url(), &[("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip")], "COMPRESSION asks for gzip"),
     ];
     for (endpoint, variables, expected) in cases {
@@ -320,7 +339,7 @@ fn nothing_is_exported_unless_enabled() {
     ];
     for (variables, starts) in cases {
         let mut command = env.leasehold(["run", "x", "-c", "echo ready; exec sleep 1000"]);
-        command.envs(variables.iter().copied()).env("NO_PROXY", "*");
+        command.envs(variables.iter().copied()).env("NO_PROXY", "*").env(FLUSH_TIMEOUT, "1m");
         let running = Running::start({
             command.stdout(Stdio::piped()).stderr(Stdio::piped());
             command
