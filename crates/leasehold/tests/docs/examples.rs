@@ -1,4 +1,4 @@
-//! Runs the single-process examples on memory, SQLite and Redis.
+//! Runs the single-process examples on memory, SQLite and a rented Redis.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -61,7 +61,7 @@ fn guide_shows_what_they_print() {
 #[tokio::test]
 #[ignore = "needs redis"]
 async fn six_lines_on_redis() {
-    let server = RedisServer::start();
+    let server = RedisServer::rented();
     six_lines(&server.url(), Duration::from_secs(5)).await;
 }
 
@@ -79,7 +79,7 @@ async fn six_lines_on_memory() {
 #[tokio::test]
 #[ignore = "needs redis"]
 async fn obtain_refresh_on_redis() {
-    let server = RedisServer::start();
+    let server = RedisServer::rented();
     obtain_refresh(&server.url()).await;
 }
 

@@ -45,7 +45,7 @@ fn fails_without_lock(example: &str, verdict: &str) {
 #[test]
 #[ignore = "needs redis"]
 fn commands_of_the_pages_end_with_the_lines_shown() {
-    let server = RedisServer::start();
+    let server = RedisServer::rented();
     let steps = GUIDE.split("$ cargo run -q --example ").skip(1);
     // The others show their whole output, which `docs::examples` compares.
     let races: Vec<_> = steps.filter_map(|step| step.split("```").next()?.split_once("\n...\n")).collect();
@@ -58,7 +58,7 @@ fn commands_of_the_pages_end_with_the_lines_shown() {
     }
 }
 
-on_every_store!(exactly_ten_coupons_are_issued; gate sqlite redis);
+on_every_store!(exactly_ten_coupons_are_issued; gate sqlite rented);
 
 fn exactly_ten_coupons_are_issued(kind: Kind) {
     succeeds("coupon", kind, TEN_COUPONS);
@@ -69,7 +69,7 @@ fn too_many_coupons_are_issued_without_the_lock() {
     fails_without_lock("coupon", "30 users have one of 10 coupons.");
 }
 
-on_every_store!(job_is_processed_once; gate sqlite redis);
+on_every_store!(job_is_processed_once; gate sqlite rented);
 
 fn job_is_processed_once(kind: Kind) {
     succeeds("process_job", kind, THREE_BILLS);
@@ -80,7 +80,7 @@ fn job_is_processed_by_every_worker_without_the_lock() {
     fails_without_lock("process_job", "9 bills were sent for 3 jobs.");
 }
 
-on_every_store!(no_settings_update_is_lost; gate sqlite redis);
+on_every_store!(no_settings_update_is_lost; gate sqlite rented);
 
 fn no_settings_update_is_lost(kind: Kind) {
     succeeds("tenant_settings", kind, FOUR_CHANGES);
@@ -92,7 +92,7 @@ fn settings_updates_are_lost_without_the_lock() {
 }
 
 on_every_store! {
-    rate_limit_holds; gate sqlite redis;
+    rate_limit_holds; gate sqlite rented;
     except etcd consul kubernetes: "their shortest TTLs exceed the interval that the guide quotes";
 }
 
@@ -109,7 +109,7 @@ fn rate_limit_is_exceeded_without_the_lock() {
     assert!(outcome.code == Some(1) && count.parse::<u32>().unwrap() > 0, "{}", outcome.verdict());
 }
 
-on_every_store!(no_view_is_lost_under_striped_locks; gate sqlite redis);
+on_every_store!(no_view_is_lost_under_striped_locks; gate sqlite rented);
 
 fn no_view_is_lost_under_striped_locks(kind: Kind) {
     succeeds("striped_counter", kind, ALL_VIEWS);
@@ -134,7 +134,7 @@ fn assert_prompt_takeovers(outcome: &Outcome) {
 }
 
 on_every_store! {
-    killed_leader_is_replaced; gate sqlite redis;
+    killed_leader_is_replaced; gate sqlite rented;
     except consul: "it takes 30 s to free the lock of a dead leader";
 }
 
@@ -147,7 +147,7 @@ fn all_lead_at_once_without_the_lock() {
     fails_without_lock("leader", "3 candidates were at work at once.");
 }
 
-on_every_store!(cron_runs_once_per_period; gate sqlite redis);
+on_every_store!(cron_runs_once_per_period; gate sqlite rented);
 
 fn cron_runs_once_per_period(kind: Kind) {
     succeeds("cron", kind, THREE_RUNS);
@@ -188,6 +188,7 @@ fn postgresql_rejects_a_late_write() {
 #[test]
 #[ignore = "needs redis"]
 fn redis_rejects_a_late_write() {
-    let server = RedisServer::start();
-    rejects_a_late_write(&[&server.url(), "--into", &server.url()]);
+    // The example writes its report with a plain client, which needs `SCRIPT LOAD` and does not reconnect.
+    let (store, resource) = (RedisServer::rented(), RedisServer::start());
+    rejects_a_late_write(&[&store.url(), "--into", &resource.url()]);
 }

@@ -279,7 +279,7 @@ fn prolong_job(env: &TestEnv, file: &str, code: &str) {
 
 fn stopped_scheduler_leaves_no_holder_and_no_waiter(mut env: TestEnv, program: &str) {
     // Each of these has its own kind of queue. A test for each store would build the program again.
-    for site in [Kind::Redis, Kind::Postgres, Kind::Etcd].map(Site::start) {
+    for site in [Kind::Rented, Kind::Postgres, Kind::Etcd].map(Site::start) {
         env.store = Some(site.url());
         let working = Running::start(command(&env, program));
         eventually("its next call waits", || env.show_lock("report")["waiters"] != 0);

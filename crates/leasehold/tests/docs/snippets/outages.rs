@@ -61,9 +61,9 @@ async fn only_the_second_recipe_works_without_the_store() -> leasehold::Result<(
 #[tokio::test]
 #[ignore = "needs redis"]
 async fn second_recipe_works_while_redis_is_full() -> leasehold::Result<()> {
-    let server = leasehold_chaos::servers::RedisServer::start();
+    let server = leasehold_chaos::servers::RedisServer::rented();
     let locks = leasehold::connect(&server.url()).await?;
-    server.command(&["CONFIG", "SET", "maxmemory", "1"]);
+    server.command(&["SETRANGE", "filler", "40000000", "x"]);
     let refused = locks.mutex("other").try_lock().await;
     assert!(refused.is_err_and(|error| error.kind() == ErrorKind::Rejected));
     let is_rebuilt = Cell::new(false);

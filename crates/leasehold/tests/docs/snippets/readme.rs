@@ -41,7 +41,7 @@ async fn serve(url: &str, coupons: &Coupons) -> leasehold::Result<()> {
 #[tokio::test]
 #[ignore = "needs redis"]
 async fn three_instances_issue_only_the_tenth_coupon() -> leasehold::Result<()> {
-    let server = RedisServer::start();
+    let server = RedisServer::rented();
     let url = server.url();
     let coupons = Coupons(Cell::new(9));
     try_join_all((0..3).map(|_| serve(&url, &coupons))).await?;

@@ -54,6 +54,13 @@ redis_at() {
   done
 }
 
+# Starts the imitation of a rented Redis at 127.0.0.1:6379.
+rented_redis() {
+  local arguments
+  mapfile -t arguments <"$FOLDER/rented"
+  redis_at 127.0.0.1 6379 "${arguments[@]}"
+}
+
 # sentinel_at ADDRESS LINE...: starts a sentinel with this configuration.
 sentinel_at() {
   local folder=$FOLDER/servers/$1-26379

@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
+use leasehold_chaos::rented;
+
 use super::blocks::Block;
 
 const PREAMBLE: &str = include_str!("preamble.sh");
@@ -20,6 +22,10 @@ pub(crate) fn run(page: &str, blocks: &[&Block]) -> Vec<Vec<String>> {
     symlink(env!("CARGO_BIN_EXE_leasehold"), at.join("bin/leasehold")).unwrap();
     std::fs::write(at.join("script"), script(blocks)).unwrap();
     std::fs::write(at.join("fenced_set.lua"), leasehold::stores::redis::FENCED_SET).unwrap();
+    // The pages' URL has no login, so the default user is the restricted one.
+    let user = format!("--user default on nopass {}", rented::permissions(""));
+    let arguments: Vec<_> = rented::SETTINGS.into_iter().chain(user.split(' ')).collect();
+    std::fs::write(at.join("rented"), arguments.join("\n")).unwrap();
     let servers = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/test-tools/servers");
     let output = Command::new("timeout")
         .args(["--kill-after=5", "150", "unshare", "--user", "--map-root-user", "--net", "--mount"])
