@@ -20,3 +20,4 @@ pub(crate) mod stop;
 mod striped;
 mod take_over;
 pub(crate) mod url;
+mod waiting;

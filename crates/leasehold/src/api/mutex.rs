@@ -1,19 +1,13 @@
-//! A named lock, and the steps from a call of `lock` to a guard.
+//! A named lock, and the steps from its options to a claim, and from a grant to a guard.
 
-use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leasehold_macros::owned_future;
 
-use crate::acquire::local_queue::{Entered, LocalQueue, LocalQueues, QueueKey, QueueTurn};
+use crate::acquire::local_queue::{LocalQueue, LocalQueues};
 use crate::acquire::lock_ref::LockRef;
-use crate::acquire::nesting::{EndlessWait, warn_if_nested};
-use crate::acquire::options::{Caller, WaitEnd, WaitOptions, is_endless};
-use crate::acquire::outage::{self, OUTAGE_RETRY_DELAY};
-use crate::acquire::patience::patient_until;
-use crate::acquire::reply_timeout::postponing;
-use crate::acquire::retry::Retry;
+use crate::acquire::options::{Caller, WaitEnd, WaitOptions};
 use crate::acquire::waiting;
 use crate::api::guard::Guard;
 use crate::api::options::{LockOptions, Terms, option_methods};
@@ -22,22 +16,20 @@ use crate::clock::task::shielded;
 use crate::clock::{self, Clock, Instant};
 use crate::keeper::held_lock::HeldLock;
 use crate::keeper::{DEFAULT_CLOSE_TIMEOUT, Keeper};
-use crate::observe::{AwaitedGrant, BusyReport};
+use crate::observe::BusyReport;
 use crate::store::lease::capped_timeout;
 use crate::store::{HAND_OFF_TTL, check_mode};
 use crate::types::{
-    Claim, Error, ErrorKind, Fairness, FirstUse, Guarantees, Held, InvalidName, LockView, MAX_RECORD_BYTES,
-    Mode, Name, Owner, Query, Record, Replication, Result,
+    Claim, Error, ErrorKind, FirstUse, Guarantees, Held, InvalidName, LockView, MAX_RECORD_BYTES, Mode, Name,
+    Owner, Query, Record, Replication, Result,
 };
 
 /// Stable, because users filter their logs by it.
 const LOG_TARGET: &str = "leasehold::mutex";
 /// How long a waiter that timed out spends reading the lock.
-const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
+pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A queue this long is not read to explain a timeout. Every process of a crowd would do so, and overload the store.
 const LONG_QUEUE: u64 = 100;
-/// The limit on local hand-offs per claim. The claim reserves one token more than this.
-const MAX_PASSES: u32 = 999_999;
 
 /// A handle to a named lock. Creating, cloning and dropping it is cheap and does no I/O, except that dropping the
 /// last handle of its [`Locks`](crate::Locks) waits for releases in flight.
@@ -58,14 +50,14 @@ const MAX_PASSES: u32 = 999_999;
 #[derive(Clone, Debug)]
 pub struct Mutex {
     pub(super) keeper: Arc<Keeper>,
-    name: std::result::Result<Name, InvalidName>,
+    pub(super) name: std::result::Result<Name, InvalidName>,
     pub(crate) options: Arc<LockOptions>,
     pub(super) mode: Mode,
     /// The encoded record, cached until the options change.
     record: Arc<OnceLock<Result<Arc<str>>>>,
-    queues: Arc<LocalQueues<LockRef>>,
+    pub(super) queues: Arc<LocalQueues<LockRef>>,
     /// The local queue, cached until the name or the options change.
-    queue: OnceLock<Arc<LocalQueue<LockRef>>>,
+    pub(super) queue: OnceLock<Arc<LocalQueue<LockRef>>>,
 }
 
 impl Mutex {
@@ -116,7 +108,7 @@ impl Mutex {
 
     /// Sets the kind of access, for code that chooses it at run time. Otherwise prefer
     /// [`RwLock`](crate::RwLock) and [`Semaphore`](crate::Semaphore). Only exclusive locks are handed off
-    /// [within the process](Fairness::LocalFirst).
+    /// [within the process](crate::Fairness::LocalFirst).
     ///
     /// # Default
     /// Exclusive.
@@ -192,7 +184,7 @@ impl Mutex {
     }
 
     /// Reads the lock after a wait that began at `started`. Returns `None` if the store is slow.
-    async fn read_briefly(&self, started: Instant) -> Option<Result<Arc<LockView>>> {
+    pub(super) async fn read_briefly(&self, started: Instant) -> Option<Result<Arc<LockView>>> {
         let view = self.keeper.reads().view(self.name.as_ref().ok()?, started);
         self.clock().timeout_at(self.clock().now().plus(INSPECT_TIMEOUT), view).await
     }
@@ -335,185 +327,8 @@ impl Mutex {
         outcome.protected(|message| self.error(ErrorKind::Lost, message).with_evidence(lock.evidence()))
     }
 
-    /// Applies `max_wait` to a policy and a deadline. Zero means a single attempt, however long it takes.
-    pub(super) fn limit_wait<'a>(
-        &self,
-        retry: Option<&'a Retry>,
-        deadline: Instant,
-    ) -> (Option<&'a Retry>, Instant) {
-        match self.options.max_wait {
-            Some(limit) if limit.is_zero() => (None, deadline),
-            Some(limit) if retry.is_some() => (retry, deadline.min(self.clock().now().plus(limit))),
-            _ => (retry, deadline),
-        }
-    }
-
-    /// See [`outage::is_outage`].
-    pub(super) fn is_outage(&self, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
-        outage::is_outage(&self.keeper, error, retry, deadline)
-    }
-
-    /// Acquires the lock, or explains why it stayed busy. Without a policy it neither waits nor queues.
-    pub(super) async fn acquire(
-        &self,
-        retry: Option<&Retry>,
-        deadline: Instant,
-        caller: Caller,
-    ) -> Result<std::result::Result<Guard, BusyReport>> {
-        let (name, options) = (self.name.as_ref().ok(), &*self.options);
-        let (retry, deadline) = self.limit_wait(retry, deadline);
-        let mut attempt =
-            self.keeper.observer().attempt(name, options.ttl, retry.is_some(), options.tell_after);
-        let waits_for_store = caller == Caller::Waiting || options.wait_for_store && retry.is_some();
-        if !waits_for_store && let Some(Err(error)) = name.map(|name| self.keeper.fail_fast(name)) {
-            attempt.end_failed(&error);
-            return Err(error);
-        }
-        let is_patient = (retry.is_some() || caller != Caller::New) && !options.is_candidate;
-        let policy = is_patient.then(|| retry.unwrap_or(&options.retry));
-        let wait = WaitOptions {
-            retry,
-            deadline,
-            patient_until: policy.and_then(|policy| patient_until(&self.keeper, policy, deadline, caller)),
-            has_queued_locally: false,
-            wait_for_store: options.wait_for_store,
-            on_wait: options.on_wait.as_ref(),
-            on_outage: options.on_outage.as_ref(),
-            owner: options.owner.as_ref().map(|owner| (owner, options.deadlock_after)),
-            attempt: &attempt,
-        };
-        let endless = name.filter(|_| is_endless(retry, deadline)).map(|name| EndlessWait {
-            keeper: &self.keeper,
-            name,
-            mode: self.mode,
-            warn_after: options.deadlock_after,
-        });
-        let outcome = match retry.map(|retry| (self.local_queue(), retry)) {
-            Some((Err(error), _)) => Err(error),
-            Some((Ok(Some(queue)), retry)) => {
-                // Boxed to keep the common future small.
-                let mut queueing = Box::pin(shielded(self.queue_locally(&queue, retry, &wait)));
-                attempt.within(pin!(warn_if_nested(endless, queueing.as_mut()))).await
-            }
-            _ => {
-                let claiming = pin!(shielded(self.claim(1, &wait)));
-                attempt.within(pin!(warn_if_nested(endless, claiming))).await
-            }
-        };
-        // Only now, because a lazy store knows its guarantees once it has replied.
-        if outcome.is_ok() {
-            self.warn_of_ignored_options();
-        }
-        match outcome {
-            Ok(WaitEnd::Granted(lock)) => {
-                attempt.end_granted(lock.token());
-                let awaited = AwaitedGrant::of(&mut attempt, &lock.held_lock().held.name);
-                Ok(Ok(Guard::new(lock).with_awaited(awaited)))
-            }
-            Ok(WaitEnd::Busy(holder)) => Ok(Err(attempt.end_busy(name, holder.map(|holder| *holder)))),
-            Err(error) => {
-                attempt.end_failed(&error);
-                Err(error)
-            }
-        }
-    }
-
-    fn warn_of_ignored_options(&self) {
-        let Ok(name) = &self.name else { return };
-        let store = self.keeper.store();
-        if self.options.max_queue.is_some() && store.is_connected() && !store.guarantees().has_queue() {
-            self.keeper.observer().ignored_max_queue(name);
-        }
-        if self.options.ignores_on_disk {
-            self.keeper.observer().ignored_replicas_on_disk(name);
-        }
-    }
-
-    /// Waits in the local queue for a hand-off, or for the turn to claim the lock from the store.
-    async fn queue_locally(
-        &self,
-        queue: &Arc<LocalQueue<LockRef>>,
-        retry: &Retry,
-        wait: &WaitOptions<'_>,
-    ) -> Result<WaitEnd<LockRef>> {
-        let started = wait.wait_for_store.then(|| self.clock().now());
-        let mut deadline = wait.deadline;
-        let entering = pin!(queue.enter(self.clock(), retry, deadline, wait.attempt, LockRef::accept));
-        let entered = postponing(self.clock(), &mut deadline, entering).await?;
-        let has_queued_locally = matches!(&entered, Entered::Turn(turn) if turn.was_awaited());
-        let wait = &WaitOptions { deadline, has_queued_locally, ..*wait };
-        match entered {
-            Entered::Passed(lock) => Ok(WaitEnd::Granted(lock)),
-            Entered::TimedOut => {
-                if let Some(left) = self.keeper.grace_left() {
-                    return Err(self.with_context(Error::in_grace(left)).after_waiting());
-                }
-                if let Some(outage) = self.keeper.store().reachability(&self.name.clone()?).into_outage() {
-                    return Err(self.with_context(outage).after_waiting());
-                }
-                if let Some(started) = started {
-                    self.check_reachable(started).await?;
-                }
-                Ok(WaitEnd::Busy(None))
-            }
-            Entered::Turn(turn) => match self.claim_in_turn(&turn, wait).await {
-                Ok(WaitEnd::Granted(lock)) => Ok(WaitEnd::Granted(lock.shared_with(turn))),
-                Err(error)
-                    if self.is_outage(&error, wait.retry, wait.deadline)
-                        && self.clock().now() < wait.deadline
-                        && !error.has_ended_wait()
-                        && !wait.wait_for_store =>
-                {
-                    turn.fail(&error);
-                    Err(error)
-                }
-                other => other,
-            },
-        }
-    }
-
-    /// Distinguishes an outage from a busy lock, for a waiter that timed out while another task had the turn.
-    async fn check_reachable(&self, started: Instant) -> Result<()> {
-        // An older read may be from before the outage began or ended.
-        match self.read_briefly(started.max(self.clock().now().minus(INSPECT_TIMEOUT))).await {
-            Some(Err(error)) if error.is_transient() => Err(self.with_context(error).after_waiting()),
-            _ => Ok(()),
-        }
-    }
-
-    /// Claims the lock for a local queue. A task that waited there tolerates an outage, like any waiter.
-    async fn claim_in_turn(
-        &self,
-        turn: &QueueTurn<LockRef>,
-        wait: &WaitOptions<'_>,
-    ) -> Result<WaitEnd<LockRef>> {
-        let clock = self.clock();
-        let until = clock.now().plus(outage::tolerated_outage(self.options.ttl)).min(wait.deadline);
-        // With `wait_for_store`, `claim` has already waited as long as allowed.
-        let tolerates = |error: &Error| {
-            turn.was_awaited() && self.is_outage(error, wait.retry, wait.deadline) && !wait.wait_for_store
-        };
-        let mut outage: Option<Error> = None;
-        loop {
-            match self.claim(turn.tokens(), wait).await {
-                Err(error) if tolerates(&error) && !error.has_ended_wait() && clock.now() < until => {
-                    clock.sleep_until(clock.now().plus(OUTAGE_RETRY_DELAY).min(until)).await;
-                    outage = Some(error);
-                }
-                // Local holders used up the time, and the store did not reply in what was left.
-                Err(error) if tolerates(&error) && error.is_cut_short() && clock.now() >= wait.deadline => {
-                    if let Some(outage) = outage {
-                        return Err(outage.after_waiting());
-                    }
-                    return self.keeper.grace_left().map_or(Ok(WaitEnd::Busy(None)), |_| Err(error));
-                }
-                other => return other,
-            }
-        }
-    }
-
     /// Validates the options and claims the lock from the store, reserving `tokens` fencing tokens.
-    async fn claim(&self, tokens: u32, wait: &WaitOptions<'_>) -> Result<WaitEnd<LockRef>> {
+    pub(super) async fn claim(&self, tokens: u32, wait: &WaitOptions<'_>) -> Result<WaitEnd<LockRef>> {
         let LockOptions { max_queue, replicas, beyond_grace, .. } = *self.options;
         let (name, guarantees) = (self.name.clone()?, self.keeper.store().guarantees());
         let Terms { ttl, renew, max_hold, uncut_ttl } =
@@ -615,38 +430,6 @@ impl Mutex {
         // If this fails, the keeper retries.
         let _ = lock.unlock().await;
         Err(error)
-    }
-
-    /// The local queue, if the options and the store allow hand-offs within the process.
-    fn local_queue(&self) -> Result<Option<Arc<LocalQueue<LockRef>>>> {
-        if let Some(queue) = self.queue.get() {
-            return Ok(Some(queue.clone()));
-        }
-        let passes = match self.options.fairness {
-            Fairness::LocalFirst { max } => max.min(MAX_PASSES),
-            Fairness::Fifo => 0,
-        };
-        // Local hand-offs need renewals (or each holder inherits less lease), a queue in the store (to be
-        // fair to other processes), and a token per holder. Deadlocks are found only in the store's queue.
-        if passes == 0 || !self.mode.is_exclusive() || !self.options.renew || self.options.owner.is_some() {
-            return Ok(None);
-        }
-        let guarantees = self.keeper.store().guarantees();
-        if !guarantees.fifo || !guarantees.takes_ballots {
-            return Ok(None);
-        }
-        let key = QueueKey {
-            name: self.name.clone()?,
-            record: self.record()?,
-            ttl: self.options.ttl,
-            beyond_grace: self.options.beyond_grace,
-            max_hold: self.options.max_hold,
-            replicas: self.options.replicas,
-            passes,
-            wait_for_store: self.options.wait_for_store,
-        };
-        let queue = self.queues.get(key);
-        Ok(Some(self.queue.get_or_init(|| queue).clone()))
     }
 
     pub(crate) fn record(&self) -> Result<Arc<str>> {
