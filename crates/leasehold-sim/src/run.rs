@@ -40,9 +40,12 @@ pub fn plan_of(store: &StoreKind, seed: u64) -> Plan {
 
 /// Runs one seed on a store.
 pub fn simulate(store: &StoreKind, seed: u64) -> Report {
-    let store = *store;
-    run(plan_of(&store, seed), async move {
-        trace!("seed {seed} on {}: {:?}", store.name, plan());
+    simulate_storm(*store, seed, plan_of(store, seed))
+}
+
+pub(crate) fn simulate_storm(store: StoreKind, seed: u64, plan: Plan) -> Report {
+    run(plan, async move {
+        trace!("seed {seed} on {}: {:?}", store.name, self::plan());
         storm((store.start)()).await;
     })
 }

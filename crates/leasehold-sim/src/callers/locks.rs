@@ -35,6 +35,9 @@ fn choose_style() -> Style {
     if plan.has(Feature::Alone) {
         return Style::Try;
     }
+    if plan.has(Feature::Rush) && chance(0.97) {
+        return Style::Limited;
+    }
     styles.extend(chance(0.3).then_some(Style::Campaign));
     styles.extend((plan.has(Feature::Sets) && plan.names.len() > 1).then_some(Style::Set));
     styles.extend((plan.has(Feature::Owners) && plan.names.len() > 1).then_some(Style::Nested));
@@ -63,7 +66,11 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
     let mutex = process.locks.mutex(name).mode(mode).options(options.clone());
     trace!("locks {name}: {style:?}, {mode:?}");
     let (one, began) = (|guard: Option<Guard>| Vec::from_iter(guard), elapsed());
-    let limit = if style == Style::Limited { plan.long_delay() } else { Duration::MAX };
+    let limit = match style {
+        Style::Limited if plan.has(Feature::Rush) => plan.rush_limit(),
+        Style::Limited => plan.long_delay(),
+        _ => Duration::MAX,
+    };
     let outcome = match style {
         Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.map(one)),
         Style::Limited => cancellable(mutex.lock_for(limit)).await.map(|it| it.map(one)),
@@ -94,6 +101,9 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         }
         Some(Ok(_)) => {
             trace!("finds {name} busy");
+            if style == Style::Limited && elapsed() < began + limit.mul_f64(0.99) {
+                fail(Violation::WrongTimeout, format!("a wait of {limit:?} gives up early"));
+            }
             // A local queue does not ask the store.
             if !plan.has(Feature::LocalFirst) {
                 check_busy(name, began);

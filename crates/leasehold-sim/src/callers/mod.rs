@@ -36,7 +36,7 @@ pub(crate) async fn keep_calling(crowd: Rc<Crowd>, process: Rc<Process>) {
             Interface::Locks => is_free &= Box::pin(locks::call(&crowd, &process, is_free)).await,
             Interface::Store => store::call(&process).await,
         }
-        if chance(if plan.has(Feature::Busy) { 0.05 } else { 0.5 }) {
+        if chance(if plan.has(Feature::Busy) || plan.has(Feature::Rush) { 0.05 } else { 0.5 }) {
             sleep(span(plan.latency / 10, plan.storm / 8)).await;
         }
     }

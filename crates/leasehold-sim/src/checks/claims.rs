@@ -93,6 +93,6 @@ pub(crate) fn was_told_of_loss(id: ClaimId) -> bool {
 }
 
 /// The claims that have been submitted for a lock so far.
-pub(crate) fn claims_on(name: &Name) -> Vec<ClaimId> {
+pub fn claims_on(name: &Name) -> Vec<ClaimId> {
     SUBMISSIONS.with_borrow(|all| all.values().filter(|it| it.name == *name).map(|it| it.id).collect())
 }

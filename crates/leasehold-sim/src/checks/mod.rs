@@ -24,7 +24,8 @@ pub(crate) use causes::{
     trouble, was_undisturbed,
 };
 pub use causes::{check_claim_error, troubled_by};
-pub(crate) use claims::{claims_on, was_told_of_loss};
+pub use claims::claims_on;
+pub(crate) use claims::was_told_of_loss;
 pub(crate) use forgotten::cannot_reclaim;
 pub(crate) use ghosts::{aiming_at, is_broken, ousting};
 pub use ghosts::{done_breaking, losing_holds, reclaiming};

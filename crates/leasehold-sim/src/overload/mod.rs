@@ -22,7 +22,7 @@ use crate::plan::{Feature, LONG_TTL, Plan, STORM_START, plan};
 use crate::process::Process;
 use crate::random::{chance, ms, pick, secs};
 use crate::report::Report;
-use crate::run::{plan_of, run};
+use crate::run::{plan_of, run, simulate_storm};
 use crate::stores::StoreKind;
 use crate::{checks, network, trace};
 
@@ -107,9 +107,13 @@ pub struct Rush {
     pub style: Style,
 }
 
-/// Runs one seed of a rush on a store.
+/// Runs one seed of a rush on a store: with the faults and checks of a storm, or without faults and with the liveness check.
 pub fn simulate_overload(store: &StoreKind, seed: u64) -> Report {
-    let Plan { preempt, epoch, skew, oldest_first, grace, .. } = plan_of(store, seed);
+    let stormy = plan_of(store, seed);
+    if shares_claims(store) && chance(0.5) {
+        return simulate_storm(*store, seed, stormy.rush());
+    }
+    let Plan { preempt, epoch, skew, oldest_first, grace, .. } = stormy;
     let mut plan = Plan {
         latency: pick(&[ms(1), ms(2), ms(4)]),
         grace: grace.and(Some(LONG_TTL)),
@@ -132,6 +136,10 @@ pub fn simulate_overload(store: &StoreKind, seed: u64) -> Report {
     let adversity = (matches!(store.name, "quorum" | "redis-quorum") && chance(0.85)).then(Adversity::choose);
     let store = *store;
     run(plan, async move { rush.despite(adversity, &store).await })
+}
+
+fn shares_claims(store: &StoreKind) -> bool {
+    !store.name.contains("quorum") && !matches!(store.name, "consul" | "kubernetes")
 }
 
 /// The greatest distance between a client and a server.

@@ -55,6 +55,7 @@ mod rings;
 mod rounds;
 mod seeds;
 mod setup;
+mod shared_claims;
 mod silence;
 mod starvation;
 mod ticks;

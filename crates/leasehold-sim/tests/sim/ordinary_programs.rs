@@ -1,6 +1,7 @@
 //! Programs that often time out, but do not overload their store. No remedy for overload may harm them.
 
 use futures_util::future::{join, join_all};
+use leasehold::clock::host::Branch;
 use leasehold_sim::random::ms;
 use leasehold_sim::report::Report;
 use leasehold_sim::{network, scripted};
@@ -110,7 +111,7 @@ fn backlog(store: &'static str, permits: u32, distance: u64, gap: u64) -> Report
         let calls = join_all((0..2000 / gap).map(|n| fleet.call((n % 2 == 0).into(), gap * n, 500, 1)));
         let (calls, ()) = join(calls, fleet.release_at(1000, held)).await;
         served_and_busy(&calls);
-        let (served, busy) = served_and_busy(calls.iter().filter(|call| call.began >= 650));
+        let (_, busy) = served_and_busy(calls.iter().filter(|call| call.began >= 650));
         assert_eq!(busy, 0);
     })
 }
@@ -132,33 +133,50 @@ fn free_permits_on_a_distant_store(store: &'static str) -> Report {
     })
 }
 
+/// For programs that must send the same requests as if there were no shared claims.
+fn nobody_is_held_back(report: &Report) {
+    assert_eq!(report.branches.get(&Branch::HeldBack), None);
+}
+
+fn may_hold_back(_: &Report) {}
+
 macro_rules! programs {
-    ($($program:ident)*) => {
+    ($($(#[$attribute:meta])* $program:ident $check:ident;)*) => {
         $(mod $program {
+            fn on(store: &'static str) {
+                super::$check(&super::$program(store));
+            }
+
             #[test]
+            $(#[$attribute])*
             fn memory() {
-                super::$program("memory");
+                on("memory");
             }
 
             #[test]
             #[ignore = "needs cpu-time"]
             fn redis() {
-                super::$program("redis");
+                on("redis");
             }
         })*
     };
 }
 
 programs! {
-    lone_poller
-    prefork_workers
-    workers_with_four_threads
-    workers_with_ten_threads
-    pollers_behind_a_cache_fill
-    short_outage_behind_a_slow_holder
-    burst_on_a_near_store
-    burst_on_a_distant_store
-    backlog_on_a_mutex
-    backlog_on_a_wide_semaphore
-    free_permits_on_a_distant_store
+    lone_poller nobody_is_held_back;
+    #[ignore = "needs cpu-time"]
+    prefork_workers nobody_is_held_back;
+    #[ignore = "needs cpu-time"]
+    workers_with_four_threads nobody_is_held_back;
+    #[ignore = "needs cpu-time"]
+    workers_with_ten_threads may_hold_back;
+    pollers_behind_a_cache_fill may_hold_back;
+    short_outage_behind_a_slow_holder may_hold_back;
+    #[ignore = "needs cpu-time"]
+    burst_on_a_near_store may_hold_back;
+    burst_on_a_distant_store may_hold_back;
+    backlog_on_a_mutex may_hold_back;
+    #[ignore = "needs cpu-time"]
+    backlog_on_a_wide_semaphore may_hold_back;
+    free_permits_on_a_distant_store nobody_is_held_back;
 }

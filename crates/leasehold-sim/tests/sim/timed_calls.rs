@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::clock::sleep;
+use leasehold::store::Name;
 use leasehold::{Error, Guard, Mode, Mutex};
-use leasehold_sim::backend::backends;
+use leasehold_sim::backend::{Layout, backends};
 use leasehold_sim::checks::Belief;
 use leasehold_sim::machine::{Machine, elapsed};
 use leasehold_sim::process::Process;
@@ -61,8 +62,13 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts the store and `count` processes, whose round trips take `distance` ms more than the usual 1.4 ms.
     pub(crate) async fn start(store: &str, count: usize, distance: u64, permits: u32) -> Self {
-        report::set_tracing(false);
         let layout = (STORES.iter().find(|it| it.name == store).unwrap().start)();
+        Self::on(layout, count, distance, permits).await
+    }
+
+    /// The same on a store that has been started.
+    pub(crate) async fn on(layout: Layout, count: usize, distance: u64, permits: u32) -> Self {
+        report::set_tracing(false);
         let mut processes = join_all((0..=count).map(|_| Process::start(layout.clone()))).await;
         let neighbour = processes.pop().unwrap();
         for process in &processes {
@@ -140,4 +146,9 @@ fn millis_since(time: Duration) -> u64 {
 
 pub(crate) fn servers() -> Vec<Machine> {
     backends().iter().flat_map(|backend| backend.servers()).collect()
+}
+
+/// The length of the lock's queue in the store.
+pub(crate) fn queued() -> usize {
+    backends()[0].waiters(&Name::new("a").unwrap()).len()
 }

@@ -1,7 +1,7 @@
 //! Keeps a caller from finding the lock busy with a guard that it has just dropped, or a claim that it has cancelled.
 
 use crate::acquire::deadline::withdrawal_lead;
-use crate::acquire::options::{WaitOptions, is_endless};
+use crate::acquire::options::{Progress, WaitOptions, is_endless};
 use crate::acquire::order::Earlier;
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::resend;
@@ -19,6 +19,12 @@ pub(super) async fn ask(pending: &mut PendingClaim<'_>, options: &WaitOptions<'_
             &pending.claim().name,
             reply.as_ref().err(),
         );
+        match &reply {
+            Ok(Answer::Granted(..)) => {}
+            Ok(Answer::Queued(ticket)) => options.tell(Progress::Queued(ticket.holder())),
+            Ok(Answer::Busy(holder)) => options.tell(Progress::Refused(Some(holder))),
+            Err(error) => options.tell(Progress::Failed(error)),
+        }
         let Earlier::Pending(earlier) = &pending.order.earlier else { return reply };
         if !is_refusal(&reply, options) {
             return reply;

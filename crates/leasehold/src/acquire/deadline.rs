@@ -8,7 +8,7 @@ use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
 
 /// How long after its limit a waiter still awaits the store's replies, which may bring it the lock.
-const OVERTIME: Duration = Duration::from_millis(100);
+pub(super) const OVERTIME: Duration = Duration::from_millis(100);
 /// What a quorum gets on top of that. A hand-off gives the waiter only one node, and it must still ask the others.
 const VOTING_ROUND: Duration = Duration::from_millis(250);
 /// The most by which a withdrawal precedes the limit, however slow the store has been.

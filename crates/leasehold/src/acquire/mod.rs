@@ -6,6 +6,7 @@
 //! | step | repeats the call |
 //! |---|---|
 //! | `Mutex::claim_in_turn`, only with `LocalFirst` | during an outage, if the task has already waited in the process's [`local_queue`] |
+//! | [`shared`], only under overload | while callers are held back in the process |
 //! | `Mutex::claim` | only if a lazy store has just connected and its range of TTLs is narrower than assumed |
 //! | [`waiting`] | while the lock is busy, or an [`outage`] may pass. In between it is [`queued`], or sleeps by its [`policy`] |
 //! | [`after_releases`] | once, if it was refused while this process was still releasing the lock |
@@ -31,11 +32,12 @@ mod order;
 pub(crate) mod outage;
 pub(crate) mod patience;
 mod pending;
-mod policy;
-mod queued;
+pub(crate) mod policy;
+pub(crate) mod queued;
 pub(crate) mod reply_timeout;
 mod resend;
 pub(crate) mod retry;
 pub(crate) mod self_wait;
+pub(crate) mod shared;
 mod unsent;
 pub(crate) mod waiting;

@@ -9,6 +9,9 @@ use crate::clock::Instant;
 use crate::observe::Attempt;
 use crate::types::{Error, Holder, Name, Owner, Ticket};
 
+/// The message of a wait that ends before the store has shown the lock to be busy.
+pub(crate) const NO_REPLY: &str = "the store did not reply before the deadline";
+
 /// The callback of `on_wait` or `on_outage`.
 #[derive(Clone)]
 pub(crate) struct Callback<T>(pub(crate) Arc<dyn Fn(&T) + Send + Sync>);
@@ -23,9 +26,28 @@ impl<T> fmt::Debug for Callback<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
     New,
+    /// A new call of the keyed adapter, whose retry policy lasts this long.
+    Keyed(Duration),
     /// A new call that first tries the lock, and otherwise waits until this time.
     AboutToWait(Instant),
     Waiting,
+}
+
+/// What happens to a claim before its grant.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Progress<'a> {
+    /// Its first request must wait for earlier claims of this process.
+    HeldUp,
+    /// The store has queued it.
+    Queued(Option<&'a Holder>),
+    /// The store has found the lock busy, or has confirmed a withdrawal.
+    Refused(Option<&'a Holder>),
+    Failed(&'a Error),
+}
+
+/// Follows a claim for the sake of the other callers of its [crowd](super::shared).
+pub(crate) trait Witness: fmt::Debug + Sync {
+    fn sees(&self, progress: Progress<'_>);
 }
 
 /// How one acquisition waits.
@@ -44,11 +66,18 @@ pub(crate) struct WaitOptions<'a> {
     pub(crate) on_outage: Option<&'a Callback<Error>>,
     /// The owner, and how long it is queued before it checks for a deadlock.
     pub(crate) owner: Option<(&'a Owner, Duration)>,
+    pub(crate) witness: Option<&'a dyn Witness>,
     /// Records metrics and spans.
     pub(crate) attempt: &'a Attempt<'a>,
 }
 
 impl WaitOptions<'_> {
+    pub(super) fn tell(&self, progress: Progress<'_>) {
+        if let Some(witness) = self.witness {
+            witness.sees(progress);
+        }
+    }
+
     /// Logs an error that the waiter outlasts and passes it to the callback, unless it continues an outage.
     pub(super) fn report(&self, name: &Name, error: &Error) {
         if self.attempt.failed(name, error)

@@ -96,6 +96,11 @@ impl ProgramOrder {
         (reply, sent)
     }
 
+    /// Whether the claim's first request must wait for earlier claims.
+    pub(super) fn is_held_up(&self) -> bool {
+        self.place.as_ref().is_some_and(|place| place.rivals.is_some())
+    }
+
     /// Keeps the latest request from being sent. Returns false if it is too late for that.
     pub(super) fn recall(&mut self) -> bool {
         self.unsent.take().is_some_and(Unsent::recall)

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::deadlock::DeadlockDetector;
+use crate::acquire::options::NO_REPLY;
 use crate::acquire::order::{Earlier, ProgramOrder};
 use crate::clock::{self, Instant, Now};
 use crate::keeper::{Keeper, ReceivedGrant};
@@ -80,6 +81,11 @@ impl<'a> PendingClaim<'a> {
 
     pub(super) fn claim(&self) -> &Claim {
         self.claim
+    }
+
+    /// Whether the store is known to have nothing under the current id.
+    pub(super) fn is_clear(&self) -> bool {
+        self.state.is_clear()
     }
 
     pub(super) fn set_patience(&mut self, patience: Duration) {
@@ -202,7 +208,7 @@ impl<'a> PendingClaim<'a> {
         let error = if self.state.is_clear() && !store.reachability(&self.claim.name).is_connected() {
             Error::unavailable("could not connect before the deadline")
         } else {
-            Error::unknown("the store did not reply before the deadline").advise(RELEASE_ADVICE)
+            Error::unknown(NO_REPLY).advise(RELEASE_ADVICE)
         };
         error.cut_short().for_name(&self.claim.name).on_store(&store.location())
     }

@@ -9,7 +9,7 @@ use crate::acquire::retry::{Retry, Waits};
 use crate::clock::{Clock, Instant};
 
 /// The shortest delay, regardless of the policy.
-pub(super) const MIN_DELAY: Duration = Duration::from_millis(1);
+pub(crate) const MIN_DELAY: Duration = Duration::from_millis(1);
 /// How far a queued waiter reads ahead. The step doubles up to the maximum.
 pub(super) const FIRST_STEP: Duration = Duration::from_millis(50);
 const MAX_STEP: Duration = Duration::from_secs(60);

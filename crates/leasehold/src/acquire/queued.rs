@@ -15,7 +15,7 @@ use crate::keeper::timeout_groups::MAX_GROUP_DELAY;
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::store::Woken;
 use crate::store::lease::valid_until;
-use crate::types::{ClaimId, Grant, Result, Ticket};
+use crate::types::{ClaimId, Grant, Name, Result, Ticket};
 
 /// A waiter's position and the holder, as `on_wait` has last heard of them.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -131,7 +131,7 @@ impl Queued<'_, '_> {
         let (keeper, unpolled) = (self.pending.keeper, self.deadline.unpolled());
         let deadline = &mut *self.deadline;
         let woken = keeper.store().wait_for_grant(ticket);
-        let logging = log_while_queued(keeper, ticket, self.options);
+        let logging = log_while_waiting(keeper, &ticket.name, Some(ticket.id), self.options);
         let timer = async {
             if is_in_group {
                 return Some(keeper.timeout_groups().sleep_until(&ticket.name, until).await);
@@ -182,19 +182,24 @@ impl Queued<'_, '_> {
     }
 }
 
-/// Logs a long wait. A queued waiter may hear nothing for hours, not even of an outage, so the lock is read first.
-async fn log_while_queued(keeper: &Keeper, ticket: &Ticket, options: &WaitOptions<'_>) -> Infallible {
+/// Logs a long wait. A waiter may hear nothing for hours, not even of an outage, so the lock is read first.
+pub(crate) async fn log_while_waiting(
+    keeper: &Keeper,
+    name: &Name,
+    id: Option<ClaimId>,
+    options: &WaitOptions<'_>,
+) -> Infallible {
     let (clock, attempt) = (keeper.clock(), options.attempt);
     loop {
         clock.sleep_until(attempt.slow_at()).await;
         if let Some(after) = attempt.needs_read_after() {
-            match keeper.reads().view(&ticket.name, after).await {
-                Ok(view) => attempt.sees(&view, ticket.id),
-                Err(error) if error.is_transient() => options.report(&ticket.name, &error),
+            match keeper.reads().view(name, after).await {
+                Ok(view) => attempt.sees(&view, id),
+                Err(error) if error.is_transient() => options.report(name, &error),
                 // The user may be allowed to wait, but not to inspect.
                 Err(_) => {}
             }
         }
-        attempt.log_if_slow(&ticket.name);
+        attempt.log_if_slow(name);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::acquire::after_releases;
 use crate::acquire::deadline::{Deadline, withdrawal_lead};
-use crate::acquire::options::{WaitEnd, WaitOptions};
+use crate::acquire::options::{Progress, WaitEnd, WaitOptions};
 use crate::acquire::outage::Outage;
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::policy::{MIN_DELAY, Policy};
@@ -67,6 +67,9 @@ struct Waiter<'a> {
 impl<'a> Waiter<'a> {
     fn new(keeper: &'a Keeper, claim: &'a mut Claim, options: &'a WaitOptions<'a>) -> Self {
         let pending = PendingClaim::new(keeper, claim, options.attempt.keys.as_ref());
+        if pending.order.is_held_up() {
+            options.tell(Progress::HeldUp);
+        }
         let deadline = Deadline::new(options.deadline);
         Self { options, deadline, outage: None, policy: None, reported: None, pending }
     }
@@ -150,6 +153,9 @@ impl<'a> Waiter<'a> {
             Ok(Some(granted)) => return Ok(Some(WaitEnd::Granted(granted))),
             left => left.map(drop),
         };
+        if self.pending.is_clear() {
+            self.options.tell(Progress::Refused(None));
+        }
         // The store was only slow for a while, and there is time to join again. The lock may yet become free.
         let now = clock.now();
         if left.is_ok() && now.plus(now.since(began) + withdrawal_lead(self.pending.keeper)) < limit {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::acquire::local_queue::LocalQueues;
 use crate::acquire::lock_ref::LockRef;
 use crate::acquire::self_wait::CallerHolds;
+use crate::acquire::shared::crowd::Crowds;
 use crate::api::election::Election;
 use crate::api::mutex::Mutex;
 use crate::api::options::LockOptions;
@@ -48,6 +49,7 @@ use crate::types::{
 pub struct Locks {
     pub(super) keeper: Arc<Keeper>,
     queues: Arc<LocalQueues<LockRef>>,
+    crowds: Arc<Crowds>,
     holds: Arc<CallerHolds>,
     detects_self_waits: bool,
     defaults: Arc<LockOptions>,
@@ -72,6 +74,7 @@ impl Locks {
         Ok(Self {
             keeper: keeper.attach(store, close_timeout)?,
             queues: Arc::default(),
+            crowds: Arc::default(),
             holds: Arc::default(),
             detects_self_waits: true,
             defaults: Arc::default(),
@@ -113,7 +116,8 @@ impl Locks {
     /// Returns a handle to the lock `name`: 1 to 512 arbitrary bytes that do not start with `leasehold:`. No
     /// I/O; an invalid name is reported on first use.
     pub fn mutex(&self, name: impl AsRef<[u8]>) -> Mutex {
-        Mutex::new(self.keeper.clone(), self.queues.clone(), Name::new(name), self.defaults.clone())
+        let (queues, crowds) = (self.queues.clone(), self.crowds.clone());
+        Mutex::new(self.keeper.clone(), queues, crowds, Name::new(name), self.defaults.clone())
     }
 
     /// Returns a handle to the semaphore `name`, with 1 to 1,000,000 `permits`. No I/O; an invalid name or

@@ -8,6 +8,7 @@ use leasehold_macros::owned_future;
 use crate::acquire::local_queue::{LocalQueue, LocalQueues};
 use crate::acquire::lock_ref::LockRef;
 use crate::acquire::options::{Caller, WaitEnd, WaitOptions};
+use crate::acquire::shared::crowd::Crowds;
 use crate::acquire::waiting;
 use crate::api::guard::Guard;
 use crate::api::options::{LockOptions, Terms, option_methods};
@@ -58,12 +59,14 @@ pub struct Mutex {
     pub(super) queues: Arc<LocalQueues<LockRef>>,
     /// The local queue, cached until the name or the options change.
     pub(super) queue: OnceLock<Arc<LocalQueue<LockRef>>>,
+    pub(super) crowds: Arc<Crowds>,
 }
 
 impl Mutex {
     pub(crate) fn new(
         keeper: Arc<Keeper>,
         queues: Arc<LocalQueues<LockRef>>,
+        crowds: Arc<Crowds>,
         name: std::result::Result<Name, InvalidName>,
         options: Arc<LockOptions>,
     ) -> Self {
@@ -75,6 +78,7 @@ impl Mutex {
             record: Arc::default(),
             queues,
             queue: OnceLock::new(),
+            crowds,
         }
     }
 
@@ -158,11 +162,16 @@ impl Mutex {
     /// # Round trips
     /// One if the lock is free, on [most stores](crate#round-trips). Giving up after a wait takes one to
     /// [leave the queue](Self::lock_for), and a read of at most 250 ms to name the holder in the error. Waiters
-    /// that give up together share that read, and one that had 100 others ahead of it omits it.
+    /// that give up together share that read, and one that had 100 others ahead of it omits it. A caller that was
+    /// [held back](crate::Fairness::Fifo) makes neither request.
     pub fn lock(&self) -> impl Future<Output = Result<Guard>> + Send + use<> {
+        self.lock_as(Caller::New)
+    }
+
+    pub(super) fn lock_as(&self, caller: Caller) -> impl Future<Output = Result<Guard>> + Send + use<> {
         let mutex = self.owned();
         async move {
-            match mutex.acquire(Some(&mutex.options.retry), Instant::FAR, Caller::New).await? {
+            match mutex.acquire(Some(&mutex.options.retry), Instant::FAR, caller).await? {
                 Ok(guard) => Ok(guard),
                 Err(report) => {
                     let why = shielded(mutex.explain(report)).await;
@@ -176,6 +185,7 @@ impl Mutex {
     async fn explain(&self, report: BusyReport) -> String {
         if let Some(started) = report.started
             && report.most_ahead < LONG_QUEUE
+            && !report.was_held_back
             && let Some(Ok(view)) = self.read_briefly(started).await
         {
             return report.with_view(&view, self.clock().read().wall);
@@ -219,7 +229,8 @@ impl Mutex {
         async move { Ok(mutex.acquire(None, Instant::FAR, Caller::New).await?.ok()) }
     }
 
-    /// Waits up to `timeout` for the lock, and returns `None` if it stayed busy. Makes at least one attempt.
+    /// Waits up to `timeout` for the lock, and returns `None` if it stayed busy. Makes at least one attempt, unless
+    /// the lock is so overloaded that the caller is [held back](crate::Fairness::Fifo).
     ///
     /// Leaving the queue takes one more round trip. If the lock is handed over meanwhile, the call returns the guard, up
     /// to 100 ms after `timeout`, or 350 ms on a quorum. On a distant store the waiter leaves the queue a little

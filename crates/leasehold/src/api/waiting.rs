@@ -1,24 +1,32 @@
 //! Chooses how a call waits for its lock, and reports the result.
 //!
-//! A caller usually sends a claim of its own. With `LocalFirst`, it first waits in a queue of its process.
+//! A caller usually sends a claim of its own. With `LocalFirst`, it first waits in a queue of its process. If the lock
+//! is overloaded, it is held back in its process, and waits for a claim that it [shares](crate::acquire::shared).
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 
 use crate::acquire::local_queue::{Entered, LocalQueue, QueueKey, QueueTurn};
 use crate::acquire::lock_ref::LockRef;
 use crate::acquire::nesting::{EndlessWait, warn_if_nested};
-use crate::acquire::options::{Caller, WaitEnd, WaitOptions, is_endless};
+use crate::acquire::options::{Caller, NO_REPLY, WaitEnd, WaitOptions, Witness, is_endless};
 use crate::acquire::outage::{self, OUTAGE_RETRY_DELAY};
 use crate::acquire::patience::patient_until;
+use crate::acquire::queued::log_while_waiting;
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
+use crate::acquire::shared::crowd::{ClaimWitness, CrowdKey, HeldBack, Member};
+use crate::acquire::shared::group::Wait;
+use crate::acquire::shared::news::Verdict;
+use crate::acquire::shared::overload::Call;
 use crate::api::guard::Guard;
 use crate::api::mutex::{INSPECT_TIMEOUT, Mutex};
+use crate::api::options::Terms;
 use crate::clock::Instant;
 use crate::clock::task::shielded;
 use crate::observe::{AwaitedGrant, BusyReport};
-use crate::types::{Error, Fairness, Result};
+use crate::types::{Error, Fairness, Mode, Result};
 
 /// The limit on local hand-offs per claim. The claim reserves one token more than this.
 const MAX_PASSES: u32 = 999_999;
@@ -60,6 +68,8 @@ impl Mutex {
         }
         let is_patient = (retry.is_some() || caller != Caller::New) && !options.is_candidate;
         let policy = is_patient.then(|| retry.unwrap_or(&options.retry));
+        let call = self.call_that_may_share(retry, deadline, caller);
+        let member = call.map(|call| Member::new(&self.crowds, &self.keeper, || self.crowd_key(), call));
         let wait = WaitOptions {
             retry,
             deadline,
@@ -69,6 +79,7 @@ impl Mutex {
             on_wait: options.on_wait.as_ref(),
             on_outage: options.on_outage.as_ref(),
             owner: options.owner.as_ref().map(|owner| (owner, options.deadlock_after)),
+            witness: member.as_ref().map(|member| member as &dyn Witness),
             attempt: &attempt,
         };
         let endless = name.filter(|_| is_endless(retry, deadline)).map(|name| EndlessWait {
@@ -85,10 +96,17 @@ impl Mutex {
                 attempt.within(pin!(warn_if_nested(endless, queueing.as_mut()))).await
             }
             _ => {
-                let claiming = pin!(shielded(self.claim(1, &wait)));
-                attempt.within(pin!(warn_if_nested(endless, claiming))).await
+                if let Some(held_back) = member.as_ref().and_then(Member::hold_back) {
+                    attempt.within(Box::pin(shielded(self.wait_held_back(held_back, &wait))).as_mut()).await
+                } else {
+                    let claiming = pin!(shielded(self.claim(1, &wait)));
+                    attempt.within(pin!(warn_if_nested(endless, claiming))).await
+                }
             }
         };
+        if let Some(member) = &member {
+            member.ended(&outcome);
+        }
         // Only now, because a lazy store knows its guarantees once it has replied.
         if outcome.is_ok() {
             self.warn_of_ignored_options();
@@ -134,12 +152,7 @@ impl Mutex {
         match entered {
             Entered::Passed(lock) => Ok(WaitEnd::Granted(lock)),
             Entered::TimedOut => {
-                if let Some(left) = self.keeper.grace_left() {
-                    return Err(self.with_context(Error::in_grace(left)).after_waiting());
-                }
-                if let Some(outage) = self.keeper.store().reachability(&self.name.clone()?).into_outage() {
-                    return Err(self.with_context(outage).after_waiting());
-                }
+                self.check_known_outage()?;
                 if let Some(started) = started {
                     self.check_reachable(started).await?;
                 }
@@ -159,6 +172,17 @@ impl Mutex {
                 other => other,
             },
         }
+    }
+
+    /// Fails a waiter that has not asked the store itself, if the store is known to be down or in a grace period.
+    fn check_known_outage(&self) -> Result<()> {
+        if let Some(left) = self.keeper.grace_left() {
+            return Err(self.with_context(Error::in_grace(left)).after_waiting());
+        }
+        if let Some(outage) = self.keeper.store().reachability(&self.name.clone()?).into_outage() {
+            return Err(self.with_context(outage).after_waiting());
+        }
+        Ok(())
     }
 
     /// Distinguishes an outage from a busy lock, for a waiter that timed out while another task had the turn.
@@ -219,7 +243,12 @@ impl Mutex {
         if !guarantees.fifo || !guarantees.takes_ballots {
             return Ok(None);
         }
-        let key = QueueKey {
+        let queue = self.queues.get(self.queue_key(passes)?);
+        Ok(Some(self.queue.get_or_init(|| queue).clone()))
+    }
+
+    fn queue_key(&self, passes: u32) -> Result<QueueKey> {
+        Ok(QueueKey {
             name: self.name.clone()?,
             record: self.record()?,
             ttl: self.options.ttl,
@@ -228,8 +257,90 @@ impl Mutex {
             replicas: self.options.replicas,
             passes,
             wait_for_store: self.options.wait_for_store,
+        })
+    }
+
+    /// Returns the limit of a call that can do without a claim of its own.
+    fn call_that_may_share(&self, retry: Option<&Retry>, deadline: Instant, caller: Caller) -> Option<Call> {
+        let options = &*self.options;
+        let needs_own_claim = self.mode == Mode::Shared
+            || options.is_candidate
+            || options.owner.is_some()
+            || options.max_queue.is_some()
+            || options.on_wait.is_some()
+            || options.on_outage.is_some();
+        match caller {
+            _ if needs_own_claim => None,
+            Caller::New if deadline != Instant::FAR && retry.is_some_and(Retry::is_endless) => {
+                let began = self.clock().now();
+                Some(Call { began, limit: deadline.since(began) })
+            }
+            Caller::Keyed(limit) => Some(Call { began: self.clock().now(), limit }),
+            _ => None,
+        }
+    }
+
+    /// Returns `None` if this lock's callers share no claims on this store.
+    fn crowd_key(&self) -> Option<CrowdKey> {
+        let guarantees = self.keeper.store().guarantees();
+        if !guarantees.has_queue() || guarantees.is_quorum || !matches!(self.local_queue(), Ok(None)) {
+            return None;
+        }
+        let key = self.queue_key(0).ok()?;
+        let Terms { ttl, renew, max_hold, uncut_ttl } = self.options.terms(&key.name, &guarantees).ok()?;
+        Some(CrowdKey { claim: QueueKey { ttl, max_hold, ..key }, mode: self.mode, renew, uncut_ttl })
+    }
+
+    /// Waits in the process for the grant of a shared claim.
+    async fn wait_held_back(&self, held_back: HeldBack, wait: &WaitOptions<'_>) -> Result<WaitEnd<LockRef>> {
+        let (name, deadline) = (self.name.clone()?, held_back.deadline());
+        wait.attempt.is_held_back();
+        let logging = async {
+            if wait.attempt.slow_at() > deadline {
+                // Saves a timer.
+                return pending().await;
+            }
+            log_while_waiting(&self.keeper, &name, None, wait).await
         };
-        let queue = self.queues.get(key);
-        Ok(Some(self.queue.get_or_init(|| queue).clone()))
+        let outcome = tokio::select! {
+            biased;
+            outcome = held_back.wait(wait.attempt, |witness| self.shared_claim(witness, wait)) => outcome?,
+            never = logging => match never {},
+        };
+        let verdict = match outcome {
+            Ok(lock) => return Ok(WaitEnd::Granted(lock)),
+            Err(verdict) => verdict,
+        };
+        self.check_known_outage()?;
+        match verdict {
+            Verdict::Busy(holder) => Ok(WaitEnd::Busy(holder)),
+            Verdict::Failing(error) => Err(self.with_context(error).after_waiting()),
+            // The keyed adapter's limit covers only its pauses, so a slow answer must not fail it.
+            Verdict::Unanswered if wait.deadline == Instant::FAR => self.claim(1, wait).await,
+            Verdict::Unanswered => Err(self.with_context(Error::unknown(NO_REPLY).cut_short())),
+        }
+    }
+
+    /// Begins a wait like that of the caller, which any caller of its crowd can continue.
+    fn shared_claim(&self, witness: ClaimWitness, like: &WaitOptions<'_>) -> Wait {
+        let (mutex, keys) = (self.clone(), like.attempt.keys.clone());
+        let deadline = if like.deadline == Instant::FAR { Instant::FAR } else { witness.end() };
+        Box::pin(async move {
+            let retry = &mutex.options.retry;
+            let wait = WaitOptions {
+                retry: Some(retry),
+                deadline,
+                patient_until: patient_until(&mutex.keeper, retry, deadline, Caller::New),
+                has_queued_locally: false,
+                // Its callers have been waiting, and so outlast an outage, even if this claim is new.
+                wait_for_store: true,
+                on_wait: None,
+                on_outage: None,
+                owner: None,
+                witness: Some(&witness),
+                attempt: &mutex.keeper.observer().shared_attempt(keys),
+            };
+            mutex.claim(1, &wait).await
+        })
     }
 }

@@ -61,6 +61,26 @@ impl Observer {
         }
     }
 
+    /// Observes a claim that callers share. It counts only hand-offs and releases, because each of those callers has an
+    /// attempt of its own.
+    pub(crate) fn shared_attempt<'a>(self: &'a Arc<Self>, keys: Option<Arc<Keys>>) -> Attempt<'a> {
+        Attempt {
+            observer: self,
+            keys,
+            started: None,
+            traced: None,
+            slow_after: Duration::MAX,
+            history: Mutex::new(None),
+            outcome: ResultLabel::Cancelled,
+        }
+    }
+
+    pub(crate) fn holding_back(&self, name: &Name) {
+        catch_panic(|| {
+            tracing::info!(target: TARGET, lock = %name, "the lock is overloaded: callers now share places in its queue");
+        });
+    }
+
     /// Warns of a wait inside a `run` of the same lock.
     pub(crate) fn nested_wait(&self, name: &Name) {
         catch_panic(|| {
@@ -155,6 +175,11 @@ impl Attempt<'_> {
         }
     }
 
+    /// Records a wait in the process for a shared claim.
+    pub(crate) fn is_held_back(&self) {
+        self.record(|history, _| history.is_held_back = true);
+    }
+
     /// Changes the history of the wait, which begins with the first call.
     fn record<T>(&self, change: impl FnOnce(&mut WaitHistory, Instant) -> T) -> T {
         let now = self.observer.clock.now();
@@ -163,7 +188,7 @@ impl Attempt<'_> {
         let start = || Box::new(WaitHistory::new(self.started.unwrap_or(now), self.slow_after));
         let result = change(history.get_or_insert_with(start), now);
         drop(history);
-        if let Some(keys) = self.keys.as_ref().filter(|_| is_first) {
+        if let Some(keys) = self.keys.as_ref().filter(|_| is_first && !self.is_silent()) {
             add(&keys.waiters, 1.0);
         }
         result
@@ -187,8 +212,8 @@ impl Attempt<'_> {
         is_new
     }
 
-    /// Records a read of the lock for which the claim `id` waits.
-    pub(crate) fn sees(&self, view: &LockView, id: ClaimId) {
+    /// Records a read of the lock. The waiter has the claim `id`, unless it is held back.
+    pub(crate) fn sees(&self, view: &LockView, id: Option<ClaimId>) {
         self.record(|history, now| history.record_view(view, id, now));
     }
 

@@ -22,6 +22,8 @@ pub(super) struct WaitHistory {
     changes: u32,
     position: Option<u64>,
     most_ahead: u64,
+    /// Whether the waiter has no claim of its own, because the lock is overloaded.
+    pub(super) is_held_back: bool,
     /// When the store last replied.
     pub(super) replied: Instant,
     /// When the current outage began, and its latest error.
@@ -50,6 +52,7 @@ impl WaitHistory {
             changes: 0,
             position: None,
             most_ahead: 0,
+            is_held_back: false,
             replied: started,
             outage: None,
             longest_outage: Duration::ZERO,
@@ -71,9 +74,9 @@ impl WaitHistory {
     }
 
     /// Replaces what is known of the holder and of the position of the waiter `id`.
-    pub(super) fn record_view(&mut self, view: &LockView, id: ClaimId, now: Instant) {
+    pub(super) fn record_view(&mut self, view: &LockView, id: Option<ClaimId>, now: Instant) {
         self.record_reply(view.holder.as_ref(), None, now);
-        self.position = view.queue.iter().position(|waiter| waiter.id == id).map(|ahead| ahead as u64);
+        self.position = view.queue.iter().position(|waiter| Some(waiter.id) == id).map(|ahead| ahead as u64);
         if view.holder.is_none() {
             self.holder = None;
         }
@@ -124,6 +127,9 @@ impl WaitHistory {
             0 => "first in the queue".to_owned(),
             ahead => format!("{ahead} ahead in the queue"),
         }));
+        if self.is_held_back {
+            parts.push("held back in this process, because the lock is overloaded".to_owned());
+        }
         match self.changes {
             0 => {}
             1 => parts.push("the holder changed once".to_owned()),
@@ -149,6 +155,7 @@ pub(crate) struct BusyReport {
     pub(crate) started: Option<Instant>,
     /// The largest number of waiters that were seen ahead.
     pub(crate) most_ahead: u64,
+    pub(crate) was_held_back: bool,
     pub(super) waited: Duration,
     pub(super) summary: Option<String>,
 }
@@ -161,6 +168,7 @@ impl BusyReport {
             holder: holder.or_else(seen),
             started: Some(history.started),
             most_ahead: history.most_ahead,
+            was_held_back: history.is_held_back,
             waited: now.since(history.started),
             summary: Some(history.summary(now)),
         }

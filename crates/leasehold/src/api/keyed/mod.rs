@@ -27,6 +27,8 @@ use std::time::Duration;
 
 use self::key::Key;
 use self::table::{LOG_TARGET, Table};
+use crate::acquire::options::Caller;
+use crate::acquire::policy::MIN_DELAY;
 use crate::acquire::retry::Retry;
 use crate::api::guard::Guard;
 use crate::api::locks::Locks;
@@ -61,7 +63,8 @@ pub const DEFAULT_KEYED_DELAY: Duration = Duration::from_millis(250);
 ///
 /// # Default
 /// A TTL of 60 s, and 20 attempts 250 ms apart (about 5 s). On a store with a queue, a waiter is handed the
-/// lock without polling, and gives up after the same time.
+/// lock without polling, and gives up after the same time. The waiters for an overloaded key
+/// [share places in the queue](crate::Fairness::Fifo).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -199,8 +202,8 @@ impl KeyedLocks {
 
     async fn acquire_named(&self, name: Result<Name>) -> Result<FencingToken> {
         let name = name?;
-        let guard =
-            self.template.named(Ok(name.clone())).lock().await.map_err(|error| self.with_attempts(error))?;
+        let locking = self.template.named(Ok(name.clone())).lock_as(self.caller());
+        let guard = locking.await.map_err(|error| self.with_attempts(error))?;
         let token = guard.fencing_token();
         // The lease of a hand-off counts from the waiter's last request.
         self.keep_for(&guard, DEFAULT_KEYED_TTL);
@@ -210,6 +213,13 @@ impl KeyedLocks {
         let error =
             Error::new(ErrorKind::Lost, "the lock has already expired, and another task holds this key");
         Err(error.on_store(&self.template.location()).for_name(&name))
+    }
+
+    fn caller(&self) -> Caller {
+        match self.tries {
+            1 => Caller::New,
+            tries => Caller::Keyed(self.delay.max(MIN_DELAY).saturating_mul(tries - 1)),
+        }
     }
 
     /// Returns the lease that keeps a key for `span`. If renewals stand in for its TTL, they now go on that long.

@@ -21,6 +21,11 @@
 pub enum Fairness {
     /// Order of arrival across all processes, if the store has a queue
     /// ([`Guarantees::fifo`](crate::Guarantees)).
+    ///
+    /// The exception is overload. While many of a process's waits for a lock time out, or the store is slow to answer
+    /// them, its further callers with such a timeout are *held back*, and share a few places in the queue. They keep
+    /// their own order, but other callers can overtake them, and listings do not count them. A caller with
+    /// [`max_queue`](crate::Mutex::max_queue) always joins the store's queue itself.
     #[default]
     Fifo,
     /// Hands the lock to waiters in the same process, without contacting the store, up to `max` times in a

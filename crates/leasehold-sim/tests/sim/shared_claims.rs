@@ -1,0 +1,434 @@
+//! The rules by which the callers of an overloaded lock share claims. `ordinary_programs` has those that must not.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all, join3};
+use leasehold::clock::host::Branch;
+use leasehold::clock::{now, sleep, timeout_at};
+use leasehold::keyed::KeyedLocks;
+use leasehold::store::Name;
+use leasehold::{ErrorKind, Fairness, Mode, Mutex, Owner, Retry};
+use leasehold_sim::network::Direction::Down;
+use leasehold_sim::network::{self, connections};
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::stores::redis::Redis;
+use leasehold_sim::{backend, checks, scripted};
+
+use crate::timed_calls::{Call, Fleet, Outcome, queued, served_and_busy, servers};
+
+/// The limit of the callers in a flood, in milliseconds like all times here.
+const LIMIT: u64 = 200;
+/// Behind a slow holder, the callers that began with claims of their own have timed out by then.
+const SETTLED: u64 = 2 * LIMIT + 10;
+
+/// The first process gets a caller every 20 ms, so that ten wait at a time.
+async fn flood(fleet: &Fleet, span: Range<u64>) -> Vec<Call> {
+    join_all(span.step_by(20).map(|at| fleet.call(0, at, LIMIT, 1))).await
+}
+
+async fn queued_at(fleet: &Fleet, at: u64) -> usize {
+    fleet.sleep_until(at).await;
+    queued()
+}
+
+fn claims_so_far() -> usize {
+    checks::claims_on(&Name::new("a").unwrap()).len()
+}
+
+/// Runs `script` beside a flood that lasts until `end`, on a lock that is held throughout.
+fn during_a_flood(end: u64, script: impl AsyncFnOnce(&Fleet) + 'static) {
+    scripted(async move {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let (calls, ()) = join(flood(&fleet, 0..end), script(&fleet)).await;
+        assert_eq!(served_and_busy(&calls), (0, calls.len()));
+        assert!(
+            calls.iter().all(|call| (LIMIT..LIMIT + 10).contains(&(call.answered - call.began))),
+            "{calls:?}"
+        );
+    });
+}
+
+#[test]
+fn hopeless_callers_share_one_claim() {
+    during_a_flood(1000, async |fleet| {
+        assert_eq!(queued_at(fleet, LIMIT - 10).await, 10);
+        assert_eq!(queued_at(fleet, SETTLED + 100).await, 1);
+        let before = claims_so_far();
+        fleet.sleep_until(SETTLED + 100 + 2 * LIMIT).await;
+        assert_eq!(claims_so_far() - before, 2);
+    });
+}
+
+#[test]
+fn callers_are_held_back_before_any_timeout_if_the_store_is_slow_to_answer() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        network::set_distance(fleet.processes[0].machine, servers()[0], ms(30));
+        let calls = join_all((0..45).map(|n| fleet.call(0, 20 * n, 1000, 1))).await;
+        assert_eq!(served_and_busy(&calls), (0, 45));
+        assert!(claims_so_far() < 25, "{}", claims_so_far());
+    });
+}
+
+#[test]
+fn held_back_callers_are_served_in_order() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let held = fleet.hold().await;
+        let calls = join_all((0..100).map(|n| fleet.call(0, 10 * n, LIMIT, 5)));
+        let (calls, ()) = join(calls, fleet.release_at(505, held)).await;
+        assert_eq!(served_and_busy(&calls[35..]), (65, 0));
+        assert!(calls.iter().filter_map(Call::token).is_sorted());
+        // The overload is over, so each caller has its own claim again.
+        let _held = fleet.hold().await;
+        let calls = join_all((0..20).map(|_| fleet.call(0, 0, LIMIT, 1)));
+        assert_eq!(join(calls, queued_at(&fleet, fleet.now() + 90)).await.1, 20);
+    });
+}
+
+#[test]
+fn caller_with_a_longer_limit_or_none_joins_the_queue_itself() {
+    during_a_flood(700, async |fleet| {
+        let cancelled = |limit| {
+            fleet.call_with(0, SETTLED + 50, 0, async move |mutex| {
+                timeout_at(now().plus(ms(50)), mutex.lock_for(limit)).await.unwrap_or(Ok(None))
+            })
+        };
+        let calls = join_all([ms(LIMIT * 9 / 8), ms(LIMIT * 5 / 4), std::time::Duration::MAX].map(cancelled));
+        assert_eq!(join(calls, queued_at(fleet, SETTLED + 90)).await.1, 1 + 2);
+    });
+}
+
+#[test]
+fn old_timeout_holds_nobody_back() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let patient = join_all((0..8).map(|_| fleet.call(0, 0, 1000, 1)));
+        let hasty = join_all([0, 600, 600].map(|at| fleet.call(0, at, LIMIT, 1)));
+        assert_eq!(join3(patient, hasty, queued_at(&fleet, 700)).await.2, 8 + 2);
+    });
+}
+
+#[test]
+fn grant_ends_the_overload_that_a_timeout_has_shown() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let held = fleet.hold().await;
+        let patient = join_all((0..9).map(|_| fleet.call(0, 0, 1000, 200)));
+        let hasty = join_all([20, 280, 280].map(|at| fleet.call(0, at, LIMIT, 1)));
+        let observer = async {
+            fleet.release_at(250, held).await;
+            queued_at(&fleet, 300).await
+        };
+        assert_eq!(join3(patient, hasty, observer).await.2, 8 + 2);
+    });
+}
+
+/// Two callers arrive in a flood, with mutexes that `change` has made. Returns how many claims they add to the queue.
+fn claims_of_two(change: fn(Mutex) -> Mutex) -> usize {
+    let added = Rc::new(std::cell::Cell::new(0));
+    let result = added.clone();
+    during_a_flood(700, async move |fleet| {
+        let call = |_| {
+            fleet.call_with(0, SETTLED + 50, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await)
+        };
+        added.set(join(join_all((0..2).map(call)), queued_at(fleet, SETTLED + 90)).await.1 - 1);
+    });
+    result.get()
+}
+
+#[test]
+fn callers_that_need_their_own_place_are_never_held_back() {
+    assert_eq!(claims_of_two(|mutex| mutex), 0);
+    assert_eq!(claims_of_two(|mutex| mutex.max_queue(100)), 2);
+    assert_eq!(claims_of_two(|mutex| mutex.on_wait(|_| ())), 2);
+    assert_eq!(claims_of_two(|mutex| mutex.on_outage(|_| ())), 2);
+    assert_eq!(claims_of_two(|mutex| mutex.retry(Retry::constant(ms(50)).at_most(100))), 2);
+}
+
+#[test]
+fn callers_with_other_terms_share_no_claim() {
+    assert_eq!(claims_of_two(|mutex| mutex.mode(Mode::Permit { count: 1, of: 2 })), 2);
+    assert_eq!(claims_of_two(|mutex| mutex.ttl(secs(10))), 2);
+    assert_eq!(claims_of_two(|mutex| mutex.renew(false)), 2);
+    assert_eq!(claims_of_two(|mutex| mutex.max_hold(secs(100))), 2);
+    assert_eq!(claims_of_two(|mutex| mutex.label("other")), 2);
+}
+
+/// Whether a flood of callers with these mutexes has any held back.
+fn is_held_back(store: &'static str, change: fn(Mutex) -> Mutex) -> bool {
+    let report = scripted(async move {
+        let fleet = Fleet::start(store, 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let call =
+            |n: u64| fleet.call_with(0, 20 * n, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await);
+        assert_eq!(served_and_busy(&join_all((0..15).map(call)).await), (0, 15));
+    });
+    report.branches.contains_key(&Branch::HeldBack)
+}
+
+#[test]
+fn readers_owners_and_local_queues_are_never_held_back() {
+    assert!(!is_held_back("memory", |mutex| mutex.mode(Mode::Shared)));
+    assert!(!is_held_back("memory", |mutex| mutex.owner(&Owner::existing("worker").unwrap())));
+    assert!(!is_held_back("memory", |mutex| mutex.fairness(Fairness::LocalFirst { max: 3 })));
+}
+
+#[test]
+fn every_store_with_a_queue_shares_claims_except_a_quorum() {
+    for store in ["memory", "redis", "sentinel", "cluster", "redis-ring", "postgres", "etcd"] {
+        assert!(is_held_back(store, |mutex| mutex), "{store}");
+    }
+    for store in ["quorum", "ring-of-quorums", "consul", "kubernetes"] {
+        assert!(!is_held_back(store, |mutex| mutex), "{store}");
+    }
+}
+
+#[test]
+fn extra_claims_are_given_up_when_they_time_out() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let held = fleet.hold().await;
+        let calls = join_all((0..250).map(|n| fleet.call(0, 10 * n, LIMIT, 15)));
+        let observer = async {
+            fleet.release_at(500, held).await;
+            let most = queued_at(&fleet, 700).await;
+            let _held = fleet.hold().await;
+            (most, queued_at(&fleet, 2000).await)
+        };
+        let (calls, (most, least)) = join(calls, observer).await;
+        served_and_busy(&calls);
+        assert!(most > 4 && least <= 1, "{most}, {least}");
+    });
+}
+
+#[test]
+fn claims_never_outnumber_their_callers() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let held = fleet.hold().await;
+        let observer = async {
+            fleet.sleep_until(SETTLED + 95).await;
+            let before = claims_so_far();
+            fleet.release_at(SETTLED + 95, held).await;
+            before
+        };
+        let (calls, before) = join(flood(&fleet, 0..SETTLED + 90), observer).await;
+        // One claim was there already.
+        assert_eq!(claims_so_far() - before, served_and_busy(&calls).0 - 1);
+    });
+}
+
+/// Two processes flood a lock that takes 20 ms for each caller. The second one's mutexes come from `change`, and it
+/// gets a caller every `gap` ms. Returns the calls of both that began once the queue had settled.
+fn beside_a_flood(gap: u64, change: fn(Mutex) -> Mutex, check: fn(&[&Call], &[&Call])) {
+    scripted(async move {
+        let fleet = Fleet::start("memory", 2, 0, 1).await;
+        let flood = join_all((0..600).map(|n| fleet.call(0, 5 * n, LIMIT, 20)));
+        let call =
+            |n| fleet.call_with(1, gap * n, 20, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await);
+        let (flood, others) = join(flood, join_all((0..3000 / gap).map(call))).await;
+        let [flood, others] =
+            [&flood, &others].map(|all| all.iter().filter(|it| it.began > 1000).collect::<Vec<_>>());
+        check(&flood, &others);
+    });
+}
+
+#[test]
+fn flood_leaves_room_for_the_callers_of_another_process() {
+    beside_a_flood(
+        100,
+        |mutex| mutex,
+        |_, others| {
+            let (served, busy) = served_and_busy(others.iter().copied());
+            assert!(served > 2 * busy, "{served}, {busy}");
+        },
+    );
+}
+
+#[test]
+fn shared_claims_reach_the_front_beside_callers_that_all_join_the_queue() {
+    beside_a_flood(
+        15,
+        |mutex| mutex.max_queue(1000),
+        |flood, _| {
+            let (served, _) = served_and_busy(flood.iter().copied());
+            assert!(served >= 2, "{served}");
+        },
+    );
+}
+
+#[test]
+fn caller_with_a_short_limit_is_busy_while_a_shared_claim_is_queued() {
+    during_a_flood(700, async |fleet| {
+        let calls = join_all((0..20).map(|n| fleet.call(0, SETTLED + 10 * n, 20, 0))).await;
+        assert_eq!(served_and_busy(&calls), (0, 20));
+    });
+}
+
+#[test]
+fn answer_to_a_withdrawal_shows_that_the_lock_was_busy() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 30, 1).await;
+        let _held = fleet.hold().await;
+        // Some limits end after one claim has left, and before the next has its answer.
+        let calls = join_all((0..150).map(|n| fleet.call(0, 14 * n, 1000, 1))).await;
+        assert_eq!(served_and_busy(&calls), (0, 150));
+    });
+}
+
+fn kind(call: &Call) -> Option<ErrorKind> {
+    if let Outcome::Failed(error) = &call.outcome { Some(error.kind()) } else { None }
+}
+
+#[test]
+fn silent_store_is_not_reported_as_busy() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let silence = async {
+            fleet.sleep_until(500).await;
+            connections(fleet.processes[0].machine).iter().for_each(|gate| gate.hold(Down));
+        };
+        let (calls, ()) = join(flood(&fleet, 0..1000), silence).await;
+        let late: Vec<_> = calls.iter().filter(|call| call.began > 600).collect();
+        assert!(late.iter().all(|call| kind(call) == Some(ErrorKind::Unknown)), "{late:?}");
+        assert!(late.iter().all(|call| call.answered >= call.began + LIMIT));
+    });
+}
+
+#[test]
+fn outage_fails_new_callers_at_once_and_held_back_callers_at_their_limit() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let outage = async {
+            fleet.sleep_until(505).await;
+            network::take_down(servers()[0], secs(2));
+        };
+        let (calls, ()) = join(flood(&fleet, 0..700), outage).await;
+        for call in calls.iter().filter(|call| call.began > 330) {
+            assert_eq!(kind(call), Some(ErrorKind::Unavailable), "{call:?}");
+            assert_eq!(call.answered >= call.began + LIMIT, call.began < 505, "{call:?}");
+        }
+    });
+}
+
+#[test]
+fn failing_store_that_stays_connected_is_not_reported_as_busy() {
+    scripted(async {
+        let fleet = Fleet::start("memory", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let outage = async {
+            fleet.sleep_until(505).await;
+            network::take_down(servers()[0], secs(2));
+        };
+        let (calls, ()) = join(flood(&fleet, 0..700), outage).await;
+        assert!(calls.iter().filter(|call| call.began > 440).all(|call| kind(call).is_some()), "{calls:?}");
+    });
+}
+
+#[test]
+fn rejection_fails_the_caller_that_polls_at_once() {
+    scripted(async {
+        let redis = Redis::start();
+        let fleet = Fleet::on(backend::add(redis.clone()), 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let fill = async {
+            fleet.sleep_until(SETTLED + 20).await;
+            redis.set_full(true);
+        };
+        let (calls, ()) = join(flood(&fleet, 0..600), fill).await;
+        let last = calls.last().unwrap();
+        assert!(kind(last) == Some(ErrorKind::Rejected) && last.answered < last.began + LIMIT, "{last:?}");
+    });
+}
+
+#[test]
+fn forgotten_future_blocks_later_callers_for_only_two_limits() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 2).await;
+        let held = fleet.hold().await;
+        let forgotten = fleet.call_with(0, SETTLED, 0, async |mutex| {
+            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)));
+            assert!((&mut call).now_or_never().is_none());
+            sleep(secs(2)).await;
+            Ok(None)
+        });
+        let (calls, _, ()) = join3(flood(&fleet, 0..1300), forgotten, fleet.release_at(900, held)).await;
+        assert_eq!(served_and_busy(calls.iter().filter(|call| call.began > 1000)).1, 0);
+    });
+}
+
+#[test]
+fn lone_held_back_caller_takes_a_hand_off_that_crosses_its_withdrawal() {
+    let report = scripted(async {
+        let fleet = Fleet::start("redis", 1, 20, 1).await;
+        let held = fleet.hold().await;
+        let earlier = join_all((0..9).map(|n| fleet.call(0, 25 * n, 400, 0)));
+        let (_, last, ()) = join3(earlier, fleet.call(0, 423, 400, 0), fleet.release_at(825, held)).await;
+        assert!(last.token().is_some() && last.answered > 823, "{last:?}");
+    });
+    assert_eq!(report.branches.get(&Branch::HeldBack), Some(&1));
+}
+
+#[test]
+fn cancelled_callers_leave_nothing_in_the_store_or_in_memory() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let held = fleet.hold().await;
+        let crowds = || format!("{:?}", fleet.processes[0].locks).contains("Crowds(1)");
+        let cancel_at_500 = |at: u64| {
+            fleet.call_with(0, at, 0, async move |mutex| {
+                timeout_at(now().plus(ms(500 - at)), mutex.lock_for(ms(LIMIT))).await.unwrap_or(Ok(None))
+            })
+        };
+        let observer = async { (queued_at(&fleet, 490).await, crowds()) };
+        assert_eq!(join(join_all((0..500).step_by(20).map(cancel_at_500)), observer).await.1, (1, true));
+        assert_eq!((queued_at(&fleet, 510).await, crowds()), (0, false));
+        fleet.release_at(510, held).await;
+        fleet.sleep_until(520).await;
+        checks::nothing_is_left(|_| false);
+    });
+}
+
+/// Callers of the keyed adapter arrive every 20 ms, and each makes five tries in `LIMIT`.
+async fn keyed_flood(fleet: &Fleet, end: u64) -> Vec<Call> {
+    let keys = Arc::new(KeyedLocks::new(&fleet.processes[0].locks).tries(5, ms(LIMIT / 4)));
+    let call = |at| {
+        let keys = keys.clone();
+        fleet.call_with(0, at, 0, async move |_| keys.acquire("a").await.map(|_| None))
+    };
+    join_all((0..end).step_by(20).map(call)).await
+}
+
+#[test]
+fn keyed_callers_share_claims() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let (calls, queued) = join(keyed_flood(&fleet, 700), queued_at(&fleet, SETTLED + 100)).await;
+        assert_eq!(queued, 1);
+        assert!(calls.iter().all(|it| kind(it) == Some(ErrorKind::Busy) && it.answered >= it.began + LIMIT));
+    });
+}
+
+#[test]
+fn keyed_caller_waits_for_an_answer_that_takes_longer_than_its_tries() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let stall = async {
+            fleet.sleep_until(500).await;
+            servers()[0].pause(ms(700));
+        };
+        let (calls, ()) = join(keyed_flood(&fleet, 900), stall).await;
+        assert!(calls.iter().all(|call| kind(call) == Some(ErrorKind::Busy)), "{calls:?}");
+    });
+}

@@ -1,0 +1,283 @@
+//! A crowd is the callers of one `Locks` that wait for a lock with a limit, and have the same options.
+//!
+//! A caller joins only once it has to wait, so a free lock costs nothing here. The last one to leave removes the crowd.
+
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+use crate::acquire::local_queue::QueueKey;
+use crate::acquire::lock_ref::LockRef;
+use crate::acquire::options::{Progress, WaitEnd, Witness};
+use crate::acquire::shared::group::{Group, Wait};
+use crate::acquire::shared::news::{ClaimKey, News, Verdict};
+use crate::acquire::shared::overload::{Call, Evidence};
+use crate::clock::collections::HashMap;
+use crate::clock::host::{self, Branch};
+use crate::clock::task::locked;
+use crate::clock::{Clock, Instant};
+use crate::keeper::Keeper;
+use crate::observe::Attempt;
+use crate::types::{Mode, Result};
+
+/// What callers must have in common, so that any of them can use the grant of a claim that another has sent.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct CrowdKey {
+    /// With the lease that the store is asked for.
+    pub(crate) claim: QueueKey,
+    pub(crate) mode: Mode,
+    pub(crate) renew: bool,
+    pub(crate) uncut_ttl: Option<Duration>,
+}
+
+/// The crowds of one `Locks`.
+#[derive(Default)]
+pub(crate) struct Crowds {
+    table: Mutex<HashMap<CrowdKey, Weak<Crowd>>>,
+    /// The size of the table.
+    count: AtomicUsize,
+}
+
+impl fmt::Debug for Crowds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Crowds").field(&self.count).finish()
+    }
+}
+
+impl Crowds {
+    fn find(&self, key: &CrowdKey) -> Option<Arc<Crowd>> {
+        locked(&self.table).get(key).and_then(Weak::upgrade)
+    }
+
+    fn find_or_add(self: &Arc<Self>, key: CrowdKey, clock: &Clock) -> Arc<Crowd> {
+        let mut table = locked(&self.table);
+        if let Some(crowd) = table.get(&key).and_then(Weak::upgrade) {
+            return crowd;
+        }
+        let (crowds, clock) = (self.clone(), clock.clone());
+        let crowd = Arc::new(Crowd { key: key.clone(), crowds, clock, state: Mutex::default() });
+        table.insert(key, Arc::downgrade(&crowd));
+        self.count.store(table.len(), Ordering::Relaxed);
+        crowd
+    }
+}
+
+struct Crowd {
+    key: CrowdKey,
+    crowds: Arc<Crowds>,
+    clock: Clock,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    evidence: Evidence,
+    news: News,
+    /// `None` until a caller is held back.
+    group: Option<Weak<Group>>,
+    /// Numbers the callers and the shared claims.
+    last_number: u64,
+}
+
+impl State {
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+}
+
+impl Crowd {
+    /// Returns the group in which `call` must wait, if any.
+    fn group_for(&self, call: Call, keeper: &Keeper) -> Option<Arc<Group>> {
+        let round_trip = keeper.round_trips().usual();
+        // This may become the last reference, and dropping its claims locks the state. So it is declared first.
+        let current;
+        let mut state = locked(&self.state);
+        current = state.group.as_ref().and_then(Weak::upgrade);
+        let backlog = current.as_ref().and_then(|group| group.backlog(call.began));
+        if !state.evidence.holds_back(call, backlog.unwrap_or_default(), round_trip) {
+            return None;
+        }
+        let group = current.clone().filter(|_| backlog.is_some()).unwrap_or_else(|| Group::new(call));
+        let is_first = state.group.replace(Arc::downgrade(&group)).is_none();
+        drop(state);
+        if is_first {
+            keeper.observer().holding_back(&self.key.claim.name);
+        }
+        Some(group)
+    }
+}
+
+impl Drop for Crowd {
+    fn drop(&mut self) {
+        let mut table = locked(&self.crowds.table);
+        // A new crowd may have taken the place of this one.
+        if table.get(&self.key).is_some_and(|crowd| crowd.strong_count() == 0) {
+            table.remove(&self.key);
+            self.crowds.count.store(table.len(), Ordering::Relaxed);
+        }
+    }
+}
+
+/// A caller's place in its crowd.
+struct Seat {
+    crowd: Arc<Crowd>,
+    number: u64,
+}
+
+impl Seat {
+    fn take(crowd: Arc<Crowd>) -> Self {
+        let mut state = locked(&crowd.state);
+        state.evidence.joined();
+        let number = state.next_number();
+        drop(state);
+        Self { crowd, number }
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        locked(&self.crowd.state).evidence.left(self.number);
+    }
+}
+
+/// A caller that may share claims.
+pub(crate) struct Member<'a, K> {
+    crowds: &'a Arc<Crowds>,
+    keeper: &'a Keeper,
+    /// Returns `None` if the store has no shared claims.
+    key: K,
+    call: Call,
+    /// Set once the caller waits.
+    seat: OnceLock<Option<Seat>>,
+}
+
+impl<'a, K: Fn() -> Option<CrowdKey>> Member<'a, K> {
+    pub(crate) fn new(crowds: &'a Arc<Crowds>, keeper: &'a Keeper, key: K, call: Call) -> Self {
+        Self { crowds, keeper, key, call, seat: OnceLock::new() }
+    }
+
+    /// Decides whether the caller is held back, before it has sent anything.
+    pub(crate) fn hold_back(&self) -> Option<HeldBack> {
+        if self.crowds.count.load(Ordering::Relaxed) == 0 {
+            return None;
+        }
+        let crowd = self.crowds.find(&(self.key)()?)?;
+        // Shared claims outlast an outage, whereas a new call must fail at once.
+        if !self.keeper.store().reachability(&crowd.key.claim.name).is_connected() {
+            return None;
+        }
+        let group = crowd.group_for(self.call, self.keeper)?;
+        host::reached(Branch::HeldBack);
+        self.seat.get_or_init(|| Some(Seat::take(crowd.clone())));
+        Some(HeldBack { group, crowd, call: self.call })
+    }
+
+    /// Tells the crowd how the call has ended.
+    pub(crate) fn ended(&self, outcome: &Result<WaitEnd<LockRef>>) {
+        let Some(Some(Seat { crowd, .. })) = self.seat.get() else { return };
+        let (now, mut state) = (crowd.clock.now(), locked(&crowd.state));
+        if matches!(outcome, Ok(WaitEnd::Granted(_))) {
+            state.evidence.granted();
+            state.news.answered(now);
+        } else if now >= self.call.deadline() {
+            state.evidence.timed_out(self.call, now);
+        }
+    }
+}
+
+impl<K> fmt::Debug for Member<'_, K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Member").field(&self.call).finish()
+    }
+}
+
+impl<K: Fn() -> Option<CrowdKey> + Sync> Witness for Member<'_, K> {
+    fn sees(&self, progress: Progress<'_>) {
+        let join = || Some(Seat::take(self.crowds.find_or_add((self.key)()?, self.keeper.clock())));
+        let Some(Seat { crowd, number }) = self.seat.get_or_init(join) else { return };
+        let (now, mut state) = (crowd.clock.now(), locked(&crowd.state));
+        match progress {
+            Progress::HeldUp => state.evidence.asked(*number, self.call),
+            Progress::Failed(_) => state.evidence.answered(*number),
+            Progress::Queued(_) | Progress::Refused(_) => {
+                state.evidence.answered(*number);
+                state.news.answered(now);
+            }
+        }
+    }
+}
+
+/// A caller that waits for a shared claim.
+pub(crate) struct HeldBack {
+    group: Arc<Group>,
+    crowd: Arc<Crowd>,
+    call: Call,
+}
+
+impl HeldBack {
+    pub(crate) fn deadline(&self) -> Instant {
+        self.call.deadline()
+    }
+
+    /// Waits for a grant until the caller's limit. `send` begins a shared claim, which reports to the given witness.
+    pub(crate) async fn wait(
+        self,
+        attempt: &Attempt<'_>,
+        send: impl Fn(ClaimWitness) -> Wait,
+    ) -> Result<std::result::Result<LockRef, Verdict>> {
+        let Self { group, crowd, call } = self;
+        let send = |end| {
+            let key = (end, locked(&crowd.state).next_number());
+            send(ClaimWitness { crowd: crowd.clone(), key })
+        };
+        let lock = group.wait(&crowd.clock, call, send).await?;
+        Ok(lock.map(|lock| lock.tracked(attempt)).ok_or_else(|| locked(&crowd.state).news.verdict(call)))
+    }
+}
+
+/// Passes what the store says about a shared claim on to its crowd.
+pub(crate) struct ClaimWitness {
+    crowd: Arc<Crowd>,
+    key: ClaimKey,
+}
+
+impl ClaimWitness {
+    /// The claim's limit.
+    pub(crate) fn end(&self) -> Instant {
+        self.key.0
+    }
+}
+
+impl fmt::Debug for ClaimWitness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClaimWitness").field(&self.key).finish()
+    }
+}
+
+impl Witness for ClaimWitness {
+    fn sees(&self, progress: Progress<'_>) {
+        let (now, news) = (self.crowd.clock.now(), &mut locked(&self.crowd.state).news);
+        news.dequeued(self.key);
+        match progress {
+            Progress::HeldUp => {}
+            Progress::Failed(error) => news.failed(error),
+            Progress::Queued(holder) | Progress::Refused(holder) => {
+                news.answered(now);
+                if let Some(holder) = holder {
+                    news.holder = Some(holder.clone());
+                }
+            }
+        }
+        if matches!(progress, Progress::Queued(_)) {
+            news.queued(self.key);
+        }
+    }
+}
+
+impl Drop for ClaimWitness {
+    fn drop(&mut self) {
+        locked(&self.crowd.state).news.dequeued(self.key);
+    }
+}

@@ -1,0 +1,135 @@
+//! The held-back callers of one lock, and the claims that they share.
+//!
+//! The callers wait in order for a mutex that contains the claims. Its holder polls them, takes the first grant, and
+//! leaves the other claims to the next caller. So no task runs in the background, and no grant changes hands.
+
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+
+use crate::acquire::deadline::OVERTIME;
+use crate::acquire::lock_ref::LockRef;
+use crate::acquire::options::WaitEnd;
+use crate::acquire::reply_timeout::reply_by;
+use crate::acquire::shared::overload::{Backlog, Call};
+use crate::clock::task::locked;
+use crate::clock::{Clock, Instant};
+use crate::types::Result;
+
+/// An ordinary wait for the lock, which outlasts outages. It may outlive the caller that has begun it.
+pub(crate) type Wait = BoxFuture<'static, Result<WaitEnd<LockRef>>>;
+
+/// Each held-back caller has one reference, so the last one to leave drops the claims.
+pub(super) struct Group {
+    claims: tokio::sync::Mutex<Claims>,
+    /// For new callers, which cannot look into `claims`.
+    summary: Mutex<Summary>,
+}
+
+#[derive(Clone, Copy)]
+struct Summary {
+    claims: usize,
+    /// The caller that polls the claims, or last did.
+    poller: Call,
+}
+
+#[derive(Default)]
+struct Claims {
+    sent: FuturesUnordered<SharedClaim>,
+    /// How many to keep beyond the first. `None` until that is sent.
+    extra: Option<usize>,
+}
+
+struct SharedClaim {
+    /// Its limit.
+    end: Instant,
+    wait: Wait,
+}
+
+impl Future for SharedClaim {
+    type Output = (Instant, Result<WaitEnd<LockRef>>);
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let end = self.end;
+        self.wait.as_mut().poll(cx).map(|result| (end, result))
+    }
+}
+
+impl Group {
+    pub(super) fn new(first: Call) -> Arc<Self> {
+        let summary = Mutex::new(Summary { claims: 0, poller: first });
+        Arc::new(Self { claims: tokio::sync::Mutex::default(), summary })
+    }
+
+    /// Leaves out the caller that asks. Returns `None` if the poller is a whole limit overdue: its future may never be
+    /// polled again, and must not block all later callers.
+    pub(super) fn backlog(self: &Arc<Self>, now: Instant) -> Option<Backlog> {
+        let Summary { claims, poller } = *locked(&self.summary);
+        if now > poller.deadline().plus(poller.limit) {
+            return None;
+        }
+        Some(Backlog { callers: Arc::strong_count(self) - 1, claims })
+    }
+
+    /// Waits for a grant, or returns `None` at the caller's limit. `send` begins a claim with the given limit.
+    pub(super) async fn wait(
+        self: &Arc<Self>,
+        clock: &Clock,
+        call: Call,
+        send: impl Fn(Instant) -> Wait,
+    ) -> Result<Option<LockRef>> {
+        let mut deadline = call.deadline();
+        let Some(mut claims) = reply_by(clock, &mut deadline, pin!(self.claims.lock())).await else {
+            return Ok(None);
+        };
+        loop {
+            // Even a caller without any time left sends claims, because under overload the oldest never has any.
+            self.top_up(&mut claims, clock, call, &send);
+            // A claim that ends with this call is awaited. If the call were the last, and dropped the claim instead,
+            // the release could cross a hand-off and pass the lock on, as ADR 30 describes.
+            let is_due = claims.sent.iter().any(|claim| claim.end <= call.deadline());
+            let mut until = if is_due { deadline.plus(OVERTIME) } else { deadline };
+            let Some((end, result)) = reply_by(clock, &mut until, pin!(claims.sent.next())).await.flatten()
+            else {
+                return Ok(None);
+            };
+            self.summarise(&claims, call);
+            let extra = claims.extra.unwrap_or(0);
+            match result {
+                Ok(WaitEnd::Granted(lock)) => {
+                    claims.extra = Some(Arc::strong_count(self).min(extra + 1));
+                    return Ok(Some(lock));
+                }
+                Err(error) if clock.now() < end => return Err(error),
+                Ok(WaitEnd::Busy(_)) | Err(_) => claims.extra = Some(extra / 2),
+            }
+            if clock.now() >= deadline {
+                return Ok(None);
+            }
+        }
+    }
+
+    fn top_up(
+        self: &Arc<Self>,
+        claims: &mut Claims,
+        clock: &Clock,
+        call: Call,
+        send: impl Fn(Instant) -> Wait,
+    ) {
+        // With less than a full limit, a claim would never reach the front beside other processes' waiters.
+        let end = if claims.extra.is_none() { call.deadline() } else { clock.now().plus(call.limit) };
+        let wanted = Arc::strong_count(self).min(1 + *claims.extra.get_or_insert(0));
+        while claims.sent.len() < wanted {
+            claims.sent.push(SharedClaim { end, wait: send(end) });
+        }
+        self.summarise(claims, call);
+    }
+
+    fn summarise(&self, claims: &Claims, poller: Call) {
+        *locked(&self.summary) = Summary { claims: claims.sent.len(), poller };
+    }
+}

@@ -1,0 +1,63 @@
+//! What the store has told a crowd. A held-back caller has asked nothing itself, so its result rests on this.
+
+use std::collections::BTreeSet;
+
+use crate::acquire::deadline::OVERTIME;
+use crate::acquire::shared::overload::Call;
+use crate::clock::Instant;
+use crate::types::{Error, Holder};
+
+/// A shared claim's limit, and a number that makes the key unique.
+pub(super) type ClaimKey = (Instant, u64);
+
+#[derive(Debug, Default)]
+pub(super) struct News {
+    /// When the store last answered any claim of the crowd.
+    answered: Option<Instant>,
+    /// The error of a shared claim, if no answer has followed it.
+    error: Option<Error>,
+    /// The shared claims that are in the store's queue.
+    queued: BTreeSet<ClaimKey>,
+    /// The last holder that a shared claim has heard of.
+    pub(super) holder: Option<Holder>,
+}
+
+/// Why a held-back caller has not got the lock within its limit.
+#[derive(Debug)]
+pub(crate) enum Verdict {
+    Busy(Option<Box<Holder>>),
+    Failing(Error),
+    Unanswered,
+}
+
+impl News {
+    pub(super) fn answered(&mut self, now: Instant) {
+        self.answered = Some(now);
+        self.error = None;
+    }
+
+    pub(super) fn failed(&mut self, error: &Error) {
+        self.error = Some(error.clone());
+    }
+
+    pub(super) fn queued(&mut self, claim: ClaimKey) {
+        self.queued.insert(claim);
+    }
+
+    pub(super) fn dequeued(&mut self, claim: ClaimKey) {
+        self.queued.remove(&claim);
+    }
+
+    pub(super) fn verdict(&self, call: Call) -> Verdict {
+        if let Some(error) = &self.error {
+            return Verdict::Failing(error.clone());
+        }
+        let was_answered = self.answered >= Some(call.began);
+        // A claim that has outlasted its limit is no longer polled, or its withdrawal has gone unanswered.
+        let is_queued = self.queued.last().is_some_and(|(end, _)| end.plus(OVERTIME) >= call.deadline());
+        if was_answered || is_queued {
+            return Verdict::Busy(self.holder.clone().map(Box::new));
+        }
+        Verdict::Unanswered
+    }
+}
