@@ -57,7 +57,17 @@ POSTGRES = {"postgres", "delayed-postgres"}
 # These need requests that the clients of earlier commits lack.
 DROPPING = {"dropped", "delayed-dropped", "service"}
 # These need more than the Rust client with mutexes on Redis.
-WITHOUT_COMMITS = {"command", "python", "modes", "holders", "peers", *FEATURES, *POSTGRES, *DROPPING}
+WITHOUT_COMMITS = {
+    "command",
+    "python",
+    "python-rush",
+    "modes",
+    "holders",
+    "peers",
+    *FEATURES,
+    *POSTGRES,
+    *DROPPING,
+}
 
 # The clients of each chosen scenario.
 Plan = dict[str, list[str]]
@@ -171,7 +181,7 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
     for name, step in steps.items():
         if name in needed:
             versions |= step()
-    if "pyleasehold" in plan.get("python", []):
+    if any("pyleasehold" in clients for clients in plan.values()):
         install.pyleasehold(wheel)
     return versions
 

@@ -53,18 +53,23 @@ DISTANT = Workload(round_trip=0.2, work=0.02, limit=2)
 CROWD_PROCESSES = 32
 # Of the lock that a process holds beside an overloaded one, in seconds.
 UNRELATED_TTL = 3
-RUSH_RATES = (500, 1000, 1500, 2000, 3000, 4000, 6000, 8000, 12000, 16000, 24000, 32000)
-# Every rush goes up to this rate, which the summary shows.
+RUSH_RATES = (500, 1000, 2000, 4000, 10000)
+# The summary shows this one.
 RUSH_RATE = 2000
+PYTHON_RUSH_RATES = (500, RUSH_RATE)
 # Too few waiters in each process for Leasehold to treat them as a crowd, and enough.
 TIMEOUT_RATES = (400, RUSH_RATE)
 BUSY = "% of all cores busy"
 SERVER_BUSY = "server's % of a core"
-# From this percentage on, the processors count as full.
-FULL = 85
 RUSH_PROCESSES = 8
 # The request that sets up each further client of the rush.
-REMEDIES = {"leasehold, max_queue(32)": "max-queue 32", "leasehold, LocalFirst": "local-first 16"}
+VARIANTS = {
+    "leasehold, max_queue(32)": "max-queue 32",
+    "leasehold, LocalFirst": "local-first 16",
+    "leasehold, distinct labels": "labels",
+}
+# In `overload`, counting begins after this many limits, because a store may need that long to recover from the onset.
+OVERLOAD_WARM_UP = 4
 PERMITS = {"mutex": 1, "semaphore": 3}
 # Enough for a closed loop to keep the queue from running empty.
 WORKERS_PER_PERMIT = 4
@@ -72,10 +77,12 @@ CLOSED_LOOP_WARM_UP = 0.5
 
 
 @contextmanager
-def processes(name: str, urls: list[str], count: int, requests: list[str]) -> Iterator[list[Client]]:
+def processes(
+    name: str, urls: list[str], count: int, requests: list[str], variant: str = ""
+) -> Iterator[list[Client]]:
     """New processes for each turn, or the backlog of one client would slow the next."""
     with ExitStack() as stack:
-        clients = [stack.enter_context(Client(name, urls)) for _ in range(count)]
+        clients = [stack.enter_context(Client(name, urls, variant=variant)) for _ in range(count)]
         measure.warm_up(clients)
         for client, request in itertools.product(clients, requests):
             client.ask(request)
@@ -113,27 +120,38 @@ def open_loop(
     *,
     name: str = "",
     server: Server | None = None,
+    warm_up_limits: int = 2,
 ) -> Metrics:
-    """With a `server`, also measures the processor time. The lock's `name` is a new one by default."""
-    # At twice the capacity, it takes this long until the first caller times out.
-    warm_up = 2 * limit
+    """With a `server`, also measures its requests and the processor time. The lock's `name` is a new one by default.
+
+    At twice the capacity, it takes two limits until the first caller times out.
+    """
+    warm_up = warm_up_limits * limit
     name, start = name or next(measure.NAMES), time.monotonic() + warm_up
     for client in clients:
         client.send("arrive", name, rate / len(clients), warm_up + seconds, limit)
     time.sleep(warm_up)
+    requests = -server.requests() if server else 0
     cores = cores_in_use(clients, server, seconds) if server else None
+    requests += server.requests() if server else 0
     calls = [Call(*call) for client in clients for call in client.receive(warm_up + seconds)]
     arrived = [call for call in calls if start <= call.due < start + seconds]
     if not arrived:
         raise clients[0].error("had no caller in a whole round; try more --seconds")
     outcomes = [call.outcome for call in calls if start <= call.answered < start + seconds]
-    return {
+    metrics = {
         OFFERED: len(arrived) / seconds,
         COMPLETED: outcomes.count("completed") / seconds,
         "errors": sum(call.outcome == "failed" for call in calls),
         "wait p99 ms": percentile([call.answered - call.called for call in arrived], 99) * 1e3,
         "arrival lag ms": statistics.mean(call.called - call.due for call in arrived) * 1e3,
-    } | (cores.metrics(len(arrived) / seconds) if cores else {})
+    }
+    if cores:
+        early = [call.outcome for call in calls if call.answered < start - warm_up + 1]
+        metrics["completed in the first second"] = early.count("completed")
+        metrics["requests per grant"] = requests / max(1, outcomes.count("completed"))
+        metrics |= cores.metrics(len(arrived) / seconds)
+    return metrics
 
 
 def capacity_of(clients: list[Client], lock: str, seconds: float) -> float:
@@ -160,7 +178,9 @@ def overload(run: Run, urls: dict[str, list[str]], locks: list[str] | None = Non
                 run.record(closed, name, closed_loop(clients, workers, run.seconds / 2))
                 capacity = median(run.cases[closed][names[0]], COMPLETED)
                 for load in run.grid.loads:
-                    metrics = open_loop(clients, load * capacity, OVERLOAD.limit, run.seconds)
+                    metrics = open_loop(
+                        clients, load * capacity, OVERLOAD.limit, run.seconds, warm_up_limits=OVERLOAD_WARM_UP
+                    )
                     share = {"% of capacity": 100 * metrics[COMPLETED] / capacity}
                     run.record(f"{lock}, {count}, {load:g} x", name, share | metrics)
     # The capacities make a table of their own.
@@ -237,23 +257,25 @@ def rush_servers(run: Run) -> tuple[Redis, Redis]:
 
 
 def rush(run: Run) -> None:
-    """Raises the rate until the first client, normally Leasehold, has twice filled the cores or Redis's thread."""
     server, proxy = rush_servers(run)
     setups: dict[str, list[str]] = {name: [] for name in run.names}
     if "leasehold" in run.names:
-        setups |= {label: [request] for label, request in REMEDIES.items()}
-    full_rates = 0
+        setups |= {label: [request] for label, request in VARIANTS.items()}
     for rate in RUSH_RATES:
         case = f"{rate:,}"
         for label in run.turns(list(setups)):
             name, requests = label.partition(",")[0], [f"work {RUSH.work}", *setups[label]]
             with processes(name, run.urls(name, [proxy]), RUSH_PROCESSES, requests) as clients:
                 run.record(case, label, open_loop(clients, rate, RUSH.limit, run.seconds, server=server))
-        rounds = run.cases[case][run.names[0]]
-        full_rates += max(median(rounds, BUSY), median(rounds, SERVER_BUSY)) >= FULL
-        # The throughput falls only after the first of them.
-        if rate >= RUSH_RATE and full_rates >= 2:
-            return
+
+
+def python_rush(run: Run) -> None:
+    server, proxy = rush_servers(run)
+    for rate, name in itertools.product(PYTHON_RUSH_RATES, run.turns(run.names)):
+        with processes(
+            name, run.urls(name, [proxy]), RUSH_PROCESSES, [f"work {RUSH.work}"], ":asyncio"
+        ) as clients:
+            run.record(f"{rate:,}", name, open_loop(clients, rate, RUSH.limit, run.seconds, server=server))
 
 
 def timeouts(run: Run) -> None:

@@ -4,8 +4,9 @@ import math
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from .overload import RUSH_RATES
 from .results import COMPLETED, CPU, CYCLES, OFFERED, P50, PER_HAND_OFF, Case, Results, by_size, median
-from .scenarios import ALL, SCENARIOS
+from .scenarios import ALL
 from .tables import curves, number
 
 WIDTH = 760
@@ -15,8 +16,6 @@ COLORS = dict(zip(ALL, PALETTE, strict=True))
 CURVE_COLORS = ("#cf222e", "#9a6700", "#8250df", "#bf3989", "#1b7c83", "#0969da", "#1a7f37")
 ROW = 22
 PANEL = 290
-# The cases of the overload scenarios that are plotted begin with this.
-OVERLOADED = "mutex, 8, "
 
 
 class LogScale:
@@ -125,32 +124,35 @@ def curve(ratios: dict[str, dict[int, float]]) -> Iterator[str]:
 def loads(cases: dict[str, Case]) -> dict[str, list[tuple[float, float]]]:
     """The offered and the completed rates of each client."""
     points: dict[str, list[tuple[float, float]]] = {}
-    for label, case in cases.items():
+    for case in cases.values():
         for client, rounds in case.items():
-            if label.startswith(OVERLOADED) and OFFERED in rounds[0]:
+            if client in ("leasehold", "rslock", "leasehold, distinct labels"):
                 points.setdefault(client, []).append((median(rounds, OFFERED), median(rounds, COMPLETED)))
     return points
 
 
-def overload(title: str, rates: dict[str, list[tuple[float, float]]], top: int) -> Iterator[str]:
-    yield text(16, top + 20, f"{title}: completed per second, by callers per second (more is better)")
-    left, right, bottom = 70, WIDTH - 210, top + PANEL - 40
-    x = LogScale([offered for points in rates.values() for offered, _ in points], left, right)
-    highest = 10 + 10 * int(max(completed for points in rates.values() for _, completed in points) / 10)
+def overload(rates: dict[str, list[tuple[float, float]]]) -> Iterator[str]:
+    yield text(16, 20, "A rush on one lock: completed per second, by callers per second (more is better)")
+    left, right, bottom = 70, WIDTH - 210, PANEL - 40
+    highest = 100 + 100 * int(max(completed for points in rates.values() for _, completed in points) / 100)
+    least, most = RUSH_RATES[0], RUSH_RATES[-1]
+
+    def x(offered: float) -> int:
+        return round(left + (right - left) * math.log(offered / least) / math.log(most / least))
 
     def y(completed: float) -> int:
-        return round(bottom + (top + 48 - bottom) * completed / highest)
+        return round(bottom + (48 - bottom) * completed / highest)
 
-    for level in range(0, highest + 1, 10):
+    for level in range(0, highest + 1, 100):
         yield text(left - 10, y(level), number(level), "end")
         yield line([(left, y(level)), (right, y(level))], GRID)
-    yield from (text(x(tick), bottom + 18, number(tick), "middle") for tick in x.ticks)
+    yield from (text(x(tick), bottom + 18, number(tick), "middle") for tick in RUSH_RATES)
     for row, (client, points) in enumerate(rates.items()):
         placed = [(x(offered), y(completed)) for offered, completed in sorted(points)]
         color = COLORS.get(client, "#8c959f")
         yield line(placed, color, 3 if client == "leasehold" else 1.5)
         yield from (dot(*point, color, 3) for point in placed)
-        yield text(right + 24, top + 56 + ROW * row, f"&#9679; {client}", color=color)
+        yield text(right + 24, 56 + ROW * row, f"&#9679; {client}", color=color)
 
 
 def write(path: Path, title: str, height: int, elements: Iterable[str]) -> None:
@@ -181,9 +183,5 @@ def draw(results: Results, folder: Path) -> None:
         write(
             folder / "performance-growth.svg", "Cost by waiters and held locks", PANEL * len(panels), panels
         )
-    panels = []
-    for scenario, cases in results.scenarios.items():
-        if rates := loads(cases):
-            panels.append("\n".join(overload(SCENARIOS[scenario].title, rates, PANEL * len(panels))))
-    if panels:
-        write(folder / "performance-overload.svg", "A mutex under overload", PANEL * len(panels), panels)
+    if cases := results.scenarios.get("rush"):
+        write(folder / "performance-overload.svg", "A rush on one lock", PANEL, overload(loads(cases)))

@@ -313,6 +313,7 @@ SCENARIOS = {
     ),
     "etcd-crowd": Scenario("A semaphore of 32 processes on etcd", "load", overload.etcd_crowd, OURS, 1, 8),
     "rush": Scenario("A rush on one lock, 1 ms away", "rate", overload.rush, LIMITED, 3, 2.5),
+    "python-rush": Scenario("The rush with `async with`", "rate", overload.python_rush, PYTHON[:1], 3, 2.5),
     "timeouts": Scenario("A rush on a held lock, 1 ms away", "rate", overload.timeouts, LIMITED, 3, 2.5),
     "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),
     "frozen": Scenario("Quorum of 5, one node frozen", "workers", frozen, QUORUM, 5, 0.3),

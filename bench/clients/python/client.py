@@ -3,6 +3,7 @@
 import asyncio
 import importlib
 import json
+import random
 import sys
 import threading
 import time
@@ -18,6 +19,8 @@ REPLY_DELAY = 0.002
 MAX_WORKERS = 2000
 
 Waits = list[tuple[float, float]]
+# When a call was due, was made and was answered, and its outcome.
+Report = tuple[float, float, float, str]
 
 
 class Session:
@@ -28,7 +31,8 @@ class Session:
         self.ttl = int(ttl)
         if self.library == "pyleasehold":
             # It is installed only for the scenario that measures it.
-            self.locks = importlib.import_module("pyleasehold").connect(url)
+            self.package = importlib.import_module("pyleasehold")
+            self.locks = self.package.connect(url)
         if self.variant == "asyncio":
             self.runner = asyncio.Runner()
             self.async_redis = redis.asyncio.Redis.from_url(url, socket_timeout=None)
@@ -37,6 +41,7 @@ class Session:
         self.held: list[Any] = []
         self.contenders: list[Future[Waits]] = []
         self.stopped = False
+        self.work_seconds = 0.0
 
     def _new(self, name: str, renew: bool = False) -> Any:
         if self.library == "pyleasehold":
@@ -106,6 +111,36 @@ class Session:
             "p50": times[count // 2],
             "p99": times[count * 99 // 100],
         }
+
+    def work(self, seconds: str) -> None:
+        self.work_seconds = float(seconds)
+
+    async def _call(self, name: str, limit: float, due: float) -> Report:
+        called = time.monotonic()
+        try:
+            async with self.locks.mutex(name, ttl=self.ttl, wait=limit):
+                answered = time.monotonic()
+                await asyncio.sleep(self.work_seconds)
+        except self.package.LeaseholdError as error:
+            return (
+                due,
+                called,
+                time.monotonic(),
+                "refused" if isinstance(error, self.package.Busy) else "failed",
+            )
+        return due, called, answered, "completed"
+
+    async def _arrive(self, name: str, rate: float, span: float, limit: float) -> list[Report]:
+        due, calls = time.monotonic(), []
+        end = due + span
+        while (due := due + random.expovariate(rate)) < end:
+            await asyncio.sleep(due - time.monotonic())
+            calls.append(asyncio.create_task(self._call(name, limit, due)))
+        return await asyncio.gather(*calls)
+
+    def arrive(self, name: str, rate: str, span: str, limit: str) -> list[Report]:
+        """An open loop, for our package in the variant `asyncio`."""
+        return self.runner.run(self._arrive(name, float(rate), float(span), float(limit)))
 
     def lock(self, name: str) -> float:
         self.held.append(self._acquire(name))

@@ -17,11 +17,13 @@ pub(crate) enum Refusal {
     Error,
 }
 
-/// An option of Leasehold for an overloaded lock.
+/// An option of Leasehold that changes how an overloaded lock behaves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Remedy {
     MaxQueue(u32),
     LocalFirst(u32),
+    /// Each caller has a label of its own, and so shares no claim.
+    Labels,
 }
 
 /// A connected library. Each worker has its own clone.
@@ -121,6 +123,7 @@ impl Library for Leasehold {
         let mutex = match self.remedy {
             Some(Remedy::MaxQueue(waiters)) => mutex.max_queue(waiters),
             Some(Remedy::LocalFirst(max)) => mutex.fairness(Fairness::LocalFirst { max }),
+            Some(Remedy::Labels) => mutex.label(fastrand::u64(..).to_string()),
             None => mutex,
         };
         mutex.lock().await.map_err(|error| match error.kind() {

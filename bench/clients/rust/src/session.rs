@@ -88,6 +88,7 @@ impl<L: Library> Session<L> {
             }
             ["max-queue", limit] => self.set_remedy(Remedy::MaxQueue(limit.parse().unwrap())),
             ["local-first", max] => self.set_remedy(Remedy::LocalFirst(max.parse().unwrap())),
+            ["labels"] => self.set_remedy(Remedy::Labels),
             ["keep", name, count] => {
                 let (name, numbers, is_exclusive) = (name.to_owned(), range(count), self.mode.is_exclusive());
                 let task = tokio::spawn(async move {
