@@ -36,10 +36,19 @@ def _unannotated(function: Any) -> Any:
     return function
 
 
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        # The format is for unusual callables that keep their annotations, such as a `partialmethod`.
+        return inspect.signature(_unannotated(function), annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
 def _scopes(function: Callable[..., Any], scope: Scope, changes: dict[str, Any]) -> Callable[..., Scope]:
     """Returns a function from the `args` and `kwargs` of a call to its lock."""
     try:
-        signature = inspect.signature(_unannotated(function) if sys.version_info >= (3, 14) else function)
+        signature = _signature(function)
     except ValueError:
         # Some built-in functions have none.
         signature = inspect.Signature()

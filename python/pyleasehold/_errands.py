@@ -46,8 +46,7 @@ def _print(message: str) -> None:
         else:
             stream.write(f"{message}\n")
             stream.flush()
-    except (OSError, ValueError):
-        # As in `logging`, a closed stream does not fail the caller.
+    except Exception:  # noqa: BLE001 - as in `logging`, a closed or incomplete stream does not fail the caller
         return
 
 

@@ -72,7 +72,7 @@ result = Order.new().split().id, typing.get_type_hints(Order.split) == {"return"
 
 
 @pytest.mark.parametrize(
-    "wrapped", ["functools.partial(pay)", "functools.cache(pay)", "Pay()", "Pay().__call__"]
+    "wrapped", ["functools.partial(pay)", "functools.cache(pay)", "Pay()", "Pay().__call__", "StaticPay()"]
 )
 def test_other_callables(wrapped):
     code = f"""
@@ -84,6 +84,9 @@ def pay(order_id: Missing):
 class Pay:
     def __call__(self, order_id: Missing):
         return pay(order_id)
+
+class StaticPay:
+    __call__ = staticmethod(pay)
 
 result = locks.mutex("order:{{order_id}}")({wrapped})(7)
 """

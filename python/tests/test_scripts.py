@@ -110,6 +110,17 @@ def test_warning_follows_a_replaced_stderr(script, stream):
     assert done.stderr == ""
 
 
+def test_stderr_that_cannot_flush_fails_no_call(script):
+    code = """
+        class Tee:
+            write = sys.stdout.write
+        sys.stderr = Tee()
+        pyleasehold.connect(url).once(name, per="1day", slot="a", time_zone="UTC")
+        sys.stderr = sys.__stderr__
+    """
+    assert "time_zone has no effect" in script(code).stdout
+
+
 @pytest.mark.parametrize("module", ["logging", "asyncio", "multiprocessing", "gevent", "eventlet"])
 def test_calls_work_while_another_thread_imports(script, module):
     done = script(
