@@ -10,7 +10,7 @@ from pathlib import Path
 import pyleasehold
 import pytest
 from pyleasehold.testing import World
-from support import TIMEOUT, eventually, program, run, waiters
+from support import TIMEOUT, eventually, printed, program, run, waiters
 
 KINDS = {
     "mutex": lambda locks, name, **options: locks.mutex(name, **options),
@@ -116,3 +116,46 @@ def test_recipe_of_the_guide_sheds_load(locks, tmp_path):
         assert asyncio.run(scope["redeem"](lambda: asyncio.sleep(0))) == 200
         with world.busy("lock:coupon:spring"):
             assert asyncio.run(scope["redeem"](pytest.fail)) == 429
+
+
+HELD_BACK = """
+    import threading, time
+    mutex, is_held_back, counter, tokens = locks.mutex(name, wait=0.1), threading.Event(), [0], []
+
+    def count():
+        while True:
+            try:
+                with mutex as held:
+                    seen = counter[0]
+                    time.sleep(0.001)
+                    counter[0] = seen + 1
+                    return tokens.append(held.fencing_token)
+            except (pyleasehold.Busy, pyleasehold.OutcomeUnknown) as error:
+                if "held back" in str(error):
+                    is_held_back.set()
+
+    workers = [threading.Thread(target=count) for _ in range(24)]
+    with locks.mutex(name):
+        for worker in workers:
+            worker.start()
+        is_held_back.wait()
+        if "gevent" not in sys.modules:
+            if (child := os.fork()) == 0:
+                # The parent's held-back callers neither block the child nor lose their claims to it.
+                try:
+                    locks.mutex(name, wait=0.5).acquire()
+                except (pyleasehold.Busy, pyleasehold.OutcomeUnknown) as error:
+                    sys.exit("held back" in str(error))
+            assert os.waitpid(child, 0)[1] == 0
+    for worker in workers:
+        worker.join()
+    print(counter[0], tokens == sorted(set(tokens)), locks.mutex(name).holders())
+"""
+
+
+@pytest.mark.parametrize(
+    "patch", ["", "import gevent.monkey; gevent.monkey.patch_all()"], ids=["threads", "gevent"]
+)
+def test_held_back_callers_keep_a_counter_exact(redis_url, name, patch):
+    before = f"import warnings; warnings.simplefilter('ignore'); {patch}"
+    assert printed(*program(redis_url, name, HELD_BACK, before)) == ["24 True []"]

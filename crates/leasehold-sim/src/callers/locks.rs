@@ -106,7 +106,9 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
             }
             // A local queue does not ask the store.
             if !plan.has(Feature::LocalFirst) {
-                check_busy(name, began);
+                // A shared claim that is this much older may still be queued at the end of the call.
+                let overtime = if plan.has(Feature::Rush) { ms(100) } else { Duration::ZERO };
+                check_busy(name, began.saturating_sub(overtime));
             }
         }
         Some(Err(error))

@@ -16,7 +16,7 @@ use super::tokens::has_lost_data_since;
 use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks};
 use crate::backend::Layout;
 use crate::machine::elapsed;
-use crate::plan::plan;
+use crate::plan::{Feature, plan};
 
 /// The place of a store in its process.
 #[derive(Debug)]
@@ -68,6 +68,14 @@ impl Watched {
             }
             (Level::Node(_), _) => grace::met_obstacle(&claim.name),
             (Level::Process(_), _) => {}
+        }
+    }
+
+    /// A held-back caller also relies on the hand-offs and withdrawals of the claims that it shares.
+    fn showed_use_to_a_crowd(&self, name: &Name) {
+        if plan().has(Feature::Rush) && matches!(self.level, Level::Process(_)) {
+            grace::saw_in_use(name);
+            grace::met_obstacle(name);
         }
     }
 
@@ -159,6 +167,7 @@ impl Store for Watched {
     async fn withdraw(&self, held: &Held) -> Result<Withdrawal> {
         let (before, sent) = (self.requests(held), elapsed());
         let reply = self.store.withdraw(held).await.inspect_err(|it| self.failed(&held.name, sent, it))?;
+        self.showed_use_to_a_crowd(&held.name);
         if reply == Withdrawal::Left {
             self.ended(held, before, sent);
         }
@@ -166,7 +175,11 @@ impl Store for Watched {
     }
 
     async fn wait_for_grant(&self, ticket: &Ticket) -> Woken {
-        self.store.wait_for_grant(ticket).await
+        let woken = self.store.wait_for_grant(ticket).await;
+        if matches!(woken, Woken::Granted { .. }) {
+            self.showed_use_to_a_crowd(&ticket.name);
+        }
+        woken
     }
 
     async fn announce(&self, ticket: &Ticket, owner: &str) -> Result<()> {

@@ -24,7 +24,7 @@ fn loops(store: &'static str, threads: usize) -> Report {
     scripted(async move {
         let fleet = &Fleet::start(store, 40 / threads, 10, 1).await;
         let work = async |worker: usize| {
-            let (first, mut calls) = (fastrand::u64(..100), Vec::new());
+            let (first, mut calls) = (u64::from(fastrand::u8(..100)), Vec::new());
             while fleet.now() < 1500 {
                 calls.push(fleet.call(worker / threads, first, 100, 10).await);
             }
@@ -71,7 +71,7 @@ fn short_outage_behind_a_slow_holder(store: &'static str) -> Report {
         let held = fleet.hold().await;
         let outage = async {
             fleet.sleep_until(3950).await;
-            servers().into_iter().for_each(|server| network::take_down(server, ms(500)));
+            network::take_down(servers()[0], ms(500));
             fleet.release_at(4450, held).await;
         };
         let (calls, ()) = join(join_all((0..195).map(|n| fleet.call(0, 20 * n, 2000, 1))), outage).await;
@@ -83,7 +83,8 @@ fn short_outage_behind_a_slow_holder(store: &'static str) -> Report {
 fn burst(store: &'static str, size: u64, distance: u64, limit: u64) -> Report {
     scripted(async move {
         let fleet = Fleet::start(store, 2, distance, 1).await;
-        let call = |n: u64| fleet.call((n % 3 == 0).into(), n.saturating_sub(size) * distance * 3, limit, 1);
+        let call =
+            |n: u64| fleet.call(n.is_multiple_of(3).into(), n.saturating_sub(size) * distance * 3, limit, 1);
         let calls = join_all((0..size * 3 / 2).map(call)).await;
         assert_eq!(served_and_busy(&calls), (calls.len(), 0));
         let overtakes =

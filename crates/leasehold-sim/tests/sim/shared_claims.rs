@@ -76,6 +76,23 @@ fn callers_are_held_back_before_any_timeout_if_the_store_is_slow_to_answer() {
 }
 
 #[test]
+fn answer_that_a_caller_has_not_read_is_not_late() {
+    let report = scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let first = fleet.call(0, 0, 500, 0);
+        let stalled = fleet.call_with(0, 0, 0, async |mutex| {
+            let mut calls = Box::pin(join_all([(); 3].map(|()| mutex.lock_for(ms(500)))));
+            assert!((&mut calls).now_or_never().is_none());
+            sleep(ms(300)).await;
+            calls.await.pop().unwrap()
+        });
+        join3(first, stalled, fleet.call(0, 200, 500, 0)).await;
+    });
+    assert_eq!(report.branches.get(&Branch::HeldBack), None);
+}
+
+#[test]
 fn held_back_callers_are_served_in_order() {
     scripted(async {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
@@ -166,8 +183,9 @@ fn is_held_back(store: &'static str, change: fn(Mutex) -> Mutex) -> bool {
     let report = scripted(async move {
         let fleet = Fleet::start(store, 1, 0, 1).await;
         let _held = fleet.hold().await;
-        let call =
-            |n: u64| fleet.call_with(0, 20 * n, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await);
+        let call = |n: u64| {
+            fleet.call_with(0, 20 * n, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await)
+        };
         assert_eq!(served_and_busy(&join_all((0..15).map(call)).await), (0, 15));
     });
     report.branches.contains_key(&Branch::HeldBack)
@@ -283,6 +301,12 @@ fn answer_to_a_withdrawal_shows_that_the_lock_was_busy() {
     });
 }
 
+fn withhold_replies(fleet: &Fleet) {
+    for gate in connections(fleet.processes[0].machine) {
+        gate.hold(Down);
+    }
+}
+
 fn kind(call: &Call) -> Option<ErrorKind> {
     if let Outcome::Failed(error) = &call.outcome { Some(error.kind()) } else { None }
 }
@@ -294,12 +318,35 @@ fn silent_store_is_not_reported_as_busy() {
         let _held = fleet.hold().await;
         let silence = async {
             fleet.sleep_until(500).await;
-            connections(fleet.processes[0].machine).iter().for_each(|gate| gate.hold(Down));
+            withhold_replies(&fleet);
         };
         let (calls, ()) = join(flood(&fleet, 0..1000), silence).await;
         let late: Vec<_> = calls.iter().filter(|call| call.began > 600).collect();
         assert!(late.iter().all(|call| kind(call) == Some(ErrorKind::Unknown)), "{late:?}");
         assert!(late.iter().all(|call| call.answered >= call.began + LIMIT));
+    });
+}
+
+#[test]
+fn answer_that_is_read_late_does_not_make_a_later_caller_busy() {
+    scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let patient = join_all((0..8).map(|_| fleet.call(0, 0, 2000, 0)));
+        let first_timeout = fleet.call(0, 20, LIMIT, 0);
+        let slow_poller = fleet.call_with(0, 240, 0, async |mutex| {
+            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)));
+            assert!((&mut call).now_or_never().is_none());
+            sleep(ms(170)).await;
+            call.await
+        });
+        let later = async {
+            fleet.sleep_until(260).await;
+            withhold_replies(&fleet);
+            fleet.call(0, 400, LIMIT, 0).await
+        };
+        let (_, _, (_, later)) = join3(patient, first_timeout, join(slow_poller, later)).await;
+        assert_eq!(kind(&later), Some(ErrorKind::Unknown), "{later:?}");
     });
 }
 

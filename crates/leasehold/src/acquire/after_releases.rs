@@ -21,8 +21,8 @@ pub(super) async fn ask(pending: &mut PendingClaim<'_>, options: &WaitOptions<'_
         );
         match &reply {
             Ok(Answer::Granted(..)) => {}
-            Ok(Answer::Queued(ticket)) => options.tell(Progress::Queued(ticket.holder())),
-            Ok(Answer::Busy(holder)) => options.tell(Progress::Refused(Some(holder))),
+            Ok(Answer::Queued(ticket)) => options.tell(Progress::Queued(pending.sent, ticket.holder())),
+            Ok(Answer::Busy(holder)) => options.tell(Progress::Refused(pending.sent, Some(holder))),
             Err(error) => options.tell(Progress::Failed(error)),
         }
         let Earlier::Pending(earlier) = &pending.order.earlier else { return reply };

@@ -1,7 +1,7 @@
 //! What a caller asks of one acquisition, and how that can end.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::acquire::retry::Retry;
@@ -36,12 +36,12 @@ pub(crate) enum Caller {
 /// What happens to a claim before its grant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Progress<'a> {
-    /// Its first request must wait for earlier claims of this process.
-    HeldUp,
-    /// The store has queued it.
-    Queued(Option<&'a Holder>),
-    /// The store has found the lock busy, or has confirmed a withdrawal.
-    Refused(Option<&'a Holder>),
+    /// Its first request must wait for earlier claims of this process. The reference dies when that request ends.
+    HeldUp(&'a Weak<()>),
+    /// The store has queued it, in answer to a request that was sent at this time.
+    Queued(Instant, Option<&'a Holder>),
+    /// The same if the store has found the lock busy, or has confirmed a withdrawal.
+    Refused(Instant, Option<&'a Holder>),
     Failed(&'a Error),
 }
 

@@ -1,5 +1,6 @@
 //! Sends a claim's request in the order of this process's calls. See `docs/adr/0025-program-order.md`.
 
+use std::sync::Weak;
 use std::time::Duration;
 
 use crate::acquire::unsent::Unsent;
@@ -96,9 +97,9 @@ impl ProgramOrder {
         (reply, sent)
     }
 
-    /// Whether the claim's first request must wait for earlier claims.
-    pub(super) fn is_held_up(&self) -> bool {
-        self.place.as_ref().is_some_and(|place| place.rivals.is_some())
+    /// Returns `None` unless the claim's first request must wait for earlier claims. See [`Place::watch`].
+    pub(super) fn held_up_request(&mut self) -> Option<Weak<()>> {
+        self.place.as_mut()?.watch()
     }
 
     /// Keeps the latest request from being sent. Returns false if it is too late for that.

@@ -51,6 +51,21 @@ pub(crate) async fn postponing<F: Future>(
     poll_fn(|cx| timed.poll(work.as_mut(), deadline, cx)).await
 }
 
+/// Awaits `work`. Before each poll, passes the time of the wake-up that has led to it to `note`.
+pub(super) async fn noting_wake_ups<F: Future>(
+    clock: &Clock,
+    note: impl Fn(Instant),
+    mut work: Pin<&mut F>,
+) -> F::Output {
+    let timed = TimedWaker::new(clock);
+    poll_fn(|cx| {
+        timed.caller.register(cx.waker());
+        note(timed.take_woken().unwrap_or_else(|| clock.now()));
+        work.as_mut().poll(&mut Context::from_waker(&host::bind(Waker::from(timed.clone()))))
+    })
+    .await
+}
+
 const NEVER: u64 = u64::MAX;
 
 struct TimedWaker {

@@ -66,9 +66,9 @@ struct Waiter<'a> {
 
 impl<'a> Waiter<'a> {
     fn new(keeper: &'a Keeper, claim: &'a mut Claim, options: &'a WaitOptions<'a>) -> Self {
-        let pending = PendingClaim::new(keeper, claim, options.attempt.keys.as_ref());
-        if pending.order.is_held_up() {
-            options.tell(Progress::HeldUp);
+        let mut pending = PendingClaim::new(keeper, claim, options.attempt.keys.as_ref());
+        if let Some(request) = pending.order.held_up_request() {
+            options.tell(Progress::HeldUp(&request));
         }
         let deadline = Deadline::new(options.deadline);
         Self { options, deadline, outage: None, policy: None, reported: None, pending }
@@ -154,7 +154,7 @@ impl<'a> Waiter<'a> {
             left => left.map(drop),
         };
         if self.pending.is_clear() {
-            self.options.tell(Progress::Refused(None));
+            self.options.tell(Progress::Refused(began, None));
         }
         // The store was only slow for a while, and there is time to join again. The lock may yet become free.
         let now = clock.now();

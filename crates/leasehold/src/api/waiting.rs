@@ -340,7 +340,7 @@ impl Mutex {
                 witness: Some(&witness),
                 attempt: &mutex.keeper.observer().shared_attempt(keys),
             };
-            mutex.claim(1, &wait).await
+            witness.follow(pin!(mutex.claim(1, &wait))).await
         })
     }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::oneshot;
 
@@ -102,7 +102,16 @@ impl Lanes {
             let answers = lane.answers.get_or_insert_default().clone();
             Rivals { at_entry: answers.load(Ordering::Relaxed), answers }
         });
-        Place { lanes: self.clone(), name: name.clone(), number, share, turn, rivals, is_answered: false }
+        Place {
+            lanes: self.clone(),
+            name: name.clone(),
+            number,
+            share,
+            turn,
+            rivals,
+            is_answered: false,
+            alive: None,
+        }
     }
 
     /// Changes a lane, and gives the turn to the claims that now fit.
@@ -147,9 +156,17 @@ pub(crate) struct Place {
     /// Set if the claim must wait for its turn.
     pub(crate) rivals: Option<Rivals>,
     is_answered: bool,
+    /// See [`Self::watch`].
+    alive: Option<Arc<()>>,
 }
 
 impl Place {
+    /// If the claim must wait for its turn: a reference that dies when its request ends, however late its caller polls.
+    pub(crate) fn watch(&mut self) -> Option<Weak<()>> {
+        self.rivals.as_ref()?;
+        Some(Arc::downgrade(self.alive.get_or_insert_default()))
+    }
+
     /// Leaves the lane, because the claim's request has ended.
     pub(crate) fn leave(mut self, reply: &Result<Acquired>) {
         let is_full = reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::QueueFull);

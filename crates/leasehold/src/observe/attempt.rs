@@ -63,7 +63,7 @@ impl Observer {
 
     /// Observes a claim that callers share. It counts only hand-offs and releases, because each of those callers has an
     /// attempt of its own.
-    pub(crate) fn shared_attempt<'a>(self: &'a Arc<Self>, keys: Option<Arc<Keys>>) -> Attempt<'a> {
+    pub(crate) fn shared_attempt(self: &Arc<Self>, keys: Option<Arc<Keys>>) -> Attempt<'_> {
         Attempt {
             observer: self,
             keys,
@@ -77,7 +77,10 @@ impl Observer {
 
     pub(crate) fn holding_back(&self, name: &Name) {
         catch_panic(|| {
-            tracing::info!(target: TARGET, lock = %name, "the lock is overloaded: callers now share places in its queue");
+            tracing::info!(
+                target: TARGET, store = %self.location, lock = %name,
+                "the lock is overloaded: callers now share places in its queue"
+            );
         });
     }
 

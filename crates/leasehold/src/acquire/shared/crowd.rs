@@ -3,6 +3,7 @@
 //! A caller joins only once it has to wait, so a free lock costs nothing here. The last one to leave removes the crowd.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use crate::acquire::local_queue::QueueKey;
 use crate::acquire::lock_ref::LockRef;
 use crate::acquire::options::{Progress, WaitEnd, Witness};
+use crate::acquire::reply_timeout::noting_wake_ups;
 use crate::acquire::shared::group::{Group, Wait};
 use crate::acquire::shared::news::{ClaimKey, News, Verdict};
 use crate::acquire::shared::overload::{Call, Evidence};
@@ -197,14 +199,12 @@ impl<K: Fn() -> Option<CrowdKey> + Sync> Witness for Member<'_, K> {
     fn sees(&self, progress: Progress<'_>) {
         let join = || Some(Seat::take(self.crowds.find_or_add((self.key)()?, self.keeper.clock())));
         let Some(Seat { crowd, number }) = self.seat.get_or_init(join) else { return };
-        let (now, mut state) = (crowd.clock.now(), locked(&crowd.state));
+        let mut state = locked(&crowd.state);
         match progress {
-            Progress::HeldUp => state.evidence.asked(*number, self.call),
-            Progress::Failed(_) => state.evidence.answered(*number),
-            Progress::Queued(_) | Progress::Refused(_) => {
-                state.evidence.answered(*number);
-                state.news.answered(now);
-            }
+            Progress::HeldUp(request) => state.evidence.asked(*number, self.call, request.clone()),
+            // The caller may have read the answer long after it arrived.
+            Progress::Queued(sent, _) | Progress::Refused(sent, _) => state.news.answered(sent),
+            Progress::Failed(_) => {}
         }
     }
 }
@@ -230,7 +230,7 @@ impl HeldBack {
         let Self { group, crowd, call } = self;
         let send = |end| {
             let key = (end, locked(&crowd.state).next_number());
-            send(ClaimWitness { crowd: crowd.clone(), key })
+            send(ClaimWitness { crowd: crowd.clone(), key, woken: Mutex::new(call.began) })
         };
         let lock = group.wait(&crowd.clock, call, send).await?;
         Ok(lock.map(|lock| lock.tracked(attempt)).ok_or_else(|| locked(&crowd.state).news.verdict(call)))
@@ -241,12 +241,27 @@ impl HeldBack {
 pub(crate) struct ClaimWitness {
     crowd: Arc<Crowd>,
     key: ClaimKey,
+    /// When the claim was woken for its current poll.
+    woken: Mutex<Instant>,
 }
 
 impl ClaimWitness {
     /// The claim's limit.
     pub(crate) fn end(&self) -> Instant {
         self.key.0
+    }
+
+    /// Awaits the claim, and notes when each answer has arrived. The time of reading it would not do:
+    /// 1. the store queues the claim, but the caller that polls it is busy for a while;
+    /// 2. the store goes down, and another caller arrives;
+    /// 3. the old answer is read, and makes that caller report a busy lock.
+    pub(crate) async fn follow<T>(&self, claim: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
+        let result = noting_wake_ups(&self.crowd.clock, |at| *locked(&self.woken) = at, claim).await;
+        // Some errors belong to no single request, such as that of missing replicas.
+        if let Some(error) = result.as_ref().err().filter(|error| !error.is_cut_short()) {
+            self.sees(Progress::Failed(error));
+        }
+        result
     }
 }
 
@@ -258,19 +273,20 @@ impl fmt::Debug for ClaimWitness {
 
 impl Witness for ClaimWitness {
     fn sees(&self, progress: Progress<'_>) {
-        let (now, news) = (self.crowd.clock.now(), &mut locked(&self.crowd.state).news);
+        let woken = *locked(&self.woken);
+        let news = &mut locked(&self.crowd.state).news;
         news.dequeued(self.key);
         match progress {
-            Progress::HeldUp => {}
+            Progress::HeldUp(_) => {}
             Progress::Failed(error) => news.failed(error),
-            Progress::Queued(holder) | Progress::Refused(holder) => {
-                news.answered(now);
+            Progress::Queued(sent, holder) | Progress::Refused(sent, holder) => {
+                news.answered(woken.max(sent));
                 if let Some(holder) = holder {
                     news.holder = Some(holder.clone());
                 }
             }
         }
-        if matches!(progress, Progress::Queued(_)) {
+        if matches!(progress, Progress::Queued(..)) {
             news.queued(self.key);
         }
     }

@@ -31,8 +31,8 @@ pub(crate) enum Verdict {
 }
 
 impl News {
-    pub(super) fn answered(&mut self, now: Instant) {
-        self.answered = Some(now);
+    pub(super) fn answered(&mut self, at: Instant) {
+        self.answered = self.answered.max(Some(at));
         self.error = None;
     }
 

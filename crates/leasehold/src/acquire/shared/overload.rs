@@ -1,6 +1,7 @@
 //! Decides whether a new caller is held back, from what has happened to the earlier ones. It reads no clock.
 
 use std::collections::BTreeMap;
+use std::sync::Weak;
 use std::time::Duration;
 
 use crate::clock::Instant;
@@ -38,8 +39,8 @@ pub(super) struct Backlog {
 pub(super) struct Evidence {
     /// The callers that wait, whether they are held back or not.
     waiting: usize,
-    /// The callers whose own claims have had no answer, in the order of their calls.
-    unanswered: BTreeMap<u64, Call>,
+    /// The callers whose own claims were held up, in the order of their calls. Each reference dies with the answer.
+    unanswered: BTreeMap<u64, (Call, Weak<()>)>,
     /// Whether a wait has timed out since the last grant.
     has_timed_out: bool,
     /// The longest limit of a caller that has timed out or was answered late.
@@ -55,15 +56,11 @@ impl Evidence {
 
     pub(super) fn left(&mut self, number: u64) {
         self.waiting -= 1;
-        self.answered(number);
-    }
-
-    pub(super) fn asked(&mut self, number: u64, call: Call) {
-        self.unanswered.insert(number, call);
-    }
-
-    pub(super) fn answered(&mut self, number: u64) {
         self.unanswered.remove(&number);
+    }
+
+    pub(super) fn asked(&mut self, number: u64, call: Call, request: Weak<()>) {
+        self.unanswered.insert(number, (call, request));
     }
 
     pub(super) fn granted(&mut self) {
@@ -100,10 +97,11 @@ impl Evidence {
     }
 
     fn oldest_unanswered(&mut self, now: Instant) -> Option<Call> {
-        // A call that is past its limit may never be polled again, and says nothing about the store.
         while let Some(oldest) = self.unanswered.first_entry() {
-            if now <= oldest.get().deadline() {
-                return Some(*oldest.get());
+            let (call, request) = oldest.get();
+            // A call that is past its limit may never be polled again, and says nothing about the store.
+            if request.strong_count() > 0 && now <= call.deadline() {
+                return Some(*call);
             }
             oldest.remove();
         }

@@ -64,7 +64,7 @@ pub const DEFAULT_KEYED_DELAY: Duration = Duration::from_millis(250);
 /// # Default
 /// A TTL of 60 s, and 20 attempts 250 ms apart (about 5 s). On a store with a queue, a waiter is handed the
 /// lock without polling, and gives up after the same time. The waiters for an overloaded key
-/// [share places in the queue](crate::Fairness::Fifo).
+/// [share places in the queue](crate::Fairness::Fifo), and can wait twice as long if the store stops answering.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

@@ -8,5 +8,6 @@ mod latency;
 mod network;
 mod owners;
 mod processes;
+mod shared_claims;
 mod stalled;
 mod withdrawal;
