@@ -80,7 +80,7 @@ fn answer_that_a_caller_has_not_read_is_not_late() {
     let report = scripted(async {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
         let _held = fleet.hold().await;
-        let first = fleet.call(0, 0, 500, 0);
+        let first = fleet.call_with(0, 0, 0, async |mutex| mutex.lock_for(ms(500)).await);
         let stalled = fleet.call_with(0, 0, 0, async |mutex| {
             let mut calls = Box::pin(join_all([(); 3].map(|()| mutex.lock_for(ms(500)))));
             assert!((&mut calls).now_or_never().is_none());
