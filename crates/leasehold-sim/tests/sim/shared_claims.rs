@@ -368,7 +368,7 @@ fn outage_fails_new_callers_at_once_and_held_back_callers_at_their_limit() {
 }
 
 #[test]
-fn failing_store_that_stays_connected_is_not_reported_as_busy() {
+fn held_back_callers_report_the_error_of_a_shared_claim() {
     scripted(async {
         let fleet = Fleet::start("memory", 1, 0, 1).await;
         let _held = fleet.hold().await;
@@ -377,7 +377,9 @@ fn failing_store_that_stays_connected_is_not_reported_as_busy() {
             network::take_down(servers()[0], secs(2));
         };
         let (calls, ()) = join(flood(&fleet, 0..700), outage).await;
-        assert!(calls.iter().filter(|call| call.began > 440).all(|call| kind(call).is_some()), "{calls:?}");
+        for call in calls.iter().filter(|call| call.began > 440) {
+            assert_eq!(kind(call), Some(ErrorKind::Unavailable), "{call:?}");
+        }
     });
 }
 
