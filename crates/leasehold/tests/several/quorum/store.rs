@@ -340,15 +340,16 @@ fn store_with_a_liveness_file_cannot_be_a_node() {
         NodeSource::over(format!("memory:{number}"), Arc::new(MemoryStore::new()) as Arc<dyn Store>)
     };
     let file = folder.path().join("c.db");
-    let open = move || {
+    let open = move || -> leasehold::Result<_> {
         let store = SqliteStore::open(&file, &Options::default())?;
         Ok(Arc::new(store) as Arc<dyn Store>)
     };
 
     // If detected while connecting, it is an error even if the other nodes form a majority.
-    let opened = open.clone();
-    let now = NodeSource::new("sqlite:c", move || Box::pin(std::future::ready(opened())));
-    let error = block_on(QuorumStore::connect(vec![memory(0), memory(1), now], runtime())).unwrap_err();
+    // It is open already and comes first, because connecting waits only briefly once it has a majority.
+    let opened = open().unwrap();
+    let now = NodeSource::new("sqlite:c", move || Box::pin(std::future::ready(Ok(opened.clone()))));
+    let error = block_on(QuorumStore::connect(vec![now, memory(0), memory(1)], runtime())).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
     assert!(error.to_string().contains("sqlite:c"), "{error}");
     let url = url_of(&["memory:".into(), sqlite("a.db"), sqlite("b.db")]);

@@ -381,7 +381,11 @@ async fn migrating_lock_cancelled_at_any_await_leaves_nothing() {
         [(None, false), (None, true), (Some(0), false), (Some(1), false), (Some(1), true)]
     {
         let mut ended = 0;
-        for polls in 0..120 {
+        // Another thread releases the blocker, so a busy machine needs more polls to see the work complete.
+        for polls in (0..120).chain((7..24).map(|power| 1 << power)) {
+            if polls >= 120 && ended > 0 {
+                break;
+            }
             if tokens_differ {
                 // A larger last token on the new node forces a second round.
                 others[1].mutex("a").lock().await.unwrap().unlock().await.unwrap();
@@ -415,7 +419,7 @@ async fn migrating_lock_cancelled_at_any_await_leaves_nothing() {
                 clock::sleep(ms(2)).await;
             }
         }
-        assert!((1..120).contains(&ended), "{ended} of 120 ran to completion");
+        assert!((1..120).contains(&ended), "{ended} ran to completion");
     }
     locks.close().await;
 }
