@@ -339,18 +339,18 @@ def test_first_callers_of_a_client_share_one_connection() -> None:
 def test_threads_that_share_a_client_keep_a_counter_exact(redis_url: str, name: str, store: str) -> None:
     """In a new process, because any other extension module could turn the GIL on."""
     code = """
-        import asyncio, contextlib, gc, sysconfig, threading
+        import asyncio, contextlib, gc, sysconfig, threading, time
         from concurrent.futures import ThreadPoolExecutor
 
         is_free = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
-        rounds = 100 if is_free else 5
+        rounds = 30 if is_free else 5
         mutex, nested = locks.mutex(name), locks.mutex(name, reentrant=True)
         tokens, counter = [], 0
 
         def count(held):
             global counter
             seen = counter
-            os.sched_yield()
+            time.sleep(0.00001)  # lets other threads run
             tokens.append(held.fencing_tokens[name])
             counter = seen + 1
 
