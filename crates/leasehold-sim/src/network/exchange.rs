@@ -19,25 +19,30 @@ thread_local! {
     static SCRIPTS: RefCell<BTreeMap<Machine, VecDeque<Fate>>> = RefCell::default();
     /// By client and server: how often their connections have gone silent.
     static SILENCES: RefCell<BTreeMap<(Machine, Machine), u32>> = RefCell::default();
-    /// By client: when its connections last went silent, and how many of those are still in its pool.
+    /// By client: when a reply last left a connection in its pool. An HTTP client connects only if its pool is
+    /// empty, so a refusal removes the entry.
+    static POOLED: RefCell<BTreeMap<Machine, Instant>> = RefCell::default();
+    /// By client: when it last used the connections that have gone silent, and how many are still in its pool.
     static DEAD_POOLS: RefCell<BTreeMap<Machine, (Instant, u8)>> = RefCell::default();
 }
 
 pub(super) fn reset() {
-    drop((SCRIPTS.take(), SILENCES.take(), DEAD_POOLS.take()));
+    drop((SCRIPTS.take(), SILENCES.take(), POOLED.take(), DEAD_POOLS.take()));
 }
 
 /// The exchanges that are under way never end.
 pub(super) fn silence_all(client: Machine, server: Machine) {
     SILENCES.with_borrow_mut(|silences| *silences.entry((client, server)).or_default() += 1);
-    DEAD_POOLS.with_borrow_mut(|pools| pools.insert(client, (client.now().boot, pick(&[1, 32]))));
+    let count = pick(&[1, 32]);
+    if let Some(used) = POOLED.with_borrow(|pooled| pooled.get(&client).copied()) {
+        DEAD_POOLS.with_borrow_mut(|pools| pools.insert(client, (used, count)));
+    }
 }
 
 /// Whether a request gets a silent connection, from a pool that the current process has used `since` then.
 pub(crate) fn takes_a_silent_connection(since: Instant) -> bool {
     let is_silent = DEAD_POOLS.with_borrow_mut(|pools| {
-        let pool =
-            pools.get_mut(&Machine::current()).filter(|(silenced, left)| since <= *silenced && *left > 0);
+        let pool = pools.get_mut(&Machine::current()).filter(|(used, left)| since <= *used && *left > 0);
         pool.map(|(_, left)| *left -= 1).is_some()
     });
     if is_silent {
@@ -91,6 +96,7 @@ pub fn exchange<T: Send + 'static, F: Future<Output = T> + 'static>(
     let before = silences();
     async move {
         if fate == Fate::Refused {
+            POOLED.with_borrow_mut(|pooled| pooled.remove(&client));
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let reply = reply.await;
@@ -99,6 +105,7 @@ pub fn exchange<T: Send + 'static, F: Future<Output = T> + 'static>(
             return pending().await;
         }
         if let Ok(output) = reply {
+            POOLED.with_borrow_mut(|pooled| pooled.insert(client, client.now().boot));
             return Ok(output);
         }
         sleep(patience).await;

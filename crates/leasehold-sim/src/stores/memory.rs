@@ -2,14 +2,15 @@
 //!
 //! Its client has no state, like the simplest store that someone else might write.
 
+use std::future::{pending, poll_fn};
 use std::io;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use leasehold::admin::{Finding, LockView, Page, Query};
 use leasehold::clock::{Now, now, sleep, timeout_at, wall};
 use leasehold::store::{
@@ -31,6 +32,12 @@ use crate::{checks, trace};
 
 const TIMEOUT: Duration = secs(2);
 
+/// A client's wait in the engine, which considers the waiter alive for as long as that future exists.
+struct Wait {
+    client: Machine,
+    future: Mutex<BoxFuture<'static, Woken>>,
+}
+
 /// A memory store on a server of its own. As a `Store`, it is the client of that server.
 #[derive(Clone, Debug)]
 pub struct Memory {
@@ -38,6 +45,7 @@ pub struct Memory {
     pub machine: Machine,
     engine: Arc<MemoryStore>,
     tombstones: Arc<Mutex<Vec<ClaimId>>>,
+    waits: Arc<Mutex<Vec<Weak<Wait>>>>,
 }
 
 /// A reply in a few words.
@@ -61,8 +69,8 @@ fn debug(reply: &impl std::fmt::Debug) -> String {
 impl Memory {
     /// Starts a server.
     pub fn start() -> Rc<Self> {
-        let (engine, tombstones) = Default::default();
-        Rc::new(Self { machine: plan().machine(Role::Server), engine, tombstones })
+        let (engine, tombstones, waits) = Default::default();
+        Rc::new(Self { machine: plan().machine(Role::Server), engine, tombstones, waits })
     }
 
     /// How many releases have left a tombstone.
@@ -84,6 +92,23 @@ impl Memory {
         page.expect("a view").items.remove(0)
     }
 
+    async fn wait_in_engine(&self, ticket: &Ticket) -> Woken {
+        let (engine, ticket) = (self.engine.clone(), ticket.clone());
+        let future = Mutex::new(async move { engine.wait_for_grant(&ticket).await }.boxed());
+        let wait = Arc::new(Wait { client: Machine::current(), future });
+        self.waits.lock().expect("no panic").push(Arc::downgrade(&wait));
+        polled_on(self.machine, poll_fn(|cx| wait.future.lock().expect("no panic").poll_unpin(cx))).await
+    }
+
+    /// A crash stops a process's tasks without dropping them, so its waiters would stay alive for ever.
+    fn end_waits_of_dead_clients(&self) {
+        let mut waits = self.waits.lock().expect("no panic");
+        waits.retain(|wait| wait.strong_count() > 0);
+        for wait in waits.iter().filter_map(Weak::upgrade).filter(|wait| wait.client.is_dead()) {
+            *wait.future.lock().expect("no panic") = pending().boxed();
+        }
+    }
+
     async fn call<T: Send + 'static>(
         &self,
         label: impl FnOnce() -> String,
@@ -92,6 +117,7 @@ impl Memory {
     ) -> Result<T> {
         let (engine, label) = (self.engine.clone(), if is_tracing() { label() } else { String::new() });
         trace!("-> {:?} {label}", self.machine);
+        atomically(|| self.end_waits_of_dead_clients());
         let reply = exchange(self.machine, async move {
             let reply = work(&engine);
             trace!("   {label} = {}", show(&reply));
@@ -155,7 +181,7 @@ impl Store for Memory {
         let give_up = now().plus(span(ms(20), ms(800)).min(limit));
         while now() < give_up {
             let next_poll = now().plus(ms(1));
-            let woken = polled_on(self.machine, self.engine.wait_for_grant(ticket)).await;
+            let woken = self.wait_in_engine(ticket).await;
             let Woken::Granted { grant, sent } = woken else {
                 // The engine returns at once if it has forgotten the waiter.
                 sleep(next_poll.since(now())).await;
