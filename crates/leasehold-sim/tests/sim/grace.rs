@@ -242,6 +242,9 @@ fn refusal_that_is_read_late_does_not_prolong_a_grace() {
         // Its next attempt is due, and leaves with this poll.
         sleep(secs(2)).await;
         assert!((&mut neglected).now_or_never().is_none());
+        // The server's clock gains a little, so the grace ends earlier than that reply says.
+        sleep(secs(1)).await;
+        redis.servers()[0].set_skew(ms(20));
         let _guard = local.lock().await.unwrap();
         assert!((&mut neglected).now_or_never().is_none());
         assert!(local.lock_for(ms(10)).await.unwrap().is_none());
