@@ -2,7 +2,7 @@
 
 use futures_util::future::{join, join_all};
 use leasehold::Mode;
-use leasehold::clock::{now, sleep};
+use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Withdrawal};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::process::Process;
@@ -110,6 +110,29 @@ fn release_at_any_moment_of_a_withdrawal_leaves_nothing() {
             join(store.withdraw(&held), release).await.1.unwrap();
             assert_eq!(consul.keys().into_iter().find(|key| key.contains(".lock")), None, "{step}");
         }
+    });
+}
+
+#[test]
+fn release_does_not_wait_behind_waiters_that_ask_again() {
+    on_one(Consul::start, async |consul, process| {
+        network::set_distance(process.machine, consul.servers()[0], ms(5));
+        let store = &*process.store;
+        let writer = take(store, &waiter(Mode::Exclusive)).await;
+        let ask = async |claims: &[Claim]| join_all(claims.iter().map(|claim| enqueue(store, claim))).await;
+        let queue: Vec<_> = (0..100).map(|_| waiter(ONE_OF_THREE)).collect();
+        let (early, late) = queue.split_at(85);
+        // The queue is large and has a watcher, so later claims join it without a read.
+        let tickets = ask(early).await;
+        assert!(timeout_at(now().plus(secs(1)), store.wait_for_grant(&tickets[0])).await.is_none());
+        // The watcher reads this change, and then pauses.
+        enqueue(store, &waiter(ONE_OF_THREE)).await;
+        sleep(ms(20)).await;
+        ask(late).await;
+        let began = now();
+        join(ask(late), store.release(&writer)).await.1.unwrap();
+        let took = now().since(began);
+        assert!(took < ms(60), "{took:?}");
     });
 }
 

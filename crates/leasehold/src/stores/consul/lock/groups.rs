@@ -111,6 +111,11 @@ impl Place {
         }
     }
 
+    /// Whether the key was written after the snapshot was read.
+    pub(crate) fn is_newer_than(&self, snapshot: &Snapshot) -> bool {
+        snapshot.read_at.is_some_and(|read_at| self.written_at.get() > Some(&read_at))
+    }
+
     fn is_missing_from(&self, snapshot: &Snapshot) -> bool {
         snapshot.entry(&self.key).is_none()
             && self.written_at.get().is_some_and(|at| Some(*at) <= snapshot.read_at)

@@ -204,7 +204,11 @@ impl Join<'_> {
         let will_wait = claim.queue || !claim.patience.is_zero();
         loop {
             let (snapshot, is_fresh) = (&self.editor.snapshot, self.editor.is_fresh());
-            let place = group.touch(claim.id).filter(|place| snapshot.entry(&place.key).is_some());
+            let place = group.touch(claim.id);
+            // The snapshot may lack a key that was written out of turn. Writing it again would cost each such
+            // waiter a round trip in its turn, while releases wait.
+            let has_new_key = place.as_ref().is_some_and(|place| place.is_newer_than(snapshot));
+            let place = place.filter(|place| snapshot.entry(&place.key).is_some());
             let holds = snapshot.holding(&self.key).and_then(Value::of).is_some_and(|it| it.id == claim.id);
             let checked = snapshot.check(claim.mode, place.is_some());
             let can_enter = match &place {
@@ -238,6 +242,7 @@ impl Join<'_> {
                     self.enter(place.as_ref().map(|place| &*place.key)).await?
                 } else if !claim.queue
                     || place.is_some()
+                    || has_new_key
                     || (self.queueing == Queueing::AfterTurn && snapshot.is_marked())
                     || self.store.enqueue(group, &mut self.editor, claim).await?
                 {
