@@ -23,6 +23,8 @@ struct State {
     obstacles: BTreeMap<(Machine, Name), Duration>,
     /// Likewise: when a node last showed that the lock was in use.
     uses: BTreeMap<(Machine, Name), Duration>,
+    /// Likewise: when the store last granted a claim, or confirmed its withdrawal.
+    crowd_answers: BTreeMap<(Machine, Name), Duration>,
 }
 
 thread_local! {
@@ -74,6 +76,10 @@ pub(super) fn saw_in_use(name: &Name) {
     STATE.with_borrow_mut(|state| state.uses.insert((Machine::current(), name.clone()), elapsed()));
 }
 
+pub(super) fn answered_crowd(name: &Name) {
+    STATE.with_borrow_mut(|state| state.crowd_answers.insert((Machine::current(), name.clone()), elapsed()));
+}
+
 /// Suspends the running poll. A reply that it has just read reaches the other calls of its process only afterwards.
 pub(crate) fn delaying_replies(suspend: impl FnOnce()) {
     let read: Vec<_> = STATE.with_borrow(|state| {
@@ -115,6 +121,16 @@ pub(crate) fn check_busy(name: &str, began: Duration) {
     }
     if STATE.with_borrow(|state| state.uses.get(&key) < Some(&began)) {
         fail(Violation::FalseBusy, format!("{name} is reported as busy, which no node has shown"));
+    }
+}
+
+/// The same for a call that may have been held back.
+pub(crate) fn check_busy_in_crowd(name: &str, began: Duration) {
+    // A shared claim that is this much older may still be queued at the end of the call.
+    let since = began.saturating_sub(Duration::from_millis(100));
+    let key = (Machine::current(), Name::new(name).expect("a name"));
+    if STATE.with_borrow(|state| state.crowd_answers.get(&key) < Some(&since)) {
+        check_busy(name, since);
     }
 }
 

@@ -75,8 +75,7 @@ impl Watched {
     /// A held-back caller also relies on the grants, hand-offs and withdrawals of the claims that it shares.
     fn showed_use_to_a_crowd(&self, name: &Name) {
         if plan().has(Feature::Rush) && matches!(self.level, Level::Process(_)) {
-            grace::saw_in_use(name);
-            grace::met_obstacle(name);
+            grace::answered_crowd(name);
         }
     }
 
@@ -145,10 +144,6 @@ impl Store for Watched {
         for (held, reply) in held.iter().zip(&replies) {
             if let Ok(Renewal::Renewed(lease)) = reply {
                 ghosts::renewed_in_queue(held, *lease);
-                // A claim whose grant was read late ends with this answer.
-                if claims::submission(held.id).is_some_and(|it| it.renewals == 1) {
-                    self.showed_use_to_a_crowd(&held.name);
-                }
             }
             match reply {
                 Ok(Renewal::Lost) => claims::told_of_loss(held.id),

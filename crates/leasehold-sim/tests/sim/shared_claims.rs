@@ -13,6 +13,7 @@ use leasehold::keyed::KeyedLocks;
 use leasehold::store::Name;
 use leasehold::{ErrorKind, Fairness, Mode, Mutex, Owner, Retry};
 use leasehold_sim::network::Direction::Down;
+use leasehold_sim::network::Fate::{Lost, Slow};
 use leasehold_sim::network::{self, connections};
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::redis::Redis;
@@ -393,6 +394,51 @@ fn grant_that_is_read_late_does_not_make_a_later_caller_busy() {
         let (slow_reader, _, later) = join3(slow_reader, others, later).await;
         assert!(slow_reader.token().is_some(), "{slow_reader:?}");
         assert_eq!(kind(&later), Some(ErrorKind::Unknown), "{later:?}");
+    });
+}
+
+#[test]
+fn failed_renewal_of_an_old_grant_does_not_make_a_later_caller_busy() {
+    scripted(async {
+        let fleet = Fleet::start("memory", 1, 0, 1).await;
+        let lock = async |mutex: Mutex| mutex.ttl(ms(240)).wait_for_store(true).lock_for(ms(LIMIT)).await;
+        // An outage gathers a crowd, although the lock is free.
+        network::take_down(servers()[0], ms(230));
+        let neglected = join_all((0..8).map(|_| {
+            fleet.call_with(0, 0, 0, async move |mutex| {
+                let mut call = Box::pin(lock(mutex));
+                assert!(timeout_at(now().plus(ms(10)), &mut call).await.is_none());
+                sleep(secs(1)).await;
+                Ok(None)
+            })
+        }));
+        let slow_poller = fleet.call_with(0, 240, 0, async move |mutex| {
+            let mut call = Box::pin(lock(mutex));
+            assert!((&mut call).now_or_never().is_none());
+            sleep(ms(170)).await;
+            network::script(servers()[0], [Lost, Slow(secs(1)), Slow(secs(1)), Slow(secs(1))]);
+            call.await
+        });
+        let others = join(neglected, fleet.call_with(0, 20, 0, lock));
+        let (_, slow_poller, later) = join3(others, slow_poller, fleet.call_with(0, 400, 0, lock)).await;
+        assert!(slow_poller.token().is_some(), "{slow_poller:?}");
+        assert_eq!(kind(&later), Some(ErrorKind::Unknown), "{later:?}");
+    });
+}
+
+#[test]
+fn refused_withdrawal_is_not_reported_as_busy() {
+    scripted(async {
+        // Unlike the others, this store's client keeps no record of an outage.
+        let fleet = Fleet::start("memory", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let others = join(join_all((0..8).map(|_| fleet.call(0, 0, 2000, 0))), fleet.call(0, 20, LIMIT, 0));
+        let outage = async {
+            fleet.sleep_until(239 + LIMIT).await;
+            network::take_down(servers()[0], ms(50));
+        };
+        let (_, held_back, ()) = join3(others, fleet.call(0, 240, LIMIT, 0), outage).await;
+        assert_eq!(kind(&held_back), Some(ErrorKind::Unavailable), "{held_back:?}");
     });
 }
 

@@ -12,7 +12,7 @@ use crate::types::{ErrorKind, Result};
 pub(super) async fn ask(pending: &mut PendingClaim<'_>, options: &WaitOptions<'_>) -> Result<Answer> {
     loop {
         let request = pending.keeper.outages().request();
-        let reply = resend::until_usable(pending, options.deadline).await;
+        let reply = resend::until_usable(pending, options).await;
         pending.keeper.outages().record(
             request,
             RequestKind::Claim,

@@ -155,7 +155,7 @@ impl<'a> PendingClaim<'a> {
             // A server can accept connections and still be down, for example while it loads its data.
             // A single broken connection does not prove an outage, so an unanswered request is ignored.
             Some(Err(error)) if error.kind() == ErrorKind::Unavailable && !error.is_unanswered() => {
-                return Err(self.qualify(error.for_new_claim()).after_waiting());
+                return Err(self.qualify(error.for_new_claim()));
             }
             Some(Err(_)) | None => {}
         }

@@ -1,8 +1,9 @@
 //! Sends a claim again at once, if its reply is lost, comes too late or asks for a new id.
 
+use crate::acquire::options::{Progress, WaitOptions};
 use crate::acquire::pending::{Answer, PendingClaim};
+use crate::clock::Now;
 use crate::clock::host::{self, Branch};
-use crate::clock::{Instant, Now};
 use crate::keeper::Keeper;
 use crate::store::lease::{DEFAULT_TTL, valid_until};
 use crate::types::{Claim, Error, ErrorKind, Grant, Held, Renewal, Result};
@@ -11,11 +12,18 @@ use crate::types::{Claim, Error, ErrorKind, Grant, Held, Renewal, Result};
 const MAX_TRIES: u32 = 3;
 
 /// Sends the claim until the store gives a usable reply.
-pub(super) async fn until_usable(pending: &mut PendingClaim<'_>, deadline: Instant) -> Result<Answer> {
+pub(super) async fn until_usable(
+    pending: &mut PendingClaim<'_>,
+    options: &WaitOptions<'_>,
+) -> Result<Answer> {
     let mut tries = 0;
     loop {
         tries += 1;
-        let reply = pending.send_once(deadline, tries > 1).await?;
+        let reply = pending.send_once(options.deadline, tries > 1).await?;
+        // The crowd dates an answer when it is told, so this cannot wait for the renewal below.
+        if matches!(reply, Ok(Answer::Granted(..))) {
+            options.tell(Progress::Granted(pending.sent));
+        }
         // Each branch returns, or gives the error to report if sending again does not help.
         let error = match reply {
             // The reply took longer than the lease, so another claim may have the lock by now. The next reply

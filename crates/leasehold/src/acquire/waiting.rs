@@ -32,7 +32,6 @@ pub(crate) async fn acquire(
         let holder = match waiter.ask(asked).await {
             None => return waiter.give_up_unanswered(),
             Some(Ok(Answer::Granted(grant, sent))) => {
-                options.tell(Progress::Granted(waiter.pending.sent));
                 return Ok(WaitEnd::Granted(waiter.pending.accept(grant, sent)));
             }
             // The future of `wait_in_queue` is boxed, because it is three times the size of the others.
@@ -186,7 +185,11 @@ impl<'a> Waiter<'a> {
             return Err(unreleased);
         }
         let until = self.deadline.overtime(self.pending.keeper);
-        let Some((grant, sent)) = self.pending.withdraw(until, is_in_group).await? else { return Ok(None) };
+        let withdrawal = self.pending.withdraw(until, is_in_group).await;
+        if let Err(error) = &withdrawal {
+            self.options.tell(Progress::Failed(error));
+        }
+        let Some((grant, sent)) = withdrawal.map_err(Error::after_waiting)? else { return Ok(None) };
         if is_nearly_over(&self.pending, &grant, sent) {
             // The grant would need a renewal before use, and the wait has no time left for one.
             return Ok(None);
