@@ -35,6 +35,24 @@ fn holder_keeps_its_lock_on_every_store_while_its_connections_keep_going_silent(
 }
 
 #[test]
+fn consul_repeats_a_renewal_on_a_new_connection_although_the_pool_is_newer() {
+    scripted(async {
+        let consul = Consul::start();
+        on(add(consul.clone()), async move |process| {
+            let guard = process.locks.mutex("a").lock().await.unwrap();
+            for _ in 0..200 {
+                network::silence(process.machine, consul.servers()[0]);
+                sleep(secs(1)).await;
+                // Its short TTL makes this call give up the silent connections before a renewal does.
+                drop(process.locks.mutex("b").ttl(secs(3)).try_lock().await);
+                assert_eq!(guard.status(), Status::Held);
+            }
+        })
+        .await;
+    });
+}
+
+#[test]
 fn redis_keeps_its_connection_when_a_short_ttl_leaves_no_time_for_the_reply() {
     scripted(async {
         let redis = Redis::start();

@@ -207,8 +207,12 @@ impl Store for ConsulStore {
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         self.warn_of_long_ttl(held.iter().filter_map(|held| held.extend).max().unwrap_or_default());
-        let replies = self.renew_all(held).await.into_iter().zip(held);
-        replies.map(|(reply, held)| self.located(&held.name, reply)).collect()
+        let replies = self.renew_all(held).await;
+        // A lease has time for few tries, and connections that were opened during this one may be silent by now too.
+        if replies.iter().any(|reply| matches!(reply, Err(error) if error.is_unanswered())) {
+            self.client.pool.give_up_idle();
+        }
+        replies.into_iter().zip(held).map(|(reply, held)| self.located(&held.name, reply)).collect()
     }
 
     async fn revalidation_needed(&self) {

@@ -131,6 +131,14 @@ impl Pool {
         });
     }
 
+    /// Makes the next request open a connection. A pool that has had no reply has none to give up.
+    pub(crate) fn give_up_idle(&self) {
+        let since = self.current.borrow().since;
+        if self.health.has_answered_since(since) {
+            self.give_up(since);
+        }
+    }
+
     /// Runs a watch or a blocking query, on which silence is normal, until its connection is given up.
     pub(crate) async fn watch<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut replaced = self.current.subscribe();
