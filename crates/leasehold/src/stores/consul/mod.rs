@@ -25,6 +25,7 @@ use tokio::runtime::Handle;
 use super::common::limiter::LimitPerLock;
 use super::common::round_trip;
 use super::common::shared_lease::SecondLooks;
+use crate::clock;
 use crate::store::{Store, Woken};
 use crate::types::{
     Acquired, Claim, Finding, Guarantees, Held, LockView, Name, Page, Query, Reachability, Released, Renewal,
@@ -207,10 +208,11 @@ impl Store for ConsulStore {
 
     async fn renew(&self, held: &[Held]) -> Vec<Result<Renewal>> {
         self.warn_of_long_ttl(held.iter().filter_map(|held| held.extend).max().unwrap_or_default());
+        let sent = clock::now();
         let replies = self.renew_all(held).await;
         // A lease has time for few tries, and connections that were opened during this one may be silent by now too.
         if replies.iter().any(|reply| matches!(reply, Err(error) if error.is_unanswered())) {
-            self.client.pool.give_up_idle();
+            self.client.pool.give_up_newer(sent);
         }
         replies.into_iter().zip(held).map(|(reply, held)| self.located(&held.name, reply)).collect()
     }

@@ -131,10 +131,10 @@ impl Pool {
         });
     }
 
-    /// Makes the next request open a connection. A pool that has had no reply has none to give up.
-    pub(crate) fn give_up_idle(&self) {
+    /// Gives up the connections that [`give_up`](Self::give_up) spares. A pool without a reply has no idle ones.
+    pub(crate) fn give_up_newer(&self, sent: Instant) {
         let since = self.current.borrow().since;
-        if self.health.has_answered_since(since) {
+        if since > sent && self.health.has_answered_since(since) {
             self.give_up(since);
         }
     }
