@@ -510,6 +510,25 @@ fn rejection_fails_the_caller_that_polls_at_once() {
 }
 
 #[test]
+fn rejection_before_a_call_is_not_its_error() {
+    scripted(async {
+        let redis = Redis::start();
+        let fleet = Fleet::on(backend::add(redis.clone()), 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let others = join(join_all((0..8).map(|_| fleet.call(0, 0, 2000, 0))), fleet.call(0, 20, LIMIT, 0));
+        let faults = async {
+            fleet.sleep_until(230).await;
+            redis.set_full(true);
+            assert_eq!(kind(&fleet.call(0, 240, LIMIT, 0).await), Some(ErrorKind::Rejected));
+            redis.set_full(false);
+            withhold_replies(&fleet);
+        };
+        let (_, (), later) = join3(others, faults, fleet.call(0, 300, LIMIT, 0)).await;
+        assert_eq!(kind(&later), Some(ErrorKind::Unknown), "{later:?}");
+    });
+}
+
+#[test]
 fn forgotten_future_blocks_later_callers_for_only_two_limits() {
     scripted(async {
         let fleet = Fleet::start("redis", 1, 0, 2).await;

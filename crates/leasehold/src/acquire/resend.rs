@@ -21,7 +21,7 @@ pub(super) async fn until_usable(
         tries += 1;
         let reply = pending.send_once(options.deadline, tries > 1).await?;
         // The crowd dates an answer when it is told, so this cannot wait for the renewal below.
-        if matches!(reply, Ok(Answer::Granted(..))) {
+        if matches!(&reply, Ok(Answer::Granted(grant, sent)) if !has_expired(pending.keeper, grant, *sent)) {
             options.tell(Progress::Granted(pending.sent));
         }
         // Each branch returns, or gives the error to report if sending again does not help.

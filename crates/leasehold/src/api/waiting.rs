@@ -316,6 +316,7 @@ impl Mutex {
         self.check_known_outage()?;
         match verdict {
             Verdict::Busy(holder) => Ok(WaitEnd::Busy(holder)),
+            Verdict::Failing(error) if !error.is_transient() => Err(self.with_context(error)),
             Verdict::Failing(error) => Err(self.with_context(error).after_waiting()),
             // The keyed adapter's limit covers only its pauses, so a slow answer must not fail it.
             Verdict::Unanswered if wait.deadline == Instant::FAR => self.claim(1, wait).await,

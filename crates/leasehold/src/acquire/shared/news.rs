@@ -14,10 +14,8 @@ pub(super) type ClaimKey = (Instant, u64);
 pub(super) struct News {
     /// When the store last answered any claim of the crowd.
     answered: Option<Instant>,
-    /// The error of a shared claim, if no answer has followed it.
-    error: Option<Error>,
-    /// When that error arrived.
-    failed: Option<Instant>,
+    /// The error of a shared claim and when it arrived, if no answer has followed it.
+    error: Option<(Instant, Error)>,
     /// The shared claims that are in the store's queue.
     queued: BTreeSet<ClaimKey>,
     /// The last holder that a shared claim has heard of.
@@ -39,8 +37,7 @@ impl News {
     }
 
     pub(super) fn failed(&mut self, error: &Error, at: Instant) {
-        self.failed = Some(at);
-        self.error = Some(error.clone());
+        self.error = Some((at, error.clone()));
     }
 
     pub(super) fn queued(&mut self, claim: ClaimKey) {
@@ -56,11 +53,8 @@ impl News {
     }
 
     pub(super) fn verdict(&self, call: Call) -> Verdict {
-        if let Some(error) = &self.error {
-            // That grace period may have ended before the call. The caller itself looks for one that still lasts.
-            if error.grace_left().is_some() && self.failed < Some(call.began) {
-                return Verdict::Unanswered;
-            }
+        // The cause of an earlier error may have passed. The caller itself looks for an outage or grace that lasts.
+        if let Some((_, error)) = self.error.as_ref().filter(|(at, _)| *at >= call.began) {
             return Verdict::Failing(error.clone());
         }
         let was_answered = self.answered >= Some(call.began);
