@@ -104,7 +104,7 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
             if style == Style::Limited && elapsed() < began + limit.mul_f64(0.99) {
                 fail(Violation::WrongTimeout, format!("a wait of {limit:?} gives up early"));
             }
-            if plan.has(Feature::Rush) && style == Style::Limited {
+            if plan.has(Feature::Rush) && style == Style::Limited && mode != Mode::Shared {
                 check_busy_in_crowd(name, began);
             } else if !plan.has(Feature::LocalFirst) {
                 // A local queue would not have asked the store.

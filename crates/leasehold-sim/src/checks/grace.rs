@@ -126,11 +126,10 @@ pub(crate) fn check_busy(name: &str, began: Duration) {
 
 /// The same for a call that may have been held back.
 pub(crate) fn check_busy_in_crowd(name: &str, began: Duration) {
-    // A shared claim that is this much older may still be queued at the end of the call.
-    let since = began.saturating_sub(Duration::from_millis(100));
     let key = (Machine::current(), Name::new(name).expect("a name"));
-    if STATE.with_borrow(|state| state.crowd_answers.get(&key) < Some(&since)) {
-        check_busy(name, since);
+    if STATE.with_borrow(|state| state.crowd_answers.get(&key) < Some(&began)) {
+        // A shared claim that is this much older may still be queued at the end of the call.
+        check_busy(name, began.saturating_sub(Duration::from_millis(100)));
     }
 }
 
