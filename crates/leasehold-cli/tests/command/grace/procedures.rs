@@ -129,9 +129,10 @@ fn sentinel() {
     for sentinel in &site.sentinels {
         assert_eq!(sentinel.cli(&[&["SENTINEL", "SET", MASTER], &defaults[..]].concat()), "OK");
     }
-    let quoted = "Restart the replicas one at a time, and let each catch up, until `SENTINEL REPLICAS` shows it \
-                  with no flag but `slave`. 2. Stop the master, and run `SENTINEL FAILOVER` at once. 3. Start \
-                  the old master when every sentinel names the new one.";
+    let quoted = "Restart the replicas one at a time. Let each catch up, until its `INFO replication` shows \
+                  `master_link_status:up`, and `SENTINEL REPLICAS` shows it with no flag but `slave`. 2. Stop \
+                  the master, and run `SENTINEL FAILOVER` at once. 3. Start the old master when every sentinel \
+                  names the new one.";
     under_a_job(&(site.url() + GRACE), quoted, || {
         let old = site.master();
         for replica in (0..3).filter(|it| *it != old) {
