@@ -74,10 +74,11 @@ fn watch_reports_the_lifecycle(kind: Kind) {
     }
 
     let first_pid = first.pid();
-    if has_queue {
+    if has_queue && !matches!(kind, Kind::Quorum) {
         first.signal(Signal::TERM);
     } else {
-        // Without a queue the lock is briefly free. Stop the watcher so that it cannot see that.
+        // Without a queue the lock is briefly free, and so is a quorum's until the next holder has a majority. Stop the
+        // watcher so that it cannot see that.
         let watcher = watching.child.id().cast_signed();
         send(watcher, Signal::STOP);
         eventually("the process is stopped", || state(watcher) == Some('T'));
