@@ -128,8 +128,9 @@ pub(crate) fn check_busy(name: &str, began: Duration) {
 pub(crate) fn check_busy_in_crowd(name: &str, began: Duration) {
     let key = (Machine::current(), Name::new(name).expect("a name"));
     if STATE.with_borrow(|state| state.crowd_answers.get(&key) < Some(&began)) {
-        // A shared claim that is this much older may still be queued at the end of the call.
-        check_busy(name, began.saturating_sub(Duration::from_millis(100)));
+        // A shared claim that is 100 ms older may still be queued at the end of the call. The process measures that
+        // on its own clock, which may be slow.
+        check_busy(name, began.saturating_sub(Duration::from_millis(100).div_f64(0.99)));
     }
 }
 
