@@ -4,7 +4,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
-from types import FunctionType, MethodType
+from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 # As modules, so that cloudpickle, which copies a wrapper's globals, refers to them by name.
@@ -27,10 +27,15 @@ def _unannotated(function: Any) -> Any:
         return function
     if isinstance(function, functools.partial):
         return functools.partial(_unannotated(function.func), *function.args, **function.keywords)
-    if isinstance(function, FunctionType) and getattr(function, "__annotate__", None):
+    # Like `inspect`, go by the attributes and not the type, because a decorator object can forward them.
+    if isinstance(getattr(function, "__code__", None), CodeType):
+        if not getattr(function, "__annotate__", None):
+            return function
         copy = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
         copy.__kwdefaults__ = function.__kwdefaults__
         return copy
+    if getattr(function, "__text_signature__", None):
+        return function
     if inspect.isfunction(inspect.getattr_static(type(function), "__call__", None)):
         return MethodType(_unannotated(type(function).__call__), function)
     return function

@@ -91,3 +91,48 @@ class StaticPay:
 result = locks.mutex("order:{{order_id}}")({wrapped})(7)
 """
     assert run(code) == "order:7"
+
+
+FORWARDING = """
+import functools
+
+class Traced:
+    function: object
+
+    def __init__(self, function):
+        self.function = function
+
+    def __getattr__(self, name):
+        return getattr(self.function, name)
+
+    def __call__(self, *args, **kwargs):
+        return self.function(*args, **kwargs)
+"""
+
+
+@pytest.mark.parametrize("kind", ["def", "async def"])
+@pytest.mark.parametrize("annotation", ["", ": int", ": Missing", ": result.append('evaluated')"])
+@pytest.mark.parametrize("wrapped", ["Traced(pay)", "Traced(Traced(pay))", "functools.partial(Traced(pay))"])
+def test_decorator_object_that_forwards_attributes(kind: str, annotation: str, wrapped: str) -> None:
+    code = f"""
+result = []
+
+def define(names):
+    {kind} pay(order_id{annotation}, step="card", *, retry=0):
+        names.append(pyleasehold.current().name)
+    return pay
+
+pay = define(result)
+pay = locks.mutex("order:{{order_id}}:{{step}}:{{retry}}")({wrapped})
+{"asyncio.run" if kind == "async def" else ""}(pay(7))
+"""
+    assert run(FORWARDING + code) == ["order:7:card:0"]
+
+
+def test_decorator_object_that_forwards_to_a_built_in_function() -> None:
+    code = """
+import math
+
+result = locks.mutex("root:{n}")(Traced(math.isqrt))(49)
+"""
+    assert run(FORWARDING + code) == 7
