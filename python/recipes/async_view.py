@@ -4,7 +4,7 @@ Django then cancels the view, but nothing can stop the thread of `sync_to_async`
 client's retry while that thread still works. So the lock goes into the function that the thread runs.
 
 With Django's connection pool, `book` may get another connection. Apply session settings inside it, such as `search_path`,
-the role, or a tenant for row-level security.
+the role, or a tenant for row-level security. Create temporary tables there too.
 """
 
 import os
@@ -23,11 +23,27 @@ def book(account_id: int, held: pyleasehold.Held) -> None:
     """Your work, including its reads and its commit. A retry runs it again, so check whether it is done."""
 
 
+def return_connection() -> None:
+    """Gives the connection back to Django's pool, unless it has a transaction, advisory lock or cursor."""
+    if not getattr(connection, "pool", None) or connection.connection is None:
+        return
+    if not connection.get_autocommit():
+        return
+    if connection.vendor == "postgresql":
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
+                "UNION ALL SELECT 1 FROM pg_cursors WHERE is_holdable"
+            )
+            if cursor.fetchone():
+                return
+    connection.close()
+
+
 @sync_to_async
 def book_alone(account_id: int) -> None:
     # Waiters that kept their connections could leave none in the pool for the holder.
-    if getattr(connection, "pool", None) and not connection.in_atomic_block:
-        connection.close()
+    return_connection()
     with locks.mutex(f"lock:account:{account_id}", wait=WAIT, max_queue=50) as held:
         book(account_id, held)
 

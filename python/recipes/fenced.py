@@ -7,7 +7,7 @@ Read the rows inside the block. If `fenced` raises `LockLost`, nothing was commi
 `on_commit` run after the commit, so do not let them raise that error.
 
 With Django's connection pool, the block may get another connection. Apply session settings inside it, such as `search_path`,
-the role, or a tenant for row-level security.
+the role, or a tenant for row-level security. Create temporary tables there too.
 
 The locks are in the application's own PostgreSQL database, or `leasehold schema` has been run there.
 """
@@ -34,11 +34,27 @@ def raise_fence(held: pyleasehold.Held) -> None:
         raise
 
 
+def return_connection() -> None:
+    """Gives the connection back to Django's pool, unless it has a transaction, advisory lock or cursor."""
+    if not getattr(connection, "pool", None) or connection.connection is None:
+        return
+    if not connection.get_autocommit():
+        return
+    if connection.vendor == "postgresql":
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
+                "UNION ALL SELECT 1 FROM pg_cursors WHERE is_holdable"
+            )
+            if cursor.fetchone():
+                return
+    connection.close()
+
+
 @contextmanager
 def fenced(lock: AbstractContextManager[pyleasehold.Held]) -> Iterator[pyleasehold.Held]:
     # Waiters that kept their connections could leave none in the pool for the holder.
-    if getattr(connection, "pool", None) and not connection.in_atomic_block:
-        connection.close()
+    return_connection()
     committed = False
     try:
         with lock as held:

@@ -341,6 +341,26 @@ def test_django_work_keeps_its_lock_when_the_client_hangs_up(start, redis_url, n
         assert client.getresponse().status == 200
 
 
+@pytest.mark.parametrize("recipe", ["async_view", "fenced"])
+def test_django_connection_to_another_database_is_returned_without_a_query(
+    redis_url: str, name: str, recipe: str
+) -> None:
+    code = f"""
+        from django.conf import settings
+        settings.configure(DATABASES={{"default": dict(ENGINE="django.db.backends.sqlite3", NAME=name)}})
+        from django.db import connection
+        from django.db.backends.signals import connection_created
+        from {recipe} import return_connection
+        connection.pool = True  # as on Oracle
+        connection_created.connect(lambda **_: print("connected"), weak=False)
+        return_connection()
+        connection.ensure_connection()
+        return_connection()
+        print(connection.connection)
+    """
+    assert printed(*program(redis_url, name, code)) == ["connected", "None"]
+
+
 def shortened(recipe):
     """The recipe with hours of 10 s, because simulating all renewals of a real hour is slow."""
     module = types.ModuleType(f"short_{recipe}")

@@ -30,6 +30,7 @@ POOLED = Form("pooled", "django+pool", POSTGRES)
 KEEPS_CONNECTION = replace(DJANGO, program="django+pool", databases=POSTGRES)
 POOLED_FENCED = Form("fenced", "django+pool", POSTGRES, is_fenced=True)
 ASYNC_VIEW = Form("async_view", "django+pool", POSTGRES, locks_account=True)
+RETURNS_CONNECTION = [POOLED, POOLED_FENCED, ASYNC_VIEW]
 DRIVERS = [Form(route, "drivers", POSTGRES) for route in ("psycopg", "asyncpg")]
 SECOND_NAME = Form("fastapi_order", "sqlalchemy", POSTGRES)
 
@@ -263,6 +264,37 @@ def test_holder_gets_a_connection_only_if_waiters_return_theirs(shop: Shop) -> N
     expected = ("paid", POOL_SIZE + 1) if shop.form is POOLED else ("no connection", POOL_SIZE)
     assert (holder.reply()[1], shop.count("debits")) == expected
     assert not shop.faults()
+
+
+@on(*RETURNS_CONNECTION)
+def test_connection_with_an_advisory_lock_is_kept(shop: Shop) -> None:
+    assert shop.pay("_under_advisory_lock").reply() == (200, "unlocked: True")
+    assert shop.database.execute(f"SELECT pg_try_advisory_xact_lock({shop.order})").fetchone() == (True,)
+    assert not shop.faults()
+
+
+@on(*RETURNS_CONNECTION)
+def test_connection_with_an_open_cursor_is_kept(shop: Shop) -> None:
+    assert (shop.pay("_in_loop").status(), shop.count("debits")) == (200, 3)
+    assert not shop.faults()
+
+
+@on(*RETURNS_CONNECTION)
+def test_connection_with_uncommitted_writes_is_kept(shop: Shop) -> None:
+    assert (shop.pay("_without_autocommit").status(), shop.count("logins")) == (200, 1)
+    assert not shop.faults()
+
+
+@on(*(replace(form, program="django+pool+binding") for form in RETURNS_CONNECTION))
+def test_idle_connection_is_returned_beside_the_advisory_lock_of_another(shop: Shop) -> None:
+    """With these options of psycopg, every query also finds its own portal in `pg_cursors`."""
+    shop.replicas = shop.replicas[:1]
+    shop.database.execute(f"SELECT pg_advisory_lock({shop.order})")
+    with pyleasehold.connect(shop.store).mutex(shop.lock):
+        requests = [shop.pay() for _ in range(POOL_SIZE + 1)]
+        eventually(lambda: shop.waiters() == len(requests))
+    shop.database.execute(f"SELECT pg_advisory_unlock({shop.order})")
+    assert {request.status() for request in requests} == {200}
 
 
 @on(SQLX, KEEPS_CONNECTION, POOLED, POOLED_FENCED, ASYNC_VIEW, *DRIVERS, SQLALCHEMY, *FASTAPI)

@@ -1,4 +1,4 @@
-"""A replica with the Django forms. Its optional argument is `pool`, `psycopg2` or `soft_limit`."""
+"""A replica with the Django forms. Its optional arguments are `pool`, `binding`, `psycopg2` and `soft_limit`."""
 
 import os
 import sys
@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import async_view
 import pyleasehold
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from common import POOL_SIZE, WAIT, from_guide, serve, serve_like_celery, work
 from django.conf import settings
 from django.core.asgi import get_asgi_application
@@ -36,6 +36,8 @@ def database() -> dict[str, object]:
         options["isolation_level"] = "repeatable read"
     if "pool" in sys.argv:
         options["pool"] = {"min_size": POOL_SIZE, "timeout": WAIT}
+    if "binding" in sys.argv:
+        options |= {"server_side_binding": True, "prepare_threshold": 0}
     if "psycopg2" in sys.argv:
         sys.modules["psycopg"] = None  # type: ignore[assignment]
     address = {"HOST": url.hostname, "PORT": url.port, "USER": url.username, "NAME": url.path[1:]}
@@ -155,6 +157,48 @@ def in_test_case(view: View) -> View:
     return run
 
 
+def under_advisory_lock(view: View) -> View:
+    """Takes an advisory lock first, as a service does while it migrates."""
+
+    def run(request: HttpRequest, order_id: int, **_: int) -> HttpResponse:
+        # With an idle connection in the pool, a returned one is not the next to be handed out.
+        eventually(lambda: connection.pool.get_stats()["pool_available"])
+        sql(f"SELECT pg_advisory_lock({order_id})")
+        view(request, order_id)
+        [unlocked] = sql(f"SELECT pg_advisory_unlock({order_id})").fetchone()
+        return HttpResponse(f"unlocked: {unlocked}")
+
+    return run
+
+
+def in_loop(view: View) -> View:
+    """Calls `view` for each of three rows of a server-side cursor."""
+
+    def run(request: HttpRequest, order_id: int, **_: int) -> HttpResponse:
+        eventually(lambda: connection.pool.get_stats()["pool_available"])
+        rows = Order.objects.filter(pk=order_id)
+        for order in rows.union(rows, rows, all=True).iterator(chunk_size=1):
+            view(request, order.pk)
+            # Replaces the idle connections, as the pool does when they reach `max_lifetime`.
+            connection.pool.drain()
+        return HttpResponse("paid")
+
+    return run
+
+
+def without_autocommit(view: View) -> View:
+    """Writes before `view`, and commits after it."""
+
+    def run(request: HttpRequest, order_id: int, **_: int) -> HttpResponse:
+        transaction.set_autocommit(False)
+        sql(f"INSERT INTO logins VALUES ({order_id})")
+        view(request, order_id)
+        transaction.commit()
+        return HttpResponse("paid")
+
+    return run
+
+
 def old_fenced(request: HttpRequest, order_id: int) -> HttpResponse:
     with lock.format(order_id=order_id) as held, transaction.atomic(durable=True):
         raise_fence(held)
@@ -206,6 +250,14 @@ VIEWS = {
 }
 urlpatterns = [path(f"{name}/orders/<int:order_id>/pay", view) for name, view in VIEWS.items()]
 urlpatterns.append(path("async_view/accounts/<int:account_id>/orders/<int:order_id>/pay", in_thread))
+for name, view, prefix in [
+    ("pooled", pooled, ""),
+    ("fenced", with_fence, ""),
+    ("async_view", async_to_sync(async_view.charge), "/accounts/<int:account_id>"),
+]:
+    for caller in (under_advisory_lock, in_loop, without_autocommit):
+        route = f"{name}_{caller.__name__}{prefix}/orders/<int:order_id>/pay"
+        urlpatterns.append(path(route, transaction.non_atomic_requests(caller(view))))
 if "soft_limit" in sys.argv:
     serve_like_celery(get_wsgi_application())
 else:
