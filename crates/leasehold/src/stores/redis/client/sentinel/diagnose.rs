@@ -24,6 +24,8 @@ const LAG_MARGIN_SECS: u64 = 2;
 const MIN_REPLICAS: &str = "min-replicas-to-write";
 const MAX_LAG: &str = "min-replicas-max-lag";
 const DOWN_AFTER: &str = "down-after-milliseconds";
+const CHECK_LOGIN: &str = "if the servers are running, check that this sentinel can reach them, and that its \
+                           auth-pass and any auth-user match their login";
 
 /// Checks each sentinel and replica, on the store's runtime. `master` is `None` if it is unreachable.
 pub(crate) async fn check_sentinels(
@@ -127,11 +129,29 @@ fn assess(check: Check<'_>, report: &Report) -> Finding {
         of("quorum"),
         of(DOWN_AFTER),
     );
+    let found = match &report.obstacle {
+        Some(obstacle) => format!("{found}; {obstacle}"),
+        None => found,
+    };
+    // `CKQUORUM` only counts sentinels, so it succeeds even if none of them can log in to a server.
+    if is_unreachable(&report.master) {
+        return check.warning(found, format!("it cannot use the master: {CHECK_LOGIN}"));
+    }
+    if !report.replicas.is_empty() && report.replicas.iter().all(is_unreachable) {
+        let found = format!("{found}; every replica is down or disconnected");
+        return check.warning(found, format!("it has no replica to promote: {CHECK_LOGIN}"));
+    }
     match &report.obstacle {
-        Some(obstacle) => check.warning(format!("{found}; {obstacle}"), "no failover can happen now: if the master fails, locks are unavailable until this is fixed"),
+        Some(_) => check.warning(found, "no failover can happen now: if the master fails, locks are unavailable until this is fixed"),
         None if of("num-slaves") == "0" => check.warning(found, "there is no replica to fail over to: if the master fails, locks are unavailable until it returns"),
         None => check.good(found, "enough sentinels agree to fail over"),
     }
+}
+
+/// Whether a sentinel's entry for a server has it as down or disconnected.
+fn is_unreachable(server: &HashMap<String, String>) -> bool {
+    let flags = server.get("flags").map_or("", String::as_str);
+    flags.split(',').any(|flag| matches!(flag, "s_down" | "o_down" | "disconnected"))
 }
 
 fn min_replicas(required: Option<&str>, info: &ServerInfo) -> Finding {
@@ -225,6 +245,25 @@ fn clock_finding(host: &Endpoint, ahead: Result<i128>) -> Finding {
 mod tests {
     use super::*;
     use crate::types::Severity;
+
+    #[test]
+    fn sentinel_must_reach_the_master_and_one_replica() {
+        let server = |flags: &str| [("flags".to_owned(), flags.to_owned())].into_iter().collect();
+        for (master, replicas, is_healthy) in [
+            ("master", &["slave", "s_down,slave"][..], true),
+            // The user may not list the replicas.
+            ("master", &[], true),
+            ("master,disconnected", &["slave"], false),
+            ("s_down,o_down,master", &["slave"], false),
+            ("master", &["slave,disconnected", "s_down,slave"], false),
+        ] {
+            let replicas = replicas.iter().copied().map(server).collect();
+            let report = Report { master: server(master), replicas, obstacle: None };
+            let finding = assess(Check("sentinel"), &report);
+            assert_eq!(finding.severity == Severity::Good, is_healthy, "{finding:?}");
+            assert_eq!(finding.meaning.contains("auth-pass"), !is_healthy, "{finding:?}");
+        }
+    }
 
     #[test]
     fn clock_skew_is_reported_with_its_direction() {
