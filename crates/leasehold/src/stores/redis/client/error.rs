@@ -190,6 +190,18 @@ pub(crate) fn refused_scan(reply: &Value, user: Option<&str>) -> Option<Error> {
     Some(error.caused_by(rejection))
 }
 
+/// The error, if this reply refuses `command`, which is `WAIT` or `WAITAOF`. `doctor` tests neither permission.
+pub(crate) fn refused_wait(reply: &Value, command: &str, user: Option<&str>) -> Option<Error> {
+    let Value::ServerError(error) = reply else { return None };
+    let rejection = Rejection::of(error);
+    if !rejection.is_missing_permission() {
+        return None;
+    }
+    let error = Error::rejected(format!("the user may not run {command}, which waiting for replicas needs"))
+        .advise(format!("run ACL SETUSER {} +{} on every server", shown_user(user), command.to_lowercase()));
+    Some(error.caused_by(rejection))
+}
+
 pub(crate) fn server_is_sentinel() -> Error {
     Error::rejected("the server is a sentinel").advise("use redis+sentinel://HOST/MASTER")
 }

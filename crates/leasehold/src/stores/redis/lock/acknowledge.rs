@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::renew::{RENEW_BATCH, confirm_call, parse_renewals};
-use super::replicate::parse_count;
+use super::replicate::replica_count;
 use crate::stores::redis::client::error::{Rejection, no_reply};
 use crate::stores::redis::format::script::ScriptRef;
 use crate::stores::redis::store::RedisStore;
@@ -95,7 +95,8 @@ impl RedisStore {
             }
         }
         let (waited, written) = (replies.pop().unwrap_or_default(), replies.pop().unwrap_or_default());
-        let count = parse_count(&client.check_reply(written).and_then(|_| client.check_reply(waited))?)?;
+        client.check_reply(written)?;
+        let count = replica_count(client, "WAIT", waited)?;
         if count < wanted {
             self.suspect_replacement();
             return Err(Error::unavailable(format!("only {count} of {wanted} replied within {timeout:?}"))

@@ -64,7 +64,7 @@ impl ReplicaWaits {
             let command = if replication.on_disk { "WAITAOF (Redis 7.2)" } else { "WAIT" };
             return Err(Error::new(ErrorKind::Unsupported, format!("the server does not support {command}")));
         }
-        parse_count(&client.check_reply(reply)?)
+        replica_count(client, if replication.on_disk { "WAITAOF" } else { "WAIT" }, reply)
     }
 
     /// Sends commands that end with a wait of up to `timeout`, for a lease of `ttl`.
@@ -148,6 +148,14 @@ async fn dial_for_wait(client: &Client, main: &Connection, deadline: Instant) ->
         Some(Err(_)) => Err(Error::unavailable("the connection's runtime has shut down")),
         None => Err(Error::unavailable("could not connect in time to wait for replicas")),
     }
+}
+
+/// The replica count in the reply to `command`, or the error that the reply stands for.
+pub(crate) fn replica_count(client: &Client, command: &str, reply: Value) -> Result<u32> {
+    if let Some(error) = error::refused_wait(&reply, command, client.context.user().as_deref()) {
+        return Err(error.on_store(&client.context.location));
+    }
+    parse_count(&client.check_reply(reply)?)
 }
 
 /// The replica count in a `WAIT` or `WAITAOF` reply.
