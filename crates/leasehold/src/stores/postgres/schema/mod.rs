@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio_postgres::error::SqlState;
 
-pub(super) use self::rights::{MissingRights, USE_A_GROUP, explained};
+pub(super) use self::rights::{Intent, MissingRights, USE_A_GROUP, explained, explained_read};
 pub use self::sql::schema_sql;
 pub(super) use self::surroundings::Surroundings;
 use super::client::Connection;
@@ -65,10 +65,11 @@ impl Functions {
 
 /// Reads the schema's state and changes nothing. `None` if a table or function is absent.
 pub(super) async fn check(connection: &Connection, config: &PostgresConfig) -> Result<Option<Installed>> {
+    let intent = Intent::of_connecting(config);
     let rows = match connection.query(&sql::state(config), &[], clock::now().plus(config.timeout)).await {
         Ok(rows) => rows,
         Err(error) if is_missing(&error) => return Ok(None),
-        Err(error) => return Err(explained(error, connection, config).await),
+        Err(error) => return Err(explained(error, intent, connection, config).await),
     };
     let row = rows.first().ok_or_else(malformed)?;
     let version: Option<i32> = column(row, "version")?;
@@ -85,7 +86,7 @@ pub(super) async fn check(connection: &Connection, config: &PostgresConfig) -> R
         // Otherwise every lock would be listed as free.
         let missing = MissingRights::read(connection, config).await?;
         if missing.lacks_policy {
-            return Err(Error::rejected("the role lacks a privilege").advise(missing.advice()));
+            return Err(Error::rejected("the role lacks a privilege").advise(missing.advice(intent)));
         }
     }
     let revision = column(row, "revision")?;
@@ -191,7 +192,7 @@ pub(super) fn incomplete(config: &PostgresConfig) -> Error {
 async fn run(connection: &Connection, config: &PostgresConfig, sql: &str) -> Result<()> {
     match connection.batch(sql, clock::now().plus(INSTALL_TIMEOUT).plus(config.timeout)).await {
         Ok(_) => Ok(()),
-        Err(error) => Err(explained(error, connection, config).await),
+        Err(error) => Err(explained(error, Intent::Lock, connection, config).await),
     }
 }
 

@@ -13,6 +13,8 @@ pub(super) const VERSION: i32 = 1;
 pub(super) const REVISION: i32 = 7;
 /// The first revision in which `submit` knows the verb `withdraw`.
 pub(super) const WITHDRAWAL_REVISION: i32 = 4;
+/// The first revision in which no listing reads the column `waiter.channel`.
+pub(super) const READER_REVISION: i32 = 7;
 /// The first key of the advisory lock that shows a waiter's session to be open. All releases must agree on it.
 const SESSION_LOCK: i32 = i32::from_be_bytes(*b"LHws");
 

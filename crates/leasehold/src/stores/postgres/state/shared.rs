@@ -14,7 +14,7 @@ use crate::clock::{self, Instant};
 use crate::stores::postgres::client::error::sqlstate;
 use crate::stores::postgres::client::{Connection, Connector, Param};
 use crate::stores::postgres::schema::shedlock::Candidates;
-use crate::stores::postgres::schema::{self, Installed, Surroundings};
+use crate::stores::postgres::schema::{self, Installed, Intent, Surroundings};
 use crate::types::Result;
 
 /// A clause that makes a statement fail on a standby, even if it returns no row. Writes fail there anyway.
@@ -103,7 +103,10 @@ impl StoreContext {
             result = connection.query(&sql, params, self.deadline()).await;
         }
         match result {
-            Err(error) => Err(Box::pin(schema::explained(error, &connection, config)).await),
+            Err(error) if access == Access::Read => {
+                Err(Box::pin(schema::explained_read(error, &connection, config)).await)
+            }
+            Err(error) => Err(Box::pin(schema::explained(error, Intent::Lock, &connection, config)).await),
             rows => rows,
         }
     }
