@@ -6,7 +6,7 @@ use crate::eventually;
 use crate::network::Host;
 use crate::proxy::Proxy;
 use crate::resp::Reply;
-use crate::servers::{RedisServer, free_port};
+use crate::servers::{Builder, RedisServer, free_port};
 
 /// Hash slots of a cluster.
 pub const SLOTS: u16 = 16384;
@@ -37,14 +37,21 @@ impl Cluster {
     #[must_use]
     #[track_caller]
     pub fn with_replicas(arguments: &[&str]) -> Self {
-        Self::build(true, false, arguments, None, false)
+        Self::build(true, false, arguments, &RedisServer::builder(), false)
+    }
+
+    /// Like [`start`](Self::start), with these options for each node.
+    #[must_use]
+    #[track_caller]
+    pub fn of(node: &Builder) -> Self {
+        Self::build(true, false, &[], node, false)
     }
 
     /// Starts three masters with extra server arguments.
     #[must_use]
     #[track_caller]
     pub fn without_replicas(arguments: &[&str]) -> Self {
-        Self::build(false, false, arguments, None, false)
+        Self::build(false, false, arguments, &RedisServer::builder(), false)
     }
 
     /// Starts a node on each of three or six hosts, with default settings apart from `arguments`.
@@ -71,7 +78,7 @@ impl Cluster {
     #[must_use]
     #[track_caller]
     pub fn behind_proxies() -> Self {
-        Self::build(false, true, &[], None, false)
+        Self::build(false, true, &[], &RedisServer::builder(), false)
     }
 
     /// Starts three masters that use TLS for clients and on the cluster bus.
@@ -84,7 +91,7 @@ impl Cluster {
         let (certificate, key, ca) = (file("server.crt"), file("server.key"), file("ca.crt"));
         let shared = ["--tls-cert-file", &certificate, "--tls-key-file", &key, "--tls-ca-cert-file", &ca];
         let arguments = [&["--tls-cluster", "yes"], &shared[..]].concat();
-        let mut cluster = Self::build(false, false, &arguments, None, true);
+        let mut cluster = Self::build(false, false, &arguments, &RedisServer::builder(), true);
         cluster.authority = Some(authority);
         cluster
     }
@@ -100,11 +107,11 @@ impl Cluster {
     #[must_use]
     #[track_caller]
     pub fn with_password(password: &str) -> Self {
-        Self::build(false, false, &[], Some(password), false)
+        Self::build(false, false, &[], &RedisServer::builder().requirepass(password), false)
     }
 
     #[track_caller]
-    fn build(replicas: bool, proxied: bool, arguments: &[&str], password: Option<&str>, tls: bool) -> Self {
+    fn build(replicas: bool, proxied: bool, arguments: &[&str], node: &Builder, tls: bool) -> Self {
         let count = if replicas { 2 * MASTERS } else { MASTERS };
         let nodes: Vec<_> = (0..count)
             .map(|_| {
@@ -113,12 +120,8 @@ impl Cluster {
                 let own =
                     ["--cluster-enabled", "yes", "--cluster-node-timeout", "1000", "--cluster-port", &bus];
                 let more = ["--cluster-replica-validity-factor", "0", "--repl-ping-replica-period", "1"];
-                let builder = RedisServer::builder().args(own).args(more);
+                let builder = node.clone().args(own).args(more);
                 let builder = builder.args(arguments.iter().copied());
-                let builder = match password {
-                    Some(password) => builder.requirepass(password),
-                    None => builder,
-                };
                 ((if tls { builder.tls() } else { builder }).start(), bus)
             })
             .collect();

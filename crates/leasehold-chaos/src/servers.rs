@@ -56,6 +56,8 @@ pub struct Builder {
     unix_socket: bool,
     tls: bool,
     own_clock: bool,
+    /// The first contents of a server's configuration file, if it has one.
+    file: Option<String>,
     /// The configuration, if this is a sentinel.
     sentinel: Option<String>,
     /// The prefix of the restricted user's keys, if the server is rented.
@@ -98,9 +100,16 @@ impl Builder {
         self
     }
 
+    /// Gives the server a configuration file, which `CONFIG REWRITE` can change. Arguments override it.
+    #[must_use]
+    pub fn file(mut self, conf: String) -> Self {
+        self.file = Some(conf);
+        self
+    }
+
     /// Sets the password for the test's connections, if the configuration file already requires one.
     #[must_use]
-    pub(crate) fn client_password(mut self, password: &str) -> Self {
+    pub fn client_password(mut self, password: &str) -> Self {
         self.password = Some(password.into());
         self
     }
@@ -225,6 +234,7 @@ impl RedisServer {
             unix_socket: false,
             tls: false,
             own_clock: false,
+            file: None,
             sentinel: None,
             rented: None,
         }
@@ -311,11 +321,14 @@ impl RedisServer {
             listen.extend(["--protected-mode", "no"]);
         }
         if let Some(conf) = &self.builder.sentinel {
-            let conf = write_conf(self.folder.path(), conf);
+            let conf = write_conf(self.folder.path().join("sentinel.conf"), conf);
             command.arg(conf).arg("--sentinel").args(listen);
             command.args(["--port", &self.port.to_string(), "--dir", &path("")]);
             command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
             return;
+        }
+        if let Some(conf) = &self.builder.file {
+            command.arg(write_conf(self.folder.path().join("redis.conf"), conf));
         }
         command.args(["--port", &self.port.to_string(), "--dir", &path("")]).args(listen);
         if self.builder.program.ends_with("kvrocks") {
@@ -488,6 +501,11 @@ impl RedisServer {
         assert_eq!(self.cli(&["SET", "leasehold:{0}:grace", &record]), "OK");
     }
 
+    /// Changes the password for the test's connections, after the server's has changed.
+    pub fn set_client_password(&mut self, password: &str) {
+        self.builder.password = Some(password.into());
+    }
+
     /// Opens a connection as the default user.
     #[track_caller]
     pub fn connect(&self) -> Client {
@@ -509,8 +527,12 @@ impl RedisServer {
     /// Like [`cli`](Self::cli), but returns an empty string if the connection fails. Sentinels disconnect a
     /// server's clients when they change its role.
     pub fn ask(&self, args: &[&str]) -> String {
-        let reply =
-            Client::connect(self.builder.place.control(self.port)).and_then(|mut client| client.call(args));
+        let reply = Client::connect(self.builder.place.control(self.port)).and_then(|mut client| {
+            if let Some(password) = &self.builder.password {
+                client.call(&["AUTH", password])?;
+            }
+            client.call(args)
+        });
         reply.map_or_else(|_| String::new(), |reply| reply.to_string())
     }
 
@@ -527,9 +549,8 @@ impl Drop for RedisServer {
     }
 }
 
-/// Writes a sentinel's configuration file unless it exists, because the sentinel also keeps its state there.
-fn write_conf(folder: &Path, conf: &str) -> PathBuf {
-    let path = folder.join("sentinel.conf");
+/// Writes a configuration file unless it exists, because the server or sentinel may have rewritten it.
+fn write_conf(path: PathBuf, conf: &str) -> PathBuf {
     if !path.exists() {
         std::fs::write(&path, conf).expect("the temporary directory is writable");
     }

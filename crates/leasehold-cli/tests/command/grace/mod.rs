@@ -3,4 +3,4 @@
 mod messages;
 mod procedures;
 mod replacement;
-mod rounds;
+pub(super) mod rounds;

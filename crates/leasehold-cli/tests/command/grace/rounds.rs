@@ -21,8 +21,8 @@ const WAIT: &str = "--wait=150s";
 /// The first job's runner is frozen until a rival has reached the new server. The second one retries freely.
 const NAMES: [&str; 2] = ["frozen", "retrying"];
 /// Runs until its input is closed.
-pub(super) const JOB: &str = r#"exec 9>"$LEASEHOLD_NAME"; flock 9; echo "$LEASEHOLD_TOKEN"; exec cat"#;
-pub(super) const RIVAL: &str = r#"flock -n "$LEASEHOLD_NAME" true || touch overlap; echo "$LEASEHOLD_TOKEN""#;
+pub(crate) const JOB: &str = r#"exec 9>"$LEASEHOLD_NAME"; flock 9; echo "$LEASEHOLD_TOKEN"; exec cat"#;
+pub(crate) const RIVAL: &str = r#"flock -n "$LEASEHOLD_NAME" true || touch overlap; echo "$LEASEHOLD_TOKEN""#;
 const SIDE_BY_SIDE: usize = 5;
 
 /// Servers that will not remember any further grant.

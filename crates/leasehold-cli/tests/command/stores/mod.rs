@@ -13,4 +13,5 @@ mod postgres;
 mod quorum_nodes;
 pub(super) mod readers;
 pub(super) mod servers;
+mod upgrade_steps;
 pub(super) mod users;

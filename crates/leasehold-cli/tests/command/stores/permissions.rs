@@ -33,7 +33,7 @@ pub(crate) fn as_user(url: &str, user: &str) -> String {
     url.replace("://", &format!("://{user}:pw@"))
 }
 
-fn add_user(server: &RedisServer, rule: &str) {
+pub(super) fn add_user(server: &RedisServer, rule: &str) {
     let command: Vec<_> = ["ACL", "SETUSER"].into_iter().chain(rule.split(' ')).collect();
     assert_eq!(server.cli(&command), "OK", "{rule}");
 }

@@ -11,7 +11,7 @@ use crate::jobs::fleet::states;
 use crate::manual::book;
 
 /// What `leasehold schema` of 0.1.8 prints for the role `app`.
-const RELEASE_10_SQL: &str = "crates/leasehold/tests/frozen/0.1.8/postgres.sql";
+pub(super) const RELEASE_10_SQL: &str = "crates/leasehold/tests/frozen/0.1.8/postgres.sql";
 
 /// The code block or span that begins with `start`, on a page of the reference.
 pub(crate) fn printed(page: &str, start: &str) -> String {
@@ -57,7 +57,7 @@ fn postgres_with_roles() -> (PostgresServer, [TestEnv; 2]) {
 }
 
 /// Whether the reader can send a notification to a waiter, which takes a well-formed one for a grant.
-fn can_notify_a_waiter(server: &PostgresServer) -> bool {
+pub(super) fn can_notify_a_waiter(server: &PostgresServer) -> bool {
     let mut session = server.session();
     session.sql("SET SESSION AUTHORIZATION reader");
     let sent = session.try_sql("SELECT pg_notify(split_part(channel, ' ', 1), '') FROM leasehold.waiter");

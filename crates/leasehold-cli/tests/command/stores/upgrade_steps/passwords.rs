@@ -1,0 +1,228 @@
+//! Changing the admin's password on Redis.
+
+use std::fs;
+
+use leasehold_chaos::cluster::Cluster;
+use leasehold_chaos::resp::Client;
+use leasehold_chaos::sentinel::{Deployment, MASTER};
+use leasehold_chaos::servers::{Builder, RedisServer};
+use tempfile::TempDir;
+
+use super::{
+    OLD_WATCH, await_link, beside_a_holder_and_a_waiter, command, fail_over_cluster, run_on, section, spans,
+    upgrade_step,
+};
+use crate::common::{TestEnv, eventually, json_lines};
+use crate::stores::permissions::SENTINEL_LOGIN;
+use crate::stores::servers::assert_has;
+
+/// The passwords are the manual's placeholders, `OLD` and `NEW`.
+fn server(settings: &str) -> Builder {
+    let conf = format!("requirepass OLD\nmasterauth OLD\nrepl-ping-replica-period 1\n{settings}\n");
+    RedisServer::builder().file(conf).client_password("OLD")
+}
+
+/// A master, a replica and sentinels that start no failover, however slow the machine is.
+fn deployment([master, replica]: [Builder; 2], sentinels: usize, settings: &str) -> Deployment {
+    let master = master.start();
+    let conf = format!(
+        "sentinel monitor {MASTER} 127.0.0.1 {} {}\nsentinel auth-pass {MASTER} OLD\n\
+         sentinel down-after-milliseconds {MASTER} 60000\nsentinel failover-timeout {MASTER} 3000\n\
+         user {OLD_WATCH}\n{settings}\n",
+        master.port(),
+        sentinels / 2 + 1
+    );
+    let replica = replica.replica_of(master.port()).start();
+    await_link(&replica);
+    let sentinels = (0..sentinels).map(|_| RedisServer::builder().sentinel(conf.clone()).start()).collect();
+    let site = Deployment { servers: vec![master, replica], sentinels };
+    site.settle();
+    site
+}
+
+fn detect_failures_quickly(site: &Deployment) {
+    run_on(&site.sentinels, &format!("SENTINEL SET {MASTER} down-after-milliseconds 1500"));
+}
+
+/// Kills the master. The sentinels must replace it by themselves.
+fn fail_over(site: &mut Deployment) {
+    site.settle();
+    let old = site.master();
+    site.servers[old].kill9();
+    detect_failures_quickly(site);
+    site.promoted(old);
+}
+
+/// An application that logs in as `default`, with the password in a file. `url` ends with `?` or `&`.
+fn application(url: &str) -> TestEnv {
+    let env = TestEnv::with_store(format!("{url}prefix=lock:&timeout=20s&password_file=password"));
+    fs::write(env.path("password"), "OLD").unwrap();
+    env
+}
+
+/// What `doctor` says about each sentinel.
+fn sentinel_findings(env: &TestEnv) -> Vec<serde_json::Value> {
+    let mut findings = json_lines(&env.run(["doctor", "--json"]).stdout);
+    findings.retain(|finding| finding["check"].as_str().unwrap().starts_with("sentinel "));
+    findings
+}
+
+/// Follows the manual's steps.
+struct Admin<'a> {
+    env: &'a TestEnv,
+    servers: &'a mut [RedisServer],
+    sentinels: &'a [RedisServer],
+    /// The users of `masteruser` and `auth-user`. Servers with such users have an ACL file.
+    users: &'a [&'a str],
+}
+
+impl Admin<'_> {
+    fn change_the_password(&mut self) {
+        let text = section("docs/reference/stores/redis.md", "Change the admin's password");
+        let paragraph = |start| text.split("\n\n").find(|it| it.starts_with(start)).expect(start);
+        let for_users = paragraph("If replicas or sentinels log in as other users");
+        let mut old_sessions: Vec<_> = self.servers.iter().map(RedisServer::connect).collect();
+        for step in paragraph("1. ").replace("\n   ", " ").lines() {
+            let (number, step) = step.split_once(". ").unwrap();
+            self.follow(step);
+            let mut parts = for_users.split_inclusive([',', '.']);
+            let part = parts.find(|part| part.contains(&format!("` in step {number}"))).unwrap_or_default();
+            for user in self.users {
+                spans(part).for_each(|command| run_on(self.servers, &command.replace("NAME", user)));
+            }
+        }
+        assert!(old_sessions.iter_mut().all(|session| session.call(&["PING"]).is_err()));
+        for server in &*self.servers {
+            for user in [&["default"], self.users].concat() {
+                let reply = Client::connect(server.address()).unwrap().call(&["AUTH", user, "OLD"]).unwrap();
+                assert_has(&reply, "WRONGPASS");
+            }
+        }
+        for sentinel in self.sentinels {
+            let mut watch = sentinel.connect();
+            assert_eq!(watch.call(&["AUTH", "watch", "pw"]).unwrap().to_string(), "OK");
+            assert_has(&watch.call(&["SUBSCRIBE", "+set"]).unwrap(), "NOPERM");
+        }
+    }
+
+    fn follow(&mut self, step: &str) {
+        let commands = spans(step.split(". ").next().unwrap());
+        if step.starts_with("On every sentinel, run") {
+            commands.for_each(|command| run_on(self.sentinels, command));
+        } else if step.starts_with("On every server, run") {
+            for command in commands {
+                run_on(self.servers, command);
+                if command.ends_with("default >NEW") || command.ends_with("requirepass NEW") {
+                    self.servers.iter_mut().for_each(|server| server.set_client_password("NEW"));
+                }
+            }
+            if step.contains("`aclfile`") && !self.users.is_empty() {
+                run_on(self.servers, command(step, "ACL "));
+            }
+        } else if step.starts_with("Give the new password to every application") {
+            fs::write(self.env.path("password"), "NEW").unwrap();
+        } else if step.starts_with("Check every link") {
+            self.check_links();
+        } else if step.starts_with("Restart a replica, or [your only server]") {
+            let last = self.servers.last_mut().unwrap();
+            last.stop();
+            last.restart();
+            self.check_links();
+        } else {
+            panic!("the test does not know this step: {step}");
+        }
+    }
+
+    fn check_links(&self) {
+        for server in &*self.servers {
+            assert_eq!(server.cli(&["CONFIG", "GET", "masterauth"]), "masterauth\nNEW");
+            await_link(server);
+        }
+        for sentinel in self.sentinels {
+            let conf = fs::read_to_string(sentinel.folder().join("sentinel.conf")).unwrap();
+            assert_has(&conf.replace('"', ""), &format!("auth-pass {MASTER} NEW"));
+        }
+        eventually("doctor is content with every sentinel", || {
+            let findings = sentinel_findings(self.env);
+            findings.iter().filter(|finding| finding["severity"] == "good").count() == self.sentinels.len()
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs redis, extra-time"]
+fn on_one_server() {
+    let mut servers = [server("appendonly yes\nappendfsync always").start()];
+    let env = application(&(servers[0].url() + "?"));
+    beside_a_holder_and_a_waiter(&env, || {
+        Admin { env: &env, servers: &mut servers, sentinels: &[], users: &[] }.change_the_password();
+    });
+}
+
+fn change_and_fail_over(mut site: Deployment, users: &[&str]) {
+    let env = application(&format!("{}?{SENTINEL_LOGIN}&", site.url()));
+    beside_a_holder_and_a_waiter(&env, || {
+        Admin { env: &env, servers: &mut site.servers, sentinels: &site.sentinels, users }
+            .change_the_password();
+        fail_over(&mut site);
+    });
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn on_sentinel() {
+    assert_has(&upgrade_step("0.1.8", "`requirepass`"), "redis.md#change-the-admins-password");
+    change_and_fail_over(deployment([server(""), server("")], 3, ""), &[]);
+}
+
+#[test]
+#[ignore = "needs redis, extra-time"]
+fn on_sentinel_with_other_users_in_an_acl_file() {
+    let folder = TempDir::new().unwrap();
+    let rules = ["default", "replica", "sentinel"].map(|user| format!("user {user} on >OLD ~* &* +@all\n"));
+    let servers = ["first.acl", "second.acl"].map(|name| {
+        let file = folder.path().join(name);
+        fs::write(&file, rules.concat()).unwrap();
+        server(&format!("masteruser replica\naclfile \"{}\"", file.display()))
+    });
+    let site = deployment(servers, 3, &format!("sentinel auth-user {MASTER} sentinel"));
+    change_and_fail_over(site, &["replica", "sentinel"]);
+}
+
+#[test]
+#[ignore = "needs redis, extra-time"]
+fn on_a_cluster() {
+    let mut cluster = Cluster::of(&server("")).without_failover();
+    let env = application(&(cluster.url() + "?"));
+    beside_a_holder_and_a_waiter(&env, || {
+        Admin { env: &env, servers: &mut cluster.nodes, sentinels: &[], users: &[] }.change_the_password();
+        // The restarted node has its short timeout again.
+        run_on(&cluster.nodes, "CONFIG SET cluster-node-timeout 60000");
+        fail_over_cluster(&cluster);
+    });
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn doctor_finds_a_sentinel_that_was_left_out_and_the_changelog_repairs_it() {
+    let mut site = deployment([server(""), server("")], 1, "");
+    let env = application(&(site.url() + "?"));
+    run_on(&site.servers, "CONFIG SET masterauth NEW");
+    run_on(&site.servers, "CONFIG SET requirepass NEW");
+    site.servers.iter_mut().for_each(|server| server.set_client_password("NEW"));
+    fs::write(env.path("password"), "NEW").unwrap();
+    run_on(&site.servers, "CLIENT KILL USER default");
+    detect_failures_quickly(&site);
+    eventually("the sentinel is locked out", || {
+        let is_down = |what| site.sentinels[0].cli(&["SENTINEL", what, MASTER]).contains("s_down");
+        is_down("MASTER") && is_down("REPLICAS")
+    });
+    let finding = &sentinel_findings(&env)[0];
+    assert_eq!(finding["severity"], "warning", "{finding}");
+    assert_has(&finding["meaning"], "auth-pass");
+
+    run_on(&site.sentinels, command(&upgrade_step("0.1.9", "`auth-pass`"), "SENTINEL SET"));
+    Admin { env: &env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.check_links();
+    fail_over(&mut site);
+    env.exits(0, ["run", "--wait=1m", "x", "--", "true"]);
+}
