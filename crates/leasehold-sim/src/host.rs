@@ -17,12 +17,13 @@ use crate::machine::Machine;
 use crate::plan::plan;
 use crate::scheduler::{self, Executor};
 use crate::stores::{consul, kubernetes};
-use crate::{network, report, trace};
+use crate::{checks, network, report, trace};
 
 /// The byte of a claim id that names the machine that generated it.
 const ORIGIN: usize = 1;
 
-pub(crate) fn origin(id: ClaimId) -> Machine {
+/// The process that has generated this id.
+pub fn origin(id: ClaimId) -> Machine {
     Machine(id.as_bytes()[ORIGIN])
 }
 
@@ -113,6 +114,9 @@ impl Host for Simulator {
     fn reached(&self, branch: Branch) {
         trace!("reaches {branch:?}");
         plan().reached(branch);
+        if branch == Branch::HeldBack {
+            checks::holding_back();
+        }
         report::update(|report| *report.branches.entry(branch).or_default() += 1);
     }
 }

@@ -84,6 +84,7 @@ thread_local! {
     static IDLE_THREADS: RefCell<Vec<ManuallyDrop<Thread>>> = RefCell::default();
     static NEXT_POLL: Cell<Option<(Work, Waker)>> = Cell::default();
     static STEPS: Cell<u64> = Cell::default();
+    static CURRENT_TASK: Cell<u64> = Cell::default();
     static MAY_PREEMPT: Cell<bool> = Cell::default();
     static TIMES_BLOCKED: Cell<u32> = Cell::default();
     /// They are never driven and have no I/O. Their handles only say where a task belongs.
@@ -302,6 +303,7 @@ impl State {
 
 fn step(id: u64, may_preempt: bool) {
     let (mut thread, machine, executor) = STATE.with_borrow_mut(|state| state.begin(id));
+    CURRENT_TASK.set(id);
     RUNTIMES.with(|runtimes| {
         let _context = runtimes[executor as usize].enter();
         machine.enter(|| {
@@ -312,6 +314,11 @@ fn step(id: u64, may_preempt: bool) {
         });
     });
     machine::advance_to(elapsed() + STEP);
+}
+
+/// Identifies the task that is being polled.
+pub(crate) fn current_task() -> u64 {
+    CURRENT_TASK.get()
 }
 
 /// The number of polls in this run so far.

@@ -11,7 +11,7 @@ use super::crowd::{Crowd, cancellable, choose_mode, interrupted};
 use super::holder::hold;
 use super::order::Place;
 use crate::backend::Layout;
-use crate::checks::{check_busy, check_busy_in_crowd, check_claim_error, check_limited_claim_error};
+use crate::checks::{check_busy, check_claim_error, check_limited_claim_error};
 use crate::machine::elapsed;
 use crate::plan::{Feature, Weather, plan};
 use crate::process::Process;
@@ -104,10 +104,8 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
             if style == Style::Limited && elapsed() < began + limit.mul_f64(0.99) {
                 fail(Violation::WrongTimeout, format!("a wait of {limit:?} gives up early"));
             }
-            if plan.has(Feature::Rush) && style == Style::Limited && mode != Mode::Shared {
-                check_busy_in_crowd(name, began);
-            } else if !plan.has(Feature::LocalFirst) {
-                // A local queue would not have asked the store.
+            // A local queue would not have asked the store.
+            if !plan.has(Feature::LocalFirst) {
                 check_busy(name, began);
             }
         }

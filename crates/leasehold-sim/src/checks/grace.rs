@@ -10,6 +10,7 @@ use super::tokens::has_lost_data_since;
 use crate::machine::{Machine, elapsed};
 use crate::plan::plan;
 use crate::report::{self, Violation, fail};
+use crate::scheduler::current_task;
 
 #[derive(Default)]
 struct State {
@@ -19,6 +20,10 @@ struct State {
     ends: BTreeMap<usize, Duration>,
     /// By process: when it was last refused, and when that grace was to end.
     refusals: BTreeMap<Machine, (Duration, Duration)>,
+    /// By process: until when the graces that it was refused for certainly last.
+    certain_ends: BTreeMap<Machine, Duration>,
+    /// By task: when it was last held back.
+    held_back: BTreeMap<u64, Duration>,
     /// By process and lock: when a claim last met a holder or an outage.
     obstacles: BTreeMap<(Machine, Name), Duration>,
     /// Likewise: when a node last showed that the lock was in use.
@@ -48,6 +53,7 @@ pub(super) fn answered(node: usize, name: &Name, sent: Duration, left: Duration)
         if !left.is_zero() {
             let refusal = state.refusals.entry(Machine::current()).or_default();
             *refusal = (elapsed(), end.max(refusal.1));
+            state.certain_ends.insert(Machine::current(), (sent + left).saturating_sub(drift));
         }
         let is_current = sent > state.cause && !has_lost_data_since(name, sent);
         if is_current { *state.ends.entry(node).or_insert(end) } else { end }
@@ -111,26 +117,33 @@ pub(super) fn lasted_until(time: Duration) -> bool {
     STATE.with_borrow(|state| state.refusals.get(&Machine::current()).is_some_and(|it| it.1 >= time))
 }
 
+/// Notes that the call of the current task is held back.
+pub(crate) fn holding_back() {
+    STATE.with_borrow_mut(|state| state.held_back.insert(current_task(), elapsed()));
+}
+
 /// Fails if nothing, or only a grace, was in the way of a call that `began` at this true time, and found its lock busy.
 pub(crate) fn check_busy(name: &str, began: Duration) {
     let key = (Machine::current(), Name::new(name).expect("a name"));
-    if STATE.with_borrow(|state| {
-        state.refusals.get(&key.0).is_some_and(|it| it.0 >= began) && state.obstacles.get(&key) < Some(&began)
-    }) {
-        fail(Violation::FalseBusy, format!("{name} is reported as busy because of a grace"));
-    }
-    if STATE.with_borrow(|state| state.uses.get(&key) < Some(&began)) {
-        fail(Violation::FalseBusy, format!("{name} is reported as busy, which no node has shown"));
-    }
-}
-
-/// The same for a call that may have been held back.
-pub(crate) fn check_busy_in_crowd(name: &str, began: Duration) {
-    let key = (Machine::current(), Name::new(name).expect("a name"));
-    if STATE.with_borrow(|state| state.crowd_answers.get(&key) < Some(&began)) {
+    let (is_for_a_grace, is_shown) = STATE.with_borrow(|state| {
+        let was_refused = state.refusals.get(&key.0).is_some_and(|it| it.0 >= began);
+        let met_only_a_grace = was_refused && state.obstacles.get(&key) < Some(&began);
+        if state.held_back.get(&current_task()) < Some(&began) {
+            return (met_only_a_grace, state.uses.get(&key) >= Some(&began));
+        }
+        // A held-back caller reports a grace only while that lasts, and relies on any answer to its process.
+        let grace_lasts = state.certain_ends.get(&key.0) > Some(&elapsed());
+        let was_answered = state.crowd_answers.get(&key) >= Some(&began);
         // A shared claim that is 100 ms older may still be queued at the end of the call. The process measures that
         // on its own clock, which may be slow.
-        check_busy(name, began.saturating_sub(Duration::from_millis(100).div_f64(0.99)));
+        let earliest = began.saturating_sub(Duration::from_millis(100).div_f64(0.99));
+        (met_only_a_grace && grace_lasts, was_answered || state.uses.get(&key) >= Some(&earliest))
+    });
+    if is_for_a_grace {
+        fail(Violation::FalseBusy, format!("{name} is reported as busy because of a grace"));
+    }
+    if !is_shown {
+        fail(Violation::FalseBusy, format!("{name} is reported as busy, which no node has shown"));
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) use forgotten::cannot_reclaim;
 pub(crate) use ghosts::{aiming_at, is_broken, ousting};
 pub use ghosts::{done_breaking, losing_holds, reclaiming};
 pub use grace::may_start_grace;
-pub(crate) use grace::{check_busy, check_busy_in_crowd, check_waited, count_grant, delaying_replies};
+pub(crate) use grace::{check_busy, check_waited, count_grant, delaying_replies, holding_back};
 pub(crate) use leaks::{
     excuse_after_failover, has_leftovers, migrating_until, nothing_released_is_back, remaining_hold,
 };

@@ -16,7 +16,7 @@ use super::tokens::has_lost_data_since;
 use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks};
 use crate::backend::Layout;
 use crate::machine::elapsed;
-use crate::plan::{Feature, plan};
+use crate::plan::plan;
 
 /// The place of a store in its process.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl Watched {
 
     /// A held-back caller also relies on the grants, hand-offs and withdrawals of the claims that it shares.
     fn showed_use_to_a_crowd(&self, name: &Name) {
-        if plan().has(Feature::Rush) && matches!(self.level, Level::Process(_)) {
+        if matches!(self.level, Level::Process(_)) {
             grace::answered_crowd(name);
         }
     }
