@@ -17,9 +17,10 @@ pub mod random;
 pub mod report;
 mod run;
 pub mod scheduler;
+pub mod slow_workers;
 pub mod stores;
 
-pub use host::with_equal_ids;
+pub use host::{origin, with_equal_ids};
 pub use jobs::{simulate_cron, simulate_job};
 pub use ordinary::simulate_ordinary;
 pub use overload::simulate_overload;

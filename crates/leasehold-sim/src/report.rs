@@ -27,6 +27,8 @@ pub enum Violation {
     Leak,
     /// A caller waits although all faults are over.
     Stall,
+    /// A program got far fewer grants than it does if nobody is held back.
+    Starved,
     /// A wait ended before its limit, or long after it.
     WrongTimeout,
     /// An error that no fault explains.

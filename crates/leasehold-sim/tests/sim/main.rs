@@ -58,6 +58,7 @@ mod seeds;
 mod setup;
 mod shared_claims;
 mod silence;
+mod slow_holders;
 mod starvation;
 mod ticks;
 mod timed_calls;

@@ -1,4 +1,5 @@
-//! The rules by which the callers of an overloaded lock share claims. `ordinary_programs` has those that must not.
+//! The rules by which the callers of an overloaded lock share claims. `ordinary_programs` and `slow_holders` have those
+//! that must not.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -19,11 +20,11 @@ use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::redis::Redis;
 use leasehold_sim::{backend, checks, scripted, scripted_with_grace};
 
-use crate::timed_calls::{Call, Fleet, Outcome, queued, served_and_busy, servers};
+use crate::timed_calls::{Call, Fleet, Outcome, holding_back, served_and_busy, servers};
 
 /// The limit of the callers in a flood, in milliseconds like all times here.
 const LIMIT: u64 = 200;
-/// Behind a slow holder, the callers that began with claims of their own have timed out by then.
+/// In a flood, the callers that began with claims of their own have timed out by then.
 const SETTLED: u64 = 2 * LIMIT + 10;
 
 /// The first process gets a caller every 20 ms, so that ten wait at a time.
@@ -31,20 +32,15 @@ async fn flood(fleet: &Fleet, span: Range<u64>) -> Vec<Call> {
     join_all(span.step_by(20).map(|at| fleet.call(0, at, LIMIT, 1))).await
 }
 
-async fn queued_at(fleet: &Fleet, at: u64) -> usize {
-    fleet.sleep_until(at).await;
-    queued()
-}
-
 fn claims_so_far() -> usize {
     checks::claims_on(&Name::new("a").unwrap()).len()
 }
 
-/// Runs `script` beside a flood that lasts until `end`, on a lock that is held throughout.
+/// Runs `script` beside a flood that lasts until `end`, on a lock that others use throughout.
 fn during_a_flood(end: u64, script: impl AsyncFnOnce(&Fleet) + 'static) {
-    scripted(async move {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let _held = fleet.hold().await;
+    holding_back(async move {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _turns = fleet.take_turns(end + LIMIT).await;
         let (calls, ()) = join(flood(&fleet, 0..end), script(&fleet)).await;
         assert_eq!(served_and_busy(&calls), (0, calls.len()));
         assert!(
@@ -57,8 +53,8 @@ fn during_a_flood(end: u64, script: impl AsyncFnOnce(&Fleet) + 'static) {
 #[test]
 fn hopeless_callers_share_one_claim() {
     during_a_flood(1000, async |fleet| {
-        assert_eq!(queued_at(fleet, LIMIT - 10).await, 10);
-        assert_eq!(queued_at(fleet, SETTLED + 100).await, 1);
+        assert_eq!(fleet.queued_at(LIMIT - 10).await, 10);
+        assert_eq!(fleet.queued_at(SETTLED + 100).await, 1);
         let before = claims_so_far();
         fleet.sleep_until(SETTLED + 100 + 2 * LIMIT).await;
         assert_eq!(claims_so_far() - before, 2);
@@ -67,7 +63,7 @@ fn hopeless_callers_share_one_claim() {
 
 #[test]
 fn callers_are_held_back_before_any_timeout_if_the_store_is_slow_to_answer() {
-    scripted(async {
+    holding_back(async {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
         let _held = fleet.hold().await;
         network::set_distance(fleet.processes[0].machine, servers()[0], ms(30));
@@ -96,17 +92,17 @@ fn answer_that_a_caller_has_not_read_is_not_late() {
 
 #[test]
 fn held_back_callers_are_served_in_order() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let turns = fleet.take_turns(505).await;
         let calls = join_all((0..100).map(|n| fleet.call(0, 10 * n, LIMIT, 5)));
-        let (calls, ()) = join(calls, fleet.release_at(505, held)).await;
+        let (calls, ()) = join(calls, fleet.release_at(505, turns)).await;
         assert_eq!(served_and_busy(&calls[35..]), (65, 0));
         assert!(calls.iter().filter_map(Call::token).is_sorted());
         // The overload is over, so each caller has its own claim again.
         let _held = fleet.hold().await;
         let calls = join_all((0..20).map(|_| fleet.call(0, 0, LIMIT, 1)));
-        assert_eq!(join(calls, queued_at(&fleet, fleet.now() + 90)).await.1, 20);
+        assert_eq!(join(calls, fleet.queued_at(fleet.now() + 90)).await.1, 20);
     });
 }
 
@@ -119,13 +115,13 @@ fn caller_with_a_longer_limit_or_none_joins_the_queue_itself() {
             })
         };
         let calls = join_all([ms(LIMIT * 9 / 8), ms(LIMIT * 5 / 4), std::time::Duration::MAX].map(cancelled));
-        assert_eq!(join(calls, queued_at(fleet, SETTLED + 90)).await.1, 1 + 2);
+        assert_eq!(join(calls, fleet.queued_at(SETTLED + 90)).await.1, 1 + 2);
     });
 }
 
 #[test]
 fn caller_with_a_longer_limit_or_none_is_served_during_a_flood() {
-    scripted(async {
+    holding_back(async {
         let fleet = Fleet::start("memory", 2, 0, 1).await;
         let flood = join_all((0..300).map(|n| fleet.call(0, 5 * n, LIMIT, 20)));
         let longer = join_all([0, 1].map(|process| fleet.call(process, 700, 2 * LIMIT, 1)));
@@ -145,7 +141,7 @@ fn old_timeout_holds_nobody_back() {
         let _held = fleet.hold().await;
         let patient = join_all((0..8).map(|_| fleet.call(0, 0, 1000, 1)));
         let hasty = join_all([0, 600, 600].map(|at| fleet.call(0, at, LIMIT, 1)));
-        assert_eq!(join3(patient, hasty, queued_at(&fleet, 700)).await.2, 8 + 2);
+        assert_eq!(join3(patient, hasty, fleet.queued_at(700)).await.2, 8 + 2);
     });
     assert_eq!(report.branches.get(&Branch::HeldBack), None);
 }
@@ -159,7 +155,7 @@ fn grant_ends_the_overload_that_a_timeout_has_shown() {
         let hasty = join_all([20, 280, 280].map(|at| fleet.call(0, at, LIMIT, 1)));
         let observer = async {
             fleet.release_at(250, held).await;
-            queued_at(&fleet, 300).await
+            fleet.queued_at(300).await
         };
         assert_eq!(join3(patient, hasty, observer).await.2, 8 + 2);
     });
@@ -173,7 +169,7 @@ fn claims_of_two(change: fn(Mutex) -> Mutex) -> usize {
         let call = |_| {
             fleet.call_with(0, SETTLED + 50, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await)
         };
-        added.set(join(join_all((0..2).map(call)), queued_at(fleet, SETTLED + 90)).await.1 - 1);
+        added.set(join(join_all((0..2).map(call)), fleet.queued_at(SETTLED + 90)).await.1 - 1);
     });
     result.get()
 }
@@ -199,12 +195,17 @@ fn callers_with_other_terms_share_no_claim() {
 /// Whether a flood of callers with these mutexes has any held back.
 fn is_held_back(store: &'static str, change: fn(Mutex) -> Mutex) -> bool {
     let report = scripted(async move {
-        let fleet = Fleet::start(store, 1, 0, 1).await;
-        let _held = fleet.hold().await;
-        let call = |n: u64| {
-            fleet.call_with(0, 20 * n, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await)
+        let mut fleet = Fleet::start(store, 1, 0, 1).await;
+        // On the memory store, waiters ask again, and so would see a slow holder.
+        let _held: Box<dyn Send> = if store == "memory" {
+            Box::new(fleet.take_turns(500).await)
+        } else {
+            Box::new(fleet.hold().await)
         };
-        assert_eq!(served_and_busy(&join_all((0..15).map(call)).await), (0, 15));
+        let call = |at| fleet.call_with(0, at, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await);
+        // The first come too close together to show that the holder is slow.
+        let times = [0].into_iter().chain([20; 9]).chain([LIMIT + 15; 5]);
+        assert_eq!(served_and_busy(&join_all(times.map(call)).await), (0, 15));
     });
     report.branches.contains_key(&Branch::HeldBack)
 }
@@ -233,15 +234,15 @@ fn every_store_with_a_queue_shares_claims_except_a_quorum() {
 
 #[test]
 fn extra_claims_are_given_up_when_they_time_out() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let turns = fleet.take_turns(500).await;
         let calls = join_all((0..250).map(|n| fleet.call(0, 10 * n, LIMIT, 15)));
         let observer = async {
-            fleet.release_at(500, held).await;
-            let most = queued_at(&fleet, 700).await;
-            let _held = fleet.hold().await;
-            (most, queued_at(&fleet, 2000).await)
+            fleet.release_at(500, turns).await;
+            let most = fleet.queued_at(700).await;
+            let _turns = fleet.queue_turns(2000);
+            (most, fleet.queued_at(2000).await)
         };
         let (calls, (most, least)) = join(calls, observer).await;
         served_and_busy(&calls);
@@ -251,13 +252,13 @@ fn extra_claims_are_given_up_when_they_time_out() {
 
 #[test]
 fn claims_never_outnumber_their_callers() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let turns = fleet.take_turns(SETTLED + 95).await;
         let observer = async {
             fleet.sleep_until(SETTLED + 95).await;
             let before = claims_so_far();
-            fleet.release_at(SETTLED + 95, held).await;
+            fleet.release_at(SETTLED + 95, turns).await;
             before
         };
         let (calls, before) = join(flood(&fleet, 0..SETTLED + 90), observer).await;
@@ -269,7 +270,7 @@ fn claims_never_outnumber_their_callers() {
 /// Two processes flood a lock that takes 20 ms for each caller. The second one's mutexes come from `change`, and it
 /// gets a caller every `gap` ms. Returns the calls of both that began once the queue had settled.
 fn beside_a_flood(gap: u64, change: fn(Mutex) -> Mutex, check: fn(&[&Call], &[&Call])) {
-    scripted(async move {
+    holding_back(async move {
         let fleet = Fleet::start("memory", 2, 0, 1).await;
         let flood = join_all((0..600).map(|n| fleet.call(0, 5 * n, LIMIT, 20)));
         let call =
@@ -315,9 +316,9 @@ fn caller_with_a_short_limit_is_busy_while_a_shared_claim_is_queued() {
 
 #[test]
 fn answer_to_a_withdrawal_shows_that_the_lock_was_busy() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 30, 1).await;
-        let _held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 30, 1).await;
+        let _turns = fleet.take_turns(3200).await;
         // Some limits end after one claim has left, and before the next has its answer.
         let calls = join_all((0..150).map(|n| fleet.call(0, 14 * n, 1000, 1))).await;
         assert_eq!(served_and_busy(&calls), (0, 150));
@@ -336,9 +337,9 @@ fn kind(call: &Call) -> Option<ErrorKind> {
 
 #[test]
 fn silent_store_is_not_reported_as_busy() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let _held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _turns = fleet.take_turns(1200).await;
         let silence = async {
             fleet.sleep_until(500).await;
             withhold_replies(&fleet);
@@ -352,7 +353,7 @@ fn silent_store_is_not_reported_as_busy() {
 
 #[test]
 fn answer_that_is_read_late_does_not_make_a_later_caller_busy() {
-    scripted(async {
+    holding_back(async {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
         let _held = fleet.hold().await;
         let patient = join_all((0..8).map(|_| fleet.call(0, 0, 2000, 0)));
@@ -375,7 +376,7 @@ fn answer_that_is_read_late_does_not_make_a_later_caller_busy() {
 
 #[test]
 fn grant_that_is_read_late_does_not_make_a_later_caller_busy() {
-    scripted(async {
+    holding_back(async {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
         let held = fleet.hold().await;
         let slow_reader = fleet.call_with(0, 0, 300, async |mutex| {
@@ -399,7 +400,7 @@ fn grant_that_is_read_late_does_not_make_a_later_caller_busy() {
 
 #[test]
 fn failed_renewal_of_an_old_grant_does_not_make_a_later_caller_busy() {
-    scripted(async {
+    holding_back(async {
         let fleet = Fleet::start("memory", 1, 0, 1).await;
         let lock = async |mutex: Mutex| mutex.ttl(ms(240)).wait_for_store(true).lock_for(ms(LIMIT)).await;
         // An outage gathers a crowd, although the lock is free.
@@ -428,7 +429,7 @@ fn failed_renewal_of_an_old_grant_does_not_make_a_later_caller_busy() {
 
 #[test]
 fn refused_withdrawal_is_not_reported_as_busy() {
-    scripted(async {
+    holding_back(async {
         // Unlike the others, this store's client keeps no record of an outage.
         let fleet = Fleet::start("memory", 1, 0, 1).await;
         let _held = fleet.hold().await;
@@ -444,7 +445,7 @@ fn refused_withdrawal_is_not_reported_as_busy() {
 
 #[test]
 fn grace_period_that_ended_before_a_call_is_not_its_error() {
-    scripted_with_grace(secs(1), async {
+    let report = scripted_with_grace(secs(1), async {
         let redis = Redis::start();
         let fleet = Fleet::on(backend::add(redis.clone()), 1, 0, 1).await;
         redis.flush();
@@ -458,13 +459,14 @@ fn grace_period_that_ended_before_a_call_is_not_its_error() {
         assert!(calls.iter().filter(|call| call.began < 600).all(blames_grace), "{calls:?}");
         assert!(!calls.iter().filter(|call| call.began > 1100).any(blames_grace), "{calls:?}");
     });
+    assert!(report.branches.contains_key(&Branch::HeldBack));
 }
 
 #[test]
 fn outage_fails_new_callers_at_once_and_held_back_callers_at_their_limit() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let _held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _turns = fleet.take_turns(900).await;
         let outage = async {
             fleet.sleep_until(505).await;
             network::take_down(servers()[0], secs(2));
@@ -479,9 +481,9 @@ fn outage_fails_new_callers_at_once_and_held_back_callers_at_their_limit() {
 
 #[test]
 fn held_back_callers_report_the_error_of_a_shared_claim() {
-    scripted(async {
-        let fleet = Fleet::start("memory", 1, 0, 1).await;
-        let _held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("memory", 1, 0, 1).await;
+        let _turns = fleet.take_turns(900).await;
         let outage = async {
             fleet.sleep_until(505).await;
             network::take_down(servers()[0], secs(2));
@@ -495,10 +497,10 @@ fn held_back_callers_report_the_error_of_a_shared_claim() {
 
 #[test]
 fn rejection_fails_the_caller_that_polls_at_once() {
-    scripted(async {
+    holding_back(async {
         let redis = Redis::start();
-        let fleet = Fleet::on(backend::add(redis.clone()), 1, 0, 1).await;
-        let _held = fleet.hold().await;
+        let mut fleet = Fleet::on(backend::add(redis.clone()), 1, 0, 1).await;
+        let _turns = fleet.take_turns(800).await;
         let fill = async {
             fleet.sleep_until(SETTLED + 20).await;
             redis.set_full(true);
@@ -511,7 +513,7 @@ fn rejection_fails_the_caller_that_polls_at_once() {
 
 #[test]
 fn rejection_before_a_call_is_not_its_error() {
-    scripted(async {
+    holding_back(async {
         let redis = Redis::start();
         let fleet = Fleet::on(backend::add(redis.clone()), 1, 0, 1).await;
         let _held = fleet.hold().await;
@@ -530,16 +532,16 @@ fn rejection_before_a_call_is_not_its_error() {
 
 #[test]
 fn forgotten_future_blocks_later_callers_for_only_two_limits() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 2).await;
-        let held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 2).await;
+        let turns = fleet.take_turns(900).await;
         let forgotten = fleet.call_with(0, SETTLED, 0, async |mutex| {
             let mut call = Box::pin(mutex.lock_for(ms(LIMIT)));
             assert!((&mut call).now_or_never().is_none());
             sleep(secs(2)).await;
             Ok(None)
         });
-        let (calls, _, ()) = join3(flood(&fleet, 0..1300), forgotten, fleet.release_at(900, held)).await;
+        let (calls, _, ()) = join3(flood(&fleet, 0..1300), forgotten, fleet.release_at(900, turns)).await;
         assert_eq!(served_and_busy(calls.iter().filter(|call| call.began > 1000)).1, 0);
     });
 }
@@ -549,7 +551,7 @@ fn lone_held_back_caller_takes_a_hand_off_that_crosses_its_withdrawal() {
     let report = scripted(async {
         let fleet = Fleet::start("redis", 1, 20, 1).await;
         let held = fleet.hold().await;
-        let earlier = join_all((0..9).map(|n| fleet.call(0, 25 * n, 400, 0)));
+        let earlier = join_all((0..9).map(|n| fleet.call(0, 40 * n.min(1), 400, 0)));
         let (_, last, ()) = join3(earlier, fleet.call(0, 423, 400, 0), fleet.release_at(825, held)).await;
         assert!(last.token().is_some() && last.answered > 823, "{last:?}");
     });
@@ -558,35 +560,36 @@ fn lone_held_back_caller_takes_a_hand_off_that_crosses_its_withdrawal() {
 
 #[test]
 fn cancelled_callers_leave_nothing_in_the_store_or_in_memory() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let turns = fleet.take_turns(510).await;
         let crowds = || format!("{:?}", fleet.processes[0].locks).contains("Crowds(1)");
         let cancel_at_500 = |at: u64| {
             fleet.call_with(0, at, 0, async move |mutex| {
                 timeout_at(now().plus(ms(500 - at)), mutex.lock_for(ms(LIMIT))).await.unwrap_or(Ok(None))
             })
         };
-        let observer = async { (queued_at(&fleet, 490).await, crowds()) };
+        let observer = async { (fleet.queued_at(490).await, crowds()) };
         assert_eq!(join(join_all((0..500).step_by(20).map(cancel_at_500)), observer).await.1, (1, true));
-        assert_eq!((queued_at(&fleet, 510).await, crowds()), (0, false));
-        fleet.release_at(510, held).await;
-        fleet.sleep_until(520).await;
+        assert_eq!((fleet.queued_at(510).await, crowds()), (0, false));
+        fleet.release_at(510, turns).await;
+        fleet.sleep_until(600).await;
         checks::nothing_is_left(|_| false);
     });
 }
 
 #[test]
 fn panic_of_the_callers_task_leaves_nothing_after_close() {
-    let report = scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let _held = fleet.hold().await;
-        let task = fleet.processes[0].run(async |process| {
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _turns = fleet.take_turns(600).await;
+        let fleet = Rc::new(fleet);
+        let task = fleet.processes[0].clone().run(async move |process| {
             let mutex = process.locks.mutex("a");
             let call = async |at| {
                 sleep(ms(at)).await;
                 if at == 500 {
-                    assert_eq!(queued(), 1);
+                    assert_eq!(fleet.queued(), 1);
                     resume_unwind(Box::new(()));
                 }
                 mutex.lock_for(ms(LIMIT)).await
@@ -594,12 +597,11 @@ fn panic_of_the_callers_task_leaves_nothing_after_close() {
             let calls = AssertUnwindSafe(join_all((0..=500).step_by(20).map(call)));
             assert!(calls.catch_unwind().await.unwrap_err().is::<()>());
             process.locks.clone().close().await;
-            assert_eq!(queued(), 0);
+            assert_eq!(fleet.queued(), 0);
             assert!(format!("{:?}", process.locks).contains("Crowds(0)"));
         });
         task.await;
     });
-    assert!(report.branches.contains_key(&Branch::HeldBack));
 }
 
 /// Callers of the keyed adapter arrive every 20 ms, and each makes five tries in `LIMIT`.
@@ -614,10 +616,10 @@ async fn keyed_flood(fleet: &Fleet, end: u64) -> Vec<Call> {
 
 #[test]
 fn keyed_callers_share_claims() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let _held = fleet.hold().await;
-        let (calls, queued) = join(keyed_flood(&fleet, 700), queued_at(&fleet, SETTLED + 100)).await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _turns = fleet.take_turns(1000).await;
+        let (calls, queued) = join(keyed_flood(&fleet, 700), fleet.queued_at(SETTLED + 100)).await;
         assert_eq!(queued, 1);
         assert!(calls.iter().all(|it| kind(it) == Some(ErrorKind::Busy) && it.answered >= it.began + LIMIT));
     });
@@ -625,9 +627,9 @@ fn keyed_callers_share_claims() {
 
 #[test]
 fn keyed_caller_waits_for_an_answer_that_takes_longer_than_its_tries() {
-    scripted(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let _held = fleet.hold().await;
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _turns = fleet.take_turns(1300).await;
         let stall = async {
             fleet.sleep_until(500).await;
             servers()[0].pause(ms(700));

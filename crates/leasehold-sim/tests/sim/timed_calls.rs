@@ -3,7 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select};
+use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
 use leasehold::store::Name;
 use leasehold::{Error, Guard, Mode, Mutex};
@@ -13,7 +14,11 @@ use leasehold_sim::machine::{Machine, elapsed};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::STORES;
-use leasehold_sim::{network, report};
+use leasehold_sim::{network, origin, report, scheduler, scripted};
+use tokio::sync::oneshot;
+
+/// The length of a turn that is too short to count as slow.
+const TURN: u64 = 20;
 
 #[derive(Debug)]
 pub(crate) enum Outcome {
@@ -49,6 +54,12 @@ pub(crate) fn served_and_busy<'a>(calls: impl IntoIterator<Item = &'a Call>) -> 
         }
     }
     (served, busy)
+}
+
+/// Runs a script in which some caller must be held back.
+#[track_caller]
+pub(crate) fn holding_back(script: impl Future<Output = ()> + 'static) {
+    assert!(scripted(script).branches.contains_key(&Branch::HeldBack), "nobody was held back");
 }
 
 pub(crate) struct Fleet {
@@ -101,7 +112,41 @@ impl Fleet {
         self.neighbour.run(async |it| it.locks.mutex("a").lock().await.unwrap()).await
     }
 
-    pub(crate) async fn release_at(&self, at: u64, guard: Guard) {
+    /// Queues enough short turns of the neighbour to keep the lock for more than `span`. Unlike one long turn, they
+    /// excuse no timeout. Dropping the result ends them.
+    pub(crate) fn queue_turns(&self, span: u64) -> oneshot::Sender<()> {
+        let (mutex, (turns, stopped)) = (self.neighbour.locks.mutex("a"), oneshot::channel());
+        scheduler::spawn(self.neighbour.machine, async move {
+            let turn = async |_| {
+                let _held = mutex.lock().await;
+                sleep(ms(TURN)).await;
+            };
+            select(Box::pin(join_all((0..span / TURN + 10).map(turn))), stopped).await;
+        });
+        turns
+    }
+
+    /// The same, and starts the time again when all of them are queued.
+    pub(crate) async fn take_turns(&mut self, span: u64) -> oneshot::Sender<()> {
+        let (first, turns) = (self.hold().await, self.queue_turns(span));
+        sleep(secs(1)).await;
+        self.ready = elapsed();
+        self.release_at(0, first).await;
+        turns
+    }
+
+    /// How many claims the callers have in the store's queue.
+    pub(crate) fn queued(&self) -> usize {
+        let waiters = backends()[0].waiters(&Name::new("a").unwrap());
+        waiters.into_iter().filter(|id| origin(*id) != self.neighbour.machine).count()
+    }
+
+    pub(crate) async fn queued_at(&self, at: u64) -> usize {
+        self.sleep_until(at).await;
+        self.queued()
+    }
+
+    pub(crate) async fn release_at(&self, at: u64, guard: impl Sized + 'static) {
         self.sleep_until(at).await;
         self.neighbour.run(async |_| drop(guard)).await;
     }
@@ -146,9 +191,4 @@ fn millis_since(time: Duration) -> u64 {
 
 pub(crate) fn servers() -> Vec<Machine> {
     backends().iter().flat_map(|backend| backend.servers()).collect()
-}
-
-/// The length of the lock's queue in the store.
-pub(crate) fn queued() -> usize {
-    backends()[0].waiters(&Name::new("a").unwrap()).len()
 }

@@ -47,9 +47,23 @@ pub(crate) enum Progress<'a> {
     Granted(Instant),
 }
 
+/// An attempt that has put a claim into the store's queue, or has found it there.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Placement<'a> {
+    pub(crate) ticket: &'a Ticket,
+    pub(crate) asked: Instant,
+    /// When the answer arrived, however late the caller has read it.
+    pub(crate) answered: Instant,
+    /// The store's usual round trip.
+    pub(crate) round_trip: Duration,
+}
+
 /// Follows a claim for the sake of the other callers of its [crowd](super::shared).
 pub(crate) trait Witness: fmt::Debug + Sync {
     fn sees(&self, progress: Progress<'_>);
+
+    /// Follows [`Progress::Queued`], once the attempt has ended.
+    fn placed(&self, placement: Placement<'_>);
 }
 
 /// How one acquisition waits.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::acquire::after_releases;
 use crate::acquire::deadline::{Deadline, withdrawal_lead};
-use crate::acquire::options::{Progress, WaitEnd, WaitOptions};
+use crate::acquire::options::{Placement, Progress, WaitEnd, WaitOptions};
 use crate::acquire::outage::Outage;
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::policy::{MIN_DELAY, Policy};
@@ -103,9 +103,14 @@ impl<'a> Waiter<'a> {
                 None => return None,
             }
         };
-        if matches!(reply, Ok(Answer::Queued(_))) {
+        if let Ok(Answer::Queued(ticket)) = &reply {
             let late_by = self.deadline.unpolled().saturating_sub(unpolled);
-            keeper.round_trips().record(self.pending.sent, clock.now().minus(late_by));
+            let answered = clock.now().minus(late_by);
+            keeper.round_trips().record(self.pending.sent, answered);
+            if let Some(witness) = self.options.witness {
+                let round_trip = keeper.round_trips().usual().unwrap_or_default();
+                witness.placed(Placement { ticket, asked, answered, round_trip });
+            }
             // The claim was waiting during this attempt too. If that ends the policy, reading ahead finds out.
             if let Some(policy) = self.policy.as_mut().filter(|_| self.pending.has_queued) {
                 policy.skip_time_since(asked.plus(late_by), clock);

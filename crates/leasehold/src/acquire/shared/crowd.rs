@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::acquire::local_queue::QueueKey;
 use crate::acquire::lock_ref::LockRef;
-use crate::acquire::options::{Progress, WaitEnd, Witness};
+use crate::acquire::options::{Placement, Progress, WaitEnd, Witness};
 use crate::acquire::reply_timeout::noting_wake_ups;
 use crate::acquire::shared::group::{Group, Wait};
 use crate::acquire::shared::news::{ClaimKey, News, Verdict};
@@ -222,6 +222,12 @@ impl<K: Fn() -> Option<CrowdKey> + Sync> Witness for Member<'_, K> {
             Progress::Failed(_) => {}
         }
     }
+
+    fn placed(&self, placement: Placement<'_>) {
+        if let Some(Some(Seat { crowd, .. })) = self.seat.get() {
+            locked(&crowd.state).evidence.placed(placement, self.call.limit);
+        }
+    }
 }
 
 /// A caller that waits for a shared claim.
@@ -245,9 +251,16 @@ impl HeldBack {
         let Self { group, crowd, call } = self;
         let send = |end| {
             let key = (end, locked(&crowd.state).next_number());
-            send(ClaimWitness { crowd: crowd.clone(), key, woken: Mutex::new(call.began) })
+            let (woken, began_near_front) = (Mutex::new(call.began), OnceLock::new());
+            send(ClaimWitness { crowd: crowd.clone(), key, limit: call.limit, woken, began_near_front })
         };
-        let lock = group.wait(&crowd.clock, call, send, |sent| crowd.has_room(sent)).await?;
+        let mut lock = group.wait(&crowd.clock, call, send, |sent| crowd.has_room(sent)).await?;
+        // Do not blame the store yet, if this may have happened:
+        // 1. the process pauses past the limits of a queued claim and of this call;
+        // 2. it resumes, and only now sends the claim's withdrawal.
+        if lock.is_none() && locked(&crowd.state).news.awaits_withdrawal(call) {
+            lock = group.finish_claim(&crowd.clock).await;
+        }
         Ok(lock.map(|lock| lock.tracked(attempt)).ok_or_else(|| locked(&crowd.state).news.verdict(call)))
     }
 }
@@ -256,8 +269,12 @@ impl HeldBack {
 pub(crate) struct ClaimWitness {
     crowd: Arc<Crowd>,
     key: ClaimKey,
+    /// That of the caller that has sent it.
+    limit: Duration,
     /// When the claim was woken for its current poll.
     woken: Mutex<Instant>,
+    /// Whether the store's first answer was prompt, and showed few waiters ahead.
+    began_near_front: OnceLock<bool>,
 }
 
 impl ClaimWitness {
@@ -292,7 +309,7 @@ impl fmt::Debug for ClaimWitness {
 impl Witness for ClaimWitness {
     fn sees(&self, progress: Progress<'_>) {
         let woken = *locked(&self.woken);
-        let news = &mut locked(&self.crowd.state).news;
+        let State { news, evidence, .. } = &mut *locked(&self.crowd.state);
         news.dequeued(self.key);
         match progress {
             Progress::HeldUp(_) => {}
@@ -308,6 +325,15 @@ impl Witness for ClaimWitness {
         if matches!(progress, Progress::Queued(..)) {
             news.queued(self.key);
         }
+        // So few others have used up a whole limit. A lone claim could not see the same holder twice.
+        if matches!(progress, Progress::Refused(..)) && self.began_near_front.get() == Some(&true) {
+            evidence.slow_holder.excuse(woken, self.limit);
+        }
+    }
+
+    fn placed(&self, placement: Placement<'_>) {
+        let is_near_front = locked(&self.crowd.state).evidence.placed(placement, self.limit);
+        self.began_near_front.get_or_init(|| is_near_front);
     }
 }
 

@@ -131,6 +131,20 @@ impl Group {
         }
     }
 
+    /// Gives the claims one overtime in which to end, and sends no new one. Returns when the first has ended, with its
+    /// grant if it has one.
+    pub(super) async fn finish_claim(&self, clock: &Clock) -> Option<LockRef> {
+        let mut until = clock.now().plus(OVERTIME);
+        let mut claims = reply_by(clock, &mut until, pin!(self.claims.lock())).await?;
+        let (_, result) = reply_by(clock, &mut until, pin!(claims.sent.next())).await??;
+        locked(&self.summary).claims = claims.sent.len();
+        match result {
+            Ok(WaitEnd::Granted(lock)) => Some(lock),
+            // The claim's witness has passed this on.
+            Ok(WaitEnd::Busy(_)) | Err(_) => None,
+        }
+    }
+
     fn top_up(
         self: &Arc<Self>,
         claims: &mut Claims,

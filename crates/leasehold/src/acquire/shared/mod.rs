@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`crowd`] | finds the callers that wait for one lock with the same options, and keeps what they know |
 //! | [`overload`] | decides whether a new caller is held back |
+//! | [`slow_holder`] | recognises timeouts that a long turn explains |
 //! | [`group`] | sends the claims of the held-back callers, and gives each grant to the oldest caller |
 //! | [`news`] | decides what a held-back caller reports at its limit |
 
@@ -14,3 +15,4 @@ pub(crate) mod crowd;
 pub(crate) mod group;
 pub(crate) mod news;
 pub(crate) mod overload;
+mod slow_holder;

@@ -52,6 +52,11 @@ impl News {
         self.queued.len()
     }
 
+    /// Whether `call` would report a missing reply, although the store has queued a claim that is now overdue.
+    pub(super) fn awaits_withdrawal(&self, call: Call) -> bool {
+        !self.queued.is_empty() && matches!(self.verdict(call), Verdict::Unanswered)
+    }
+
     pub(super) fn verdict(&self, call: Call) -> Verdict {
         // The cause of an earlier error may have passed. The caller itself looks for an outage or grace that lasts.
         if let Some((_, error)) = self.error.as_ref().filter(|(at, _)| *at >= call.began) {

@@ -1,0 +1,223 @@
+//! Timeouts behind a slow holder show no overload, unless the store is late too.
+
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all, join3};
+use leasehold::clock::host::Branch;
+use leasehold::clock::sleep;
+use leasehold::store::Name;
+use leasehold_sim::random::ms;
+use leasehold_sim::slow_workers::{Program, Start, simulate_slow_workers};
+use leasehold_sim::stores::{STORES, StoreKind};
+use leasehold_sim::{checks, network, scripted};
+
+use crate::timed_calls::{Call, Fleet, holding_back, served_and_busy, servers};
+
+/// The callers' limit, in milliseconds like all times here.
+const LIMIT: u64 = 1000;
+
+/// The first process gets a caller every 50 ms, so that twenty wait at a time.
+async fn trickle(fleet: &Fleet, end: u64) -> Vec<Call> {
+    join_all((0..end).step_by(50).map(|at| fleet.call(0, at, LIMIT, 0))).await
+}
+
+fn store(name: &str) -> &'static StoreKind {
+    STORES.iter().find(|it| it.name == name).unwrap()
+}
+
+#[test]
+fn program_beside_a_slow_worker_is_served_as_if_nobody_were_held_back() {
+    let program = Program {
+        processes: 1,
+        calls: 12,
+        load: 0.05,
+        permits: 1,
+        workers: 1,
+        turn: 2.5,
+        start: Start::Calm,
+    };
+    assert_eq!(program.compare(store("redis"), 0).failure, None);
+}
+
+#[test]
+#[ignore = "needs cpu-time"]
+fn generated_programs_are_served_as_if_nobody_were_held_back() {
+    for (seed, name) in (0..12).zip(["redis", "postgres", "etcd"].into_iter().cycle()) {
+        assert_eq!(simulate_slow_workers(store(name), seed).failure, None, "seed {seed} on {name}");
+    }
+}
+
+#[test]
+fn callers_keep_their_places_behind_a_slow_holder() {
+    let report = scripted(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let held = fleet.hold().await;
+        let (calls, ()) = join(trickle(&fleet, 2500), fleet.release_at(2525, held)).await;
+        assert_eq!(served_and_busy(&calls), (19, 31));
+    });
+    assert_eq!(report.branches.get(&Branch::HeldBack), None);
+}
+
+#[test]
+fn usual_round_trip_of_a_distant_store_is_not_late() {
+    // It exceeds an eighth of the limit.
+    let report = scripted(async move {
+        let fleet = Fleet::start("redis", 1, 150, 3).await;
+        let _held = fleet.hold().await;
+        let calls = join_all((0..3000).step_by(100).map(|at| fleet.call(0, at, LIMIT, 0))).await;
+        assert_eq!(served_and_busy(&calls), (0, 30));
+    });
+    assert_eq!(report.branches.get(&Branch::HeldBack), None);
+}
+
+#[test]
+fn answer_that_is_read_late_does_not_end_the_excuse() {
+    let report = scripted(async {
+        // The claims of a mutex would wait for the one that is not polled.
+        let fleet = Fleet::start("redis", 1, 0, 100).await;
+        let _held = fleet.hold().await;
+        let slow_reader = fleet.call_with(0, 1210, 0, async |mutex| {
+            let mut call = Box::pin(mutex.lock_for(ms(LIMIT)));
+            assert!((&mut call).now_or_never().is_none());
+            sleep(ms(300)).await;
+            call.await
+        });
+        join(trickle(&fleet, 2000), slow_reader).await;
+    });
+    assert_eq!(report.branches.get(&Branch::HeldBack), None);
+}
+
+/// After an overload, a holder keeps the lock for less than a limit at a time. A lone claim would never see it twice.
+#[test]
+fn callers_regain_their_places_when_a_claim_near_the_front_times_out() {
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let turns = fleet.take_turns(2200).await;
+        let work = async |_| {
+            fleet.sleep_until(2100).await;
+            while fleet.now() < 5000 {
+                let held = fleet.hold().await;
+                fleet.release_at(fleet.now() + 400, held).await;
+            }
+        };
+        let overload = async {
+            let places = fleet.queued_at(2150).await;
+            fleet.release_at(2200, turns).await;
+            (places, fleet.queued_at(4900).await)
+        };
+        let (_, _, (during, after)) =
+            join3(trickle(&fleet, 5000), join_all((0..4).map(work)), overload).await;
+        assert!(during == 1 && after >= 15, "{during}, {after}");
+    });
+}
+
+#[test]
+fn excuse_ends_one_limit_after_the_slow_holder() {
+    holding_back(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let (held, _turns) = (fleet.hold().await, fleet.queue_turns(3500));
+        let observer = async {
+            let behind_the_holder = fleet.queued_at(1480).await;
+            fleet.release_at(1480, held).await;
+            (behind_the_holder, fleet.queued_at(3900).await)
+        };
+        assert_eq!(join(trickle(&fleet, 4000), observer).await.1, (20, 1));
+    });
+}
+
+/// Returns how many claims a flood from `start` on sends, behind a holder that was seen to be slow.
+async fn claims_of_a_flood(fleet: &Fleet, start: u64) -> usize {
+    let claims = || checks::claims_on(&Name::new("a").unwrap()).len();
+    let slowdown = async {
+        fleet.sleep_until(start).await;
+        network::set_distance(fleet.processes[0].machine, servers()[0], ms(80));
+        claims()
+    };
+    let flood = join_all((0..80).map(|n| fleet.call(0, start + 10 * n, LIMIT, 0)));
+    let (_, before, _) = join3(trickle(fleet, start), slowdown, flood).await;
+    claims() - before
+}
+
+#[test]
+fn late_answer_to_a_permit_ends_the_excuse() {
+    holding_back(async {
+        // These claims do not wait for each other, so only their own answers can be late.
+        let fleet = Fleet::start("redis", 1, 0, 100).await;
+        let _held = fleet.hold().await;
+        let claims = claims_of_a_flood(&fleet, 1200).await;
+        assert!(claims < 40, "{claims}");
+    });
+}
+
+#[test]
+fn overdue_answer_ends_the_excuse() {
+    holding_back(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let stall = async {
+            fleet.sleep_until(1210).await;
+            servers()[0].pause(ms(300));
+        };
+        let cancelled = [1220, 1230].map(|at| {
+            fleet.call_with(0, at, 0, async |mutex| {
+                let now = leasehold::clock::now();
+                leasehold::clock::timeout_at(now.plus(ms(200)), mutex.lock_for(ms(LIMIT)))
+                    .await
+                    .unwrap_or(Ok(None))
+            })
+        });
+        let later = join_all([1400, 1600, 1610, 1620].map(|at| fleet.call(0, at, LIMIT, 0)));
+        let before = join_all((0..1200).step_by(50).map(|at| fleet.call(0, at, LIMIT, 0)));
+        let observer = async { fleet.queued_at(1640).await };
+        let (_, _, queued) = join3(join(before, stall), join(join_all(cancelled), later), observer).await;
+        // The eleven that began from 650 on, and one shared claim.
+        assert_eq!(queued, 11 + 1);
+    });
+}
+
+#[test]
+fn flood_behind_a_stuck_lock_is_held_back_and_is_served_once_the_lock_is_free() {
+    holding_back(async {
+        let fleet = Fleet::start("redis", 2, 10, 1).await;
+        let held = fleet.hold().await;
+        // Each process gets more than twice as many callers as it can queue one after another.
+        let flood = join_all((0..1600).map(|n| fleet.call((n % 2).try_into().unwrap(), n * 5 / 2, 500, 5)));
+        let release = async {
+            fleet.release_at(2500, held).await;
+            checks::claims_on(&Name::new("a").unwrap()).len()
+        };
+        let (calls, claims) = join(flood, release).await;
+        served_and_busy(&calls);
+        let (served, _) = served_and_busy(calls.iter().filter(|call| (3000..4000).contains(&call.answered)));
+        // A turn and its hand-off take 17 ms.
+        assert!(claims < 500 && served >= 50, "{claims}, {served}");
+    });
+}
+
+#[test]
+fn paused_process_finds_the_lock_busy() {
+    for pause_at in [2300, 2600, 2900] {
+        holding_back(async move {
+            let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+            let _turns = fleet.take_turns(4200).await;
+            let pause = async {
+                fleet.sleep_until(pause_at).await;
+                fleet.processes[0].machine.pause(ms(LIMIT * 3 / 4));
+            };
+            let (calls, ()) = join(trickle(&fleet, pause_at), pause).await;
+            assert_eq!(served_and_busy(&calls), (0, calls.len()));
+            let resumed = pause_at + LIMIT * 3 / 4;
+            assert!(calls.iter().all(|it| it.answered <= resumed.max(it.began + LIMIT) + 101), "{calls:?}");
+        });
+    }
+}
+
+#[test]
+fn short_timeouts_do_not_renew_that_of_a_patient_caller() {
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _turns = fleet.take_turns(3600).await;
+        let hasty = join_all((0..2700).step_by(20).map(|at| fleet.call(0, at, 200, 0)));
+        let patient = join_all([0, 2400, 2400].map(|at| fleet.call(0, at, LIMIT, 0)));
+        assert_eq!(join3(hasty, patient, fleet.queued_at(2450)).await.2, 1 + 2);
+    });
+}

@@ -1,0 +1,49 @@
+//! Recognises a holder whose turn is long compared with the callers' limit. It reads no clock.
+//!
+//! Such a holder causes timeouts, but no overload. The callers then need places of their own, because those who are in
+//! the queue when it leaves are all served before its next turn. With one shared place, each turn would serve one.
+
+use std::time::Duration;
+
+use crate::clock::Instant;
+use crate::types::{ClaimId, Holder};
+
+#[derive(Debug, Default)]
+pub(super) struct SlowHolder {
+    /// The holder that the latest prompt answers have named, and when the first of them arrived.
+    sighting: Option<(Identity, Instant)>,
+    /// Until when a slow holder explains the timeouts.
+    excused_until: Option<Instant>,
+}
+
+/// A holder's claim, or the value of another library's lock.
+type Identity = (Option<ClaimId>, Option<String>);
+
+impl SlowHolder {
+    /// Notes that a prompt answer has named `holder`, at some time between `asked` and `answered`.
+    pub(super) fn saw(&mut self, holder: &Holder, asked: Instant, answered: Instant, limit: Duration) {
+        let identity = (holder.id, holder.foreign.clone());
+        match &self.sighting {
+            Some((known, since)) if *known == identity => {
+                if asked.since(*since) > limit / 8 {
+                    self.excuse(answered, limit);
+                }
+            }
+            _ => self.sighting = Some((identity, answered)),
+        }
+    }
+
+    /// Lets a slow holder explain the timeouts for one limit.
+    pub(super) fn excuse(&mut self, now: Instant, limit: Duration) {
+        self.excused_until = self.excused_until.max(Some(now.plus(limit)));
+    }
+
+    pub(super) fn explains_timeouts(&self, now: Instant) -> bool {
+        self.excused_until >= Some(now)
+    }
+
+    /// Ends the excuse. Otherwise a flood behind a stuck lock would swamp the store.
+    pub(super) fn forget(&mut self) {
+        *self = Self::default();
+    }
+}
