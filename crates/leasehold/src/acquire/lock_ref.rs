@@ -10,6 +10,7 @@ use tracing::Span;
 use crate::acquire::local_queue::{Entered, QueueTurn};
 use crate::keeper::Keeper;
 use crate::keeper::held_lock::HeldLock;
+use crate::keeper::spawned::Spawned;
 use crate::observe::{Attempt, HoldTracker};
 use crate::types::{FencingToken, Released, Result};
 
@@ -24,6 +25,8 @@ pub(crate) struct LockRef {
     /// The previous hold's span, until the hand-off is accepted.
     previous_span: Option<Arc<Span>>,
     armed: bool,
+    /// Set if work was spawned under the lock. It is dropped last, so `close` then finds the release in flight.
+    spawned: Option<Arc<Spawned>>,
 }
 
 /// The state needed for local hand-offs.
@@ -42,7 +45,16 @@ impl HandOff {
 
 impl LockRef {
     pub(crate) fn new(keeper: Arc<Keeper>, lock: Arc<HeldLock>, token: FencingToken) -> Self {
-        Self { keeper, lock, token, hand_off: None, tracker: None, previous_span: None, armed: true }
+        Self {
+            keeper,
+            lock,
+            token,
+            hand_off: None,
+            tracker: None,
+            previous_span: None,
+            armed: true,
+            spawned: None,
+        }
     }
 
     /// Starts the metrics and the span of this hold.
@@ -72,6 +84,10 @@ impl LockRef {
         self
     }
 
+    pub(crate) fn set_spawned(&mut self, spawned: Arc<Spawned>) {
+        self.spawned = Some(spawned);
+    }
+
     pub(crate) fn held_lock(&self) -> &Arc<HeldLock> {
         &self.lock
     }
@@ -88,6 +104,14 @@ impl LockRef {
     pub(crate) fn leave(&mut self) {
         self.set_outcome("left");
         self.armed = false;
+    }
+
+    /// Stops the renewals without a request, as a crash would.
+    fn abandon(&mut self) {
+        self.keeper.stop(&self.lock);
+        self.lock.end_tenure();
+        self.leave();
+        self.keeper.observer().dropped_spawned_work(&self.lock.held.name, self.token);
     }
 
     /// Passes the lock on, or releases it and returns the store's reply.
@@ -129,6 +153,7 @@ impl LockRef {
             tracker: None,
             previous_span: self.tracker.as_ref().and_then(|tracker| tracker.telemetry().span.clone()),
             armed: true,
+            spawned: None,
         };
         let Err(mut next) = queue.pass(next) else {
             self.set_outcome("passed_on");
@@ -158,6 +183,13 @@ impl LockRef {
 
 impl Drop for LockRef {
     fn drop(&mut self) {
+        // A release would allow this:
+        // 1. spawned work sends a write, and its runtime shuts down;
+        // 2. the next holder reads the old state;
+        // 3. the write arrives.
+        if self.armed && self.spawned.as_ref().is_some_and(|spawned| !spawned.has_work_ended()) {
+            self.abandon();
+        }
         if self.armed && !self.pass() {
             self.keeper.release_in_background(&self.lock);
         }

@@ -2,6 +2,7 @@
 //!
 //! `run` marks its thread while it polls the work, so a wait that is polled under the mark is part of that work. A plain
 //! guard leaves no mark, because it can move to another task. The wait does not fail, because a timeout may surround it.
+//! Spawned work has a mark too, which also tells `close` that it would wait for itself.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -16,6 +17,7 @@ use crate::acquire::lock_ref::LockRef;
 use crate::clock::task::shielded;
 use crate::keeper::Keeper;
 use crate::keeper::held_lock::HeldLock;
+use crate::keeper::spawned::Spawned;
 use crate::observe::Observer;
 use crate::types::{Mode, Name};
 
@@ -27,11 +29,16 @@ thread_local! {
 
 /// The locks that some work runs under. The observer identifies a lock's client.
 #[derive(Clone)]
-pub(crate) struct Mark(Arc<[(Arc<Observer>, Arc<HeldLock>)]>);
+pub(crate) struct Mark(Arc<[(Arc<Observer>, Arc<HeldLock>)]>, Option<Arc<Spawned>>);
 
 impl Mark {
     pub(crate) fn new<'a>(locks: impl Iterator<Item = &'a LockRef>) -> Self {
-        Self(locks.map(|lock| (lock.keeper().observer().clone(), lock.held_lock().clone())).collect())
+        Self(locks.map(|lock| (lock.keeper().observer().clone(), lock.held_lock().clone())).collect(), None)
+    }
+
+    /// Makes this the mark of spawned work.
+    pub(crate) fn of_spawned(self, spawned: Arc<Spawned>) -> Self {
+        Self(self.0, Some(spawned))
     }
 
     /// Runs `work` with this mark on the thread.
@@ -41,6 +48,14 @@ impl Mark {
         let _unmark = Unmark(self);
         work()
     }
+}
+
+/// The spawned work that the caller is a part of, if any.
+pub(crate) fn spawned_work() -> Option<Arc<Spawned>> {
+    let find = |marks: &RefCell<Vec<(Mark, Option<task::Id>)>>| {
+        marks.borrow().iter().filter(|(_, task)| *task == task::try_id()).find_map(|(mark, _)| mark.1.clone())
+    };
+    MARKS.try_with(find).ok().flatten()
 }
 
 struct Unmark<'a>(&'a Mark);

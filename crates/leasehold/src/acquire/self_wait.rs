@@ -71,6 +71,14 @@ impl CallerHolds {
     }
 }
 
+impl CallerHold {
+    /// Returns the table of this hold if it must follow its guard to another task. An owner's stays with that owner.
+    pub(crate) fn table_if_bound(&self) -> Option<Arc<CallerHolds>> {
+        let (_, _, caller) = &self.key;
+        if matches!(caller, CallerId::Owner(_)) { None } else { Some(self.holds.clone()) }
+    }
+}
+
 impl Drop for CallerHold {
     fn drop(&mut self) {
         let mut table = locked(&self.holds.0);

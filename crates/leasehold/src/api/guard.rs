@@ -8,12 +8,13 @@ use std::time::{Duration, SystemTime};
 
 use crate::acquire::lock_ref::LockRef;
 use crate::acquire::nesting::Mark;
-use crate::acquire::self_wait::CallerHold;
+use crate::acquire::self_wait::{Caller, CallerHold, CallerHolds};
 use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::task::{catch_panic, shielded};
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
 use crate::keeper::held_lock::HeldLock;
+use crate::keeper::spawned::Spawned;
 use crate::observe::{AwaitedGrant, TARGET};
 use crate::store::breaking::{self, Ask};
 use crate::store::check_ttl_of;
@@ -64,7 +65,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Guard {
     lock: LockRef,
     /// For a read-write lock: records the caller while the guard lives.
-    _caller_hold: Option<Arc<CallerHold>>,
+    caller_hold: Option<Arc<CallerHold>>,
     term: Option<Box<Term>>,
     awaited: Option<Box<AwaitedGrant>>,
     pub(crate) tick: Option<SystemTime>,
@@ -72,15 +73,24 @@ pub struct Guard {
 
 impl Guard {
     pub(crate) fn new(lock: LockRef) -> Self {
-        Self { lock, _caller_hold: None, term: None, awaited: None, tick: None }
+        Self { lock, caller_hold: None, term: None, awaited: None, tick: None }
     }
 
     pub(super) fn with_awaited(self, awaited: Option<Box<AwaitedGrant>>) -> Self {
         Self { awaited, ..self }
     }
 
-    pub(super) fn with_caller_hold(self, hold: Arc<CallerHold>) -> Self {
-        Self { _caller_hold: Some(hold), ..self }
+    /// Gives the guard to spawned work. If the caller counted as its holder, returns the table for [`Self::adopt`].
+    pub(super) fn give_to(&mut self, spawned: &Arc<Spawned>) -> Option<Arc<CallerHolds>> {
+        self.lock.set_spawned(spawned.clone());
+        let table = self.caller_hold.as_ref()?.table_if_bound()?;
+        self.caller_hold = None;
+        Some(table)
+    }
+
+    /// Records `caller` as the holder of this read or write guard.
+    pub(super) fn adopt(&mut self, table: &Arc<CallerHolds>, caller: Caller) {
+        self.caller_hold = Some(table.add(self.name(), self.mode(), caller));
     }
 
     /// Makes this the guard of an election, which logs the beginning and the end of its term.
@@ -356,15 +366,18 @@ impl Guard {
     /// Like [`attend`](Self::attend), for work under several locks.
     pub(super) async fn attend_all<F: Future>(guards: &[Self], work: F) -> F::Output {
         let unfinished = UnfinishedWork(guards);
-        let mark = Self::mark(guards);
+        let mark = Self::mark::<F::Output>(guards);
         let mut work = pin!(work);
         let output = poll_fn(|cx| mark.around(|| work.as_mut().poll(cx))).await;
         std::mem::forget(unfinished);
         output
     }
 
-    /// The mark for work that runs under these guards.
-    pub(super) fn mark(guards: &[Self]) -> Mark {
+    /// The mark for work that runs under these guards. Warns if `T`, its result, would leave the work for later.
+    pub(super) fn mark<T>(guards: &[Self]) -> Mark {
+        if let Some(first) = guards.first() {
+            first.keeper().observer().check_result(first.name(), std::any::type_name::<T>());
+        }
         Mark::new(guards.iter().map(|guard| &guard.lock))
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::acquire::local_queue::LocalQueues;
 use crate::acquire::lock_ref::LockRef;
+use crate::acquire::nesting::spawned_work;
 use crate::acquire::self_wait::CallerHolds;
 use crate::acquire::shared::crowd::Crowds;
 use crate::api::election::Election;
@@ -475,19 +476,24 @@ impl Locks {
         self.liveness_file()
     }
 
-    /// Waits for all releases in flight. Other clones keep working, and locks with a live guard stay held.
+    /// Waits for [spawned work](crate::Guard::spawn), and then for all releases in flight. Other clones keep working,
+    /// and other locks with a live guard stay held.
     ///
-    /// Dropped guards are released in the background, which stops when the process exits. So await this at
-    /// the end of a program that keeps its locks in a `static` or calls `std::process::exit`.
+    /// Await this before a program exits if it spawns work, keeps its locks in a `static`, or calls
+    /// `std::process::exit`. Otherwise its locks can stay held until they expire.
+    ///
+    /// It waits for the work that was spawned before its first poll, and for all clones of that work's guards. After
+    /// five seconds it logs a warning, and goes on waiting. A timeout around it must exceed the longest work. Called
+    /// by such work itself, it waits only for the releases. **Called by a task or thread that such work awaits, or while
+    /// you keep a clone of its guard, it never returns.**
     ///
     /// During an outage, a release is retried until its lease has certainly expired. That takes a little over one
     /// TTL, or longer if the lock was [extended](crate::Guard::extend). Use a timeout if you must exit sooner.
     ///
-    /// A spawned task keeps its guard until it ends. So first stop your tasks, then await them, and close last;
-    /// `docs/guides/web-service.md` has an example.
+    /// It knows nothing of tasks that you spawn yourself, such as a leader's. Stop and await those first.
     ///
     /// # Cancel safety
-    /// Safe: the releases continue.
+    /// Safe: the work and the releases continue.
     ///
     /// ```
     /// use std::sync::OnceLock;
@@ -503,6 +509,10 @@ impl Locks {
     /// # }
     /// ```
     pub async fn close(self) {
+        // Work that closes would wait for itself.
+        if !spawned_work().is_some_and(|work| work.is_in(self.keeper.running_work())) {
+            shielded(self.keeper.finish_spawned_work()).await;
+        }
         shielded(self.keeper.close()).await;
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod run;
 pub(crate) mod rw_lock;
 pub(crate) mod semaphore;
 pub(crate) mod set;
+mod spawn;
 pub(crate) mod stop;
 mod striped;
 mod take_over;

@@ -48,10 +48,19 @@ impl<T> RunOutcome<T> {
 
     /// The result of protected work, or else the error that `lost` makes of a message.
     pub(super) fn protected(self, lost: impl FnOnce(String) -> Error) -> Result<T> {
+        self.protected_with(UNPROTECTED_ADVICE, lost)
+    }
+
+    /// The same with other advice for work that has finished without its lock.
+    pub(super) fn protected_with(
+        self,
+        advice: &'static str,
+        lost: impl FnOnce(String) -> Error,
+    ) -> Result<T> {
         match self {
             Self::Finished(output) => Ok(output),
             Self::Unprotected(_) => {
-                Err(lost("the lock was lost before the work finished".to_owned()).advise(UNPROTECTED_ADVICE))
+                Err(lost("the lock was lost before the work finished".to_owned()).advise(advice))
             }
             Self::Cancelled(loss) => {
                 Err(lost(format!("the work was cancelled because the lock was lost: {loss}")))

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use leasehold_macros::owned_future;
 
+use crate::acquire::nesting::spawned_work;
 use crate::acquire::self_wait::{Caller, CallerHolds};
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
@@ -24,8 +25,8 @@ const SELF_WAIT_ADVICE: &str = "release it first; if that guard has moved to ano
 ///
 /// **It is not reentrant, and has no upgrade.** A caller that waits for one side while it holds the other gets
 /// [`ErrorKind::Deadlock`] after [`deadlock_after`](Self::deadlock_after). The caller is the
-/// [`owner`](Self::owner), or else the task that acquired the guard. A guard cannot tell that it has moved to
-/// another task. If yours do, or one task reads and writes concurrently, use separate owners or
+/// [`owner`](Self::owner), or else the task that acquired the guard. [`Guard::spawn`] moves a guard to its
+/// task, but otherwise a guard cannot tell that it has moved. If yours do, or one task reads and writes concurrently, use separate owners or
 /// [`Locks::detect_self_waits`](crate::Locks::detect_self_waits).
 ///
 /// ```
@@ -160,10 +161,11 @@ impl RwLock {
         }
     }
 
-    fn register(&self, guard: Guard, caller: Caller) -> Guard {
-        let Some(holds) = &self.holds else { return guard };
-        let hold = holds.add(guard.name(), guard.mode(), caller);
-        guard.with_caller_hold(hold)
+    fn register(&self, mut guard: Guard, caller: Caller) -> Guard {
+        if let Some(holds) = &self.holds {
+            guard.adopt(holds, caller);
+        }
+        guard
     }
 
     /// Resolves if `caller` holds the other side now, and still does after `deadlock_after`.
@@ -173,11 +175,17 @@ impl RwLock {
         } else {
             (Mode::Exclusive, "deadlock: the caller holds the write lock and waits for a read lock")
         };
-        if let Some(hold) =
-            self.mutex.name().ok().and_then(|name| self.holds.as_ref()?.find(name, held, caller))
-        {
+        let find = |caller: &Caller| self.holds.as_ref()?.find(self.mutex.name().ok()?, held, caller);
+        let hold = find(caller);
+        // The guards of a task that awaits spawned work block that work, as they would under `run`.
+        let spawner =
+            spawned_work().filter(|_| matches!(caller, Caller::Task(_))).map(|it| it.caller.clone());
+        if hold.is_some() || spawner.is_some() {
             self.mutex.clock().sleep(self.mutex.options.deadlock_after).await;
-            if hold.strong_count() > 0 {
+            let mut awaiting = spawner.iter().flat_map(|spawner| spawner.waiting_tasks());
+            if hold.is_some_and(|hold| hold.strong_count() > 0)
+                || awaiting.any(|task| find(&Caller::Task(task)).is_some())
+            {
                 let error = self.mutex.error(ErrorKind::Deadlock, message.to_owned());
                 return error.advise(SELF_WAIT_ADVICE);
             }

@@ -27,6 +27,7 @@ use crate::api::options::{LockOptions, option_methods};
 use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::Instant;
 use crate::clock::collections::{HashMap, HashSet};
+use crate::keeper::Keeper;
 use crate::observe::BusyReport;
 use crate::observe::evidence::Evidence;
 use crate::store::lease::{Loss, Status};
@@ -370,7 +371,7 @@ impl MutexSet {
         let positions: HashMap<&Name, usize> =
             self.names.iter().flatten().enumerate().map(|(at, name)| (name, at)).collect();
         held.sort_by_cached_key(|guard| positions.get(guard.name()).copied());
-        GuardSet { guards: held }
+        GuardSet { guards: held, keeper: self.template.keeper.clone() }
     }
 
     fn error(&self, kind: ErrorKind, message: String) -> Error {
@@ -444,7 +445,9 @@ async fn release_all(guards: Vec<Guard>) {
 /// ```
 #[must_use = "the locks are released when the set is dropped"]
 pub struct GuardSet {
-    guards: Vec<Guard>,
+    pub(super) guards: Vec<Guard>,
+    /// An empty set has no guard that could tell.
+    pub(super) keeper: Arc<Keeper>,
 }
 
 impl GuardSet {
@@ -587,8 +590,8 @@ impl GuardSet {
 
 /// The lock of a set that an error names.
 pub(super) struct LostLock {
-    name: Name,
-    evidence: Option<Arc<Evidence>>,
+    pub(super) name: Name,
+    pub(super) evidence: Option<Arc<Evidence>>,
 }
 
 impl fmt::Debug for GuardSet {

@@ -185,6 +185,14 @@ impl SimulatedClock {
         (self.time.now(), self.time.activity())
     }
 
+    /// Treats a new task like a woken sleeper, until the result is dropped.
+    pub(super) fn expect_poll(&self) -> ExpectedPoll {
+        let mut state = self.touch();
+        let id = state.next_id();
+        state.unpolled.insert(id);
+        ExpectedPoll { time: self.time.clone(), id }
+    }
+
     /// Pauses the process: none of its timers fire.
     pub(crate) fn pause(&self) {
         self.touch().paused.insert(self.process);
@@ -241,6 +249,18 @@ impl SimulatedClock {
             Poll::Pending
         })
         .await;
+    }
+}
+
+/// See [`SimulatedClock::expect_poll`].
+pub(super) struct ExpectedPoll {
+    time: Arc<SimulatedTime>,
+    id: u64,
+}
+
+impl Drop for ExpectedPoll {
+    fn drop(&mut self) {
+        self.time.state().unpolled.remove(&self.id);
     }
 }
 

@@ -29,6 +29,10 @@
 //! | `store available again` | info | `store`, `outage_ms`, `after` (the same as text), `last_failure_ms` (how long ago), `failures` |
 //! | `the server evicts keys when its memory is full, including held locks; set maxmemory-policy noeviction`: logged on connecting to Redis | info | `store` |
 //! | `work was dropped before it finished; whatever it has started goes on without the lock`: the future of a `run` or `with_key` was cancelled | warn | `lock`, `token` |
+//! | `spawned work failed, and nobody received its error` | warn | `lock`, `error` |
+//! | `spawned work was dropped by its runtime, so its lock is left to expire; await Locks::close before the exit` | warn | `lock`, `token` |
+//! | `close is still waiting for spawned work, or for a clone of its guard`: logged once, after 5 s | warn | `lock` (of the oldest work), `count` |
+//! | `the work returns a future, which will run without the lock; await it inside the work`: logged once | warn | `lock`, `result` (its type) |
 //! | `work is waiting for the lock that it runs under; locks are not reentrant, so pass the guard instead`: a wait without a limit has lasted 1 s inside a Rust `run` | warn | `lock` |
 //! | `most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load`: more than half of the last 16; logged once per lock in 30 s | warn | `lock` |
 //! | `max_queue has no effect, because this store has no queue`: logged once | warn | `store`, `lock` |
@@ -37,7 +41,7 @@
 //! | `resigned` | info | `lock`, `token` |
 //! | `the function for labels of locks panicked` (once; such locks are counted as `other`) | warn | `lock` |
 //!
-//! The warnings about renewals, claims, releases, nested waits and dropped work are each limited to three in 30 s for one `Locks`,
+//! The warnings about renewals, claims, releases, nested waits, dropped work and unreceived errors are each limited to three in 30 s for one `Locks`,
 //! or for one thread in the case of `with_key`.
 //! Further ones have the level debug, and the next warning counts them in its field `omitted`. `lock lost` is always a
 //! warning, also if only the release discovers the loss. `store unavailable` and `after a loss` are limited to three in 30 s too,
@@ -58,7 +62,9 @@ mod observer;
 pub(crate) mod outages;
 mod recent_hand_offs;
 pub(crate) mod removals;
+mod spawned_work;
 mod throttle;
+mod unawaited;
 mod wait_history;
 
 pub(crate) use self::abandoned::AwaitedGrant;
@@ -69,4 +75,5 @@ pub(crate) use self::hold::{HoldReporter, HoldTelemetry, HoldTracker};
 pub(crate) use self::keys::Keys;
 pub use self::observer::lock_label;
 pub(crate) use self::observer::{Observer, connected};
+pub(crate) use self::unawaited::check_keyed_result;
 pub(crate) use self::wait_history::BusyReport;

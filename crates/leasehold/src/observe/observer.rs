@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -49,6 +50,8 @@ pub(crate) struct Observer {
     plain: Arc<Keys>,
     labels: OnceLock<Labels>,
     met_data: Once,
+    /// Whether it has warned of work that returns a future.
+    pub(super) met_future: AtomicBool,
     ignored_max_queue: Once,
     ignored_replicas_on_disk: Once,
     pub(super) hand_offs: Mutex<RecentHandOffs>,
@@ -68,6 +71,7 @@ impl Observer {
             location,
             labels: OnceLock::new(),
             met_data: Once::new(),
+            met_future: AtomicBool::new(false),
             ignored_max_queue: Once::new(),
             ignored_replicas_on_disk: Once::new(),
             hand_offs: Mutex::default(),
@@ -75,6 +79,11 @@ impl Observer {
             removals,
             holds: Mutex::default(),
         }
+    }
+
+    /// The store's address, without secrets.
+    pub(crate) fn location(&self) -> &Arc<str> {
+        &self.location
     }
 
     /// Labels locks with `choose`, up to `limit` distinct values. Only the first call has an effect.

@@ -133,7 +133,7 @@ impl Guard {
     /// Runs `work` under this lock, unless the lock is already lost.
     pub(crate) fn attend<T>(&self, work: impl FnOnce(&Self) -> T) -> Result<T, Loss> {
         self.0.held_lock().expiry()?;
-        Ok(crate::Guard::mark(std::slice::from_ref(&self.0)).around(|| work(self)))
+        Ok(crate::Guard::mark::<T>(std::slice::from_ref(&self.0)).around(|| work(self)))
     }
 
     /// Leaves the lock held until it expires.

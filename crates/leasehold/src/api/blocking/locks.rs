@@ -212,8 +212,8 @@ impl Locks {
         block_on(self.0.probe())
     }
 
-    /// Waits for all releases in flight. Needed for locks in a `static` and before `std::process::exit`; see
-    /// [`Locks::close`](crate::Locks::close).
+    /// Waits for spawned work and for all releases in flight. Needed for locks in a `static` and before
+    /// `std::process::exit`; see [`Locks::close`](crate::Locks::close).
     #[inline]
     pub fn close(self) {
         block_on(self.0.close());

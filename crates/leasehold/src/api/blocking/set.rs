@@ -167,7 +167,7 @@ impl GuardSet {
             block_on(self.0.unlock_after_work());
             return (RunOutcome::Cancelled(loss), Some(lost));
         }
-        let output = crate::Guard::mark(self.0.guards()).around(|| work(&self));
+        let output = crate::Guard::mark::<T>(self.0.guards()).around(|| work(&self));
         let lost = block_on(self.0.unlock_after_work());
         (RunOutcome::new(Ok(output), lost.is_none()), lost)
     }

@@ -11,7 +11,7 @@ use tokio::task::unconstrained;
 use super::key::Key;
 use super::mutex::{KeyedFuture, KeyedMutex};
 use crate::clock::task::{catch_panic, spawn_boxed};
-use crate::observe::dropped_keyed_work;
+use crate::observe::{check_keyed_result, dropped_keyed_work};
 use crate::types::{Error, ErrorKind, FencingToken, Released, Result};
 
 /// Acquires `key`, runs `work` with its fencing token, and releases the key, even after an early return, a panic or a
@@ -61,6 +61,7 @@ where
     let work = Box::new(work);
     async move {
         let held = acquiring.await?;
+        check_keyed_result(&held.key.shown, std::any::type_name::<T>());
         let output = Box::pin((*work)(held.token)).await;
         held.release().await.map(|()| output)
     }

@@ -1,0 +1,42 @@
+//! Warns of spawned work whose end nobody would otherwise hear of.
+
+use std::fmt::Debug;
+
+use tracing::Span;
+
+use super::catalog::TARGET;
+use super::observer::Observer;
+use super::throttle::warn_throttled;
+use crate::clock::task::catch_panic;
+use crate::types::{Escaped, FencingToken, Name};
+
+impl Observer {
+    pub(crate) fn unreceived_error(&self, span: &Span, lock: Option<&Name>, error: &dyn Debug) {
+        catch_panic(|| {
+            let error = format!("{error:?}");
+            warn_throttled!(
+                self.unreceived_errors, parent: span, lock = lock.map(tracing::field::display), error = %Escaped(error.as_bytes()),
+                "spawned work failed, and nobody received its error"
+            );
+        });
+    }
+
+    pub(crate) fn dropped_spawned_work(&self, lock: &Name, token: FencingToken) {
+        catch_panic(|| {
+            warn_throttled!(
+                self.dropped_work, %lock, %token,
+                "spawned work was dropped by its runtime, so its lock is left to expire; await Locks::close before the exit"
+            );
+        });
+    }
+
+    /// `lock` is that of the oldest work.
+    pub(crate) fn close_waits(&self, lock: Option<&Name>, count: usize) {
+        catch_panic(|| {
+            tracing::warn!(
+                target: TARGET, lock = lock.map(tracing::field::display), count,
+                "close is still waiting for spawned work, or for a clone of its guard"
+            );
+        });
+    }
+}
