@@ -109,7 +109,7 @@ def test_work_that_is_cancelled_after_its_wait_warns(name, kind, warnings):
 
 def test_recipe_of_the_guide_sheds_load(locks, tmp_path):
     page = (Path(__file__).parents[2] / "docs/guides/hot-locks.md").read_text()
-    [code] = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    [code] = [it for it in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "def redeem" in it]
     (tmp_path / "recipe.py").write_text(code)
     scope = runpy.run_path(tmp_path / "recipe.py", {"locks": locks, "pyleasehold": pyleasehold})
     with World() as world:

@@ -211,6 +211,7 @@ fn long_leases_and_the_configuration_of_the_manual_work() {
     for page in ["docs/reference/command.md", "docs/guides/scripts.md"].map(book::read) {
         let is_handle =
             |line: &&str| ["acquire ", "renew ", "release "].iter().any(|it| line.starts_with(it));
+        let page = page.replace("    run: ", "$ ");
         let lines: Vec<_> =
             page.lines().filter_map(|line| line.strip_prefix("$ leasehold ")).filter(is_handle).collect();
         env.expect(

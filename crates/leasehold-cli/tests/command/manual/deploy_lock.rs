@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::book::{read, shell_block};
+use super::book::read;
 use crate::common::{Running, TestEnv, eventually};
 
 const PAGE: &str = "docs/guides/scripts.md";
@@ -13,12 +13,14 @@ const CLEAN_UP: &str = "leasehold break deploy";
 /// The page's command that begins with `start`.
 fn printed(start: &str) -> String {
     let page = read(PAGE);
-    page.lines().filter_map(|line| line.strip_prefix("$ ")).find(|it| it.starts_with(start)).unwrap().into()
+    let mut commands =
+        page.lines().filter_map(|line| line.split_once("run: ").or_else(|| line.split_once("$ ")));
+    commands.find(|(_, command)| command.starts_with(start)).unwrap().1.into()
 }
 
 /// A script for a step of the job with this id, in that job's own directory.
 fn step(id: &str, script: &str) -> String {
-    let first_step = shell_block(PAGE, "GITHUB_ENV").replace("${{ job.check_run_id }}", id);
+    let first_step = printed("echo \"CI_JOB_ID=").replace("${{ job.check_run_id }}", id) + "\n";
     format!("set -e; mkdir -p job{id}; cd job{id}; GITHUB_ENV=variables\n{first_step}. ./variables\n{script}")
 }
 

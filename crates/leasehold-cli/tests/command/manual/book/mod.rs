@@ -27,8 +27,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Run by `docs::examples` and the test program `examples`.
     ("docs/guides/examples.md", "console,example", 4),
     // Run by the tests of the Python package.
-    ("docs/guides/hot-locks.md", "python", 1),
-    ("docs/guides/python.md", "python", 3),
+    ("docs/guides/hot-locks.md", "python", 2),
+    ("docs/guides/python.md", "python", 4),
     ("docs/reference/elections.md", "python", 1),
     ("docs/reference/migration.md", "python", 2),
     ("docs/reference/python.md", "python", 5),
@@ -45,8 +45,10 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/reference/command.md", "sh,shown", 2),
     // Output that depends on timing.
     ("docs/reference/inspecting.md", "console,shown", 1),
-    // Run by the multi-user and terminal tests, and by `deploy_lock`.
-    ("docs/guides/scripts.md", "sh", 3),
+    // Run by the multi-user and terminal tests.
+    ("docs/guides/scripts.md", "sh", 2),
+    // Run by `deploy_lock`, and by the tests of the Python package.
+    ("docs/guides/scripts.md", "yaml", 1),
     // Takes many minutes.
     ("docs/reference/how-tested.md", "sh,shown", 1),
     // Run against PostgreSQL by the fencing tests.
