@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -23,7 +24,29 @@ use crate::trace;
 
 /// Holds a lock for a while. Returns whether its release was confirmed.
 pub(super) async fn hold(crowd: &Rc<Crowd>, process: &Process, guard: Guard) -> bool {
+    if !plan().has(Feature::Alone) && chance(0.15) {
+        hold_in_spawned_work(process, guard).await;
+        return false;
+    }
     hold_until(crowd, process, guard, sleep(choose_length())).await
+}
+
+/// The work relies on the lock until it ends, although its caller may leave.
+async fn hold_in_spawned_work(process: &Process, guard: Guard) {
+    let (layout, (running, ended)) = (process.layout.clone(), tokio::sync::oneshot::channel::<()>());
+    let work = async move |guard: Arc<Guard>| {
+        let (_running, belief) = (running, Belief::of(&guard, &layout));
+        let (lease, believed) = ((belief.until, elapsed()), belief.grant());
+        Holding { guard: &guard, believed, lease }.keep_until(&layout, sleep(choose_length())).await;
+        Ok::<_, leasehold::Error>(())
+    };
+    trace!("spawns work under {}", short(guard.claim_id()));
+    if let Some(Err(error)) = cancellable(guard.spawn(work)).await
+        && error.kind() != ErrorKind::Lost
+    {
+        fail(Violation::NeedlessError, format!("spawned work: {error:?}"));
+    }
+    let _ = ended.await;
 }
 
 fn choose_length() -> Duration {

@@ -59,6 +59,7 @@ mod setup;
 mod shared_claims;
 mod silence;
 mod slow_holders;
+mod spawned_work;
 mod starvation;
 mod ticks;
 mod timed_calls;

@@ -8,14 +8,15 @@ use super::catalog::TARGET;
 use super::observer::Observer;
 use super::throttle::warn_throttled;
 use crate::clock::task::catch_panic;
-use crate::types::{Escaped, FencingToken, Name};
+use crate::types::{FencingToken, Name};
 
 impl Observer {
     pub(crate) fn unreceived_error(&self, span: &Span, lock: Option<&Name>, error: &dyn Debug) {
         catch_panic(|| {
+            // As a string, it is quoted, and its line breaks are escaped.
             let error = format!("{error:?}");
             warn_throttled!(
-                self.unreceived_errors, parent: span, lock = lock.map(tracing::field::display), error = %Escaped(error.as_bytes()),
+                self.unreceived_errors, parent: span, lock = lock.map(tracing::field::display), ?error,
                 "spawned work failed, and nobody received its error"
             );
         });

@@ -92,6 +92,25 @@ fn timers_work_in_a_forked_child() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+fn close_in_a_forked_child_does_not_wait_for_the_parents_work() {
+    if let Some(output) = output_file() {
+        let locks = block_on(leasehold::connect("memory:")).unwrap();
+        // A clone of the guard stands for running work, whose thread could have a mutex at the fork.
+        let guard = block_on(locks.mutex("a").lock()).unwrap();
+        let _kept = block_on(guard.spawn(async |held| Ok::<_, leasehold::Error>(held))).unwrap();
+        let parent = std::process::id();
+        fork();
+        let who = if std::process::id() == parent { "parent" } else { "child" };
+        report(&output, &format!("{who}: {:?}", locks.clone().close().now_or_never()));
+        exit_together(&output);
+    }
+    let mut output = run_forking(this_test!(), &[]);
+    output.sort();
+    assert_eq!(output, ["child: Some(())", "parent: None"]);
+}
+
+#[test]
 #[ignore = "needs redis"]
 fn forked_child_sends_nothing_on_the_parents_connection() {
     const SERVER: &str = "LEASEHOLD_TEST_FORK_SERVER";

@@ -45,6 +45,8 @@ mod runtime_log;
 mod set;
 mod sizes;
 mod spans;
+mod spawn;
+mod spawn_deadlocks;
 mod standbys;
 mod testing;
 mod unpolled;

@@ -23,6 +23,7 @@ mod recovery;
 mod restores;
 mod revoke_etcd_consul;
 mod revoke_redis;
+mod spawned_work;
 mod starvation;
 mod stores;
 mod tls;
