@@ -138,7 +138,9 @@ HELD_BACK = """
     with locks.mutex(name):
         for worker in workers:
             worker.start()
-        is_held_back.wait()
+        # Behind a slow holder, callers are held back only if the store stalls too.
+        while not is_held_back.wait(0.6):
+            server.client_pause(300)
         if "gevent" not in sys.modules:
             tried = os.pipe()
             if (child := os.fork()) == 0:
@@ -165,4 +167,5 @@ HELD_BACK = """
 )
 def test_held_back_callers_keep_a_counter_exact(redis_url, name, patch):
     before = f"import warnings; warnings.simplefilter('ignore'); {patch}"
+    before += f"\nimport redis; server = redis.Redis.from_url({redis_url!r})"
     assert printed(*program(redis_url, name, HELD_BACK, before)) == ["24 True []"]

@@ -58,6 +58,8 @@ pub struct Program {
     pub workers: u32,
     /// For how many limits a worker keeps the lock.
     pub turn: f64,
+    /// Whether the workers of a semaphore all unlock at the same time, instead of at even intervals.
+    pub is_in_step: bool,
     /// How it begins.
     pub start: Start,
 }
@@ -87,6 +89,7 @@ pub fn simulate_slow_workers(store: &StoreKind, seed: u64) -> Report {
         workers: pick(&[1, 2]),
         turn: span(ms(150), secs(4)).as_secs_f64(),
         start: pick(&[Start::Calm, Start::Stall, Start::Rush]),
+        is_in_step: fastrand::bool(),
     };
     program.compare(store, seed)
 }
@@ -152,9 +155,9 @@ impl Program {
         let layout = (store.start)();
         let mut processes = join_all((0..=self.processes).map(|_| Process::start(layout.clone()))).await;
         let (batch, began) = (processes.pop().expect("the workers' process"), elapsed());
-        let end = began + LIMIT * (LENGTH + 1);
-        let work = |_| batch.run(async move |process| self.work_until(end, &process).await);
-        let workers: Vec<_> = (0..self.workers * self.permits).map(work).collect();
+        let turns = Rc::new(Cell::new(0));
+        let work = |turns: Rc<Cell<u32>>| batch.run(async move |it| self.work(began, &turns, &it).await);
+        let workers: Vec<_> = (0..self.workers * self.permits).map(|_| work(turns.clone())).collect();
         let mut stall = (self.start == Start::Stall).then_some(LIMIT);
         let counts_from = if self.start == Start::Rush { LIMIT * RECOVERY } else { Duration::ZERO };
         let mut calls = Vec::new();
@@ -182,11 +185,21 @@ impl Program {
         score
     }
 
-    async fn work_until(self, end: Duration, process: &Process) {
+    /// Locks in a loop. `turns` numbers the turns of all workers.
+    async fn work(self, began: Duration, turns: &Cell<u32>, process: &Process) {
+        let end = began + LIMIT * (LENGTH + 1);
+        // Turns end at fixed times. Otherwise the workers' phases would differ between the runs, and so would the scores.
+        let together = if self.is_in_step { self.permits } else { 1 };
+        let end_of = |turn: u32| began + LIMIT.mul_f64(self.turn) * (turn - turn % together) / self.permits;
+        let shortest = LIMIT.mul_f64(self.turn / 2.0).max(LIMIT / 7);
         while elapsed() < end {
             let guard = self.mutex(process).lock().await.expect("the lock");
             let _believed = Belief::of(&guard, &process.layout).grant();
-            sleep(LIMIT.mul_f64(self.turn).min(end.saturating_sub(elapsed()))).await;
+            while end_of(turns.get()) < elapsed() + shortest {
+                turns.set(turns.get() + 1);
+            }
+            let turn = turns.replace(turns.get() + 1);
+            sleep(end_of(turn).min(end).saturating_sub(elapsed())).await;
         }
     }
 }

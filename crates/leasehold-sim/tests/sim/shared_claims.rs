@@ -26,6 +26,8 @@ use crate::timed_calls::{Call, Fleet, Outcome, holding_back, served_and_busy, se
 const LIMIT: u64 = 200;
 /// In a flood, the callers that began with claims of their own have timed out by then.
 const SETTLED: u64 = 2 * LIMIT + 10;
+/// The claims that hopeless callers share. The second shows whether the holder is slow.
+const SHARED: usize = 2;
 
 /// The first process gets a caller every 20 ms, so that ten wait at a time.
 async fn flood(fleet: &Fleet, span: Range<u64>) -> Vec<Call> {
@@ -51,13 +53,13 @@ fn during_a_flood(end: u64, script: impl AsyncFnOnce(&Fleet) + 'static) {
 }
 
 #[test]
-fn hopeless_callers_share_one_claim() {
+fn hopeless_callers_share_two_claims() {
     during_a_flood(1000, async |fleet| {
         assert_eq!(fleet.queued_at(LIMIT - 10).await, 10);
-        assert_eq!(fleet.queued_at(SETTLED + 100).await, 1);
+        assert_eq!(fleet.queued_at(SETTLED + 100).await, SHARED);
         let before = claims_so_far();
         fleet.sleep_until(SETTLED + 100 + 2 * LIMIT).await;
-        assert_eq!(claims_so_far() - before, 2);
+        assert_eq!(claims_so_far() - before, 2 * SHARED);
     });
 }
 
@@ -115,7 +117,7 @@ fn caller_with_a_longer_limit_or_none_joins_the_queue_itself() {
             })
         };
         let calls = join_all([ms(LIMIT * 9 / 8), ms(LIMIT * 5 / 4), std::time::Duration::MAX].map(cancelled));
-        assert_eq!(join(calls, fleet.queued_at(SETTLED + 90)).await.1, 1 + 2);
+        assert_eq!(join(calls, fleet.queued_at(SETTLED + 90)).await.1, SHARED + 2);
     });
 }
 
@@ -169,7 +171,7 @@ fn claims_of_two(change: fn(Mutex) -> Mutex) -> usize {
         let call = |_| {
             fleet.call_with(0, SETTLED + 50, 0, async move |mutex| change(mutex).lock_for(ms(LIMIT)).await)
         };
-        added.set(join(join_all((0..2).map(call)), fleet.queued_at(SETTLED + 90)).await.1 - 1);
+        added.set(join(join_all((0..2).map(call)), fleet.queued_at(SETTLED + 90)).await.1 - SHARED);
     });
     result.get()
 }
@@ -246,7 +248,7 @@ fn extra_claims_are_given_up_when_they_time_out() {
         };
         let (calls, (most, least)) = join(calls, observer).await;
         served_and_busy(&calls);
-        assert!(most > 4 && least <= 1, "{most}, {least}");
+        assert!(most > 4 && least <= SHARED, "{most}, {least}");
     });
 }
 
@@ -262,8 +264,7 @@ fn claims_never_outnumber_their_callers() {
             before
         };
         let (calls, before) = join(flood(&fleet, 0..SETTLED + 90), observer).await;
-        // One claim was there already.
-        assert_eq!(claims_so_far() - before, served_and_busy(&calls).0 - 1);
+        assert_eq!(claims_so_far() - before, served_and_busy(&calls).0 - SHARED);
     });
 }
 
@@ -533,7 +534,7 @@ fn rejection_before_a_call_is_not_its_error() {
 #[test]
 fn forgotten_future_blocks_later_callers_for_only_two_limits() {
     holding_back(async {
-        let mut fleet = Fleet::start("redis", 1, 0, 2).await;
+        let mut fleet = Fleet::start("redis", 1, 0, 3).await;
         let turns = fleet.take_turns(900).await;
         let forgotten = fleet.call_with(0, SETTLED, 0, async |mutex| {
             let mut call = Box::pin(mutex.lock_for(ms(LIMIT)));
@@ -570,7 +571,7 @@ fn cancelled_callers_leave_nothing_in_the_store_or_in_memory() {
             })
         };
         let observer = async { (fleet.queued_at(490).await, crowds()) };
-        assert_eq!(join(join_all((0..500).step_by(20).map(cancel_at_500)), observer).await.1, (1, true));
+        assert_eq!(join(join_all((0..500).step_by(20).map(cancel_at_500)), observer).await.1, (SHARED, true));
         assert_eq!((fleet.queued_at(510).await, crowds()), (0, false));
         fleet.release_at(510, turns).await;
         fleet.sleep_until(600).await;
@@ -589,7 +590,7 @@ fn panic_of_the_callers_task_leaves_nothing_after_close() {
             let call = async |at| {
                 sleep(ms(at)).await;
                 if at == 500 {
-                    assert_eq!(fleet.queued(), 1);
+                    assert_eq!(fleet.queued(), SHARED);
                     resume_unwind(Box::new(()));
                 }
                 mutex.lock_for(ms(LIMIT)).await
@@ -620,7 +621,7 @@ fn keyed_callers_share_claims() {
         let mut fleet = Fleet::start("redis", 1, 0, 1).await;
         let _turns = fleet.take_turns(1000).await;
         let (calls, queued) = join(keyed_flood(&fleet, 700), fleet.queued_at(SETTLED + 100)).await;
-        assert_eq!(queued, 1);
+        assert_eq!(queued, SHARED);
         assert!(calls.iter().all(|it| kind(it) == Some(ErrorKind::Busy) && it.answered >= it.began + LIMIT));
     });
 }

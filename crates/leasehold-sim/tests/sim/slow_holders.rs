@@ -33,6 +33,7 @@ fn program_beside_a_slow_worker_is_served_as_if_nobody_were_held_back() {
         permits: 1,
         workers: 1,
         turn: 2.5,
+        is_in_step: true,
         start: Start::Calm,
     };
     assert_eq!(program.compare(store("redis"), 0).failure, None);
@@ -86,27 +87,48 @@ fn answer_that_is_read_late_does_not_end_the_excuse() {
     assert_eq!(report.branches.get(&Branch::HeldBack), None);
 }
 
-/// After an overload, a holder keeps the lock for less than a limit at a time. A lone claim would never see it twice.
+/// Callers are held back in an overload, which `workers` with turns of this length follow. Returns how many places they
+/// have at the end.
+async fn places_beside_workers(workers: u64, turn: u64) -> usize {
+    let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+    let turns = fleet.take_turns(2200).await;
+    let work = async |_| {
+        fleet.sleep_until(2100).await;
+        while fleet.now() < 5000 {
+            let held = fleet.hold().await;
+            fleet.release_at(fleet.now() + turn, held).await;
+        }
+    };
+    let overload = async {
+        assert!(fleet.queued_at(2150).await <= 2);
+        fleet.release_at(2200, turns).await;
+        fleet.queued_at(4900).await
+    };
+    join3(trickle(&fleet, 5000), join_all((0..workers).map(work)), overload).await.2
+}
+
 #[test]
 fn callers_regain_their_places_when_a_claim_near_the_front_times_out() {
+    // Their two claims are too far apart to see such a turn twice.
+    holding_back(async { assert!(places_beside_workers(7, 145).await >= 15) });
+}
+
+#[test]
+fn callers_far_back_in_the_queue_regain_their_places_with_a_second_claim() {
+    holding_back(async { assert!(places_beside_workers(10, 900).await >= 15) });
+}
+
+#[test]
+fn callers_regain_their_places_soon_after_a_stall() {
     holding_back(async {
-        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
-        let turns = fleet.take_turns(2200).await;
-        let work = async |_| {
-            fleet.sleep_until(2100).await;
-            while fleet.now() < 5000 {
-                let held = fleet.hold().await;
-                fleet.release_at(fleet.now() + 400, held).await;
-            }
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let observer = async {
+            fleet.sleep_until(1210).await;
+            servers()[0].pause(ms(300));
+            fleet.queued_at(1990).await
         };
-        let overload = async {
-            let places = fleet.queued_at(2150).await;
-            fleet.release_at(2200, turns).await;
-            (places, fleet.queued_at(4900).await)
-        };
-        let (_, _, (during, after)) =
-            join3(trickle(&fleet, 5000), join_all((0..4).map(work)), overload).await;
-        assert!(during == 1 && after >= 15, "{during}, {after}");
+        assert_eq!(join(trickle(&fleet, 2000), observer).await.1, 20);
     });
 }
 
@@ -120,7 +142,7 @@ fn excuse_ends_one_limit_after_the_slow_holder() {
             fleet.release_at(1480, held).await;
             (behind_the_holder, fleet.queued_at(3900).await)
         };
-        assert_eq!(join(trickle(&fleet, 4000), observer).await.1, (20, 1));
+        assert_eq!(join(trickle(&fleet, 4000), observer).await.1, (20, 2));
     });
 }
 
@@ -218,6 +240,6 @@ fn short_timeouts_do_not_renew_that_of_a_patient_caller() {
         let _turns = fleet.take_turns(3600).await;
         let hasty = join_all((0..2700).step_by(20).map(|at| fleet.call(0, at, 200, 0)));
         let patient = join_all([0, 2400, 2400].map(|at| fleet.call(0, at, LIMIT, 0)));
-        assert_eq!(join3(hasty, patient, fleet.queued_at(2450)).await.2, 1 + 2);
+        assert_eq!(join3(hasty, patient, fleet.queued_at(2450)).await.2, 2 + 2);
     });
 }

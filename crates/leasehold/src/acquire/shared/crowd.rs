@@ -111,10 +111,15 @@ impl Crowd {
     }
 
     /// Whether the store has queued all of the `sent` shared claims, and nothing shows that another would wait in vain.
-    fn has_room(&self, sent: usize) -> bool {
+    fn has_room(&self, sent: usize, limit: Duration) -> bool {
         let now = self.clock.now();
         let state = locked(&self.state);
-        if state.evidence.has_recent_timeout(now) {
+        // A lone claim gets one answer in each limit. Without a second, this would go on for ever:
+        // 1. each answer names another holder, because the workers' turns are a little shorter than the limit;
+        // 2. the callers of other processes fill the queue, so the claim is never near the front;
+        // 3. nothing excuses the timeouts, and the claim stays alone.
+        let needs_second = sent == 1 && state.evidence.slow_holder.can_be_checked(now, limit);
+        if state.evidence.has_recent_timeout(now) && !needs_second {
             return false;
         }
         state.news.queued_claims() >= sent
@@ -254,7 +259,7 @@ impl HeldBack {
             let (woken, began_near_front) = (Mutex::new(call.began), OnceLock::new());
             send(ClaimWitness { crowd: crowd.clone(), key, limit: call.limit, woken, began_near_front })
         };
-        let mut lock = group.wait(&crowd.clock, call, send, |sent| crowd.has_room(sent)).await?;
+        let mut lock = group.wait(&crowd.clock, call, send, |sent| crowd.has_room(sent, call.limit)).await?;
         // Do not blame the store yet, if this may have happened:
         // 1. the process pauses past the limits of a queued claim and of this call;
         // 2. it resumes, and only now sends the claim's withdrawal.
@@ -325,7 +330,7 @@ impl Witness for ClaimWitness {
         if matches!(progress, Progress::Queued(..)) {
             news.queued(self.key);
         }
-        // So few others have used up a whole limit. A lone claim could not see the same holder twice.
+        // So few others have used up a whole limit. Two answers can miss a turn that is barely slow.
         if matches!(progress, Progress::Refused(..)) && self.began_near_front.get() == Some(&true) {
             evidence.slow_holder.excuse(woken, self.limit);
         }

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::task::AtomicWaker;
 
 use crate::acquire::deadline::OVERTIME;
 use crate::acquire::lock_ref::LockRef;
@@ -29,6 +30,8 @@ pub(super) struct Group {
     claims: tokio::sync::Mutex<Claims>,
     /// For new callers, which cannot look into `claims`.
     summary: Mutex<Summary>,
+    /// Wakes the caller that polls the claims, to send another.
+    poller: AtomicWaker,
 }
 
 #[derive(Clone, Copy)]
@@ -63,7 +66,7 @@ impl Future for SharedClaim {
 impl Group {
     pub(super) fn new(first: Call) -> Arc<Self> {
         let summary = Mutex::new(Summary { claims: 0, poller: first });
-        Arc::new(Self { claims: tokio::sync::Mutex::default(), summary })
+        Arc::new(Self { claims: tokio::sync::Mutex::default(), summary, poller: AtomicWaker::new() })
     }
 
     /// Leaves out the caller that asks. Returns `None` if the poller is a whole limit overdue: its future may never be
@@ -85,6 +88,10 @@ impl Group {
         send: impl Fn(Instant) -> Wait,
         has_room: impl Fn(usize) -> bool,
     ) -> Result<Option<LockRef>> {
+        let sent = locked(&self.summary).claims;
+        if has_room(sent) {
+            self.poller.wake();
+        }
         let mut deadline = call.deadline();
         let Some(mut claims) = reply_by(clock, &mut deadline, pin!(self.claims.lock())).await else {
             return Ok(None);
@@ -97,6 +104,7 @@ impl Group {
             let is_due = claims.sent.iter().any(|claim| claim.end <= call.deadline());
             let mut until = if is_due { deadline.plus(OVERTIME) } else { deadline };
             let next = poll_fn(|cx| {
+                self.poller.register(cx.waker());
                 loop {
                     let polled = claims.sent.poll_next_unpin(cx);
                     let sent = claims.sent.len();

@@ -24,13 +24,18 @@ impl SlowHolder {
     pub(super) fn saw(&mut self, holder: &Holder, asked: Instant, answered: Instant, limit: Duration) {
         let identity = (holder.id, holder.foreign.clone());
         match &self.sighting {
-            Some((known, since)) if *known == identity => {
-                if asked.since(*since) > limit / 8 {
+            Some((known, _)) if *known == identity => {
+                if self.can_be_checked(asked, limit) {
                     self.excuse(answered, limit);
                 }
             }
             _ => self.sighting = Some((identity, answered)),
         }
+    }
+
+    /// Whether a request that is sent now would show if the holder that was last named is slow.
+    pub(super) fn can_be_checked(&self, now: Instant, limit: Duration) -> bool {
+        self.sighting.as_ref().is_some_and(|(_, since)| now.since(*since) > limit / 8)
     }
 
     /// Lets a slow holder explain the timeouts for one limit.

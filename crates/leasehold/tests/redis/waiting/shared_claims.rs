@@ -44,7 +44,15 @@ fn threads_and_short_lived_runtimes_share_claims() {
         for thread in 0..THREADS {
             scope.spawn(move || take_a_turn(thread));
         }
-        eventually("a caller is held back", || is_held_back.load(SeqCst));
+        // Behind a slow holder, callers are held back only if the store stalls too.
+        let mut next_stall = clock::now();
+        eventually("a caller is held back", || {
+            if clock::now() >= next_stall {
+                server.cli(&["CLIENT", "PAUSE", "400"]);
+                next_stall = clock::now().plus(ms(1000));
+            }
+            is_held_back.load(SeqCst)
+        });
         unlock(holder);
     });
     let tokens = tokens.into_inner().unwrap();
