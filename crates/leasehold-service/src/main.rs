@@ -27,7 +27,7 @@ use tokio::sync::watch;
 const MAX_WAIT: Duration = Duration::from_secs(20);
 /// Keeps the wait short under overload, so that the lock does not go to requests whose clients have given up.
 const MAX_QUEUE: u32 = 20;
-/// How long the leader's current step may take after a stop signal.
+/// How long the leader's current step may take after a stop signal, and then the work whose clients have left.
 const GRACE: Duration = Duration::from_secs(20);
 const POSTING_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -36,8 +36,6 @@ struct App {
     pool: PgPool,
     locks: Locks,
     election: Election,
-    /// Each task holds a receiver, so that the shutdown can wait for it.
-    tasks: watch::Sender<()>,
 }
 
 #[tokio::main]
@@ -57,7 +55,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     locks.mutex("schema").run(async |_| pool.execute(billing::SCHEMA).await).await??;
 
     let election = locks.election("posting");
-    let app = App { pool, locks, election, tasks: watch::Sender::new(()) };
+    let app = App { pool, locks, election };
     let routes = Router::new()
         .route("/tenants/{tenant}/invoices", post(create_invoice))
         .route("/leader", get(leader))
@@ -68,10 +66,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let serve = axum::serve(listener, routes).with_graceful_shutdown(stopped(stop.clone()));
     tokio::try_join!(async { Ok::<_, Box<dyn Error>>(serve.await?) }, async { Ok(lead(&app, stop).await?) })?;
-    app.tasks.closed().await;
-    // During an outage, releases are retried for a whole TTL.
+    // Waits for spawned work, and then for the releases, which an outage could delay for a whole TTL.
     #[expect(clippy::disallowed_methods, reason = "an application may use tokio's timer")]
-    let _ = tokio::time::timeout(Duration::from_secs(5), app.locks.close()).await;
+    let _ = tokio::time::timeout(GRACE, app.locks.close()).await;
     Ok(())
 }
 
@@ -126,34 +123,29 @@ async fn leader(State(app): State<App>) -> (StatusCode, &'static str) {
 }
 
 async fn create_invoice(State(app): State<App>, Path(tenant): Path<i64>) -> (StatusCode, String) {
-    let running = app.tasks.subscribe();
-    // The server drops this handler if the client hangs up. A task keeps the lock until its work has ended.
-    let billing = tokio::spawn(async move {
-        let _running = running;
-        bill(&app, tenant).await
-    });
-    billing.await.unwrap_or_else(|error| failure(&error))
-}
-
-async fn bill(app: &App, tenant: i64) -> (StatusCode, String) {
-    let mutex = app.locks.mutex(format!("tenant:{tenant}")).max_wait(MAX_WAIT).max_queue(MAX_QUEUE);
-    let guard = match mutex.lock().await {
-        Ok(guard) => guard,
-        Err(error) if matches!(error.kind(), ErrorKind::Busy | ErrorKind::QueueFull) => {
-            return (StatusCode::TOO_MANY_REQUESTS, "this tenant is busy: try again\n".into());
-        }
-        Err(error) => return failure(&error),
+    let error = match bill(app, tenant).await {
+        Ok(number) => return (StatusCode::CREATED, format!("invoice {number}\n")),
+        Err(error) => error,
     };
-    match billing::create_invoice(&app.pool, &guard, tenant).await {
-        Ok(number) => (StatusCode::CREATED, format!("invoice {number}\n")),
-        Err(error) if billing::is_stale(&error) => {
-            (StatusCode::CONFLICT, "the lock was lost, and nothing was billed: try again\n".into())
+    if error.downcast_ref().is_some_and(billing::is_stale) {
+        return (StatusCode::CONFLICT, "the lock was lost, and nothing was billed: try again\n".into());
+    }
+    match error.downcast_ref().map(leasehold::Error::kind) {
+        Some(ErrorKind::Busy | ErrorKind::QueueFull) => {
+            (StatusCode::TOO_MANY_REQUESTS, "this tenant is busy: try again\n".into())
         }
-        Err(error) => failure(&error),
+        // The invoice may have been committed. A retry bills only the usage that it does not cover.
+        Some(ErrorKind::Lost) => (StatusCode::CONFLICT, "the lock was lost: try again\n".into()),
+        _ => {
+            tracing::error!(%error, "could not create an invoice");
+            (StatusCode::SERVICE_UNAVAILABLE, "the database is unavailable\n".into())
+        }
     }
 }
 
-fn failure(error: &dyn Error) -> (StatusCode, String) {
-    tracing::error!(%error, "could not create an invoice");
-    (StatusCode::SERVICE_UNAVAILABLE, "the database is unavailable\n".into())
+async fn bill(app: App, tenant: i64) -> Result<i64, Box<dyn Error + Send + Sync>> {
+    let mutex = app.locks.mutex(format!("tenant:{tenant}")).max_wait(MAX_WAIT).max_queue(MAX_QUEUE);
+    let guard = mutex.lock().await?;
+    // The server drops this handler if the client hangs up. Spawned work keeps the lock until it has ended.
+    guard.spawn(async move |held| Ok(billing::create_invoice(&app.pool, &held, tenant).await?)).await
 }

@@ -7,19 +7,24 @@
 mod common;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use common::{Outcome, Parent, Role, Shared, Worker};
 
 const SHOPS: u32 = 3;
 const COUPONS: usize = 10;
+/// In a web service, about half of the clients' timeout.
+const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// Serves one user after another until no coupon is left.
 async fn serve(shop: &Worker) -> Outcome {
-    let mutex = shop.locks.mutex("example:coupon");
+    let mutex = shop.locks.mutex("example:coupon").max_wait(MAX_WAIT);
     for number in 1.. {
         let user = format!("user {number} of shop {}", shop.number);
         let is_issued = if shop.with_lock {
-            mutex.run(async |_held| issue(&shop.shared, &user).await).await??
+            // The work keeps the lock and finishes even if this caller is cancelled, as a web handler can be.
+            let (guard, shared) = (mutex.lock().await?, shop.shared.clone());
+            guard.spawn(async move |_held| issue(&shared, &user).await).await?
         } else {
             issue(&shop.shared, &user).await?
         };
@@ -27,6 +32,7 @@ async fn serve(shop: &Worker) -> Outcome {
             break;
         }
     }
+    shop.locks.clone().close().await;
     Ok(())
 }
 

@@ -23,15 +23,20 @@ const CHANGES: [(&str, &str); 4] =
     [("currency", "EUR"), ("language", "fr"), ("theme", "dark"), ("time zone", "Europe/Paris")];
 
 /// A tenant service with injected locking.
+#[derive(Clone)]
 struct Tenants {
     locks: Arc<dyn KeyedMutex>,
     shared: Shared,
 }
 
 impl Tenants {
-    async fn change(&self, tenant: u32, name: &str, value: &str) -> Outcome {
-        let key = format!("example:tenant:{tenant}:settings");
-        with_key(&self.locks, key, async |_token| self.update(tenant, name, value).await).await?
+    /// Waits for the key for about 5 s, which is the default of `KeyedLocks`.
+    async fn change(&self, tenant: u32, name: &'static str, value: &'static str) -> Outcome {
+        let (key, this) = (format!("example:tenant:{tenant}:settings"), self.clone());
+        let change = with_key(&self.locks, key, async move |_token| this.update(tenant, name, value).await);
+        // A key has no guard to spawn work on. This task keeps it even if the caller is cancelled, as a web
+        // handler can be. A service must also await such tasks before it exits.
+        tokio::spawn(change).await??
     }
 
     async fn update(&self, tenant: u32, name: &str, value: &str) -> Outcome {

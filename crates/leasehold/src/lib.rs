@@ -1,58 +1,59 @@
 //! A distributed mutex with leases, fencing tokens and fair queues, on Redis, PostgreSQL, etcd, Consul,
 //! Kubernetes or SQLite.
 //!
-//! # Run work under a lock
+//! # Connect
 //!
+//! <!-- setting: fragment -->
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> anyhow::Result<()> {
-//! # async fn write_report(_: leasehold::FencingToken) -> std::io::Result<()> { Ok(()) }
+//! # async fn main() -> leasehold::Result<()> {
 //! let locks = leasehold::connect("memory:").await?; // or redis://127.0.0.1:6379; once per process
-//!
-//! locks.mutex("report").run(async |held| write_report(held.fencing_token()).await).await??;
+//! // ...
+//! locks.close().await; // before the process exits
 //! # Ok(()) }
 //! ```
-//!
-//! [`run`](Mutex::run) waits its turn, renews the lock while the work runs, and releases it. If the lock is lost, it
-//! cancels the work and fails. The first `?` is for the lock, and the second for the work.
-//!
-//! # Give up if it is busy
-//!
-//! ```
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> anyhow::Result<()> {
-//! # use std::time::Duration;
-//! # async fn write_report() -> std::io::Result<()> { Ok(()) }
-//! # let locks = leasehold::connect("memory:").await?;
-//! let report = locks.mutex("report").max_wait(Duration::from_secs(5)); // zero: try once
-//! match report.run(async |_| write_report().await).await {
-//!     Err(error) if error.kind() == leasehold::ErrorKind::Busy => println!("{error}"), // names the holder
-//!     result => result??,
-//! }
-//! # Ok(()) }
-//! ```
-//!
-//! [`Locks::default_options`] sets options such as the TTL for all locks at once.
 //!
 //! # In a web handler
 //!
-//! A server drops a handler when its client hangs up. Spawn the `run`, so that the lock lasts as long as the work.
-//! `docs/guides/web-service.md` in the repository has a whole service, with its shutdown.
-//! On Redis a lock's name is its key, so keep it apart from your data: start it with `lock:`, or set `prefix` in the URL.
-//!
+//! <!-- setting: handler -->
 //! ```
 //! # use std::time::Duration;
-//! # fn charge_unless_paid(_: u64) -> anyhow::Result<()> { Ok(()) }
-//! async fn pay(locks: &leasehold::Locks, order: u64) -> anyhow::Result<()> {
-//!     let lock = locks.mutex(format!("lock:order:{order}"));
-//!     let payment = lock.max_wait(Duration::from_secs(5)).max_queue(10).run(async move |_| {
-//!         tokio::task::spawn_blocking(move || charge_unless_paid(order)).await?
-//!     });
-//!     tokio::spawn(payment).await??
+//! # struct Shop;
+//! # impl Shop { async fn charge_unless_paid(&self, _: u64) -> anyhow::Result<()> { Ok(()) } }
+//! async fn pay(locks: &leasehold::Locks, shop: Shop, order: u64) -> anyhow::Result<()> {
+//!     let guard = locks.mutex(format!("lock:order:{order}")).max_wait(Duration::from_secs(5)).lock().await?;
+//!     guard.spawn(async move |_held| shop.charge_unless_paid(order).await).await
 //! }
 //! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> anyhow::Result<()> { pay(&leasehold::connect("memory:").await?, 17).await }
+//! # async fn main() -> anyhow::Result<()> { pay(&leasehold::connect("memory:").await?, Shop, 17).await }
 //! ```
+//!
+//! A server drops a handler when its client hangs up. That ends the wait, but work that [`spawn`](Guard::spawn) has
+//! started goes on, and the lock is renewed until it ends. [`Locks::close`] waits for that work.
+//! `docs/guides/web-service.md` in the repository has a whole service.
+//!
+//! On Redis a lock's name is its key, so keep it apart from your data: start it with `lock:`, or set `prefix` in the URL.
+//!
+//! # In a script or worker
+//!
+//! <!-- setting: job -->
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> anyhow::Result<()> {
+//! # use std::time::Duration;
+//! # async fn write_report(_: leasehold::FencingToken) -> std::io::Result<()> { Ok(()) }
+//! # let locks = leasehold::connect("memory:").await?;
+//! let report = locks.mutex("report").max_wait(Duration::from_secs(60)); // zero: try once
+//! report.run(async |held| write_report(held.fencing_token()).await).await??;
+//! # Ok(()) }
+//! ```
+//!
+//! [`run`](Mutex::run) waits its turn, runs the work in the caller's task, and releases the lock. The work can borrow,
+//! but it is cancelled with its caller. The first `?` is for the lock, and the second for the work.
+//!
+//! In both forms, a wait that runs out fails with [`ErrorKind::Busy`], and the error names the holder. If the lock is
+//! lost, the work is cancelled and the call fails. [`Locks::default_options`] sets options such as the TTL for all locks
+//! at once.
 //!
 //! # The other kinds of lock
 //!

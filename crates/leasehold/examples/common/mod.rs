@@ -12,7 +12,7 @@ use clap::Parser;
 use leasehold::{Locks, clock};
 use tempfile::TempDir;
 
-pub(crate) type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+pub(crate) type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// Generous, because only a failure reaches it.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -119,6 +119,7 @@ impl Drop for Parent {
 }
 
 /// Files that all workers read and write. They stand in for database rows used without a transaction.
+#[derive(Clone)]
 pub(crate) struct Shared {
     folder: PathBuf,
     workers: u32,

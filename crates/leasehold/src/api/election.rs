@@ -124,7 +124,24 @@ impl Election {
     ///
     /// After a loss, `work` is dropped at its next await, as by [`Mutex::run`]. The candidate then campaigns
     /// again, like any other, and calls a new clone of `work`. (With `AsyncFnMut`, the compiler would
-    /// not let this future be spawned.) So state that outlasts a term must be borrowed, or be in an `Arc`.
+    /// not let this future be spawned.) **State that the closure owns, such as a cursor, starts again in each term.**
+    /// Share it by reference or in an `Arc`. For `&mut` state, loop over [`campaign`](Self::campaign) instead:
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// # use leasehold::RunOutcome;
+    /// # async fn export_from(_: &mut u64) -> anyhow::Result<()> { Ok(()) }
+    /// # let election = leasehold::connect("memory:").await?.election("exporter");
+    /// let mut cursor = 0;
+    /// loop {
+    ///     match election.campaign().await?.run(async |_term| export_from(&mut cursor).await).await {
+    ///         RunOutcome::Finished(result) | RunOutcome::Unprotected(result) => return result,
+    ///         RunOutcome::Cancelled(_loss) => {} // another leader may work before the next term
+    ///     }
+    /// }
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// As [`campaign`](Self::campaign). A loss is not an error.
@@ -181,21 +198,23 @@ impl Election {
     /// Returns the result if `work` finishes within a term. Returns `None` if the candidate was not leading at
     /// the shutdown, or if `grace` or the term ended first.
     ///
+    /// <!-- setting: leader -->
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
+    /// # async fn main() -> anyhow::Result<()> {
     /// # use std::time::Duration;
-    /// # async fn step(_: leasehold::FencingToken) {}
+    /// # async fn step(_: leasehold::FencingToken) -> anyhow::Result<()> { Ok(()) }
     /// # let locks = leasehold::connect("memory:").await?;
     /// # let shutdown = locks.clock().sleep(Duration::from_millis(10));
     /// let (period, grace) = (Duration::from_secs(60), Duration::from_secs(20));
-    /// let election = locks.election("scheduler");
-    /// election.run_gracefully(shutdown, grace, async |term, stop| {
+    /// let leading = locks.election("scheduler").run_gracefully(shutdown, grace, async |term, stop| {
     ///     while !stop.is_requested() {
-    ///         step(term.fencing_token()).await;
+    ///         step(term.fencing_token()).await?;
     ///         stop.sleep(period).await;
     ///     }
-    /// }).await?;
+    ///     anyhow::Ok(())
+    /// });
+    /// leading.await?.transpose()?; // without `transpose`, a failed step would look like a shutdown
     /// # Ok(()) }
     /// ```
     ///

@@ -194,21 +194,23 @@ impl Guard {
     /// [loses the lock](crate#what-a-lock-cannot-promise), as in a restart of Redis, the next renewal finds out,
     /// and another holder may have started by then.
     ///
-    /// The future does not borrow the guard. After the guard is unlocked or dropped, it resolves when the lease
-    /// would have expired.
+    /// The future does not borrow the guard, so **end a task that watches it when you unlock or drop the guard.**
+    /// Otherwise it reports a loss when the lease would have expired, even after a clean release.
     ///
     /// # Cancel safety
     /// Safe: it only watches.
     ///
+    /// <!-- setting: job -->
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> leasehold::Result<()> {
+    /// # async fn main() -> anyhow::Result<()> {
     /// # let locks = leasehold::connect("memory:").await?;
     /// # let guard = locks.mutex("bill").lock().await?;
-    /// # async fn work() {}
+    /// # async fn work() -> anyhow::Result<()> { Ok(()) }
     /// tokio::select! {
-    ///     loss = guard.lost() => eprintln!("stopped: {loss}"),
-    ///     () = work() => drop(guard.unlock().await?),
+    ///     biased; // or the work could begin after a known loss
+    ///     loss = guard.lost() => anyhow::bail!("stopped: {loss}"),
+    ///     result = work() => result?,
     /// }
     /// # Ok(()) }
     /// ```

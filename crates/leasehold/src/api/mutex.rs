@@ -141,7 +141,8 @@ impl Mutex {
         self.name.as_ref().map_err(Clone::clone)
     }
 
-    /// Waits for the lock, by default forever.
+    /// Waits for the lock, by default forever. If the caller can be cancelled, as a web handler can, pass the work to
+    /// [`Guard::spawn`]: a guard that is dropped with its caller unlocks even during a write.
     ///
     /// # Errors
     /// - `Unavailable` if the store is unreachable (see [`wait_for_store`](Self::wait_for_store)), or if its
@@ -152,9 +153,27 @@ impl Mutex {
     /// - `Unsupported` for a read lock or permit on a store without them, such as a quorum.
     ///
     /// # Cancel safety
-    /// Safe: if the future is dropped at any point, its lock or queue entry is released in the background. If that
-    /// release [cannot reach the store](crate#releases-in-the-background), the lock or entry stays until it expires
-    /// or is skipped.
+    /// A cancelled wait leaves nothing behind, but loses its place in the queue. If the future is dropped at any point,
+    /// its lock or queue entry is released in the background. If that release
+    /// [cannot reach the store](crate#releases-in-the-background), the lock or entry stays until it expires or is skipped.
+    ///
+    /// So a `select!` loop that calls `lock()` in each round may never get a turn. Pin one future outside the loop:
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> leasehold::Result<()> {
+    /// # use std::time::Duration;
+    /// # let locks = leasehold::connect("memory:").await?;
+    /// let mut locking = std::pin::pin!(locks.mutex("bill").lock());
+    /// let guard = loop {
+    ///     tokio::select! {
+    ///         guard = &mut locking => break guard?,
+    ///         () = locks.clock().sleep(Duration::from_secs(1)) => println!("waiting"),
+    ///     }
+    /// };
+    /// # drop(guard);
+    /// # Ok(()) }
+    /// ```
     ///
     /// Under an outer timeout, also set a shorter [`max_wait`](Self::max_wait). Otherwise an overloaded lock always goes
     /// to a caller that has no time left for its work.
@@ -279,8 +298,8 @@ impl Mutex {
     ///
     /// # Cancel safety
     /// Dropping the future drops `work`, releases the lock, and logs a warning. **What `work` has started elsewhere,
-    /// as with `spawn_blocking`, goes on without the lock.** A web server drops a handler when its client hangs up, so
-    /// [spawn this future](crate#in-a-web-handler) there.
+    /// such as a write that was sent, goes on without the lock.** A web server drops a handler when its client hangs
+    /// up, so use [`lock`](Self::lock) and [`Guard::spawn`] there.
     ///
     /// # Round trips
     /// Two if the lock is free, on [most stores](crate#round-trips).
@@ -299,6 +318,20 @@ impl Mutex {
     ///
     /// If the compiler says "implementation of `AsyncFnOnce` is not general enough", change `|held| async { .. }` to
     /// `async |held| { .. }`.
+    ///
+    /// **Await inside the work.** If you forget to, the compiler suggests a second `.await` after the call. That
+    /// compiles, but runs the work after the release. Leasehold logs a warning if the result looks like a future.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// # let locks = leasehold::connect("memory:").await?;
+    /// # let coupon = locks.mutex("lock:coupon");
+    /// # let claim = async || anyhow::Ok(());
+    /// coupon.run(async |_held| claim()).await?.await?; // wrong: claims without the lock
+    /// coupon.run(async |_held| claim().await).await??; // right
+    /// # Ok(()) }
+    /// ```
     pub fn run<T>(&self, work: impl AsyncFnOnce(&Guard) -> T) -> owned_future!(Result<T>) {
         let (mutex, work) = (self.owned(), Box::new(work));
         async move { mutex.run_holding(mutex.lock().await?, work).await }

@@ -12,6 +12,7 @@ mod fence_sql;
 mod guarantees;
 mod imports;
 mod kubernetes;
+mod ledger;
 mod lua;
 mod manifest;
 mod neighbours;

@@ -175,8 +175,6 @@ fn every_rust_block_is_an_excerpt_of_its_test() {
         let test = if name == "fencing" {
             // It needs sqlx.
             "crates/leasehold-service/tests/service/fences_page.rs".to_owned()
-        } else if name == "transactions" {
-            "python/tests/transactions/replicas/with_sqlx.rs".to_owned()
         } else {
             let test = format!("{folder}/{name}.rs");
             assert!(modules.contains(&format!("\nmod {name};")), "{page} has Rust code, so it needs {test}");

@@ -29,7 +29,9 @@ use crate::types::{Error, ErrorKind, FencingToken, Released, Result};
 ///
 /// # Cancel safety
 /// Dropping the future drops `work`, logs a warning, and starts the release. What `work` has started elsewhere goes on
-/// without the lock, so [spawn this future](crate#in-a-web-handler) in a web handler. It does not borrow `keys`.
+/// without the lock. So in a web handler, pass this future to `tokio::spawn`; it does not borrow `keys`. Await that task
+/// before the exit, because [`Locks::close`](crate::Locks::close) does not, and a runtime that shuts down drops it. If you
+/// do not need a [`KeyedMutex`], prefer [`Guard::spawn`](crate::Guard::spawn), which `close` waits for.
 ///
 /// A task on the caller's tokio runtime completes that release, or a thread if there is no runtime. A current-thread
 /// runtime runs the task only within `block_on`. If the runtime shuts down first, the release is cancelled, and

@@ -1,56 +1,90 @@
 //! The code of `docs/reference/elections.md`.
 
 use std::cell::{Cell, RefCell};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::pin::pin;
 use std::time::Duration;
 
 use leasehold::testing::World;
-use leasehold::{FencingToken, Locks};
+use leasehold::{FencingToken, Locks, RunOutcome};
 
-async fn schedule(_: FencingToken) -> anyhow::Result<()> {
-    std::future::pending().await
-}
-
-async fn step(_: FencingToken) -> anyhow::Result<()> {
-    tokio::task::yield_now().await;
-    Ok(())
-}
-
-#[tokio::test]
-async fn leader_resigns_at_the_shutdown() -> anyhow::Result<()> {
-    let locks = leasehold::connect("memory:").await?;
-    let shutdown = leasehold::clock::sleep(Duration::from_millis(50));
+async fn lead(
+    locks: &Locks,
+    shutdown: impl Future,
+    step: &impl AsyncFn(FencingToken) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let election = locks.election("scheduler").ttl(Duration::from_secs(10)).label("10.0.0.7:8080");
-    // `shutdown` is any future, such as `tokio::signal::ctrl_c()`.
-    election.run_until(shutdown, async |term| schedule(term.fencing_token()).await).await?.transpose()?;
-    assert!(election.campaign_for(Duration::from_secs(5)).await?.is_some());
-    Ok(())
-}
-
-async fn lead(locks: &Locks, shutdown: impl Future) -> anyhow::Result<u64> {
-    let (election, steps) = (locks.election("scheduler"), AtomicU64::new(0));
     let (period, time_to_stop) = (Duration::from_secs(60), Duration::from_secs(20));
+    // `shutdown` is any future, such as `tokio::signal::ctrl_c()`.
     let leading = election.run_gracefully(shutdown, time_to_stop, async |term, stop| {
         while !stop.is_requested() {
             step(term.fencing_token()).await?;
-            steps.fetch_add(1, Ordering::Relaxed);
             stop.sleep(period).await; // ends early at the shutdown
         }
         anyhow::Ok(())
     });
     leading.await?.transpose()?;
-    Ok(steps.into_inner())
+    Ok(())
 }
 
 #[tokio::test]
-async fn leader_counts_its_steps_across_terms() -> anyhow::Result<()> {
+async fn leader_resigns_at_the_shutdown() -> anyhow::Result<()> {
     let world = World::new();
     let locks = world.locks();
-    let leader =
-        tokio::spawn(async move { lead(&locks, locks.clock().sleep(Duration::from_secs(100))).await });
-    world.advance(Duration::from_secs(70)).await;
-    world.lose("scheduler");
-    assert_eq!(world.until(leader).await??, 3);
+    let shutdown = locks.clock().sleep(Duration::from_secs(1));
+    world.until(Box::pin(lead(&locks, shutdown, &async |_| Ok(())))).await?;
+    assert!(locks.election("scheduler").try_campaign().await?.is_some());
+    Ok(())
+}
+
+async fn lead_with_cursor(
+    locks: Locks,
+    shutdown: impl Future,
+    export_from: impl AsyncFn(&mut u64, FencingToken) -> anyhow::Result<()>,
+) -> anyhow::Result<u64> {
+    let (election, mut shutdown, mut cursor) = (locks.election("exporter"), pin!(shutdown), 0);
+    let result = loop {
+        let term = tokio::select! {
+            biased;
+            _ = &mut shutdown => break Ok(()),
+            term = election.campaign() => term?,
+        };
+        let leading = term.run(async |term| {
+            loop {
+                export_from(&mut cursor, term.fencing_token()).await?;
+                tokio::select! {
+                    biased;
+                    _ = &mut shutdown => return anyhow::Ok(()),
+                    () = locks.clock().sleep(Duration::from_secs(60)) => {}
+                }
+            }
+        });
+        match leading.await {
+            RunOutcome::Finished(result) | RunOutcome::Unprotected(result) => break result,
+            RunOutcome::Cancelled(loss) => tracing::warn!(%loss, "campaigning again"),
+        }
+    };
+    locks.close().await; // a standby must leave the queue before the process exits
+    result?;
+    Ok(cursor)
+}
+
+#[tokio::test]
+async fn leader_keeps_its_cursor_across_terms() -> anyhow::Result<()> {
+    let (world, terms) = (World::new(), RefCell::new(Vec::new()));
+    let locks = world.locks();
+    let export_from = async |cursor: &mut u64, token| {
+        terms.borrow_mut().push(token);
+        *cursor += 1;
+        Ok(())
+    };
+    let shutdown = async {
+        locks.clock().sleep(Duration::from_secs(70)).await;
+        world.lose("exporter");
+        locks.clock().sleep(Duration::from_secs(30)).await;
+    };
+    assert_eq!(world.until(Box::pin(lead_with_cursor(locks.clone(), shutdown, export_from))).await?, 3);
+    let terms = terms.into_inner();
+    assert!(terms[0] == terms[1] && terms[1] < terms[2], "{terms:?}");
     Ok(())
 }
 
@@ -59,14 +93,15 @@ async fn lead_while_working(
     shutdown: impl Future,
     step: &impl AsyncFn(FencingToken) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let ttl = Duration::from_secs(30);
+    let (ttl, time_to_stop) = (Duration::from_secs(30), Duration::from_secs(20));
     let election = locks.election("scheduler").ttl(ttl).renew(false);
-    let leading = election.run_until(shutdown, async |term| -> anyhow::Result<()> {
-        loop {
+    let leading = election.run_gracefully(shutdown, time_to_stop, async |term, stop| {
+        while !stop.is_requested() {
             step(term.fencing_token()).await?;
             let _ = term.extend(ttl).await; // a failure is logged, and a loss cancels this loop
-            locks.clock().sleep(Duration::from_secs(1)).await;
+            stop.sleep(Duration::from_secs(1)).await;
         }
+        anyhow::Ok(())
     });
     leading.await?.transpose()?;
     Ok(())

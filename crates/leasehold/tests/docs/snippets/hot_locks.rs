@@ -1,6 +1,6 @@
 //! The code of `docs/guides/hot-locks.md`.
 
-use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -9,21 +9,31 @@ use leasehold::stores::memory::Verb;
 use leasehold::testing::World;
 use leasehold::{ErrorKind, Fairness, Locks};
 
-async fn work(locks: &Locks, millis: u64) {
-    locks.clock().sleep(Duration::from_millis(millis)).await;
-}
+use crate::ledger::Ledger;
 
-async fn redeem(locks: &Locks, issue: impl Future<Output = ()>) -> leasehold::Result<StatusCode> {
-    let coupon = locks.mutex("lock:coupon:spring").max_wait(Duration::from_secs(1));
-    match coupon.run(async |_held| issue.await).await {
-        Ok(()) => Ok(StatusCode::OK),
-        Err(error) if error.kind() == ErrorKind::Busy => Ok(StatusCode::TOO_MANY_REQUESTS),
-        Err(error) => Err(error),
+fn work(locks: &Locks, millis: u64) -> impl Future<Output = anyhow::Result<()>> + use<> {
+    let clock = locks.clock().clone();
+    async move {
+        clock.sleep(Duration::from_millis(millis)).await;
+        Ok(())
     }
 }
 
+async fn redeem(
+    locks: &Locks,
+    issue: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+) -> anyhow::Result<StatusCode> {
+    let guard = match locks.mutex("lock:coupon:spring").max_wait(Duration::from_secs(1)).lock().await {
+        Ok(guard) => guard,
+        Err(error) if error.kind() == ErrorKind::Busy => return Ok(StatusCode::TOO_MANY_REQUESTS),
+        Err(error) => return Err(error.into()),
+    };
+    guard.spawn(async move |_held| issue.await).await?; // finishes even if the client hangs up
+    Ok(StatusCode::OK)
+}
+
 #[tokio::test]
-async fn time_limit_sheds_load() -> leasehold::Result<()> {
+async fn time_limit_sheds_load() -> anyhow::Result<()> {
     for (millis, served) in [(20, 30), (300, 4)] {
         let world = World::new();
         let locks = world.locks();
@@ -45,50 +55,44 @@ async fn queue_limit_sheds_load() {
     assert_eq!(refusals, [ErrorKind::QueueFull; 9]);
 }
 
-async fn sell(locks: &Locks, reserve: impl Future<Output = ()>) -> leasehold::Result<()> {
-    let stock = locks.mutex("lock:stock:7").fairness(Fairness::LocalFirst { max: 100 });
-    stock.max_wait(Duration::from_secs(1)).run(async |_held| reserve.await).await?;
-    Ok(())
-}
-
 #[tokio::test]
 async fn local_waiters_share_one_claim() -> leasehold::Result<()> {
     let world = World::new();
     let locks = world.locks();
-    world.until(try_join_all((0..10).map(|_| sell(&locks, work(&locks, 5))))).await?;
+    let fairness = Fairness::LocalFirst { max: 100 };
+    let stock = locks.mutex("lock:stock:7").fairness(fairness).max_wait(Duration::from_secs(1));
+    world.until(try_join_all((0..10).map(|_| stock.run(async |_held| work(&locks, 5).await)))).await?;
     assert_eq!(world.store().calls(Verb::Acquire), 1);
     Ok(())
 }
 
-struct Cache {
-    locks: Locks,
-    renderings: Cell<u32>,
-}
+struct Cache(Ledger);
 
 impl Cache {
     fn get(&self) -> Option<String> {
-        (self.renderings.get() > 0).then(|| "page".to_owned())
+        (self.0.landed() > 0).then(|| "page".to_owned())
     }
 
     async fn render_and_store(&self) -> anyhow::Result<String> {
-        work(&self.locks, 120).await;
-        self.renderings.set(self.renderings.get() + 1);
+        self.0.read().await?;
+        self.0.write().await?;
         Ok("page".to_owned())
     }
 }
 
-async fn front_page(locks: &Locks, cache: &Cache) -> anyhow::Result<String> {
+async fn front_page(locks: &Locks, cache: Arc<Cache>) -> anyhow::Result<String> {
     let refill = locks.mutex("lock:cache:front-page").max_hold(Duration::from_secs(30));
     for _ in 0..100 {
         if let Some(page) = cache.get() {
             return Ok(page);
         }
-        if let Some(_guard) = refill.try_lock().await? {
+        if let Some(guard) = refill.try_lock().await? {
             // Another caller may have filled the cache since we read it.
-            return match cache.get() {
+            let page = guard.spawn(async move |_held| match cache.get() {
                 Some(page) => Ok(page),
                 None => cache.render_and_store().await,
-            };
+            });
+            return page.await;
         }
         locks.clock().sleep(Duration::from_millis(50)).await;
     }
@@ -99,9 +103,9 @@ async fn front_page(locks: &Locks, cache: &Cache) -> anyhow::Result<String> {
 async fn crowd_renders_the_page_once() -> anyhow::Result<()> {
     let world = World::new();
     let locks = world.locks();
-    let cache = Cache { locks: locks.clone(), renderings: Cell::new(0) };
-    let pages = world.until(try_join_all((0..30).map(|_| front_page(&locks, &cache)))).await?;
+    let cache = Arc::new(Cache(Ledger::new(locks.clone())));
+    let pages = world.until(try_join_all((0..30).map(|_| front_page(&locks, cache.clone())))).await?;
     assert_eq!(pages, ["page"; 30]);
-    assert_eq!(cache.renderings.get(), 1);
+    assert_eq!(cache.0.sent(), 1);
     Ok(())
 }

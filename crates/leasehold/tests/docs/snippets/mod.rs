@@ -15,4 +15,5 @@ mod sentinel;
 mod servers;
 mod testing;
 mod tls;
+mod transactions;
 mod web_service;

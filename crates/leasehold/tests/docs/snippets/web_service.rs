@@ -4,8 +4,10 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::sync::{Mutex, mpsc};
 
+use futures_util::future::{BoxFuture, FutureExt as _};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, http};
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 
 // The page shows the imports from here on.
 use std::sync::Arc;
@@ -17,41 +19,28 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use leasehold::{ErrorKind, FencingToken, Locks};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 #[derive(Clone)]
 struct App {
     locks: Locks,
     shop: Arc<Shop>,
-    /// Each task holds a receiver, so that the shutdown can wait for it.
-    tasks: watch::Sender<()>,
 }
 
 async fn pay(State(app): State<App>, Path(order): Path<u64>) -> StatusCode {
-    let running = app.tasks.subscribe();
-    // A task of its own, which goes on if the client hangs up.
-    let payment = tokio::spawn(async move {
-        let _running = running;
-        match charge(app, order).await {
-            Ok(()) => StatusCode::OK,
-            Err(error) if is_busy(&error) => StatusCode::CONFLICT,
-            Err(error) => {
-                tracing::error!(order, %error, "the payment failed");
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+    match charge(app, order).await {
+        Ok(()) => StatusCode::OK,
+        Err(error) if is_busy(&error) => StatusCode::CONFLICT,
+        Err(error) => {
+            tracing::error!(order, %error, "the payment failed");
+            StatusCode::SERVICE_UNAVAILABLE
         }
-    });
-    payment.await.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    }
 }
 
 async fn charge(app: App, order: u64) -> anyhow::Result<()> {
     let lock = app.locks.mutex(format!("lock:order:{order}")).max_wait(Duration::from_secs(5)).max_queue(10);
-    let charging = lock.run(async move |held| {
-        let token = held.fencing_token();
-        spawn_blocking(move || app.shop.charge_unless_paid(order, token)).await?
-    });
-    charging.await?
+    let guard = lock.lock().await?;
+    guard.spawn(async move |held| app.shop.charge_unless_paid(order, held.fencing_token()).await).await
 }
 
 fn is_busy(error: &anyhow::Error) -> bool {
@@ -66,23 +55,38 @@ async fn serve(
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> anyhow::Result<()> {
     let locks = leasehold::connect(&url).await?;
-    let app = App { locks, shop, tasks: watch::Sender::new(()) };
-    let routes = Router::new().route("/orders/{order}/pay", post(pay)).with_state(app.clone());
+    let app = App { locks: locks.clone(), shop };
+    let routes = Router::new().route("/orders/{order}/pay", post(pay)).with_state(app);
 
-    axum::serve(listener, routes).with_graceful_shutdown(shutdown).await?; // 1. take no more requests
-    app.tasks.closed().await; // 2. await the tasks, also those whose clients have gone
-    let _ = tokio::time::timeout(Duration::from_secs(5), app.locks.close()).await; // 3. finish the releases
+    axum::serve(listener, routes).with_graceful_shutdown(shutdown).await?;
+    // Waits for the payments whose clients have gone, and for the releases.
+    let _ = tokio::time::timeout(Duration::from_secs(20), locks.close()).await;
     Ok(())
 }
 
-/// A shop whose charges take until the test lets them finish.
-struct Shop {
+struct Shop(Box<dyn Fn(u64) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>);
+
+impl Shop {
+    async fn charge_unless_paid(&self, order: u64, _: FencingToken) -> anyhow::Result<()> {
+        self.0(order).await
+    }
+}
+
+/// A payment provider whose charges take until the test lets them finish.
+struct Provider {
     charges: Mutex<Vec<u64>>,
     begun: mpsc::Sender<mpsc::Sender<()>>,
 }
 
-impl Shop {
-    fn charge_unless_paid(&self, order: u64, _: FencingToken) -> anyhow::Result<()> {
+impl Provider {
+    fn into_shop(self: Arc<Self>) -> Shop {
+        Shop(Box::new(move |order| {
+            let provider = self.clone();
+            async move { spawn_blocking(move || provider.charge_unless_paid(order)).await? }.boxed()
+        }))
+    }
+
+    fn charge_unless_paid(&self, order: u64) -> anyhow::Result<()> {
         if !self.charges.lock().unwrap().contains(&order) {
             let (finish, finished) = mpsc::channel();
             self.begun.send(finish)?;
@@ -97,11 +101,12 @@ impl Shop {
 fn order_is_charged_once_despite_a_retry_and_a_shutdown() -> anyhow::Result<()> {
     let (runtime, (_folder, url)) = (tokio::runtime::Runtime::new()?, crate::examples::sqlite());
     let ((begun, charges), (stop, stopped)) = (mpsc::channel(), oneshot::channel::<()>());
-    let shop = Arc::new(Shop { charges: Mutex::default(), begun });
+    let provider = Arc::new(Provider { charges: Mutex::default(), begun });
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
     let (address, observer) = (listener.local_addr()?, leasehold::blocking::connect(&url)?);
-    let serving = serve(url, shop.clone(), listener, async { drop(stopped.await) });
-    let server = runtime.spawn(async move { serving.await.map(|()| shop.charges.lock().unwrap().clone()) });
+    let serving = serve(url, Arc::new(provider.clone().into_shop()), listener, async { drop(stopped.await) });
+    let server =
+        runtime.spawn(async move { serving.await.map(|()| provider.charges.lock().unwrap().clone()) });
     let hang_up_while_charging = |order: u64| {
         let mut client = TcpStream::connect(address)?;
         write!(client, "POST /orders/{order}/pay HTTP/1.1\r\nhost: shop\r\n\r\n")?;

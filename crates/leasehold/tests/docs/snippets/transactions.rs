@@ -1,0 +1,33 @@
+//! The Rust code of `docs/guides/transactions.md`.
+
+use std::time::Duration;
+
+use leasehold::Locks;
+
+use crate::ledger::{Ledger as PgPool, Transaction};
+
+const WAIT: Duration = Duration::from_secs(3);
+
+async fn pay_unless_paid(transaction: &mut Transaction, _order_id: i32) -> anyhow::Result<()> {
+    transaction.write_once().await
+}
+
+async fn pay(locks: Locks, pool: PgPool, order_id: i32) -> anyhow::Result<()> {
+    let guard = locks.mutex(format!("lock:order:{order_id}")).max_wait(WAIT).max_queue(50).lock().await?;
+    let payment = guard.spawn(async move |_held| {
+        let mut transaction = pool.begin().await?;
+        pay_unless_paid(&mut transaction, order_id).await?;
+        anyhow::Ok(transaction.commit().await?)
+    });
+    payment.await
+}
+
+#[tokio::test]
+async fn order_is_paid_once() -> anyhow::Result<()> {
+    let world = leasehold::testing::World::new();
+    let pool = PgPool::new(world.locks());
+    let payments = (0..2).map(|_| pay(world.locks(), pool.clone(), 7));
+    world.until(futures_util::future::try_join_all(payments)).await?;
+    assert_eq!(pool.sent(), 1);
+    Ok(())
+}
