@@ -6,11 +6,17 @@ A session that commits after its own `yield` does so after this lock is released
 in your handlers with `LockedSession` from "Lock around a transaction" in the manual, which commits under the lock.
 
 A lost lock does not cancel the handler, not even an `async def`. The client gets a 503, but the work may have finished.
+
+A cancelled request, as under a timeout middleware, releases the lock at once, unless a thread is inside `with held:`.
+So a write that an `async def` handler has already sent can land after the release. "Handle a hot lock" in the manual
+shows a handler that finishes such work.
+
+The lock ends before the response is sent, so it covers neither a streaming response nor a background task.
 """
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Annotated
 
 import pyleasehold
@@ -35,18 +41,13 @@ app = FastAPI(lifespan=lifespan)
 async def locked(name: str) -> AsyncIterator[pyleasehold.Held]:
     """Holds a lock for a dependency, and turns its errors into responses."""
     try:
-        # A lock's own `async with` cancels the request after a loss. That can roll a session back while a `def`
-        # handler still uses it, and the handler would then commit only the rest of its transaction.
         held = await locks.mutex(name, wait=WAIT, max_queue=50).acquire_async()
-        try:
+        async with AsyncExitStack() as stack:
+            # Not `async with held`, which cancels the request after a loss. That can roll a session back while a
+            # `def` handler still uses it, and the handler would then commit only the rest of its transaction.
+            held.__enter__()
+            stack.push_async_exit(held)  # releases the lock, unless a thread is still inside `with held:`
             yield held
-        except BaseException:
-            with suppress(pyleasehold.LeaseholdError):  # keeps the handler's own error
-                await held.release_async()
-            raise
-        else:
-            with suppress(ConnectionError, pyleasehold.Rejected):  # the release is retried in the background
-                await held.release_async()
     except pyleasehold.Busy as error:
         raise HTTPException(409, "the resource is busy") from error
     except (pyleasehold.LockLost, pyleasehold.Unavailable, pyleasehold.OutcomeUnknown) as error:
@@ -69,5 +70,6 @@ def book(account_id: int, held: pyleasehold.Held) -> None:
 
 @app.post("/accounts/{account_id}/charge")
 def charge(account_id: int, held: Account) -> int:
-    book(account_id, held)
+    with held:  # keeps the lock for this thread, which goes on if the request is cancelled
+        book(account_id, held)
     return held.fencing_token

@@ -14,12 +14,17 @@ from fastapi import FastAPI
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
 # A leader that hangs stays the leader. To replace it, see "Replacing a leader that hangs" in the manual.
 election = locks.election("cleaner", ttl=10)
+# A step that outlasts this is cancelled, and the next leader may repeat its write. Keep it below the time that your
+# supervisor allows between SIGTERM and SIGKILL.
+SECONDS_TO_STOP = 20
+stepping: asyncio.Lock
 
 
 async def clean(term):
     """Cancelled when the term is lost, and started again in the next one."""
     while True:
-        print(f"worker {os.getpid()} cleans in term {term.fencing_token}", flush=True)
+        async with stepping:  # a shutdown waits for this block
+            print(f"worker {os.getpid()} cleans in term {term.fencing_token}", flush=True)
         await asyncio.sleep(60)
 
 
@@ -35,9 +40,13 @@ async def lead() -> None:
 
 @asynccontextmanager
 async def lifespan(app):
+    global stepping
+    stepping = asyncio.Lock()  # a new one for each start, as in tests
     # Not `async with election`: a standby would never start serving, and a loss would stop no request.
     campaign = asyncio.create_task(lead())
     yield
+    with suppress(TimeoutError):
+        await asyncio.wait_for(stepping.acquire(), SECONDS_TO_STOP)
     campaign.cancel()  # hands over to the next candidate
     with suppress(asyncio.CancelledError):
         await campaign

@@ -50,11 +50,9 @@ def queue_once(account_id: int) -> None:
 @app.task
 def settle_handed_over(account_id: int, handle: str) -> None:
     try:
-        held = account.format(account_id=account_id).take_over(handle)
+        with account.format(account_id=account_id).take_over(handle) as held:
+            settle(account_id, held)
     except PASSING:
-        # A handle works once, and expires. If the message is late, or comes again after a crash, the work
-        # is still due.
+        # A handle works once, and expires. If the message is late or comes again after a crash, or if the lock
+        # is lost, the work is still due.
         settle_account.delay(account_id)
-        return
-    with held:
-        settle(account_id, held)

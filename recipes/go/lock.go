@@ -56,14 +56,17 @@ func withLock(ctx context.Context, name string, work func(context.Context, strin
 	held, cancel := context.WithCancelCause(ctx)
 	go func() { lines.Scan(); cancel(errLost) }()
 
+	code := 1 // also after a panic, which would otherwise count as a crash, and be repeated on every replica
+	defer func() {
+		// After a cancellation there is no exit code, so that another replica repeats the job. After a loss the
+		// code is not recorded, but tells `jobs stop` that the work has ended.
+		if code == 0 || held.Err() == nil || context.Cause(held) == errLost {
+			fmt.Fprintln(input, code)
+		}
+	}()
 	if err = work(held, token); err == nil {
-		fmt.Fprintln(input, 0)
-	} else if held.Err() == nil {
-		fmt.Fprintln(input, 1)
-	} else if context.Cause(held) == errLost { // the code is not recorded, but tells `jobs stop` that the work has ended
-		fmt.Fprintln(input, 1)
-		err = errors.Join(err, errLost)
-	} else { // without an exit code, another replica repeats the job
+		code = 0
+	} else if held.Err() != nil {
 		err = errors.Join(err, context.Cause(held))
 	}
 	return err
