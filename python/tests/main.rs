@@ -90,6 +90,16 @@ fn examples() {
 }
 
 #[test]
+fn pasted() {
+    pytest("pasted", &[]);
+}
+
+#[test]
+fn pasted_scripts() {
+    pytest("pasted_scripts", &[]);
+}
+
+#[test]
 fn annotations() {
     pytest("annotations", &[]);
 }

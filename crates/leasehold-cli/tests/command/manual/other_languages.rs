@@ -209,6 +209,27 @@ fn crash_is_repeated_and_loss_is_reported(env: &TestEnv, program: &str) {
     loses(start(""));
 }
 
+/// Whether another replica repeats a job that has panicked, with or without a cancellation before that.
+fn panic_is_repeated(env: &TestEnv, program: &str, is_cancelled: bool) -> bool {
+    let job = format!("{program} --once-per=1day --slot=panic-{is_cancelled}");
+    let mut first = Running::start(command(env, &job));
+    if is_cancelled {
+        first.signal(Signal::HUP);
+        assert_eq!(line(&mut first), "cancelled");
+    }
+    assert_eq!(order(&mut first, "panic"), "panic");
+    end(first);
+    let second = Running::start(command(env, &job));
+    let has_token = second.first_line.parse::<u64>().is_ok();
+    assert_eq!(end(second).contains("and failed (exit 1)"), !has_token);
+    has_token
+}
+
+fn panic_is_one_failed_run(env: &TestEnv, program: &str) {
+    assert!(!panic_is_repeated(env, program, false));
+    assert!(panic_is_repeated(env, program, true), "a shutdown must not cost the run");
+}
+
 fn one_of_three_replicas_runs_the_job(env: &TestEnv, program: &str) {
     let replicas = [(); 3].map(|()| command(env, program).spawn().unwrap()).map(Running::of);
     let outputs = replicas.map(|replica| (replica.first_line.clone(), replica.terminate()));
@@ -227,7 +248,18 @@ fn go_example_gets_the_lock_its_token_and_its_loss() {
     fs::write(env.path("main.go"), GO_MAIN).unwrap();
     build_go(&env, ["lock.go", "main.go"]);
     lock_lasts_as_long_as_the_work(&env, "./example");
+    panic_is_one_failed_run(&env, "./example");
     crash_is_repeated_and_loss_is_reported(&env, "./example");
+}
+
+#[test]
+#[ignore = "needs go"]
+fn go_recipe_of_0_1_9_repeats_a_panic() {
+    let env = stage("go", &[]);
+    fs::write(env.path("lock.go"), read("python/tests/pasted/0.1.9/lock.go")).unwrap();
+    fs::write(env.path("main.go"), GO_MAIN).unwrap();
+    build_go(&env, ["lock.go", "main.go"]);
+    assert!(panic_is_repeated(&env, "./example", false));
 }
 
 #[test]
@@ -236,6 +268,7 @@ fn node_example_gets_the_lock_its_token_and_its_loss() {
     let env = stage("node", &["lock.mjs"]);
     fs::write(env.path("main.mjs"), NODE_MAIN).unwrap();
     lock_lasts_as_long_as_the_work(&env, "node main.mjs");
+    panic_is_one_failed_run(&env, "node main.mjs");
     crash_is_repeated_and_loss_is_reported(&env, "node main.mjs");
 }
 

@@ -1,0 +1,201 @@
+"""Every example outside Rust has a setting, and the Python ones survive its events. See `pasted/sweep.py`."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+
+import anyio.to_thread
+import pyleasehold
+import pytest
+from fastapi import HTTPException
+from pasted import programs, scripts
+from pasted.manual import OLD, OLD_PAGE, Source, all_sources, block, file, guide, read, recipe
+from pasted.sweep import Ledger, Program, StillWorld, sweep
+from pyleasehold.testing import World
+from support import TIMEOUT, eventually
+
+TWICE = "2 payments for one order"
+LEAVES, SHUTDOWN = "leaves during the write", "shutdown during the write"
+
+
+@dataclass(frozen=True)
+class Example:
+    source: Source
+    paste: Callable[[Source, Ledger], Program]
+    # The events that it does not survive. A comment in the example must say so.
+    uncovered: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return str(self.source)
+
+
+EXAMPLES = [
+    Example(guide("hot-locks", "def redeem"), programs.redeem),
+    Example(guide("hot-locks", "def buy"), programs.buy),
+    Example(guide("python", "send_invoices"), partial(programs.script, "working", "report")),
+    Example(guide("python", "send_invoices"), partial(programs.script, "sending", "invoices")),
+    Example(guide("python", "def pay("), partial(programs.script, "paying", programs.ORDER)),
+    Example(guide("python", "def pay_async"), programs.work_in_thread),
+    Example(guide("transactions", "@locks.mutex"), programs.transaction),
+    Example(guide("transactions", "def return_connection"), programs.transaction),
+    Example(guide("transactions", "pool.connection()"), programs.transaction),
+    Example(guide("transactions", "pool.acquire()"), programs.async_transaction, (SHUTDOWN,)),
+    Example(guide("transactions", "def pay(session"), programs.transaction),
+    Example(guide("transactions", "@app.post"), programs.locked_session),
+    Example(guide("transactions", "AsyncSession"), programs.locked_async_session, (LEAVES, SHUTDOWN)),
+    Example(block("docs/reference/elections.md", "def lead("), programs.leader_with_progress),
+    Example(recipe("async_view"), programs.async_view),
+    Example(recipe("dependency"), programs.dependency),
+    Example(recipe("fenced"), programs.fenced),
+    Example(recipe("leader"), programs.leader),
+    Example(recipe("retries"), programs.retried_task),
+    Example(recipe("retries"), programs.handed_over_task),
+    Example(recipe("scheduler"), programs.scheduler),
+    Example(recipe("tasks"), programs.periodic_task),
+    Example(recipe("until_commit"), programs.until_commit),
+]
+
+SIGTERM = "SIGTERM during the write"
+CONTROLS = [
+    (Example(block(OLD_PAGE, "def redeem"), programs.redeem), "handler", LEAVES, TWICE),
+    (Example(block(OLD_PAGE, "pool.acquire()"), programs.async_transaction), "handler", LEAVES, TWICE),
+    (Example(block(OLD_PAGE, "@app.post"), programs.locked_session), "handler", LEAVES, TWICE),
+    (Example(file(f"{OLD}/dependency.py"), programs.dependency), "handler", LEAVES, TWICE),
+    (Example(block(OLD_PAGE, "def lead("), programs.leader_with_progress), "leader", SIGTERM, TWICE),
+    (Example(file(f"{OLD}/leader.py"), programs.leader), "leader", SIGTERM, TWICE),
+    (Example(file(f"{OLD}/retries.py"), programs.handed_over_task), "job", "loss", "the task was dropped"),
+]
+
+# The tests of the command run a job's events in Go and Node. They also check that the guide's blocks are excerpts.
+COMMAND_TESTS = "crates/leasehold-cli/tests/command/manual/other_languages.rs"
+OTHER_LANGUAGES = [
+    (file("recipes/go/lock.go"), 'panic_is_one_failed_run(&env, "./example")'),
+    (file("recipes/node/lock.mjs"), 'panic_is_one_failed_run(&env, "node main.mjs")'),
+    (file("recipes/go/scheduler.go"), "fn job_under_gocron_runs_on_one_of_three_replicas"),
+    (file("recipes/node/scheduler.mjs"), "fn job_under_node_cron_runs_on_one_of_three_replicas"),
+    (guide("other-languages", "func tick"), "fn manual_shows_excerpts_of_the_tested_files"),
+    (guide("other-languages", "function tick"), "fn manual_shows_excerpts_of_the_tested_files"),
+]
+
+
+@pytest.fixture(autouse=True)
+def environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LEASEHOLD_STORE", "memory:")
+    # Before anyio 4.17, a cancelled request does not wait for its thread. FastAPI must be safe with those too.
+    monkeypatch.setattr(anyio.to_thread, "run_sync", lambda *call, **_: asyncio.to_thread(*call))
+
+
+def test_every_example_has_a_setting_whose_events_are_run() -> None:
+    jobs = [it.source for it in scripts.EXAMPLES]
+    jobs += [source for source, test in OTHER_LANGUAGES if test in read(COMMAND_TESTS)]
+    swept, problems = [it.source for it in EXAMPLES], []
+    for source in all_sources():
+        if source.setting not in ("handler", "leader", "job", "fragment"):
+            problems.append(f"{source}: has no setting; see CONTRIBUTING.md")
+        elif source.setting == "fragment":
+            if source.may_write():
+                problems.append(f"{source}: does work, so it is not a fragment")
+        elif source not in swept and (source.setting != "job" or source not in jobs):
+            problems.append(f"{source}: no test runs the events of a {source.setting}")
+    assert not problems, "\n".join(problems)
+
+
+def test_no_example_that_is_run_would_pass_for_a_fragment() -> None:
+    assert [str(it) for it in [*EXAMPLES, *scripts.EXAMPLES] if not it.source.may_write()] == []
+
+
+@pytest.mark.parametrize("example", EXAMPLES, ids=str)
+def test_example_survives_its_setting(example: Example) -> None:
+    assert example.source.setting
+    faults = sweep(example.source.setting, partial(example.paste, example.source))
+    assert faults == dict.fromkeys(example.uncovered, TWICE)
+    assert ("# Not covered: " in example.source.code) == bool(faults)
+
+
+@pytest.mark.parametrize(("example", "setting", "event", "fault"), CONTROLS, ids=str)
+def test_sweep_catches_an_example_of_0_1_9(example: Example, setting: str, event: str, fault: str) -> None:
+    assert sweep(setting, partial(example.paste, example.source)).get(event) == fault
+
+
+def test_rush_on_the_blocking_example_leaves_half_of_eight_threads_free() -> None:
+    buy, ledger = programs.run(guide("hot-locks", "def buy").code)["buy"], Ledger()
+    ledger.reset("read")
+    with StillWorld(), ThreadPoolExecutor(8) as threads:
+        try:
+            requests = [threads.submit(buy, ledger.pay_unless_paid) for _ in range(30)]
+            eventually(lambda: sum(not it.done() for it in requests) == 4)
+        finally:
+            ledger.resumed.set()
+    assert sorted(it.result() for it in requests) == [200] * 4 + [429] * 26
+
+
+def test_leader_whose_step_hangs_still_shuts_down(lock_world: World) -> None:
+    async def main() -> None:
+        async def step() -> None:
+            has_begun.set()
+            await asyncio.Future()
+
+        has_begun = asyncio.Event()
+        module = programs.leader_with(recipe("leader"), step)
+        module["SECONDS_TO_STOP"] = 0
+        async with module["lifespan"](module["app"]):
+            await has_begun.wait()
+        assert await module["election"].leader_async() is None
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+async def releases_early(held: pyleasehold.Held, world: World) -> None:
+    await held.release_async()
+
+
+async def hands_over(held: pyleasehold.Held, world: World) -> None:
+    await held.hand_over_async()
+
+
+async def outlives_a_loss(held: pyleasehold.Held, world: World) -> None:
+    world.lose(held.name)
+    await world.advance_async(60)
+    raise HTTPException(418)
+
+
+async def is_cancelled(held: pyleasehold.Held, world: World) -> None:
+    asyncio.current_task().cancel()
+    await asyncio.Future()
+
+
+async def ends_in_an_outage(held: pyleasehold.Held, world: World) -> None:
+    world._world.unavailable(True)  # until the World is closed
+
+
+@pytest.mark.parametrize("path", [f"{OLD}/dependency.py", "python/recipes/dependency.py"])
+@pytest.mark.parametrize(
+    ("work", "expected"),
+    [
+        (releases_early, 200),
+        (hands_over, 200),
+        (outlives_a_loss, 418),
+        (is_cancelled, None),
+        (ends_in_an_outage, 200),
+    ],
+)
+def test_dependency_treats_an_async_handler_as_0_1_9_did(
+    lock_world: World, path: str, work: Callable[..., Awaitable[None]], expected: int | None
+) -> None:
+    module, holds = programs.load(file(path)), []
+    account = module["Account"]
+
+    @module["app"].post("/{account_id}")
+    async def handler(held: account) -> None:
+        holds.append(held)
+        await work(held, lock_world)
+
+    async def main() -> int | None:
+        request = asyncio.ensure_future(programs.served(module, "/7").call())
+        await asyncio.wait([request], timeout=TIMEOUT)
+        assert [it.status for it in holds] == ["released"]
+        return None if request.cancelled() else request.result()
+
+    assert asyncio.run(main()) == expected
