@@ -61,6 +61,7 @@ impl Mutex {
         let (retry, deadline) = self.limit_wait(retry, deadline);
         let mut attempt =
             self.keeper.observer().attempt(name, options.ttl, retry.is_some(), options.tell_after);
+        attempt.lacks_limit = is_endless(retry, deadline) && !options.is_candidate;
         let waits_for_store = caller == Caller::Waiting || options.wait_for_store && retry.is_some();
         if !waits_for_store && let Some(Err(error)) = name.map(|name| self.keeper.fail_fast(name)) {
             attempt.end_failed(&error);

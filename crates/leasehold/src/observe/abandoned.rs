@@ -68,7 +68,7 @@ impl Observer {
             catch_panic(|| {
                 tracing::warn!(
                     target: TARGET, lock = %name,
-                    "most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load"
+                    "most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work; add max_queue only if the callers are threads or many processes"
                 );
             });
         }

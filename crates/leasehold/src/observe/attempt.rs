@@ -21,6 +21,8 @@ use crate::types::{Claim, ClaimId, Error, ErrorKind, FencingToken, Grant, Holder
 
 /// The age up to which a reply is good enough for `still waiting`.
 const FRESH_FOR: Duration = Duration::from_secs(5);
+/// Ends the reason in `still waiting`. The message itself stays the same, because programs filter by it.
+const NO_LIMIT_ADVICE: &str = "; to limit the wait, set max_wait (wait in Python)";
 
 impl Observer {
     /// Starts observing an acquisition.
@@ -56,6 +58,7 @@ impl Observer {
             started,
             traced,
             slow_after,
+            lacks_limit: false,
             history: Mutex::new(None),
             outcome: ResultLabel::Cancelled,
         }
@@ -70,6 +73,7 @@ impl Observer {
             started: None,
             traced: None,
             slow_after: Duration::MAX,
+            lacks_limit: false,
             history: Mutex::new(None),
             outcome: ResultLabel::Cancelled,
         }
@@ -113,6 +117,8 @@ pub(crate) struct Attempt<'a> {
     started: Option<Instant>,
     pub(super) traced: Option<Box<Traced>>,
     slow_after: Duration,
+    /// Whether the caller would wait for ever, and is not a standby, which is meant to.
+    pub(crate) lacks_limit: bool,
     /// Set once the acquisition waits.
     history: Mutex<Option<Box<WaitHistory>>>,
     outcome: ResultLabel,
@@ -237,13 +243,16 @@ impl Attempt<'_> {
     /// Logs why the wait continues, each time its length has doubled.
     pub(crate) fn log_if_slow(&self, name: &Name) {
         let now = self.observer.clock.now();
-        let (waited, why) = {
+        let (waited, mut why) = {
             let mut history = locked(&self.history);
             let Some(history) = history.as_mut().filter(|history| history.next_log <= now) else { return };
             let waited = now.since(history.started).max(self.slow_after).max(Duration::from_millis(1));
             history.next_log = history.started.plus(waited.saturating_mul(2));
             (now.since(history.started), history.reason(now))
         };
+        if self.lacks_limit {
+            why.push_str(NO_LIMIT_ADVICE);
+        }
         let waited_ms = millis(waited);
         catch_panic(|| {
             tracing::info!(target: TARGET, lock = %name, waited_ms, why, "still waiting");

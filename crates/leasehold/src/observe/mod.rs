@@ -14,7 +14,7 @@
 //! | span [`HOLD_SPAN`]: from the grant until it is released, passed on or dropped | info | `store`, `lock`, `claim`, `token`; `outcome`, `held_ms` |
 //! | `acquired` | debug | `lock`, `claim`, `token`, `handed` (true for a hand-off) |
 //! | `passed on within the process` | debug | `lock`, `token` |
-//! | `still waiting` (after 10 s, then whenever the wait has doubled) | info | `lock`, `waited_ms`, `why`: the holder and the waiter's position, or the store's error |
+//! | `still waiting` (after 10 s, then whenever the wait has doubled) | info | `lock`, `waited_ms`, `why`: the holder and the waiter's position, or the store's error; and how to limit a wait that has no limit |
 //! | `could not claim the lock, trying again` (when a waiter meets an outage) | warn | `lock`, `error` |
 //! | `gave up waiting` | info | `lock`, `waited_ms`, `why` |
 //! | `released` | debug | `lock`, `claim`, `token`, `answer` |
@@ -34,7 +34,7 @@
 //! | `close is still waiting for spawned work, or for a clone of its guard`: logged once, after 5 s | warn | `lock` (of the oldest work), `count` |
 //! | `the work returns a future, which will run without the lock; await it inside the work`: logged once | warn | `lock`, `result` (its type) |
 //! | `work is waiting for the lock that it runs under; locks are not reentrant, so pass the guard instead`: a wait without a limit has lasted 1 s inside a Rust `run` | warn | `lock` |
-//! | `most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work, and max_queue to shed load`: more than half of the last 16; logged once per lock in 30 s | warn | `lock` |
+//! | `most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work; add max_queue only if the callers are threads or many processes`: more than half of the last 16; logged once per lock in 30 s | warn | `lock` |
 //! | `max_queue has no effect, because this store has no queue`: logged once | warn | `store`, `lock` |
 //! | `replicas_on_disk has no effect unless it is set after replicas or require_replicas`: logged once | warn | `lock` |
 //! | `elected` | info | `lock`, `token` |

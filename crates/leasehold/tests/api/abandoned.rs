@@ -42,7 +42,7 @@ async fn cancelled_work_warns_and_names_the_options() {
             assert_eq!(log(), [""; 0]);
             assert!(!hand_to(&locks, &mutex, mutex.run(async |_| pending::<()>().await)).await);
         }
-        assert_one_line(&log(), &["lock=hot", "max_wait", "max_queue"]);
+        assert_one_line(&log(), &["lock=hot", "set max_wait", "max_queue only if"]);
     }
 }
 

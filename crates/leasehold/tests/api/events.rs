@@ -2,6 +2,7 @@
 
 use std::future::pending;
 
+use futures_util::FutureExt as _;
 use leasehold::stores::memory::{Fault, Verb};
 use leasehold::testing::World;
 use leasehold::{Name, Released};
@@ -88,6 +89,25 @@ async fn long_wait_says_that_this_process_is_the_holder() {
     let (error, lines) = (world.until(mutex.lock()).await.unwrap_err().to_string(), log());
     assert_lines(&lines, &["INFO still waiting", "INFO gave up"]);
     assert!([&error, &lines[0]].iter().all(|text| text.contains("the holder is this process")), "{lines:?}");
+}
+
+#[tokio::test]
+async fn long_wait_advises_a_limit_unless_it_has_one_or_is_a_standby() {
+    isolate!();
+    let (log, world) = (log(), World::new());
+    let locks = world.locks();
+    let _held = locks.mutex("a").lock().await.unwrap();
+    let waits = [
+        (locks.mutex("a").lock().boxed(), true),
+        (locks.mutex("a").max_wait(secs(60)).lock().boxed(), false),
+        (locks.election("a").campaign().boxed(), false),
+    ];
+    for (wait, is_advised) in waits {
+        assert!(world.until(locks.clock().timeout_at(world.now().plus(secs(15)), wait)).await.is_none());
+        let lines = log();
+        assert_lines(&lines, &["INFO still waiting"]);
+        assert_eq!(lines[0].contains("set max_wait"), is_advised, "{lines:?}");
+    }
 }
 
 #[tokio::test]

@@ -21,3 +21,4 @@ mod pages;
 mod repo;
 mod snippets;
 mod suites;
+mod sweep;

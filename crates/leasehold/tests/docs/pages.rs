@@ -169,7 +169,7 @@ fn untested_blocks<'a>(page: &'a str, test: &str) -> Vec<&'a str> {
 fn every_rust_block_is_an_excerpt_of_its_test() {
     let folder = "crates/leasehold/tests/docs/snippets";
     let modules = read(&format!("{folder}/mod.rs"));
-    let mut tested = BTreeSet::from([format!("{folder}/mod.rs")]);
+    let mut tested = BTreeSet::from([format!("{folder}/mod.rs"), format!("{folder}/rustdoc.rs")]);
     for page in pages().into_iter().filter(|page| read(page).contains("```rust")) {
         let name = page.rsplit('/').next().unwrap().trim_end_matches(".md").replace('-', "_").to_lowercase();
         let test = if name == "fencing" {

@@ -10,6 +10,7 @@ use leasehold::testing::World;
 use leasehold::{ErrorKind, FencingToken, Locks, Retry, RunOutcome};
 
 use crate::ledger::{Ledger, Transaction};
+use crate::sweep::{self, Event};
 
 /// A fenced table that starts with nine coupons.
 #[derive(Clone)]
@@ -279,4 +280,48 @@ async fn key_is_acquired_and_released() -> anyhow::Result<()> {
     assert_eq!(ledger.sent(), 1);
     assert!(world.locks().mutex("lock:tenant:7:settings").try_lock().await?.is_some());
     Ok(())
+}
+
+#[test]
+fn coupon_survives_in_a_handler() {
+    sweep::handler("lock:coupon:spring", &[], async |locks, ledger| {
+        // Each request has a new fence, so that the lock alone must protect the count.
+        issue_coupon(&locks, Coupons(Arc::default(), ledger)).await.is_ok()
+    });
+}
+
+#[test]
+fn deadline_survives_in_a_handler() {
+    sweep::handler("lock:stock:7", &[], async |locks, pool| {
+        sell_within(&locks, pool, Duration::from_secs(2)).await.is_ok()
+    });
+}
+
+#[test]
+fn key_survives_a_hang_up_in_a_handler() {
+    let uncovered = [Event::HangUpInQueue, Event::Shutdown, Event::ReleaseFails];
+    sweep::handler("lock:tenant:7:settings", &uncovered, async |locks, ledger| {
+        change_by_key(locks, Settings(ledger), 7).await.is_ok()
+    });
+}
+
+#[test]
+fn invoice_survives_in_a_job() {
+    sweep::job("bill", &[], async |locks, ledger| {
+        send_bill(&locks, async |_| ledger.clone().write_once().await.map(|()| 1)).await.is_ok()
+    });
+}
+
+#[test]
+fn migration_survives_in_a_job() {
+    sweep::job("migrate", &[], async |locks, ledger| {
+        migrate(&locks, async || ledger.clone().write_once().await).await.is_ok()
+    });
+}
+
+#[test]
+fn progress_report_survives_in_a_job() {
+    sweep::job("reindex", &[], async |locks, ledger| {
+        reindex_all(&locks, async |_| ledger.clone().write_once().await).await.is_ok()
+    });
 }

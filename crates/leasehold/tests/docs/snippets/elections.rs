@@ -7,6 +7,8 @@ use std::time::Duration;
 use leasehold::testing::World;
 use leasehold::{FencingToken, Locks, RunOutcome};
 
+use crate::sweep;
+
 async fn lead(
     locks: &Locks,
     shutdown: impl Future,
@@ -154,4 +156,25 @@ async fn observer_finds_the_leader() -> leasehold::Result<()> {
     let address = leader.and_then(|leader| leader.record?.label);
     assert_eq!(address.as_deref(), Some("10.0.0.7:8080"));
     Ok(())
+}
+
+#[test]
+fn first_election_survives_in_a_leader() {
+    sweep::leader("scheduler", &[], async |locks, ledger, shutdown| {
+        lead(&locks, shutdown, &async |_| ledger.clone().write_once().await).await.is_ok()
+    });
+}
+
+#[test]
+fn loop_with_a_cursor_survives_in_a_leader() {
+    sweep::leader("exporter", &[], async |locks, ledger, shutdown| {
+        lead_with_cursor(locks, shutdown, async |_, _| ledger.clone().write_once().await).await.is_ok()
+    });
+}
+
+#[test]
+fn extension_after_each_step_survives_in_a_leader() {
+    sweep::leader("scheduler", &[], async |locks, ledger, shutdown| {
+        lead_while_working(&locks, shutdown, &async |_| ledger.clone().write_once().await).await.is_ok()
+    });
 }

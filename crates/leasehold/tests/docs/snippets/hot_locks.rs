@@ -10,6 +10,7 @@ use leasehold::testing::World;
 use leasehold::{ErrorKind, Fairness, Locks};
 
 use crate::ledger::Ledger;
+use crate::sweep;
 
 fn work(locks: &Locks, millis: u64) -> impl Future<Output = anyhow::Result<()>> + use<> {
     let clock = locks.clock().clone();
@@ -108,4 +109,18 @@ async fn crowd_renders_the_page_once() -> anyhow::Result<()> {
     assert_eq!(pages, ["page"; 30]);
     assert_eq!(cache.0.sent(), 1);
     Ok(())
+}
+
+#[test]
+fn coupon_survives_in_a_handler() {
+    sweep::handler("lock:coupon:spring", &[], async |locks, ledger| {
+        redeem(&locks, ledger.write_once()).await.is_ok_and(|status| status.is_success())
+    });
+}
+
+#[test]
+fn refill_survives_in_a_handler() {
+    sweep::handler("lock:cache:front-page", &[], async |locks, ledger| {
+        front_page(&locks, Arc::new(Cache(ledger))).await.is_ok()
+    });
 }

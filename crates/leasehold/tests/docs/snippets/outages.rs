@@ -8,6 +8,7 @@ use leasehold::testing::World;
 use leasehold::{ErrorKind, Locks};
 
 use crate::ledger::Ledger;
+use crate::sweep::{self, Event};
 
 async fn refund(
     locks: &Locks,
@@ -78,4 +79,19 @@ async fn second_recipe_works_while_redis_is_full() -> anyhow::Result<()> {
     refresh(&locks, page.clone().write_once()).await?;
     assert_eq!(page.sent(), 1);
     Ok(())
+}
+
+#[test]
+fn refund_survives_in_a_handler() {
+    sweep::handler("lock:order:7", &[], async |locks, ledger| {
+        refund(&locks, ledger.write_once()).await.is_ok_and(|status| status.is_success())
+    });
+}
+
+#[test]
+fn refresh_survives_in_a_handler_while_the_store_is_up() {
+    sweep::handler("lock:front-page", &[Event::Down], async |locks, ledger| {
+        // It also returns `Ok` if it leaves the work to another replica.
+        refresh(&locks, ledger.clone().write_once()).await.is_ok() && ledger.was_read()
+    });
 }

@@ -7,6 +7,7 @@ use leasehold::{ErrorKind, Locks};
 use leasehold_chaos::servers::RedisServer;
 
 use crate::ledger::Ledger;
+use crate::sweep;
 
 /// A table that starts with nine coupons.
 struct Coupons(Ledger);
@@ -65,4 +66,9 @@ async fn three_instances_issue_only_the_tenth_coupon() -> leasehold::Result<()> 
     }
     assert_eq!(ledger.sent(), 1);
     Ok(())
+}
+
+#[test]
+fn coupon_survives_in_a_handler() {
+    sweep::handler("lock:coupon", &[], async |locks, ledger| serve(locks, Coupons(ledger)).await.is_ok());
 }

@@ -1,5 +1,7 @@
 //! The code of `docs/guides/rust.md`.
 
+use crate::sweep;
+
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -116,4 +118,21 @@ async fn spawned_replicas_run_a_tick_that_panics_once_and_go_on() {
     world.advance(Duration::from_secs(11 * 60)).await;
     assert_eq!(minutes.try_iter().collect::<Vec<_>>(), [5, 10]);
     assert!(!replicas.iter().any(tokio::task::JoinHandle::is_finished), "a loop has ended");
+}
+
+#[test]
+fn cron_loop_survives_in_a_job() {
+    sweep::job("report", &[], async |locks, ledger| {
+        let (clock, second) = (locks.clock(), Duration::from_secs(1));
+        let end = clock.now().plus(sweep::BUSY_TIME + second);
+        clock.sleep(Duration::from_secs(5 * 60 - 1)).await; // until just before the first tick
+        let send = async || ledger.clone().write_once().await.map_err(io::Error::other);
+        let reporting = send_reports(&locks, send);
+        clock.timeout_at(end, Box::pin(reporting)).await;
+        // The loop reports only through the job's record, which a second call for this tick returns.
+        let schedule = Schedule::cron("*/5 * * * *").unwrap().time_zone("Europe/Berlin").unwrap();
+        let again =
+            locks.mutex("report").run_once(&schedule, async |_| Err::<(), _>(io::Error::other("still due")));
+        matches!(again.await, Ok(Outcome::Skipped(past)) if past.run.code() == 0)
+    });
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use leasehold::Locks;
 
 use crate::ledger::{Ledger as PgPool, Transaction};
+use crate::sweep;
 
 const WAIT: Duration = Duration::from_secs(3);
 
@@ -22,12 +23,7 @@ async fn pay(locks: Locks, pool: PgPool, order_id: i32) -> anyhow::Result<()> {
     payment.await
 }
 
-#[tokio::test]
-async fn order_is_paid_once() -> anyhow::Result<()> {
-    let world = leasehold::testing::World::new();
-    let pool = PgPool::new(world.locks());
-    let payments = (0..2).map(|_| pay(world.locks(), pool.clone(), 7));
-    world.until(futures_util::future::try_join_all(payments)).await?;
-    assert_eq!(pool.sent(), 1);
-    Ok(())
+#[test]
+fn payment_survives_in_a_handler() {
+    sweep::handler("lock:order:7", &[], async |locks, pool| pay(locks, pool, 7).await.is_ok());
 }

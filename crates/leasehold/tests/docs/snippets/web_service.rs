@@ -9,6 +9,8 @@ use leasehold_chaos::{WAIT_TIMEOUT, eventually, http};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
+use crate::sweep;
+
 // The page shows the imports from here on.
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,4 +137,12 @@ fn order_is_charged_once_despite_a_retry_and_a_shutdown() -> anyhow::Result<()> 
     assert_eq!(runtime.block_on(server)??, [1, 2]);
     assert!(observer.show("lock:order:2")?.holder.is_none());
     Ok(())
+}
+
+#[test]
+fn payment_survives_in_a_handler() {
+    sweep::handler("lock:order:7", &[], async |locks, ledger| {
+        let shop = Arc::new(Shop(Box::new(move |_| ledger.clone().write_once().boxed())));
+        pay(State(App { locks, shop }), Path(7)).await.is_success()
+    });
 }
