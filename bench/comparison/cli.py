@@ -26,6 +26,8 @@ CLIENTS = list(dict.fromkeys([*LIBRARIES, *COMMANDS]))
 FAILURES = (BenchError, SubprocessError, OSError)
 # The features of the Rust client that a scenario needs.
 FEATURES = {"sqlite": "sqlite", "overload-sqlite": "sqlite", "grace": "postgres"}
+# These need `Guard::spawn`, and the Rust client's feature `handlers`.
+HANDLERS = {"sale", "spawn"}
 # These share one build of the Rust client, for all their stores.
 OPEN_LOOP = {
     "durable",
@@ -49,6 +51,7 @@ OPEN_LOOP = {
     "quorum-commands",
     "quorum-burst",
     "timeouts",
+    *HANDLERS,
 }
 # These need Consul, and no other store in the Rust client.
 CONSUL = {"overload-consul", *(name for name in SCENARIOS if name.startswith("consul-"))}
@@ -67,6 +70,7 @@ WITHOUT_COMMITS = {
     *FEATURES,
     *POSTGRES,
     *DROPPING,
+    *HANDLERS,
 }
 
 # The clients of each chosen scenario.
@@ -102,8 +106,16 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     add("--rounds", type=int, metavar="N", help="the default depends on the scenario")
     add("--seconds", type=float, metavar="S", help="per client and round; the TTL in held, holders, recovery")
     add("--locks", default="mutex,semaphore", metavar="KIND,...", help="in overload, aged (%(default)s)")
-    add("--processes", type=counts, default="1,8,64", metavar="N,...", help="in overload (%(default)s)")
+    add("--processes", type=counts, default="1,8,64", metavar="N,...", help="in overload, sale (%(default)s)")
     add("--loads", type=factors, default="0.5,2,10", metavar="X,...", help="times the capacity (%(default)s)")
+    add(
+        "--rates",
+        type=counts,
+        default=list(overload.RUSH_RATES),
+        metavar="N,...",
+        help="in rush (%(default)s)",
+    )
+    add("--no-variants", action="store_true", help="in rush: only Leasehold's default options")
     add("--url-options", default="", metavar="A=B", help="appended to Leasehold's Redis URLs")
     add("--leasehold", type=Path, metavar="PATH", help="use this command instead of building it")
     add("--wheel", type=Path, metavar="PATH", help="use this Python package instead of building it")
@@ -112,7 +124,9 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     add("--plots", type=Path, metavar="FOLDER", help="draw SVG plots there")
     options = parser.parse_args()
     only = options.only.split(",")
-    options.grid = Grid(options.locks.split(","), options.processes, options.loads)
+    options.grid = Grid(
+        options.locks.split(","), options.processes, options.loads, options.rates, not options.no_variants
+    )
     for given, known in (
         (options.scenarios, list(SCENARIOS)),
         (only, CLIENTS),
@@ -120,9 +134,9 @@ def parse() -> tuple[argparse.Namespace, Plan]:
     ):
         if unknown := [name for name in given if name not in known]:
             parser.error(f"{unknown[0]!r} is not one of {', '.join(known)}")
-    numbers = (options.rounds, options.seconds, *options.processes, *options.loads)
+    numbers = (options.rounds, options.seconds, *options.processes, *options.loads, *options.rates)
     if any(value is not None and not 0 < value < math.inf for value in numbers):
-        parser.error("--rounds, --seconds, --processes and --loads must be positive")
+        parser.error("--rounds, --seconds, --processes, --loads and --rates must be positive")
     for path in (options.leasehold, options.wheel):
         if path and not path.is_file():
             parser.error(f"{path} is not a file")
@@ -163,7 +177,7 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         needed.add("etcdctl")
     features = [FEATURES[name] for name in plan if name in FEATURES] + stores(plan)
     if OPEN_LOOP & set(plan):
-        features.append("postgres-peers")
+        features += ["postgres-peers", "handlers"]
     if CONSUL & set(plan) or "peers" in plan:
         needed.add("consul")
     if "aged" in plan:

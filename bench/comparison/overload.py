@@ -259,9 +259,9 @@ def rush_servers(run: Run) -> tuple[Redis, Redis]:
 def rush(run: Run) -> None:
     server, proxy = rush_servers(run)
     setups: dict[str, list[str]] = {name: [] for name in run.names}
-    if "leasehold" in run.names:
+    if "leasehold" in run.names and run.grid.has_variants:
         setups |= {label: [request] for label, request in VARIANTS.items()}
-    for rate in RUSH_RATES:
+    for rate in run.grid.rates:
         case = f"{rate:,}"
         for label in run.turns(list(setups)):
             name, requests = label.partition(",")[0], [f"work {RUSH.work}", *setups[label]]

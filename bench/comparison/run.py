@@ -18,11 +18,13 @@ Measurement = Callable[[float], Metrics]
 
 @dataclass(frozen=True)
 class Grid:
-    """The cases of the overload scenarios."""
+    """The cases of the open loops."""
 
     locks: list[str]
     processes: list[int]
     loads: list[float]
+    rates: list[int]
+    has_variants: bool
 
 
 @dataclass

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from . import aged, consul, distances, durable, measure, modes, overload, peers, quorum
+from . import aged, consul, distances, durable, handlers, measure, modes, overload, peers, quorum
 from .clients import LIBRARIES, Client, library_of
 from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
@@ -315,6 +315,8 @@ SCENARIOS = {
     "rush": Scenario("A rush on one lock, 1 ms away", "rate", overload.rush, LIMITED, 3, 2.5),
     "python-rush": Scenario("The rush with `async with`", "rate", overload.python_rush, PYTHON[:1], 3, 2.5),
     "timeouts": Scenario("A rush on a held lock, 1 ms away", "rate", overload.timeouts, LIMITED, 3, 2.5),
+    "sale": Scenario("A sale whose buyers leave after 2 s", "processes", handlers.sale, LIMITED, 1, 10),
+    "spawn": Scenario("`lock` and `spawn` beside `run`", "workers", handlers.spawn, OURS, 21, 0.1),
     "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),
     "frozen": Scenario("Quorum of 5, one node frozen", "workers", frozen, QUORUM, 5, 0.3),
     "quorum-free": Scenario("Quorum of 5, new names", "nodes", quorum.free, OURS, 5, 0.4),

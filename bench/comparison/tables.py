@@ -4,6 +4,7 @@ import statistics
 from collections.abc import Iterator
 from itertools import groupby
 
+from .handlers import RUN, SPAWN
 from .overload import RUSH_RATE
 from .results import (
     BYTES_PER_NAME,
@@ -18,6 +19,7 @@ from .results import (
     PER_HAND_OFF,
     RECOVERY,
     RELATIVE_TIME,
+    REQUESTS_PER_CYCLE,
     SERVER_PER_HAND_OFF,
     SERVER_PER_LOCK,
     STEADY_MEMORY,
@@ -41,6 +43,7 @@ COMPARED = (
     CPU,
     CLIENT_PER_CALLER,
     RECOVERY,
+    REQUESTS_PER_CYCLE,
 )
 FITTED = {"waiters": (PER_HAND_OFF, SERVER_PER_HAND_OFF), "held": (CPU,)}
 # Label, scenario, case and metric.
@@ -76,6 +79,8 @@ FIGURES = (
     ("4 permits, 64 workers: grants", "modes", "4 permits, 64", GRANTS, "leasehold", "redisson"),
     ("hand-off: time", "handoff", "1", P50, "leasehold", "rueidislock"),
     ("current-thread runtime, direct=yes: time", "current-thread", "1", P50, "leasehold, direct=yes", "raw"),
+    ("lock and spawn: time", "spawn", "1", P50, SPAWN, RUN),
+    ("lock and spawn: requests", "spawn", "1", REQUESTS_PER_CYCLE, SPAWN, RUN),
     ("PostgreSQL, 1 task: time", "postgres", "1", RELATIVE_TIME, "leasehold", "ShedLock's statements"),
     ("PostgreSQL, 64 tasks: time", "postgres", "64", RELATIVE_TIME, "leasehold", "ShedLock's statements"),
     ("Python, free lock: time", "python", "with", P50, "pyleasehold", "redis-py"),

@@ -18,13 +18,21 @@ pub(crate) struct Caller {
 
 /// Starts `rate` callers a second for `span`, and returns their reports once all have finished.
 pub(crate) async fn arrive(library: impl Library, caller: Caller, rate: f64, span: Duration) -> Vec<Value> {
+    open_loop(rate, span, move |due| call(library.clone(), caller.clone(), due)).await
+}
+
+/// Like [`arrive`], for any kind of caller. `start` gets the instant at which the caller was due.
+pub(crate) async fn open_loop<F>(rate: f64, span: Duration, start: impl Fn(f64) -> F) -> Vec<Value>
+where
+    F: Future<Output = Value> + Send + 'static,
+{
     let gap = || -(1.0 - fastrand::f64()).ln() / rate;
     let end = now() + span.as_secs_f64();
     let mut due = now() + gap();
     let mut callers = JoinSet::new();
     while due < end {
         sleep_exactly(Duration::from_secs_f64((due - now()).max(0.0))).await;
-        callers.spawn(call(library.clone(), caller.clone(), due));
+        callers.spawn(start(due));
         due += gap();
     }
     callers.join_all().await

@@ -5,6 +5,8 @@
 mod arrivals;
 mod blocking;
 mod cycles;
+#[cfg(feature = "handlers")]
+mod handlers;
 mod libraries;
 mod raw;
 mod session;
@@ -32,6 +34,8 @@ fn main() {
     let (ttl, urls) = (seconds(&arguments[1]), &arguments[2..]);
     let runtime = match mode {
         "blocking" => return blocking::serve(library, &urls[0], ttl),
+        #[cfg(feature = "handlers")]
+        "spawn" | "run" | "handler" => return handlers::serve(library, mode, urls, ttl),
         "current-thread" => Builder::new_current_thread().enable_all().build().unwrap(),
         "" | "drop" => Builder::new_multi_thread().enable_all().build().unwrap(),
         _ => panic!("unknown mode {mode}"),
