@@ -66,7 +66,9 @@ async fn serve(
     Ok(())
 }
 
-struct Shop(Box<dyn Fn(u64) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>);
+type Charge = BoxFuture<'static, anyhow::Result<()>>;
+
+struct Shop(Box<dyn Fn(u64) -> Charge + Send + Sync>);
 
 impl Shop {
     async fn charge_unless_paid(&self, order: u64, _: FencingToken) -> anyhow::Result<()> {

@@ -22,6 +22,8 @@ pub(crate) use self::job::{BUSY_TIME, job};
 pub(crate) use self::leader::leader;
 use crate::ledger::{Ledger, READ_TIME, WRITE_TIME};
 
+/// Into how many parts a cancellation divides the work.
+const STEPS: u32 = 8;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -54,7 +56,7 @@ impl Event {
         if !matches!(self, Self::HangUp | Self::Shutdown | Self::Sigterm) {
             return vec![READ_TIME / 2];
         }
-        (0..).map(|step| READ_TIME / 2 * step).take_while(|at| *at <= READ_TIME + WRITE_TIME).collect()
+        (0..=STEPS).map(|step| (READ_TIME + WRITE_TIME) * step / STEPS).collect()
     }
 }
 
