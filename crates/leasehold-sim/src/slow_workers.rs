@@ -32,6 +32,9 @@ const RUSH_CALLS: u32 = 200;
 /// After a rush, only the calls that begin after this many limits count.
 const RECOVERY: u32 = 5;
 
+/// Where waiters poll, a hand-off takes up to 50 ms. More calls in one limit would overload the lock by themselves.
+const MAX_POLLED_CALLS: u32 = 20;
+
 /// What happens at the beginning of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
@@ -161,7 +164,8 @@ impl Program {
         let mut stall = (self.start == Start::Stall).then_some(LIMIT);
         let counts_from = if self.start == Start::Rush { LIMIT * RECOVERY } else { Duration::ZERO };
         let mut calls = Vec::new();
-        for Arrival { at, process, work } in arrivals {
+        let step = if batch.store.guarantees().fifo { 1 } else { self.calls.div_ceil(MAX_POLLED_CALLS) };
+        for Arrival { at, process, work } in arrivals.into_iter().step_by(step as usize) {
             sleep((began + at).saturating_sub(elapsed())).await;
             if stall.take_if(|from| *from <= at).is_some() {
                 for server in backends().iter().flat_map(|backend| backend.servers()) {

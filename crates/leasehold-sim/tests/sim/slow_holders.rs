@@ -1,9 +1,13 @@
 //! Timeouts behind a slow holder show no overload, unless the store is late too.
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, join3};
 use leasehold::clock::host::Branch;
-use leasehold::clock::sleep;
+use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::Name;
 use leasehold_sim::random::ms;
 use leasehold_sim::slow_workers::{Program, Start, simulate_slow_workers};
@@ -71,7 +75,7 @@ fn usual_round_trip_of_a_distant_store_is_not_late() {
 }
 
 #[test]
-fn answer_that_is_read_late_does_not_end_the_excuse() {
+fn answer_that_is_read_late_does_not_suspend_the_excuse() {
     let report = scripted(async {
         // The claims of a mutex would wait for the one that is not polled.
         let fleet = Fleet::start("redis", 1, 0, 100).await;
@@ -122,13 +126,18 @@ fn callers_far_back_in_the_queue_regain_their_places_with_a_second_claim() {
 fn callers_regain_their_places_soon_after_a_stall() {
     holding_back(async {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let _held = fleet.hold().await;
+        let held = fleet.hold().await;
         let observer = async {
-            fleet.sleep_until(1210).await;
+            fleet.sleep_until(1100).await;
+            // Only short turns follow the stall, so what was seen before it must still count.
+            let _turns = fleet.queue_turns(2000);
+            fleet.release_at(1210, held).await;
+            fleet.sleep_until(1212).await;
             servers()[0].pause(ms(300));
             fleet.queued_at(1990).await
         };
-        assert_eq!(join(trickle(&fleet, 2000), observer).await.1, 20);
+        let places = join(trickle(&fleet, 2000), observer).await.1;
+        assert!(places >= 15, "{places}");
     });
 }
 
@@ -160,7 +169,7 @@ async fn claims_of_a_flood(fleet: &Fleet, start: u64) -> usize {
 }
 
 #[test]
-fn late_answer_to_a_permit_ends_the_excuse() {
+fn late_answer_to_a_permit_suspends_the_excuse() {
     holding_back(async {
         // These claims do not wait for each other, so only their own answers can be late.
         let fleet = Fleet::start("redis", 1, 0, 100).await;
@@ -171,28 +180,59 @@ fn late_answer_to_a_permit_ends_the_excuse() {
 }
 
 #[test]
-fn overdue_answer_ends_the_excuse() {
-    holding_back(async {
+fn overdue_answer_suspends_the_excuse() {
+    let report = scripted(async {
         let fleet = Fleet::start("redis", 1, 0, 1).await;
         let _held = fleet.hold().await;
         let stall = async {
             fleet.sleep_until(1210).await;
-            servers()[0].pause(ms(300));
+            servers()[0].pause(ms(600));
         };
-        let cancelled = [1220, 1230].map(|at| {
+        let cancelled = join_all([1220, 1230].map(|at| {
             fleet.call_with(0, at, 0, async |mutex| {
-                let now = leasehold::clock::now();
-                leasehold::clock::timeout_at(now.plus(ms(200)), mutex.lock_for(ms(LIMIT)))
-                    .await
-                    .unwrap_or(Ok(None))
+                timeout_at(now().plus(ms(200)), mutex.lock_for(ms(LIMIT))).await.unwrap_or(Ok(None))
             })
+        }));
+        // The first finds an answer overdue. When the second arrives, nobody awaits that answer any more.
+        let later = join_all([1400, 1450].map(|at| fleet.call(0, at, LIMIT, 0)));
+        join3(join(trickle(&fleet, 1200), stall), cancelled, later).await;
+    });
+    assert_eq!(report.branches.get(&Branch::HeldBack), Some(&2));
+}
+
+/// Polls `work` only `lag` after each of its wake-ups, as a busy event loop does.
+async fn lagging<T>(lag: u64, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        let mut is_polled = false;
+        let step = poll_fn(|cx| {
+            if std::mem::replace(&mut is_polled, true) {
+                Poll::Ready(None)
+            } else {
+                work.as_mut().poll(cx).map(Some)
+            }
         });
-        let later = join_all([1400, 1600, 1610, 1620].map(|at| fleet.call(0, at, LIMIT, 0)));
-        let before = join_all((0..1200).step_by(50).map(|at| fleet.call(0, at, LIMIT, 0)));
-        let observer = async { fleet.queued_at(1640).await };
-        let (_, _, queued) = join3(join(before, stall), join(join_all(cancelled), later), observer).await;
-        // The eleven that began from 650 on, and one shared claim.
-        assert_eq!(queued, 11 + 1);
+        match step.await {
+            Some(output) => return output,
+            None => sleep(ms(lag)).await,
+        }
+    }
+}
+
+#[test]
+fn new_claims_do_not_keep_a_caller_of_a_busy_executor_beyond_its_limit() {
+    holding_back(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let stall = async {
+            fleet.sleep_until(1010).await;
+            servers()[0].pause(ms(400));
+        };
+        let call = |at| fleet.call_with(0, at, 0, async |mutex| lagging(20, mutex.lock_for(ms(LIMIT))).await);
+        let (_, (), calls) =
+            join3(trickle(&fleet, 1200), stall, join_all((1200..3000).step_by(10).map(call))).await;
+        let longest = calls.iter().map(|call| call.answered - call.began).max().unwrap();
+        assert!(longest <= LIMIT + 150, "{longest}");
     });
 }
 

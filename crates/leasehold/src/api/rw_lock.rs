@@ -13,6 +13,8 @@ use crate::api::options::{LockOptions, option_methods};
 use crate::api::run::unless;
 use crate::types::{Error, ErrorKind, Mode, Result};
 
+/// How often spawned work looks for a deadlock with its caller, at most.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const SELF_WAIT_ADVICE: &str = "release it first; if that guard has moved to another task, or the two are \
     independent, give each its own owner or set Locks::detect_self_waits(false)";
 
@@ -176,18 +178,23 @@ impl RwLock {
             (Mode::Exclusive, "deadlock: the caller holds the write lock and waits for a read lock")
         };
         let find = |caller: &Caller| self.holds.as_ref()?.find(self.mutex.name().ok()?, held, caller);
-        let hold = find(caller);
-        // The guards of a task that awaits spawned work block that work, as they would under `run`.
-        let spawner =
-            spawned_work().filter(|_| matches!(caller, Caller::Task(_))).map(|it| it.caller.clone());
-        if hold.is_some() || spawner.is_some() {
-            self.mutex.clock().sleep(self.mutex.options.deadlock_after).await;
-            let mut awaiting = spawner.iter().flat_map(|spawner| spawner.waiting_tasks());
-            if hold.is_some_and(|hold| hold.strong_count() > 0)
-                || awaiting.any(|task| find(&Caller::Task(task)).is_some())
-            {
-                let error = self.mutex.error(ErrorKind::Deadlock, message.to_owned());
-                return error.advise(SELF_WAIT_ADVICE);
+        let deadlock = || self.mutex.error(ErrorKind::Deadlock, message.to_owned()).advise(SELF_WAIT_ADVICE);
+        let (clock, delay) = (self.mutex.clock(), self.mutex.options.deadlock_after);
+        if let Some(hold) = find(caller) {
+            clock.sleep(delay).await;
+            if hold.strong_count() > 0 {
+                return deadlock();
+            }
+        }
+        // The guards of a task that awaits spawned work block that work, as they would under `run`. The task may
+        // begin to wait at any time.
+        let spawned = spawned_work().filter(|_| self.holds.is_some() && matches!(caller, Caller::Task(_)));
+        if let Some(spawner) = spawned.map(|work| work.caller.clone()) {
+            loop {
+                clock.sleep(delay.max(MIN_CHECK_INTERVAL)).await;
+                if spawner.waiting_tasks().into_iter().any(|task| find(&Caller::Task(task)).is_some()) {
+                    return deadlock();
+                }
             }
         }
         std::future::pending().await

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 
 use super::simulated::IS_KEEPER_THREAD;
-use super::task::spawn_boxed;
+use super::task::{HAS_BORROWED_RUNTIME, spawn_boxed};
 use super::{Clock, poller};
 
 /// A place for one task.
@@ -24,6 +24,7 @@ impl Executor {
     pub(crate) fn find() -> io::Result<Self> {
         if let Ok(runtime) = Handle::try_current()
             && !IS_KEEPER_THREAD.get()
+            && !HAS_BORROWED_RUNTIME.get()
         {
             return Ok(Self::Tokio(runtime));
         }
@@ -47,5 +48,25 @@ impl Executor {
             Self::Tokio(runtime) => drop(spawn_boxed(&runtime, task)),
             Self::Thread(sender) => drop(sender.send(Box::pin(task))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::mark_keeper_thread;
+    use crate::clock::task::on_own_thread;
+
+    fn gets_a_thread() -> bool {
+        matches!(Executor::find().unwrap(), Executor::Thread(_))
+    }
+
+    #[tokio::test]
+    async fn work_avoids_the_runtime_of_a_keeper() {
+        assert!(!gets_a_thread());
+        let in_a_callback = on_own_thread("callback", &Handle::current(), async { gets_a_thread() });
+        assert!(in_a_callback.unwrap().await.unwrap());
+        mark_keeper_thread();
+        assert!(gets_a_thread());
     }
 }

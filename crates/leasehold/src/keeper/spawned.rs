@@ -133,23 +133,31 @@ enum Interest {
     /// The future has not been polled, and may never be.
     #[default]
     Unpolled,
-    /// These tasks wait for the work: the one that polls the future, and those that wait for that task.
-    Waits(Vec<Waker>),
+    /// This task polls the future. If it is spawned work too, it has a spawner of its own.
+    Waits(Waker, Option<Arc<Spawner>>),
     Left,
 }
 
 impl Spawner {
-    /// Records that `tasks` wait for the work, until the result is dropped.
-    pub(crate) fn wait(&self, tasks: Vec<Waker>) -> Waiting<'_> {
-        *locked(&self.0) = Interest::Waits(tasks);
+    /// Records that `task` waits for the work, until the result is dropped.
+    pub(crate) fn wait(&self, task: Waker, outer: Option<Arc<Self>>) -> Waiting<'_> {
+        *locked(&self.0) = Interest::Waits(task, outer);
         Waiting(self)
     }
 
-    pub(crate) fn waiting_tasks(&self) -> Vec<Waker> {
-        match &*locked(&self.0) {
-            Interest::Waits(tasks) => tasks.clone(),
-            Interest::Unpolled | Interest::Left => Vec::new(),
+    /// The task that waits for the work, the one that waits for that task, and so on.
+    pub(crate) fn waiting_tasks(self: &Arc<Self>) -> Vec<Waker> {
+        let (mut tasks, mut next) = (Vec::<Waker>::new(), Some(self.clone()));
+        while let Some(spawner) = next {
+            let Interest::Waits(task, outer) = &*locked(&spawner.0) else { break };
+            // Work can be given its own future.
+            if tasks.iter().any(|seen| seen.data() == task.data()) {
+                break;
+            }
+            tasks.push(task.clone());
+            next = outer.clone();
         }
+        tasks
     }
 
     /// Whether the caller has waited for the result, and no longer does.
@@ -164,7 +172,7 @@ pub(crate) struct Waiting<'a>(&'a Spawner);
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         // Dropping a waker can run user code, so it happens outside the mutex.
-        let tasks = std::mem::replace(&mut *locked(&self.0.0), Interest::Left);
-        drop(tasks);
+        let interest = std::mem::replace(&mut *locked(&self.0.0), Interest::Left);
+        drop(interest);
     }
 }

@@ -32,7 +32,7 @@
 //! | `spawned work failed, and nobody received its error` | warn | `lock`, `error` |
 //! | `spawned work was dropped by its runtime, so its lock is left to expire; await Locks::close before the exit` | warn | `lock`, `token` |
 //! | `close is still waiting for spawned work, or for a clone of its guard`: logged once, after 5 s | warn | `lock` (of the oldest work), `count` |
-//! | `the work returns a future, which will run without the lock; await it inside the work`: logged once | warn | `lock`, `result` (its type) |
+//! | `the work returns a future, which will run without the lock; await it inside the work`: logged once; a closure is mistaken for a future | warn | `lock`, `result` (its type) |
 //! | `work is waiting for the lock that it runs under; locks are not reentrant, so pass the guard instead`: a wait without a limit has lasted 1 s inside a Rust `run` | warn | `lock` |
 //! | `most of the lock's recent hand-offs were abandoned; set max_wait (wait in Python) to leave time for the work; add max_queue only if the callers are threads or many processes`: more than half of the last 16; logged once per lock in 30 s | warn | `lock` |
 //! | `max_queue has no effect, because this store has no queue`: logged once | warn | `store`, `lock` |

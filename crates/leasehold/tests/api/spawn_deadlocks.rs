@@ -74,6 +74,30 @@ async fn guard_of_the_outermost_caller_blocks_nested_work() {
 }
 
 #[tokio::test]
+async fn nested_work_is_blocked_only_while_the_outermost_caller_waits() {
+    for waits_later in [true, false] {
+        let world = World::new();
+        let locks = world.locks();
+        let caller = async {
+            let (_reader, inner, wanted) = (plain(&locks).read().await?, locks.mutex("c"), plain(&locks));
+            let (report, reported) = tokio::sync::oneshot::channel();
+            let inner_work = async |_| anyhow::Ok(report.send(is_deadlock(wanted).await));
+            let work = async move |_| inner.lock().await?.spawn(inner_work).await;
+            let working = locks.mutex("b").lock().await?.spawn(work);
+            if waits_later {
+                locks.clock().sleep(secs(5)).await;
+                working.await?.unwrap();
+            } else {
+                let soon = locks.clock().now().plus(secs(1) / 10);
+                assert!(locks.clock().timeout_at(soon, working).await.is_none());
+            }
+            anyhow::Ok(reported.await?)
+        };
+        assert_eq!(world.until(caller).await.unwrap(), waits_later);
+    }
+}
+
+#[tokio::test]
 async fn caller_can_wait_for_the_other_side_while_its_work_runs() {
     let world = World::new();
     let locks = world.locks();

@@ -111,6 +111,10 @@ impl Group {
                     if polled.is_ready() || sent >= Arc::strong_count(self) || !has_room(sent) {
                         return polled;
                     }
+                    // Each late poll postpones `until`, so on a busy executor new claims would keep the caller here.
+                    if clock.now() >= call.deadline() {
+                        return if is_due { Poll::Pending } else { Poll::Ready(None) };
+                    }
                     // If only grants added claims, a short stall would cause timeouts long after its end:
                     // 1. the store is late once, and callers are held back;
                     // 2. another process has a long turn in each round of the queue;

@@ -94,7 +94,7 @@ impl Evidence {
         let Placement { ticket, asked, answered, round_trip } = placement;
         let request = Call { began: asked, limit };
         if request.is_answered_late(answered, round_trip) {
-            self.slow_holder.forget();
+            self.slow_holder.suspend(answered, limit);
             return false;
         }
         if let Some(holder) = ticket.holder() {
@@ -120,7 +120,7 @@ impl Evidence {
             oldest.filter(|oldest| round_trip.is_some_and(|usual| oldest.is_answered_late(now, usual)));
         if let Some(late) = late {
             self.longest = self.longest.max(late.limit);
-            self.slow_holder.forget();
+            self.slow_holder.suspend(now, late.limit);
         }
         // Nothing shows that this caller would wait in vain, and it must not wait behind those that do.
         if is_far_longer(call.limit, self.longest) {

@@ -14,6 +14,8 @@ pub(super) struct SlowHolder {
     sighting: Option<(Identity, Instant)>,
     /// Until when a slow holder explains the timeouts.
     excused_until: Option<Instant>,
+    /// Until when a late answer suspends that excuse.
+    suspended_until: Option<Instant>,
 }
 
 /// A holder's claim, or the value of another library's lock.
@@ -44,11 +46,11 @@ impl SlowHolder {
     }
 
     pub(super) fn explains_timeouts(&self, now: Instant) -> bool {
-        self.excused_until >= Some(now)
+        self.excused_until >= Some(now) && self.suspended_until < Some(now)
     }
 
-    /// Ends the excuse. Otherwise a flood behind a stuck lock would swamp the store.
-    pub(super) fn forget(&mut self) {
-        *self = Self::default();
+    /// Notes a late answer. Without this pause, a flood behind a stuck lock would swamp the store.
+    pub(super) fn suspend(&mut self, now: Instant, limit: Duration) {
+        self.suspended_until = self.suspended_until.max(Some(now.plus(limit / 8)));
     }
 }

@@ -57,9 +57,7 @@ where
         }
     }
     async move {
-        let mut tasks = spawned_work().map(|outer| outer.caller.waiting_tasks()).unwrap_or_default();
-        tasks.push(this_task().await);
-        let _waiting = spawner.wait(tasks);
+        let _waiting = spawner.wait(this_task().await, spawned_work().map(|outer| outer.caller.clone()));
         match shielded(receiver).await {
             Ok(Ok(report)) => report.receive(),
             Ok(Err(panic)) => resume_unwind(panic),
