@@ -193,6 +193,12 @@ fn every_rust_block_is_an_excerpt_of_its_test() {
 }
 
 #[test]
+fn transaction_also_runs_on_a_real_database() {
+    let replica = read("python/tests/transactions/replicas/with_sqlx.rs");
+    assert_eq!(untested_blocks(&read("docs/guides/transactions.md"), &replica), [""; 0]);
+}
+
+#[test]
 fn changed_hidden_and_skipped_code_is_detected() {
     let test = "fn test() {\n    one();\n    two(); // why\n    // three();\n}\n";
     assert!(untested_blocks("```rust\none();\ntwo(); // why\n```\n", test).is_empty());

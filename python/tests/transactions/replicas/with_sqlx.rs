@@ -17,16 +17,13 @@ const POOL_SIZE: u32 = 2;
 const WAIT: Duration = Duration::from_secs(60);
 
 async fn pay(locks: Locks, pool: PgPool, order_id: i32) -> anyhow::Result<()> {
-    let lock = locks.mutex(format!("lock:order:{order_id}")).max_wait(WAIT).max_queue(50);
-    let payment = tokio::spawn(async move {
-        lock.run(async move |_held| {
-            let mut transaction = pool.begin().await?;
-            pay_unless_paid(&mut transaction, order_id).await?;
-            anyhow::Ok(transaction.commit().await?)
-        })
-        .await?
+    let guard = locks.mutex(format!("lock:order:{order_id}")).max_wait(WAIT).max_queue(50).lock().await?;
+    let payment = guard.spawn(async move |_held| {
+        let mut transaction = pool.begin().await?;
+        pay_unless_paid(&mut transaction, order_id).await?;
+        anyhow::Ok(transaction.commit().await?)
     });
-    payment.await?
+    payment.await
 }
 
 /// The control: without a task, a cancellation unlocks during the commit.
