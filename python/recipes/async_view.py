@@ -8,10 +8,11 @@ the role, or a tenant for row-level security. Create temporary tables there too.
 """
 
 import os
+from contextlib import suppress
 
 import pyleasehold
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import OperationalError, connection
 from django.http import HttpRequest, HttpResponse
 
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
@@ -30,7 +31,7 @@ def return_connection() -> None:
     if not connection.get_autocommit():
         return
     if connection.vendor == "postgresql":
-        with connection.cursor() as cursor:
+        with suppress(OperationalError), connection.cursor() as cursor:  # a dead connection has none
             cursor.execute(
                 "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
                 "UNION ALL SELECT 1 FROM pg_cursors WHERE is_holdable"

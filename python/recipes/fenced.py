@@ -13,10 +13,10 @@ The locks are in the application's own PostgreSQL database, or `leasehold schema
 """
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 
 import pyleasehold
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, OperationalError, connection, transaction
 
 STALE_TOKEN = "LH001"
 
@@ -41,7 +41,7 @@ def return_connection() -> None:
     if not connection.get_autocommit():
         return
     if connection.vendor == "postgresql":
-        with connection.cursor() as cursor:
+        with suppress(OperationalError), connection.cursor() as cursor:  # a dead connection has none
             cursor.execute(
                 "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
                 "UNION ALL SELECT 1 FROM pg_cursors WHERE is_holdable"

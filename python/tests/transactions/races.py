@@ -280,6 +280,11 @@ def test_connection_with_an_open_cursor_is_kept(shop: Shop) -> None:
 
 
 @on(*RETURNS_CONNECTION)
+def test_dead_connection_is_replaced(shop: Shop) -> None:
+    assert (shop.pay("_after_a_disconnect").status(), shop.count("debits")) == (200, 1)
+
+
+@on(*RETURNS_CONNECTION)
 def test_connection_with_uncommitted_writes_is_kept(shop: Shop) -> None:
     assert (shop.pay("_without_autocommit").status(), shop.count("logins")) == (200, 1)
     assert not shop.faults()

@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 from unittest import TestResult, TestSuite
 from urllib.parse import urlsplit
@@ -14,7 +15,7 @@ from common import POOL_SIZE, WAIT, from_guide, serve, serve_like_celery, work
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
-from django.db import connection, models, transaction
+from django.db import OperationalError, connection, models, transaction
 from django.http import HttpRequest, HttpResponse
 from django.test import TestCase
 from django.urls import path
@@ -186,6 +187,18 @@ def in_loop(view: View) -> View:
     return run
 
 
+def after_a_disconnect(view: View) -> View:
+    """Calls `view` with a connection whose session has ended, as in a worker after a restart of the server."""
+
+    def run(request: HttpRequest, order_id: int, **_: int) -> HttpResponse:
+        with suppress(OperationalError), connection.cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+        view(request, order_id)
+        return HttpResponse("paid")
+
+    return run
+
+
 def without_autocommit(view: View) -> View:
     """Writes before `view`, and commits after it."""
 
@@ -255,7 +268,7 @@ for name, view, prefix in [
     ("fenced", with_fence, ""),
     ("async_view", async_to_sync(async_view.charge), "/accounts/<int:account_id>"),
 ]:
-    for caller in (under_advisory_lock, in_loop, without_autocommit):
+    for caller in (under_advisory_lock, in_loop, after_a_disconnect, without_autocommit):
         route = f"{name}_{caller.__name__}{prefix}/orders/<int:order_id>/pay"
         urlpatterns.append(path(route, transaction.non_atomic_requests(caller(view))))
 if "soft_limit" in sys.argv:
