@@ -6,6 +6,7 @@
 mod fence;
 mod fences_page;
 mod replica;
+mod spans;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::fd::OwnedFd;
