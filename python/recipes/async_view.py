@@ -45,6 +45,7 @@ def return_connection() -> None:
 def book_alone(account_id: int) -> None:
     # Waiters that kept their connections could leave none in the pool for the holder.
     return_connection()
+    # A waiter occupies a thread, so for a hot lock, keep `max_queue` below half of your threads.
     with locks.mutex(f"lock:account:{account_id}", wait=WAIT, max_queue=50) as held:
         book(account_id, held)
 

@@ -9,7 +9,8 @@ A lost lock does not cancel the handler, not even an `async def`. The client get
 
 A cancelled request, as under a timeout middleware, releases the lock at once, unless a thread is inside `with held:`.
 So a write that an `async def` handler has already sent can land after the release. "Handle a hot lock" in the manual
-shows a handler that finishes such work.
+shows a handler that finishes such work. Call `held.release()` or `held.hand_over()` only after `with held:`, because
+they raise `RuntimeError` inside it.
 
 The lock ends before the response is sent, so it covers neither a streaming response nor a background task.
 """

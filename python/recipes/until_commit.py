@@ -50,5 +50,6 @@ def lock_until_commit(name: str) -> pyleasehold.Held:
     stack, holds = _transaction.get()
     if name not in holds:
         # With a limit, because the database cannot see a deadlock between its row locks and this one.
+        # A waiter occupies a thread, so for a hot lock, keep `max_queue` below half of your threads.
         holds[name] = stack.enter_context(locks.mutex(name, wait=WAIT, max_queue=50))
     return holds[name]

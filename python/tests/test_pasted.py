@@ -199,3 +199,17 @@ def test_dependency_treats_an_async_handler_as_0_1_9_did(
         return None if request.cancelled() else request.result()
 
     assert asyncio.run(main()) == expected
+
+
+@pytest.mark.parametrize("end", ["release", "hand_over"])
+def test_def_handler_ends_its_hold_after_the_block(lock_world: World, end: str) -> None:
+    module = programs.load(file("python/recipes/dependency.py"))
+    account = module["Account"]
+
+    @module["app"].post("/{account_id}")
+    def handler(held: account) -> None:
+        with held, pytest.raises(RuntimeError, match="enclosing"):
+            getattr(held, end)()
+        getattr(held, end)()
+
+    assert asyncio.run(programs.served(module, "/7").call()) == 200
