@@ -26,7 +26,8 @@ fn lock_is_released_when_the_work_ends_and_not_when_its_caller_leaves() {
         let working = mutex.lock().await.unwrap().spawn(work_for_a_second);
         assert!(timeout_at(now().plus(ms(100)), working).await.is_none());
         let _next = mutex.lock().await.unwrap();
-        assert!((secs(1)..ms(1020)).contains(&(elapsed() - began)), "{:?}", elapsed() - began);
+        let waited = elapsed().saturating_sub(began);
+        assert!((secs(1)..ms(1020)).contains(&waited), "{waited:?}");
     });
 }
 

@@ -1,16 +1,19 @@
 //! A named read-write lock.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
 use std::time::Duration;
 
 use leasehold_macros::owned_future;
 
 use crate::acquire::nesting::spawned_work;
-use crate::acquire::self_wait::{Caller, CallerHolds};
+use crate::acquire::self_wait::{Caller, CallerHold, CallerHolds};
 use crate::api::guard::Guard;
 use crate::api::mutex::Mutex;
 use crate::api::options::{LockOptions, option_methods};
 use crate::api::run::unless;
+use crate::clock::Clock;
+use crate::keeper::spawned::Spawner;
 use crate::types::{Error, ErrorKind, Mode, Result};
 
 /// How often spawned work looks for a deadlock with its caller, at most.
@@ -186,17 +189,32 @@ impl RwLock {
                 return deadlock();
             }
         }
-        // The guards of a task that awaits spawned work block that work, as they would under `run`. The task may
-        // begin to wait at any time.
         let spawned = spawned_work().filter(|_| self.holds.is_some() && matches!(caller, Caller::Task(_)));
         if let Some(spawner) = spawned.map(|work| work.caller.clone()) {
-            loop {
-                clock.sleep(delay.max(MIN_CHECK_INTERVAL)).await;
-                if spawner.waiting_tasks().into_iter().any(|task| find(&Caller::Task(task)).is_some()) {
-                    return deadlock();
-                }
-            }
+            blocked_by_spawner(&spawner, clock, delay, find).await;
+            return deadlock();
         }
         std::future::pending().await
+    }
+}
+
+/// Resolves if a task has a hold when it begins to await this spawned work, and both are still so after `delay`. Under
+/// `run`, that task would be the caller. It may begin to wait at any time.
+async fn blocked_by_spawner(
+    spawner: &Arc<Spawner>,
+    clock: &Clock,
+    delay: Duration,
+    find: impl Fn(&Caller) -> Option<Weak<CallerHold>>,
+) {
+    let mut known: Vec<(Waker, Option<Weak<CallerHold>>)> = Vec::new();
+    loop {
+        for task in spawner.waiting_tasks() {
+            match known.iter().find(|(other, _)| other.data() == task.data()) {
+                Some((_, Some(hold))) if hold.strong_count() > 0 => return,
+                Some(_) => {}
+                None => known.push((task.clone(), find(&Caller::Task(task)))),
+            }
+        }
+        clock.sleep(delay.max(MIN_CHECK_INTERVAL)).await;
     }
 }

@@ -41,7 +41,7 @@ impl RunningWork {
     }
 
     /// Waits for the work that has been spawned so far. Later work does not count, or this might never return.
-    pub(crate) async fn finish(&self, clock: &Clock, observer: &Observer) {
+    pub(crate) async fn finish(&self, clock: &Clock) {
         let end = locked(&self.list).next_number;
         if self.oldest_before(end).is_none() {
             return;
@@ -51,7 +51,7 @@ impl RunningWork {
             return;
         }
         if let Some((lock, count)) = self.oldest_before(end) {
-            observer.close_waits(lock.as_ref(), count);
+            Observer::close_waits(lock.as_ref(), count);
         }
         finished.await;
     }
@@ -148,14 +148,14 @@ impl Spawner {
     /// The task that waits for the work, the one that waits for that task, and so on.
     pub(crate) fn waiting_tasks(self: &Arc<Self>) -> Vec<Waker> {
         let (mut tasks, mut next) = (Vec::<Waker>::new(), Some(self.clone()));
-        while let Some(spawner) = next {
+        while let Some(spawner) = next.take() {
             let Interest::Waits(task, outer) = &*locked(&spawner.0) else { break };
             // Work can be given its own future.
             if tasks.iter().any(|seen| seen.data() == task.data()) {
                 break;
             }
             tasks.push(task.clone());
-            next = outer.clone();
+            next.clone_from(outer);
         }
         tasks
     }

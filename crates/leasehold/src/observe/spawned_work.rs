@@ -32,7 +32,7 @@ impl Observer {
     }
 
     /// `lock` is that of the oldest work.
-    pub(crate) fn close_waits(&self, lock: Option<&Name>, count: usize) {
+    pub(crate) fn close_waits(lock: Option<&Name>, count: usize) {
         catch_panic(|| {
             tracing::warn!(
                 target: TARGET, lock = lock.map(tracing::field::display), count,

@@ -69,7 +69,9 @@ mod tests {
 
     #[test]
     fn usual_futures_are_recognised() {
-        async fn claim<T>(_: T) {}
+        async fn claim<T>(order: T) -> T {
+            std::future::ready(order).await
+        }
         assert!(is_future(claim((1, "a"))));
         assert!(is_future(async {}));
         assert!(is_future(claim(1).boxed()));

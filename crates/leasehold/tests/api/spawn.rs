@@ -245,7 +245,9 @@ async fn grant_is_abandoned_if_its_caller_has_waited_for_the_work_and_left() {
 
 #[tokio::test]
 async fn work_that_returns_a_future_is_reported_once() {
-    async fn claim() {}
+    async fn claim() {
+        tokio::task::yield_now().await;
+    }
     isolate!();
     let log = warnings();
     let expect_warning = || assert_one_line(&log(), &["returns a future", "lock=a", "claim"]);

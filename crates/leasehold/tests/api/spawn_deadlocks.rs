@@ -3,6 +3,7 @@
 use std::future::pending;
 
 use futures_util::FutureExt as _;
+use futures_util::future::join3;
 use leasehold::testing::World;
 use leasehold::{ErrorKind, Guard, Locks, Owner, Result, RunOutcome, RwLock};
 
@@ -95,6 +96,22 @@ async fn nested_work_is_blocked_only_while_the_outermost_caller_waits() {
         };
         assert_eq!(world.until(caller).await.unwrap(), waits_later);
     }
+}
+
+#[tokio::test]
+async fn guard_that_the_caller_gets_later_is_no_deadlock() {
+    let world = World::new();
+    let (locks, third) = (world.locks(), plain(&world.locks()).write().await.unwrap());
+    let caller = async {
+        let (guard, wanted) = (locks.mutex("b").lock().await?, plain(&locks));
+        let writing = async {
+            let _writer = plain(&locks).write().await.unwrap();
+            locks.clock().sleep(secs(5)).await;
+        };
+        let releasing = locks.clock().sleep(secs(3)).map(|()| drop(third));
+        join3(writing, releasing, guard.spawn(async move |_| wanted.read().await.map(drop))).await.2
+    };
+    world.until(caller).await.unwrap();
 }
 
 #[tokio::test]

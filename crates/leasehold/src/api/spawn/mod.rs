@@ -65,8 +65,12 @@ impl Guard {
     /// As [`unlock`](Self::unlock).
     ///
     /// # If it does not compile
-    /// If the compiler cannot infer `E`, end the work with `anyhow::Ok(..)` or `Ok::<_, YourError>(..)`. If a value "does
-    /// not live long enough", write `async move`, and clone what the work needs. Work that forgets an `.await` is refused:
+    /// The work must return a `Result` whose error type implements `From<leasehold::Error>`, because the call reports a
+    /// loss in that type. So end it with `anyhow::Ok(..)` or `Ok::<_, YourError>(..)`, even if it cannot fail, and convert
+    /// other libraries' errors with `?`. If a value "does not live long enough", write `async move`, and clone what the
+    /// work needs.
+    ///
+    /// Work that forgets an `.await` is refused:
     ///
     /// ```compile_fail,E0308
     /// async fn claim() -> anyhow::Result<()> { Ok(()) }
