@@ -319,8 +319,19 @@ fn caller_with_a_short_limit_is_busy_while_a_shared_claim_is_queued() {
 fn answer_to_a_withdrawal_shows_that_the_lock_was_busy() {
     holding_back(async {
         let mut fleet = Fleet::start("redis", 1, 30, 1).await;
+        let _turns = fleet.take_turns(2700).await;
+        let patient = join_all((0..8).map(|_| fleet.call(0, 0, 5000, 0)));
+        // The last limit ends after one claim has left, and before the next has its answer.
+        let calls = join_all([400, 1500, 1545].map(|at| fleet.call(0, at, 1000, 1)));
+        assert_eq!(served_and_busy(&join(patient, calls).await.1), (0, 3));
+    });
+}
+
+#[test]
+fn flood_on_a_distant_store_finds_the_lock_busy() {
+    holding_back(async {
+        let mut fleet = Fleet::start("redis", 1, 30, 1).await;
         let _turns = fleet.take_turns(3200).await;
-        // Some limits end after one claim has left, and before the next has its answer.
         let calls = join_all((0..150).map(|n| fleet.call(0, 14 * n, 1000, 1))).await;
         assert_eq!(served_and_busy(&calls), (0, 150));
     });

@@ -222,15 +222,11 @@ async fn lagging<T>(lag: u64, work: impl Future<Output = T>) -> T {
 #[test]
 fn new_claims_do_not_keep_a_caller_of_a_busy_executor_beyond_its_limit() {
     holding_back(async {
-        let fleet = Fleet::start("redis", 1, 0, 1).await;
-        let _held = fleet.hold().await;
-        let stall = async {
-            fleet.sleep_until(1010).await;
-            servers()[0].pause(ms(400));
-        };
+        let mut fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _turns = fleet.take_turns(2200).await;
         let call = |at| fleet.call_with(0, at, 0, async |mutex| lagging(20, mutex.lock_for(ms(LIMIT))).await);
-        let (_, (), calls) =
-            join3(trickle(&fleet, 1200), stall, join_all((1200..3000).step_by(10).map(call))).await;
+        // A slow holder follows the overload, so the claims grow while callers time out.
+        let (_held, calls) = join(fleet.hold(), join_all((0..4500).step_by(50).map(call))).await;
         let longest = calls.iter().map(|call| call.answered - call.began).max().unwrap();
         assert!(longest <= LIMIT + 150, "{longest}");
     });
