@@ -200,6 +200,23 @@ fn overdue_answer_suspends_the_excuse() {
     assert_eq!(report.branches.get(&Branch::HeldBack), Some(&2));
 }
 
+#[test]
+fn each_relapse_suspends_the_excuse_for_longer() {
+    holding_back(async {
+        let fleet = Fleet::start("redis", 1, 0, 1).await;
+        let _held = fleet.hold().await;
+        let observer = async {
+            for at in [1210, 2210, 3210, 4210] {
+                fleet.sleep_until(at).await;
+                servers()[0].pause(ms(300));
+            }
+            (fleet.queued_at(5450).await, fleet.queued_at(6990).await)
+        };
+        let (suspended, afterwards) = join(trickle(&fleet, 7000), observer).await.1;
+        assert!(suspended <= 1 && afterwards >= 15, "{suspended}, {afterwards}");
+    });
+}
+
 /// Polls `work` only `lag` after each of its wake-ups, as a busy event loop does.
 async fn lagging<T>(lag: u64, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);

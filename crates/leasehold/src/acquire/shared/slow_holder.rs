@@ -8,6 +8,9 @@ use std::time::Duration;
 use crate::clock::Instant;
 use crate::types::{ClaimId, Holder};
 
+/// For how many limits late answers suspend the excuse, at most.
+const MAX_SUSPENSION: u32 = 8;
+
 #[derive(Debug, Default)]
 pub(super) struct SlowHolder {
     /// The holder that the latest prompt answers have named, and when the first of them arrived.
@@ -16,6 +19,8 @@ pub(super) struct SlowHolder {
     excused_until: Option<Instant>,
     /// Until when a late answer suspends that excuse.
     suspended_until: Option<Instant>,
+    /// The length of that suspension.
+    suspension: Duration,
 }
 
 /// A holder's claim, or the value of another library's lock.
@@ -27,7 +32,7 @@ impl SlowHolder {
         let identity = (holder.id, holder.foreign.clone());
         match &self.sighting {
             Some((known, _)) if *known == identity => {
-                if self.can_be_checked(asked, limit) {
+                if self.was_named_long_before(asked, limit) {
                     self.excuse(answered, limit);
                 }
             }
@@ -35,8 +40,12 @@ impl SlowHolder {
         }
     }
 
-    /// Whether a request that is sent now would show if the holder that was last named is slow.
+    /// Whether the answer to a request that is sent now could excuse the timeouts.
     pub(super) fn can_be_checked(&self, now: Instant, limit: Duration) -> bool {
+        self.was_named_long_before(now, limit) && self.suspended_until < Some(now)
+    }
+
+    fn was_named_long_before(&self, now: Instant, limit: Duration) -> bool {
         self.sighting.as_ref().is_some_and(|(_, since)| now.since(*since) > limit / 8)
     }
 
@@ -51,6 +60,13 @@ impl SlowHolder {
 
     /// Notes a late answer. Without this pause, a flood behind a stuck lock would swamp the store.
     pub(super) fn suspend(&mut self, now: Instant, limit: Duration) {
-        self.suspended_until = self.suspended_until.max(Some(now.plus(limit / 8)));
+        let is_relapse = self.suspended_until.is_some_and(|until| now <= until.plus(limit).plus(limit));
+        if !is_relapse {
+            self.suspension = limit / 8;
+        } else if self.explains_timeouts(now) {
+            // The callers have got their places back, and the store cannot bear that.
+            self.suspension = self.suspension.saturating_mul(2).min(limit.saturating_mul(MAX_SUSPENSION));
+        }
+        self.suspended_until = self.suspended_until.max(Some(now.plus(self.suspension)));
     }
 }
