@@ -8,7 +8,6 @@ the role, or a tenant for row-level security. Create temporary tables there too.
 """
 
 import os
-from contextlib import suppress
 
 import pyleasehold
 from asgiref.sync import sync_to_async
@@ -31,13 +30,17 @@ def return_connection() -> None:
     if not connection.get_autocommit():
         return
     if connection.vendor == "postgresql":
-        with suppress(OperationalError), connection.cursor() as cursor:  # a dead connection has none
-            cursor.execute(
-                "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
-                "UNION ALL SELECT 1 FROM pg_cursors WHERE is_holdable"
-            )
-            if cursor.fetchone():
-                return
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
+                    "UNION ALL SELECT 1 FROM pg_cursors WHERE is_holdable"
+                )
+                if cursor.fetchone():
+                    return
+        except OperationalError:
+            if connection.is_usable():  # a dead connection has lost its locks and cursors, and is replaced
+                raise
     connection.close()
 
 

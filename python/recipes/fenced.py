@@ -13,7 +13,7 @@ The locks are in the application's own PostgreSQL database, or `leasehold schema
 """
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 
 import pyleasehold
 from django.db import DatabaseError, OperationalError, connection, transaction
@@ -41,13 +41,17 @@ def return_connection() -> None:
     if not connection.get_autocommit():
         return
     if connection.vendor == "postgresql":
-        with suppress(OperationalError), connection.cursor() as cursor:  # a dead connection has none
-            cursor.execute(
-                "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
-                "UNION ALL SELECT 1 FROM pg_cursors WHERE is_holdable"
-            )
-            if cursor.fetchone():
-                return
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
+                    "UNION ALL SELECT 1 FROM pg_cursors WHERE is_holdable"
+                )
+                if cursor.fetchone():
+                    return
+        except OperationalError:
+            if connection.is_usable():  # a dead connection has lost its locks and cursors, and is replaced
+                raise
     connection.close()
 
 
