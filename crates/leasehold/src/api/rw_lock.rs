@@ -198,8 +198,8 @@ impl RwLock {
     }
 }
 
-/// Resolves if a task has a hold when it begins to await this spawned work, and both are still so after `delay`. Under
-/// `run`, that task would be the caller. It may begin to wait at any time.
+/// Resolves if a task awaits this spawned work and has a hold, both when it is first seen and after `delay`. Under `run`,
+/// that task would be the caller. It may begin to wait at any time, but a hold that it gets later does not count.
 async fn blocked_by_spawner(
     spawner: &Arc<Spawner>,
     clock: &Clock,

@@ -16,7 +16,7 @@ impl Observer {
             // As a string, it is quoted, and its line breaks are escaped.
             let error = format!("{error:?}");
             warn_throttled!(
-                self.unreceived_errors, parent: span, lock = lock.map(tracing::field::display), ?error,
+                self.unreceived_errors, parent: span, lock = lock.map(display), ?error,
                 "spawned work failed, and nobody received its error"
             );
         });
@@ -35,7 +35,7 @@ impl Observer {
     pub(crate) fn close_waits(lock: Option<&Name>, count: usize) {
         catch_panic(|| {
             tracing::warn!(
-                target: TARGET, lock = lock.map(tracing::field::display), count,
+                target: TARGET, lock = lock.map(display), count,
                 "close is still waiting for spawned work, or for a clone of its guard"
             );
         });

@@ -25,7 +25,8 @@ pub enum Fairness {
     /// The exception is overload. While many of a process's waits for a lock time out, or the store is slow to answer
     /// them, its further callers with such a timeout are *held back*, and share a few places in the queue. They keep
     /// their own order, but other callers can overtake them, and listings do not count them. A caller with
-    /// [`max_queue`](crate::Mutex::max_queue) always joins the store's queue itself.
+    /// [`max_queue`](crate::Mutex::max_queue) always joins the store's queue itself. Timeouts do not count if one holder
+    /// keeps the lock for more than an eighth of the timeout, unless the store has recently answered late.
     #[default]
     Fifo,
     /// Hands the lock to waiters in the same process, without contacting the store, up to `max` times in a
