@@ -50,6 +50,7 @@ OPEN_LOOP = {
     "quorum-mixed",
     "quorum-commands",
     "quorum-burst",
+    "stuck",
     "timeouts",
     *HANDLERS,
 }
@@ -173,7 +174,7 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         for client in plan[name]
     }
     needed.update(plan.get("command", []))
-    if any("etcd" in name or name in ("overload-distant", "peers") for name in plan):
+    if any("etcd" in name or name in ("overload-distant", "peers", "stuck") for name in plan):
         needed.add("etcdctl")
     features = [FEATURES[name] for name in plan if name in FEATURES] + stores(plan)
     if OPEN_LOOP & set(plan):

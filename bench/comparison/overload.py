@@ -59,6 +59,7 @@ RUSH_RATE = 2000
 PYTHON_RUSH_RATES = (500, RUSH_RATE)
 # Too few waiters in each process for Leasehold to treat them as a crowd, and enough.
 TIMEOUT_RATES = (400, RUSH_RATE)
+STUCK_RATE = 1000
 BUSY = "% of all cores busy"
 SERVER_BUSY = "server's % of a core"
 RUSH_PROCESSES = 8
@@ -288,3 +289,39 @@ def timeouts(run: Run) -> None:
                 holder.ask("keep", lock, 1)
                 metrics = open_loop(clients, rate, RUSH.limit, run.seconds, name=f"{lock}/0", server=server)
                 run.record(f"{rate:,}", name, metrics)
+
+
+def flood_until_released(holder: Client, clients: list[Client], server: Server, seconds: float) -> Metrics:
+    """The lock is stuck for `seconds`, and the flood then goes on for as long again."""
+    name = next(measure.NAMES)
+    holder.ask("lock", name)
+    holder.send("release", float(seconds))
+    for client in clients:
+        client.send("arrive", name, STUCK_RATE / len(clients), 2.0 * seconds, OVERLOAD.limit)
+    time.sleep(seconds / 2)
+    cores = cores_in_use(clients, server, seconds / 2)
+    released = holder.receive()
+    calls = [Call(*call) for client in clients for call in client.receive(seconds)]
+    delays = [int(call.answered - released) for call in calls if call.outcome == "completed"]
+    completed = {f"completed in second {second + 1}": delays.count(second) for second in range(int(seconds))}
+    errors = sum(call.outcome == "failed" for call in calls)
+    return {SERVER_BUSY: 100 * cores.server, "errors": errors, **completed}
+
+
+def stuck(run: Run) -> None:
+    """The semaphore of `overload`, while another process has the whole lock, and after its release."""
+    with (
+        Redis(run.folder) as redis,
+        Postgres("--fsync=off", f"--max-connections={100 + 4 * max(run.grid.processes)}") as postgres,
+        Etcd(run.folder, "--unsafe-no-fsync") as etcd,
+    ):
+        servers = {"Redis": redis, "PostgreSQL": postgres, "etcd": etcd}
+        for store, count, name in itertools.product(servers, run.grid.processes, run.turns(run.names)):
+            with (
+                Delay(servers[store], OVERLOAD.round_trip) as proxy,
+                processes(name, [proxy.url], 1 + count, [f"work {OVERLOAD.work}"]) as (holder, *clients),
+            ):
+                for client in clients:
+                    client.ask("mode permits", PERMITS["semaphore"])
+                metrics = flood_until_released(holder, clients, servers[store], run.seconds)
+                run.record(f"{store}, {count}", name, metrics)

@@ -315,6 +315,7 @@ SCENARIOS = {
     "rush": Scenario("A rush on one lock, 1 ms away", "rate", overload.rush, LIMITED, 3, 2.5),
     "python-rush": Scenario("The rush with `async with`", "rate", overload.python_rush, PYTHON[:1], 3, 2.5),
     "timeouts": Scenario("A rush on a held lock, 1 ms away", "rate", overload.timeouts, LIMITED, 3, 2.5),
+    "stuck": Scenario("A flood behind a stuck lock", "store, processes", overload.stuck, OURS, 1, 5),
     "sale": Scenario("A sale whose buyers leave after 2 s", "processes", handlers.sale, LIMITED, 1, 10),
     "spawn": Scenario("`lock` and `spawn` beside `run`", "workers", handlers.spawn, OURS, 21, 0.1),
     "quorum": Scenario("Quorum of 5", "workers", partial(free, nodes=5), QUORUM, 21, 0.1),
