@@ -41,7 +41,8 @@ mod tests {
     #[ignore = "needs redis"]
     fn server_has_every_restriction() {
         let server = RedisServer::builder().rented(PREFIX).start();
-        assert!(server.ask(&["PING"]).starts_with("NOAUTH"), "a URL that loses its login must fail");
+        let anonymous = crate::resp::Client::connect(server.address()).unwrap().call(&["PING"]).unwrap();
+        assert!(anonymous.to_string().starts_with("NOAUTH"), "a URL that loses its login must fail");
         for command in [&["CONFIG", "GET", "maxmemory"], &["CLIENT", "SETNAME", "a"]] {
             assert!(server.cli(command).starts_with("ERR unknown command"), "{command:?}");
         }

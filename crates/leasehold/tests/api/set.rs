@@ -13,7 +13,7 @@ use leasehold::{
 };
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{memory, ms, secs, spawn_lock, until, view_of};
+use crate::common::{memory, ms, secs, spawn_lock, started, until, view_of};
 use crate::support::hooked::{Hooked, Hooks};
 use crate::support::yielding::{Yielding, drop_after};
 
@@ -334,17 +334,24 @@ async fn set_of_stripes_gets_no_local_hand_off() {
 #[ignore = "needs redis"]
 async fn a_thousand_free_names_take_few_commands() {
     let server = RedisServer::start();
-    let locks = connect(&server.url()).await.unwrap();
+    let locks = connect(&format!("{}?timeout=30s", server.url())).await.unwrap();
     let calls = || {
         let stats = server.cli(&["INFO", "commandstats"]);
         let of = |line: &str| line.split_once("calls=")?.1.split(',').next()?.parse::<u64>().ok();
         stats.lines().filter(|line| line.starts_with("cmdstat_eval")).filter_map(of).sum::<u64>()
     };
     let before = calls();
-    let guards = locks.all((0..1000).map(|n| format!("n{n}"))).ttl(ms(60_000)).lock().await.unwrap();
+    // Claims gather only while others are in flight, so a server that is faster than this thread would get more commands.
+    server.pause();
+    let locking = started(locks.all((0..1000).map(|n| format!("n{n}"))).ttl(secs(600)).lock());
+    server.resume();
+    let guards = locking.await.unwrap();
     let taken = calls() - before;
     assert_eq!(guards.guards().len(), 1000);
-    assert!(guards.unlock().await.iter().all(|(_, reply)| matches!(reply, Ok(Released::Released))));
+    server.pause();
+    let unlocking = started(guards.unlock());
+    server.resume();
+    assert!(unlocking.await.iter().all(|(_, reply)| matches!(reply, Ok(Released::Released))));
     let released = calls() - before - taken;
     println!("1,000 names: {taken} commands to acquire, {released} to release");
     assert!((1..=100).contains(&taken) && (1..=100).contains(&released), "{taken} and {released}");
