@@ -17,7 +17,8 @@ fn its_tests_pass() {
     assert!(!files.is_empty(), "{folder} has no tests");
     let (postgres, etcd, consul) = (PostgresServer::start(), EtcdServer::start(), ConsulAgent::start());
     files.retain(|file| {
-        let redis = RedisServer::start();
+        // Those tests expect the notice about a Redis that evicts.
+        let redis = if file == "test_scripts.py" { RedisServer::rented() } else { RedisServer::start() };
         let urls = [redis.url(), postgres.url(), etcd.url(), consul.url()].join(" ");
         let stores = format!("memory: sqlite:locks.db {urls}");
         let servers =
