@@ -475,6 +475,25 @@ fn grace_period_that_ended_before_a_call_is_not_its_error() {
 }
 
 #[test]
+fn grace_period_that_refuses_a_try_is_reported_by_held_back_callers() {
+    let report = scripted_with_grace(secs(1), async {
+        let redis = Redis::start();
+        let mut fleet = Fleet::on(backend::add(redis.clone()), 1, 0, 1).await;
+        let _turns = fleet.take_turns(700).await;
+        let later = async {
+            fleet.sleep_until(SETTLED + 80).await;
+            redis.flush();
+            let tried = fleet.call_with(0, 0, 0, async |mutex| mutex.try_lock().await).await;
+            [tried, fleet.call(0, 0, 20, 0).await]
+        };
+        for call in join(flood(&fleet, 0..SETTLED + 80), later).await.1 {
+            assert!(matches!(&call.outcome, Outcome::Failed(it) if it.grace_left().is_some()), "{call:?}");
+        }
+    });
+    assert!(report.branches.contains_key(&Branch::HeldBack));
+}
+
+#[test]
 fn outage_fails_new_callers_at_once_and_held_back_callers_at_their_limit() {
     holding_back(async {
         let mut fleet = Fleet::start("redis", 1, 0, 1).await;

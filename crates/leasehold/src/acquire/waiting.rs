@@ -207,6 +207,10 @@ impl<'a> Waiter<'a> {
         let keeper = self.pending.keeper;
         let outage = Outage::after(self.outage.take(), error.clone(), keeper.clock());
         if !outage.is_outlasted(keeper, self.options, self.pending.claim().ttl, self.has_waited()) {
+            // Callers that have not asked the store themselves must report this grace too.
+            if let Some(left) = error.grace_left() {
+                keeper.record_grace(asked, left);
+            }
             return Err(error);
         }
         if let Some(left) = error.grace_left() {
