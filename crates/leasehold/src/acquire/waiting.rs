@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use crate::acquire::after_releases;
-use crate::acquire::deadline::{Deadline, withdrawal_lead};
+use crate::acquire::deadline::{Deadline, OVERTIME, withdrawal_lead};
 use crate::acquire::options::{Placement, Progress, WaitEnd, WaitOptions};
 use crate::acquire::outage::Outage;
 use crate::acquire::pending::{Answer, PendingClaim};
@@ -193,6 +193,9 @@ impl<'a> Waiter<'a> {
         let withdrawal = self.pending.withdraw(until, is_in_group).await;
         if let Err(error) = &withdrawal {
             self.options.tell(Progress::Failed(error));
+        }
+        if let Some(left) = withdrawal.as_ref().err().and_then(Error::grace_left) {
+            self.pending.keeper.record_grace(until.minus(OVERTIME), left);
         }
         let Some((grant, sent)) = withdrawal.map_err(Error::after_waiting)? else { return Ok(None) };
         if is_nearly_over(&self.pending, &grant, sent) {
