@@ -16,6 +16,12 @@ pub fn evidence(guard: &Guard) -> Option<Arc<Evidence>> {
     guard.held_lock().evidence()
 }
 
+/// Counts and logs a loss, for a holder that has stopped its work because the lease was about to expire. A lock's
+/// loss is reported only once, so neither its expiry nor its release adds another. The guard is unaffected.
+pub fn report_given_up(guard: &Guard) {
+    guard.held_lock().report_given_up(guard.keeper().observer());
+}
+
 /// Asks the store what happened to the grant of `token`, whose leases lasted `ttl`. Returns `None` if the store
 /// refuses, or does not reply within two seconds.
 ///

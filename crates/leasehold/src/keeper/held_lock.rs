@@ -270,6 +270,17 @@ impl HeldLock {
         }
     }
 
+    /// Reports the lock as lost although its lease may have time left, unless a loss has been reported.
+    pub(crate) fn report_given_up(&self, observer: &Observer) {
+        let mut state = self.state();
+        let loss = state.lease.loss(self.clock.now()).unwrap_or(Loss::Expired);
+        let is_reported = std::mem::replace(&mut state.is_loss_reported, true);
+        drop(state);
+        if !is_reported {
+            self.report_loss(observer, loss);
+        }
+    }
+
     /// Returns the end of the lease, or `None` if a loss has already been reported. A release that finds the
     /// lock gone before that time has discovered a loss.
     pub(crate) fn trusted_until(&self) -> Option<Instant> {
