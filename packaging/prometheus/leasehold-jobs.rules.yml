@@ -1,5 +1,8 @@
 # Alerts on the metrics of `leasehold dashboard`; see docs/reference/dashboard.md. Each job is judged by its own schedule.
 # Give each store a scrape job of its own. Dashboards in one scrape job stand in for each other.
+#
+# After a failed read or scrape, the metrics of the jobs are missing. The `or` of each alert on them then keeps it firing,
+# until the store is read again or for an hour. It repeats the alert's own name, so rename both together.
 groups:
   - name: leasehold-jobs
     rules:
@@ -8,6 +11,10 @@ groups:
         expr: >-
           max without (instance) (leasehold_job_failures) > 0
           unless max without (instance, state) (leasehold_job_state{state=~"ok|paused"})
+          or max without (alertstate) (ALERTS{alertname="LeaseholdJobFailed", alertstate="firing"})
+            * on (job, store, lock, lock_hex) group_left ()
+              max by (job, store, lock, lock_hex) (last_over_time(leasehold_job_failures[1h]))
+            unless on (job, store) leasehold_store_up == 1
         for: 2m
         labels:
           severity: warning
@@ -15,7 +22,11 @@ groups:
           summary: "The job {{ $labels.lock }} has failed"
           description: "Failures since its last success: {{ $value }}. `leasehold jobs history` shows them."
       - alert: LeaseholdJobOverdue
-        expr: max without (instance, state) (leasehold_job_state{state="overdue"})
+        expr: >-
+          max without (instance, state) (leasehold_job_state{state="overdue"})
+          or max without (alertstate) (ALERTS{alertname="LeaseholdJobOverdue", alertstate="firing"})
+            and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
+            unless on (job, store) leasehold_store_up == 1
         for: 2m
         labels:
           severity: critical
@@ -23,7 +34,11 @@ groups:
           summary: "The job {{ $labels.lock }} is overdue"
           description: "No host has started it, or its last run hangs. `leasehold jobs forget` retires a job."
       - alert: LeaseholdJobOffSchedule
-        expr: max without (instance) (leasehold_job_off_schedule) > 0
+        expr: >-
+          max without (instance) (leasehold_job_off_schedule) > 0
+          or max without (alertstate) (ALERTS{alertname="LeaseholdJobOffSchedule", alertstate="firing"})
+            and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
+            unless on (job, store) leasehold_store_up == 1
         for: 2m
         labels:
           severity: info
@@ -31,7 +46,11 @@ groups:
           summary: "The job {{ $labels.lock }} is called off schedule"
           description: "Calls that match no scheduled time are skipped. Make --cron and --time-zone match your scheduler, then declare the job again with `leasehold jobs declare`."
       - alert: LeaseholdJobBackgroundKilled
-        expr: max without (instance) (leasehold_job_background_killed) > 0
+        expr: >-
+          max without (instance) (leasehold_job_background_killed) > 0
+          or max without (alertstate) (ALERTS{alertname="LeaseholdJobBackgroundKilled", alertstate="firing"})
+            and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
+            unless on (job, store) leasehold_store_up == 1
         # No delay, because a job that runs every minute may start background work only now and then.
         labels:
           severity: info
@@ -39,7 +58,11 @@ groups:
           summary: "Background processes of the job {{ $labels.lock }} were killed"
           description: "Add --wait-for-children to let them finish under the lock, or --leave-running for a service."
       - alert: LeaseholdJobDamaged
-        expr: max without (instance, state) (leasehold_job_state{state="damaged"})
+        expr: >-
+          max without (instance, state) (leasehold_job_state{state="damaged"})
+          or max without (alertstate) (ALERTS{alertname="LeaseholdJobDamaged", alertstate="firing"})
+            and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
+            unless on (job, store) leasehold_store_up == 1
         for: 2m
         labels:
           severity: warning
@@ -47,7 +70,11 @@ groups:
           summary: "The state of the job {{ $labels.lock }} cannot be read"
           description: "`leasehold jobs` says what is damaged."
       - alert: LeaseholdJobsIncomplete
-        expr: max without (instance) (leasehold_store_complete) == 0
+        expr: >-
+          max without (instance) (leasehold_store_complete) == 0
+          or max without (alertstate) (ALERTS{alertname="LeaseholdJobsIncomplete", alertstate="firing"})
+            and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
+            unless on (job, store) leasehold_store_up == 1
         for: 2m
         labels:
           severity: warning
@@ -58,6 +85,9 @@ groups:
         expr: >-
           max without (instance) (leasehold_store_jobs)
           < max without (instance) (max_over_time(leasehold_store_jobs[1h])) / 2
+          or max without (alertstate) (ALERTS{alertname="LeaseholdJobsVanished", alertstate="firing"})
+            and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
+            unless on (job, store) leasehold_store_up == 1
         for: 2m
         labels:
           severity: warning

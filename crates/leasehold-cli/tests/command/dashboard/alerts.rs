@@ -15,9 +15,14 @@ use crate::monitoring::metrics::{promtool, run_promtool};
 
 const RULES: &str = "packaging/prometheus/leasehold-jobs.rules.yml";
 
-/// Prometheus scrapes each text for the given minutes. Exactly these alerts must then fire, each with its job.
 #[track_caller]
 fn assert_firing(scrapes: &[(&str, usize)], expected: &[&str]) {
+    assert_rules_fire(RULES, scrapes, expected);
+}
+
+/// Prometheus scrapes each text for the given minutes. Exactly these alerts must then fire, each with its lock.
+#[track_caller]
+pub(crate) fn assert_rules_fire(rules: &str, scrapes: &[(&str, usize)], expected: &[&str]) {
     let minutes: Vec<_> = scrapes.iter().flat_map(|&(text, minutes)| [text].repeat(minutes)).collect();
     let mut series = BTreeMap::new();
     for (minute, text) in minutes.iter().enumerate() {
@@ -41,7 +46,7 @@ fn assert_firing(scrapes: &[(&str, usize)], expected: &[&str]) {
     let test =
         json!({ "interval": "1m", "input_series": series.collect::<Vec<_>>(), "promql_expr_test": [query] });
     let env = TestEnv::new();
-    fs::write(env.path("rules"), read(RULES)).unwrap();
+    fs::write(env.path("rules"), read(rules)).unwrap();
     fs::write(env.path("test"), json!({ "rule_files": ["rules"], "tests": [test] }).to_string()).unwrap();
     run_promtool(promtool(&["test", "rules", env.path("test").to_str().unwrap()]), "");
 }
@@ -161,6 +166,49 @@ fn whatever_could_hide_trouble_is_an_alert() {
     for gap in [&*down, ""] {
         assert_firing(&[(&*well, 1), (gap, 1)].repeat(4), &["DashboardFlaps"]);
     }
+}
+
+#[test]
+#[ignore = "needs redis, promtool"]
+fn alerts_of_jobs_outlast_an_outage_but_not_a_recovery() {
+    let mut calendar = Calendar::new();
+    let env = &calendar.env;
+    let dashboard = Dashboard::start(env);
+    let run = |job: &str, code| env.expect(&format!("$L run {job}"), code, "");
+    calendar.go_to(1);
+    run("--record failed -- false", 1);
+    run("--record killed -c 'sleep 120 &'", 0);
+    run("--record damaged -- true", 0);
+    run("--time-zone UTC --cron '*/5 * * * *' late -- true", 0);
+    run("--time-zone UTC --cron @hourly off -- true", 0);
+    calendar.go_to(30);
+    run("--time-zone UTC --cron @hourly off -- true", 0);
+    let key = calendar.server.cli(&["KEYS", "leasehold:note:*history*:damaged"]);
+    calendar.server.command(&["SET", key.trim(), "nonsense"]);
+    let bad = dashboard.awaits("/metrics", &[r#"state="damaged""#, r#""late",state="overdue""#]);
+    run("--record failed -- true", 0);
+    env.exits(0, ["jobs", "forget", "late"]);
+    let better = dashboard.awaits("/metrics", &[r#""failed",state="ok""#, r#"jobs{store="redis"} 4"#]);
+    calendar.server.command(&["FLUSHALL"]);
+    let empty = dashboard.awaits("/metrics", &[r#"jobs{store="redis"} 0"#]);
+    calendar.server.stop();
+    let down = dashboard.awaits("/metrics", &[r#"up{store="redis"} 0"#]);
+
+    let rest = ["JobBackgroundKilled killed", "JobOffSchedule off", "JobDamaged damaged", "JobsIncomplete"];
+    let all = [&rest[..], &["JobFailed failed", "JobOverdue late"]].concat();
+    // A read fails, or a scrape does.
+    for gap in [&*down, ""] {
+        assert_firing(&[(&bad, 3), (gap, 2)], &all);
+        assert_firing(&[(&bad, 3), (gap, 2), (&bad, 1)], &all);
+        assert_firing(&[(&bad, 3), (gap, 2), (&better, 1)], &rest);
+        // An outage neither brings back an alert that has ended, nor starts one.
+        assert_firing(&[(&bad, 3), (&better, 1), (gap, 2)], &rest);
+        assert_firing(&[(&bad, 1), (gap, 2)], &["JobBackgroundKilled killed"]);
+        assert_firing(&[(&bad, 1), (&empty, 3), (gap, 2)], &["JobsVanished"]);
+    }
+    assert_firing(&[(&bad, 3), (&down, 50)], &[&all[..], &["StoreUnreadable"]].concat());
+    assert_firing(&[(&bad, 3), (&down, 62)], &["StoreUnreadable"]);
+    assert_firing(&[(&bad, 3), ("", 62)], &["DashboardDown"]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! `leasehold dashboard`.
 
 mod access;
-mod alerts;
+pub(super) mod alerts;
 mod stores;
 
 use std::io::{Read as _, Write as _};
