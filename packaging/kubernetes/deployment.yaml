@@ -1,5 +1,7 @@
 # Three replicas, of which one runs the program while the others stand by. Needs rbac.yaml.
 # A program that hangs keeps the lock, so give it a watchdog that makes it exit.
+# A standby has not started the program, so do not probe the program: a rollout would wait forever for a new pod to be ready,
+# and a liveness probe would restart the standbys. All three pods are ready, so a Service would send requests to the standbys too.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: billing }
@@ -13,7 +15,9 @@ spec:
       containers:
         - name: billing
           image: YOUR_IMAGE # packaging/Dockerfile shows how to add the command
-          command: ["leasehold", "run", "billing", "--", "/billing"]
+          command: ["leasehold", "run", "--metrics-listen", "0.0.0.0:9464", "billing", "--", "/billing"]
+          # Leasehold answers this, whether it leads or waits. The metrics are served without authentication.
+          readinessProbe: { httpGet: { path: /metrics, port: 9464 } }
           env: [{ name: LEASEHOLD_STORE, value: "kubernetes:" }]
           securityContext:
             runAsNonRoot: true

@@ -104,6 +104,8 @@ pub(crate) struct Reporter {
     pub(crate) skip: Cell<Option<Skip>>,
     /// When the job last succeeded on any host, if the store has told.
     pub(crate) last_success: Cell<Option<SystemTime>>,
+    /// Whether the exit code stands for a lost lock. A command can exit with the same code.
+    pub(crate) has_lost_lock: Cell<bool>,
     has_met_data: Cell<bool>,
 }
 
@@ -120,6 +122,7 @@ impl Reporter {
             repeats_names: environment::lists_fit(&lock.names),
             skip: Cell::default(),
             last_success: Cell::default(),
+            has_lost_lock: Cell::default(),
             has_met_data: Cell::default(),
         }
     }

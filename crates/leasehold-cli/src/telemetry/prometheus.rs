@@ -16,6 +16,7 @@ use crate::lock::reporter::{Reporter, Skip};
 use crate::output::text::escaped;
 
 pub(crate) const EXIT_CODE: &str = "leasehold_run_exit_code";
+pub(crate) const LOST_LOCK: &str = "leasehold_run_lost_lock";
 pub(crate) const STARTED: &str = "leasehold_run_started_timestamp_seconds";
 pub(crate) const ENDED: &str = "leasehold_run_ended_timestamp_seconds";
 
@@ -91,6 +92,7 @@ impl Metrics {
         }
         if ended.is_some() || code != 0 {
             self.set_gauge(EXIT_CODE, f64::from(code));
+            self.set_gauge(LOST_LOCK, reporter.has_lost_lock.get().into());
         }
         let success = ended.filter(|_| code == 0 && self.command == "run");
         self.write(reporter, success.or(reporter.last_success.get().map(unix)));
@@ -131,6 +133,7 @@ fn unix(time: SystemTime) -> f64 {
 fn describe() {
     metrics::describe_gauge!(observe::LAST_SUCCESS, "Unix time at which the job last succeeded");
     metrics::describe_gauge!(EXIT_CODE, "Exit code of leasehold for the most recent run");
+    metrics::describe_gauge!(LOST_LOCK, "Whether the most recent run exited 123 because it lost a lock");
     metrics::describe_gauge!(STARTED, "Unix time at which the last run started");
     metrics::describe_gauge!(ENDED, "Unix time at which the last run ended");
 }

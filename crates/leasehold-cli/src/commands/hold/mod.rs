@@ -272,7 +272,7 @@ impl Holding<'_> {
     async fn finish(&mut self, guard: GuardSet, mut lost: bool) -> ExitStatus {
         let Some(input) = self.caller.input.as_ref().filter(|_| self.recording.is_recorded()) else {
             let code = self.release(guard, lost).await;
-            return if lost { exit::LOST } else { code }.into();
+            return if lost || code == exit::LOST { self.lost_status() } else { code.into() };
         };
         let (written, reporter, mut terminated) = (input.exit_code(), self.reporter, None);
         let (state, status) = match written {
@@ -316,7 +316,13 @@ impl Holding<'_> {
                     .await;
             }
         }
-        status.filter(|_| !lost).unwrap_or(exit::LOST.into())
+        status.filter(|_| !lost).unwrap_or_else(|| self.lost_status())
+    }
+
+    /// The status for a lost lock, which the metrics tell apart from the same code of a job.
+    fn lost_status(&self) -> ExitStatus {
+        self.reporter.has_lost_lock.set(true);
+        exit::LOST.into()
     }
 
     /// Releases the locks. Returns 0 if all were still held and are now released.

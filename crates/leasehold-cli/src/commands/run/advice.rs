@@ -3,11 +3,21 @@
 use leasehold::once::Schedule;
 
 use super::plan::RunPlan;
+use crate::child::describe_process;
 use crate::once::clear_command;
 use crate::output::shell::quoted;
 
+/// Lists `count` background processes, of which these pids and names are known.
+pub(super) fn name_leftovers(known: &[(i32, String)], count: u32) -> String {
+    let names = known.iter().map(|(pid, name)| describe_process(*pid, name)).collect::<Vec<_>>().join(", ");
+    match (count as usize).saturating_sub(known.len()) {
+        0 => names,
+        more => format!("{names} and {more} more"),
+    }
+}
+
 /// The end of the message about background processes that were stopped.
-pub(super) fn for_leftovers(plan: &RunPlan, was_told_to_stop: bool) -> String {
+pub(super) fn for_leftovers(plan: &RunPlan, known: &[(i32, String)], was_told_to_stop: bool) -> String {
     if was_told_to_stop {
         return "; if a program needs more time to stop, start it with `exec` or raise --kill-after".into();
     }
@@ -18,8 +28,14 @@ pub(super) fn for_leftovers(plan: &RunPlan, was_told_to_stop: bool) -> String {
         Some(_) => format!("in the \"# leasehold:\" comment of {}, ", plan.lock.names[0]),
         None => String::new(),
     };
+    let ssh = if known.iter().any(|(_, name)| name == "ssh") {
+        ". If that ssh was a shared connection, as under Ansible, its other users were cut off: give ssh \
+         `-o ControlMaster=no -o ControlPath=none`, or use --leave-running"
+    } else {
+        ""
+    };
     format!(
-        "; {place}add --wait-for-children to let background work finish under the lock, or --leave-running for a service"
+        "; {place}add --wait-for-children to let background work finish under the lock, or --leave-running for a service{ssh}"
     )
 }
 

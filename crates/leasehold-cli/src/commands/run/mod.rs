@@ -7,6 +7,7 @@ mod explain;
 mod help;
 mod job_end;
 mod late;
+mod loss;
 mod plan;
 mod runner;
 mod unstartable;

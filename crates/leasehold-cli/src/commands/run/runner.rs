@@ -17,7 +17,7 @@ use super::exit_status::{self, Record};
 use super::job_end::JobEnd;
 use super::late::LateRecord;
 use super::plan::{Call, RunPlan};
-use super::{advice, unstartable};
+use super::{advice, loss, unstartable};
 use crate::child::{
     self, Descriptor, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext,
     SignalEvent, Signals, Survivors, describe_process,
@@ -98,6 +98,7 @@ async fn acquire_and_run(
         }
         if is_interrupted {
             has_run = true;
+            reporter.has_lost_lock.set(false);
             let message = format!("campaigning for {} again", text::names(&plan.lock.names));
             reporter.event("campaigning", json!({}), Some(message));
         }
@@ -127,8 +128,8 @@ struct Run<'a> {
     recording: Recording,
     /// A termination signal received after the command finished.
     terminated: Option<ExitStatus>,
-    /// Some of the processes that the command left running.
-    leftovers: Vec<String>,
+    /// The pids and names of some of the processes that the command left running.
+    leftovers: Vec<(i32, String)>,
     has_named_survivors: Cell<bool>,
     /// The lookup, while in flight, of who broke the lost lock.
     break_lookup: Option<BreakLookup>,
@@ -271,7 +272,7 @@ impl<'a> Run<'a> {
                         guardian.join();
                         return Err(child::start_error(errno));
                     }
-                    Some(Message::Leftover { pid, name }) => self.leftovers.push(describe_process(pid, &name)),
+                    Some(Message::Leftover { pid, name }) => self.leftovers.push((pid, name)),
                     Some(Message::Survivors(survivors)) => self.report_survivors(&survivors),
                     Some(Message::Awaited { pid, name }) => self.report_awaited(pid, &name),
                     Some(_) => {}
@@ -395,15 +396,9 @@ impl<'a> Run<'a> {
             self.reporter.event("timed-out", json!({ "max_time_ms": millis(span) }), Some(message));
         }
         if report.leftovers > 0 {
-            let more = match (report.leftovers as usize).saturating_sub(self.leftovers.len()) {
-                0 => String::new(),
-                more => format!(" and {more} more"),
-            };
-            let advice = advice::for_leftovers(self.plan, self.was_told_to_stop);
-            self.reporter.note(&format!(
-                "{stopped} {}{more}, left running by the command{advice}",
-                self.leftovers.join(", ")
-            ));
+            let processes = advice::name_leftovers(&self.leftovers, report.leftovers);
+            let advice = advice::for_leftovers(self.plan, &self.leftovers, self.was_told_to_stop);
+            self.reporter.note(&format!("{stopped} {processes}, left running by the command{advice}"));
         }
         let outlived = report.reaped_at > guard.valid_until();
         let lost = lost || report.cut_short || outlived;
@@ -416,6 +411,8 @@ impl<'a> Run<'a> {
 
     /// Records the run, waits for `--hold-at-least`, and releases the locks.
     async fn finish(&mut self, guard: GuardSet, mut outcome: JobEnd, granted_at: Instant) -> ExitStatus {
+        let is_only_orphaned =
+            outcome.lost && !loss::count(&guard, self.plan.policy, self.plan.lock.ttl, self.front_is_gone);
         let own_code = outcome.own_status().code();
         if own_code == 0 && self.was_told_to_stop && !outcome.lost && self.plan.once.is_some() {
             self.reporter.note(&advice::for_doubtful_success(self.plan));
@@ -447,7 +444,7 @@ impl<'a> Run<'a> {
         }
         let interruption = if keeps_holding { self.terminated } else { None };
         let was_lost = outcome.lost;
-        self.release(guard, &mut outcome).await;
+        let was_gone = self.release(guard, &mut outcome).await;
         if outcome.lost && !was_lost && !keeps_holding && !self.recording.confirms_lock() {
             self.end_history(State::Lost, own_code).await;
         }
@@ -455,6 +452,7 @@ impl<'a> Run<'a> {
         if outcome.lost && !outcome.timed_out && !keeps_holding {
             self.ending = Ending::Lost;
         }
+        self.reporter.has_lost_lock.set(was_gone || outcome.lost && !is_only_orphaned);
         exit_status::decide(&outcome, record, interruption)
     }
 
@@ -507,9 +505,9 @@ impl<'a> Run<'a> {
         self.recording.end(state, Some(code), self.reporter, self.signals, &mut self.terminated).await;
     }
 
-    /// Releases the locks, and reports who broke one that was lost.
-    async fn release(&mut self, guard: GuardSet, outcome: &mut JobEnd) {
-        let loss_is_known = outcome.lost;
+    /// Releases the locks, and reports who broke one that was lost. Returns whether any was already gone.
+    async fn release(&mut self, guard: GuardSet, outcome: &mut JobEnd) -> bool {
+        let (loss_is_known, mut was_gone) = (outcome.lost, false);
         let tokens = guard.fencing_tokens();
         let replies = self.release_all(guard, loss_is_known).await;
         for ((name, reply), token) in replies.into_iter().zip(tokens) {
@@ -517,6 +515,7 @@ impl<'a> Run<'a> {
                 Ok(reply) => {
                     self.report_released(&name, reply, loss_is_known);
                     let was_lost = reply.is_some_and(|reply| reply != Released::Released);
+                    was_gone |= was_lost;
                     if was_lost && !std::mem::replace(&mut outcome.lost, true) {
                         self.break_lookup =
                             Some(Box::pin(find_removal(self.locks.clone(), name, token, self.plan.lock.ttl)));
@@ -529,6 +528,7 @@ impl<'a> Run<'a> {
             let found = complete(&mut self.break_lookup).await;
             self.report_break(found);
         }
+        was_gone
     }
 
     async fn release_all(&mut self, guard: GuardSet, is_lost: bool) -> Vec<(Name, Result<Answer, String>)> {

@@ -37,7 +37,7 @@ pub(crate) fn run_promtool(mut command: Command, input: &str) -> String {
 }
 
 /// The HTTP response from the port, or an empty string if it is closed.
-fn scrape(port: u16) -> String {
+pub(super) fn scrape(port: u16) -> String {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return String::new() };
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
     let mut reply = String::new();
@@ -76,6 +76,27 @@ fn run_can_be_scraped_and_tolerates_a_port_in_use() {
     assert!(text(&other.stderr).contains("metrics are not served: 127.0.0.1:"), "{other:?}");
     assert_eq!(running.terminate().0, Some(143));
     assert_eq!(scrape(port), "");
+}
+
+#[test]
+fn standby_passes_the_probe_of_the_example_deployment() {
+    let manifest = fs::read_to_string(root().join("packaging/kubernetes/deployment.yaml")).unwrap();
+    let field = |name: &str| manifest.lines().find_map(|line| line.trim().strip_prefix(name)).expect(name);
+    let probe = field("readinessProbe: { httpGet: { path: /metrics, port: ");
+    // The kubelet connects to the pod's address.
+    let address = format!("0.0.0.0:{}", probe.trim_end_matches([' ', '}']));
+    let mut words: Vec<String> = serde_json::from_str(field("command: ")).unwrap();
+    let port = leasehold_chaos::servers::free_port();
+    *words.iter_mut().find(|word| **word == address).expect("the probe's port is served") = port.to_string();
+    *words.last_mut().unwrap() = "true".into();
+
+    let env = TestEnv::new();
+    let leader = env.hold(&["billing"]);
+    let mut standby = env.spawn(&words[1..]);
+    eventually("the standby waits", || env.show_lock("billing")["waiters"] == 1);
+    assert!(scrape(port).starts_with("HTTP/1.1 200 "));
+    leader.terminate();
+    assert!(standby.wait().unwrap().success());
 }
 
 #[test]

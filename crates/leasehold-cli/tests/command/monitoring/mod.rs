@@ -4,6 +4,7 @@ mod contended;
 mod inspect;
 mod large_listings;
 mod listing;
+mod losses;
 pub(super) mod metrics;
 mod names;
 mod otlp;
