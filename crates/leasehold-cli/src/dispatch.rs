@@ -83,6 +83,10 @@ fn dispatch(
     } else if let Some(lock) = cli.command.lock_args() {
         lock.warnings.extend(habits::command_without_run(argv, &lock.names));
     }
+    // The warnings above are more specific, for example if the path was meant as the command.
+    if let Some(lock) = cli.command.lock_args().filter(|lock| lock.warnings.is_empty()) {
+        lock.warnings.extend(habits::relative_path(lock));
+    }
     if !cli.command.handles_signals() {
         child::exit_on_signal_as_init()?;
     }

@@ -41,6 +41,19 @@ pub(crate) fn lock_file(lock: &LockArgs) -> Option<String> {
     ))
 }
 
+/// A warning for a name like `./import`, as from a script that locks `$0`. To `flock`, all its paths are one file.
+pub(crate) fn relative_path(lock: &LockArgs) -> Option<String> {
+    let mut names = lock.names.iter().chain(&lock.and).map(|name| name.as_encoded_bytes());
+    let name = names.find(|name| name.starts_with(b"./") || name.starts_with(b"../"))?;
+    (!lock.quiet).then(|| {
+        format!(
+            "warning: {} is a name, not a file, so another path to the same file is a different lock; use a fixed \
+             name instead of a path or $0",
+            Escaped(name)
+        )
+    })
+}
+
 /// A warning for `hold job -- COMMAND` and `acquire job -- COMMAND`, which lock every word.
 pub(crate) fn command_without_run(argv: &[OsString], names: &[OsString]) -> Option<String> {
     let after = argv.splitn(2, |word| word == "--").nth(1)?;

@@ -168,6 +168,32 @@ fn and_adds_a_lock() {
 }
 
 #[test]
+fn relative_path_as_a_name_gets_a_warning() {
+    let env = TestEnv::new();
+    for line in ["run ./import -- true", "run a --and ../import -- true", "acquire ./other >/dev/null"] {
+        let errors = env.expect(&format!("$L {line}"), 0, "");
+        assert!(errors.contains("warning: .") && errors.contains("use a fixed name"), "{line}: {errors}");
+    }
+    for intended in ["-q ./import", "/srv/import", ".import", "a/./b"] {
+        assert_eq!(env.expect(&format!("$L run {intended} -- true"), 0, ""), "", "{intended}");
+    }
+}
+
+#[test]
+fn ssh_that_is_left_running_gets_advice_on_shared_connections() {
+    let env = TestEnv::new();
+    let leave = |program| {
+        let script = format!("./{program} 120 & until grep -qx {program} /proc/$!/comm; do sleep 0.01; done");
+        env.expect(&format!("ln -s /bin/sleep {program}; $L run x -c '{script}'"), 0, "")
+    };
+    let errors = leave("ssh");
+    assert!(errors.contains("stopped \"ssh\" (pid "), "{errors}");
+    assert!(errors.contains("-o ControlMaster=no -o ControlPath=none"), "{errors}");
+    let errors = leave("sshd");
+    assert!(errors.contains("stopped \"sshd\"") && !errors.contains("Control"), "{errors}");
+}
+
+#[test]
 fn lock_file_gets_a_warning_on_the_default_store() {
     let env = TestEnv::new();
     let with = |rest| format!("unset LEASEHOLD_STORE; export HOME=$PWD; $L {rest} >/dev/null");
