@@ -6,5 +6,6 @@ mod grace;
 pub(crate) mod helpers;
 mod modes;
 mod network;
+mod pgpool;
 mod server;
 mod spare;

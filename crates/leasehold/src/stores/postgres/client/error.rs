@@ -96,16 +96,23 @@ pub(crate) fn request_failed(error: tokio_postgres::Error) -> Error {
     .caused_by(Cause(error))
 }
 
-/// `FATAL` and `PANIC` can follow the commit, and so can a pooler's report of a lost server (class 08).
+/// `FATAL` and `PANIC` can follow the commit, and so can a pooler's report of a lost server.
 fn is_rolled_back(db: &DbError) -> bool {
     db.parsed_severity() == Some(Severity::Error)
         && !db.code().code().starts_with("08")
+        && !is_lost_by_pgpool(db)
         && *db.code() != SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN
 }
 
-/// The classes for connections, conflicts, resources, operator intervention and I/O.
+/// The classes for connections, conflicts, resources, operator intervention and I/O, and Pgpool-II's equivalent.
 pub(crate) fn is_temporary(db: &DbError) -> bool {
-    matches!(db.code().code().get(..2), Some("08" | "40" | "53" | "57" | "58"))
+    matches!(db.code().code().get(..2), Some("08" | "40" | "53" | "57" | "58")) || is_lost_by_pgpool(db)
+}
+
+/// Pgpool-II reports a server that it cannot reach as an internal error, so only the text identifies an outage.
+fn is_lost_by_pgpool(db: &DbError) -> bool {
+    *db.code() == SqlState::INTERNAL_ERROR
+        && ["failed to create a backend", "unable to read"].iter().any(|text| db.message().starts_with(text))
 }
 
 /// Classifies an error between the TLS handshake and the first request.

@@ -149,6 +149,14 @@ impl Connection {
         self.submit(Box::pin(work), deadline).await
     }
 
+    /// Whether Pgpool-II answers a command of its own. PostgreSQL rejects that command, and logs an error.
+    pub(crate) async fn is_pgpool(&self, deadline: Instant) -> bool {
+        let sql = "SHOW pool_version /* leasehold is looking for Pgpool-II, so an error is harmless */";
+        let client = self.client.clone();
+        let work = async move { client.batch_execute(sql).await.map_err(error::request_failed) };
+        self.submit(Box::pin(work), deadline).await.is_ok()
+    }
+
     async fn submit<T: Send + 'static>(
         &self,
         work: BoxFuture<'static, Result<T>>,

@@ -28,7 +28,10 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
         round_trip::check(|| connection.query("SELECT", &[], deadline())).await?,
         waiting(guarantees),
     ];
-    findings.extend(connection.is_pooled.then(|| pooler(guarantees)));
+    // Behind Pgpool-II, notifications are missing only if the pool is full. Asking would then time out.
+    if connection.is_pooled || guarantees.fifo && is_behind_pgpool(shared).await {
+        findings.push(pooler(guarantees));
+    }
     let rows = connection.query(include_str!("../../sql/diagnose.sql"), &[], deadline()).await;
     let has_standby = rows.iter().flatten().any(|row| !matches!(column(row, "standbys"), Ok(0_i64)));
     let may_forget =
@@ -47,6 +50,13 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
     findings.extend(grace::check(&connection, &connector.config, may_forget).await);
     findings.extend(shedlock::check(&connection, &connector.config).await);
     Ok(findings)
+}
+
+/// Pgpool-II can announce the server's own process ID, so its sessions look direct.
+async fn is_behind_pgpool(shared: &StoreContext) -> bool {
+    // On the shared connection, the pooler's own reply could overtake the server's reply to an earlier request.
+    let Ok(connection) = shared.connector.dedicated().await else { return false };
+    connection.is_pgpool(shared.deadline()).await
 }
 
 fn check_server(row: &Row, guarantees: &Guarantees) -> Result<Vec<Finding>> {
