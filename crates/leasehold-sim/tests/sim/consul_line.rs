@@ -106,6 +106,25 @@ impl Scene {
         grants
     }
 
+    /// Like [`racer`](Self::racer), but follows Consul's own recipe, whose release keeps the key.
+    async fn recipe_racer(&self) -> Rc<Cell<usize>> {
+        let grants = Rc::new(Cell::new(0));
+        let (count, consul, session) = (grants.clone(), self.consul.clone(), self.consul.foreign_session());
+        let is_over = self.is_over.clone();
+        drop(self.process(ms(0)).await.run(async move |_| {
+            while !is_over.get() {
+                if consul.follow_recipe("lock", "a", &session) {
+                    count.set(count.get() + 1);
+                    sleep(ms(500)).await;
+                    assert!(consul.follow_recipe("unlock", "a", &session));
+                }
+                sleep(ms(30)).await;
+            }
+        }));
+        self.until("the racer has the lock", || grants.get() > 0).await;
+        grants
+    }
+
     async fn dead_waiters(&self, count: usize) {
         for _ in 0..count {
             network::crash(self.waiter().await.0.machine);
@@ -317,6 +336,51 @@ fn dead_waiters_are_passed_although_the_lock_is_hardly_ever_free() {
             assert!((3..=most_grants).contains(&grants.get()), "{dead}: {grants:?}");
             assert_eq!(scene.places(), 0);
         });
+    }
+}
+
+#[test]
+fn dead_waiters_are_passed_although_consuls_recipe_keeps_the_lock_busy() {
+    for (dead, most_grants) in [(1, 3), (3, 4), (6, 26)] {
+        scene(async move |scene| {
+            scene.abandon_line(dead).await;
+            let grants = scene.recipe_racer().await;
+            assert!(scene.is_granted_within(secs(20)).await, "{dead}");
+            assert!((3..=most_grants).contains(&grants.get()), "{dead}: {grants:?}");
+            assert_eq!(scene.places(), 0);
+        });
+    }
+}
+
+#[test]
+fn cancelled_waiter_deletes_a_place_that_has_missed_a_grant_by_consuls_recipe() {
+    for dead in [1, 4, 6] {
+        scene(async move |scene| {
+            scene.abandon_line(dead).await;
+            scene.recipe_racer().await;
+            assert!(!scene.is_granted_within(ms(800)).await);
+            assert!(scene.is_granted_within(ms(800)).await, "{dead}");
+        });
+    }
+}
+
+#[test]
+fn holder_that_moves_to_another_session_costs_no_turn() {
+    for dead in [1, 5] {
+        let script = async move |scene: Scene| {
+            let (holder, guard) = scene.holder().await;
+            scene.dead_waiters(dead).await;
+            let extend = holder.run(async move |_| {
+                sleep(secs(1)).await;
+                guard.extend(secs(600)).await.unwrap();
+                guard
+            });
+            let (is_granted, _guard) = join(scene.is_granted_within(secs(3)), extend).await;
+            assert!(!is_granted);
+            assert_eq!(scene.places(), dead);
+        };
+        let requests = record(|| scene(script));
+        assert!(requests.iter().any(|it| it.body.contains(r#""Verb":"unlock""#)), "the lock did not move");
     }
 }
 

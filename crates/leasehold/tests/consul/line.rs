@@ -118,16 +118,16 @@ fn caller_with_its_own_timeout_gets_past_a_dead_waiter() {
     });
 }
 
-#[test]
-fn grants_to_others_use_up_a_dead_waiters_turn() {
+/// Checks that a dead waiter is passed while a holder keeps applying the verb `release`, and locking again.
+fn check_that_grants_use_up_a_turn(release: &str) {
     let agent = ConsulAgent::start();
     let session: Value =
         agent.ask("PUT", "/v1/session/create", r#"{"Checks": [], "NodeChecks": []}"#).parse().unwrap();
+    let flags = 0x2ddc_cbc0_58a5_0c18_u64;
+    let op = |verb| json!({"KV": {"Verb": verb, "Key": "a/.lock", "Session": session["ID"], "Flags": flags}});
+    agent.ask("PUT", "/v1/txn", &json!([op("lock")]).to_string());
     // One transaction replaces the holder, so the lock is never free.
-    let next_grant = json!([
-        {"KV": {"Verb": "delete", "Key": "a/.lock"}},
-        {"KV": {"Verb": "lock", "Key": "a/.lock", "Session": session["ID"], "Flags": 0x2ddc_cbc0_58a5_0c18_u64}},
-    ]);
+    let next_grant = json!([op(release), op("lock")]);
     abandon_place(&agent, "a/.lock");
     eventually("a cancelled waiter deletes the dead one's place", || {
         let locks = connect_to(&agent);
@@ -140,6 +140,16 @@ fn grants_to_others_use_up_a_dead_waiters_turn() {
         block_on(locks.close());
         places(&agent).is_empty()
     });
+}
+
+#[test]
+fn grants_to_others_use_up_a_dead_waiters_turn() {
+    check_that_grants_use_up_a_turn("delete");
+}
+
+#[test]
+fn grants_that_keep_the_key_use_up_a_dead_waiters_turn() {
+    check_that_grants_use_up_a_turn("unlock");
 }
 
 #[test]

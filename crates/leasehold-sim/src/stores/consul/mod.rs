@@ -2,7 +2,7 @@
 //!
 //! Faults: restarts that may forget the lock-delays, elections, rate limits, an agent that leaves, sessions that
 //! end early, even while a claim is being committed, and advisory queues that are deleted or restored. Servers that are behind the leader, ACLs
-//! and `consul lock` are not simulated.
+//! and `consul lock` are not simulated, but a script can follow that command's recipe.
 
 mod keys;
 mod locks;
@@ -229,6 +229,21 @@ impl Consul {
             let ops = serde_json::json!([{"KV": {"Verb": verb, "Key": key}}]);
             self.apply(&Request::put("txn", &ops.to_string()));
         }
+    }
+
+    /// Creates a session for a program other than Leasehold. It lasts for an hour.
+    pub fn foreign_session(&self) -> String {
+        let body = r#"{"NodeChecks": [], "Behavior": "release", "TTL": "3600000ms", "LockDelay": "0ms"}"#;
+        let reply = self.apply(&Request::put("session/create", body));
+        let session: serde_json::Value = serde_json::from_str(&reply.body).expect("a session");
+        session["ID"].as_str().expect("an ID").to_owned()
+    }
+
+    /// Like `consul lock`, applies the verb `lock` or `unlock` to a lock's key. Returns whether that succeeded.
+    pub fn follow_recipe(&self, verb: &str, name: &str, session: &str) -> bool {
+        let (key, flags) = (format!("locks/{name}/.lock"), 0x2ddc_cbc0_58a5_0c18_u64);
+        let ops = serde_json::json!([{"KV": {"Verb": verb, "Key": key, "Session": session, "Flags": flags}}]);
+        self.apply(&Request::put("txn", &ops.to_string())).status == 200
     }
 
     /// Deletes some keys of the advisory queues, and later puts all of them back. That excuses nothing.

@@ -321,6 +321,28 @@ pub(crate) fn note_deadline(entry: &Entry) -> Option<Duration> {
     Value::read(&entry.value)?.deadline().filter(|_| entry.session().is_none())
 }
 
+/// Tells the grants of a lock apart, for waiters that count how many the first in line has missed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GrantMark {
+    /// Each of Leasehold's grants creates the key.
+    create_index: u64,
+    /// Consul's own recipe keeps the key, so its grants differ only in this.
+    lock_index: u64,
+}
+
+impl GrantMark {
+    pub(crate) fn of(entry: &Entry) -> Self {
+        // A claim locks its key again when it moves to another session, which is no new grant.
+        let is_claim = Value::read(&entry.value).is_some();
+        Self { create_index: entry.create_index, lock_index: if is_claim { 0 } else { entry.lock_index } }
+    }
+
+    /// Whether the lock has been granted again since `earlier`.
+    pub(crate) fn follows(self, earlier: Self) -> bool {
+        self.create_index != earlier.create_index || self.lock_index > earlier.lock_index
+    }
+}
+
 /// What holds a key.
 #[derive(Debug)]
 pub(crate) enum Occupant {

@@ -18,6 +18,9 @@ pub(crate) struct Entry {
     pub(crate) modify_index: u64,
     #[serde(default)]
     pub(crate) create_index: u64,
+    /// How often a session has locked the key. A plain write resets it.
+    #[serde(default)]
+    pub(crate) lock_index: u64,
     #[serde(default)]
     session: Option<String>,
 }

@@ -14,6 +14,7 @@ use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::consul::client::connection::{Client, MAX_CONCURRENT_RELEASES, MAX_TXN_OPS};
 use crate::stores::consul::client::error::lacks_permission;
+use crate::stores::consul::format::keys::GrantMark;
 use crate::stores::consul::format::line::{Line, Rank, flag_key, place_key};
 use crate::stores::consul::format::messages::{Entry, Op, Txn};
 use crate::types::{ClaimId, Error, Result};
@@ -85,11 +86,11 @@ pub(crate) enum Overdue {
     None,
     Places(Vec<String>),
     /// The waiter was too far back to watch the lock. The places are overdue if `first` is still the first, although
-    /// the lock has had another grant since the one with this create index.
+    /// the lock has had another grant since `grant`.
     IfPassed {
         places: Vec<String>,
         first: ClaimId,
-        grant: u64,
+        grant: GrantMark,
     },
 }
 
@@ -229,7 +230,7 @@ impl Places {
                 let ops = [Op::new("delete", &own.key), Op::new("get-tree", &own.lock_key)];
                 let Ok(entries) = self.send(&ops).await else { return Vec::new() };
                 let has_new_grant =
-                    entries.iter().any(|it| it.key == own.lock_key && it.create_index != grant);
+                    entries.iter().any(|it| it.key == own.lock_key && GrantMark::of(it).follows(grant));
                 let is_still_first = Line::of(&own.lock_key, &entries).first() == Some(first);
                 if has_new_grant && is_still_first { places } else { Vec::new() }
             }

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 
 use super::reading::Reading;
 use crate::clock::{self, Instant};
+use crate::stores::consul::format::keys::GrantMark;
 use crate::stores::consul::format::line::{Line, Place, Rank};
 use crate::stores::consul::lock::places::Overdue;
 use crate::types::{Claim, ClaimId};
@@ -44,8 +45,8 @@ pub(super) struct Watch {
     /// How much of its turn the first place had used before that, in free time and missed grants. Without this sum,
     /// callers that ignore the line and keep taking the lock would keep a dead waiter from ever being passed.
     turn_used: Duration,
-    /// The create index of the lock's key in the latest read. Each grant has its own.
-    grant: Option<u64>,
+    /// The lock's last grant, if the latest read showed its key.
+    grant: Option<GrantMark>,
 }
 
 #[derive(Debug)]
@@ -127,8 +128,10 @@ impl Watch {
 
     pub(super) fn record(&mut self, reading: &Reading, now: Instant) {
         self.end_free_time(now);
-        let grant = reading.lock.as_ref().map(|lock| lock.create_index);
-        if std::mem::replace(&mut self.grant, grant) != grant && reading.is_held() {
+        let earlier = self.grant;
+        self.grant = reading.lock.as_ref().map(GrantMark::of);
+        let is_new = self.grant.is_some_and(|grant| earlier.is_none_or(|earlier| grant.follows(earlier)));
+        if is_new && reading.is_held() {
             self.turn_used += MISSED_GRANT;
         }
         if reading.line.first() != self.line.first() {
