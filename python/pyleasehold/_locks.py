@@ -179,6 +179,13 @@ class RwLock:
         return RwLock(self.read.format(**values), self.write.format(**values))
 
 
+def _raise_if_term_ended(group: BaseExceptionGroup[BaseException], term: Held) -> None:
+    """Raises a plain `LockLost` if the term is lost, and the group contains nothing but losses, of any locks."""
+    _, others = group.split(LockLost)
+    if others is None and term.status == "lost":
+        raise LockLost("the term was lost") from group
+
+
 class Election(Lock):
     """A mutex whose holder is the leader, and whose candidates wait out an unreachable store.
 
@@ -238,6 +245,9 @@ class Election(Lock):
                     except LockLost:
                         is_theirs = term.status != "lost"
                         raise
+                    except BaseExceptionGroup as group:
+                        _raise_if_term_ended(group, term)
+                        raise
             except LockLost:
                 if is_theirs:
                     raise
@@ -257,6 +267,9 @@ class Election(Lock):
                         return finished(await work(term), term, True, is_term=True)
                     except LockLost:
                         is_theirs = term.status != "lost"
+                        raise
+                    except BaseExceptionGroup as group:
+                        _raise_if_term_ended(group, term)
                         raise
             except LockLost:
                 if is_theirs:

@@ -294,6 +294,56 @@ def test_leader_campaigns_again_and_a_job_is_repeated_after_a_loss_in_a_group(
     assert call() == "done"
 
 
+def campaign(election: pyleasehold.Election, work: Any, is_async: bool) -> Any:
+    def run(step: Any) -> Any:
+        return asyncio.run(asyncio.wait_for(step, TIMEOUT))
+
+    return run(election.run_async(work)) if is_async else election.run(lambda term: run(work(term)))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("sees_term", [False, True])
+def test_leader_campaigns_again_after_a_group_loses_the_term_and_other_locks(
+    lock_world: World, locks: pyleasehold.Locks, is_async: bool, sees_term: bool
+) -> None:
+    terms: list[Held] = []
+
+    async def step(term: Held, item: Held) -> None:
+        lock_world.lose(term.name)
+        await see_loss(lock_world, item)
+
+    async def check(term: Held) -> None:
+        if sees_term:
+            term.check()
+
+    async def work(term: Held) -> int:
+        terms.append(term)
+        if len(terms) == 1:
+            item = locks.mutex("item").acquire()
+            await in_group(in_group(step(term, item), check(term)))
+        return len(terms)
+
+    assert campaign(locks.election("leader"), work, is_async) == 2
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("other", [None, ValueError(), asyncio.CancelledError()])
+def test_group_ends_an_election_if_the_term_is_held_or_it_has_another_exception(
+    lock_world: World, locks: pyleasehold.Locks, is_async: bool, other: BaseException | None
+) -> None:
+    errors = [LockLost("an item was lost"), *filter(None, [other])]
+    groups = [BaseExceptionGroup("outer", [BaseExceptionGroup("inner", errors)])]
+
+    async def work(term: Held) -> None:
+        if groups:
+            if other:
+                lock_world.lose(term.name)
+            raise groups.pop()
+
+    with pytest.raises(BaseExceptionGroup, match="outer"):
+        campaign(locks.election("leader"), work, is_async)
+
+
 def test_loss_that_both_cancels_the_body_and_fails_a_task_leaves_no_cancellation(
     lock_world: World, locks: pyleasehold.Locks
 ) -> None:
