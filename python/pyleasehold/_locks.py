@@ -213,7 +213,7 @@ class Election(Lock):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this object holds a term. No I/O. For probes: the answer can change at any moment."""
+        """Whether this object holds a term, which can change at any moment. No I/O. Not for probes."""
         term = self._term[0]()
         return term is not None and term.is_held
 

@@ -63,3 +63,4 @@ mod spawned_work;
 mod starvation;
 mod ticks;
 mod timed_calls;
+mod wait_limits;

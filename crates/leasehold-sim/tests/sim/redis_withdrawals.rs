@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Claim, Held, Withdrawal};
-use leasehold::{Released, Status};
+use leasehold::{Fairness, Released, Status};
 use leasehold_sim::backend::{Backend, add};
 use leasehold_sim::network::Direction::{Down, Up};
 use leasehold_sim::network::{self, connections};
@@ -188,7 +188,7 @@ fn withdrawal_reports_only_a_grant_that_the_replicas_have() {
 }
 
 #[test]
-fn crowd_withdraws_in_batches_and_within_its_overtime() {
+fn many_waiters_withdraw_in_batches_and_within_their_overtime() {
     let calls = recording::record(|| {
         on_one(Redis::start, async |redis, process| {
             let holder = take(&*process.store, &claim("a", TTL)).await;
@@ -201,13 +201,13 @@ fn crowd_withdraws_in_batches_and_within_its_overtime() {
             assert_eq!(redis.waiters(&holder.name), []);
         });
     });
-    // The last 31 are no crowd.
+    // The last 31 are too few.
     let withdrawals = calls.iter().filter(|call| call.name == "withdraw").count();
     assert!((31..=40).contains(&withdrawals), "{withdrawals}");
 }
 
 #[test]
-fn large_crowd_times_out_in_groups_while_its_queue_moves() {
+fn many_waiters_time_out_in_cohorts_while_their_queue_moves() {
     let calls = recording::record(|| {
         on_one(Redis::start, async |redis, process| {
             let holder = take(&*process.store, &claim("a", TTL)).await;
@@ -233,37 +233,37 @@ fn newcomer_is_queued_behind(limits: Vec<Duration>, max_queue: u32) {
         take(&*process.store, &claim("a", TTL)).await;
         let other = Process::start(process.layout.clone()).await;
         let mutex = process.locks.mutex("a");
-        let crowd = join_all(limits.into_iter().map(|limit| mutex.lock_for(limit)));
+        let many = join_all(limits.into_iter().map(|limit| mutex.lock_for(limit)));
         let newcomer = async {
             sleep(LIMIT + ms(8)).await;
             other.locks.mutex("a").max_queue(max_queue).lock_for(ms(50)).await
         };
-        let (replies, reply) = join(crowd, newcomer).await;
+        let (replies, reply) = join(many, newcomer).await;
         assert!(replies.iter().all(|reply| matches!(reply, Ok(None))));
         assert!(matches!(reply, Ok(None)), "{reply:?}");
     });
 }
 
 #[test]
-fn full_group_leaves_the_queue_at_its_limit() {
+fn full_cohort_leaves_the_queue_at_its_limit() {
     newcomer_is_queued_behind(vec![LIMIT; 100], 10);
     newcomer_is_queued_behind((0..100).map(|number| LIMIT.saturating_sub(ms(number) / 100)).collect(), 10);
 }
 
 #[test]
-fn last_waiter_of_a_crowd_leaves_the_queue_at_its_limit() {
+fn last_of_many_waiters_leaves_the_queue_at_its_limit() {
     newcomer_is_queued_behind([vec![LIMIT / 2; 80], vec![LIMIT]].concat(), 1);
 }
 
 #[test]
-fn at_most_nine_waiters_of_a_crowd_outstay_their_limit() {
-    // The first 31 have joined no crowd, and so wake alone.
+fn at_most_nine_of_many_waiters_outstay_their_limit() {
+    // The first 31 have joined too few others, and so wake alone.
     let nine_of = |count: usize| [vec![LIMIT; 9], vec![LIMIT * 2; count - 9]].concat();
     newcomer_is_queued_behind([nine_of(31), nine_of(49)].concat(), 22 + 40 + 10);
 }
 
 #[test]
-fn waiting_for_a_group_is_part_of_the_overtime() {
+fn waiting_for_a_cohort_is_part_of_the_overtime() {
     on_one(Redis::start, async |_, process| {
         take(&*process.store, &claim("a", TTL)).await;
         let time_out = async |number: u64| {
@@ -282,7 +282,7 @@ fn waiting_for_a_group_is_part_of_the_overtime() {
 }
 
 #[test]
-fn waiter_takes_a_hand_off_while_it_waits_for_its_group() {
+fn waiter_takes_a_hand_off_while_it_waits_for_its_cohort() {
     on_one(Redis::start, async |redis, process| {
         let other = Process::start(process.layout.clone()).await;
         let holder = take(&*other.store, &claim("a", TTL)).await;
@@ -300,7 +300,7 @@ fn waiter_takes_a_hand_off_while_it_waits_for_its_group() {
 }
 
 #[test]
-fn new_position_of_a_waiter_that_waits_for_its_group_does_not_extend_its_overtime() {
+fn new_position_of_a_waiter_that_waits_for_its_cohort_does_not_extend_its_overtime() {
     on_one(Redis::start, async |_, process| {
         take(&*process.store, &claim("a", TTL)).await;
         // The waiters are refreshed every 200 ms, and so once while the replies are withheld.
@@ -324,7 +324,7 @@ fn new_position_of_a_waiter_that_waits_for_its_group_does_not_extend_its_overtim
 }
 
 #[test]
-fn replicas_confirm_a_late_hand_off_to_a_crowd_in_one_round_trip() {
+fn replicas_confirm_a_late_hand_off_to_many_waiters_in_one_round_trip() {
     let start = || {
         let sentinel = Sentinel::start();
         sentinel.awaits_replicas.set(true);
@@ -347,5 +347,26 @@ fn replicas_confirm_a_late_hand_off_to_a_crowd_in_one_round_trip() {
         };
         let (replies, ()) = join(join_all((0..).zip(limits).map(wait)), release).await;
         assert!(matches!(replies[40], (Ok(Some(_)), waited) if waited < ms(4040)), "{:?}", replies[40]);
+    });
+}
+
+#[test]
+fn grace_that_refuses_a_withdrawal_is_reported_by_local_waiters() {
+    scripted_with_grace(TTL, async {
+        let redis = Redis::start();
+        let process = Process::start(add(redis.clone())).await;
+        sleep(TTL + secs(1)).await;
+        let script = process.run(async move |it| {
+            let plain = it.locks.mutex("a").ttl(TTL);
+            let local = it.locks.mutex("b").ttl(TTL).fairness(Fairness::LocalFirst { max: 3 });
+            let _guards = (plain.lock().await.unwrap(), local.lock().await.unwrap());
+            let flush = async {
+                sleep(LIMIT.saturating_sub(ms(5))).await;
+                redis.flush();
+            };
+            assert!(join(plain.lock_for(LIMIT), flush).await.0.unwrap_err().grace_left().is_some());
+            assert!(local.lock_for(ms(1)).await.unwrap_err().grace_left().is_some());
+        });
+        script.await;
     });
 }

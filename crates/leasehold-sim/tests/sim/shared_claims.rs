@@ -667,5 +667,7 @@ fn keyed_caller_waits_for_an_answer_that_takes_longer_than_its_tries() {
         };
         let (calls, ()) = join(keyed_flood(&fleet, 900), stall).await;
         assert!(calls.iter().all(|call| kind(call) == Some(ErrorKind::Busy)), "{calls:?}");
+        // Those whose tries have run out during the stall do not begin them again.
+        assert!(calls.iter().all(|call| call.answered < 1200 + LIMIT / 2), "{calls:?}");
     });
 }

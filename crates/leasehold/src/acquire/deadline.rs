@@ -64,7 +64,7 @@ impl Deadline {
         *self.overtime_end.get_or_insert_with(|| keeper.clock().now().plus(length))
     }
 
-    /// Lets the overtime begin at `start`, for a waiter that withdraws before its limit, or has waited for its group.
+    /// Lets the overtime begin at `start`, for a waiter that withdraws before its limit, or has waited for its cohort.
     pub(super) fn begin_overtime_at(&mut self, start: Instant) {
         self.overtime_end = Some(start.plus(OVERTIME));
     }

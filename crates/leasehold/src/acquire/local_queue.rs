@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::acquire::policy::{FIRST_STEP, time_after};
-use crate::acquire::retry::Retry;
+use crate::acquire::policy::Policy;
 use crate::clock::collections::HashMap;
 use crate::clock::task::locked;
 use crate::clock::{Clock, Instant};
@@ -108,7 +107,7 @@ impl<L> LocalQueue<L> {
     pub(crate) async fn enter(
         self: &Arc<Self>,
         clock: &Clock,
-        retry: &Retry,
+        policy: &mut Policy<'_>,
         deadline: Instant,
         attempt: &Attempt<'_>,
         accept: fn(L, &Attempt<'_>) -> Entered<L>,
@@ -117,13 +116,12 @@ impl<L> LocalQueue<L> {
             Ok(turn) => return Ok(Entered::Turn(turn)),
             Err(waiter) => waiter,
         };
-        let mut waits = None;
-        let mut until = if retry.is_endless() { Instant::FAR } else { clock.now() };
+        let mut until = policy.read_until(clock);
         attempt.waits(None, None);
         loop {
             // An earlier wake-up, to log a slow wait, must not consume the policy.
             if clock.now() >= until {
-                match time_after(waits.get_or_insert_with(|| retry.waits_with(clock)), FIRST_STEP, clock) {
+                match policy.read_ahead(clock) {
                     Some(later) => until = later,
                     None => return Ok(Entered::TimedOut),
                 }
@@ -272,6 +270,7 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use super::*;
+    use crate::acquire::retry::Retry;
     use crate::observe::Observer;
 
     /// A number stands for the lock.
@@ -391,8 +390,9 @@ mod tests {
         let observer = Arc::new(Observer::new(clock.clone(), Arc::from("memory:"), None));
         let attempt = observer.attempt(None, Duration::ZERO, true, Duration::MAX);
         let accept = |lock, _: &Attempt<'_>| Entered::Passed(lock);
-        let mut waiting: Vec<_> =
-            (0..3).map(|_| Box::pin(queue.enter(&clock, &retry, Instant::FAR, &attempt, accept))).collect();
+        let mut policies = [(); 3].map(|()| Policy::new(Some(&retry)));
+        let enter = |policy| Box::pin(queue.enter(&clock, policy, Instant::FAR, &attempt, accept));
+        let mut waiting = policies.each_mut().map(enter);
         let mut cx = Context::from_waker(Waker::noop());
         assert!(waiting.iter_mut().all(|waiting| waiting.as_mut().poll(&mut cx).is_pending()));
         first.fail(&Error::invalid("on purpose"));

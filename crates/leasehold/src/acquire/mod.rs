@@ -5,7 +5,7 @@
 //!
 //! | step | repeats the call |
 //! |---|---|
-//! | `Mutex::claim_in_turn`, only with `LocalFirst` | during an outage, if the task has already waited in the process's [`local_queue`] |
+//! | [`local_queue`], only with `LocalFirst` | never: it waits for the task's turn |
 //! | [`shared`], only under overload | while callers are held back in the process |
 //! | `Mutex::claim` | only if a lazy store has just connected and its range of TTLs is narrower than assumed |
 //! | [`waiting`] | while the lock is busy, or an [`outage`] may pass. In between it is [`queued`], or sleeps by its [`policy`] |
@@ -14,7 +14,8 @@
 //! | [`order`] | never: it sends one request, in the order of the calls |
 //!
 //! The last four work on one [`pending`] claim. That file says when the claim gets a new id, and why.
-//! [`deadline`] says when the wait ends.
+//! A call uses one [`policy`] for all its steps, and a shared claim has its own. [`deadline`] says when the wait ends,
+//! and [`verdict`] whether it then reports a busy lock or an error.
 //!
 //! [`order`] calls `Store::acquire`. On Redis, that leads to `stores/redis/lock/acquire.rs`, which resends a
 //! claim once if a replaced server has refused it. If the connection is not yet subscribed, it first tries without
@@ -40,4 +41,5 @@ pub(crate) mod retry;
 pub(crate) mod self_wait;
 pub(crate) mod shared;
 mod unsent;
+pub(crate) mod verdict;
 pub(crate) mod waiting;

@@ -116,10 +116,3 @@ pub(crate) enum WaitEnd<T> {
     /// The deadline passed or the policy ran out.
     Busy(Option<Box<Holder>>),
 }
-
-impl<T> WaitEnd<T> {
-    /// The end of a waiter that gives up in the queue.
-    pub(super) fn behind(ticket: &Ticket) -> Self {
-        Self::Busy(ticket.holder().cloned().map(Box::new))
-    }
-}

@@ -10,7 +10,7 @@ use crate::types::Error;
 
 /// The shortest outage that a waiter tolerates. A restart or failover takes this long, however short the TTL.
 const MIN_TOLERATED_OUTAGE: Duration = Duration::from_secs(30);
-/// The delay before a set or a local queue retries during an outage.
+/// The delay before a set retries during an outage.
 pub(crate) const OUTAGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The longest pause between attempts during an outage.
 const MAX_PAUSE: Duration = Duration::from_secs(2);

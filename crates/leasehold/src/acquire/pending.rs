@@ -138,12 +138,12 @@ impl<'a> PendingClaim<'a> {
     pub(super) async fn withdraw(
         &mut self,
         until: Instant,
-        is_in_group: bool,
+        is_in_cohort: bool,
     ) -> Result<Option<(Grant, Now)>> {
         let Some(mut held) = self.state.to_release(self.claim).filter(|held| !held.suspect) else {
             return Ok(None);
         };
-        held.is_in_group = is_in_group;
+        held.is_in_cohort = is_in_cohort;
         let clock = self.keeper.clock();
         let sent = clock.read();
         match clock.timeout_at(until, self.keeper.withdraw(&held)).await {
@@ -213,19 +213,17 @@ impl<'a> PendingClaim<'a> {
         error.cut_short().for_name(&self.claim.name).on_store(&store.location())
     }
 
-    /// Fails if the store is known to be down. A wait that ends during an outage must not report "busy",
-    /// because the holder that it last saw may be long gone.
-    pub(super) fn check_outage(&self) -> Result<()> {
-        let outage = self.keeper.store().reachability(&self.claim.name).into_outage();
-        outage.map_or(Ok(()), |error| Err(self.qualify(error).after_waiting()))
+    /// Returns the error to report if the wait ends while the store is known to be down.
+    pub(super) fn known_outage(&self) -> Option<Error> {
+        let outage = self.keeper.store().reachability(&self.claim.name).into_outage()?;
+        Some(self.qualify(outage).after_waiting())
     }
 
-    /// Fails if the lock may be busy only because a release that preceded the call is still unfinished.
-    pub(super) fn check_earlier_releases(&self) -> Result<()> {
-        let Earlier::Pending(earlier) = &self.order.earlier else { return Ok(()) };
-        earlier
-            .check_finished()
-            .map_err(|error| self.qualify(error).on_store(&self.keeper.store().location()))
+    /// Returns the error to report if the wait ends while a release that preceded the claim is still unfinished.
+    pub(super) fn unfinished_release(&self) -> Option<Error> {
+        let Earlier::Pending(earlier) = &self.order.earlier else { return None };
+        let error = earlier.check_finished().err()?;
+        Some(self.qualify(error).on_store(&self.keeper.store().location()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! One waiter's position in its retry policy.
+//! One call's position in its retry policy. It goes with the call from the local queue to the store.
 //!
 //! A waiter that polls sleeps for each delay in turn. A queued waiter does not poll, so only the sum of the delays
 //! matters to it. It reads them ahead in steps, to learn when they end.
@@ -11,27 +11,26 @@ use crate::clock::{Clock, Instant};
 /// The shortest delay, regardless of the policy.
 pub(crate) const MIN_DELAY: Duration = Duration::from_millis(1);
 /// How far a queued waiter reads ahead. The step doubles up to the maximum.
-pub(super) const FIRST_STEP: Duration = Duration::from_millis(50);
+const FIRST_STEP: Duration = Duration::from_millis(50);
 const MAX_STEP: Duration = Duration::from_secs(60);
 /// The delay between polls that use up time which was read ahead.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 
-pub(super) struct Policy {
-    waits: Waits,
+pub(crate) struct Policy<'a> {
+    retry: Option<&'a Retry>,
+    /// Created when the first delay is needed, so a free lock costs nothing here.
+    waits: Option<Waits>,
     is_endless: bool,
-    /// The time up to which `waits` has been read ahead. Set once the claim has been queued or has timed out.
+    /// The time up to which `waits` has been read ahead. Set once the caller has been queued or has timed out.
     read_until: Option<Instant>,
     step: Duration,
 }
 
-impl Policy {
-    pub(super) fn start(retry: &Retry, clock: &Clock) -> Self {
-        Self {
-            waits: retry.waits_with(clock),
-            is_endless: retry.is_endless(),
-            read_until: None,
-            step: FIRST_STEP,
-        }
+impl<'a> Policy<'a> {
+    /// Without `retry` there are no delays.
+    pub(crate) fn new(retry: Option<&'a Retry>) -> Self {
+        let is_endless = retry.is_some_and(Retry::is_endless);
+        Self { retry, waits: None, is_endless, read_until: None, step: FIRST_STEP }
     }
 
     /// The time up to which a queued waiter is known to be allowed to wait.
@@ -42,7 +41,7 @@ impl Policy {
     /// Moves that time one step on. Returns `None` if the policy has run out.
     pub(super) fn read_ahead(&mut self, clock: &Clock) -> Option<Instant> {
         let from = self.read_until(clock).max(clock.now());
-        self.read_until = Some(from.plus(sum_delays(&mut self.waits, self.step)?));
+        self.read_until = Some(from.plus(self.take_delays(self.step, clock)?));
         self.step = (self.step * 2).min(MAX_STEP);
         self.read_until
     }
@@ -54,7 +53,7 @@ impl Policy {
         if self.is_endless || spent < FALLBACK_DELAY {
             return true;
         }
-        let Some(sum) = sum_delays(&mut self.waits, spent).filter(|sum| *sum >= spent) else { return false };
+        let Some(sum) = self.take_delays(spent, clock).filter(|sum| *sum >= spent) else { return false };
         self.read_until = Some(from.plus(sum));
         true
     }
@@ -63,11 +62,16 @@ impl Policy {
     pub(super) fn next_delay(&mut self, min: Duration, clock: &Clock) -> Option<Duration> {
         match self.unused(clock) {
             Some(unused) => Some(unused.min(min.max(FALLBACK_DELAY))),
-            None => sum_delays(&mut self.waits, min),
+            None => self.take_delays(min, clock),
         }
     }
 
-    /// The time that was read ahead while the claim was queued, and has not passed yet.
+    fn take_delays(&mut self, min: Duration, clock: &Clock) -> Option<Duration> {
+        let retry = self.retry?;
+        sum_delays(self.waits.get_or_insert_with(|| retry.waits_with(clock)), min)
+    }
+
+    /// The time that was read ahead while the caller was queued, and has not passed yet.
     fn unused(&self, clock: &Clock) -> Option<Duration> {
         let until = self.read_until?;
         let unused = until.since(clock.now());

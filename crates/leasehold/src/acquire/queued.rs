@@ -11,7 +11,7 @@ use crate::acquire::pending::PendingClaim;
 use crate::acquire::policy::Policy;
 use crate::clock::host::{self, Branch};
 use crate::clock::{Instant, Now};
-use crate::keeper::timeout_groups::MAX_GROUP_DELAY;
+use crate::keeper::cohorts::MAX_COHORT_DELAY;
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::store::Woken;
 use crate::store::lease::valid_until;
@@ -35,30 +35,30 @@ pub(super) enum Exit {
     GiveUp {
         ticket: Box<Ticket>,
         limit: Instant,
-        group_delay: GroupDelay,
+        cohort_delay: CohortDelay,
     },
 }
 
-/// For how long a waiter in a crowd has waited for the rest of its group. `None` if it has timed out alone.
-pub(super) type GroupDelay = Option<Duration>;
+/// For how long a waiter has waited for the rest of its cohort. `None` if it has timed out alone.
+pub(super) type CohortDelay = Option<Duration>;
 
 /// What ends a queued waiter's sleep.
 #[expect(clippy::large_enum_variant, reason = "it is matched at once")]
 enum Event {
     News(Woken),
-    Timer(GroupDelay),
+    Timer(CohortDelay),
 }
 
 /// One stay in the queue. The borrowed state lasts for the whole acquisition.
-pub(super) struct Queued<'a, 'claim> {
+pub(super) struct Queued<'a, 'claim, 'retry> {
     pub(super) pending: &'a mut PendingClaim<'claim>,
     pub(super) options: &'a WaitOptions<'a>,
-    pub(super) policy: &'a mut Policy,
+    pub(super) policy: &'a mut Policy<'retry>,
     pub(super) deadline: &'a mut Deadline,
     pub(super) reported: &'a mut Option<Position>,
 }
 
-impl Queued<'_, '_> {
+impl Queued<'_, '_, '_> {
     /// Waits for a hand-off or the end of the wait. Returns `None` if the claim must be sent again.
     pub(super) async fn wait(mut self, mut ticket: Ticket) -> Result<Option<Exit>> {
         let clock = self.pending.keeper.clock();
@@ -71,11 +71,11 @@ impl Queued<'_, '_> {
         if *self.reported != Some(Position::of(&ticket)) {
             self.report(&ticket);
         }
-        let (mut is_new_ticket, is_in_crowd) = (true, ticket.is_in_crowd);
+        let (mut is_new_ticket, is_among_many) = (true, ticket.is_among_many);
         let may_withdraw = ticket.is_queued() && !is_endless(self.options.retry, self.options.deadline);
         let keeper = self.pending.keeper;
         let lead = || if may_withdraw { withdrawal_lead(keeper) } else { Duration::ZERO };
-        let (limit, group_delay) = 'wait: loop {
+        let (limit, cohort_delay) = 'wait: loop {
             let horizon = clock.now().plus(lead());
             while horizon >= until {
                 let Some(later) = self.policy.read_ahead(clock) else {
@@ -88,8 +88,8 @@ impl Queued<'_, '_> {
             }
             let wake = until.min(self.options.deadline).minus(lead());
             // A waiter that is late already may have used up its overtime.
-            let is_in_group = is_in_crowd && self.has_deadline_by(until) && clock.now() < wake;
-            match self.next_event(&ticket, wake, is_in_group).await {
+            let is_in_cohort = is_among_many && self.has_deadline_by(until) && clock.now() < wake;
+            match self.next_event(&ticket, wake, is_in_cohort).await {
                 Ok(Event::News(Woken::Granted { grant, sent })) => {
                     return Ok(self.accept_hand_off(grant, sent));
                 }
@@ -101,7 +101,7 @@ impl Queued<'_, '_> {
                 Ok(Event::News(Woken::Look)) => return Ok(None),
                 Ok(Event::Timer(_)) if clock.now().plus(lead()) < self.options.deadline => {}
                 Ok(Event::Timer(_)) if self.deadline.allows_last_attempt(clock) => return Ok(None),
-                Ok(Event::Timer(group_delay)) => break (self.options.deadline, group_delay),
+                Ok(Event::Timer(cohort_delay)) => break (self.options.deadline, cohort_delay),
                 // The claim holds one node of a changing ring, and that hold is part of a deadlock. Replacing
                 // the id releases the node.
                 Err(error) if error.needs_new_claim() => {
@@ -111,7 +111,7 @@ impl Queued<'_, '_> {
                 Err(error) => return Err(error),
             }
         };
-        Ok(Some(Exit::GiveUp { ticket: Box::new(ticket), limit, group_delay }))
+        Ok(Some(Exit::GiveUp { ticket: Box::new(ticket), limit, cohort_delay }))
     }
 
     fn report(&mut self, ticket: &Ticket) {
@@ -127,14 +127,14 @@ impl Queued<'_, '_> {
     }
 
     /// Waits until the store wakes the waiter, or until `until`. All errors come from the deadlock detector.
-    async fn next_event(&mut self, ticket: &Ticket, until: Instant, is_in_group: bool) -> Result<Event> {
+    async fn next_event(&mut self, ticket: &Ticket, until: Instant, is_in_cohort: bool) -> Result<Event> {
         let (keeper, unpolled) = (self.pending.keeper, self.deadline.unpolled());
         let deadline = &mut *self.deadline;
         let woken = keeper.store().wait_for_grant(ticket);
         let logging = log_while_waiting(keeper, &ticket.name, Some(ticket.id), self.options);
         let timer = async {
-            if is_in_group {
-                return Some(keeper.timeout_groups().sleep_until(&ticket.name, until).await);
+            if is_in_cohort {
+                return Some(keeper.cohorts().sleep_until(&ticket.name, until).await);
             }
             keeper.clock().sleep_until(until).await;
             None
@@ -145,23 +145,23 @@ impl Queued<'_, '_> {
                 biased;
                 woken = deadline.watch(keeper.clock(), woken) => Event::News(woken),
                 never = logging => match never {},
-                group_delay = timer => Event::Timer(group_delay),
+                cohort_delay = timer => Event::Timer(cohort_delay),
             }
         };
         let event = DeadlockDetector::watch(self.pending.detector.as_mut(), ticket, event).await?;
         let polled_late_by = self.deadline.unpolled().saturating_sub(unpolled);
         Ok(match event {
-            Event::News(news) if is_in_group && keeper.clock().now() > until.plus(polled_late_by) => {
+            Event::News(news) if is_in_cohort && keeper.clock().now() > until.plus(polled_late_by) => {
                 self.late_news(news, until)
             }
             event => event,
         })
     }
 
-    /// After `until`, a waiter is queued only for the sake of its group. Only a hand-off then keeps it from leaving.
+    /// After `until`, a waiter is queued only for the sake of its cohort. Only a hand-off then keeps it from leaving.
     fn late_news(&mut self, news: Woken, until: Instant) -> Event {
         let now = self.pending.keeper.clock().now();
-        let delay = now.since(until).min(MAX_GROUP_DELAY);
+        let delay = now.since(until).min(MAX_COHORT_DELAY);
         if !matches!(news, Woken::Granted { .. }) {
             return Event::Timer(Some(delay));
         }

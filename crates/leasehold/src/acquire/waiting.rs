@@ -9,9 +9,9 @@ use crate::acquire::options::{Placement, Progress, WaitEnd, WaitOptions};
 use crate::acquire::outage::Outage;
 use crate::acquire::pending::{Answer, PendingClaim};
 use crate::acquire::policy::{MIN_DELAY, Policy};
-use crate::acquire::queued::{Exit, GroupDelay, Position, Queued};
+use crate::acquire::queued::{CohortDelay, Exit, Position, Queued};
 use crate::acquire::resend::is_nearly_over;
-use crate::acquire::retry::Retry;
+use crate::acquire::verdict::{self, Place, Seen};
 use crate::clock::Instant;
 use crate::keeper::{Keeper, ReceivedGrant};
 use crate::types::{Claim, Error, Holder, Result, Ticket};
@@ -25,12 +25,13 @@ pub(crate) async fn acquire(
     keeper: &Keeper,
     claim: &mut Claim,
     options: &WaitOptions<'_>,
+    policy: &mut Policy<'_>,
 ) -> Result<Outcome> {
-    let mut waiter = Waiter::new(keeper, claim, options);
+    let mut waiter = Waiter::new(keeper, claim, options, policy);
     loop {
         let asked = keeper.clock().now();
         let holder = match waiter.ask(asked).await {
-            None => return waiter.give_up_unanswered(),
+            None => return waiter.give_up(None),
             Some(Ok(Answer::Granted(grant, sent))) => {
                 return Ok(WaitEnd::Granted(waiter.pending.accept(grant, sent)));
             }
@@ -49,37 +50,41 @@ pub(crate) async fn acquire(
                 None
             }
         };
-        let Some(retry) = options.retry else { return Ok(WaitEnd::Busy(holder)) };
-        if !waiter.sleep(retry, holder.as_deref(), asked).await {
+        if options.retry.is_none() {
+            return Ok(WaitEnd::Busy(holder));
+        }
+        if !waiter.sleep(holder.as_deref(), asked).await {
             return waiter.give_up(holder);
         }
     }
 }
 
 /// What an acquisition remembers from one attempt to the next.
-struct Waiter<'a> {
+struct Waiter<'a, 'retry> {
     options: &'a WaitOptions<'a>,
     deadline: Deadline,
     /// The current outage, if the latest attempt has ended in an error.
     outage: Option<Outage>,
-    /// The state of the retry policy, which is `None` until the first wait.
-    policy: Option<Policy>,
+    policy: &'a mut Policy<'retry>,
+    /// Whether the claim has been queued, or has slept after an attempt.
+    has_waited: bool,
     reported: Option<Position>,
     pending: PendingClaim<'a>,
 }
 
-impl<'a> Waiter<'a> {
-    fn new(keeper: &'a Keeper, claim: &'a mut Claim, options: &'a WaitOptions<'a>) -> Self {
+impl<'a, 'retry> Waiter<'a, 'retry> {
+    fn new(
+        keeper: &'a Keeper,
+        claim: &'a mut Claim,
+        options: &'a WaitOptions<'a>,
+        policy: &'a mut Policy<'retry>,
+    ) -> Self {
         let mut pending = PendingClaim::new(keeper, claim, options.attempt.keys.as_ref());
         if let Some(request) = pending.order.held_up_request() {
             options.tell(Progress::HeldUp(&request));
         }
         let deadline = Deadline::new(options.deadline);
-        Self { options, deadline, outage: None, policy: None, reported: None, pending }
-    }
-
-    fn has_waited(&self) -> bool {
-        self.policy.is_some()
+        Self { options, deadline, outage: None, policy, has_waited: false, reported: None, pending }
     }
 
     /// Makes one attempt. Returns `None` at the deadline.
@@ -112,8 +117,8 @@ impl<'a> Waiter<'a> {
                 witness.placed(Placement { ticket, asked, answered, round_trip });
             }
             // The claim was waiting during this attempt too. If that ends the policy, reading ahead finds out.
-            if let Some(policy) = self.policy.as_mut().filter(|_| self.pending.has_queued) {
-                policy.skip_time_since(asked.plus(late_by), clock);
+            if has_queued {
+                self.policy.skip_time_since(asked.plus(late_by), clock);
             }
         }
         self.deadline.attempt_ended(asked);
@@ -127,14 +132,16 @@ impl<'a> Waiter<'a> {
     /// Waits in the store's queue for a grant or the end of the wait. Returns `None` if the claim must be
     /// sent again.
     async fn wait_in_queue(&mut self, ticket: Ticket) -> Result<Option<Outcome>> {
+        if self.options.retry.is_none() {
+            return Ok(Some(WaitEnd::Busy(holder_of(&ticket))));
+        }
+        self.has_waited = true;
         let Self { options, deadline, policy, reported, pending, .. } = self;
-        let Some(retry) = options.retry else { return Ok(Some(WaitEnd::behind(&ticket))) };
-        let policy = policy.get_or_insert_with(|| Policy::start(retry, pending.keeper.clock()));
         let exit = Queued { pending, options, policy, deadline, reported }.wait(ticket).await?;
         match exit {
             Some(Exit::Granted(granted)) => Ok(Some(WaitEnd::Granted(granted))),
-            Some(Exit::GiveUp { ticket, limit, group_delay }) => {
-                self.give_up_in_queue(&ticket, limit, group_delay).await
+            Some(Exit::GiveUp { ticket, limit, cohort_delay }) => {
+                self.give_up_in_queue(&ticket, limit, cohort_delay).await
             }
             None => Ok(None),
         }
@@ -146,19 +153,18 @@ impl<'a> Waiter<'a> {
         &mut self,
         ticket: &Ticket,
         limit: Instant,
-        group_delay: GroupDelay,
+        cohort_delay: CohortDelay,
     ) -> Result<Option<Outcome>> {
         let clock = self.pending.keeper.clock();
         let began = clock.now();
         if began < limit {
             self.deadline.begin_overtime_at(limit);
-        } else if let Some(delay) = group_delay {
+        } else if let Some(delay) = cohort_delay {
             self.deadline.begin_overtime_at(limit.max(began.minus(delay)));
         }
-        // If the store gathered other withdrawals beside the groups, twice as many entries would outstay their limits.
-        let is_in_group =
-            group_delay.is_some() || self.pending.keeper.timeout_groups().has_crowd(&ticket.name);
-        let left = match self.leave_queue(is_in_group).await {
+        // If the store gathered other withdrawals beside the cohorts, twice as many entries would outstay their limits.
+        let is_in_cohort = cohort_delay.is_some() || self.pending.keeper.cohorts().has_cohorts(&ticket.name);
+        let left = match self.leave_queue(is_in_cohort).await {
             Ok(Some(granted)) => return Ok(Some(WaitEnd::Granted(granted))),
             left => left.map(drop),
         };
@@ -174,9 +180,7 @@ impl<'a> Waiter<'a> {
         if clock.now() < limit {
             clock.sleep_until(limit).await;
         }
-        left?;
-        self.pending.check_outage()?;
-        Ok(Some(WaitEnd::behind(ticket)))
+        verdict::decide(self.seen(left.err(), holder_of(ticket))).map(Some)
     }
 
     /// Gives up the place in the queue, but takes a lock that was handed over meanwhile. A plain release
@@ -184,13 +188,12 @@ impl<'a> Waiter<'a> {
     /// 1. the first waiter's limit passes, and it sends a release;
     /// 2. the store hands it the lock, and then that release passes the lock on;
     /// 3. the next waiter's limit has just passed too, so nobody ever uses the lock.
-    async fn leave_queue(&mut self, is_in_group: bool) -> Result<Option<ReceivedGrant>> {
-        if let Err(unreleased) = self.pending.check_earlier_releases() {
-            self.pending.check_outage()?;
-            return Err(unreleased);
+    async fn leave_queue(&mut self, is_in_cohort: bool) -> Result<Option<ReceivedGrant>> {
+        if let Some(unreleased) = self.pending.unfinished_release() {
+            return Err(self.pending.known_outage().unwrap_or(unreleased));
         }
         let until = self.deadline.overtime(self.pending.keeper);
-        let withdrawal = self.pending.withdraw(until, is_in_group).await;
+        let withdrawal = self.pending.withdraw(until, is_in_cohort).await;
         if let Err(error) = &withdrawal {
             self.options.tell(Progress::Failed(error));
         }
@@ -208,16 +211,14 @@ impl<'a> Waiter<'a> {
     /// Notes the error of the attempt that began at `asked`, or returns it if the waiter gives up.
     fn outlast(&mut self, error: Error, asked: Instant) -> Result<()> {
         let keeper = self.pending.keeper;
-        let outage = Outage::after(self.outage.take(), error.clone(), keeper.clock());
-        if !outage.is_outlasted(keeper, self.options, self.pending.claim().ttl, self.has_waited()) {
-            // Callers that have not asked the store themselves must report this grace too.
-            if let Some(left) = error.grace_left() {
-                keeper.record_grace(asked, left);
-            }
-            return Err(error);
-        }
+        // Even if this call gives up, callers that have not asked the store themselves must report the grace.
         if let Some(left) = error.grace_left() {
             keeper.record_grace(asked, left);
+        }
+        let outage = Outage::after(self.outage.take(), error.clone(), keeper.clock());
+        let has_waited = self.has_waited || self.options.has_queued_locally;
+        if !outage.is_outlasted(keeper, self.options, self.pending.claim().ttl, has_waited) {
+            return Err(error.not_outlasted());
         }
         if !error.is_transient() {
             // Stores consider a rejected claim finished.
@@ -230,14 +231,14 @@ impl<'a> Waiter<'a> {
 
     /// Sleeps until the next attempt, after an error or because `holder` has the lock. Returns false if the policy
     /// has run out or the deadline has passed. The last attempt began at `asked`.
-    async fn sleep(&mut self, retry: &Retry, holder: Option<&Holder>, asked: Instant) -> bool {
+    async fn sleep(&mut self, holder: Option<&Holder>, asked: Instant) -> bool {
         let clock = self.pending.keeper.clock();
-        let policy = self.policy.get_or_insert_with(|| Policy::start(retry, clock));
+        self.has_waited = true;
         let pause = self.outage.as_ref().map_or(Duration::ZERO, |outage| outage.pause(clock));
-        if self.outage.is_some() && !policy.skip_time_since(asked, clock) {
+        if self.outage.is_some() && !self.policy.skip_time_since(asked, clock) {
             return false;
         }
-        let Some(delay) = policy.next_delay(pause, clock) else { return false };
+        let Some(delay) = self.policy.next_delay(pause, clock) else { return false };
         if holder.is_some() {
             // The next attempt needs a new id. Reusing the id would allow this race:
             // 1. a quorum gets two of five nodes, reports "busy", and releases the two;
@@ -258,26 +259,37 @@ impl<'a> Waiter<'a> {
         !self.deadline.has_passed(clock)
     }
 
-    /// Ends a wait as busy, unless the store is down, or the wait was for this process's own release.
+    /// Ends a wait that has run out during an attempt, or between two.
     fn give_up(&mut self, holder: Option<Box<Holder>>) -> Result<Outcome> {
         self.pending.recall();
-        match self.outage.take().map(Outage::into_error) {
-            Some(error) if error.grace_left().is_some() => return Err(error.after_waiting()),
+        let failure = self.outage.take().map(Outage::into_error).map(|error| match error.grace_left() {
+            Some(_) => error.after_waiting(),
             // An attempt after this error may be unanswered and hold the lock, so qualify the error again.
-            Some(error) => return Err(self.pending.qualify(error).after_waiting()),
-            None => self.pending.check_outage()?,
-        }
-        self.pending.check_earlier_releases()?;
-        Ok(WaitEnd::Busy(holder))
+            None => self.pending.qualify(error).after_waiting(),
+        });
+        let was_busy = self.has_waited || self.pending.order.was_held_up();
+        verdict::decide(Seen {
+            unreleased: self.pending.unfinished_release(),
+            unanswered: (!was_busy).then(|| self.pending.unanswered()),
+            ..self.seen(failure, holder)
+        })
     }
 
-    /// Ends a wait whose deadline has passed during an attempt. The lock is reported as busy only if the
-    /// claim has already had to wait. In any other case, the missing reply is an error.
-    fn give_up_unanswered(&mut self) -> Result<Outcome> {
-        let busy = self.give_up(None)?;
-        if self.has_waited() || self.pending.order.was_held_up() {
-            return Ok(busy);
+    fn seen(&self, failure: Option<Error>, holder: Option<Box<Holder>>) -> Seen {
+        // With `wait_for_store`, the task before this one may have waited for the store, and not held the lock.
+        let was_held_locally = self.options.has_queued_locally && !self.options.wait_for_store;
+        Seen {
+            place: if was_held_locally { Place::StoreAfterLocalQueue } else { Place::Store },
+            failure,
+            grace: self.pending.keeper.grace_left().map(Error::in_grace),
+            outage: self.pending.known_outage(),
+            unreleased: None,
+            unanswered: None,
+            holder,
         }
-        Err(self.pending.unanswered())
     }
+}
+
+fn holder_of(ticket: &Ticket) -> Option<Box<Holder>> {
+    ticket.holder().cloned().map(Box::new)
 }

@@ -113,8 +113,8 @@ impl Election {
     /// Whether this handle or a clone holds a term that is neither over nor lost. Reads the clock; no I/O.
     /// Another call of [`Locks::election`](crate::Locks::election) makes another candidate.
     ///
-    /// Meant for probes and status pages. The answer can change at any moment, so do the leader's work in
-    /// [`run`](Self::run).
+    /// Meant for status pages and metrics. A probe must not depend on it, because a standby is healthy too. The
+    /// answer can change at any moment, so do the leader's work in [`run`](Self::run).
     pub fn is_leader(&self) -> bool {
         locked(&self.terms).iter().any(WeakGuard::is_held)
     }

@@ -8,6 +8,7 @@ use leasehold_macros::owned_future;
 use crate::acquire::local_queue::{LocalQueue, LocalQueues};
 use crate::acquire::lock_ref::LockRef;
 use crate::acquire::options::{Caller, WaitEnd, WaitOptions};
+use crate::acquire::policy::Policy;
 use crate::acquire::shared::crowd::Crowds;
 use crate::acquire::waiting;
 use crate::api::guard::Guard;
@@ -29,7 +30,7 @@ use crate::types::{
 const LOG_TARGET: &str = "leasehold::mutex";
 /// How long a waiter that timed out spends reading the lock.
 pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
-/// A queue this long is not read to explain a timeout. Every process of a crowd would do so, and overload the store.
+/// A queue this long is not read to explain a timeout. Every waiting process would do so, and overload the store.
 const LONG_QUEUE: u64 = 100;
 
 /// A handle to a named lock. Creating, cloning and dropping it is cheap and does no I/O, except that dropping the
@@ -372,7 +373,12 @@ impl Mutex {
     }
 
     /// Validates the options and claims the lock from the store, reserving `tokens` fencing tokens.
-    pub(super) async fn claim(&self, tokens: u32, wait: &WaitOptions<'_>) -> Result<WaitEnd<LockRef>> {
+    pub(super) async fn claim(
+        &self,
+        tokens: u32,
+        wait: &WaitOptions<'_>,
+        policy: &mut Policy<'_>,
+    ) -> Result<WaitEnd<LockRef>> {
         let LockOptions { max_queue, replicas, beyond_grace, .. } = *self.options;
         let (name, guarantees) = (self.name.clone()?, self.keeper.store().guarantees());
         let Terms { ttl, renew, max_hold, uncut_ttl } =
@@ -397,7 +403,7 @@ impl Mutex {
             return Err(self.with_context(Error::only_exclusive()));
         }
         let range = |guarantees: &Guarantees| guarantees.least_ttl..=guarantees.most_ttl;
-        let received = match waiting::acquire(&self.keeper, &mut claim, wait).await {
+        let received = match waiting::acquire(&self.keeper, &mut claim, wait, policy).await {
             Ok(WaitEnd::Granted(received)) => received,
             Ok(WaitEnd::Busy(holder)) => return Ok(WaitEnd::Busy(holder)),
             // A lazy store has just connected, and its range of TTLs is narrower than assumed.
@@ -405,7 +411,7 @@ impl Mutex {
                 if error.kind() == ErrorKind::Invalid
                     && range(&self.keeper.store().guarantees()) != range(&guarantees) =>
             {
-                return Box::pin(self.claim(tokens, wait)).await;
+                return Box::pin(self.claim(tokens, wait, policy)).await;
             }
             Err(error) => return Err(error),
         };

@@ -7,19 +7,21 @@ use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 
-use crate::acquire::local_queue::{Entered, LocalQueue, QueueKey, QueueTurn};
+use crate::acquire::local_queue::{Entered, LocalQueue, QueueKey};
 use crate::acquire::lock_ref::LockRef;
 use crate::acquire::nesting::{EndlessWait, warn_if_nested};
 use crate::acquire::options::{Caller, NO_REPLY, WaitEnd, WaitOptions, Witness, is_endless};
-use crate::acquire::outage::{self, OUTAGE_RETRY_DELAY};
+use crate::acquire::outage;
 use crate::acquire::patience::patient_until;
+use crate::acquire::policy::Policy;
 use crate::acquire::queued::log_while_waiting;
 use crate::acquire::reply_timeout::postponing;
 use crate::acquire::retry::Retry;
+use crate::acquire::shared::claims::Wait;
 use crate::acquire::shared::crowd::{ClaimWitness, CrowdKey, HeldBack, Member};
-use crate::acquire::shared::group::Wait;
-use crate::acquire::shared::news::Verdict;
+use crate::acquire::shared::news::Heard;
 use crate::acquire::shared::overload::Call;
+use crate::acquire::verdict::{self, Place, Seen};
 use crate::api::guard::Guard;
 use crate::api::mutex::{INSPECT_TIMEOUT, Mutex};
 use crate::api::options::Terms;
@@ -68,13 +70,13 @@ impl Mutex {
             return Err(error);
         }
         let is_patient = (retry.is_some() || caller != Caller::New) && !options.is_candidate;
-        let policy = is_patient.then(|| retry.unwrap_or(&options.retry));
+        let patient_retry = is_patient.then(|| retry.unwrap_or(&options.retry));
         let call = self.call_that_may_share(retry, deadline, caller);
         let member = call.map(|call| Member::new(&self.crowds, &self.keeper, || self.crowd_key(), call));
         let wait = WaitOptions {
             retry,
             deadline,
-            patient_until: policy.and_then(|policy| patient_until(&self.keeper, policy, deadline, caller)),
+            patient_until: patient_retry.and_then(|it| patient_until(&self.keeper, it, deadline, caller)),
             has_queued_locally: false,
             wait_for_store: options.wait_for_store,
             on_wait: options.on_wait.as_ref(),
@@ -89,18 +91,19 @@ impl Mutex {
             mode: self.mode,
             warn_after: options.deadlock_after,
         });
-        let outcome = match retry.map(|retry| (self.local_queue(), retry)) {
-            Some((Err(error), _)) => Err(error),
-            Some((Ok(Some(queue)), retry)) => {
+        let mut policy = Policy::new(retry);
+        let outcome = match retry.map(|_| self.local_queue()) {
+            Some(Err(error)) => Err(error),
+            Some(Ok(Some(queue))) => {
                 // Boxed to keep the common future small.
-                let mut queueing = Box::pin(shielded(self.queue_locally(&queue, retry, &wait)));
+                let mut queueing = Box::pin(shielded(self.queue_locally(&queue, &wait, &mut policy)));
                 attempt.within(pin!(warn_if_nested(endless, queueing.as_mut()))).await
             }
             _ => {
                 if let Some(held_back) = member.as_ref().and_then(Member::hold_back) {
                     attempt.within(Box::pin(shielded(self.wait_held_back(held_back, &wait))).as_mut()).await
                 } else {
-                    let claiming = pin!(shielded(self.claim(1, &wait)));
+                    let claiming = pin!(shielded(self.claim(1, &wait, &mut policy)));
                     attempt.within(pin!(warn_if_nested(endless, claiming))).await
                 }
             }
@@ -141,31 +144,32 @@ impl Mutex {
     async fn queue_locally(
         &self,
         queue: &Arc<LocalQueue<LockRef>>,
-        retry: &Retry,
         wait: &WaitOptions<'_>,
+        policy: &mut Policy<'_>,
     ) -> Result<WaitEnd<LockRef>> {
         let started = wait.wait_for_store.then(|| self.clock().now());
         let mut deadline = wait.deadline;
-        let entering = pin!(queue.enter(self.clock(), retry, deadline, wait.attempt, LockRef::accept));
-        let entered = postponing(self.clock(), &mut deadline, entering).await?;
+        let entering = queue.enter(self.clock(), policy, deadline, wait.attempt, LockRef::accept);
+        let entered = postponing(self.clock(), &mut deadline, pin!(entering)).await?;
         let has_queued_locally = matches!(&entered, Entered::Turn(turn) if turn.was_awaited());
         let wait = &WaitOptions { deadline, has_queued_locally, ..*wait };
         match entered {
             Entered::Passed(lock) => Ok(WaitEnd::Granted(lock)),
             Entered::TimedOut => {
-                self.check_known_outage()?;
-                if let Some(started) = started {
-                    self.check_reachable(started).await?;
+                let mut seen = self.seen_in_process()?;
+                if let Some(started) = started.filter(|_| seen.grace.is_none() && seen.outage.is_none()) {
+                    seen.failure = self.failed_read(started).await;
                 }
-                Ok(WaitEnd::Busy(None))
+                verdict::decide(seen)
             }
-            Entered::Turn(turn) => match self.claim_in_turn(&turn, wait).await {
+            Entered::Turn(turn) => match self.claim(turn.tokens(), wait, policy).await {
                 Ok(WaitEnd::Granted(lock)) => Ok(WaitEnd::Granted(lock.shared_with(turn))),
+                // The other tasks would meet the same outage. This task's limit, or a lack of replicas for its grant,
+                // says nothing about them.
                 Err(error)
-                    if self.is_outage(&error, wait.retry, wait.deadline)
-                        && self.clock().now() < wait.deadline
-                        && !error.has_ended_wait()
-                        && !wait.wait_for_store =>
+                    if error.is_not_outlasted()
+                        && self.is_outage(&error, wait.retry, wait.deadline)
+                        && self.clock().now() < wait.deadline =>
                 {
                     turn.fail(&error);
                     Err(error)
@@ -175,54 +179,26 @@ impl Mutex {
         }
     }
 
-    /// Fails a waiter that has not asked the store itself, if the store is known to be down or in a grace period.
-    fn check_known_outage(&self) -> Result<()> {
-        if let Some(left) = self.keeper.grace_left() {
-            return Err(self.with_context(Error::in_grace(left)).after_waiting());
-        }
-        if let Some(outage) = self.keeper.store().reachability(&self.name.clone()?).into_outage() {
-            return Err(self.with_context(outage).after_waiting());
-        }
-        Ok(())
+    /// What a waiter that has not asked the store itself knows from the rest of its process.
+    fn seen_in_process(&self) -> Result<Seen> {
+        let reported = |error| self.with_context(error).after_waiting();
+        Ok(Seen {
+            place: Place::Process,
+            failure: None,
+            grace: self.keeper.grace_left().map(Error::in_grace).map(reported),
+            outage: self.keeper.store().reachability(&self.name.clone()?).into_outage().map(reported),
+            unreleased: None,
+            unanswered: None,
+            holder: None,
+        })
     }
 
-    /// Distinguishes an outage from a busy lock, for a waiter that timed out while another task had the turn.
-    async fn check_reachable(&self, started: Instant) -> Result<()> {
+    /// Reads the lock to look for an outage, for a waiter that timed out while another task had the turn.
+    async fn failed_read(&self, started: Instant) -> Option<Error> {
         // An older read may be from before the outage began or ended.
         match self.read_briefly(started.max(self.clock().now().minus(INSPECT_TIMEOUT))).await {
-            Some(Err(error)) if error.is_transient() => Err(self.with_context(error).after_waiting()),
-            _ => Ok(()),
-        }
-    }
-
-    /// Claims the lock for a local queue. A task that waited there tolerates an outage, like any waiter.
-    async fn claim_in_turn(
-        &self,
-        turn: &QueueTurn<LockRef>,
-        wait: &WaitOptions<'_>,
-    ) -> Result<WaitEnd<LockRef>> {
-        let clock = self.clock();
-        let until = clock.now().plus(outage::tolerated_outage(self.options.ttl)).min(wait.deadline);
-        // With `wait_for_store`, `claim` has already waited as long as allowed.
-        let tolerates = |error: &Error| {
-            turn.was_awaited() && self.is_outage(error, wait.retry, wait.deadline) && !wait.wait_for_store
-        };
-        let mut outage: Option<Error> = None;
-        loop {
-            match self.claim(turn.tokens(), wait).await {
-                Err(error) if tolerates(&error) && !error.has_ended_wait() && clock.now() < until => {
-                    clock.sleep_until(clock.now().plus(OUTAGE_RETRY_DELAY).min(until)).await;
-                    outage = Some(error);
-                }
-                // Local holders used up the time, and the store did not reply in what was left.
-                Err(error) if tolerates(&error) && error.is_cut_short() && clock.now() >= wait.deadline => {
-                    if let Some(outage) = outage {
-                        return Err(outage.after_waiting());
-                    }
-                    return self.keeper.grace_left().map_or(Ok(WaitEnd::Busy(None)), |_| Err(error));
-                }
-                other => return other,
-            }
+            Some(Err(error)) if error.is_transient() => Some(self.with_context(error).after_waiting()),
+            _ => None,
         }
     }
 
@@ -310,18 +286,23 @@ impl Mutex {
             outcome = held_back.wait(wait.attempt, |witness| self.shared_claim(witness, wait)) => outcome?,
             never = logging => match never {},
         };
-        let verdict = match outcome {
+        let heard = match outcome {
             Ok(lock) => return Ok(WaitEnd::Granted(lock)),
-            Err(verdict) => verdict,
+            Err(heard) => heard,
         };
-        self.check_known_outage()?;
-        match verdict {
-            Verdict::Busy(holder) => Ok(WaitEnd::Busy(holder)),
-            Verdict::Failing(error) if !error.is_transient() => Err(self.with_context(error)),
-            Verdict::Failing(error) => Err(self.with_context(error).after_waiting()),
-            // The keyed adapter's limit covers only its pauses, so a slow answer must not fail it.
-            Verdict::Unanswered if wait.deadline == Instant::FAR => self.claim(1, wait).await,
-            Verdict::Unanswered => Err(self.with_context(Error::unknown(NO_REPLY).cut_short())),
+        let mut seen = self.seen_in_process()?;
+        match heard {
+            Heard::Busy(holder) => seen.holder = holder,
+            Heard::Failing(error) if !error.is_transient() => seen.failure = Some(self.with_context(error)),
+            Heard::Failing(error) => seen.failure = Some(self.with_context(error).after_waiting()),
+            Heard::Nothing => seen.unanswered = Some(self.with_context(Error::unknown(NO_REPLY).cut_short())),
+        }
+        match verdict::decide(seen) {
+            // The keyed adapter's limit covers only its pauses, so a slow answer must not fail it. The pauses are over.
+            Err(error) if error.is_cut_short() && wait.deadline == Instant::FAR => {
+                self.claim(1, wait, &mut Policy::new(None)).await
+            }
+            end => end,
         }
     }
 
@@ -344,7 +325,8 @@ impl Mutex {
                 witness: Some(&witness),
                 attempt: &mutex.keeper.observer().shared_attempt(keys),
             };
-            witness.follow(pin!(mutex.claim(1, &wait))).await
+            let mut policy = Policy::new(Some(retry));
+            witness.follow(pin!(mutex.claim(1, &wait, &mut policy))).await
         })
     }
 }

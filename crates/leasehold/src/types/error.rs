@@ -120,6 +120,8 @@ struct Inner {
 enum Limit {
     BeforeReply,
     InOutage,
+    /// The error has ended the wait first.
+    NotReached,
 }
 
 impl Error {
@@ -274,6 +276,16 @@ impl Error {
     /// Whether a waiter has outlasted this error until its limit.
     pub(crate) fn has_ended_wait(&self) -> bool {
         self.0.limit == Some(Limit::InOutage)
+    }
+
+    /// Marks the failure of a claim that its waiter does not outlast.
+    pub(crate) fn not_outlasted(mut self) -> Self {
+        self.0.limit.get_or_insert(Limit::NotReached);
+        self
+    }
+
+    pub(crate) fn is_not_outlasted(&self) -> bool {
+        self.0.limit == Some(Limit::NotReached)
     }
 
     pub(crate) fn only_exclusive() -> Self {

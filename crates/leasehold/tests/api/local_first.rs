@@ -488,6 +488,21 @@ async fn outage_fails_new_callers_but_not_waiters() {
 }
 
 #[tokio::test]
+async fn waiter_whose_policy_ends_before_a_release_succeeds_fails_alone() {
+    let world = World::new();
+    let mutex = local(&world.locks(), 1);
+    let (first, second) = (mutex.lock().await.unwrap(), waiter(&mutex));
+    let (hurried, patient) =
+        (waiter(&mutex.clone().retry(Retry::constant(ms(1)).at_most(1))), waiter(&mutex));
+    drop(first);
+    world.store().inject(Verb::Release, [Fault::Refuse; 6]);
+    drop(second.await.unwrap());
+    let (hurried, patient) = world.until(async { tokio::join!(hurried, patient) }).await;
+    assert!(hurried.unwrap_err().to_string().contains("earlier release"));
+    patient.unwrap().unlock().await.unwrap();
+}
+
+#[tokio::test]
 async fn local_waiter_that_times_out_gets_busy() {
     let store = Yielding::over(&Arc::new(MemoryStore::new()));
     let locks = Locks::over(store.clone()).unwrap();

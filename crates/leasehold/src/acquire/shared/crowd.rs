@@ -12,8 +12,8 @@ use crate::acquire::local_queue::QueueKey;
 use crate::acquire::lock_ref::LockRef;
 use crate::acquire::options::{Placement, Progress, WaitEnd, Witness};
 use crate::acquire::reply_timeout::noting_wake_ups;
-use crate::acquire::shared::group::{Group, Wait};
-use crate::acquire::shared::news::{ClaimKey, News, Verdict};
+use crate::acquire::shared::claims::{SharedClaims, Wait};
+use crate::acquire::shared::news::{ClaimKey, Heard, News};
 use crate::acquire::shared::overload::{Call, Evidence};
 use crate::clock::collections::HashMap;
 use crate::clock::host::{self, Branch};
@@ -77,7 +77,7 @@ struct State {
     evidence: Evidence,
     news: News,
     /// `None` until a caller is held back.
-    group: Option<Weak<Group>>,
+    claims: Option<Weak<SharedClaims>>,
     /// Numbers the callers and the shared claims.
     last_number: u64,
 }
@@ -90,24 +90,24 @@ impl State {
 }
 
 impl Crowd {
-    /// Returns the group in which `call` must wait, if any.
-    fn group_for(&self, call: Call, keeper: &Keeper) -> Option<Arc<Group>> {
+    /// Returns the claims for which `call` must wait, if any.
+    fn claims_for(&self, call: Call, keeper: &Keeper) -> Option<Arc<SharedClaims>> {
         let round_trip = keeper.round_trips().usual();
         // This may become the last reference, and dropping its claims locks the state. So it is declared first.
         let current;
         let mut state = locked(&self.state);
-        current = state.group.as_ref().and_then(Weak::upgrade);
-        let backlog = current.as_ref().and_then(|group| group.backlog(call.began));
+        current = state.claims.as_ref().and_then(Weak::upgrade);
+        let backlog = current.as_ref().and_then(|claims| claims.backlog(call.began));
         if !state.evidence.holds_back(call, backlog.unwrap_or_default(), round_trip) {
             return None;
         }
-        let group = current.clone().filter(|_| backlog.is_some()).unwrap_or_else(|| Group::new(call));
-        let is_first = state.group.replace(Arc::downgrade(&group)).is_none();
+        let claims = current.clone().filter(|_| backlog.is_some()).unwrap_or_else(|| SharedClaims::new(call));
+        let is_first = state.claims.replace(Arc::downgrade(&claims)).is_none();
         drop(state);
         if is_first {
             keeper.observer().holding_back(&self.key.claim.name);
         }
-        Some(group)
+        Some(claims)
     }
 
     /// Whether the store has queued all of the `sent` shared claims, and nothing shows that another would wait in vain.
@@ -185,10 +185,10 @@ impl<'a, K: Fn() -> Option<CrowdKey>> Member<'a, K> {
         if !self.keeper.store().reachability(&crowd.key.claim.name).is_connected() {
             return None;
         }
-        let group = crowd.group_for(self.call, self.keeper)?;
+        let claims = crowd.claims_for(self.call, self.keeper)?;
         host::reached(Branch::HeldBack);
         self.seat.get_or_init(|| Some(Seat::take(crowd.clone())));
-        Some(HeldBack { group, crowd, call: self.call })
+        Some(HeldBack { claims, crowd, call: self.call })
     }
 
     /// Tells the crowd how the call has ended.
@@ -237,7 +237,7 @@ impl<K: Fn() -> Option<CrowdKey> + Sync> Witness for Member<'_, K> {
 
 /// A caller that waits for a shared claim.
 pub(crate) struct HeldBack {
-    group: Arc<Group>,
+    claims: Arc<SharedClaims>,
     crowd: Arc<Crowd>,
     call: Call,
 }
@@ -252,21 +252,21 @@ impl HeldBack {
         self,
         attempt: &Attempt<'_>,
         send: impl Fn(ClaimWitness) -> Wait,
-    ) -> Result<std::result::Result<LockRef, Verdict>> {
-        let Self { group, crowd, call } = self;
+    ) -> Result<std::result::Result<LockRef, Heard>> {
+        let Self { claims, crowd, call } = self;
         let send = |end| {
             let key = (end, locked(&crowd.state).next_number());
             let (woken, began_near_front) = (Mutex::new(call.began), OnceLock::new());
             send(ClaimWitness { crowd: crowd.clone(), key, limit: call.limit, woken, began_near_front })
         };
-        let mut lock = group.wait(&crowd.clock, call, send, |sent| crowd.has_room(sent, call.limit)).await?;
+        let mut lock = claims.wait(&crowd.clock, call, send, |sent| crowd.has_room(sent, call.limit)).await?;
         // Do not blame the store yet, if this may have happened:
         // 1. the process pauses past the limits of a queued claim and of this call;
         // 2. it resumes, and only now sends the claim's withdrawal.
         if lock.is_none() && locked(&crowd.state).news.awaits_withdrawal(call) {
-            lock = group.finish_claim(&crowd.clock).await;
+            lock = claims.finish_claim(&crowd.clock).await;
         }
-        Ok(lock.map(|lock| lock.tracked(attempt)).ok_or_else(|| locked(&crowd.state).news.verdict(call)))
+        Ok(lock.map(|lock| lock.tracked(attempt)).ok_or_else(|| locked(&crowd.state).news.heard(call)))
     }
 }
 

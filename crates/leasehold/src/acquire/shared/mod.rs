@@ -8,11 +8,11 @@
 //! | [`crowd`] | finds the callers that wait for one lock with the same options, and keeps what they know |
 //! | [`overload`] | decides whether a new caller is held back |
 //! | [`slow_holder`] | recognises timeouts that a long turn explains |
-//! | [`group`] | sends the claims of the held-back callers, and gives each grant to the oldest caller |
-//! | [`news`] | decides what a held-back caller reports at its limit |
+//! | [`claims`] | sends the claims of the held-back callers, and gives each grant to the oldest caller |
+//! | [`news`] | keeps what the store has said, on which the result of a held-back caller rests |
 
+pub(crate) mod claims;
 pub(crate) mod crowd;
-pub(crate) mod group;
 pub(crate) mod news;
 pub(crate) mod overload;
 mod slow_holder;

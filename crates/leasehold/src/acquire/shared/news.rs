@@ -22,12 +22,12 @@ pub(super) struct News {
     pub(super) holder: Option<Holder>,
 }
 
-/// Why a held-back caller has not got the lock within its limit.
+/// What the store has said during the call of a held-back caller.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum Heard {
     Busy(Option<Box<Holder>>),
     Failing(Error),
-    Unanswered,
+    Nothing,
 }
 
 impl News {
@@ -54,20 +54,20 @@ impl News {
 
     /// Whether `call` would report a missing reply, although the store has queued a claim that is now overdue.
     pub(super) fn awaits_withdrawal(&self, call: Call) -> bool {
-        !self.queued.is_empty() && matches!(self.verdict(call), Verdict::Unanswered)
+        !self.queued.is_empty() && matches!(self.heard(call), Heard::Nothing)
     }
 
-    pub(super) fn verdict(&self, call: Call) -> Verdict {
+    pub(super) fn heard(&self, call: Call) -> Heard {
         // The cause of an earlier error may have passed. The caller itself looks for an outage or grace that lasts.
         if let Some((_, error)) = self.error.as_ref().filter(|(at, _)| *at >= call.began) {
-            return Verdict::Failing(error.clone());
+            return Heard::Failing(error.clone());
         }
         let was_answered = self.answered >= Some(call.began);
         // A claim that has outlasted its limit is no longer polled, or its withdrawal has gone unanswered.
         let is_queued = self.queued.last().is_some_and(|(end, _)| end.plus(OVERTIME) >= call.deadline());
         if was_answered || is_queued {
-            return Verdict::Busy(self.holder.clone().map(Box::new));
+            return Heard::Busy(self.holder.clone().map(Box::new));
         }
-        Verdict::Unanswered
+        Heard::Nothing
     }
 }

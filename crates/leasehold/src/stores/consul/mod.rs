@@ -36,7 +36,7 @@ use cleanup::orphans::Orphans;
 use client::agent;
 use client::connection::{self, Client};
 use format::keys::Keyspace;
-use lock::crowded::Crowded;
+use lock::contended::Contended;
 use lock::groups::Groups;
 use lock::streaks::Streaks;
 use lock::waiting::Waiting;
@@ -83,7 +83,7 @@ pub struct ConsulStore {
     claims: Claims,
     second_looks: SecondLooks<claims::Leftover>,
     streaks: Streaks,
-    crowded: Crowded,
+    contended: Contended,
     waiting: Arc<Waiting>,
     groups: Groups,
     guarantees: Guarantees,
@@ -124,7 +124,7 @@ impl ConsulStore {
             claims: Claims::default(),
             second_looks: SecondLooks::default(),
             streaks: Streaks::default(),
-            crowded: Crowded::default(),
+            contended: Contended::default(),
             waiting: Arc::new(Waiting::new(client.clone())),
             groups: Groups::default(),
             arrivals: LimitPerLock::new(connection::MAX_CONCURRENT_REQUESTS),

@@ -113,7 +113,7 @@ impl Handle {
             is_handle: true,
             is_renewed: false,
             is_relied_on: true,
-            is_in_group: false,
+            is_in_cohort: false,
             session: 0,
             suspect: self.is_suspect,
             // Once the hold has ended, a late request may have queued the claim again.

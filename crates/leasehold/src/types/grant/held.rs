@@ -52,8 +52,8 @@ pub struct Held {
     pub(crate) is_renewed: bool,
     /// For a renewal: work goes on meanwhile, so the store must release nothing. See `Store::release_lost`.
     pub(crate) is_relied_on: bool,
-    /// For a withdrawal: the lock's waiters time out in groups, so the store need not gather them. See `Ticket::is_in_crowd`.
-    pub(crate) is_in_group: bool,
+    /// For a withdrawal: the lock's waiters time out in cohorts, so the store need not gather them. See `Ticket::is_among_many`.
+    pub(crate) is_in_cohort: bool,
 }
 
 impl Held {
@@ -86,7 +86,7 @@ impl Held {
             is_handle: false,
             is_renewed: claim.renewed,
             is_relied_on: false,
-            is_in_group: false,
+            is_in_cohort: false,
         }
     }
 

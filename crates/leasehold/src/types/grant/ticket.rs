@@ -26,9 +26,9 @@ pub struct Ticket {
     ahead: Option<u64>,
     holder: Option<Holder>,
     is_queued: bool,
-    /// Whether so many claims of this process wait for the lock that they should time out in groups. Only a store
+    /// Whether so many claims of this process wait for the lock that they should time out in cohorts. Only a store
     /// that batches withdrawals sets it, in its reply to the claim.
-    pub(crate) is_in_crowd: bool,
+    pub(crate) is_among_many: bool,
     /// Whether the hand-off comes as a message that a server can withhold, in which case `line=no` makes waiters poll.
     pub(crate) awaits_message: bool,
 }
@@ -44,7 +44,7 @@ impl Ticket {
             ahead: None,
             holder: None,
             is_queued: true,
-            is_in_crowd: false,
+            is_among_many: false,
             awaits_message: false,
         }
     }

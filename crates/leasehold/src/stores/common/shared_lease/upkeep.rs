@@ -36,7 +36,7 @@ pub(crate) fn overdue_claim(name: &Name, id: ClaimId, mode: Mode, token: Option<
         beyond_grace: false,
         is_unattended: false,
         is_relied_on: false,
-        is_in_group: false,
+        is_in_cohort: false,
         is_handle: false,
         is_renewed: false,
         mode,

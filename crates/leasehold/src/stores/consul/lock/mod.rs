@@ -1,7 +1,7 @@
 //! Acquires, awaits, renews, releases and revokes locks.
 
 mod acquire;
-pub(super) mod crowded;
+pub(super) mod contended;
 pub(super) mod groups;
 mod join;
 mod members;

@@ -1,6 +1,6 @@
 //! Joining and leaving the queue that forms once a reader or permit is involved.
 //!
-//! A waiter needs a turn for its key only if it may have to mark the lock. At one round trip each, the turns of a crowd
+//! A waiter needs a turn for its key only if it may have to mark the lock. At one round trip each, the turns of many waiters
 //! would leave the holders none.
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -82,11 +82,11 @@ impl ConsulStore {
             .then(|| clock::now().plus(claim.patience))
     }
 
-    /// Lets a process that locks a crowded mutex in a loop go straight back in line, with the index of its last grant.
+    /// Lets a process that locks a contended mutex in a loop go straight back in line, with the index of its last grant.
     /// Otherwise a distant one would miss its next turn, during the round trips that only find the line. Returns `None`
     /// if the claim must be sent after all.
     pub(super) async fn return_to_line(&self, claim: &Claim, key: &str, until: Instant) -> Option<Acquired> {
-        let index = claim.queue.then(|| self.crowded.take_recent(&claim.name))??;
+        let index = claim.queue.then(|| self.contended.take_recent(&claim.name))??;
         let rank = Rank { index: index + 1, id: claim.id };
         let writing = self.waiting.with_new(&claim.name, |watch| {
             watch.waiters.is_empty().then_some(())?;
@@ -156,7 +156,7 @@ impl ConsulStore {
             });
             clock::timeout_at(clock::now().plus(MAX_CLEANUP_WAIT), removing).await;
         } else if !Line::of(key, results).places.is_empty() {
-            self.crowded.insert(&claim.name, index);
+            self.contended.insert(&claim.name, index);
         }
     }
 

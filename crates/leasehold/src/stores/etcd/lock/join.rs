@@ -25,12 +25,14 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<Arrival, Setback> {
         let needs_no_count = claim.queue && claim.queue_limit.is_none();
-        if needs_no_count && let Some(crowd) = self.queues.get(&entry.name).and_then(|cache| cache.crowd()) {
+        if needs_no_count
+            && let Some(queue) = self.queues.get(&entry.name).and_then(|cache| cache.overloaded_queue())
+        {
             // Create the key without counting the others. To count keys, etcd visits all that it has deleted
             // since its last compaction, and holds up every write.
             let Created { own, is_new, revision, .. } =
                 self.create_key(entry, Creation::default(), deadline).await?;
-            let extent = if is_new { Extent::Earlier(crowd) } else { Extent::Uncounted };
+            let extent = if is_new { Extent::Earlier(queue) } else { Extent::Uncounted };
             return Ok(Arrival::Queued(own.ok_or(Setback::Obscured)?.0, Glimpse { revision, extent }));
         }
         if entry.mode == Mode::Shared && !claim.queue {

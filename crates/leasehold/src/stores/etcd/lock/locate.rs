@@ -29,7 +29,7 @@ pub(crate) enum Extent {
     Count(i64),
     /// A reader's transaction skips the other readers.
     Uncounted,
-    /// Nothing, because this earlier snapshot shows a crowd.
+    /// Nothing, because this earlier snapshot shows an overloaded queue.
     Earlier(Arc<Queue>),
 }
 

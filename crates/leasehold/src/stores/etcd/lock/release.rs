@@ -115,7 +115,7 @@ impl EtcdStore {
     ) -> Result<Released> {
         // The value contains the claim ID, so it never matches another claim's key.
         let is_own = Compare::has_value(key, &entry.value);
-        if !is_suspect && let Some(released) = self.leave_crowd(entry, key, deadline).await? {
+        if !is_suspect && let Some(released) = self.leave_overloaded(entry, key, deadline).await? {
             return Ok(released);
         }
         // Avoid reading the queue if it is already known whether the claim holds the lock.
@@ -142,7 +142,12 @@ impl EtcdStore {
     /// Releases a waiting member of an overloaded lock without a search of the queue. Each withdrawal that is
     /// answered too late ends here, so a search for each would make the next withdrawals late too. Returns
     /// `None` if the result cannot be determined this way.
-    async fn leave_crowd(&self, entry: &Entry, key: &[u8], deadline: Instant) -> Result<Option<Released>> {
+    async fn leave_overloaded(
+        &self,
+        entry: &Entry,
+        key: &[u8],
+        deadline: Instant,
+    ) -> Result<Option<Released>> {
         let waiter = {
             let progress = entry.progress();
             progress.place.subscription().map(|it| it.position).zip(progress.queue.clone())

@@ -2,7 +2,7 @@
 //!
 //! The deletion is conditional on older keys that block the claim. Keys join only at the back, so once the
 //! claim holds the lock, that condition is false for good, however late the request arrives. A key that is
-//! kept is granted only by a proof. A proof takes an expensive search of the queue, which a crowd of waiters
+//! kept is granted only by a proof. A proof takes an expensive search of the queue, which the many waiters
 //! that merely time out must avoid.
 
 use std::sync::Arc;

@@ -149,7 +149,7 @@ impl QueueCache {
     }
 
     /// A recent snapshot, if the lock is overloaded and members of this process still wait for it.
-    pub(crate) fn crowd(&self) -> Option<Arc<Queue>> {
+    pub(crate) fn overloaded_queue(&self) -> Option<Arc<Queue>> {
         let has_waiters = locked(&self.watcher).as_ref().is_some_and(|inbox| inbox.strong_count() > 0);
         let (queue, seen) = locked(&self.last).clone()?;
         (has_waiters && clock::now().since(seen) < HOLDER_CACHE_TTL && self.is_overloaded()).then_some(queue)

@@ -204,7 +204,7 @@ impl Request<'_> {
                 let mut ticket = waiting.queued(claim, attempt, (ahead, since), &state);
                 // With replicas, only a withdrawal confirms a late hand-off in one round trip.
                 let may_sleep_on = client.context.config.replicas == 0;
-                ticket.is_in_crowd = may_sleep_on && waiting.is_in_crowd(&claim.name, claim.id);
+                ticket.is_among_many = may_sleep_on && waiting.is_among_many(&claim.name, claim.id);
                 ticket.awaits_message = true;
                 Ok(Acquired::Queued(ticket))
             }

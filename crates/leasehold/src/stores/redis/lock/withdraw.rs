@@ -17,10 +17,10 @@ use crate::stores::redis::format::values::parse_member;
 use crate::stores::redis::state::waiting::HANDED_OFF;
 use crate::types::{Error, Grant, Held, Holder, Result, Withdrawal};
 
-/// How long a withdrawal from a crowd waits for others. Its caller still accepts a hand-off meanwhile, within its overtime.
-const CROWD_LINGER: Duration = Duration::from_millis(20);
-/// The same if the callers time out in groups, whose members only remain to be polled.
-const GROUP_LINGER: Duration = Duration::from_millis(1);
+/// How long a withdrawal waits for others. Its caller still accepts a hand-off meanwhile, within its overtime.
+const LINGER_AMONG_MANY: Duration = Duration::from_millis(20);
+/// The same if the callers time out in cohorts, whose members only remain to be polled.
+const COHORT_LINGER: Duration = Duration::from_millis(1);
 
 /// Withdraws a waiter. After an error or a cancellation, the waiter stays registered until its release.
 pub(crate) async fn withdraw(client: &Client, held: &Held, asking: bool) -> Result<Withdrawal> {
@@ -72,8 +72,8 @@ async fn send_withdrawal(client: &Client, held: &Held, asking: bool) -> Result<W
 fn withdrawal_job(client: &Client, keys: &Keys<'_>, held: &Held) -> Job {
     let slot = client.keyspace.slot_of(keys);
     let mut job = Job::new(Operation::Withdraw, keys.is_plain(), slot, 2 * keys.max_len() + 40);
-    if client.context.waiting.is_in_crowd(&held.name, held.id) {
-        job.linger = if held.is_in_group { GROUP_LINGER } else { CROWD_LINGER };
+    if client.context.waiting.is_among_many(&held.name, held.id) {
+        job.linger = if held.is_in_cohort { COHORT_LINGER } else { LINGER_AMONG_MANY };
     }
     job.variant = client.keyspace.variant_of(keys);
     job.push(|out| keys.write_lock(out));

@@ -16,7 +16,7 @@
 //! - A job for a claim that may already be in the queue, such as a withdrawal, never takes a direct socket. Its reply
 //!   must keep its order relative to the grant messages, which arrive on the command connection.
 //! - A dropped guard's release is batched instead of going alone, because only the batcher completes a job whose
-//!   caller does not poll. So is a withdrawal from a crowded queue, which waits for others to share its command.
+//!   caller does not poll. So is a withdrawal from a long queue, which waits for others to share its command.
 //!
 //! "Why this design" in `stores/redis/protocol.md` has the alternatives and the costs.
 

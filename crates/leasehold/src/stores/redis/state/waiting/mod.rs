@@ -203,10 +203,10 @@ impl Waiters {
 
     /// Whether so many claims wait with this one that their withdrawals are worth gathering. A node's are not, because
     /// its caller may still have to ask other nodes.
-    pub(crate) fn is_in_crowd(&self, name: &Name, id: ClaimId) -> bool {
-        const CROWD: usize = 32;
+    pub(crate) fn is_among_many(&self, name: &Name, id: ClaimId) -> bool {
+        const MANY: usize = 32;
         let table = &self.book.lock().table;
-        table.count_for(name) >= CROWD && table.get(id).is_some_and(|waiter| !waiter.data.is_on_node)
+        table.count_for(name) >= MANY && table.get(id).is_some_and(|waiter| !waiter.data.is_on_node)
     }
 
     /// Unregisters a claim.

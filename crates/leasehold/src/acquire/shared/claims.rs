@@ -26,8 +26,8 @@ use crate::types::Result;
 pub(crate) type Wait = BoxFuture<'static, Result<WaitEnd<LockRef>>>;
 
 /// Each held-back caller has one reference, so the last one to leave drops the claims.
-pub(super) struct Group {
-    claims: tokio::sync::Mutex<Claims>,
+pub(super) struct SharedClaims {
+    claims: tokio::sync::Mutex<Outstanding>,
     /// For new callers, which cannot look into `claims`.
     summary: Mutex<Summary>,
     /// Wakes the caller that polls the claims, to send another.
@@ -42,7 +42,7 @@ struct Summary {
 }
 
 #[derive(Default)]
-struct Claims {
+struct Outstanding {
     sent: FuturesUnordered<SharedClaim>,
     /// How many to keep beyond the first. `None` until that is sent.
     extra: Option<usize>,
@@ -63,10 +63,15 @@ impl Future for SharedClaim {
     }
 }
 
-impl Group {
+impl SharedClaims {
     pub(super) fn new(first: Call) -> Arc<Self> {
         let summary = Mutex::new(Summary { claims: 0, poller: first });
         Arc::new(Self { claims: tokio::sync::Mutex::default(), summary, poller: AtomicWaker::new() })
+    }
+
+    /// How many callers are held back, including the one that asks.
+    fn callers(self: &Arc<Self>) -> usize {
+        Arc::strong_count(self)
     }
 
     /// Leaves out the caller that asks. Returns `None` if the poller is a whole limit overdue: its future may never be
@@ -76,7 +81,7 @@ impl Group {
         if now > poller.deadline().plus(poller.limit) {
             return None;
         }
-        Some(Backlog { callers: Arc::strong_count(self) - 1, claims })
+        Some(Backlog { callers: self.callers() - 1, claims })
     }
 
     /// Waits for a grant, or returns `None` at the caller's limit. `send` begins a claim with the given limit.
@@ -108,7 +113,7 @@ impl Group {
                 loop {
                     let polled = claims.sent.poll_next_unpin(cx);
                     let sent = claims.sent.len();
-                    if polled.is_ready() || sent >= Arc::strong_count(self) || !has_room(sent) {
+                    if polled.is_ready() || sent >= self.callers() || !has_room(sent) {
                         return polled;
                     }
                     // Each late poll postpones `until`, so on a busy executor new claims would keep the caller here.
@@ -131,7 +136,7 @@ impl Group {
             let extra = claims.extra.unwrap_or(0);
             match result {
                 Ok(WaitEnd::Granted(lock)) => {
-                    claims.extra = Some(Arc::strong_count(self).min(extra + 1));
+                    claims.extra = Some(self.callers().min(extra + 1));
                     return Ok(Some(lock));
                 }
                 Err(error) if clock.now() < end => return Err(error),
@@ -159,21 +164,21 @@ impl Group {
 
     fn top_up(
         self: &Arc<Self>,
-        claims: &mut Claims,
+        claims: &mut Outstanding,
         clock: &Clock,
         call: Call,
         send: impl Fn(Instant) -> Wait,
     ) {
         // With less than a full limit, a claim would never reach the front beside other processes' waiters.
         let end = if claims.extra.is_none() { call.deadline() } else { clock.now().plus(call.limit) };
-        let wanted = Arc::strong_count(self).min(1 + *claims.extra.get_or_insert(0));
+        let wanted = self.callers().min(1 + *claims.extra.get_or_insert(0));
         while claims.sent.len() < wanted {
             claims.sent.push(SharedClaim { end, wait: send(end) });
         }
         self.summarise(claims, call);
     }
 
-    fn summarise(&self, claims: &Claims, poller: Call) {
+    fn summarise(&self, claims: &Outstanding, poller: Call) {
         *locked(&self.summary) = Summary { claims: claims.sent.len(), poller };
     }
 }

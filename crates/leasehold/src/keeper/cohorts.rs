@@ -1,4 +1,4 @@
-//! Lets the waiters of a crowd time out in groups, which share their wake-ups and their withdrawal request.
+//! Lets the waiters for a lock time out in cohorts, which share their wake-ups and their withdrawal request.
 //!
 //! While 32 waiters for a lock sleep here, each sleeps past its limit until ten have reached theirs, but for 20 ms at
 //! most. The delay uses up the waiter's overtime, and its entry in the store's queue counts towards other callers'
@@ -17,17 +17,17 @@ use crate::clock::task::{locked, shielded, spawn_boxed};
 use crate::clock::{Clock, Instant};
 use crate::types::Name;
 
-const MIN_CROWD: usize = 32;
-const GROUP_SIZE: usize = 10;
-pub(crate) const MAX_GROUP_DELAY: Duration = Duration::from_millis(20);
+const MIN_SLEEPERS: usize = 32;
+const COHORT_SIZE: usize = 10;
+pub(crate) const MAX_COHORT_DELAY: Duration = Duration::from_millis(20);
 
 /// The sleeping waiters of one `Locks`.
 #[derive(Debug)]
-pub(crate) struct TimeoutGroups {
+pub(crate) struct Cohorts {
     clock: Clock,
     runtime: Handle,
-    /// Each crowd has a task, which removes it once it is empty.
-    crowds: Mutex<HashMap<Name, Crowd>>,
+    /// Each schedule has a task, which removes it once it is empty.
+    schedules: Mutex<HashMap<Name, Schedule>>,
     next_number: AtomicU64,
 }
 
@@ -37,7 +37,7 @@ type Key = (Instant, u64);
 type Sleepers = BTreeMap<Key, oneshot::Sender<Instant>>;
 
 #[derive(Debug, Default)]
-struct Crowd {
+struct Schedule {
     sleepers: Sleepers,
     /// Until when the task sleeps, once it has started.
     planned: Option<Instant>,
@@ -45,10 +45,10 @@ struct Crowd {
     changed: Arc<Notify>,
 }
 
-impl Crowd {
-    /// When the next group is complete. `None` if nobody sleeps.
+impl Schedule {
+    /// When the next cohort is complete. `None` if nobody sleeps.
     fn due(&self) -> Option<Instant> {
-        let size = if self.sleepers.len() >= MIN_CROWD { GROUP_SIZE } else { 1 };
+        let size = if self.sleepers.len() >= MIN_SLEEPERS { COHORT_SIZE } else { 1 };
         self.sleepers.keys().nth(size - 1).map(|(limit, _)| *limit)
     }
 
@@ -61,26 +61,26 @@ impl Crowd {
     }
 }
 
-impl TimeoutGroups {
+impl Cohorts {
     pub(super) fn new(clock: Clock, runtime: Handle) -> Arc<Self> {
-        Arc::new(Self { clock, runtime, crowds: Mutex::default(), next_number: AtomicU64::new(0) })
+        Arc::new(Self { clock, runtime, schedules: Mutex::default(), next_number: AtomicU64::new(0) })
     }
 
-    /// Sleeps until `limit`, and then until the caller's group wakes. Returns the length of that second sleep.
+    /// Sleeps until `limit`, and then until the caller's cohort wakes. Returns the length of that second sleep.
     pub(crate) async fn sleep_until(self: &Arc<Self>, name: &Name, limit: Instant) -> Duration {
         let (sender, woken) = oneshot::channel();
         let _sleeper = self.insert(name, limit, sender);
         // Each waiter has its own timer, so that none depends on the keeper's thread or on another waiter's polls.
-        if let Some(Ok(at)) = self.clock.timeout_at(limit.plus(MAX_GROUP_DELAY), shielded(woken)).await {
-            return at.since(limit).min(MAX_GROUP_DELAY);
+        if let Some(Ok(at)) = self.clock.timeout_at(limit.plus(MAX_COHORT_DELAY), shielded(woken)).await {
+            return at.since(limit).min(MAX_COHORT_DELAY);
         }
         self.wake_overdue(name);
-        MAX_GROUP_DELAY
+        MAX_COHORT_DELAY
     }
 
-    /// Whether this lock's sleepers wait for their groups.
-    pub(crate) fn has_crowd(&self, name: &Name) -> bool {
-        locked(&self.crowds).get(name).is_some_and(|crowd| crowd.sleepers.len() >= MIN_CROWD)
+    /// Whether this lock's sleepers wait for their cohorts.
+    pub(crate) fn has_cohorts(&self, name: &Name) -> bool {
+        locked(&self.schedules).get(name).is_some_and(|schedule| schedule.sleepers.len() >= MIN_SLEEPERS)
     }
 
     fn insert<'a>(
@@ -90,17 +90,17 @@ impl TimeoutGroups {
         sender: oneshot::Sender<Instant>,
     ) -> Sleeper<'a> {
         let key = (limit, self.next_number.fetch_add(1, Ordering::Relaxed));
-        let mut crowds = locked(&self.crowds);
-        let is_new = !crowds.contains_key(name);
-        crowds.entry(name.clone()).or_default().change(|sleepers| sleepers.insert(key, sender));
-        drop(crowds);
+        let mut schedules = locked(&self.schedules);
+        let is_new = !schedules.contains_key(name);
+        schedules.entry(name.clone()).or_default().change(|sleepers| sleepers.insert(key, sender));
+        drop(schedules);
         if is_new {
-            spawn_boxed(&self.runtime, self.clone().wake_groups(name.clone()));
+            spawn_boxed(&self.runtime, self.clone().wake_cohorts(name.clone()));
         }
-        Sleeper { groups: self, name, key }
+        Sleeper { cohorts: self, name, key }
     }
 
-    async fn wake_groups(self: Arc<Self>, name: Name) {
+    async fn wake_cohorts(self: Arc<Self>, name: Name) {
         while let Some((due, changed)) = self.plan(&name) {
             if due <= self.clock.now() {
                 self.wake_overdue(&name);
@@ -110,14 +110,14 @@ impl TimeoutGroups {
         }
     }
 
-    /// Returns what the crowd's task waits for, or removes an empty crowd.
+    /// Returns what the schedule's task waits for, or removes an empty schedule.
     fn plan(&self, name: &Name) -> Option<(Instant, Arc<Notify>)> {
-        let mut crowds = locked(&self.crowds);
-        let crowd = crowds.get_mut(name)?;
-        crowd.planned = crowd.due();
-        let plan = crowd.planned.map(|due| (due, crowd.changed.clone()));
+        let mut schedules = locked(&self.schedules);
+        let schedule = schedules.get_mut(name)?;
+        schedule.planned = schedule.due();
+        let plan = schedule.planned.map(|due| (due, schedule.changed.clone()));
         if plan.is_none() {
-            crowds.remove(name);
+            schedules.remove(name);
         }
         plan
     }
@@ -135,20 +135,20 @@ impl TimeoutGroups {
 
     /// Senders must be returned rather than used or dropped, because waking a caller runs user code.
     fn change<T>(&self, name: &Name, change: impl FnOnce(&mut Sleepers) -> T) -> Option<T> {
-        locked(&self.crowds).get_mut(name).map(|crowd| crowd.change(change))
+        locked(&self.schedules).get_mut(name).map(|schedule| schedule.change(change))
     }
 }
 
 /// Removes its entry when the sleep ends or is cancelled.
 struct Sleeper<'a> {
-    groups: &'a TimeoutGroups,
+    cohorts: &'a Cohorts,
     name: &'a Name,
     key: Key,
 }
 
 impl Drop for Sleeper<'_> {
     fn drop(&mut self) {
-        self.groups.change(self.name, |sleepers| sleepers.remove(&self.key));
+        self.cohorts.change(self.name, |sleepers| sleepers.remove(&self.key));
     }
 }
 
@@ -160,15 +160,14 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_sleepers_leave_no_entry_and_no_task() {
-        let (groups, name) =
-            (TimeoutGroups::new(Clock::default(), Handle::current()), Name::new("a").unwrap());
-        let limit = groups.clock.now().plus(Duration::from_secs(3600));
-        let mut sleepers: Vec<_> = (0..40).map(|_| Box::pin(groups.sleep_until(&name, limit))).collect();
+        let (cohorts, name) = (Cohorts::new(Clock::default(), Handle::current()), Name::new("a").unwrap());
+        let limit = cohorts.clock.now().plus(Duration::from_secs(3600));
+        let mut sleepers: Vec<_> = (0..40).map(|_| Box::pin(cohorts.sleep_until(&name, limit))).collect();
         assert!(sleepers.iter_mut().all(|sleeper| sleeper.now_or_never().is_none()));
         tokio::task::yield_now().await;
-        assert_eq!(Arc::strong_count(&groups), 2);
+        assert_eq!(Arc::strong_count(&cohorts), 2);
         drop(sleepers);
         tokio::task::yield_now().await;
-        assert_eq!((Arc::strong_count(&groups), locked(&groups.crowds).len()), (1, 0));
+        assert_eq!((Arc::strong_count(&cohorts), locked(&cohorts.schedules).len()), (1, 0));
     }
 }

@@ -11,9 +11,9 @@ use crate::types::Name;
 
 /// The locks whose latest grant to this process left others in line, with the index and the time of that grant.
 #[derive(Debug, Default)]
-pub(crate) struct Crowded(Mutex<Swept<HashMap<Name, (u64, Instant)>>>);
+pub(crate) struct Contended(Mutex<Swept<HashMap<Name, (u64, Instant)>>>);
 
-impl Crowded {
+impl Contended {
     pub(super) fn insert(&self, name: &Name, index: u64) {
         let (mut locks, now) = (locked(&self.0), clock::now());
         locks.sweep(|all| all.retain(|_, (_, at)| now.since(*at) < TURN));
