@@ -11,7 +11,7 @@ groups:
         expr: >-
           max without (instance) (leasehold_job_failures) > 0
           unless max without (instance, state) (leasehold_job_state{state=~"ok|paused"})
-          or max without (alertstate) (ALERTS{alertname="LeaseholdJobFailed", alertstate="firing"})
+          or on (job, store, lock, lock_hex) max without (alertstate) (ALERTS{alertname="LeaseholdJobFailed", alertstate="firing"})
             * on (job, store, lock, lock_hex) group_left ()
               max by (job, store, lock, lock_hex) (last_over_time(leasehold_job_failures[1h]))
             unless on (job, store) leasehold_store_up == 1
@@ -24,7 +24,7 @@ groups:
       - alert: LeaseholdJobOverdue
         expr: >-
           max without (instance, state) (leasehold_job_state{state="overdue"})
-          or max without (alertstate) (ALERTS{alertname="LeaseholdJobOverdue", alertstate="firing"})
+          or on (job, store, lock, lock_hex) max without (alertstate) (ALERTS{alertname="LeaseholdJobOverdue", alertstate="firing"})
             and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
             unless on (job, store) leasehold_store_up == 1
         for: 2m
@@ -36,7 +36,7 @@ groups:
       - alert: LeaseholdJobOffSchedule
         expr: >-
           max without (instance) (leasehold_job_off_schedule) > 0
-          or max without (alertstate) (ALERTS{alertname="LeaseholdJobOffSchedule", alertstate="firing"})
+          or on (job, store, lock, lock_hex) max without (alertstate) (ALERTS{alertname="LeaseholdJobOffSchedule", alertstate="firing"})
             and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
             unless on (job, store) leasehold_store_up == 1
         for: 2m
@@ -48,7 +48,7 @@ groups:
       - alert: LeaseholdJobBackgroundKilled
         expr: >-
           max without (instance) (leasehold_job_background_killed) > 0
-          or max without (alertstate) (ALERTS{alertname="LeaseholdJobBackgroundKilled", alertstate="firing"})
+          or on (job, store, lock, lock_hex) max without (alertstate) (ALERTS{alertname="LeaseholdJobBackgroundKilled", alertstate="firing"})
             and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
             unless on (job, store) leasehold_store_up == 1
         # No delay, because a job that runs every minute may start background work only now and then.
@@ -60,7 +60,7 @@ groups:
       - alert: LeaseholdJobDamaged
         expr: >-
           max without (instance, state) (leasehold_job_state{state="damaged"})
-          or max without (alertstate) (ALERTS{alertname="LeaseholdJobDamaged", alertstate="firing"})
+          or on (job, store, lock, lock_hex) max without (alertstate) (ALERTS{alertname="LeaseholdJobDamaged", alertstate="firing"})
             and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
             unless on (job, store) leasehold_store_up == 1
         for: 2m
@@ -72,7 +72,7 @@ groups:
       - alert: LeaseholdJobsIncomplete
         expr: >-
           max without (instance) (leasehold_store_complete) == 0
-          or max without (alertstate) (ALERTS{alertname="LeaseholdJobsIncomplete", alertstate="firing"})
+          or on (job, store, lock, lock_hex) max without (alertstate) (ALERTS{alertname="LeaseholdJobsIncomplete", alertstate="firing"})
             and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
             unless on (job, store) leasehold_store_up == 1
         for: 2m
@@ -85,7 +85,7 @@ groups:
         expr: >-
           max without (instance) (leasehold_store_jobs)
           < max without (instance) (max_over_time(leasehold_store_jobs[1h])) / 2
-          or max without (alertstate) (ALERTS{alertname="LeaseholdJobsVanished", alertstate="firing"})
+          or on (job, store, lock, lock_hex) max without (alertstate) (ALERTS{alertname="LeaseholdJobsVanished", alertstate="firing"})
             and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
             unless on (job, store) leasehold_store_up == 1
         for: 2m

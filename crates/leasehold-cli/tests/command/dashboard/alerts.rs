@@ -206,6 +206,9 @@ fn alerts_of_jobs_outlast_an_outage_but_not_a_recovery() {
         assert_firing(&[(&bad, 1), (gap, 2)], &["JobBackgroundKilled killed"]);
         assert_firing(&[(&bad, 1), (&empty, 3), (gap, 2)], &["JobsVanished"]);
     }
+    // After a restart of Prometheus, the old series stay visible for a while beside the failed read.
+    let lingering = bad.replace(r#"up{store="redis"} 1"#, r#"up{store="redis"} 0"#);
+    assert_firing(&[(&bad, 3), (&lingering, 3)], &[&all[..], &["StoreUnreadable"]].concat());
     assert_firing(&[(&bad, 3), (&down, 50)], &[&all[..], &["StoreUnreadable"]].concat());
     assert_firing(&[(&bad, 3), (&down, 62)], &["StoreUnreadable"]);
     assert_firing(&[(&bad, 3), ("", 62)], &["DashboardDown"]);
