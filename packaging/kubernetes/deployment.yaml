@@ -1,5 +1,6 @@
 # Three replicas, of which one runs the program while the others stand by. Needs rbac.yaml.
 # A program that hangs keeps the lock, so give it a watchdog that makes it exit.
+# If the lock is lost, the container exits 123 and restarts, so alert on its restarts.
 # A standby has not started the program, so do not probe the program: a rollout would wait forever for a new pod to be ready,
 # and a liveness probe would restart the standbys. All three pods are ready, so a Service would send requests to the standbys too.
 apiVersion: apps/v1
