@@ -15,7 +15,7 @@ use crate::parse;
 
 const MARK: &str = "leasehold:";
 const OPTIONS: &str = "--max-time, --kill-after, --ttl, --label, --retry-failed, --overdue-after, --allow-eviction, \
-                       --wait-for-children and --leave-running";
+                       --wait-for-children, --leave-running and --start-within";
 /// Leaves room in the lock's record for the rest.
 const MAX_LABEL_BYTES: usize = MAX_RECORD_BYTES / 4;
 
@@ -42,6 +42,8 @@ pub(super) struct Comment {
     wait_for_children: bool,
     #[arg(short = 'o', long)]
     leave_running: bool,
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    start_within: Option<Duration>,
 }
 
 /// What follows the mark, if this line is such a comment.
@@ -68,6 +70,17 @@ impl Comment {
                 escaped(second)
             )),
         }
+    }
+
+    pub(super) fn start_within(&self) -> Result<Option<Duration>, String> {
+        if self.start_within.is_some_and(|limit| limit < Duration::from_secs(1)) {
+            return Err(
+                "--start-within is so short that no run could start in time; use at least 1s, or remove the \
+                        option to allow any delay"
+                    .into(),
+            );
+        }
+        Ok(self.start_within)
     }
 
     /// Whether background processes may outlive the shell.

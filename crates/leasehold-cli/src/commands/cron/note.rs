@@ -12,7 +12,7 @@ use crate::output::{shell, text};
 pub(super) enum Note {
     /// At a start: the line was stored only after its latest tick.
     Undeclared(SystemTime),
-    /// At a start: the latest tick is beyond `--catch-up`.
+    /// The latest tick is beyond the job's `--start-within`, or else, at a start, beyond `--catch-up`.
     Missed(SystemTime),
     /// A later tick has come before these could run here.
     Superseded(RangeInclusive<SystemTime>),
@@ -40,6 +40,12 @@ pub(super) enum Note {
     },
     /// The call has failed, or its run was cut short.
     Unfinished(SystemTime),
+    /// So many runs have left no result that the next one waits.
+    Postponed {
+        tick: SystemTime,
+        starts: usize,
+        until: SystemTime,
+    },
 }
 
 impl Note {
@@ -52,12 +58,7 @@ impl Note {
                 "{name} begins on {} (new job or schedule, so earlier runs are not caught up)",
                 after(tick)
             ),
-            Self::Missed(tick) => format!(
-                "{name} has {} the tick of {}, which is too old for --catch-up; the next is {}",
-                if job.schedule.retries_failed() { "missed or failed" } else { "missed" },
-                time(tick),
-                after(tick)
-            ),
+            Self::Missed(tick) => missed(job, *tick),
             Self::Superseded(ticks) if ticks.start() == ticks.end() => {
                 format!(
                     "{name} does not run here for the tick of {}: a later one is due",
@@ -104,6 +105,32 @@ impl Note {
                 format!("{name} {result} for the tick of {}, after {}{doubt}", time(tick), text::rough(*took))
             }
             Self::Unfinished(tick) => format!("{name} has no result for the tick of {}", time(tick)),
+            Self::Postponed { tick, starts, until } => postponed(job, *tick, *starts, *until),
         }
     }
+}
+
+fn missed(job: &Job, tick: SystemTime) -> String {
+    let verb = if job.schedule.retries_failed() { "missed or failed" } else { "missed" };
+    let why = match job.start_within {
+        Some(limit) => format!("because it cannot start within {} (--start-within)", text::duration(limit)),
+        None => "which is too old for --catch-up".into(),
+    };
+    let [tick, next] = [tick, job.period_at(tick).end].map(|time| job.schedule.local_time(time));
+    format!("{} has {verb} the tick of {tick}, {why}; the next is {next}", job.name)
+}
+
+fn postponed(job: &Job, tick: SystemTime, starts: usize, until: SystemTime) -> String {
+    let time = |time| job.schedule.local_time(time);
+    let next_tick = job.period_at(tick).end;
+    let next_try = if until < next_tick {
+        format!("on {}, or once no other job is being repeated here", time(until))
+    } else {
+        format!("the tick of {}", time(next_tick))
+    };
+    format!(
+        "warning: {} has started {starts} times without a result for the tick of {}; the next try is {next_try}",
+        job.name,
+        time(tick)
+    )
 }

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use leasehold::clock::{self, Instant};
-use leasehold::once::TickState;
+use leasehold::once::{State, TickState};
 use leasehold::{Connector, LockView, Locks, Name, Result};
 
-use super::agenda::{Progress, Sight};
+use super::agenda::{Progress, Sight, Starts};
 use super::job::Job;
 use super::output::Log;
 use crate::lock::connect::connect;
@@ -110,6 +110,14 @@ impl Store {
         })
     }
 
+    /// The runs without a result that the history has from `tick` to the next.
+    async fn starts(&self, job: &Job, tick: SystemTime) -> Result<Starts> {
+        let history = Box::pin(self.locks.history(job.name.as_bytes())).await?;
+        let period = job.period_at(tick);
+        let runs = history.runs().iter().filter(|run| !matches!(run.state, State::Succeeded | State::Failed));
+        Ok(Starts::of(runs.map(|run| run.started).filter(|started| period.contains(started))))
+    }
+
     pub(super) async fn look(&self, job: &Job, tick: SystemTime) -> Result<Sight> {
         // The lock comes first: a run that has released it has left its record.
         let view = self.show(&job.name).await?;
@@ -123,7 +131,7 @@ impl Store {
         let outlook = self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?;
         let past = match outlook.state {
             TickState::Settled(past) => past,
-            TickState::Unfinished => return Ok(Sight::Abandoned),
+            TickState::Unfinished => return Ok(Sight::Abandoned(self.starts(job, tick).await?)),
             TickState::Owed { .. } | TickState::Undeclared => return Ok(Sight::Free),
         };
         let message = match past.pause() {

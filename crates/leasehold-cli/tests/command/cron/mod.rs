@@ -3,6 +3,7 @@
 mod fleet;
 mod hosts;
 mod migration;
+mod repeats;
 mod rules;
 
 use std::fs::{self, File};

@@ -53,6 +53,10 @@ impl Backoff {
         self.was_held |= setback == Setback::Held;
     }
 
+    pub(super) fn has_paused(&self) -> bool {
+        self.setback.is_some()
+    }
+
     /// Pauses after an error of the store. Returns what to log, if that is news.
     pub(super) fn fail(&mut self, fault: Fault, now: SystemTime) -> Option<Note> {
         match fault {

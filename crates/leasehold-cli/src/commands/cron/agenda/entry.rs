@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use super::backoff::{Backoff, Setback};
 use super::messages::{Action, Ending, Fault, Progress, Sight, Step};
+use super::starts::Starts;
 use crate::commands::cron::job::Job;
 use crate::commands::cron::note::Note;
 
@@ -30,6 +31,16 @@ enum Declaration {
     Done,
 }
 
+/// A runner has one turn for all its delayed repeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Turn {
+    Unwanted,
+    /// The lock was free at the last look, but the repeat has to wait.
+    Awaited,
+    /// The last look had it. It ends with that look, or with its call.
+    Taken,
+}
+
 /// Each has its tick, which need not be the latest any more.
 #[derive(Clone, Copy, Debug)]
 enum Activity {
@@ -49,6 +60,9 @@ pub(super) struct Entry {
     duty: Duty,
     activity: Activity,
     next_look: Backoff,
+    /// Those of the latest tick.
+    starts: Starts,
+    turn: Turn,
     declaration: Declaration,
     /// Whether the store has had this line. Storing it again could undo a later declaration of another host.
     is_stored: bool,
@@ -63,6 +77,8 @@ impl Entry {
             duty: Duty::Unknown,
             activity: Activity::Idle,
             next_look: Backoff::ready_at(now),
+            starts: Starts::default(),
+            turn: Turn::Unwanted,
             declaration: Declaration::Needed,
             is_stored: false,
             next_declaration: Backoff::ready_at(now),
@@ -77,7 +93,7 @@ impl Entry {
             if self.is_removed || period.start != self.period.start {
                 self.leave(actions);
                 self.duty = Duty::Unknown;
-                self.next_look = Backoff::ready_at(now);
+                self.forget_tries(now);
             }
             self.period = period;
         }
@@ -130,9 +146,18 @@ impl Entry {
         if self.called_tick().is_some() {
             self.log(Note::StandingBy(period.start, "it is held by an earlier run here".into()), actions);
         }
-        self.next_look = Backoff::ready_at(period.start);
+        self.forget_tries(period.start);
         self.period = period;
         self.duty = Duty::Open;
+    }
+
+    /// A new tick inherits no delay.
+    fn forget_tries(&mut self, ready_at: SystemTime) {
+        self.next_look = Backoff::ready_at(ready_at);
+        self.starts = Starts::default();
+        if self.turn == Turn::Awaited {
+            self.turn = Turn::Unwanted;
+        }
     }
 
     fn log_superseded(&self, ticks: Range<SystemTime>, actions: &mut Vec<Action>) {
@@ -186,7 +211,8 @@ impl Entry {
         actions: &mut Vec<Action>,
     ) -> Duty {
         let tick = self.period.start;
-        let is_recent = now.duration_since(tick).unwrap_or_default() < catch_up;
+        let is_recent =
+            now.duration_since(tick).unwrap_or_default() < self.job.start_within.unwrap_or(catch_up);
         match progress {
             Progress::Unfinished => return Duty::Open,
             Progress::Owed { since } => {
@@ -204,7 +230,14 @@ impl Entry {
 
     pub(super) fn look(&mut self, actions: &mut Vec<Action>) {
         self.activity = Activity::Looking(self.period.start);
+        self.turn = Turn::Unwanted;
         self.ask(Step::Look(self.period.start), actions);
+    }
+
+    /// Looks again, because other hosts may have run the tick while its repeat waited.
+    pub(super) fn take_turn(&mut self, actions: &mut Vec<Action>) {
+        self.look(actions);
+        self.turn = Turn::Taken;
     }
 
     pub(super) fn on_looked(
@@ -220,14 +253,17 @@ impl Entry {
         if !self.is_open(tick) || now < tick {
             return;
         }
+        if let Ok(Sight::Abandoned(stored)) = sight {
+            self.starts.merge(stored);
+        }
         // A store that has lost its data knows of no run.
-        let has_had_run = matches!(sight, Ok(Sight::Abandoned)) || self.next_look.was_held;
+        let has_had_run = matches!(sight, Ok(Sight::Abandoned(_))) || self.next_look.was_held;
         match sight {
             // Leave the run's host time. Otherwise:
             // 1. the store goes down, the run succeeds, and its lease ends;
             // 2. the store comes back, and this runner reaches it first;
             // 3. the tick succeeds a second time.
-            Ok(Sight::Free | Sight::Abandoned) if has_had_run && is_recovering => {
+            Ok(Sight::Free | Sight::Abandoned(_)) if has_had_run && is_recovering => {
                 self.stand_by(
                     "the host of its run may still record a result".into(),
                     Setback::Held,
@@ -235,10 +271,7 @@ impl Entry {
                     actions,
                 );
             }
-            Ok(Sight::Free | Sight::Abandoned) => {
-                self.activity = Activity::Calling(tick);
-                self.ask(Step::Call(tick), actions);
-            }
+            Ok(Sight::Free | Sight::Abandoned(_)) => self.on_free(now, actions),
             Ok(Sight::Settled(message)) => {
                 self.duty = Duty::Closed;
                 self.log(Note::Settled(message), actions);
@@ -257,6 +290,23 @@ impl Entry {
         }
     }
 
+    /// Calls for the latest tick, unless it is too late or too soon for that.
+    fn on_free(&mut self, now: SystemTime, actions: &mut Vec<Action>) {
+        let tick = self.period.start;
+        let next_try = self.starts.next_try();
+        let earliest = next_try.map_or(now, |at| at.max(now));
+        if self.deadline().is_some_and(|deadline| earliest >= deadline) {
+            self.duty = Duty::Closed;
+            self.log(Note::Missed(tick), actions);
+        } else if next_try.is_some_and(|at| now < at || self.turn != Turn::Taken) {
+            self.turn = Turn::Awaited;
+            self.log(Note::Postponed { tick, starts: self.starts.count, until: earliest }, actions);
+        } else {
+            self.activity = Activity::Calling(tick);
+            self.ask(Step::Call(tick), actions);
+        }
+    }
+
     fn stand_by(&mut self, why: String, setback: Setback, now: SystemTime, actions: &mut Vec<Action>) {
         self.next_look.pause(setback, now);
         if self.next_look.is_news(&why) {
@@ -267,6 +317,9 @@ impl Entry {
     pub(super) fn on_started(&mut self, now: SystemTime, actions: &mut Vec<Action>) {
         if let Activity::Calling(tick) = self.activity {
             self.activity = Activity::Running { tick, since: now };
+            if tick == self.period.start {
+                self.starts.add(now);
+            }
             self.log(Note::Started(tick), actions);
         }
     }
@@ -307,8 +360,43 @@ impl Entry {
 
     /// From when it wants to [look](Self::look).
     pub(super) fn look_at(&self) -> Option<SystemTime> {
-        let is_ready = self.duty == Duty::Open && matches!(self.activity, Activity::Idle);
-        is_ready.then(|| self.next_look.until.max(self.period.start))
+        if self.duty != Duty::Open || !matches!(self.activity, Activity::Idle) {
+            return None;
+        }
+        if self.turn == Turn::Awaited {
+            // If its turn has not come by then, that look finds the tick missed.
+            return self.deadline();
+        }
+        Some(self.next_look.until.max(self.period.start))
+    }
+
+    /// From when it wants to [take the turn](Self::take_turn).
+    pub(super) fn turn_at(&self) -> Option<SystemTime> {
+        self.starts.next_try().filter(|_| self.duty == Duty::Open && self.turn == Turn::Awaited)
+    }
+
+    pub(super) fn starts(&self) -> Starts {
+        self.starts
+    }
+
+    pub(super) fn holds_turn(&self) -> bool {
+        self.turn == Turn::Taken && !matches!(self.activity, Activity::Idle)
+    }
+
+    /// Whether the store's first answer about the latest tick is still to come.
+    pub(super) fn awaits_first_answer(&self) -> bool {
+        match self.duty {
+            Duty::Unknown => !self.next_declaration.has_paused(),
+            Duty::Open => {
+                !self.next_look.has_paused() && self.turn != Turn::Awaited && self.called_tick().is_none()
+            }
+            Duty::Closed => false,
+        }
+    }
+
+    /// From when the latest tick may no longer start.
+    fn deadline(&self) -> Option<SystemTime> {
+        self.period.start.checked_add(self.job.start_within?)
     }
 
     /// From when it wants to [declare](Self::declare).

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use leasehold::{Error, ErrorKind};
 
+use super::starts::Starts;
 use crate::commands::cron::job::Job;
 use crate::commands::cron::note::Note;
 use crate::output::text;
@@ -82,7 +83,7 @@ pub(crate) enum Sight {
     /// With the run or the pause, in words.
     Settled(String),
     /// The lock is free, and the tick's run has left no result.
-    Abandoned,
+    Abandoned(Starts),
     Free,
 }
 

@@ -8,6 +8,7 @@ mod entry;
 mod messages;
 #[cfg(test)]
 mod seeded_tests;
+mod starts;
 #[cfg(test)]
 mod tests;
 
@@ -19,6 +20,7 @@ use leasehold::Name;
 
 use self::entry::Entry;
 pub(super) use self::messages::{Action, Ending, Fault, Progress, Reply, Sight, Step};
+pub(super) use self::starts::Starts;
 use super::job::Job;
 
 /// How many jobs may be between their look and their start. That bounds the processes and connections that a minute
@@ -124,6 +126,12 @@ impl Agenda {
         for entry in longest_waiting(&mut self.entries, Entry::look_at, now, room) {
             entry.look(&mut self.actions);
         }
+        if self.has_free_turn() {
+            let due = self.entries.values_mut().filter(|entry| entry.turn_at().is_some_and(|at| at <= now));
+            if let Some(entry) = due.min_by_key(|entry| entry.starts()) {
+                entry.take_turn(&mut self.actions);
+            }
+        }
         let room = self.room_for_declarations();
         for entry in longest_waiting(&mut self.entries, Entry::declare_at, now, room) {
             entry.declare(&mut self.actions);
@@ -135,10 +143,12 @@ impl Agenda {
     pub(super) fn wake_at(&self) -> Option<SystemTime> {
         let may_look = self.room_for_attempts() > 0;
         let may_declare = self.room_for_declarations() > 0;
+        let may_repeat = self.has_free_turn();
         let times = |entry: &Entry| {
             [
                 entry.next_tick(),
                 entry.look_at().filter(|_| may_look),
+                entry.turn_at().filter(|_| may_repeat),
                 entry.declare_at().filter(|_| may_declare),
             ]
         };
@@ -153,6 +163,14 @@ impl Agenda {
 
     fn room_for_attempts(&self) -> usize {
         MAX_ATTEMPTS - self.entries.values().filter(|entry| entry.is_attempting()).count()
+    }
+
+    /// Whether a delayed repeat may begin. They run one at a time, so that a job which kills its runner stops taking
+    /// the others with it.
+    fn has_free_turn(&self) -> bool {
+        // After a restart, the turn would otherwise go to the quickest reply, and not to the fewest starts.
+        let is_in_the_way = |entry: &Entry| entry.holds_turn() || entry.awaits_first_answer();
+        self.room_for_attempts() > 0 && !self.entries.values().any(is_in_the_way)
     }
 
     fn room_for_declarations(&self) -> usize {

@@ -1,5 +1,8 @@
-//! Three agendas and a model of the store, around a change of daylight saving. Clocks step, hosts are suspended,
-//! runners restart or reload, and runs fail, crash or outlast their ticks. Times are Unix milliseconds.
+//! Agendas and two models of the store. Times are Unix milliseconds.
+//!
+//! A `World` has one job and three runners, around a change of daylight saving. Clocks step, hosts are suspended,
+//! runners restart or reload, and runs fail, crash or outlast their ticks. A `Fleet` has several jobs, of which one
+//! kills its runner or empties the store.
 //!
 //! That no tick succeeds twice is up to the calls, and so to the simulator. These checks are of what an agenda owes.
 
@@ -119,7 +122,7 @@ impl World<'_> {
 
     fn survey(&mut self, tick: SystemTime) -> Reply {
         Reply::Declared(match self.look(tick) {
-            Ok(Sight::Held(_) | Sight::Settled(_) | Sight::Abandoned | Sight::InGrace) => {
+            Ok(Sight::Held(_) | Sight::Settled(_) | Sight::Abandoned(_) | Sight::InGrace) => {
                 Ok(Progress::Unfinished)
             }
             Ok(Sight::Free) => Ok(Progress::Owed { since: self.last_run.unwrap_or(tick) }),
@@ -135,7 +138,7 @@ impl World<'_> {
         } else if self.is_settled(tick) {
             Ok(Sight::Settled(millis(tick).to_string()))
         } else if self.last_run == Some(tick) {
-            Ok(Sight::Abandoned)
+            Ok(Sight::Abandoned(Starts::of([tick])))
         } else {
             Ok(Sight::Free)
         }
@@ -293,4 +296,301 @@ fn check_ticks(world: &World<'_>, hosts: &[Host], span: std::ops::Range<u64>) {
             );
         }
     }
+}
+
+/// What a run does when its time is up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Success,
+    /// It kills its runner, and the other runs there. The history survives.
+    Crash,
+    /// It empties the store, so that all runs lose their locks. The runners survive.
+    Flush,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Run {
+    host: usize,
+    tick: SystemTime,
+    start: u64,
+    /// How many earlier starts of its tick its runner can know of.
+    earlier: usize,
+}
+
+/// A job, and what the store has of it.
+struct Work {
+    job: Arc<Job>,
+    outcome: Outcome,
+    length: u64,
+    running: Option<Run>,
+    /// When the lease of its last run ends.
+    free_at: u64,
+    /// The starts of the runs without a result.
+    history: Vec<u64>,
+    record: Option<SystemTime>,
+    /// Unlike the history, these outlast a flush.
+    runs: Vec<Run>,
+    successes: Vec<SystemTime>,
+    notes: Vec<Note>,
+}
+
+impl Work {
+    fn look(&self, tick: SystemTime, now: u64) -> Sight {
+        let starts = self.history.iter().rev().take(20).map(|start| time(*start)).filter(|at| *at >= tick);
+        if self.running.is_some() || now < self.free_at {
+            Sight::Held("another".into())
+        } else if self.record >= Some(tick) {
+            Sight::Settled(String::new())
+        } else if starts.clone().count() > 0 {
+            Sight::Abandoned(Starts::of(starts))
+        } else {
+            Sight::Free
+        }
+    }
+
+    fn runs_of(&self, tick: SystemTime) -> impl Iterator<Item = &Run> {
+        self.runs.iter().filter(move |run| run.tick == tick)
+    }
+}
+
+struct Replica {
+    /// `None` while it is down.
+    agenda: Option<Agenda>,
+    up_at: u64,
+    /// With the times at which they arrive, and their jobs.
+    replies: Vec<(u64, usize, Reply)>,
+}
+
+/// Runners of daily jobs, of which one never gets to a result.
+struct Fleet<'a> {
+    random: &'a mut Rng,
+    harm: Outcome,
+    works: Vec<Work>,
+    replicas: Vec<Replica>,
+    now: u64,
+}
+
+/// Every job has a tick in the ten minutes after this midnight.
+const MIDNIGHT: u64 = 20_834 * 24 * HOUR;
+/// The longest pause of a standby, and a few requests.
+const TAKEOVER: u64 = 2500;
+
+/// The least time between the last of these starts and the next.
+fn gap_after(starts: usize) -> u64 {
+    (3..starts).fold(if starts < 3 { 0 } else { MINUTE }, |gap, _| (gap * 4).min(HOUR))
+}
+
+impl<'a> Fleet<'a> {
+    /// Runs from before the first tick of each job until after its second.
+    fn after_a_day(random: &'a mut Rng, runners: usize, harm: Outcome, options: &str) -> Self {
+        // A standby looks every two seconds, which makes long runs slow to simulate.
+        let longest = if runners == 1 { 70 * MINUTE } else { 5 * MINUTE };
+        let (count, spread) = (random.usize(2..=3), random.choice([1, 10]).unwrap());
+        let harmful = random.usize(..count);
+        let work = |index| Work {
+            job: jobs(&format!("# leasehold: {options} {index}\n{} 0 * * * true", random.u8(..spread)))
+                .remove(0),
+            outcome: if index == harmful { harm } else { Outcome::Success },
+            length: random.choice([2000, 15_000, 90_000, longest]).unwrap(),
+            running: None,
+            free_at: 0,
+            history: vec![],
+            record: Some(time(MIDNIGHT - 1)),
+            runs: vec![],
+            successes: vec![],
+            notes: vec![],
+        };
+        let works = (0..count).map(work).collect();
+        let now = MIDNIGHT - MINUTE;
+        let replicas = (0..runners).map(|_| Replica { agenda: None, up_at: now, replies: vec![] }).collect();
+        let mut fleet = Self { random, harm, works, replicas, now };
+        // The last repeat may overlap with the next tick.
+        while fleet.now < MIDNIGHT + 24 * HOUR + 12 * MINUTE + longest {
+            (0..count).for_each(|index| fleet.end_if_due(index));
+            (0..runners).for_each(|host| fleet.serve(host));
+            fleet.now = fleet.next_event();
+        }
+        fleet
+    }
+
+    fn next_event(&self) -> u64 {
+        let ends = self.works.iter().filter_map(|work| Some(work.running?.start + work.length));
+        let replies = self.replicas.iter().flat_map(|it| &it.replies).map(|(at, ..)| *at);
+        let wake_at = |it: &Replica| it.agenda.as_ref().map_or(it.up_at, |it| millis(it.wake_at().unwrap()));
+        let next = ends.chain(replies).chain(self.replicas.iter().map(wake_at)).min().unwrap();
+        assert!(next > self.now, "a busy loop");
+        next
+    }
+
+    fn end_if_due(&mut self, index: usize) {
+        let (work, now) = (&mut self.works[index], self.now);
+        let Some(run) = work.running.filter(|run| run.start + work.length <= now) else { return };
+        match work.outcome {
+            Outcome::Success => {
+                work.running = None;
+                work.free_at = now;
+                work.history.pop();
+                work.record = Some(run.tick);
+                work.successes.push(run.tick);
+                let success = Reply::Ended(Ending::Exited { code: 0, is_recorded: true });
+                self.replicas[run.host].replies.push((now, index, success));
+            }
+            Outcome::Crash => {
+                let up_at = now + self.random.choice([1000, 10_000, MINUTE]).unwrap();
+                self.replicas[run.host] = Replica { agenda: None, up_at, replies: vec![] };
+                for work in &mut self.works {
+                    if work.running.take_if(|other| other.host == run.host).is_some() {
+                        work.free_at = now + self.random.u64(2000..30_000);
+                    }
+                }
+            }
+            Outcome::Flush => {
+                for (index, work) in self.works.iter_mut().enumerate() {
+                    work.history.clear();
+                    work.record = None;
+                    if let Some(run) = work.running.take() {
+                        work.free_at = now;
+                        self.replicas[run.host].replies.push((
+                            now + 2,
+                            index,
+                            Reply::Ended(Ending::Unfinished),
+                        ));
+                    }
+                }
+            }
+        }
+    }
+
+    fn serve(&mut self, host: usize) {
+        let (replica, now) = (&mut self.replicas[host], self.now);
+        if now < replica.up_at {
+            return;
+        }
+        let agenda = replica.agenda.get_or_insert_with(|| {
+            let mut agenda = Agenda::new(Duration::from_millis(HOUR));
+            agenda.load(&self.works.iter().map(|work| work.job.clone()).collect::<Vec<_>>(), time(now));
+            agenda
+        });
+        replica.replies.sort_by_key(|(at, ..)| *at);
+        let arrived = replica.replies.partition_point(|(at, ..)| *at <= now);
+        for (_, index, reply) in replica.replies.drain(..arrived) {
+            agenda.on_reply(&self.works[index].job.name, reply, time(now));
+        }
+        for Action { job, step } in agenda.poll(time(now)) {
+            let index = self.works.iter().position(|work| work.job.name == job.name).unwrap();
+            let (work, soon) = (&mut self.works[index], now + self.random.u64(1..50));
+            let (at, reply) = match step {
+                Step::Declare(tick) | Step::Survey(tick) => {
+                    let progress = match work.look(tick, now) {
+                        Sight::Settled(_) => Progress::Settled,
+                        _ if work.runs_of(tick).count() > 0 => Progress::Unfinished,
+                        _ => Progress::Owed { since: tick },
+                    };
+                    (soon, Reply::Declared(Ok(progress)))
+                }
+                Step::Look(tick) => (soon, Reply::Looked(Ok(work.look(tick, now)))),
+                Step::Call(tick) => (now + 1, self.call(host, index, tick)),
+                Step::Log(note) => {
+                    work.notes.push(note);
+                    continue;
+                }
+            };
+            self.replicas[host].replies.push((at, index, reply));
+        }
+    }
+
+    fn call(&mut self, host: usize, index: usize, tick: SystemTime) -> Reply {
+        let (work, now) = (&self.works[index], self.now);
+        match work.look(tick, now) {
+            Sight::Held(_) => return Reply::Ended(Ending::Busy),
+            Sight::Settled(_) => return Reply::Ended(Ending::Skipped),
+            _ => {}
+        }
+        let known: Vec<_> =
+            work.runs_of(tick).filter(|run| self.harm == Outcome::Crash || run.host == host).collect();
+        let earlier = known.len();
+        if let Some(last) = known.last() {
+            assert!(now >= last.start + gap_after(earlier), "start {} is too early: {known:?}", earlier + 1);
+        }
+        if work.runs_of(tick).count() < 3 {
+            let up_at = self.replicas.iter().map(|replica| replica.up_at).min().unwrap();
+            let possible_at = millis(tick).max(work.free_at).max(up_at);
+            assert!(now <= possible_at + TAKEOVER, "start {} is delayed", earlier + 1);
+        }
+        if earlier >= 3 {
+            self.check_turn(host, earlier);
+        }
+        let (work, run) = (&mut self.works[index], Run { host, tick, start: now, earlier });
+        work.running = Some(run);
+        work.history.push(now);
+        work.runs.push(run);
+        Reply::Started
+    }
+
+    /// Checks that this runner may repeat a tick that has had so many starts.
+    fn check_turn(&self, host: usize, starts: usize) {
+        for other in &self.works {
+            let is_repeating = other.running.is_some_and(|run| run.host == host && run.earlier >= 3);
+            assert!(!is_repeating, "two delayed repeats at once");
+            let Some(last) = other.runs.last().filter(|_| self.replicas.len() == 1) else { continue };
+            let due_at = other.free_at.max(last.start + gap_after(last.earlier + 1));
+            let is_waiting = other.running.is_none()
+                && !other.successes.contains(&last.tick)
+                && other.job.period_at(time(self.now)).start == last.tick
+                && due_at + TAKEOVER < self.now;
+            assert!(!is_waiting || last.earlier + 1 >= starts, "a job with fewer starts is passed over");
+        }
+    }
+}
+
+fn check_repeats(runners: usize, harm: Outcome) {
+    check(24, |random| {
+        let fleet = Fleet::after_a_day(random, runners, harm, "");
+        for work in &fleet.works {
+            let day = work.job.period_at(time(MIDNIGHT + HOUR));
+            let last = work.runs_of(day.start).last().unwrap();
+            if work.outcome == harm {
+                assert!(last.start + 2 * HOUR > millis(day.end), "the repeats have ended");
+                assert!(work.notes.iter().any(|note| matches!(note, Note::Postponed { .. })));
+            } else if harm == Outcome::Crash || runners == 1 {
+                // A flush also takes the locks of other runners, which no runner can prevent.
+                assert!(work.successes.contains(&day.start), "a healthy job has not finished");
+            }
+            assert!(work.runs_of(day.end).count() > 0, "the next tick has not started");
+        }
+    });
+}
+
+#[test]
+fn job_that_kills_its_only_runner_slows_down_and_the_others_finish() {
+    check_repeats(1, Outcome::Crash);
+}
+
+#[test]
+fn job_that_kills_three_runners_in_turn_slows_down_and_the_others_finish() {
+    check_repeats(3, Outcome::Crash);
+}
+
+#[test]
+fn job_that_empties_the_store_of_one_runner_slows_down_and_the_others_finish() {
+    check_repeats(1, Outcome::Flush);
+}
+
+#[test]
+fn job_that_empties_the_store_of_three_runners_slows_down_on_each() {
+    check_repeats(3, Outcome::Flush);
+}
+
+#[test]
+fn tick_succeeds_or_is_logged_as_missed_and_never_starts_after_its_deadline() {
+    check(24, |random| {
+        let (runners, limit) = (random.choice([1, 3]).unwrap(), random.choice([2, 10, 90]).unwrap());
+        let harm = random.choice([Outcome::Crash, Outcome::Flush]).unwrap();
+        let fleet = Fleet::after_a_day(random, runners, harm, &format!("--start-within {limit}m"));
+        for work in &fleet.works {
+            assert!(work.runs.iter().all(|run| run.start < millis(run.tick) + limit * MINUTE));
+            let tick = work.job.period_at(time(MIDNIGHT + HOUR)).start;
+            assert!(work.successes.contains(&tick) || work.notes.contains(&Note::Missed(tick)));
+        }
+    });
 }

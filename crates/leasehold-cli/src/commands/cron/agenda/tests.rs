@@ -99,13 +99,14 @@ fn outage_is_logged_once_and_tried_every_two_seconds() {
 #[test]
 fn run_without_a_result_is_taken_over_at_once_but_only_ten_seconds_after_an_outage() {
     let down = || Err(Fault::Passing("down".into()));
+    let crashed = || Ok(Sight::Abandoned(Starts::of([at(60)])));
     let cases = || {
         [
-            (vec![Ok(Sight::Abandoned)], false),
+            (vec![crashed()], false),
             (vec![down(), Ok(Sight::Free)], false),
             (vec![Ok(Sight::InGrace), Ok(Sight::Free)], false),
-            (vec![down(), Ok(Sight::Abandoned)], true),
-            (vec![Ok(Sight::InGrace), Ok(Sight::Abandoned)], true),
+            (vec![down(), crashed()], true),
+            (vec![Ok(Sight::InGrace), crashed()], true),
             // The store has lost its data.
             (vec![Ok(Sight::Held("b".into())), down(), Ok(Sight::Free)], true),
         ]
@@ -160,6 +161,64 @@ fn failed_run_is_left_but_one_without_a_result_is_tried_again() {
     let mut agenda = running();
     after(&mut agenda, Reply::Ended(Ending::Unfinished), 61);
     assert_eq!(steps(&mut agenda, 62), [Step::Look(at(60))]);
+}
+
+fn abandoned(starts: &[u64]) -> Reply {
+    Reply::Looked(Ok(Sight::Abandoned(Starts::of(starts.iter().copied().map(at)))))
+}
+
+#[test]
+fn delayed_repeat_is_logged_makes_no_request_while_it_waits_and_gives_way_to_the_next_tick() {
+    let mut agenda = looking();
+    let postponed = |starts, until| Note::Postponed { tick: at(60), starts, until: at(until) };
+    assert_eq!(after(&mut agenda, abandoned(&[60, 61, 62, 63]), 64), [Step::Log(postponed(4, 67))]);
+    assert_eq!(agenda.wake_at(), Some(at(67)));
+    assert_eq!(steps(&mut agenda, 67), [Step::Look(at(60))]);
+    assert_eq!(after(&mut agenda, abandoned(&[60, 61, 62, 63, 64, 65]), 67), [Step::Log(postponed(6, 125))]);
+    assert!(postponed(6, 125).text(&jobs(HOURLY)[0]).ends_with("is the tick of Fri 2027-01-15 10:00:00"));
+
+    assert_eq!(steps(&mut agenda, 120), [Step::Log(Note::Superseded(at(60)..=at(60))), Step::Look(at(120))]);
+    assert_eq!(after(&mut agenda, Reply::Looked(Ok(Sight::Free)), 120), [Step::Call(at(120))]);
+}
+
+#[test]
+fn turn_goes_to_the_fewest_starts_whichever_reply_comes_first_and_a_deadline_ends_the_wait_for_it() {
+    let mut agenda = Agenda::new(Duration::ZERO);
+    agenda
+        .load(&jobs("# leasehold: --start-within 40m a\n@hourly true\n# leasehold: b\n@hourly true"), at(30));
+    agenda.poll(at(30));
+    let mut looks_after = |name, reply| {
+        agenda.on_reply(&Name::new(name).unwrap(), reply, at(30));
+        let looks = agenda.poll(at(30)).into_iter().filter(|action| matches!(action.step, Step::Look(_)));
+        looks.map(|action| action.job.name.to_string()).collect::<String>()
+    };
+    assert_eq!(looks_after("a", Reply::Declared(Ok(Progress::Unfinished))), "a");
+    assert_eq!(looks_after("a", abandoned(&[0, 1, 2, 3])), "");
+    assert_eq!(looks_after("b", Reply::Declared(Ok(Progress::Unfinished))), "b");
+    assert_eq!(looks_after("b", abandoned(&[0, 1, 2])), "b");
+    assert_eq!(looks_after("b", abandoned(&[0, 1, 2])), "");
+    assert_eq!(looks_after("b", Reply::Started), "");
+
+    assert_eq!(agenda.wake_at(), Some(at(40)));
+    assert_eq!(steps(&mut agenda, 40), [Step::Look(at(0))]);
+    assert_eq!(after(&mut agenda, abandoned(&[0, 1, 2, 3]), 40), [Step::Log(Note::Missed(at(0)))]);
+}
+
+#[test]
+fn deadline_holds_after_an_outage_or_an_overlap_but_a_run_that_is_working_is_not_missed() {
+    let succeeded = || Sight::Settled("done".into());
+    for (first, last, minutes, expected) in [
+        (Err(Fault::Passing("down".into())), Sight::Free, 69, Step::Call(at(60))),
+        (Err(Fault::Passing("down".into())), Sight::Free, 70, Step::Log(Note::Missed(at(60)))),
+        (Ok(Sight::Held("b".into())), Sight::Free, 70, Step::Log(Note::Missed(at(60)))),
+        (Ok(Sight::Held("b".into())), succeeded(), 90, Step::Log(Note::Settled("done".into()))),
+    ] {
+        let mut agenda = looking();
+        agenda.load(&jobs("# leasehold: --start-within 10m a\n@hourly true"), at(60));
+        after(&mut agenda, Reply::Looked(first), 60);
+        assert_eq!(steps(&mut agenda, minutes), [Step::Look(at(60))]);
+        assert_eq!(after(&mut agenda, Reply::Looked(Ok(last)), minutes), [expected]);
+    }
 }
 
 #[test]

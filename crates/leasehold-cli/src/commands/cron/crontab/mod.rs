@@ -300,6 +300,7 @@ impl<'a> Reader<'a> {
                  runs, and move options such as --max-time to the comment above",
             );
         }
+        let start_within = comment.start_within().map_err(there)?;
         let mut flags = comment.flags(&self.source.defaults).map_err(there)?;
         flags.extend([format!("--cron={times}"), format!("--time-zone={zone}")]);
 
@@ -307,7 +308,15 @@ impl<'a> Reader<'a> {
         self.names.insert(name.clone(), above);
         let schedule = comment.apply_to(schedule);
         let assigned = self.assignments.len();
-        self.jobs.push(Job { name, schedule, flags, command, assignments: Arc::default(), assigned });
+        self.jobs.push(Job {
+            name,
+            schedule,
+            start_within,
+            flags,
+            command,
+            assignments: Arc::default(),
+            assigned,
+        });
         Ok(())
     }
 
