@@ -110,12 +110,18 @@ impl Store {
         })
     }
 
-    /// The runs without a result that the history has from `tick` to the next.
-    async fn starts(&self, job: &Job, tick: SystemTime) -> Result<Starts> {
+    /// Counts the runs without a result that the history has from `tick` to the next.
+    async fn look_at_unfinished(&self, job: &Job, tick: SystemTime) -> Result<Sight> {
         let history = Box::pin(self.locks.history(job.name.as_bytes())).await?;
+        // Another runner has taken the lock since it was seen to be free.
+        if history.runs().first().is_some_and(|run| run.state == State::Running) {
+            return Ok(Sight::Held("a run that has just begun".into()));
+        }
         let period = job.period_at(tick);
         let runs = history.runs().iter().filter(|run| !matches!(run.state, State::Succeeded | State::Failed));
-        Ok(Starts::of(runs.map(|run| run.started).filter(|started| period.contains(started))))
+        Ok(Sight::Abandoned(Starts::of(
+            runs.map(|run| run.started).filter(|started| period.contains(started)),
+        )))
     }
 
     pub(super) async fn look(&self, job: &Job, tick: SystemTime) -> Result<Sight> {
@@ -131,7 +137,7 @@ impl Store {
         let outlook = self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?;
         let past = match outlook.state {
             TickState::Settled(past) => past,
-            TickState::Unfinished => return Ok(Sight::Abandoned(self.starts(job, tick).await?)),
+            TickState::Unfinished => return self.look_at_unfinished(job, tick).await,
             TickState::Owed { .. } | TickState::Undeclared => return Ok(Sight::Free),
         };
         let message = match past.pause() {

@@ -97,6 +97,10 @@ impl Entry {
             }
             self.period = period;
         }
+        // The old deadline may have closed the tick.
+        if self.duty == Duty::Closed && job.start_within != self.job.start_within {
+            self.duty = Duty::Unknown;
+        }
         self.job = job;
         self.is_removed = false;
         self.is_stored = false;

@@ -375,7 +375,7 @@ const MIDNIGHT: u64 = 20_834 * 24 * HOUR;
 /// The longest pause of a standby, and a few requests.
 const TAKEOVER: u64 = 2500;
 
-/// The least time between the last of these starts and the next.
+/// The time between the last of these starts and the next. A gap of an hour may be up to a quarter shorter.
 fn gap_after(starts: usize) -> u64 {
     (3..starts).fold(if starts < 3 { 0 } else { MINUTE }, |gap, _| (gap * 4).min(HOUR))
 }
@@ -510,7 +510,8 @@ impl<'a> Fleet<'a> {
             work.runs_of(tick).filter(|run| self.harm == Outcome::Crash || run.host == host).collect();
         let earlier = known.len();
         if let Some(last) = known.last() {
-            assert!(now >= last.start + gap_after(earlier), "start {} is too early: {known:?}", earlier + 1);
+            let least = gap_after(earlier).min(45 * MINUTE);
+            assert!(now >= last.start + least, "start {} is too early: {known:?}", earlier + 1);
         }
         if work.runs_of(tick).count() < 3 {
             let up_at = self.replicas.iter().map(|replica| replica.up_at).min().unwrap();
@@ -552,8 +553,7 @@ fn check_repeats(runners: usize, harm: Outcome) {
             if work.outcome == harm {
                 assert!(last.start + 2 * HOUR > millis(day.end), "the repeats have ended");
                 assert!(work.notes.iter().any(|note| matches!(note, Note::Postponed { .. })));
-            } else if harm == Outcome::Crash || runners == 1 {
-                // A flush also takes the locks of other runners, which no runner can prevent.
+            } else {
                 assert!(work.successes.contains(&day.start), "a healthy job has not finished");
             }
             assert!(work.runs_of(day.end).count() > 0, "the next tick has not started");
@@ -577,7 +577,7 @@ fn job_that_empties_the_store_of_one_runner_slows_down_and_the_others_finish() {
 }
 
 #[test]
-fn job_that_empties_the_store_of_three_runners_slows_down_on_each() {
+fn job_that_empties_the_store_of_three_runners_slows_down_and_the_others_finish() {
     check_repeats(3, Outcome::Flush);
 }
 
@@ -590,6 +590,10 @@ fn tick_succeeds_or_is_logged_as_missed_and_never_starts_after_its_deadline() {
         for work in &fleet.works {
             assert!(work.runs.iter().all(|run| run.start < millis(run.tick) + limit * MINUTE));
             let tick = work.job.period_at(time(MIDNIGHT + HOUR)).start;
+            assert!(
+                work.runs_of(tick).count() > 0 || harm == Outcome::Crash,
+                "a tick has not started on time"
+            );
             assert!(work.successes.contains(&tick) || work.notes.contains(&Note::Missed(tick)));
         }
     });

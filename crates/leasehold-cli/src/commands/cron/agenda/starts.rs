@@ -1,11 +1,16 @@
 //! How soon a tick whose runs leave no result may start again.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use xxhash_rust::xxh3::xxh3_64;
 
 /// This many starts of a tick are not delayed, so that a rolling deployment costs no time.
 const PROMPT_STARTS: usize = 3;
-/// The least time from each further start to the one before it. The last applies from then on.
-const GAPS: [Duration; 4] = [minutes(1), minutes(4), minutes(16), minutes(60)];
+/// The least time from each further start to the one before it.
+const GAPS: [Duration; 3] = [minutes(1), minutes(4), minutes(16)];
+/// Each later gap is shorter than this by up to `SPREAD`.
+const LONGEST_GAP: Duration = minutes(60);
+const SPREAD: Duration = minutes(15);
 
 const fn minutes(count: u64) -> Duration {
     Duration::from_secs(count * 60)
@@ -41,6 +46,16 @@ impl Starts {
     /// The earliest time for the next start, or `None` if that is not delayed.
     pub(super) fn next_try(self) -> Option<SystemTime> {
         let delayed = self.count.checked_sub(PROMPT_STARTS)?;
-        Some(self.last? + GAPS[delayed.min(GAPS.len() - 1)])
+        let last = self.last?;
+        Some(last + GAPS.get(delayed).copied().unwrap_or_else(|| late_gap(last)))
     }
+}
+
+/// Varies with the last start. With gaps of exactly an hour, this would go on all day:
+/// 1. a healthy job starts two minutes before a tick of a frequent job, which kills the runner;
+/// 2. an hour later, the same happens.
+fn late_gap(last: SystemTime) -> Duration {
+    let millis = last.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let scrambled = xxh3_64(&millis.to_le_bytes());
+    LONGEST_GAP.saturating_sub(Duration::from_secs(scrambled % SPREAD.as_secs()))
 }

@@ -174,8 +174,8 @@ fn delayed_repeat_is_logged_makes_no_request_while_it_waits_and_gives_way_to_the
     assert_eq!(after(&mut agenda, abandoned(&[60, 61, 62, 63]), 64), [Step::Log(postponed(4, 67))]);
     assert_eq!(agenda.wake_at(), Some(at(67)));
     assert_eq!(steps(&mut agenda, 67), [Step::Look(at(60))]);
-    assert_eq!(after(&mut agenda, abandoned(&[60, 61, 62, 63, 64, 65]), 67), [Step::Log(postponed(6, 125))]);
-    assert!(postponed(6, 125).text(&jobs(HOURLY)[0]).ends_with("is the tick of Fri 2027-01-15 10:00:00"));
+    assert_eq!(after(&mut agenda, abandoned(&[60, 61, 62, 63, 109]), 110), [Step::Log(postponed(5, 125))]);
+    assert!(postponed(5, 125).text(&jobs(HOURLY)[0]).ends_with("is the tick of Fri 2027-01-15 10:00:00"));
 
     assert_eq!(steps(&mut agenda, 120), [Step::Log(Note::Superseded(at(60)..=at(60))), Step::Look(at(120))]);
     assert_eq!(after(&mut agenda, Reply::Looked(Ok(Sight::Free)), 120), [Step::Call(at(120))]);
@@ -219,6 +219,30 @@ fn deadline_holds_after_an_outage_or_an_overlap_but_a_run_that_is_working_is_not
         assert_eq!(steps(&mut agenda, minutes), [Step::Look(at(60))]);
         assert_eq!(after(&mut agenda, Reply::Looked(Ok(last)), minutes), [expected]);
     }
+}
+
+#[test]
+fn reload_that_lifts_a_deadline_reopens_the_missed_tick() {
+    let mut agenda = looking();
+    agenda.load(&jobs("# leasehold: --start-within 10m a\n@hourly true"), at(60));
+    steps(&mut agenda, 60);
+    after(&mut agenda, Reply::Declared(Ok(Progress::Unfinished)), 60);
+    assert_eq!(after(&mut agenda, Reply::Looked(Ok(Sight::Free)), 70), [Step::Log(Note::Missed(at(60)))]);
+    agenda.load(&jobs(HOURLY), at(71));
+    assert_eq!(steps(&mut agenda, 71), [Step::Declare(at(60))]);
+    assert_eq!(after(&mut agenda, Reply::Declared(Ok(Progress::Unfinished)), 71), [Step::Look(at(60))]);
+}
+
+#[test]
+fn late_repeats_do_not_keep_to_one_minute_of_the_hour() {
+    let mut starts = Starts::of([0, 1, 2, 3, 7, 23].map(at));
+    let mut minutes = std::collections::BTreeSet::new();
+    for _ in 0..24 {
+        let next = starts.next_try().unwrap();
+        minutes.insert(next.duration_since(at(0)).unwrap().as_secs() / 60 % 10);
+        starts.add(next);
+    }
+    assert!(minutes.len() > 4, "{minutes:?}");
 }
 
 #[test]
