@@ -124,7 +124,7 @@ fn postponed(job: &Job, tick: SystemTime, starts: usize, until: SystemTime) -> S
     let time = |time| job.schedule.local_time(time);
     let next_tick = job.period_at(tick).end;
     let next_try = if until < next_tick {
-        format!("on {}, or once no other job is being repeated here", time(until))
+        format!("on {}, or later if another job is being repeated here then", time(until))
     } else {
         format!("the tick of {}", time(next_tick))
     };
