@@ -125,7 +125,10 @@ fn check_that_grants_use_up_a_turn(release: &str) {
         agent.ask("PUT", "/v1/session/create", r#"{"Checks": [], "NodeChecks": []}"#).parse().unwrap();
     let flags = 0x2ddc_cbc0_58a5_0c18_u64;
     let op = |verb| json!({"KV": {"Verb": verb, "Key": "a/.lock", "Session": session["ID"], "Flags": flags}});
-    agent.ask("PUT", "/v1/txn", &json!([op("lock")]).to_string());
+    // Only a key that this session holds can be unlocked.
+    if release == "unlock" {
+        agent.ask("PUT", "/v1/txn", &json!([op("lock")]).to_string());
+    }
     // One transaction replaces the holder, so the lock is never free.
     let next_grant = json!([op(release), op("lock")]);
     abandon_place(&agent, "a/.lock");
