@@ -49,6 +49,10 @@ const OPTIONS: &[Guess] = &[
     (&["--semaphore", "--concurrency", "--max-holders"], SEMAPHORE),
     (&["--leader", "--elect", "--election"], LEADER),
     (&["--max-wait"], "to limit the wait for a lock: leasehold run --wait DURATION NAME -- COMMAND"),
+    (
+        &["--start-within"],
+        "that is an option of one job of `leasehold cron`; put it into the job's comment: # leasehold: --start-within 3h NAME",
+    ),
     (&["-v"], "write --version, or --verbose for a command that locks"),
     (&["--read", "--reader"], "for a read lock: leasehold run --shared NAME -- COMMAND"),
     (&["--redis", "--url", "--host", "--server", "--backend"], STORE),
