@@ -23,25 +23,25 @@ use leasehold_sim::stores::STORES;
 use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, Snapshot, slot_of};
 use leasehold_sim::{network, scripted_with_grace, simulate};
 
-const GRACE: Duration = secs(10);
+pub(crate) const GRACE: Duration = secs(10);
 
 fn name() -> Name {
     Name::new("a").unwrap()
 }
 
-fn mutex(process: &Process) -> Mutex {
+pub(crate) fn mutex(process: &Process) -> Mutex {
     process.locks.mutex("a").ttl(GRACE)
 }
 
 /// Returns when every node has the lock.
-async fn lock(process: &Process) -> Guard {
+pub(crate) async fn lock(process: &Process) -> Guard {
     let guard = mutex(process).lock().await.unwrap();
     sleep(ms(20)).await;
     guard
 }
 
 /// Returns when the grace that its first request starts is over.
-async fn start(layout: Layout) -> Rc<Process> {
+pub(crate) async fn start(layout: Layout) -> Rc<Process> {
     let process = Process::start(layout).await;
     sleep(GRACE + secs(1)).await;
     process
@@ -496,7 +496,7 @@ fn key_stays_locked_for_its_default_ttl_or_its_extension_and_no_longer() {
 }
 
 /// Runs `script` with the number of the shard that has the locks.
-fn on_cluster(script: impl AsyncFnOnce(Rc<Cluster>, usize, Rc<Process>) + 'static) {
+pub(crate) fn on_cluster(script: impl AsyncFnOnce(Rc<Cluster>, usize, Rc<Process>) + 'static) {
     scripted_with_grace(GRACE, async {
         let cluster = Cluster::start();
         let (home, process) = (cluster.shard_of(slot_of(b"a")), start(add(cluster.clone())).await);
@@ -508,7 +508,7 @@ fn on_cluster(script: impl AsyncFnOnce(Rc<Cluster>, usize, Rc<Process>) + 'stati
     });
 }
 
-async fn move_locks(cluster: &Cluster, to: usize) {
+pub(crate) async fn move_locks(cluster: &Cluster, to: usize) {
     let migration = cluster.begin_move(slot_of(b"a"), to);
     cluster.move_keys(migration, |_| true);
     cluster.end_move(migration).await;

@@ -12,7 +12,7 @@ use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
 use leasehold::store::{Acquired, Held, Name, Store as _};
 use leasehold::stores::quorum::QuorumStore;
-use leasehold::{Broken, ErrorKind, Mode};
+use leasehold::{Broken, ErrorKind, Fairness, Mode, Retry};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Direction::Up;
@@ -229,4 +229,23 @@ fn lease_that_has_aged_on_one_node_is_renewed_before_the_guard_is_returned() {
             .await;
         });
     }
+}
+
+#[test]
+fn local_waiter_with_slow_retries_does_not_keep_a_free_lock_from_others_after_an_outage() {
+    crate::setup::on_memory(async |memory, process| {
+        let mutex = process.locks.mutex("a").fairness(Fairness::LocalFirst { max: 9 });
+        let first = mutex.lock().await.unwrap();
+        let slow = async { drop(mutex.clone().retry(Retry::constant(secs(5))).lock().await.unwrap()) };
+        let others = async {
+            sleep(ms(10)).await;
+            network::take_down(memory.machine, ms(200));
+            // After a failed renewal, the lock is released instead of being passed on.
+            first.extend(secs(30)).await.unwrap_err();
+            drop(first);
+            sleep(secs(1)).await;
+            assert!(mutex.lock_for(ms(500)).await.unwrap().is_some());
+        };
+        Box::pin(join(slow, others)).await;
+    });
 }

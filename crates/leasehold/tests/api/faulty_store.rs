@@ -93,6 +93,17 @@ async fn panic_in_renew_fails_only_that_renewal() {
 }
 
 #[tokio::test]
+async fn error_of_an_extension_names_the_panic_of_the_store() {
+    let store = Arc::new(Hooked(Faulty::default()));
+    let locks = Locks::over(store.clone()).unwrap();
+    let guard = locks.mutex("a").ttl(ms(3_600_000)).lock().await.unwrap();
+    store.panic_in_renew.store(true, Ordering::SeqCst);
+    let error = guard.extend(ms(3_600_000)).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Unknown && error.to_string().contains("panicked"), "{error}");
+    guard.extend(ms(3_600_000)).await.unwrap();
+}
+
+#[tokio::test]
 async fn keeper_survives_a_store_that_panics_on_its_thread() {
     let store = Arc::new(Hooked(Faulty::default()));
     store.panic_in_revalidation.store(true, Ordering::SeqCst);

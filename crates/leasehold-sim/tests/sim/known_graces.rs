@@ -1,0 +1,56 @@
+//! What a process remembers of the grace periods of several servers.
+
+use std::sync::Arc;
+
+use futures_util::future::join;
+use leasehold::clock::{now, sleep};
+use leasehold::store::{Name, Store as _};
+use leasehold::stores::ring::{Node, RingStore};
+use leasehold::{ErrorKind, Fairness, Locks};
+use leasehold_sim::backend::add;
+use leasehold_sim::random::{ms, secs};
+use leasehold_sim::scripted_with_grace;
+use leasehold_sim::stores::redis::Redis;
+
+use crate::grace::{GRACE, lock, move_locks, mutex, on_cluster, start};
+
+#[test]
+fn graces_of_a_slot_that_moves_twice_do_not_use_up_a_jobs_wait() {
+    on_cluster(async |cluster, home, process| {
+        let (_guard, began, job) = (lock(&process).await, now(), mutex(&process).max_wait(secs(8)));
+        move_locks(&cluster, (home + 1) % 3).await;
+        let move_on = async {
+            sleep(secs(6)).await;
+            move_locks(&cluster, (home + 2) % 3).await;
+        };
+        assert_eq!(join(move_on, Box::pin(job.lock_for_job())).await.1.unwrap_err().kind(), ErrorKind::Busy);
+        let waited = now().since(began);
+        assert!(waited > secs(6) + GRACE + secs(6), "{waited:?}");
+    });
+}
+
+#[test]
+fn grace_of_one_node_of_a_ring_does_not_fail_waiters_on_another() {
+    scripted_with_grace(GRACE, async {
+        let servers = [Redis::start(), Redis::start()];
+        let process = start(add(servers[0].clone())).await;
+        let other = start(add(servers[1].clone())).await;
+        let script = process.run(async move |process| {
+            let nodes = [&process, &other].map(|it| Node::new(it.store.clone()));
+            let ring = Arc::new(RingStore::new(nodes.into()).unwrap());
+            let locks = Locks::over(ring.clone()).unwrap();
+            let [restarted, healthy] = [0, 1].map(|node| {
+                let mut names = (0..99).map(|number| Name::new(format!("a{number}")).unwrap());
+                let name = names.find(|name| ring.renewal_group(name) == node).unwrap();
+                locks.mutex(name.as_bytes()).ttl(GRACE).fairness(Fairness::LocalFirst { max: 9 })
+            });
+            let _held = [restarted.lock().await.unwrap(), healthy.lock().await.unwrap()];
+            servers[0].flush();
+            let fifo = restarted.clone().fairness(Fairness::Fifo);
+            assert!(fifo.try_lock().await.unwrap_err().grace_left().is_some());
+            assert!(healthy.lock_for(ms(100)).await.unwrap().is_none());
+            assert!(restarted.lock_for(ms(100)).await.unwrap_err().grace_left().is_some());
+        });
+        script.await;
+    });
+}
