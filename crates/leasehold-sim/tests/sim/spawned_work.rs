@@ -7,7 +7,7 @@ use futures_util::future::join;
 use leasehold::blocking::block_on;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::testing::World;
-use leasehold::{Guard, Result};
+use leasehold::{ErrorKind, Guard, Result};
 use leasehold_sim::checks;
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::random::{ms, secs};
@@ -72,4 +72,18 @@ fn lock_of_work_that_its_runtime_drops_is_not_released() {
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
     world.blocking_advance(secs(3));
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_some());
+}
+
+#[test]
+fn lock_of_work_that_its_runtime_drops_before_it_began_is_released() {
+    let world = World::new();
+    let (locks, runtime) = (world.locks(), tokio::runtime::Builder::new_current_thread().build().unwrap());
+    let guard = block_on(locks.mutex("a").lock()).unwrap();
+    let context = runtime.enter();
+    let result = guard.spawn(async |_| -> Result<()> { panic!("it has begun") });
+    drop(context);
+    drop(runtime);
+    assert_eq!(block_on(result).unwrap_err().kind(), ErrorKind::Lost);
+    block_on(locks.close());
+    assert!(block_on(world.locks().mutex("a").try_lock()).unwrap().is_some());
 }

@@ -308,3 +308,12 @@ fn unchecked_try_lock_is_detected() {
         assert!(!ignores_busy_lock(good, &methods), "{good}");
     }
 }
+
+#[test]
+fn examples_that_spawn_work_say_to_stop_the_callers_before_close() {
+    for file in ["README.md", "crates/leasehold/src/api/spawn/mod.rs"] {
+        let text = read(file);
+        let line = text.lines().find(|line| line.contains("locks.close().await;")).expect(file);
+        assert!(line.contains("callers"), "{file}: {line}");
+    }
+}

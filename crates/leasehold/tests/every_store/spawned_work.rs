@@ -22,7 +22,12 @@ fn dropped_work_leaves_its_lock_to_expire(kind: Kind) {
     let ends = [(&staying, "a"), (&exiting, "b")].map(|(locks, name)| {
         let guard = runtime.block_on(locks.mutex(name).ttl(ttl).lock()).unwrap();
         let (end, _context) = (guard.valid_until(), runtime.enter());
-        drop(guard.spawn(|_| pending::<leasehold::Result<()>>()));
+        let (begin, begun) = tokio::sync::oneshot::channel();
+        drop(guard.spawn(async |_| {
+            begin.send(()).unwrap();
+            pending::<leasehold::Result<()>>().await
+        }));
+        runtime.block_on(begun).unwrap();
         (name, end)
     });
     drop(runtime);

@@ -47,7 +47,7 @@ async fn serve(url: Locks, coupons: Coupons) -> anyhow::Result<()> {
         anyhow::Ok(())
     }).await?;
 
-    locks.close().await; // before the process exits; waits for that work
+    locks.close().await; // before you exit, stop the callers, and let this wait for their work
     Ok(())
 }
 
