@@ -3,15 +3,11 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use leasehold::clock;
 use leasehold::internal::{self, Evidence};
-use leasehold::{ErrorKind, FencingToken, Finding, Guard, GuardSet, Locks, Loss, Name, Status};
+use leasehold::{ErrorKind, FencingToken, Guard, GuardSet, Locks, Loss, Name, Status};
 
 use crate::inspect::notes::BreakNote;
 use crate::output::text;
-
-/// The time limit for asking the store what happened to a lost lock.
-const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) type BreakLookup = Pin<Box<dyn Future<Output = Option<Removal>> + Send>>;
 
@@ -29,18 +25,11 @@ pub(crate) async fn find_removal(
     token: FencingToken,
     ttl: Duration,
 ) -> Option<Removal> {
-    match internal::find_removal(&locks, &name, token, ttl).await {
-        Some(internal::Removal::Broken(found)) => return Some(Removal::Broken(name, Box::new(found.into()))),
-        Some(internal::Removal::Server(found)) => return Some(Removal::Store(found)),
-        Some(internal::Removal::Unexplained) | None => {}
+    match internal::find_removal(&locks, &name, token, ttl).await? {
+        internal::Removal::Broken(found) => Some(Removal::Broken(name, Box::new(found.into()))),
+        internal::Removal::Server(found) => Some(Removal::Store(found)),
+        internal::Removal::Unexplained => None,
     }
-    // No other store can tell, so its checks would only delay the exit.
-    if !locks.location().contains("postgres://") {
-        return None;
-    }
-    let findings = clock::timeout_at(clock::now().plus(DIAGNOSE_TIMEOUT), locks.diagnose()).await?;
-    let finding = findings.iter().find(|finding| finding.is(Finding::SCHEMA_REPLACED))?;
-    Some(Removal::Store(format!("{}; {}", finding.found, finding.meaning)))
 }
 
 /// Starts looking up who broke a lost lock. Only a removed lock qualifies: an unreachable store would not

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Removal {
     /// The lock was broken.
     Broken(RecordedBreak),
-    /// The server has restarted or evicts keys, as this text says.
+    /// The server has restarted, evicts keys or was restored, as this text says.
     Server(String),
     /// No break of this grant is recorded, and the server reports nothing else.
     Unexplained,

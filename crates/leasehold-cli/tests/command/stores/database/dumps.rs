@@ -118,6 +118,19 @@ fn restore_that_takes_the_lock_with_it_is_named_as_the_cause() {
 
 #[test]
 #[ignore = "needs postgres"]
+fn lost_lock_leaves_no_error_in_the_servers_log() {
+    let server = PostgresServer::start();
+    let env = patient(&server.url());
+    let running = env.start(&["--ttl", "10s"], "echo started; exec sleep 600");
+    let errors = || server.printed().matches("ERROR").count();
+    let before = errors();
+    server.sql("DELETE FROM leasehold.holder");
+    running.exits(123);
+    assert_eq!(errors(), before, "{}", server.printed());
+}
+
+#[test]
+#[ignore = "needs postgres"]
 fn schema_that_a_restore_left_incomplete_grants_nothing() {
     let server = PostgresServer::start();
     let env = patient(&server.url());

@@ -14,14 +14,7 @@ pub(super) async fn check(
     let (found, name) = (Surroundings::read(connection, config).await?, &config.schema);
     let mut findings =
         vec![rights(&MissingRights::read(connection, config).await?, found.identity.is_some())];
-    if first_identity.is_some() && first_identity != found.identity {
-        let what = format!("the schema {name} was dropped or replaced after this process connected");
-        let meaning = format!(
-            "its locks are lost: leave it out of dumps (pg_dump -N {name}), or give Leasehold a database of \
-             its own"
-        );
-        findings.push(Check(Finding::SCHEMA_REPLACED).warning(what, meaning));
-    }
+    findings.extend(replacement(name, first_identity, &found));
     // Without privileges, the schema cannot be read.
     if findings[0].severity == Severity::Good {
         let installed = match schema::check(connection, config).await {
@@ -72,6 +65,17 @@ fn state(name: &str, installed: Option<&schema::Installed>) -> Finding {
         }
         Some(_) => Check("schema").good(name, "it is up to date"),
     }
+}
+
+pub(super) fn replacement(name: &str, first_identity: Option<i64>, found: &Surroundings) -> Option<Finding> {
+    if first_identity.is_none() || first_identity == found.identity {
+        return None;
+    }
+    let what = format!("the schema {name} was dropped or replaced after this process connected");
+    let meaning = format!(
+        "its locks are lost: leave it out of dumps (pg_dump -N {name}), or give Leasehold a database of its own"
+    );
+    Some(Check(Finding::SCHEMA_REPLACED).warning(what, meaning))
 }
 
 fn rights(missing: &MissingRights, has_schema: bool) -> Finding {

@@ -9,6 +9,7 @@ use tokio_postgres::Row;
 use crate::stores::common::round_trip;
 use crate::stores::postgres::config::Host;
 use crate::stores::postgres::format::rows::{column, malformed};
+use crate::stores::postgres::schema::Surroundings;
 use crate::stores::postgres::state::shared::StoreContext;
 use crate::types::{Check, Finding, Guarantees, Persistence, Result, Severity};
 
@@ -18,6 +19,15 @@ const OLD_SNAPSHOT_TRANSACTIONS: i32 = 100_000;
 
 pub(crate) async fn diagnose(shared: &StoreContext, guarantees: &Guarantees) -> Vec<Finding> {
     findings(shared, guarantees).await.unwrap_or_else(round_trip::unreachable)
+}
+
+/// Says so if a restore has taken the locks with it. The other checks could leave errors in the server's log.
+pub(crate) async fn explain_removal(shared: &StoreContext) -> Option<String> {
+    let config = &shared.connector.config;
+    let connection = shared.connector.connection(shared.deadline()).await.ok()?;
+    let found = Surroundings::read(&connection, config).await.ok()?;
+    let finding = database::replacement(&config.schema, shared.first_schema.get().copied(), &found)?;
+    Some(format!("{}; {}", finding.found, finding.meaning))
 }
 
 async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<Finding>> {
