@@ -16,9 +16,10 @@ spec:
       containers:
         - name: billing
           image: YOUR_IMAGE # packaging/Dockerfile shows how to add the command
-          command: ["leasehold", "run", "--metrics-listen", "0.0.0.0:9464", "billing", "--", "/billing"]
+          # Use a port that the program does not need. On IPv6, write [::] in place of 0.0.0.0.
+          command: ["leasehold", "run", "--metrics-listen", "0.0.0.0:19464", "billing", "--", "/billing"]
           # Leasehold answers this, whether it leads or waits. The metrics are served without authentication.
-          readinessProbe: { httpGet: { path: /metrics, port: 9464 } }
+          readinessProbe: { httpGet: { path: /metrics, port: 19464 } }
           env: [{ name: LEASEHOLD_STORE, value: "kubernetes:" }]
           securityContext:
             runAsNonRoot: true

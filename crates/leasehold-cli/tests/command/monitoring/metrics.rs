@@ -83,6 +83,7 @@ fn standby_passes_the_probe_of_the_example_deployment() {
     let manifest = fs::read_to_string(root().join("packaging/kubernetes/deployment.yaml")).unwrap();
     let field = |name: &str| manifest.lines().find_map(|line| line.trim().strip_prefix(name)).expect(name);
     let probe = field("readinessProbe: { httpGet: { path: /metrics, port: ");
+    assert!(!probe.starts_with("9464"), "the program may need the port of OpenTelemetry's exporter");
     // The kubelet connects to the pod's address.
     let address = format!("0.0.0.0:{}", probe.trim_end_matches([' ', '}']));
     let mut words: Vec<String> = serde_json::from_str(field("command: ")).unwrap();
