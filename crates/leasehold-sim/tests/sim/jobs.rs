@@ -118,6 +118,16 @@ fn pause_on_a_quorum_survives_a_replacement_that_fails_halfway() {
 }
 
 #[test]
+fn failed_pause_on_a_quorum_does_not_speak_of_a_revoked_lock() {
+    let order = async |locks: &Locks| {
+        let error = failing_pause(locks).await;
+        assert!(error.to_string().starts_with("the change was stored on 1 of 2 nodes"), "{error}");
+        error
+    };
+    after_half_an_order(order, async |_, _| {});
+}
+
+#[test]
 fn forgetting_a_job_on_a_quorum_uncovers_no_older_pause() {
     after_half_an_order(failing_pause, async |locks, _| {
         assert!(locks.forget_job("a").await.unwrap());

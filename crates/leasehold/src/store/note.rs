@@ -126,13 +126,15 @@ pub(crate) async fn write(
         let guarantees = store.guarantees();
         keep.clamp(guarantees.least_ttl, guarantees.most_note_ttl())
     };
-    for _ in 0..MAX_ATTEMPTS {
+    for attempt in 1..=MAX_ATTEMPTS {
         let ttl = allowed();
         let claim = Claim::new(name.clone(), clock::claim_id(), ttl)
             .with_binding(Binding::Expiry)
             .with_record(text.clone());
         match store.acquire(&claim).await {
             Ok(Acquired::Granted(_)) => return Ok(()),
+            // Nothing would be written in place of the other writer's note.
+            Ok(Acquired::Busy(_)) if attempt == MAX_ATTEMPTS => {}
             Ok(Acquired::Busy(holder)) => erase_claim(store, &name, &holder).await?,
             Ok(Acquired::Queued(_)) => break,
             // A lazy store has just connected and learned its real TTL range.
@@ -142,6 +144,28 @@ pub(crate) async fn write(
     }
     let what = format!("other writers keep changing the note ({kind})");
     Err(Error::new(ErrorKind::Busy, what).on_store(&store.location()).for_name(lock))
+}
+
+/// One caller's attempts to [`swap`] a note. If they keep failing, it [overwrites](write) the note, which erases it first.
+#[derive(Debug, Default)]
+#[allow(dead_code, reason = "only the feature `once` uses it")]
+pub(crate) struct Swaps {
+    /// The claim that the last attempt has expected.
+    last: Option<ClaimId>,
+    count: u32,
+}
+
+#[allow(dead_code, reason = "only the feature `once` uses it")]
+impl Swaps {
+    /// Counts an attempt that expects the claim `old`. Returns how many there have been since another writer last
+    /// changed the note, because losing to a rival is no reason to overwrite it.
+    pub(crate) fn count(&mut self, store: &dyn Store, old: Option<ClaimId>) -> u32 {
+        // On a quorum, our own failed swap can look like a rival's.
+        let has_rival = self.last != old && !store.guarantees().is_quorum;
+        self.last = old;
+        self.count = if has_rival { 1 } else { self.count + 1 };
+        self.count
+    }
 }
 
 /// Replaces the note of the claim `old`, or creates one, in one atomic request. Returns the new note's claim, or
