@@ -119,7 +119,9 @@ fn trouble(job: &JobStatus) -> String {
         None => "it never ran".into(),
     };
     let streak = if *failures > 1 { format!("; {failures} failures in a row") } else { String::new() };
-    format!("{name} {state}: {last}{streak}\n")
+    let is_misdated = job.state == JobState::Overdue && job.overdue_at > Some(history.read_at());
+    let cause = if is_misdated { "; it was run or declared on a clock that was far ahead" } else { "" };
+    format!("{name} {state}: {last}{streak}{cause}\n")
 }
 
 fn off_schedule(job: &JobStatus) -> Option<String> {

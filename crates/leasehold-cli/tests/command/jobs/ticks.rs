@@ -180,6 +180,25 @@ fn job_whose_last_run_started_far_in_the_future_is_overdue() {
 }
 
 #[test]
+#[ignore = "needs redis"]
+fn job_that_was_declared_far_in_the_future_is_overdue_until_it_runs() {
+    const MONTH: i64 = 30 * 86_400;
+    for schedule in ["--cron @hourly --time-zone UTC", "--once-per 1h"] {
+        let server = RedisServer::builder().own_clock().start();
+        let env = TestEnv::with_store(server.url());
+        let declare = format!("jobs declare x {schedule}");
+        for (clock, code) in [(MONTH, 0), (0, 1)] {
+            set_clock(&server, clock);
+            env.exits(0, declare.split(' '));
+            let report = String::from_utf8(env.exits(code, ["jobs", "check"]).stdout).unwrap();
+            assert_eq!(report.contains("a clock that was far ahead"), code == 1, "{report}");
+        }
+        env.expect(&format!("$L run {schedule} x -- echo ran"), 0, "ran\n");
+        env.exits(0, ["jobs", "check"]);
+    }
+}
+
+#[test]
 fn capital_m_gets_a_warning() {
     let env = TestEnv::new();
     assert!(env.expect("$L run -q --once-per 5M x -- true", 0, "").contains("means months"));

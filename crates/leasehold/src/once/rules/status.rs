@@ -17,7 +17,7 @@ use crate::types::Name;
 
 /// Long enough that a weekly mistake stays in sight.
 const OFF_SCHEDULE_SHOWN: Duration = DAY.saturating_mul(8);
-/// How far in the future a run may have started. On some stores, each host dates its runs by its own clock.
+/// How far in the future a run or a declaration may be dated. On some stores, each host uses its own clock.
 const MAX_CLOCK_LEAD: Duration = Duration::from_secs(3600);
 
 /// How a job is doing. The order puts trouble first.
@@ -32,7 +32,8 @@ pub enum JobState {
     /// Its last run did not succeed, and the next is not overdue.
     Failed,
     /// A tick has passed without a start, perhaps because the last run still works. Or the last run started more than
-    /// an hour in the future, so that missed ticks cannot be detected.
+    /// an hour in the future, so that missed ticks cannot be detected. The same goes for a declaration on a clock that
+    /// was so far ahead: declaring the job again does not clear that, but its next scheduled run does.
     Overdue,
     /// A pause is in force, whatever else is true.
     Paused,
@@ -140,8 +141,9 @@ pub(crate) fn assess(
     let now = history.read_at();
     let pause = orders.current(now);
     let overdue_at = card.and_then(|card| from_millis(millis(overdue_at(&history, card, schedule, orders)?)));
-    // Such a run postpones the deadline, and later calls may be skipped because of it.
-    let is_misdated = history.runs().first().is_some_and(|run| run.started > now + MAX_CLOCK_LEAD);
+    // A date in the future postpones the deadline, and later calls may be skipped because of such a run.
+    let last_start = history.runs().first().map(|run| run.started);
+    let is_misdated = last_start.max(card.and_then(Card::counts_for)) > Some(now + MAX_CLOCK_LEAD);
     let state = match history.runs().first().map(|run| run.state) {
         _ if pause.is_some() => JobState::Paused,
         _ if overdue_at.is_some_and(|at| now > at || is_misdated) => JobState::Overdue,
