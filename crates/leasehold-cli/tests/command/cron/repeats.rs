@@ -85,6 +85,53 @@ fn run_by_hand_starts_while_a_repeat_waits() {
 
 #[test]
 #[ignore = "needs redis"]
+fn stop_cancels_a_delayed_repeat_but_not_a_prompt_one() {
+    let calendar = after_crashes("", &[1, 2]);
+    let env = &calendar.env;
+    let stop = |code| text(&env.exits(code, ["jobs", "stop", "a"]).stdout).to_owned();
+    stop(1);
+    fs::write(env.path("hold"), "").unwrap();
+    crash_at(&calendar, 3);
+    fs::remove_file(env.path("hold")).unwrap();
+
+    let stopped = stop(0);
+    assert!(stopped.contains("will not start before the next one"), "{stopped}");
+    calendar.go_to(30);
+    let mut runner = Runner::start(env, 1);
+    runner.awaits("was stopped");
+    assert_eq!(marks(env, "start").len(), 3);
+    calendar.go_to(1440);
+    runner.stop();
+    let mut runner = Runner::start(env, 2);
+    eventually("the next tick succeeds", || job(env, "a")["state"] == "ok");
+    runner.stop();
+}
+
+#[test]
+fn stop_of_a_repeat_says_that_a_run_without_an_end_may_still_be_working() {
+    let env = TestEnv::new();
+    let line = ["--cron", "@yearly", "--time-zone", "UTC"];
+    for _ in 0..3 {
+        let running = env.start(&line, "echo started; exec sleep 600");
+        running.signal(Signal::KILL);
+        running.finish();
+    }
+    eventually("the lock is free", || env.is_free());
+    let stopped = text(&env.exits(124, ["jobs", "stop", "x"]).stdout).to_owned();
+    assert!(stopped.contains("waiting to repeat") && stopped.contains("may still be working"), "{stopped}");
+    env.exits(123, [&["run"], &line[..], &["x", "--", "true"]].concat());
+}
+
+#[test]
+fn start_within_on_the_command_line_points_to_the_comment() {
+    for line in ["run --start-within 1h x -- true", "cron --start-within 1h crontab"] {
+        let output = TestEnv::new().exits(64, line.split(' '));
+        assert!(text(&output.stderr).contains("# leasehold: --start-within"), "{output:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn runner_counts_the_starts_that_the_store_has_lost() {
     let calendar = owing(&["a"], "# leasehold: --ttl 10s a\n@hourly sh job");
     let env = &calendar.env;
