@@ -98,6 +98,7 @@ impl Recording {
                 log => self.log = Some(log?),
             }
         }
+        self.warn_of_dropped_runs(reporter);
         // The change may be intended, so `--quiet` hides it.
         if let Some(warning) = self.log.as_ref().and_then(leasehold::internal::overdue_warning) {
             reporter.progress(&format!("warning: {warning}"));
@@ -200,6 +201,13 @@ impl Recording {
         };
         if let Some(Err(error)) = written {
             reporter.note(&format!("warning: could not write the job's history: {error}"));
+        }
+        self.warn_of_dropped_runs(reporter);
+    }
+
+    fn warn_of_dropped_runs(&self, reporter: &Reporter) {
+        if let Some(warning) = self.log.as_ref().and_then(leasehold::internal::take_token_warning) {
+            reporter.note(&format!("warning: {warning}"));
         }
     }
 }

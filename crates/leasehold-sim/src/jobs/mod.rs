@@ -1,6 +1,7 @@
 //! Scheduled jobs: several hosts call `run_once` at every tick of their own clocks.
 
 mod check;
+mod copy;
 mod cron;
 
 use std::cell::RefCell;
@@ -13,6 +14,7 @@ use leasehold::once::{Begun, Outcome, Schedule};
 use leasehold::{Guard, Mutex};
 
 use self::check::{Answer, Call};
+pub use self::copy::raise_stored_tokens;
 pub use self::cron::simulate_cron;
 use crate::backend::{Layout, backends};
 use crate::callers::Crowd;

@@ -23,6 +23,27 @@ fn check(env: &TestEnv, code: i32) -> String {
     line
 }
 
+#[test]
+#[ignore = "needs etcd"]
+fn job_that_fails_after_a_copy_to_a_new_cluster_is_reported_with_a_warning() {
+    const HISTORY: &str = "once-history";
+    let servers = [EtcdServer::start(), EtcdServer::start()];
+    let [old, new] = servers.each_ref().map(|server| TestEnv::with_store(server.url()));
+    for _ in 0..5 {
+        old.exits(0, ["run", "--record", "x", "--", "true"]);
+    }
+    let [from, to] = [&old, &new].map(|env| leasehold::blocking::connect(&env.url()).unwrap());
+    let history = from.note("x", HISTORY).unwrap().unwrap().record;
+    to.write_note("x", HISTORY, &history, leasehold::once::DAY).unwrap();
+    new.exits(0, ["jobs", "check", "x"]);
+
+    let job = "$L run -q --record x -- false";
+    assert_eq!(new.expect(job, 1, "").matches("warning: the store's tokens have gone back").count(), 1);
+    assert_eq!(new.expect(job, 1, ""), "");
+    assert!(states(&new, "x").ends_with("failed failed"));
+    new.exits(1, ["jobs", "check", "x"]);
+}
+
 on_every_store! {
     history_tells_how_each_run_ended; via with_env; gate sqlite redis;
     except consul: "its shortest TTL is 10 s";

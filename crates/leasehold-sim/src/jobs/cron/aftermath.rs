@@ -8,11 +8,11 @@ use leasehold::{Locks, Result};
 
 use super::operator::check_on_schedule;
 use super::truth::Sighting;
-use crate::jobs::NAME;
 use crate::jobs::check::{Answer, Call, STALE_MASTER};
+use crate::jobs::{NAME, raise_stored_tokens};
 use crate::machine::elapsed;
 use crate::plan::plan;
-use crate::random::secs;
+use crate::random::{chance, secs};
 use crate::report::{self, Violation, fail};
 use crate::trace;
 
@@ -71,6 +71,10 @@ async fn next_minutes(locks: &Locks, calls: &[Call]) -> Result<()> {
         fail(Violation::WrongState, format!("it is {state:?} after its declaration"));
     }
 
+    if chance(0.5) {
+        trace!("the job is copied to a store with smaller tokens");
+        Box::pin(raise_stored_tokens(locks)).await?;
+    }
     let tick = secs((wall().as_secs() + 1).next_multiple_of(60));
     until(tick + secs(2)).await;
     let _ = job.run_once(&line, async |_| Err::<(), _>(())).await?;

@@ -8,7 +8,7 @@ use crate::clock::task::shielded;
 use crate::clock::{Clock, Instant};
 use crate::keeper::held_lock::HeldLock;
 use crate::store::Store;
-use crate::types::{Error, FencingToken, Name, Result};
+use crate::types::{Error, FencingToken, Held, Name, Renewal, Result};
 
 /// Stable, because users filter their logs by it.
 pub(crate) const LOG_TARGET: &str = "leasehold::once";
@@ -38,6 +38,19 @@ impl Job {
 
     pub(crate) fn located(&self, error: Error) -> Error {
         error.on_store(&self.store.location()).for_name(self.name())
+    }
+
+    /// Asks the store whether this hold still has the lock. If so, no run that was read before is a successor.
+    pub(crate) async fn is_still_holder(&self) -> Result<bool> {
+        // There is no interval once the hold is lost, passed on or given up.
+        let is_kept = || self.lock.interval(self.token).is_some();
+        if !is_kept() {
+            return Ok(false);
+        }
+        let held = [Held { extend: None, ..self.lock.held.clone() }];
+        let reply = self.store.renew(&held).await.pop().transpose()?;
+        // The store does not see a hand-off within the process.
+        Ok(matches!(reply, Some(Renewal::Renewed(_))) && is_kept())
     }
 
     /// Repeats a request until the deadline, while its error `may_pass`.
