@@ -1,11 +1,13 @@
 //! Changing the admin's password on Redis.
 
 use std::fs;
+use std::time::Duration;
 
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::resp::Client;
 use leasehold_chaos::sentinel::{Deployment, MASTER};
 use leasehold_chaos::servers::{Builder, RedisServer};
+use leasehold_chaos::within;
 use tempfile::TempDir;
 
 use super::{
@@ -15,6 +17,9 @@ use super::{
 use crate::common::{TestEnv, eventually, json_lines};
 use crate::stores::permissions::SENTINEL_LOGIN;
 use crate::stores::servers::assert_has;
+
+/// A sentinel polls the servers every ten seconds, and waits for about as long before it demotes one.
+const ROLE_CHANGE: Duration = Duration::from_secs(90);
 
 /// The passwords are the manual's placeholders, `OLD` and `NEW`.
 fn server(settings: &str) -> Builder {
@@ -42,6 +47,27 @@ fn deployment([master, replica]: [Builder; 2], sentinels: usize, settings: &str)
 
 fn detect_failures_quickly(site: &Deployment) {
     run_on(&site.sentinels, &format!("SENTINEL SET {MASTER} down-after-milliseconds 1500"));
+}
+
+/// The sentinels start no further failover, however slow the machine is.
+fn detect_failures_slowly(site: &Deployment) {
+    run_on(&site.sentinels, &format!("SENTINEL SET {MASTER} down-after-milliseconds 60000"));
+}
+
+fn is_master(server: &RedisServer) -> bool {
+    server.ask(&["INFO", "replication"]).contains("role:master")
+}
+
+fn masters(servers: &[RedisServer]) -> usize {
+    servers.iter().filter(|server| is_master(server)).count()
+}
+
+/// What 0.1.9 first advised. It leaves out the sentinels, and saves nothing.
+fn change_only_the_running_servers(site: &mut Deployment) {
+    run_on(&site.servers, "CONFIG SET masterauth NEW");
+    run_on(&site.servers, "CONFIG SET requirepass NEW");
+    site.servers.iter_mut().for_each(|server| server.set_client_password("NEW"));
+    run_on(&site.servers, "CLIENT KILL USER default");
 }
 
 /// Kills the master. The sentinels must replace it by themselves.
@@ -78,11 +104,26 @@ struct Admin<'a> {
 
 impl Admin<'_> {
     fn change_the_password(&mut self) {
+        self.change_the_password_from(1);
+    }
+
+    /// Follows the changelog's repair of a change that left the sentinels out, after its check of the roles.
+    fn repair(&mut self) {
+        let text = upgrade_step("0.1.9", "If you changed Redis's passwords");
+        for command in spans(&text).filter(|span| span.starts_with("SENTINEL SET")) {
+            run_on(self.sentinels, command);
+        }
+        assert_has(&text, "redis.md#change-the-admins-password");
+        let first = text.split_once("from step ").map_or("1", |(_, rest)| &rest[..1]);
+        self.change_the_password_from(first.parse().unwrap());
+    }
+
+    fn change_the_password_from(&mut self, first: usize) {
         let text = section("docs/reference/stores/redis.md", "Change the admin's password");
         let paragraph = |start| text.split("\n\n").find(|it| it.starts_with(start)).expect(start);
         let for_users = paragraph("If replicas or sentinels log in as other users");
         let mut old_sessions: Vec<_> = self.servers.iter().map(RedisServer::connect).collect();
-        for step in paragraph("1. ").replace("\n   ", " ").lines() {
+        for step in paragraph("1. ").replace("\n   ", " ").lines().skip(first - 1) {
             let (number, step) = step.split_once(". ").unwrap();
             self.follow(step);
             let mut parts = for_users.split_inclusive([',', '.']);
@@ -124,9 +165,9 @@ impl Admin<'_> {
         } else if step.starts_with("Check every link") {
             self.check_links();
         } else if step.starts_with("Restart a replica, or [your only server]") {
-            let last = self.servers.last_mut().unwrap();
-            last.stop();
-            last.restart();
+            let replica = self.servers.iter().rposition(|server| !is_master(server)).unwrap_or(0);
+            self.servers[replica].stop();
+            self.servers[replica].restart();
             self.check_links();
         } else {
             panic!("the test does not know this step: {step}");
@@ -134,6 +175,9 @@ impl Admin<'_> {
     }
 
     fn check_links(&self) {
+        if !self.sentinels.is_empty() {
+            within(ROLE_CHANGE, "the group has one master", || masters(self.servers) == 1);
+        }
         for server in &*self.servers {
             assert_eq!(server.cli(&["CONFIG", "GET", "masterauth"]), "masterauth\nNEW");
             await_link(server);
@@ -207,11 +251,8 @@ fn on_a_cluster() {
 fn doctor_finds_a_sentinel_that_was_left_out_and_the_changelog_repairs_it() {
     let mut site = deployment([server(""), server("")], 1, "");
     let env = application(&(site.url() + "?"));
-    run_on(&site.servers, "CONFIG SET masterauth NEW");
-    run_on(&site.servers, "CONFIG SET requirepass NEW");
-    site.servers.iter_mut().for_each(|server| server.set_client_password("NEW"));
+    change_only_the_running_servers(&mut site);
     fs::write(env.path("password"), "NEW").unwrap();
-    run_on(&site.servers, "CLIENT KILL USER default");
     detect_failures_quickly(&site);
     eventually("the sentinel is locked out", || {
         let is_down = |what| site.sentinels[0].cli(&["SENTINEL", what, MASTER]).contains("s_down");
@@ -221,8 +262,33 @@ fn doctor_finds_a_sentinel_that_was_left_out_and_the_changelog_repairs_it() {
     assert_eq!(finding["severity"], "warning", "{finding}");
     assert_has(&finding["meaning"], "auth-pass");
 
-    run_on(&site.sentinels, command(&upgrade_step("0.1.9", "`auth-pass`"), "SENTINEL SET"));
-    Admin { env: &env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.check_links();
+    detect_failures_slowly(&site);
+    Admin { env: &env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.repair();
     fail_over(&mut site);
     env.exits(0, ["run", "--wait=1m", "x", "--", "true"]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn changelog_repairs_a_group_that_has_two_masters_after_a_restart_with_the_old_password() {
+    let user = "user locks on >pw ~* &* +@all";
+    let mut site = deployment([server(user), server(user)], 1, "");
+    let login = format!("redis+sentinel://locks:pw@{}/{MASTER}", site.sentinels[0].address());
+    let env = TestEnv::with_store(format!("{login}?prefix=lock:&timeout=20s"));
+    change_only_the_running_servers(&mut site);
+    site.servers[1].stop();
+    site.servers[1].set_client_password("OLD");
+    site.servers[1].restart();
+    detect_failures_quickly(&site);
+    within(ROLE_CHANGE, "the restarted server is promoted", || site.master() == 1);
+    detect_failures_slowly(&site);
+    let holder = env.hold(&["x"]);
+
+    let text = upgrade_step("0.1.9", "If you changed Redis's passwords");
+    let roles = site.servers.iter().map(|server| server.cli(&[command(&text, "ROLE")]));
+    assert_eq!(roles.filter(|role| role.starts_with("master")).count(), 2);
+    assert_has(&text, "stop all holders");
+    holder.terminate();
+    Admin { env: &env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.repair();
+    beside_a_holder_and_a_waiter(&env, || fail_over(&mut site));
 }
