@@ -5,20 +5,25 @@ use std::collections::BTreeMap;
 use leasehold::once::DAY;
 use leasehold::{Locks, Result};
 
+use super::NAME;
+
+/// The history, the card and the latest record of a job with a cron line.
+const KINDS: [&str; 3] = ["once-history", "leasehold-job", "once-latest:cron"];
 /// More than any store reaches in a run.
 const LEAD: u64 = 1 << 51;
 /// Precedes a token in the JSON of a field.
 const TOKEN_FIELD: &str = "\"token\":";
 
-/// Raises the tokens in all histories, cards and records above those that the store issues.
+/// Raises the tokens in the notes of the job `a` above those that the store issues.
 ///
 /// # Errors
 /// Any store error.
 pub async fn raise_stored_tokens(locks: &Locks) -> Result<()> {
-    for (name, kind, mut note) in locks.notes().await? {
+    for kind in KINDS {
+        let Some(mut note) = locks.note(NAME, kind).await? else { continue };
         let fields = std::mem::take(&mut note.record.metadata);
         note.record.metadata = fields.into_iter().map(raised_field).collect::<BTreeMap<_, _>>();
-        locks.write_note(name.as_bytes(), &kind, &note.record, DAY).await?;
+        locks.write_note(NAME, kind, &note.record, DAY).await?;
     }
     Ok(())
 }

@@ -91,19 +91,23 @@ fn stop_cancels_a_delayed_repeat_but_not_a_prompt_one() {
     let stop = |code| text(&env.exits(code, ["jobs", "stop", "a"]).stdout).to_owned();
     stop(1);
     fs::write(env.path("hold"), "").unwrap();
-    crash_at(&calendar, 3);
+    for minute in [3, 10] {
+        crash_at(&calendar, minute);
+    }
     fs::remove_file(env.path("hold")).unwrap();
 
+    let mut runner = Runner::start(env, 1);
+    runner.awaits("the next try is");
     let stopped = stop(0);
     assert!(stopped.contains("will not start before the next one"), "{stopped}");
+    // A reload makes it read the store's clock.
     calendar.go_to(30);
-    let mut runner = Runner::start(env, 1);
+    runner.signal(Signal::HUP);
     runner.awaits("was stopped");
-    assert_eq!(marks(env, "start").len(), 3);
+    assert_eq!(marks(env, "start").len(), 4);
     calendar.go_to(1440);
-    runner.stop();
-    let mut runner = Runner::start(env, 2);
-    eventually("the next tick succeeds", || job(env, "a")["state"] == "ok");
+    runner.signal(Signal::HUP);
+    runner.awaits("a has succeeded");
     runner.stop();
 }
 
