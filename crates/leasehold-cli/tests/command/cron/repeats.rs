@@ -99,7 +99,7 @@ fn stop_cancels_a_delayed_repeat_but_not_a_prompt_one() {
     let mut runner = Runner::start(env, 1);
     runner.awaits("the next try is");
     let stopped = stop(0);
-    assert!(stopped.contains("will not start before the next one"), "{stopped}");
+    assert!(stopped.contains("a will not repeat its tick"), "{stopped}");
     // A reload makes it read the store's clock.
     calendar.go_to(30);
     runner.signal(Signal::HUP);
@@ -111,19 +111,44 @@ fn stop_cancels_a_delayed_repeat_but_not_a_prompt_one() {
     runner.stop();
 }
 
-#[test]
-fn stop_of_a_repeat_says_that_a_run_without_an_end_may_still_be_working() {
+const YEARLY: &str = "$L run --cron @yearly --time-zone UTC x -- true";
+
+/// A store in which three runs of one tick of the job `x` have vanished.
+fn after_three_kills() -> TestEnv {
     let env = TestEnv::new();
-    let line = ["--cron", "@yearly", "--time-zone", "UTC"];
     for _ in 0..3 {
-        let running = env.start(&line, "echo started; exec sleep 600");
+        let running = env.start(&["--cron", "@yearly", "--time-zone", "UTC"], "echo started; exec sleep 600");
         running.signal(Signal::KILL);
         running.finish();
     }
     eventually("the lock is free", || env.is_free());
+    env
+}
+
+#[test]
+fn stop_cancels_a_repeat_after_a_new_declaration_and_says_that_work_may_go_on() {
+    let env = after_three_kills();
+    env.exits(0, ["jobs", "declare", "x", "--cron", "@daily", "--time-zone", "UTC"]);
+    env.exits(0, ["jobs", "declare", "x", "--cron", "@yearly", "--time-zone", "UTC"]);
     let stopped = text(&env.exits(124, ["jobs", "stop", "x"]).stdout).to_owned();
-    assert!(stopped.contains("waiting to repeat") && stopped.contains("may still be working"), "{stopped}");
-    env.exits(123, [&["run"], &line[..], &["x", "--", "true"]].concat());
+    assert!(stopped.contains("will not repeat") && stopped.contains("may still be working"), "{stopped}");
+    env.expect(YEARLY, 123, "");
+}
+
+#[test]
+fn stop_cancels_a_repeat_while_another_run_holds_the_lock() {
+    for (flags, code) in [(&["--record"][..], 0), (&[], 1)] {
+        let env = after_three_kills();
+        let holder = env.start(flags, "echo started; exec sleep 600");
+        let stopped = text(&env.exits(code, ["jobs", "stop", "x"]).stdout).to_owned();
+        assert!(stopped.starts_with("x will not repeat its tick"), "{stopped}");
+        if code == 0 {
+            holder.exits(123);
+        } else {
+            holder.terminate();
+        }
+        env.expect(YEARLY, 123, "");
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Inspects, declares, pauses, stops and clears jobs, outside their runs.
 
 mod admin;
-mod control;
+pub(crate) mod control;
 pub(super) mod declare;
 pub(super) mod fleet;
 pub(super) mod outlook;
