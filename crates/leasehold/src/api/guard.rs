@@ -6,9 +6,9 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use crate::acquire::deadlock::nesting::Mark;
+use crate::acquire::deadlock::self_wait::{Caller, CallerHold, CallerHolds};
 use crate::acquire::lock_ref::LockRef;
-use crate::acquire::nesting::Mark;
-use crate::acquire::self_wait::{Caller, CallerHold, CallerHolds};
 use crate::api::run::{RunOutcome, shows_loss, unless};
 use crate::clock::task::{catch_panic, shielded};
 use crate::clock::{Clock, Instant};

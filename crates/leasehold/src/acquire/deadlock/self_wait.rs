@@ -1,6 +1,6 @@
 //! Notices a caller that waits for one side of a read-write lock while it holds the other.
 //!
-//! Unlike `deadlock`, this needs neither an owner nor a queue in the store, and sees only one `Locks`.
+//! Unlike `cycles`, this needs neither an owner nor a queue in the store, and sees only one `Locks`.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, Weak};
