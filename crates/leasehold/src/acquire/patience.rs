@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::acquire::options::Caller;
+use crate::acquire::options::CallKind;
 use crate::acquire::policy::time_after;
 use crate::acquire::retry::Retry;
 use crate::clock::Instant;
@@ -19,13 +19,13 @@ pub(crate) fn patient_until(
     keeper: &Keeper,
     retry: &Retry,
     deadline: Instant,
-    caller: Caller,
+    caller: CallKind,
 ) -> Option<Instant> {
     let clock = keeper.clock();
     if !retry.is_endless() && keeper.store().guarantees().has_advisory_queue {
         let soon = clock.now().plus(RESERVE);
         time_after(&mut retry.waits_with(clock), RESERVE, clock).filter(|end| *end >= soon)?;
     }
-    let end = if let Caller::AboutToWait(end) = caller { end } else { deadline };
+    let end = if let CallKind::AboutToWait(end) = caller { end } else { deadline };
     Some(end.minus(RESERVE))
 }

@@ -10,7 +10,7 @@ use crate::once::format::record::{Run, millis};
 use crate::once::rules::deadline::allowance;
 use crate::once::rules::tick::Call;
 use crate::once::schedule::period::length_text;
-use crate::once::schedule::{Caller, Schedule};
+use crate::once::schedule::{CalledBy, Schedule};
 use crate::store::note;
 use crate::types::CARD_KIND;
 
@@ -36,7 +36,7 @@ impl Misfit {
         if let Some(theirs) = other_schedule(schedule, call, run, card) {
             return Some(Self::OtherSchedule(theirs));
         }
-        if schedule.cron_line().is_none() || schedule.caller == Caller::Latecomer || run.code() != 0 {
+        if schedule.cron_line().is_none() || schedule.caller == CalledBy::Latecomer || run.code() != 0 {
             return None;
         }
         let tick = schedule.tick_of(call.made).filter(|tick| Some(*tick) == run.counts_for())?;
@@ -73,7 +73,7 @@ impl Misfit {
 
     /// Leaves the time of a scheduler's call in the job's card, once for each tick. A failure costs only that remark.
     pub(crate) async fn remark(&self, job: &Job, schedule: &Schedule, call: Call, situation: &Situation) {
-        let (Self::OffSchedule { tick }, Caller::Scheduler) = (self, schedule.caller) else { return };
+        let (Self::OffSchedule { tick }, CalledBy::Scheduler) = (self, schedule.caller) else { return };
         let (Some(card), Some(kept_until)) = (&situation.card, situation.card_kept_until) else { return };
         let remark = OffSchedule { called_ms: millis(call.made), tick_ms: millis(*tick) };
         if card.off_schedule.is_some_and(|earlier| earlier.tick_ms == remark.tick_ms) {
