@@ -38,7 +38,7 @@ pub use rules::status::{JobState, JobStatus};
 pub use run::Outcome;
 pub use run::begin::{Begun, SLOT_METADATA};
 pub use run::log::RunLog;
-pub use run::past::PastRun;
+pub use run::past_run::PastRun;
 pub use run::pending::{PendingRun, Recorded};
 pub use run::turn::Turn;
 pub use schedule::Schedule;

@@ -12,8 +12,8 @@ use crate::once::format::record::Run;
 use crate::once::format::slot::{self, Slot};
 use crate::once::rules::tick::Call;
 use crate::once::rules::verdict::{Verdict, decide};
-use crate::once::run::findings::concerns;
-use crate::once::run::past::PastRun;
+use crate::once::run::look_up::concerns;
+use crate::once::run::past_run::PastRun;
 use crate::once::schedule::Schedule;
 use crate::types::{CARD_KIND, Name, ORDERS_KIND, Result};
 

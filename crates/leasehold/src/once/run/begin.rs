@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::job::{LOG_TARGET, RETRY_INTERVAL};
 use super::log::RunLog;
-use super::past::PastRun;
+use super::past_run::PastRun;
 use super::pending::PendingRun;
 use super::turn::Turn;
 use crate::api::guard::Guard;

@@ -3,13 +3,13 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use super::findings::Findings;
 use super::job::{Job, LOG_TARGET};
+use super::job_snapshot::read_orders;
 use super::log::{Guest, RunLog, Scheduled};
-use super::misfit::Misfit;
-use super::past::PastRun;
+use super::look_up::LookUp;
+use super::past_run::PastRun;
 use super::pending::{Draft, PendingRun};
-use super::situation::read_orders;
+use super::skip_warning::SkipWarning;
 use crate::api::guard::Guard;
 use crate::clock::Instant;
 use crate::once::format::card::Card;
@@ -100,21 +100,21 @@ impl Turn {
         check_usable(schedule, guard).map_err(|error| job.located(error))?;
         check_held(&job)?;
 
-        let mut found = Findings::read_latest(&job, schedule, called).await?;
+        let mut found = LookUp::read_latest(&job, schedule, called).await?;
         *warning =
-            found.situation.card.as_ref().and_then(|card| card.disagreement(schedule, found.call.granted));
+            found.snapshot.card.as_ref().and_then(|card| card.disagreement(schedule, found.call.granted));
         found.read_rest(&job, schedule).await?;
         if let Ok(Verdict::Done(run)) = found.verdict(schedule, found.call.granted) {
-            if let Some(misfit) = Misfit::of(schedule, found.call, run, found.situation.card.as_ref()) {
-                *warning = Some(misfit.warning(schedule, found.call, run));
-                misfit.remark(&job, schedule, found.call, &found.situation).await;
+            if let Some(skip) = SkipWarning::of(schedule, found.call, run, found.snapshot.card.as_ref()) {
+                *warning = Some(skip.warning(schedule, found.call, run));
+                skip.remark(&job, schedule, found.call, &found.snapshot).await;
             }
             return Ok(Self::Done(PastRun::new(schedule, run.clone(), found.call.granted)));
         }
 
         await_tick(guard, &job, schedule, &mut found).await?;
         check_held(&job)?;
-        let now = found.situation.time.at(guard.clock().now());
+        let now = found.snapshot.time.at(guard.clock().now());
         let run = match found.verdict(schedule, now).map_err(|error| job.located(error))? {
             Verdict::Due(tick) => return start(guard, &job, schedule, found, tick).await.map(Self::Pending),
             Verdict::Done(run) => run.clone(),
@@ -125,16 +125,16 @@ impl Turn {
 }
 
 /// Lets an early call wait until its tick has come by the store's clock.
-async fn await_tick(guard: &Guard, job: &Job, schedule: &Schedule, found: &mut Findings) -> Result<()> {
+async fn await_tick(guard: &Guard, job: &Job, schedule: &Schedule, found: &mut LookUp) -> Result<()> {
     let Some(start) = found.call.period_start(schedule, &found.runs) else { return Ok(()) };
-    let time = &found.situation.time;
+    let time = &found.snapshot.time;
     let store_time_at_least = time.at(guard.clock().now()) - time.lead;
     let rest = start.duration_since(store_time_at_least).unwrap_or_default();
     if !rest.is_zero() {
         wait(guard, rest).await;
         check_held(job)?;
         // An operator may have paused the job meanwhile.
-        found.situation.orders = read_orders(job).await?;
+        found.snapshot.orders = read_orders(job).await?;
     }
     Ok(())
 }
@@ -144,27 +144,27 @@ async fn start(
     guard: &Guard,
     job: &Job,
     schedule: &Schedule,
-    found: Findings,
+    found: LookUp,
     tick: Tick,
 ) -> Result<PendingRun> {
-    let Findings { situation, runs, history, former_kind, .. } = found;
+    let LookUp { snapshot, runs, history, former_kind, .. } = found;
     let began = guard.clock().now();
-    let started = situation.time.at(began);
+    let started = snapshot.time.at(began);
     let latest = slot::latest(schedule);
     let slot = Slot::at(schedule, tick.dated);
     let kind = slot.kind(schedule.per);
     let replaces = runs.iter().any(|run| run.kind == kind);
     let guest =
-        schedule.named_tick.map(|_| Guest { schedule: schedule.clone(), found: situation.card.clone() });
+        schedule.named_tick.map(|_| Guest { schedule: schedule.clone(), found: snapshot.card.clone() });
     let least_keep = guest.as_ref().and_then(Guest::record_retention).unwrap_or_default();
     let keep =
         if schedule.key.is_some() { schedule.per } else { schedule.two_periods(started).max(least_keep) };
 
-    let former_overdue_after = situation.card.as_ref().and_then(|card| card.overdue_after);
+    let former_overdue_after = snapshot.card.as_ref().and_then(|card| card.overdue_after);
     let is_unchanged =
         |card: &&Card| card.has_schedule(schedule, started) && card.overdue_after == schedule.overdue_after;
-    let off_schedule = situation.card.as_ref().filter(is_unchanged).and_then(|card| card.off_schedule);
-    let mut card = Card::of_run(situation.card, job.token, tick.counts_for);
+    let off_schedule = snapshot.card.as_ref().filter(is_unchanged).and_then(|card| card.off_schedule);
+    let mut card = Card::of_run(snapshot.card, job.token, tick.counts_for);
     card.off_schedule = off_schedule;
     card.schedule = schedule.stored(started);
     card.overdue_after = schedule.overdue_after;
@@ -174,10 +174,10 @@ async fn start(
     let can_be_overdue = card.schedule.is_some() || card.overdue_after.is_some();
 
     let scheduled = Scheduled {
-        label: situation.label,
+        label: snapshot.label,
         slot: schedule.key.clone(),
         target: Some(Target { kind, tick, keep }),
-        card: can_be_overdue.then_some((card, situation.card_id)),
+        card: can_be_overdue.then_some((card, snapshot.card_id)),
         former_overdue_after,
         guest: guest.map(Box::new),
         record_kind: Some(latest.clone()),

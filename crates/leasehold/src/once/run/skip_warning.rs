@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use super::job::{Job, LOG_TARGET};
+use super::job_snapshot::JobSnapshot;
 use super::log::start_timeout;
-use super::situation::Situation;
 use crate::once::format::card::{Card, OffSchedule};
 use crate::once::format::record::{Run, millis};
 use crate::once::rules::deadline::allowance;
@@ -15,7 +15,7 @@ use crate::store::note;
 use crate::types::CARD_KIND;
 
 #[derive(Debug)]
-pub(crate) enum Misfit {
+pub(crate) enum SkipWarning {
     /// It was skipped for a record that does not say how its run ended.
     UnknownResult,
     /// It was skipped for a run with this other schedule.
@@ -24,7 +24,7 @@ pub(crate) enum Misfit {
     OffSchedule { tick: SystemTime },
 }
 
-impl Misfit {
+impl SkipWarning {
     /// What is wrong with a call that is skipped because of `run`.
     pub(crate) fn of(schedule: &Schedule, call: Call, run: &Run, card: Option<&Card>) -> Option<Self> {
         if run.stored_code().is_none() {
@@ -72,9 +72,9 @@ impl Misfit {
     }
 
     /// Leaves the time of a scheduler's call in the job's card, once for each tick. A failure costs only that remark.
-    pub(crate) async fn remark(&self, job: &Job, schedule: &Schedule, call: Call, situation: &Situation) {
+    pub(crate) async fn remark(&self, job: &Job, schedule: &Schedule, call: Call, snapshot: &JobSnapshot) {
         let (Self::OffSchedule { tick }, CalledBy::Scheduler) = (self, schedule.caller) else { return };
-        let (Some(card), Some(kept_until)) = (&situation.card, situation.card_kept_until) else { return };
+        let (Some(card), Some(kept_until)) = (&snapshot.card, snapshot.card_kept_until) else { return };
         let remark = OffSchedule { called_ms: millis(call.made), tick_ms: millis(*tick) };
         if card.off_schedule.is_some_and(|earlier| earlier.tick_ms == remark.tick_ms) {
             return;
@@ -84,7 +84,7 @@ impl Misfit {
         let record = card.encode(kept_until);
         let keep = kept_until.duration_since(call.granted).unwrap_or(Duration::ZERO);
         // Only a swap: a declaration takes no lock, and may have replaced the card since it was read.
-        let swap = || note::swap(&*job.store, CARD_KIND, job.name(), situation.card_id, &record, keep);
+        let swap = || note::swap(&*job.store, CARD_KIND, job.name(), snapshot.card_id, &record, keep);
         if let Err(error) = job.retry(job.clock().now().plus(start_timeout(job)), |_| false, swap).await {
             tracing::debug!(target: LOG_TARGET, lock = %job.name(), %error, "could not note the call that was off schedule");
         }

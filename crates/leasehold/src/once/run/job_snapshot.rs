@@ -11,7 +11,7 @@ use crate::once::format::orders::Orders;
 use crate::store::note::{self, Reading};
 use crate::types::{CARD_KIND, ClaimId, Error, ORDERS_KIND, Query, Result};
 
-pub(crate) struct Situation {
+pub(crate) struct JobSnapshot {
     pub(crate) time: StoreTime,
     /// The label of the lock.
     pub(crate) label: Option<String>,
@@ -21,7 +21,7 @@ pub(crate) struct Situation {
     pub(crate) orders: Orders,
 }
 
-impl Situation {
+impl JobSnapshot {
     /// One round trip. An outage is retried for one lease.
     pub(crate) async fn read(job: &Job) -> Result<Self> {
         let time = job.retry(job.lock.valid_until(), Error::is_transient, || StoreTime::read(job));

@@ -1,12 +1,12 @@
-//! Reading all that can decide a call: the situation, and the records of earlier runs.
+//! Reading all that can decide a call: the snapshot of the job, and the records of earlier runs.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures_util::future::{join, try_join};
 
 use super::job::Job;
+use super::job_snapshot::JobSnapshot;
 use super::log::{self, ReadAhead};
-use super::situation::Situation;
 use crate::clock::Instant;
 use crate::clock::task::join_all;
 use crate::once::format::record::Run;
@@ -18,8 +18,8 @@ use crate::store::note;
 use crate::types::{Error, Result};
 
 /// What the holder of a job's lock has read.
-pub(crate) struct Findings {
-    pub(crate) situation: Situation,
+pub(crate) struct LookUp {
+    pub(crate) snapshot: JobSnapshot,
     pub(crate) call: Call,
     pub(crate) runs: Vec<Run>,
     /// Read only if the job may be due.
@@ -28,16 +28,17 @@ pub(crate) struct Findings {
     pub(crate) former_kind: Option<String>,
 }
 
-impl Findings {
-    /// Reads the situation and the latest record, in one round trip.
+impl LookUp {
+    /// Reads the snapshot of the job and the latest record, in one round trip.
     pub(crate) async fn read_latest(job: &Job, schedule: &Schedule, called: Instant) -> Result<Self> {
         let latest = [slot::latest(schedule)];
-        let (situation, mut runs) = Box::pin(try_join(Situation::read(job), read_runs(job, &latest))).await?;
-        let call = Call { made: situation.time.at(called), granted: situation.time.at(job.clock().now()) };
-        let stopped = situation.orders.stopped(job.name());
+        let (snapshot, mut runs) =
+            Box::pin(try_join(JobSnapshot::read(job), read_runs(job, &latest))).await?;
+        let call = Call { made: snapshot.time.at(called), granted: snapshot.time.at(job.clock().now()) };
+        let stopped = snapshot.orders.stopped(job.name());
         runs.extend(stopped.filter(|run| concerns(schedule, run, call.granted)));
         let call = call.named_by(schedule);
-        Ok(Self { situation, call, runs, history: None, former_kind: None })
+        Ok(Self { snapshot, call, runs, history: None, former_kind: None })
     }
 
     /// Reads the other records that can matter, unless the latest already shows a success.
@@ -63,12 +64,12 @@ impl Findings {
     }
 
     pub(crate) fn verdict(&self, schedule: &Schedule, now: SystemTime) -> Result<Verdict<'_>> {
-        decide(schedule, self.call, &self.runs, &self.situation.orders, now)
+        decide(schedule, self.call, &self.runs, &self.snapshot.orders, now)
     }
 
     fn other_kinds(&self, schedule: &Schedule) -> Vec<String> {
         let mut kinds = slot::around(schedule, self.call.made, self.call.granted);
-        if let Some(card) = &self.situation.card {
+        if let Some(card) = &self.snapshot.card {
             kinds.extend(card.kinds.iter().filter(|kind| slot::is_counterpart(schedule, kind)).cloned());
             kinds.extend(card.overtaking_record(&slot::latest(schedule), self.call.made).cloned());
         }
