@@ -123,6 +123,24 @@ fn every_planted_bug_still_applies_and_names_its_store() {
     assert_eq!(covered, stores);
 }
 
+/// Otherwise `patch` takes the nearest match, and the bug could silently move.
+#[test]
+fn planted_bug_without_context_replaces_text_that_is_unique() {
+    for path in planted_bugs() {
+        let patch = std::fs::read_to_string(&path).unwrap();
+        for part in patch.split("\n--- a/").skip(1) {
+            let file = format!("{}/../../{}", env!("CARGO_MANIFEST_DIR"), part.lines().next().unwrap());
+            let source = std::fs::read_to_string(&file).unwrap();
+            let source: Vec<_> = source.lines().collect();
+            for hunk in part.split("\n@@").skip(1).filter(|hunk| !hunk.contains("\n ")) {
+                let removed: Vec<_> = hunk.lines().skip(1).filter_map(|it| it.strip_prefix('-')).collect();
+                let places = source.windows(removed.len().max(1)).filter(|lines| *lines == removed).count();
+                assert_eq!(places, 1, "{} needs context lines", path.display());
+            }
+        }
+    }
+}
+
 #[test]
 fn every_planted_bug_names_a_test_that_needs_no_server() {
     let list = |options: &[&str]| {
