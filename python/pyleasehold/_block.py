@@ -188,9 +188,12 @@ class Block:
             call.cancel()
             raise
 
-    def _cancelled(self, hold: _native.Hold) -> None:
+    def _cancelled(self, hold: _native.Hold, error: BaseException) -> None:
         global _next_warning
         hold.record_cancelled_work()
+        if getattr(error, "_was_postponed", False):
+            # By `finish_async`, until the work had ended.
+            return
         if (now := time.monotonic()) >= _next_warning:
             _next_warning = now + _WARNING_INTERVAL
             message = (
@@ -264,9 +267,12 @@ class Block:
             if error is None or was_cancelled_by_loss:
                 message = f"the lock {hold.shown_name} was lost: {loss or 'see the log'}"
                 raise LockLost(message)._of(hold) from error
+            if earlier := getattr(error, "_displaced", None):
+                # `finish_async` was cancelled from outside this block before the loss.
+                raise earlier
         elif is_last:
             if isinstance(error, sys.modules["asyncio"].CancelledError) and hold.is_held:
-                self._cancelled(hold)
+                self._cancelled(hold, error)
             try:
                 await self._end_async(hold, error)
             except LeaseholdError as failure:

@@ -12,8 +12,11 @@ from ._waiting import block, bridge
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
     from datetime import datetime, timedelta
-    from typing import Any, Literal, NoReturn, Self
+    from typing import Any, Literal, NoReturn, Self, TypeVar
+
+    _T = TypeVar("_T")
 
 CURRENT: ContextVar[Held | None] = ContextVar("pyleasehold.current")
 
@@ -106,6 +109,23 @@ class Held(Block):
             raise LockLost(f"the lock {self._hold.shown_name} was lost: {loss}")._of(self._hold)
         if self._hold.status == "released":
             raise LockLost(f"the lock {self._hold.shown_name} was released")
+
+    async def finish_async(self, work: Awaitable[_T]) -> _T:
+        """Awaits `work`, and postpones any cancellation of the caller until it has ended.
+
+        The lock lasts as long, and so does whatever the caller has open, such as its request's session. The
+        cancellation is then raised: the work's result is dropped, and its exception is logged. A timeout around
+        this call does not stop the work, so give it timeouts of its own, or set `max_hold`.
+
+        A loss cancels the work under `async with`, and otherwise only while a cancellation is waiting. If the lock
+        is already lost or released, this raises `LockLost`, and a coroutine never begins.
+
+        The work runs in a new task, with a copy of the context. If that task is cancelled too, as at the end of
+        `asyncio.run`, a write may be on its way, so the lock is left to expire instead of being released.
+        """
+        from ._finish import finish
+
+        return await finish(self, work)
 
     def wait_lost(self, timeout: float | timedelta | None = None) -> bool:
         """Waits until the lock is known to be lost, and returns true. Returns false after `timeout` or the release."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from . import _native
 from ._errors import LockLost
@@ -23,6 +23,15 @@ _T = TypeVar("_T")
 _MIN_CHECK_INTERVAL = 0.01
 # The heap of lease ends is rebuilt when it has this many entries more than twice the watched leases.
 _HEAP_SLACK = 64
+# For each task that waits in `finish_async`: what to call before a loss cancels it.
+finishing: dict[object, Callable[[], None]] = {}
+
+
+def cancel_for_loss(task: asyncio.Task[Any], message: str) -> bool:
+    """Cancels the task, and also the work for which `finish_async` would postpone that."""
+    if announce_loss := finishing.get(task):
+        announce_loss()
+    return task.cancel(message)
 
 
 def _wake(future: asyncio.Future[None]) -> None:
@@ -165,8 +174,12 @@ class Watch:
             self._arm()
             return
         self._bridge.lease_ends.pop(self._number, None)
-        if done[0] and self._share:
-            self._has_cancelled = self._task.cancel(f"the lock {self._hold.shown_name} was lost")
+        if done[0]:
+            self._on_loss()
+
+    def _on_loss(self) -> None:
+        if self._share:
+            self._has_cancelled = cancel_for_loss(self._task, f"the lock {self._hold.shown_name} was lost")
 
     def stop(self, error: BaseException | None) -> bool:
         """Returns whether `error` is the cancellation by this watch, and by nobody else."""

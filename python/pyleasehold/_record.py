@@ -23,7 +23,7 @@ def _handles_signal(frame: FrameType) -> bool:
     return any(type(number) is int and type(other) is FrameType for number, other in pairwise(values))
 
 
-def _code(error: BaseException | None) -> int | None:
+def exit_code(error: BaseException | None) -> int | None:
     """The exit code. An interrupted job has none, so the next caller runs it."""
     if not isinstance(error, SystemExit):
         return 0 if error is None else 1 if isinstance(error, Exception) else None
@@ -39,7 +39,7 @@ def _code(error: BaseException | None) -> int | None:
 
 
 def _recording(hold: _native.Hold, error: BaseException | None) -> _native.Call[None]:
-    call = hold.release(_code(error))
+    call = hold.release(exit_code(error))
     if _process.world is not None:
         _process.world._retries(call)
     return call

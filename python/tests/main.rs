@@ -115,6 +115,11 @@ fn asyncio() {
 }
 
 #[test]
+fn finish() {
+    on_redis("finish");
+}
+
+#[test]
 fn once() {
     on_redis("once");
 }

@@ -50,6 +50,29 @@ def test_every_kind_of_lock(url, name):
 
 
 @pytest.mark.long
+def test_lock_whose_work_was_cut_off_expires_while_its_process_renews_another_lock(name):
+    async def cut_off(lock):
+        async def work():
+            for task in asyncio.all_tasks():
+                task.cancel()
+            await asyncio.Future()
+
+        async with lock as held:
+            await held.finish_async(work())
+
+    def expires(url):
+        with pyleasehold.connect(url) as locks, locks.mutex(f"{name}-other", ttl=10):
+            both = locks.all([name, f"{name}-second"], ttl=10)
+            with pytest.raises(asyncio.CancelledError):
+                asyncio.run(cut_off(both))
+            assert both.try_acquire() is None, url
+            both.acquire(wait=TIMEOUT).release()
+
+    with ThreadPoolExecutor(len(STORES)) as pool:
+        list(pool.map(expires, STORES))
+
+
+@pytest.mark.long
 def test_leader_that_stops_extending_is_replaced_while_its_process_renews_another_lock(name):
     def replace_leader(url):
         # The TTL is Consul's shortest. Locks with equal TTLs can share a lease on etcd and Consul.

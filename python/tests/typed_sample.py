@@ -104,6 +104,8 @@ async def use(world: World) -> None:
     pyleasehold.connect(object())  # type: ignore[arg-type]
     async with locks, locks.all(["a", "b"]) as both:
         assert_type(both.fencing_tokens["a"], int)
+        assert_type(await both.finish_async(awaited(1)), int | None)
+        await both.finish_async(awaited)  # type: ignore[arg-type]
     with world.busy("a"), world.unavailable():
         await world.advance_async(1)
         assert_type(world.now, datetime)

@@ -461,6 +461,30 @@ pub fn record_cancelled_work(guard: &Guard) {
     }
 }
 
+/// Like [`Guard::leak`], for a lock under which a write may still be on its way. The lock is never released:
+/// if the last renewal fails, or the future is dropped, it expires at the end of its current lease.
+pub fn leave_to_expire(guard: Guard) -> impl Future<Output = ()> + Send {
+    let mut expiring = Expiring(guard);
+    async move {
+        let _renewed = expiring.0.leave().await;
+    }
+}
+
+/// Dropping it stops the guard's renewals without a request.
+struct Expiring(Guard);
+
+impl Drop for Expiring {
+    fn drop(&mut self) {
+        let guard = &mut self.0;
+        guard.keeper().stop(guard.held_lock());
+        guard.held_lock().end_tenure();
+        guard.lock.leave();
+        if let Some(term) = guard.term.take() {
+            term.end_silently();
+        }
+    }
+}
+
 struct UnfinishedWork<'a>(&'a [Guard]);
 
 impl Drop for UnfinishedWork<'_> {

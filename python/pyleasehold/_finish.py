@@ -1,0 +1,210 @@
+"""Postpones a task's cancellation until its work under a lock has ended. See docs/adr/0040-spawned-work.md."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager, nullcontext
+from types import FrameType
+from typing import Any, TypeVar
+
+from . import _entries, _loop, _native
+from ._errands import WARNING, log
+from ._errors import LockLost
+from ._held import Held
+from ._modules import loaded
+from ._record import exit_code
+from ._waiting import bridge
+
+_T = TypeVar("_T")
+# The work's result, or its exception.
+_Outcome = tuple[Any, BaseException | None]
+
+
+async def finish(held: Held, work: Awaitable[_T]) -> _T:
+    if not inspect.isawaitable(work):
+        raise TypeError(
+            f"finish_async() needs an awaitable, not {type(work).__name__}; write `finish_async(work())` for an "
+            "`async def`, and use `asyncio.to_thread(work)` or Django's `sync_to_async` for blocking work"
+        )
+    call = _Call(held, work)
+    try:
+        call.start()
+        await call.wait()
+        result: _T = call.result()
+        return result
+    finally:
+        call.close()
+
+
+def _follows_cancellation(error: BaseException | None) -> bool:
+    """Whether it is a cancellation, or was raised while one was handled, as by a rollback that fails."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, asyncio.CancelledError):
+            return True
+        seen.add(id(error))
+        error = error.__context__
+    return False
+
+
+class _LossWatch(_loop.Watch):
+    """Calls `stop_work` at a loss, instead of cancelling the current task."""
+
+    def __init__(self, hold: _native.Hold, stop_work: Callable[[], None]) -> None:
+        self._stop_work = stop_work
+        super().__init__(bridge(), hold, _native.Share())
+
+    def _on_loss(self) -> None:
+        self._stop_work()
+
+
+class _Call:
+    """One call of `finish_async`. `_run` and `_await_work` run in the work's task."""
+
+    def __init__(self, held: Held, work: Awaitable[object]) -> None:
+        self._held, self._hold, self._work = held, held._hold, work
+        self._share = _native.Share()
+        self._is_in_block = self._hold.depth > 0
+        self._caller: object = None
+        self._task: asyncio.Task[_Outcome] | None = None
+        # The one that is raised when the work has ended.
+        self._cancellation: BaseException | None = None
+        self._watch: _LossWatch | None = None
+        self._has_begun = False
+        # Whether a loss has cancelled the work.
+        self._is_stopped = False
+        # Whether the caller's next cancellation comes from a loss.
+        self._is_loss_announced = False
+
+    def start(self) -> None:
+        self._held.check()
+        self._caller = asyncio.current_task()
+        if self._is_in_block:
+            # Now, because under `gather` the enclosing block can end before the work's first step.
+            self._share.join(self._hold)
+        self._task = asyncio.create_task(self._run(_entries.running_task(), list(_entries.stack())))
+        _loop.finishing[self._caller] = self._announce_loss
+
+    async def _run(self, caller: object, frames: list[FrameType]) -> _Outcome:
+        """Returns even a `SystemExit`, which a task would raise out of its loop, past the caller's blocks."""
+        task = asyncio.current_task()
+        assert task
+        try:
+            # Otherwise a nested lock would wait for the caller, and no timeout could end that.
+            _entries.callers[task] = caller, frames
+            with self._held if self._is_in_block else nullcontext():
+                return await self._await_work(task), None
+        except (asyncio.CancelledError, GeneratorExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 - the caller raises or logs it
+            return None, error
+        finally:
+            _entries.callers.pop(task, None)
+
+    async def _await_work(self, task: asyncio.Task[Any]) -> object:
+        """Keeps the hold from being released if the work is cut off. A release would allow this:
+
+        1. the work sends a write, and all tasks are cancelled;
+        2. the next holder reads the old state;
+        3. the write arrives.
+        """
+        self._has_begun, is_cut_off = True, False
+        if self._is_in_block:
+            # From the start, because a program can also exit without cancelling its tasks.
+            self._hold.begin_work()
+        try:
+            return await self._work
+        except BaseException as error:
+            is_cut_off = self._cuts_off(error, task)
+            raise
+        finally:
+            if self._is_in_block and not is_cut_off:
+                self._hold.end_work()
+            # Without a block, the work may release the lock, as does a thread that is still inside `with held:`.
+            if not self._is_in_block and is_cut_off and not self._hold.depth:
+                self._hold.begin_work()
+
+    def _cuts_off(self, error: BaseException, task: asyncio.Task[Any]) -> bool:
+        """Whether `error` has ended the work from outside, and not for a loss."""
+        if isinstance(error, Exception | asyncio.CancelledError):
+            return task.cancelling() > int(self._is_stopped) and _follows_cancellation(error)
+        # Ctrl-C or a signal handler's `sys.exit`, which can also be raised just after a write was sent.
+        return exit_code(error) is None
+
+    async def wait(self) -> None:
+        assert self._task
+        while not self._task.done():
+            try:
+                with self._shield():
+                    await asyncio.wait([self._task])
+            except asyncio.CancelledError as error:
+                self._postpone(error)
+
+    def _shield(self) -> AbstractContextManager[object]:
+        """A cancelled scope of anyio would cancel the wait again on every turn of the loop."""
+        anyio = self._cancellation and loaded("anyio")
+        return anyio.CancelScope(shield=True) if anyio else nullcontext()
+
+    def _postpone(self, cancellation: asyncio.CancelledError) -> None:
+        # The last one counts, because a scope of anyio swallows its own, and the later ones would vanish with it.
+        # But that scope lets no other end there, so the block of a lost lock passes the earlier one on.
+        if self._is_loss_announced:
+            vars(cancellation)["_displaced"] = self._cancellation
+        self._cancellation, self._is_loss_announced = cancellation, False
+        if self._watch is None:
+            try:
+                self._watch = _LossWatch(self._hold, self._stop_work)
+            except LockLost:
+                # The work may also have released the lock.
+                if self._hold.loss():
+                    self._stop_work()
+
+    def _announce_loss(self) -> None:
+        self._is_loss_announced = True
+        self._stop_work()
+
+    def _stop_work(self) -> None:
+        """Only once, so that the work can roll back."""
+        if self._task and not self._is_stopped:
+            self._is_stopped = True
+            _loop.cancel_for_loss(self._task, "a lock was lost")
+
+    def result(self) -> Any:
+        assert self._task
+        if self._cancellation is None:
+            result, failure = self._task.result()
+            if failure is not None:
+                raise failure
+            return result
+        if not self._task.cancelled():
+            _, failure = self._task.result()
+            if isinstance(failure, Exception):
+                self._log(failure)
+            elif failure is not None:
+                raise failure
+            vars(self._cancellation)["_was_postponed"] = True
+        raise self._cancellation
+
+    def _log(self, failure: Exception) -> None:
+        name, trace = self._hold.shown_name, "".join(traceback.format_exception(failure)).rstrip()
+        fields = {"event": "exception replaced", "lock": name, "error": repr(failure)}
+        log(
+            WARNING, f"the work under the lock {name} failed after its caller was cancelled:\n{trace}", fields
+        )
+
+    def close(self) -> None:
+        _loop.finishing.pop(self._caller, None)
+        if self._watch:
+            self._watch.stop(None)
+        self._share.end()
+        if not self._has_begun and (self._task is None or self._task.done()):
+            if isinstance(self._work, Coroutine):
+                self._work.close()
+            elif asyncio.isfuture(self._work):
+                # The tasks of a `gather` would run without the lock.
+                self._work.cancel()
+        # A traceback keeps this object.
+        self._caller = self._task = self._cancellation = self._watch = None
