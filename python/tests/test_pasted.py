@@ -3,29 +3,30 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
+import anyio
 import anyio.to_thread
 import pyleasehold
 import pytest
 from fastapi import HTTPException
 from pasted import programs, scripts
-from pasted.manual import OLD, OLD_PAGE, Source, all_sources, block, file, guide, read, recipe
-from pasted.sweep import Ledger, Program, StillWorld, sweep
+from pasted.manual import OLD, OLD_PAGE, PAGE_OF_0_1_10, Source, all_sources, block, file, guide, read, recipe
+from pasted.sweep import Ledger, Program, StillWorld, session, sweep
 from pyleasehold.testing import World
 from support import TIMEOUT, eventually
 
-TWICE = "2 payments for one order"
-LEAVES, SHUTDOWN = "leaves during the write", "shutdown during the write"
+TWICE, HALF = "2 payments for one order", "half a transaction was committed"
+LEAVES, LEAVES_EARLY = "leaves during the write", "leaves during the read"
 
 
 @dataclass(frozen=True)
 class Example:
     source: Source
     paste: Callable[[Source, Ledger], Program]
-    # The events that it does not survive. A comment in the example must say so.
-    uncovered: tuple[str, ...] = ()
+    # The events that it does not survive, with their faults. A comment in the example must say so.
+    uncovered: dict[str, str] = field(default_factory=dict)
 
     def __str__(self) -> str:
         return str(self.source)
@@ -37,14 +38,15 @@ EXAMPLES = [
     Example(guide("python", "send_invoices"), partial(programs.script, "working", "report")),
     Example(guide("python", "send_invoices"), partial(programs.script, "sending", "invoices")),
     Example(guide("python", "def pay("), partial(programs.script, "paying", programs.ORDER)),
-    Example(guide("python", "def pay_async"), programs.work_in_thread),
+    Example(guide("python", "def pay_async"), programs.work_in_thread, {"shutdown during the read": HALF}),
     Example(guide("transactions", "@locks.mutex"), programs.transaction),
     Example(guide("transactions", "def return_connection"), programs.transaction),
     Example(guide("transactions", "pool.connection()"), programs.transaction),
-    Example(guide("transactions", "pool.acquire()"), programs.async_transaction, (SHUTDOWN,)),
+    Example(guide("transactions", "pool.acquire()"), programs.async_transaction),
     Example(guide("transactions", "def pay(session"), programs.transaction),
     Example(guide("transactions", "@app.post"), programs.locked_session),
-    Example(guide("transactions", "AsyncSession"), programs.locked_async_session, (LEAVES, SHUTDOWN)),
+    Example(guide("transactions", "@app.post"), programs.charge_in_locked_session),
+    Example(guide("transactions", "AsyncSession"), programs.locked_async_session),
     Example(block("docs/reference/elections.md", "def lead("), programs.leader_with_progress),
     Example(recipe("async_view"), programs.async_view),
     Example(recipe("dependency"), programs.dependency),
@@ -66,6 +68,15 @@ CONTROLS = [
     (Example(block(OLD_PAGE, "def lead("), programs.leader_with_progress), "leader", SIGTERM, TWICE),
     (Example(file(f"{OLD}/leader.py"), programs.leader), "leader", SIGTERM, TWICE),
     (Example(file(f"{OLD}/retries.py"), programs.handed_over_task), "job", "loss", "the task was dropped"),
+    *(
+        (Example(block(PAGE_OF_0_1_10, part), paste), "handler", event, fault)
+        for part, paste, event, fault in [
+            ("def redeem", programs.redeem, LEAVES_EARLY, HALF),
+            ("def pay_async", programs.work_in_thread, LEAVES_EARLY, HALF),
+            ("@app.post", programs.charge_in_locked_session, LEAVES, TWICE),
+            ("AsyncSession", programs.locked_async_session, LEAVES, TWICE),
+        ]
+    ),
 ]
 
 # The tests of the command run a job's events in Go and Node. They also check that the guide's blocks are excerpts.
@@ -110,12 +121,12 @@ def test_no_example_that_is_run_would_pass_for_a_fragment() -> None:
 def test_example_survives_its_setting(example: Example) -> None:
     assert example.source.setting
     faults = sweep(example.source.setting, partial(example.paste, example.source))
-    assert faults == dict.fromkeys(example.uncovered, TWICE)
+    assert faults == example.uncovered
     assert ("# Not covered: " in example.source.code) == bool(faults)
 
 
 @pytest.mark.parametrize(("example", "setting", "event", "fault"), CONTROLS, ids=str)
-def test_sweep_catches_an_example_of_0_1_9(example: Example, setting: str, event: str, fault: str) -> None:
+def test_sweep_catches_an_old_example(example: Example, setting: str, event: str, fault: str) -> None:
     assert sweep(setting, partial(example.paste, example.source)).get(event) == fault
 
 
@@ -124,26 +135,55 @@ def test_rush_on_the_blocking_example_leaves_half_of_eight_threads_free() -> Non
     ledger.reset("read")
     with StillWorld(), ThreadPoolExecutor(8) as threads:
         try:
-            requests = [threads.submit(buy, ledger.pay_unless_paid) for _ in range(30)]
+            requests = [threads.submit(session()(buy), ledger.pay_unless_paid) for _ in range(30)]
             eventually(lambda: sum(not it.done() for it in requests) == 4)
         finally:
             ledger.resumed.set()
     assert sorted(it.result() for it in requests) == [200] * 4 + [429] * 26
 
 
-def test_leader_whose_step_hangs_still_shuts_down(lock_world: World) -> None:
-    async def main() -> None:
-        async def step() -> None:
-            has_begun.set()
-            await asyncio.Future()
+def test_leader_whose_step_hangs_still_shuts_down_and_leaves_its_lock_to_expire(
+    lock_world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def step() -> None:
+        has_begun.set()
+        await asyncio.Future()
 
-        has_begun = asyncio.Event()
-        module = programs.leader_with(recipe("leader"), step)
-        module["SECONDS_TO_STOP"] = 0
+    async def main() -> None:
         async with module["lifespan"](module["app"]):
             await has_begun.wait()
-        assert await module["election"].leader_async() is None
+        # After SIGTERM, uvicorn ends the process here.
+        assert "has not stopped within 0 s" in caplog.text
 
+    has_begun, module = asyncio.Event(), programs.leader_with(recipe("leader"), step)
+    module["SECONDS_TO_STOP"] = 0
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+    lock_world.advance(9)
+    assert module["election"].leader()
+    lock_world.advance(2)
+    assert not module["election"].leader()
+
+
+@pytest.mark.parametrize(("page", "stops"), [("docs/reference/elections.md", True), (PAGE_OF_0_1_10, False)])
+def test_leader_in_a_cancelled_task_group_of_anyio_stops_after_its_step(
+    lock_world: World, page: str, stops: bool
+) -> None:
+    async def step(token: int) -> None:
+        group.cancel_scope.cancel()
+        for _ in range(20):
+            await lock_world.advance_async(0)
+        steps.append(token)
+
+    async def main() -> None:
+        nonlocal group
+        async with anyio.create_task_group() as group:
+            group.start_soon(leader["main"])
+        if stops:
+            assert len(steps) == 1
+        await lock_world.advance_async(0)
+        assert (await leader["locks"].election("scheduler").leader_async() is None) == stops
+
+    group, steps, leader = None, [], programs.run(block(page, "def lead(").code, step=step)
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
 
 

@@ -10,6 +10,7 @@ GUIDES = sorted(f"docs/guides/{it.name}" for it in (ROOT / "docs/guides").glob("
 PAGES = ["README.md", *GUIDES, "docs/reference/cookbook.md", "docs/reference/elections.md"]
 OLD = "python/tests/pasted/0.1.9"
 OLD_PAGE = f"{OLD}/blocks.md"
+PAGE_OF_0_1_10 = "python/tests/pasted/0.1.10/blocks.md"
 
 _BLOCK = re.compile(
     r"^(?: *<!-- setting: (\S+) -->\n)? *```(\w*)[^\n]*\n(.*?)^ *```", re.MULTILINE | re.DOTALL

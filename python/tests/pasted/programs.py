@@ -15,7 +15,7 @@ from asgiref.sync import sync_to_async
 from fastapi import Depends, FastAPI
 
 from .manual import Source, recipe
-from .sweep import Ledger, Program
+from .sweep import Ledger, Program, session
 
 ORDER, ACCOUNT, COUPON = "lock:order:7", "lock:account:7", "lock:coupon:spring"
 
@@ -36,7 +36,8 @@ def load(source: Source, **replacements: Any) -> dict[str, Any]:
 
 
 def on_thread(lock: str, function: Callable[..., object], *arguments: object, **options: Any) -> Program:
-    return Program(lock, partial(asyncio.to_thread, function, *arguments), **options)
+    """A blocking request, whose thread opens and closes its session."""
+    return Program(lock, partial(asyncio.to_thread, session()(function), *arguments), **options)
 
 
 class Database:
@@ -79,9 +80,9 @@ class AsyncDatabase(Database):
         pass
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[None]:
+    async def transaction(self) -> AsyncIterator["AsyncDatabase"]:
         try:
-            yield
+            yield self
             await self.commit()
         finally:
             self.is_due = False
@@ -152,7 +153,7 @@ def async_transaction(source: Source, ledger: Ledger) -> Program:
 
 
 def async_view(source: Source, ledger: Ledger) -> Program:
-    module = load(source, book=ledger.pay_unless_paid, **names_for(Database(ledger)))
+    module = load(source, book=session()(ledger.pay_unless_paid), **names_for(Database(ledger)))
     # On the threads of the event loop, whose end waits for them.
     module["book_alone"] = sync_to_async(module["book_alone"].func, thread_sensitive=False)
     return Program(ACCOUNT, partial(module["charge"], None, 7))
@@ -195,7 +196,7 @@ def served(module: dict[str, Any], path: str) -> Program:
 
 
 def dependency(source: Source, ledger: Ledger) -> Program:
-    return served(load(source, book=ledger.pay_unless_paid), "/accounts/7/charge")
+    return served(load(source, book=session()(ledger.pay_unless_paid)), "/accounts/7/charge")
 
 
 def with_session(source: Source, database: Database) -> dict[str, Any]:
@@ -210,6 +211,13 @@ def with_session(source: Source, database: Database) -> dict[str, Any]:
 
 def locked_session(source: Source, ledger: Ledger) -> Program:
     return served(with_session(source, Database(ledger)), "/accounts/7/orders/7/pay")
+
+
+def charge_in_locked_session(source: Source, ledger: Ledger) -> Program:
+    """The handler pays through another service, so no rollback takes the payment back."""
+    database = Database(ledger)
+    database.pay_unless_paid = session()(ledger.pay_unless_paid)
+    return served(with_session(source, database), "/accounts/7/orders/7/pay")
 
 
 def locked_async_session(source: Source, ledger: Ledger) -> Program:

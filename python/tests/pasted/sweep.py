@@ -2,6 +2,8 @@
 
 The store and its clock are simulated. The example's work stops at a chosen step while the event happens. A rival then
 takes the lock as early as it can, and pays unless the order is paid. So a lock that ends too early costs a second payment.
+
+Each request has a session, which it closes at its end. So work that outlives its request commits half a transaction.
 """
 
 import asyncio
@@ -9,6 +11,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -34,8 +37,27 @@ def require(condition: object, otherwise: str) -> None:
         raise Fault(otherwise)
 
 
+# The rows that the current session has written, and not yet committed.
+_UNCOMMITTED: ContextVar[list[str]] = ContextVar("uncommitted")
+
+
+@contextmanager
+def session() -> Iterator[None]:
+    """As in SQLAlchemy, closing it rolls back, and a later statement silently begins another transaction."""
+    rows: list[str] = []
+    outer = _UNCOMMITTED.set(rows)
+    try:
+        yield
+    finally:
+        rows.clear()
+        _UNCOMMITTED.reset(outer)
+
+
 class Ledger:
-    """One order in a database. Like a real one, it finishes a request whose sender was cancelled."""
+    """One order in a database. Like a real one, it finishes a request whose sender was cancelled.
+
+    A payment has two requests. The first reads the order and writes a debit, and the second a credit and the commit.
+    """
 
     def __init__(self) -> None:
         # Not the threads of the event loop, whose shutdown would wait for a write.
@@ -45,7 +67,7 @@ class Ledger:
         self.reset()
 
     def reset(self, pause_at: str | None = None) -> None:
-        self.payments = self.reads = 0
+        self.payments = self.halves = self.reads = 0
         self.pause_at = pause_at
         self.fails = False
         self.paused, self.resumed = threading.Event(), threading.Event()
@@ -70,13 +92,18 @@ class Ledger:
                 self.fails = False
                 raise WorkFailed
             is_paid = self.payments > 0
+            if not is_paid:
+                _UNCOMMITTED.get().append("debit")
             self._serve("read")
             return is_paid
 
     def pay(self) -> None:
         with self._request():
+            is_whole = bool(_UNCOMMITTED.get())
+            _UNCOMMITTED.get().clear()
             self._serve("write")
-            self.payments += 1
+            self.payments += is_whole
+            self.halves += not is_whole
 
     def pay_unless_paid(self, *_: object, **__: object) -> None:
         if not self.is_paid():
@@ -84,7 +111,7 @@ class Ledger:
 
     async def send(self, request: Callable[[], Any]) -> Any:
         self.requests.append(None)
-        reply = self.server.submit(request)
+        reply = self.server.submit(copy_context().run, request)
         reply.add_done_callback(lambda _: self.requests.pop())
         return await asyncio.shield(asyncio.wrap_future(reply))
 
@@ -140,8 +167,12 @@ class Scene:
             await self.world.advance_async(0)
 
     def call(self) -> asyncio.Future[object]:
-        assert self.program.call
-        return asyncio.ensure_future(self.program.call())
+        async def request() -> object:
+            assert self.program.call
+            with session():
+                return await self.program.call()
+
+        return asyncio.create_task(request())
 
     def service(self) -> AbstractAsyncContextManager[object]:
         return (self.program.lifespan or nullcontext)()
@@ -161,23 +192,30 @@ class Scene:
         require(not self.ledger.reads, "it worked without the lock")
         return caller, held
 
-    async def rival_pays(self) -> None:
+    async def rival_pays(self, may_expire: bool = False) -> None:
         """The rival works while the example is paused if it can, and otherwise after it."""
         await self.settle()
         held = await self.rival.try_acquire_async()
         if not held:
             self.ledger.resumed.set()
+            if may_expire:
+                await self.drain()
+                await self.world.advance_async(LEASE)
             held = await self.rival.acquire_async()
         async with held:
             if not self.ledger.payments:
                 self.ledger.payments += 1
         self.ledger.resumed.set()
 
-    async def audit(self) -> None:
+    async def drain(self) -> None:
         # An example that has read the order may be about to write.
         for _ in range(2):
             await until(lambda: not self.ledger.requests)
             await self.settle()
+
+    async def audit(self) -> None:
+        await self.drain()
+        require(not self.ledger.halves, "half a transaction was committed")
         require(self.ledger.payments == 1, f"{self.ledger.payments} payments for one order")
 
     async def require_free(self) -> None:
@@ -205,8 +243,8 @@ async def leaves_while_waiting(scene: Scene, is_granted: bool) -> None:
 async def leaves(scene: Scene, step: str) -> None:
     caller = await scene.call_until(step)
     caller.cancel()
-    await outcome(caller)
     await scene.rival_pays()
+    await outcome(caller)
     await scene.audit()
 
 
@@ -217,7 +255,7 @@ async def leaves_before_shutdown(scene: Scene, step: str) -> None:
         async with scene.service():
             caller = await scene.call_until(step)
             caller.cancel()
-            await outcome(caller)
+            await scene.settle()
             has_left.set()
         # As `asyncio.run` does.
         for task in asyncio.all_tasks() - {sweeping, serving}:
@@ -225,7 +263,7 @@ async def leaves_before_shutdown(scene: Scene, step: str) -> None:
 
     has_left, serving = asyncio.Event(), asyncio.create_task(serve())
     await until(lambda: has_left.is_set() or serving.done())
-    await scene.rival_pays()
+    await scene.rival_pays(may_expire=True)
     await serving
     await scene.audit()
 
@@ -345,7 +383,8 @@ def sweep(setting: str, paste: Callable[[Ledger], Program]) -> dict[str, str]:
     with ledger.server:
         for name, event in EVENTS[setting].items():
             ledger.reset()
-            with StillWorld() as world:
+            # A leader has one session for its whole life.
+            with StillWorld() as world, session():
                 try:
                     asyncio.run(play(event))
                 except Fault as fault:

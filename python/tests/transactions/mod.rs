@@ -26,6 +26,15 @@ fn django_pays_once_despite_a_slow_commit() {
 }
 
 #[test]
+#[ignore = "uses SQLAlchemy and Django's pool: scripts/test transactions"]
+fn cancelled_requests_keep_their_sessions() {
+    let postgres = PostgresServer::start();
+    let file = crate::package().join("tests/transactions/cancellations.py");
+    let arguments = ["-m", "pytest", "-q", "--basetemp=tmp", file.to_str().unwrap()];
+    crate::python("transactions", &arguments, &[("POSTGRES", postgres.url())]);
+}
+
+#[test]
 #[ignore = "uses SQLAlchemy and MariaDB: scripts/test transactions"]
 fn forms_keep_the_data_right() {
     // `conftest.py` starts this test again for each Rust replica.
