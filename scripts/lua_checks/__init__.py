@@ -1,1 +1,1 @@
-"""Compares the Lua scripts of the Redis store with their rules and predecessors, for `scripts/test lua`."""
+"""Compares the Lua scripts of the Redis store with their rules and with the last release, for `scripts/test lua`."""

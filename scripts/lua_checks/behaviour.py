@@ -1,4 +1,4 @@
-"""Runs seeded calls with each script and with its predecessor, in two databases of one server.
+"""Runs seeded calls with each script and with that of the last release, in two databases of one server.
 
 After every call, the replies, the commands (messages included), the keys and their expiry times must be equal.
 """
@@ -36,7 +36,7 @@ def compare(program: str, seeds: range, with_coverage: bool) -> None:
         def digests(name: str, variant: str) -> list[str]:
             pair = [COMMANDS] * 2
             if name != "commands":
-                pair = [texts.amended(texts.predecessor(name, variant)), current[name, variant]]
+                pair = [texts.amended(texts.released()[name, variant]), current[name, variant]]
             return [client.script_load(HARNESS.replace("-- @script", it)) for it in pair]
 
         for seed in seeds:

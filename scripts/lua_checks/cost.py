@@ -1,4 +1,4 @@
-"""Counts the server's instructions within EVALSHA with callgrind, for the scripts and for their predecessors."""
+"""Counts the server's instructions within EVALSHA with callgrind, for today's scripts and the last release's."""
 
 import hashlib
 import itertools
@@ -18,6 +18,13 @@ from .calls import Call, Claim, Terms, key
 # A multiple of 50, because the server collects garbage after every 50 scripts.
 ROUNDS = 150
 MAX_GROWTH = 0.25
+# That growth could add up over releases, so the sum of the cases has a fixed limit too. Its unit is the cost of
+# PLAIN_LOCK, because counts of instructions depend on the server's build.
+MAX_TOTAL = 260
+PLAIN_LOCK = {
+    "acquire": "return redis.call('SET', KEYS[1], 'id', 'NX', 'PX', 30000)",
+    "release": "if redis.call('GET', KEYS[1]) == 'id' then return redis.call('DEL', KEYS[1]) end",
+}
 PROCESSES = [f"leasehold:push:{n:032x}:2" for n in range(4)]
 CALLGRIND = ["valgrind", "-q", "--tool=callgrind", "--callgrind-out-file=counts"]
 CALLGRIND += ["--toggle-collect=evalShaCommand", "--dump-before=echoCommand"]
@@ -104,7 +111,7 @@ def renew(size: int) -> Rounds:
         yield [Call("renew", [it.name for it in claims] + ["index"], [0, *arguments])]
 
 
-# MAX_GROWTH applies to these.
+# MAX_GROWTH and MAX_TOTAL apply to these.
 LOCK_AND_UNLOCK: dict[str, Callable[[], Rounds]] = {
     "free": free,
     "free, new name": lambda: free(is_new=True),
@@ -155,18 +162,22 @@ def count(client: redis.Redis, directory: Path, scripts: dict[str, str], rounds:
 def compare(program: str) -> None:
     if not shutil.which("valgrind"):
         sys.exit("counting instructions needs valgrind")
-    names, current = ["acquire", "release", "refresh", "renew"], texts.current()
-    before = {it: texts.predecessor(it, "server") for it in names}
-    now = {it: current[it, "server"] for it in [*names, "withdraw"]}
-    too_dear = []
+    names, current = ["acquire", "release", "refresh", "renew", "withdraw"], texts.current()
+    before = {it: texts.released()[it, "server"] for it in names}
+    now = {it: current[it, "server"] for it in names}
+    too_dear, total = [], 0.0
     with server.start(*CALLGRIND, program) as (client, directory), server.listening(client, PROCESSES):
         print(f"{'thousand instructions':32} {'before':>7} {'now':>7}")
         for name, case in (LOCK_AND_UNLOCK | OTHERS).items():
-            old = count(client, directory, before, releasing(case())) / 1000
+            old = count(client, directory, before, case()) / 1000
             new = count(client, directory, now, case()) / 1000
             print(f"{name:32} {old:7.0f} {new:7.0f} {new / old - 1:+5.0%}", flush=True)
-            if name in LOCK_AND_UNLOCK and new / old - 1 > MAX_GROWTH:
-                too_dear.append(name)
+            if name in LOCK_AND_UNLOCK:
+                total += new
+                if new / old - 1 > MAX_GROWTH:
+                    too_dear.append(name)
+        total /= count(client, directory, PLAIN_LOCK, free()) / 1000
+        print(f"all cases of locking and unlocking cost {total:.0f} plain locks, of at most {MAX_TOTAL}")
         print(f"{'keep_tokens':32} {'without':>7} {'with':>7}")
         now["brief"] = current["acquire", "brief"]
         for name in "free", "free, new name":
@@ -175,3 +186,5 @@ def compare(program: str) -> None:
             print(f"{name:32} {old:7.0f} {new:7.0f} {new / old - 1:+5.0%}", flush=True)
     if too_dear:
         sys.exit(f"more than {MAX_GROWTH:.0%} dearer: {'; '.join(too_dear)}")
+    if total > MAX_TOTAL:
+        sys.exit(f"locking and unlocking cost more than {MAX_TOTAL} plain locks in total")

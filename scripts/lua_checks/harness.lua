@@ -46,8 +46,6 @@ function redis.acl_check_cmd(name) return name ~= step.fail_if end
 
 function redis.pcall(...)
   local text = spell({...})
-  -- The predecessors lack this probe for a replica. The keys show that it changes nothing.
-  if string.find(text, '^SET .*  XX$') then return run({...}) end
   table.insert(commands, text)
   local is_refused = #commands == step.fail_at or step.fail_if and string.find(text, step.fail_if)
   if is_refused and step.raises then error(step.failure, 0) end
@@ -70,8 +68,6 @@ local has_returned, reply = pcall(function()
 end)
 -- Lua's own errors name lines and variables.
 if not has_returned then reply = 'raised ' .. (string.find(reply, 'user_script:') and 'by Lua' or reply) end
--- The predecessors do not say that it was TIME that failed.
-if not has_returned then reply = string.gsub(reply, 'a script could not call TIME.-: ', '') end
 
 local READ = {string = {'GET'}, hash = {'HGETALL'}, list = {'LRANGE', 0, -1}, zset = {'ZRANGE', 0, -1, 'WITHSCORES'}}
 local keys = server.call('KEYS', '*')
