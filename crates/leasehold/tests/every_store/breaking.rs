@@ -77,7 +77,7 @@ fn break_with_a_wrong_token_or_of_a_free_lock_changes_nothing(deployment: &Deplo
     for wrong in [token.get() - 1, token.get() + 1] {
         let broken = break_lock(&operator, name, FencingToken::new(wrong), Duration::ZERO);
         let Broken::HolderChanged(holder) = broken else { panic!("{broken:?}") };
-        assert_eq!(holder.token, Some(token));
+        assert_eq!((holder.id, holder.token), (Some(guard.claim_id()), Some(token)));
         assert_eq!(holder.record.unwrap().pid, std::process::id());
     }
     assert!(block_on(guard.extend(TTL)).unwrap() > Duration::ZERO);
@@ -94,30 +94,36 @@ fn holder_is_notified_and_the_waiter_gets_the_lock_after_the_delay(deployment: &
     let (holders, others, operator) = (deployment.connect(), deployment.connect(), deployment.connect());
     let guard = lock(&holders.mutex(name).ttl(TTL));
     let (token, lost) = (guard.fencing_token(), guard.lost());
-    let waiter = Waiter::start(&others.mutex(name).ttl(TTL));
+    let waiters = [others, deployment.connect()].map(|locks| Waiter::start(&locks.mutex(name).ttl(TTL)));
     let start = clock::now();
     let broken = match break_lock(&operator, name, token, delay) {
         Broken::Broken(broken) => broken,
         other => panic!("{other:?}"),
     };
-    assert_eq!(broken.holder.token, Some(token));
+    assert_eq!((broken.holder.id, broken.holder.token), (Some(guard.claim_id()), Some(token)));
     assert!(broken.unwritten.is_none(), "{broken:?}");
     assert!(broken.free_in() <= delay);
     assert!(block_on(operator.mutex(name).try_lock()).unwrap().is_none(), "granted during the delay");
     assert_eq!(block_on(lost), Loss::Removed, "detected by renewal, not by expiry");
-    assert_ne!(block_on(guard.unlock()).unwrap(), Released::Released);
+    let again = break_lock(&operator, name, token, Duration::ZERO);
+    assert!(matches!(&again, Broken::HolderChanged(now) if now.id != Some(guard.claim_id())), "{again:?}");
+    assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
     assert!(block_on(operator.mutex(name).try_lock()).unwrap().is_none(), "granted after the unlock");
-    assert!(!waiter.has_ended());
+    assert!(!waiters.iter().any(Waiter::has_ended));
     assert!(!broken.free_in().is_zero(), "the checks above outlasted the delay");
     assert_ne!(block_on(broken.pass_on()).unwrap(), Released::HeldByOther);
     assert!(clock::now().since(start) >= delay);
-    let next = waiter.guard();
+    eventually("a waiter gets the lock", || waiters.iter().any(Waiter::has_ended));
+    let [first, second] = waiters;
+    assert!(first.has_ended() || !holders.guarantees().fifo, "the second came first");
+    let (next, last) = if first.has_ended() { (first.guard(), second) } else { (second.guard(), first) };
     assert!(next.fencing_token() > token, "{} after {token}", next.fencing_token());
     let note = block_on(deployment.connect().note(name, "break")).unwrap().expect("the break is recorded");
     assert_eq!(note.record.label.as_deref(), Some(REASON));
     assert_eq!(note.record.metadata["broken-token"], token.to_string());
     assert_eq!(note.record.pid, std::process::id());
     assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
+    assert_eq!(block_on(last.guard().unlock()).unwrap(), Released::Released);
 }
 
 /// The holder may renew between the operator's read and the revocation, and then trusts the longer lease.

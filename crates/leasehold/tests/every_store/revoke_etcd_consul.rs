@@ -64,54 +64,6 @@ fn wait_for_loss(guard: &Guard) -> Loss {
     block_on(guard.lost())
 }
 
-/// The holder learns of the break at its next renewal, a note records it, and the waiters get the lock only
-/// after the delay, in order if the store is FIFO.
-fn break_and_pass_on(url: &str, ttl: Duration) {
-    let (locks, operator, others) = (connect(url), connect(url), connect(url));
-    let guard = block_on(locks.mutex("a").ttl(ttl).lock()).unwrap();
-    let token = guard.fencing_token();
-    let (first, second) =
-        (Waiter::start(&others.mutex("a").ttl(ttl)), Waiter::start(&connect(url).mutex("a").ttl(ttl)));
-    for wrong in [token.get() - 1, token.get() + 1] {
-        let wrong = leasehold::FencingToken::new(wrong);
-        let Broken::HolderChanged(now) =
-            block_on(operator.break_lock("a", wrong, REASON, Duration::ZERO)).unwrap()
-        else {
-            panic!("broken with a wrong token")
-        };
-        assert_eq!((now.id, now.token), (Some(guard.claim_id()), Some(token)));
-    }
-    assert_eq!(guard.status(), Status::Held);
-    let sent = clock::now();
-    let broken = block_on(operator.break_lock("a", token, REASON, ttl / 3)).unwrap();
-    let Broken::Broken(broken) = broken else { panic!("not broken: {broken:?}") };
-    assert_eq!((broken.holder.id, broken.unwritten.is_none()), (Some(guard.claim_id()), true));
-    assert_eq!(wait_for_loss(&guard), Loss::Removed);
-    let after = clock::now().since(sent);
-    println!("notified {after:?} after the break, with a TTL of {ttl:?}");
-    assert!(clock::now() < guard.valid_until(), "detected by expiry, not by renewal: {after:?}");
-    let note = block_on(others.note("a", "break")).unwrap().expect("the break is recorded");
-    assert_eq!(note.record.label.as_deref(), Some(REASON));
-    assert_eq!(note.record.metadata["broken-token"], token.to_string());
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none(), "free before the delay is over");
-    // The old token no longer identifies the holder.
-    let again = block_on(others.break_lock("a", token, REASON, Duration::ZERO)).unwrap();
-    assert!(matches!(&again, Broken::HolderChanged(now) if now.id != Some(guard.claim_id())), "{again:?}");
-    assert_eq!(block_on(guard.unlock()).unwrap(), Released::HeldByOther);
-    assert!(!first.has_ended() && !second.has_ended(), "granted during the delay");
-    assert_eq!(block_on(broken.pass_on()).unwrap(), Released::Released);
-    let in_order = locks.guarantees().fifo;
-    within(EXPIRY_TIMEOUT, "a waiter gets the lock", || first.has_ended() || second.has_ended());
-    assert!(first.has_ended() || !in_order, "the second came first");
-    let (first, second) = if first.has_ended() { (first, second) } else { (second, first) };
-    let next = first.guard_within(EXPIRY_TIMEOUT);
-    assert!(next.fencing_token() > token && next.status() == Status::Held);
-    assert_eq!(block_on(next.unlock()).unwrap(), Released::Released);
-    let last = second.guard_within(EXPIRY_TIMEOUT);
-    assert!(last.fencing_token() > token);
-    assert_eq!(block_on(last.unlock()).unwrap(), Released::Released);
-}
-
 /// The operator exits without passing the lock on.
 fn break_and_exit(url: &str, ttl: Duration) {
     let (locks, operator) = (connect(url), connect(url));
@@ -183,11 +135,6 @@ async fn assert_idempotent(store: &dyn Store, held: &Held, by: &Claim) {
     assert_eq!(holder(store, "a").await.unwrap().id, Some(by.id));
     assert_eq!(store.release(&by_id(by)).await.unwrap(), Released::Released);
     assert_eq!(holder(store, "a").await.map(|holder| holder.id), None);
-}
-
-#[test]
-fn break_on_etcd_notifies_the_holder_and_serves_waiters_after_the_delay() {
-    break_and_pass_on(&EtcdServer::start().url(), Duration::from_secs(20));
 }
 
 #[test]
@@ -294,12 +241,6 @@ async fn waiter_on_etcd_revoked_before_it_wakes_is_not_granted_the_lock() {
     assert_eq!(store.release(&by_id(&by)).await.unwrap(), Released::Released);
     let next = acquire(&*store, &waiter).await;
     assert!(Some(next.token) > first.token);
-}
-
-#[test]
-fn break_on_consul_notifies_the_holder_and_serves_waiters_after_the_delay() {
-    let agent = ConsulAgent::start();
-    break_and_pass_on(&agent.url(), Duration::from_secs(30));
 }
 
 #[test]

@@ -44,44 +44,6 @@ fn lock_is_exclusive_and_acquire_is_idempotent() {
 }
 
 #[test]
-fn release_reports_the_outcome_and_leaves_other_holders_alone() {
-    let (_server, store) = fresh();
-    block_on(async {
-        let mine = hold(&store, &claim("a")).await;
-        let other = Held::new(&claim("a"), &granted(&store, &claim("b")).await);
-        assert_eq!(store.release(&other).await.unwrap(), Released::HeldByOther);
-        assert_eq!(renew(&*store, &mine).await, Renewal::Renewed(TTL));
-        assert_eq!(store.release(&mine).await.unwrap(), Released::Released);
-        assert_eq!(store.release(&mine).await.unwrap(), Released::NotHeld);
-        assert_eq!(renew(&*store, &mine).await, Renewal::Lost);
-    });
-}
-
-#[test]
-fn lock_expires_after_its_ttl_and_the_next_token_is_larger() {
-    let (_server, store) = fresh();
-    block_on(async {
-        let mut short = claim("a");
-        // The reply must arrive within a third of the TTL.
-        short.ttl = Duration::from_secs(4);
-        let first = hold(&store, &short).await;
-        let second = claim("a");
-        let token = loop {
-            match store.acquire(&second).await.unwrap() {
-                Acquired::Granted(grant) => break grant.token,
-                Acquired::Busy(holder) => {
-                    clock::sleep(holder.remaining.unwrap() + Duration::from_millis(1)).await;
-                }
-                other @ Acquired::Queued(_) => panic!("{other:?}"),
-            }
-        };
-        assert!(token > first.token.unwrap());
-        assert_eq!(store.release(&first).await.unwrap(), Released::HeldByOther);
-        assert_eq!(renew(&*store, &first).await, Renewal::Lost);
-    });
-}
-
-#[test]
 fn renewing_never_shortens_and_never_creates() {
     let (server, store) = fresh();
     block_on(async {
