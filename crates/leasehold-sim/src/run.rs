@@ -70,6 +70,12 @@ pub fn scripted_with_grace(length: Duration, script: impl Future<Output = ()> + 
     follow(Plan { grace: Some(length), ttl: length, ..Plan::faultless() }, script)
 }
 
+/// Like [`scripted`], and a client's thread is preempted at every other mutex, on average.
+pub fn scripted_with_preemption(script: impl Future<Output = ()> + 'static) -> Report {
+    // Threads are preempted only during a storm. This one has no other fault.
+    follow(Plan { preempt: 0.5, storm: secs(3600), ..Plan::faultless() }, script)
+}
+
 fn follow(plan: Plan, script: impl Future<Output = ()> + 'static) -> Report {
     fastrand::seed(0);
     let was_tracing = report::set_tracing(true);

@@ -328,8 +328,14 @@ fn extension_succeeds_although_the_idle_lease_for_its_ttl_was_revoked() {
     });
 }
 
+/// Lets `call` send its next request, and waits for the reply without reading it.
+pub(crate) async fn step(call: &mut (impl Future + Unpin)) {
+    assert!(call.now_or_never().is_none());
+    sleep(ms(50)).await;
+}
+
 /// Lets `call` send its next request and give up on it. The request arrives when the returned gates are opened.
-async fn strand(etcd: &Etcd, mut call: BoxFuture<'_, leasehold::Result<Acquired>>) -> Vec<Gate> {
+pub(crate) async fn strand(etcd: &Etcd, mut call: BoxFuture<'_, leasehold::Result<Acquired>>) -> Vec<Gate> {
     let gates = network::connections(Machine::current());
     for gate in &gates {
         gate.hold(Up);
@@ -343,7 +349,7 @@ async fn strand(etcd: &Etcd, mut call: BoxFuture<'_, leasehold::Result<Acquired>
     gates
 }
 
-async fn deliver(gates: Vec<Gate>) {
+pub(crate) async fn deliver(gates: Vec<Gate>) {
     for gate in gates {
         gate.open(Up);
     }

@@ -1,6 +1,7 @@
 //! The tests of the simulator, and the cases that it has found.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod changing_holders;
 mod claims;
 mod clones;
 mod conformance;
@@ -16,10 +17,12 @@ mod consul_restores;
 mod distance;
 mod etcd;
 mod etcd_crowds;
+mod etcd_doubtful_keys;
 mod etcd_leaders;
 mod etcd_model;
 mod etcd_overload;
 mod etcd_restores;
+mod etcd_revocations;
 mod extensions;
 mod failovers;
 mod fleet;
@@ -28,6 +31,8 @@ mod grace;
 mod guards;
 #[path = "../../../leasehold/tests/support/hooked.rs"]
 mod hooked;
+mod interrupted_claims;
+mod interrupted_grace;
 mod jobs;
 mod known_graces;
 mod kubernetes;
@@ -53,6 +58,7 @@ mod redis;
 mod redis_addresses;
 mod redis_replay;
 mod redis_replies;
+mod redis_strangers;
 mod redis_tokens;
 mod redis_withdrawals;
 mod rings;

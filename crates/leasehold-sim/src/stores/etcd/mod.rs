@@ -32,7 +32,7 @@ use crate::plan::plan;
 use crate::random::{ms, pick};
 use crate::scheduler::spawn;
 pub use cluster::Timers;
-use cluster::{Cluster, claim_in};
+use cluster::{Cluster, Space, claim_in};
 pub use keyspace::Version;
 use messages::{RequestOp, TxnRequest};
 use model::Command;
@@ -81,6 +81,11 @@ impl Etcd {
     /// Raises or clears the alarm of a full database.
     pub fn set_full(&self, is_full: bool) {
         drop(self.cluster.apply(&Command::Alarm(is_full)));
+    }
+
+    /// Lets the next write exceed the quota. It is applied, but reported as failed, and raises that alarm.
+    pub fn exhaust_space(&self) {
+        self.cluster.space.set(Space::Exhausted);
     }
 
     /// The keys of a lock and of the names nested in it.

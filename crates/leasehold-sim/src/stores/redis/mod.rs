@@ -4,6 +4,7 @@ mod cluster;
 mod history;
 mod keyspace;
 mod locks;
+mod membership;
 mod pubsub;
 pub mod recording;
 mod reply;

@@ -1,0 +1,17 @@
+//! Changes of one cluster node that leave its clients connected.
+
+use super::server::Server;
+use super::slots::View;
+
+impl Server {
+    /// `CLUSTER RESET`, and then `CLUSTER MEET` with a node of another cluster. It has no slots there.
+    pub fn join_cluster_of(&self, node: &Self) {
+        let view = node.view.borrow().clone();
+        self.view.replace(view.map(|view| View { own: self.address, ..view }));
+    }
+
+    /// Makes it report its cluster as down, or as healthy.
+    pub fn set_cluster_down(&self, is_down: bool) {
+        self.view.borrow_mut().as_mut().expect("a node of a cluster").is_down = is_down;
+    }
+}
