@@ -6,6 +6,7 @@ mod support;
 mod backup;
 mod common;
 mod dead_processes;
+mod failed_renewals;
 mod files;
 mod forks;
 mod gate;

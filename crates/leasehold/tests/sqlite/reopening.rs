@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leasehold::store::Store;
 use leasehold::stores::sqlite::{Options, SqliteStore, suspend_for_fork};
-use leasehold::{Binding, ErrorKind, Locks, Name, Query, Severity, clock};
+use leasehold::{Binding, ErrorKind, Locks, Name, Query, Renewal, Severity, clock};
 use pollster::block_on;
 
 use crate::common::{LONG, beside, claim, execute, is_busy, is_lost, is_open, open, take, temp_path, until};
@@ -80,6 +80,33 @@ fn holder_loses_its_lock_even_if_the_replacement_has_it() {
     fs::rename(&copy, &path).unwrap();
     assert!(is_busy(&store, "a"));
     assert!(is_lost(&store, &held));
+}
+
+#[test]
+fn holder_loses_its_lock_if_the_file_is_replaced_while_a_fork_has_it_closed() {
+    if !is_isolated(test_path!("holder_loses_its_lock_if_the_file_is_replaced_while_a_fork_has_it_closed")) {
+        return;
+    }
+    for has_begun_to_reopen in [false, true] {
+        let (directory, path) = temp_path();
+        let store = open(&path);
+        let held = [take(&store, &claim("a").with_binding(Binding::Expiry))];
+        let copy = directory.path().join("copy");
+        execute(&path, "PRAGMA wal_checkpoint(TRUNCATE)");
+        fs::copy(&path, &copy).unwrap();
+        let suspended = suspend_for_fork();
+        let mut renewal = store.renew(&held);
+        if has_begun_to_reopen {
+            // The worker finds the old file in place, and then waits for the end of the fork.
+            let soon = clock::now().plus(Duration::from_millis(200));
+            assert!(block_on(clock::timeout_at(soon, &mut renewal)).is_none());
+        }
+        fs::rename(&copy, &path).unwrap();
+        drop(suspended);
+        assert!(matches!(block_on(renewal)[..], [Ok(Renewal::Lost)]), "{has_begun_to_reopen}");
+        let _new = take(&store, &claim("b"));
+        assert!(is_busy(&open(&path), "b") && is_lost(&store, &held[0]));
+    }
 }
 
 #[test]

@@ -169,14 +169,14 @@ fn interrupt_before_the_start_reaches_the_command() {
     interrupted.expect_done(&json!({ "Signal": 2 }), false);
 }
 
-/// Runs the helper that execs the command, with this deadline. Returns its exit code, its message to the
-/// guardian, and its stderr.
-fn run_launcher(env: &TestEnv, deadline: Duration) -> (Option<i32>, Option<Value>, String) {
+/// Runs the helper that execs the command, with this guardian and deadline. Returns its exit code, its message to
+/// the guardian, and its stderr.
+fn run_launcher(env: &TestEnv, guardian: u32, deadline: Duration) -> (Option<i32>, Option<Value>, String) {
     let (control, remote) = pair();
     send_stdin(&control);
     let mut launcher = Command::new(LEASEHOLD);
     let config = json!({
-        "guardian_pid": std::process::id(),
+        "guardian_pid": guardian,
         "dies_with_guardian": false,
         "latest_start": deadline,
         "blocked_signals": 0,
@@ -191,12 +191,22 @@ fn run_launcher(env: &TestEnv, deadline: Duration) -> (Option<i32>, Option<Value
 fn exec_helper_checks_the_deadline_itself() {
     let _serial = serialize();
     let env = TestEnv::new();
-    let (code, message, errors) = run_launcher(&env, EXPIRED);
+    let (code, message, errors) = run_launcher(&env, std::process::id(), EXPIRED);
     assert_eq!((code, message), (Some(125), Some(json!({ "Failed": 0 }))), "{errors}");
     assert!(errors.contains("the lease expired before the command could start"), "{errors}");
     assert!(!env.path("ran").exists());
-    let (code, message, errors) = run_launcher(&env, NEVER);
+    let (code, message, errors) = run_launcher(&env, std::process::id(), NEVER);
     assert_eq!((code, errors.as_str()), (Some(0), ""));
     assert!(message.unwrap()["Started"].is_number());
     assert!(env.path("ran").exists());
+}
+
+#[test]
+fn exec_helper_starts_nothing_if_its_guardian_has_died() {
+    let _serial = serialize();
+    let env = TestEnv::new();
+    // An orphan's parent is no longer the guardian that started it.
+    let (code, message, errors) = run_launcher(&env, u32::MAX, NEVER);
+    assert_eq!((code, message), (Some(125), Some(json!({ "Failed": 0 }))), "{errors}");
+    assert!(!env.path("ran").exists());
 }

@@ -9,6 +9,7 @@ mod nested;
 mod pipes;
 mod proc_mounts;
 mod seccomp;
+mod short_lease;
 pub(super) mod stopping;
 pub(super) mod survivors;
 pub(super) mod terminal;
