@@ -24,6 +24,7 @@ mod gated;
 mod granting;
 mod incidents;
 mod job_answers;
+mod job_losses;
 mod job_schedules;
 mod jobs;
 mod keyed;

@@ -149,16 +149,15 @@ impl PendingRun {
             if *has_ended || job.lock.status() == Status::Lost {
                 return;
             }
+            let mut failure = Some(job.located(Error::unknown("the store did not answer in time")));
             let record = async {
                 // If the lock was removed, a successor may have recorded its own run.
                 let held = [Held { extend: None, ..job.lock.held.clone() }];
                 if let [Ok(Renewal::Lost)] = job.store.renew(&held).await[..] {
+                    failure = None;
                     return;
                 }
-                if let Err(error) = draft.write(&job, TIMED_OUT).await {
-                    tracing::warn!(target: LOG_TARGET, lock = %job.name(), %error,
-                        "the job reached its maximum hold, and may run again");
-                }
+                failure = draft.write(&job, TIMED_OUT).await.err();
                 if let Some(log) = log {
                     log.set_cause("time limit");
                     log.assume_code();
@@ -166,6 +165,10 @@ impl PendingRun {
                 }
             };
             job.clock().timeout_at(job.clock().now().plus(OVERTIME), record).await;
+            if let Some(error) = failure {
+                tracing::warn!(target: LOG_TARGET, lock = %job.name(), %error,
+                    "the job reached its maximum hold, and may run again");
+            }
             job.lock.state().lease.end_hold(job.clock().now());
             job.lock.notify_changed();
             job.lock.end_tenure();
