@@ -234,7 +234,7 @@ fn majority_that_is_counted_after_the_lease_grants_nothing() {
             assert!((&mut call).now_or_never().is_none());
             sleep(Duration::from_micros(100)).await;
             // The replies wait until the client's margin for drift has ended the lease. The nodes still have it.
-            process.machine.pause(TTL - ms(50));
+            process.machine.pause(TTL.saturating_sub(ms(50)));
             let error = call.await.unwrap_err();
             assert!(
                 error.kind() == ErrorKind::Unknown && error.to_string().contains("too slowly"),

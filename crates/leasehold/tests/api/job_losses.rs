@@ -21,7 +21,7 @@ async fn early_call_that_loses_its_lock_leaves_the_tick_to_the_next_call() {
     let locks = world.locks();
     let (job, schedule) = (locks.mutex("job"), daily());
     assert!(matches!(run(&job).await, Outcome::Ran(_)));
-    world.advance(DAY - secs(3)).await;
+    world.advance(DAY.saturating_sub(secs(3))).await;
     let early = job.run_once(&schedule, async |_| -> Result<(), ()> { panic!("it has no lock") });
     let loss = async {
         world.advance(secs(1)).await;
