@@ -68,7 +68,7 @@ class _Call:
         self._held, self._hold, self._work = held, held._hold, work
         self._share = _native.Share()
         self._is_in_block = self._hold.depth > 0
-        self._caller: object = None
+        self._caller: asyncio.Task[Any] | None = None
         self._task: asyncio.Task[_Outcome] | None = None
         # The one that is raised when the work has ended.
         self._cancellation: BaseException | None = None
@@ -128,9 +128,13 @@ class _Call:
                 self._hold.begin_work()
 
     def _cuts_off(self, error: BaseException, task: asyncio.Task[Any]) -> bool:
-        """Whether `error` has ended the work from outside, and not for a loss."""
+        """Whether `error` has ended the work from outside, and a lock is left that a late write would need."""
+        if isinstance(error, Exception) and not (self._caller and self._caller.cancelling()):
+            # The work's own timeout. Before Python 3.13, a failed `TaskGroup` leaves its task's `cancelling()` at 1.
+            return False
         if isinstance(error, Exception | asyncio.CancelledError):
-            return task.cancelling() > int(self._is_stopped) and _follows_cancellation(error)
+            is_all_lost = self._is_stopped and len(self._held._keys) == 1 and bool(self._hold.loss())
+            return not is_all_lost and task.cancelling() > 0 and _follows_cancellation(error)
         # Ctrl-C or a signal handler's `sys.exit`, which can also be raised just after a write was sent.
         return exit_code(error) is None
 

@@ -340,7 +340,8 @@ def test_losses_of_enclosing_locks_cancel_the_work_once(run, lock_world, lost):
         assert rollback.begun.is_set() and not task.done()
         rollback.end.set()
         assert isinstance(await outcome(task), LockLost) and rollback.events == ["committed"]
-        assert not await is_held()
+        # The inner call raised the cancellation, which cut off the work of the outer one.
+        assert await is_held() == ("a" not in lost)
 
 
 @pytest.mark.parametrize("form", [under_plain_with, without_a_block])
@@ -494,6 +495,21 @@ def test_lock_is_left_to_expire_despite(run, lock_world, trouble):
         await check_left_to_expire(lock_world, "a")
 
 
+@pytest.mark.parametrize("lock", [mutex, locks.all(["a", "b"])], ids=["nested", "set"])
+def test_lock_is_left_to_expire_if_the_loss_of_another_cuts_the_work_off(run, lock_world, lock):
+    async def request(work):
+        async with locks.election("b" if lock is mutex else "c"):
+            await under(lock, work)
+
+    @run
+    async def _():
+        work = Work()
+        task = await work.start(request(work()))
+        lock_world.lose("b")
+        assert isinstance(await outcome(task), LockLost) and work.events == ["rolled back"]
+        await check_left_to_expire(lock_world, "a")
+
+
 def test_lock_is_released_if_the_work_cancels_or_times_out_by_itself(run):
     async def times_out():
         async with asyncio.timeout(0):
@@ -504,6 +520,11 @@ def test_lock_is_released_if_the_work_cancels_or_times_out_by_itself(run):
         async with asyncio.TaskGroup() as group:
             group.create_task(times_out())
 
+    async def times_out_after_that():
+        with suppress(ExceptionGroup):
+            await fails_in_a_group()
+        await times_out()
+
     async def awaits_what_is_cancelled():
         future = asyncio.Future()
         future.cancel()
@@ -511,7 +532,7 @@ def test_lock_is_released_if_the_work_cancels_or_times_out_by_itself(run):
 
     @run
     async def _():
-        for work in (times_out, fails_in_a_group, awaits_what_is_cancelled):
+        for work in (times_out, fails_in_a_group, times_out_after_that, awaits_what_is_cancelled):
             assert isinstance(await outcome(under(mutex, work())), BaseException)
             assert not await is_held()
 
