@@ -13,5 +13,6 @@ mod postgres;
 mod quorum_nodes;
 pub(super) mod readers;
 pub(super) mod servers;
+mod two_stores;
 mod upgrade_steps;
 pub(super) mod users;

@@ -2,6 +2,9 @@
 
 #[cfg_attr(not(feature = "sqlite"), expect(dead_code, reason = "only SQLite binds holds to processes"))]
 pub(super) mod engine;
+#[cfg(any(feature = "etcd-plain", feature = "postgres-plain", feature = "redis-plain"))]
+#[cfg_attr(not(feature = "redis-plain"), allow(dead_code, reason = "only Sentinel uses all of it"))]
+pub(super) mod every_address;
 #[cfg(any(feature = "kubernetes-plain", feature = "postgres-plain"))]
 pub(super) mod hedge;
 #[cfg(any(feature = "consul-plain", feature = "kubernetes-plain"))]

@@ -58,6 +58,13 @@ impl Finding {
     pub const SCHEMA_REPLACED: &str = "schema replaced";
     /// The check of a store whose permissions cover only some names, and so not that of a probe lock.
     pub(crate) const LIMITED_NAMES: &str = "allowed names";
+    /// The check with which a node tells its quorum which server it uses. The quorum does not pass it on.
+    pub(crate) const SERVER_ID: &str = "server id";
+
+    #[allow(dead_code, reason = "only Redis and PostgreSQL have one")]
+    pub(crate) fn server_id(id: &str) -> Self {
+        Self::new(Self::SERVER_ID, Severity::Note, id, "")
+    }
 
     /// Whether this is the result of `check`, for the store or for one of its nodes.
     pub fn is(&self, check: &str) -> bool {

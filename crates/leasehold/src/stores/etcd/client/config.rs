@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use url::Url;
 
+use super::repeated_scheme;
 use crate::store::connect::address::{UrlSyntax, authority, non_empty};
 use crate::store::connect::login::{Account, Login, Names};
+use crate::store::connect::setup::Turns;
 use crate::store::connect::tls;
-use crate::types::{Escaped, RESERVED_PREFIX, Result};
+use crate::types::{Escaped, Finding, RESERVED_PREFIX, Result};
 
 /// The default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,6 +53,9 @@ pub struct EtcdConfig {
     pub(crate) timeout: Duration,
     pub(crate) connect_timeout: Option<Duration>,
     pub(crate) retention: Duration,
+    /// What `doctor` reports if the URL does not mean what it seems to.
+    pub(crate) mistake: Option<Finding>,
+    pub(crate) turns: Turns,
 }
 
 impl EtcdConfig {
@@ -99,6 +104,8 @@ impl EtcdConfig {
             timeout: DEFAULT_TIMEOUT,
             connect_timeout: None,
             retention: RETENTION,
+            mistake: repeated_scheme::check(&format!("{hosts}/{path}")),
+            turns: Turns::default(),
         };
         FORM.parameters(query, |key, value| config.take_parameter(key, value))?;
         config.check()
@@ -139,6 +146,11 @@ impl EtcdConfig {
         self.login.check(FORM)?;
         self.tls.check(FORM, self.is_tls, "etcds://")?;
         Ok(self)
+    }
+
+    /// The [mistake](Self::mistake) in one line.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.mistake.as_ref().map(|Finding { found, meaning, .. }| format!("{found}; {meaning}"))
     }
 
     /// The store's URL without secrets.
@@ -197,6 +209,32 @@ mod tests {
         let plain = parse("etcd://h");
         assert_eq!((plain.prefix.as_str(), plain.timeout, plain.is_tls), ("", DEFAULT_TIMEOUT, false));
         assert_eq!(parse("etcd://h//locks/").prefix, "/locks");
+    }
+
+    #[test]
+    fn repeated_scheme_keeps_its_meaning_and_gets_a_warning_with_only_the_hosts() {
+        let config = parse("etcd://a,etcd://b");
+        assert_eq!((config.endpoints.join(","), config.prefix.as_str()), ("a:2379,etcd:2379".into(), "/b"));
+        for (url, hosts) in [
+            ("etcd://a,etcd://b", "a,b"),
+            ("etcds://a:1,HTTPS://b:2,https://[::1]:3,[::2]/app", "a:1,b:2,[::1]:3,[::2]"),
+            ("etcd://a/app,etcd://b/app,x", "a,b"),
+            ("etcd://http://a:1,http://b:1", "a:1,b:1"),
+            ("etcd://hunter2:hunter2@a,etcd://b?timeout=2s", "a,b"),
+            ("etcd://a,etcd://b?password_file=/hunter2", "a,b"),
+            ("etcd://a,etcd://b,etcd://u:hunter2%40c,d&password=hunter2,u:hunter2", "a,b"),
+        ] {
+            let warning = parse(url).warning().unwrap();
+            assert!(
+                warning.contains(&format!(" as {hosts} after")) && !warning.contains("hunter2"),
+                "{warning}"
+            );
+        }
+        for url in
+            ["etcd://a,etcd//b", "etcd://a,etcd:2379//b", "etcd://a/x,y", "etcd://a/https://example.com"]
+        {
+            assert_eq!(parse(url).warning(), None, "{url}");
+        }
     }
 
     #[test]

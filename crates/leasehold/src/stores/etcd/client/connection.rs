@@ -85,7 +85,7 @@ pub(crate) struct Connection {
 pub(crate) struct Client {
     connector: Connector,
     dialler: Dialler,
-    endpoints: Vec<Uri>,
+    pub(crate) endpoints: Vec<Uri>,
     /// Each member's `host:port`.
     pub(crate) names: Vec<String>,
     login: Login,
@@ -316,6 +316,12 @@ impl Client {
             |stream, address| -> BoxFuture<'_, _> { Box::pin(self.dial(stream, address, index, number)) };
         let dialled = dial::any_address(addresses, self.timeout, session, dial::is_settled);
         dialled.await.map_err(|error| not_connected(error.into()))?
+    }
+
+    /// The id of the cluster at one address of a member, if it is usable and tells. The caller limits the time.
+    pub(crate) async fn cluster_at(&self, index: usize, address: SocketAddr) -> Option<String> {
+        let stream = TcpStream::connect(address).await.ok()?;
+        self.dial(stream, address, index, 0).await.ok()?.cluster
     }
 
     async fn dial(

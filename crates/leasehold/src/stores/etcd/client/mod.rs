@@ -4,5 +4,6 @@ pub(super) mod backpressure;
 pub(super) mod config;
 pub(super) mod connection;
 pub(super) mod error;
+mod repeated_scheme;
 pub(super) mod stream;
-mod transport;
+pub(super) mod transport;

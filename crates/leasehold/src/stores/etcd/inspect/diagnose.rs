@@ -1,5 +1,6 @@
 //! Health and configuration checks for `leasehold doctor`.
 
+use super::clusters;
 use crate::clock;
 use crate::stores::common::round_trip;
 use crate::stores::etcd::EtcdStore;
@@ -21,6 +22,7 @@ const DEFAULT_QUOTA: i64 = 2 << 30;
 impl EtcdStore {
     pub(crate) async fn findings(&self) -> Vec<Finding> {
         let mut findings = vec![self.reach()];
+        findings.extend(self.mistake.clone());
         match self.client.call(STATUS, Empty {}, Effect::Reads, self.client.deadline(None)).await {
             Ok(status) => findings.extend(Self::read_status(&status)),
             Err(CallError::Denied(_)) => findings.push(Check("version").note(
@@ -44,6 +46,7 @@ impl EtcdStore {
             Err(error) => Check("rights").failure(error, "locks cannot be acquired"),
         });
         findings.extend(self.transactions().await);
+        findings.extend(clusters::findings(&self.client, self.turns.clone()).await);
         // Measured again, because a store that connected to a full database has only assumed its minimum.
         if let Ok(min_ttl) = least_ttl(&self.leases, self.client.deadline(None)).await {
             findings.push(Check("least TTL").note(

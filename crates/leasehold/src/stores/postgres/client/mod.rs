@@ -33,6 +33,9 @@ use crate::types::{Error, Reachability, Result};
 /// After this long, the spare connection closes as soon as nobody uses it.
 const SPARE_LIFETIME: Duration = Duration::from_secs(5);
 
+/// Tells running servers apart, without any privilege.
+pub(super) const START_TIME: &str = "SELECT extract(epoch FROM pg_postmaster_start_time())::text AS started";
+
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
@@ -169,13 +172,19 @@ impl Connector {
                 visits.push(clock::timeout_at(deadline, async {
                     let (mut session, host) =
                         this.open(&account, host, Role::Private, deadline).await.ok()?;
-                    let sql = "SELECT extract(epoch FROM pg_postmaster_start_time())";
-                    Some((host, session.ask(sql, deadline).await.ok()??))
+                    Some((host, session.ask(START_TIME, deadline).await.ok()??))
                 }));
             }
             Ok(join_all(visits).await.into_iter().flatten().flatten().collect())
         });
         visits.outcome().await
+    }
+
+    /// The start time of the server at `host`, if it accepts writes. Call it on the runtime, and limit its time.
+    pub(super) async fn start_time_of_primary(&self, host: Host) -> Option<String> {
+        let (account, deadline) = (self.account().await.ok()?, self.attempt_deadline());
+        let (mut session, _) = self.open(&account, &host, Role::Private, deadline).await.ok()?;
+        session.ask(START_TIME, deadline).await.ok()?
     }
 
     /// Returns the one spare connection, or opens it to `host`. The caller checks its identity.

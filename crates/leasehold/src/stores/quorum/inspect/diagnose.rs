@@ -29,6 +29,7 @@ impl Quorum {
             by_node[index] = Some(findings);
         }
         let mut findings = self.quorum_findings();
+        findings.extend(self.shared_servers(&mut by_node));
         for node in &self.nodes {
             let location = node.location();
             let (severity, found) = match &by_node[node.index] {
@@ -49,6 +50,25 @@ impl Quorum {
             }
         }
         findings
+    }
+
+    /// Takes the ids of the servers out of the nodes' findings, and warns of each node that repeats one.
+    fn shared_servers(&self, by_node: &mut [Option<Result<Vec<Finding>>>]) -> Vec<Finding> {
+        let (mut warnings, mut seen) = (Vec::new(), Vec::<(String, &Arc<str>)>::new());
+        for (node, findings) in self.nodes.iter().zip(by_node) {
+            let Some(Ok(findings)) = findings else { continue };
+            let ids: Vec<_> =
+                findings.extract_if(.., |it| it.is(Finding::SERVER_ID)).map(|it| it.found).collect();
+            if let Some((_, first)) = seen.iter().find(|(id, _)| ids.contains(id)) {
+                warnings.push(Check("independent nodes").warning(
+                    format!("{first} and {} are the same server", node.location()),
+                    "it has two votes, so its failure counts twice, and a lock can have two holders if it loses its \
+                     data: give each node a server of its own",
+                ));
+            }
+            seen.extend(ids.into_iter().map(|id| (id, node.location())));
+        }
+        warnings
     }
 
     fn quorum_findings(&self) -> Vec<Finding> {

@@ -6,6 +6,7 @@ use redis::Value;
 
 use super::ClusterStore;
 use super::nodes::Node;
+use super::seeds;
 use crate::clock;
 use crate::stores::common::round_trip;
 use crate::stores::redis::client::connection::subscription::PushSupport;
@@ -40,6 +41,7 @@ impl ClusterStore {
                 )),
             }
         }
+        findings.extend(seeds::findings(&self.nodes).await);
         findings
     }
 
@@ -118,6 +120,7 @@ impl ClusterStore {
         for finding in &mut findings {
             finding.check = format!("{} of {}", finding.check, node.endpoint);
         }
+        findings.extend(diagnose::server_id(&info, &self.nodes.config.node));
         Ok(findings)
     }
 

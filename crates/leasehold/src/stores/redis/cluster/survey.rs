@@ -75,7 +75,8 @@ async fn ask_seed(client: &Client, seed: &Endpoint) -> Vec<Option<Report>> {
     answers.into_iter().map(|(_, report)| report).collect()
 }
 
-async fn ask_peer(client: &Client, seed: &Endpoint, peer: SocketAddr) -> Option<Report> {
+/// `None` also for a node that knows no slots.
+pub(super) async fn ask_peer(client: &Client, seed: &Endpoint, peer: SocketAddr) -> Option<Report> {
     let context = &client.context;
     let ask = async {
         let connection = Connection::open(context, &context.config.address, Some(peer)).await?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use redis::{Cmd, Pipeline, Value};
 
+use super::masters;
 use crate::clock;
 use crate::stores::common::round_trip;
 use crate::stores::redis::client::Client;
@@ -34,8 +35,17 @@ pub(crate) async fn findings(client: &Client) -> Vec<Finding> {
         Ok((findings, connection, info)) => (findings, Some((connection, info))),
         Err(error) => (round_trip::unreachable(error), None),
     };
+    if let Some((_, info)) = &master {
+        findings.extend(server_id(info, &client.context.config));
+        findings.extend(masters::findings(&client.context).await);
+    }
     findings.extend(check_sentinels(&client.context, master).await);
     findings
+}
+
+/// What tells this server from the other nodes of its quorum.
+pub(crate) fn server_id(info: &ServerInfo, config: &RedisConfig) -> Option<Finding> {
+    info.master_id().filter(|_| config.setup.is_in_quorum).map(Finding::server_id)
 }
 
 async fn check_server(client: &Client) -> Result<(Vec<Finding>, Arc<Connection>, ServerInfo)> {

@@ -4,5 +4,6 @@ pub(super) mod diagnose;
 pub(super) mod index;
 pub(super) mod job_index;
 pub(super) mod list;
+mod masters;
 pub(super) mod members;
 pub(super) mod removal;

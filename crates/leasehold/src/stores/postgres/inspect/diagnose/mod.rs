@@ -1,5 +1,6 @@
 //! Health and configuration checks for `leasehold doctor`. They only read, and need no special privileges.
 
+mod addresses;
 mod database;
 mod grace;
 mod shedlock;
@@ -54,9 +55,10 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
             vec![Check("settings").warning(error, meaning)]
         }));
     }
-    if connector.config.hosts.len() > 1 {
-        findings.extend(primaries(&connector.writable_hosts().await?));
-    }
+    let has_several_hosts = connector.config.hosts.len() > 1;
+    let by_host = if has_several_hosts { primaries(&connector.writable_hosts().await?) } else { None };
+    findings.extend(addresses::primaries(connector, by_host).await);
+    findings.extend(addresses::server_id(connector, &connection).await);
     findings.extend(grace::check(&connection, &connector.config, may_forget).await);
     findings.extend(shedlock::check(&connection, &connector.config).await);
     Ok(findings)
