@@ -56,6 +56,7 @@ mod quorum_nodes;
 mod quorum_queue;
 mod redis;
 mod redis_addresses;
+mod redis_one_store;
 mod redis_replay;
 mod redis_replies;
 mod redis_strangers;

@@ -1,6 +1,7 @@
 //! Three masters with a replica each. The cluster bus is not simulated, only when each node learns what.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use leasehold::stores::redis::{ClusterConfig, ClusterStore};
 use tokio::runtime::Handle;
 
 use super::reply::lossy;
-use super::server::Server;
+use super::server::{Duty, Server};
 use super::shard::{Shard, favour_failovers};
 use super::slots::{BOUNDS, Transfer, View, slot_of};
 use super::{Redis, locks, url};
@@ -144,6 +145,40 @@ impl Cluster {
             sleep(plan().delay()).await;
         }
         migrating_until(slot, elapsed());
+    }
+
+    /// Moves a slot at once. If no client uses that slot, none is redirected.
+    pub async fn reshard(&self, slot: u16, to: usize) {
+        let migration = self.begin_move(slot, to);
+        self.move_keys(migration, |_| true);
+        self.end_move(migration).await;
+    }
+
+    /// The same, but the master of the shard `absent` is cut off from the others, and learns of it only after `span`.
+    pub async fn reshard_without(&self, absent: usize, slot: u16, to: usize, span: Duration) {
+        let node = self.shards[absent].master();
+        let outdated = change_view(node, |view| View { is_down: true, ..view.clone() });
+        self.reshard(slot, to).await;
+        let current = node.view.replace(Some(outdated));
+        sleep(span).await;
+        node.view.replace(current);
+    }
+
+    /// Makes a node of another cluster take itself for the master of this one's shard. Its clients stay connected.
+    pub fn adopt(&self, number: usize, node: &Server) {
+        let mut view = change_view(self.shards[number].master(), |view| view.clone());
+        view.own = node.address;
+        view.shards[number] = vec![node.address];
+        node.view.replace(Some(view));
+        node.duty.set(Duty::Master);
+    }
+
+    /// Makes the master of a shard report another address for itself than the one at which the others know it.
+    pub fn misreport_address(&self, number: usize, address: SocketAddr) {
+        change_view(self.shards[number].master(), |view| {
+            view.own = address;
+            view.shards[number][0] = address;
+        });
     }
 
     async fn migrate(&self) {
