@@ -106,3 +106,17 @@ fn hosts_with_and_without_the_option_share_their_jobs() {
     without.exits(0, ["jobs", "forget", "*"]);
     with.expect("$L jobs --json", 0, "");
 }
+
+#[test]
+#[ignore = "needs consul"]
+fn overwritten_key_is_not_to_be_removed_while_a_session_holds_it() {
+    let agent = ConsulAgent::start();
+    let env = TestEnv::with_store(format!("consul://127.0.0.1:{}/prefix", agent.port()));
+    env.exits(0, ["acquire", "--ttl", "10m", "held"]);
+    let [held, free] = ["held", "free"].map(|name| {
+        agent.ask("PUT", &format!("/v1/kv/prefix/{name}/.lock"), "data");
+        env.expect(&format!("$L run -n {name} -- true"), 125, "")
+    });
+    assert!(held.contains("could admit a second holder") && !held.contains("remove the key"), "{held}");
+    assert_has(&free, "remove the key");
+}
