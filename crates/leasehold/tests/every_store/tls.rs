@@ -149,6 +149,33 @@ fn version_1_certificate(authority: &Path) -> String {
 }
 
 #[test]
+fn server_certificate_of_version_1_is_named_and_doctor_warns_of_the_fallback() {
+    let mut server = PostgresServer::builder().tls().start();
+    let url = format!("{}?timeout=20s", server.url());
+    let encryption =
+        || block_on(leasehold::admin::diagnose(&url)).into_iter().find(|it| it.check == "encryption");
+    assert!(encryption().is_none());
+
+    version_1_certificate(&server.ca_certificate());
+    for extension in ["crt", "key"] {
+        let [from, to] = ["v1", "server"].map(|name| server.folder().join(name).with_extension(extension));
+        // Unlike a copy, this keeps the owner and the permissions.
+        std::fs::write(to, std::fs::read(from).unwrap()).unwrap();
+    }
+    server.stop();
+    server.restart();
+    let verified = format!("sslmode=verify-full&ca={}", server.ca_certificate().display());
+    for options in ["sslmode=require", &verified] {
+        let error = use_lock(&format!("{url}&{options}")).unwrap_err().to_string();
+        assert!(error.contains("reissue it as version 3") && !error.contains("Unsupported"), "{error}");
+    }
+    assert_eq!(use_lock(&url).unwrap(), Released::Released);
+    let finding = encryption().unwrap();
+    assert_eq!(finding.severity, leasehold::admin::Severity::Warning);
+    assert!(finding.found.contains("version 3") && finding.meaning.contains("not encrypted"), "{finding:?}");
+}
+
+#[test]
 fn client_certificate_of_version_1_works() {
     let redis = RedisServer::builder().tls().start();
     redis.cli(&["CONFIG", "SET", "tls-auth-clients", "yes"]);

@@ -69,3 +69,22 @@ fn statement_mode_is_named_before_any_lock_is_taken() {
         direct.expect("$L run -n x -- true", 0, "");
     }
 }
+
+#[test]
+#[ignore = "needs postgres"]
+fn session_that_another_client_left_read_only_is_named() {
+    let (server, pooler) = start("transaction", 1);
+    let env = patient(&pooler.url());
+    let mut holder = env.hold(&["--ttl", "30s", "x"]);
+    env.expect(&job(&server, &pooler, "SET default_transaction_read_only = on"), 0, "SET\n");
+    let cause = "another client of the pooler may have left a shared session read-only";
+    assert_has(&env.expect("$L run -n y -- true", 125, ""), &["the server is read-only", cause]);
+    let errors = read_until(&mut holder.child, "could not be renewed");
+    holder.child.kill().unwrap();
+    holder.finish();
+    assert_has(&errors, &[cause]);
+
+    server.sql("ALTER ROLE locks SET default_transaction_read_only = on");
+    let direct = patient(&server.url_as("locks")).expect("$L run -n y -- true", 125, "");
+    assert!(direct.contains("the server is read-only") && !direct.contains("pooler"), "{direct}");
+}

@@ -329,6 +329,13 @@ fn explain(error: &rustls::Error) -> Error {
             return unavailable("the server's certificate is not the one that the URL allows")
                 .caused_by(reason.clone());
         }
+        // rustls passes this error of its verifier on without a variant, or a type that we could name.
+        rustls::Error::InvalidCertificate(Other(reason))
+            if reason.to_string() == "UnsupportedCertVersion" =>
+        {
+            return unavailable("the server's certificate has X.509 version 1, which is not supported")
+                .advise("reissue it as version 3, for example by giving it a subjectAltName");
+        }
         _ if is_for_another_host(error) => unavailable("the server's certificate is for another host")
             .advise("use a name from the certificate, or pin it with ?ca=FILE or ?fingerprint=SHA256"),
         _ if is_out_of_date(error) => unavailable("the server's certificate has expired or is not valid yet")

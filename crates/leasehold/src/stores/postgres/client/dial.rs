@@ -205,7 +205,13 @@ async fn negotiate(
         return Err(failure);
     }
     let plain = Stream::plain(TcpStream::connect(address).await.map_err(error::unreachable)?);
-    log_in(plain).await.map_err(|error| if is_not_admitted(&error) { failure } else { error })
+    let mut session = match log_in(plain).await {
+        Err(error) if is_not_admitted(&error) => return Err(failure),
+        outcome => outcome?,
+    };
+    // If `pg_hba.conf` admits only unencrypted connections, that is the administrator's choice.
+    session.failed_handshake = Some(failure).filter(|failure| !is_not_admitted(failure));
+    Ok(session)
 }
 
 /// Connects without logging in. Uses TLS only if the URL requires it.

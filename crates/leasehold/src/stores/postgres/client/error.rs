@@ -48,6 +48,10 @@ pub(crate) fn no_reply() -> Error {
 pub(crate) const FULL_POOL: &str =
     "a pooler may have no free server connection: give Leasehold a pool or role of its own";
 
+/// In transaction mode, a pooler does not reset what one client has set for its session.
+pub(crate) const READ_ONLY_POOL: &str = "another client of the pooler may have left a shared session read-only: \
+                                         give Leasehold a pool or role of its own";
+
 pub(crate) fn connect_timed_out() -> Error {
     Error::unavailable("could not connect in time")
 }
@@ -94,6 +98,18 @@ pub(crate) fn request_failed(error: tokio_postgres::Error) -> Error {
         }
     }
     .caused_by(Cause(error))
+}
+
+/// Like [`request_failed`], for a request that went through a pooler.
+pub(crate) fn pooled_request_failed(error: tokio_postgres::Error) -> Error {
+    let error = request_failed(error);
+    match error.advice() {
+        Some(advice) if sqlstate(&error) == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => {
+            let advice = format!("{advice}; or {READ_ONLY_POOL}");
+            error.advise(advice)
+        }
+        _ => error,
+    }
 }
 
 /// `FATAL` and `PANIC` can follow the commit, and so can a pooler's report of a lost server.

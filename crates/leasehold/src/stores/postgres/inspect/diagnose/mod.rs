@@ -12,7 +12,7 @@ use crate::stores::postgres::config::Host;
 use crate::stores::postgres::format::rows::{column, malformed};
 use crate::stores::postgres::schema::Surroundings;
 use crate::stores::postgres::state::shared::StoreContext;
-use crate::types::{Check, Finding, Guarantees, Persistence, Result, Severity};
+use crate::types::{Check, Error, Finding, Guarantees, Persistence, Result, Severity};
 
 const OLDEST_TESTED_VERSION: i32 = 130_000;
 const OLD_SNAPSHOT_MINUTES: i64 = 10;
@@ -39,6 +39,7 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
         round_trip::check(|| connection.query("SELECT", &[], deadline())).await?,
         waiting(guarantees),
     ];
+    findings.extend(connection.failed_handshake.as_ref().map(unencrypted));
     // Behind Pgpool-II, notifications are missing only if the pool is full. Asking would then time out.
     if connection.is_pooled || guarantees.fifo && is_behind_pgpool(shared).await {
         findings.push(pooler(guarantees));
@@ -108,6 +109,12 @@ fn waiting(guarantees: &Guarantees) -> Finding {
     let meaning = "waiters poll; the cause is a pooler in transaction mode, or no free second connection for \
                    the test: for faster hand-offs, connect directly";
     Check("waiting").warning("a test notification did not arrive", meaning)
+}
+
+fn unencrypted(failed_handshake: &Error) -> Finding {
+    let meaning = "TLS failed, so the connection is not encrypted: fix that, and set sslmode=require to rule out \
+                   this fallback";
+    Check("encryption").warning(failed_handshake, meaning)
 }
 
 /// Notifications arrive only through a pooler in session mode.
