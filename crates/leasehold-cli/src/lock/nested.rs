@@ -93,11 +93,13 @@ pub(super) fn check_parents<'a>(
     let what = format!(
         "{name} is held by `leasehold hold --parent` until the script that started this command exits"
     );
+    let subshell = "to lock only a subshell, pass --parent $BASHPID, because $$ is still the script";
     if lock.wait_limit != WaitLimit::Forever || lock.mode.can_join(lasting.map(|(mode, ..)| *mode)) {
-        return Ok((!own.is_empty()).then(|| format!("warning: {what}, so the script must not wait for it")));
+        return Ok((!own.is_empty())
+            .then(|| format!("warning: {what}, so the script must not wait for it; {subshell}")));
     }
     Err(Error::new(ErrorKind::Deadlock, format!("{what}, so it would wait for itself"))
-        .advise("remove the inner lock: the script already holds it"))
+        .advise(format!("remove the inner lock: the script already holds it; {subshell}")))
 }
 
 /// Whether a hold in the `outer` mode excludes everyone that `inner` would.

@@ -30,7 +30,7 @@ pub(crate) struct HoldArgs {
     #[command(flatten)]
     pub(crate) lock: LockArgs,
 
-    /// Also release when this process exits; a shell's own pid is $$
+    /// Also release when this process exits; a shell's own pid is $$, and a subshell's is $BASHPID
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
     pub(crate) parent: Option<i32>,
 

@@ -62,6 +62,19 @@ on_every_store! {
     except quorum: "it has only mutexes";
 }
 
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+fn hold_in_a_subshell_names_the_pid_that_works() {
+    let steps = |flags: &str| {
+        format!("step() ( $L hold x {flags} --detach >/dev/null || exit; echo stepped ); step; step; exit")
+    };
+    for (flags, code) in [("--parent $$", 125), ("--parent $$ -w 1s", 124)] {
+        let errors = TestEnv::new().expect(&steps(flags), code, "stepped\n");
+        assert!(errors.contains("--parent $BASHPID"), "{errors}");
+    }
+    TestEnv::new().expect(&steps("--parent $BASHPID"), 0, "stepped\nstepped\n");
+}
+
 #[cfg_attr(leasehold_posix, allow(dead_code, reason = "it needs Linux"))]
 fn waiting_for_the_scripts_own_hold_fails_at_once(env: &TestEnv) {
     for (at, inner) in [
