@@ -13,5 +13,5 @@ pub(crate) async fn connect(store: &str) -> leasehold::Result<leasehold::Locks> 
 /// What a listing of this store leaves out, if anything.
 pub(crate) fn omitted(locks: &leasehold::Locks) -> Option<&'static str> {
     (!locks.guarantees().lists_immediately)
-        .then_some("not listed without waiters: holds of under a second, other libraries' locks")
+        .then_some("the list can miss other libraries' locks and holds of under a second")
 }

@@ -9,7 +9,7 @@ use leasehold::{Released, Status};
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;
 
-use crate::common::{TestEnv, eventually};
+use crate::common::{TestEnv, closed_port, eventually};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -92,4 +92,13 @@ fn exit_releases_a_claim_that_a_node_has_not_answered() {
     drop(job.child.stdin.take());
     job.exits(0);
     eventually("the node is free", || nodes[2].cli(&["EXISTS", "x"]) == "0");
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn failed_quorum_says_which_node_answered() {
+    let server = RedisServer::start();
+    let closed = ["127.0.0.1", "127.0.0.2"].map(|host| format!("redis://{host}:{}", closed_port()));
+    let errors = quorum_of(closed.into_iter().chain([server.url()])).expect("$L run -n x -- true", 125, "");
+    assert!(errors.contains(&format!("{}: answered", server.url())), "{errors}");
 }

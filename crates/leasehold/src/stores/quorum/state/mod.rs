@@ -167,7 +167,8 @@ impl Quorum {
 
     /// The error if too few nodes open. It has the advice of the first failure that gives any.
     pub(super) fn unreachable(&self, failures: &[Option<Error>]) -> Error {
-        let outcome = |failure: &Option<Error>| failure.as_ref().map_or_else(|| "open".into(), Error::brief);
+        let outcome =
+            |failure: &Option<Error>| failure.as_ref().map_or_else(|| "answered".into(), Error::brief);
         let message = format!(
             "cannot reach a majority of the nodes: {} of {} answered, {} are needed; {}",
             failures.iter().filter(|failure| failure.is_none()).count(),
