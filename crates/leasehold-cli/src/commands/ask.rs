@@ -4,14 +4,13 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold::clock;
-use leasehold::{Asked, Connector, Holder, LockView, Locks, Name, Result};
+use leasehold::{Asked, Connector, Holder, LockView, Locks, Name, Result, clock, internal};
 
 use crate::inspect::pattern;
 use crate::inspect::poll::{poll_until, show_reclaimed};
 use crate::inspect::tracker::GrantKey;
 use crate::lock::connect::connect;
-use crate::lock::process_info::ProcessInfo;
+use crate::lock::process_info::{ProcessInfo, operator};
 use crate::output::reminder::reminding;
 use crate::output::{json, log, stray, text};
 use crate::{exit, parse};
@@ -99,7 +98,9 @@ async fn ask_and_wait(store: &str, args: &AskArgs, name: Name) -> Result<(String
 async fn ask(locks: &Locks, name: &Name, why: &str) -> Result<Vec<Holder>> {
     // Read first: a later view could include holders that joined after the request.
     let view = show_reclaimed(locks, name).await?;
-    let Asked::Asked(asked) = locks.ask(name.as_bytes(), why).await? else { return Ok(Vec::new()) };
+    let Asked::Asked(asked) = internal::ask_as(locks, &operator(), name, why).await? else {
+        return Ok(Vec::new());
+    };
     let is_known_group = !asked.mode.is_exclusive() && view.holder.is_some() && still_holds(&asked, &view);
     Ok(if is_known_group { view.holders().cloned().collect() } else { vec![asked] })
 }

@@ -4,20 +4,24 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use leasehold::{Broken, FencingToken, Holder, Name, RENEWALS_PER_TTL, Result};
+use leasehold::{
+    Break, Broken, FencingToken, Handle, Holder, LockView, Locks, Name, RENEWALS_PER_TTL, Result, internal,
+};
 use serde_json::{Value, json};
 
+use crate::inspect::pattern::Pattern;
 use crate::inspect::poll::show_reclaimed;
 use crate::lock::grace::after_grace;
+use crate::lock::process_info::operator;
 use crate::output::json::{self, millis};
 use crate::output::reminder::reminding;
-use crate::output::{group, log, print, stray, text};
+use crate::output::{group, log, print, shell, stray, text};
 use crate::{exit, parse};
 
 #[derive(Args, Debug)]
 #[command(after_help = BREAK_HELP, group = ArgGroup::new("expected").required(true))]
 pub(crate) struct BreakArgs {
-    /// The lock
+    /// The lock's exact name
     pub(crate) name: OsString,
 
     /// The holder's fencing token, as `show` prints it; any other holder is left alone
@@ -49,6 +53,10 @@ the lock passes on two seconds after the delay (later on Consul).
 
 A holder that is frozen or cut off stops only when its lease expires. If that is more than a minute away, \
 pass it as --delay.
+
+To repair before the queue goes on, pass a long --delay, and interrupt `break`. It prints a handle, except on \
+a quorum: `leasehold renew` extends the delay, and `leasehold release` ends it. Release it only once the \
+broken holder has stopped.
 
 Of several readers or permit holders, only the expected one loses the lock.
 
@@ -87,17 +95,19 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     let delay = args.delay.unwrap_or_else(|| safe_delay(remaining).max(MIN_DELAY));
     let reply = match (token, holder) {
         (Some(token), _) => {
-            after_grace(&locks, || locks.break_lock(name.as_bytes(), token, &args.reason, delay)).await?
+            let user = operator();
+            after_grace(&locks, || internal::break_as(&locks, &user, &name, token, &args.reason, delay))
+                .await?
         }
         (None, Some(other)) => Broken::HolderChanged(other),
         (None, None) => Broken::NotHeld,
     };
-    let broken = match reply {
-        Broken::Broken(broken) => broken,
-        Broken::NotHeld => {
-            let text = format!("nothing was done: nobody holds {name}");
-            return Ok((print_result(args, &name, None, &text, json!({})), exit::MISMATCH));
+    let (other, refusal) = match reply {
+        Broken::Broken(broken) => {
+            let warning = (delay < safe_delay(remaining)).then(|| short_delay_warning(delay, remaining));
+            return Ok((finish(args, &view, broken, warning).await, 0));
         }
+        Broken::NotHeld => (None, format!("nobody holds {name}")),
         Broken::HolderChanged(holder) => {
             let is_other_group = expected.is_none() && group::holds(&view);
             let who = if is_other_group {
@@ -105,22 +115,39 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
             } else {
                 text::holder_with_token(&holder.without_value())
             };
-            let text = format!("nothing was done: {name} is held by {who}");
-            return Ok((print_result(args, &name, Some(&holder), &text, json!({})), exit::MISMATCH));
+            (Some(holder), format!("{name} is held by {who}"))
         }
     };
+    let written =
+        print_result(args, &name, other.as_ref(), &format!("nothing was done: {refusal}"), json!({}));
+    if let Some(hint) = hint(&locks, args, &view) {
+        log(&hint);
+    }
+    Ok((written, exit::MISMATCH))
+}
+
+/// Reports a break, waits out its delay, and passes the lock on. `view` is from before the break.
+async fn finish(
+    args: &BreakArgs,
+    view: &LockView,
+    broken: Break,
+    warning: Option<String>,
+) -> std::io::Result<()> {
+    let name = &view.name;
     if let Some(error) = &broken.unwritten {
         log(&format!("could not record that {name} was broken: {error}"));
     }
+    let handle = find_handle(&broken).await;
     let free_in = broken.free_in();
     let more = json!({
         "broken": true,
         "reason": args.reason,
         "free_in_ms": millis(free_in),
         "written_down": broken.unwritten.is_none(),
+        "handle": handle,
     });
     let text = format!("{name} was taken from {}", text::holder_with_token(&broken.holder.without_value()));
-    let written = print_result(args, &name, Some(&broken.holder), &text, more);
+    let written = print_result(args, name, Some(&broken.holder), &text, more);
     if view.waiters > 0 {
         log(&format!(
             "{name} goes to the first of {} waiting, which may start the same work again; `leasehold jobs stop` \
@@ -128,19 +155,60 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
             view.waiters
         ));
     }
-    if delay < safe_delay(remaining) {
-        log(&short_delay_warning(delay, remaining));
+    if let Some(warning) = warning {
+        log(&warning);
     }
     if !free_in.is_zero() {
         let left = text::duration(free_in);
         let share = if broken.holder.mode.is_exclusive() { "" } else { "its share of " };
         log(&format!("nobody gets {share}{name} for {left}, so that the holder can stop; ^C is safe"));
     }
+    if let Some(handle) = handle {
+        log(&format!("end the delay early {}: leasehold release {handle}", text::BREAK_HANDLE_WARNING));
+    }
     // Finish the break even if the result could not be printed.
     if let Err(error) = reminding("the end of the delay", log, broken.pass_on()).await {
         log(&format!("could not pass {name} on; it becomes free shortly: {error}"));
     }
-    Ok((written, 0))
+    written
+}
+
+async fn find_handle(broken: &Break) -> Option<Handle> {
+    if broken.free_in().is_zero() {
+        return None;
+    }
+    internal::handle_of_break(broken).await.unwrap_or_else(|error| {
+        log(&format!("could not look up the handle of this break; try `leasehold show`: {error}"));
+        None
+    })
+}
+
+/// Explains a refusal that is probably a misunderstanding. It never suggests breaking a holder that was not named.
+fn hint(locks: &Locks, args: &BreakArgs, view: &LockView) -> Option<String> {
+    let name = shell::argument(&view.name);
+    if view.holder.is_none() && Pattern::new(&args.name).has_wildcards() {
+        return Some(format!(
+            "`break` takes an exact name, not a pattern; to list the matches: leasehold ls {name}"
+        ));
+    }
+    let is_break = |holder| internal::handle_of_breaker(locks, &view.name, holder).is_some();
+    if view.holder.is_some() && view.holders().all(is_break) {
+        return Some(format!(
+            "an earlier break is still in its delay; to see how to end it: leasehold show {name}"
+        ));
+    }
+    let given = args.expect_owner.as_ref()?;
+    let named = view.holders().find(|holder| {
+        holder
+            .record
+            .as_ref()
+            .is_some_and(|it| text::process(it) == *given || text::holding_process(it) == *given)
+    });
+    Some(format!(
+        "{} is a process, not an owner; to break its lock, replace --expect-owner with --expect-token {}",
+        text::escaped(given),
+        named?.token?
+    ))
 }
 
 fn is_expected(args: &BreakArgs, holder: &Holder) -> bool {

@@ -4,6 +4,7 @@ use leasehold::internal::RecordedBreak;
 use leasehold::{FencingToken, Holder, LockView, Locks, Name, Note, Record, Result};
 use serde_json::{Value, json};
 
+use crate::lock::process_info::ProcessInfo;
 use crate::output::text::{self, escaped};
 
 /// The kind of note that stores a release request.
@@ -35,18 +36,17 @@ impl BreakNote {
         self.record.label.as_deref().unwrap_or_default()
     }
 
-    /// The process that broke the lock and its reason, safe to print.
+    /// Who broke the lock and why, safe to print.
     pub(crate) fn summary(&self) -> String {
-        format!("by {}: {}", text::process(&self.record), escaped(self.reason()))
+        format!("by {}: {}", text::author(&self.record), escaped(self.reason()))
     }
 
     /// Like `summary`, with the age of the break and the former holder.
     pub(crate) fn describe(&self, view: &LockView) -> String {
         let age = text::age(self.since_unix_micros, view);
         let ago = age.map_or_else(String::new, |age| format!("{} ago ", text::rough(age)));
-        // The stored text includes the token and the remaining lease.
-        let holder = self.record.metadata.get(HOLDER_KEY);
-        let held = holder.map_or_else(String::new, |who| format!(" (it was held by {})", escaped(who)));
+        let held =
+            former_holder(&self.record).map_or_else(String::new, |who| format!(" (it was held by {who})"));
         format!("{ago}{}{held}", self.summary())
     }
 
@@ -56,6 +56,7 @@ impl BreakNote {
             "holder": self.record.metadata.get(HOLDER_KEY),
             "host": self.record.host,
             "pid": self.record.pid,
+            "user": ProcessInfo::of(&self.record).user,
             "reason": self.reason(),
             "since_unix_ms": self.since_unix_micros.map(|micros| micros / 1000),
         })
@@ -72,6 +73,11 @@ impl From<RecordedBreak> for BreakNote {
     fn from(found: RecordedBreak) -> Self {
         Self { record: found.record, since_unix_micros: found.since_unix_micros }
     }
+}
+
+/// Whose lock the break of this record took, with the token and the remaining lease. Safe to print.
+pub(crate) fn former_holder(record: &Record) -> Option<String> {
+    record.metadata.get(HOLDER_KEY).map(|who| escaped(who))
 }
 
 /// The most recent break on record. One round trip.
@@ -100,13 +106,14 @@ pub(crate) fn describe_ask(note: &Note, view: &LockView) -> String {
     let age = text::age(note.since_unix_micros, view);
     let ago = age.map_or_else(String::new, |age| format!("{} ago ", text::rough(age)));
     let why = escaped(note.record.label.as_deref().unwrap_or_default());
-    format!("{ago}by {}: {why}", text::process(&note.record))
+    format!("{ago}by {}: {why}", text::author(&note.record))
 }
 
 pub(crate) fn ask_json(note: &Note) -> Value {
     json!({
         "host": note.record.host,
         "pid": note.record.pid,
+        "user": ProcessInfo::of(&note.record).user,
         "why": note.record.label,
         "since_unix_ms": note.since_unix_micros.map(|micros| micros / 1000),
     })

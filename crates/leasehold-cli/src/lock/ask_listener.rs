@@ -5,9 +5,10 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use leasehold::{Ask, FencingToken, GuardSet, Name, RENEWALS_PER_TTL, clock};
+use leasehold::{Ask, FencingToken, GuardSet, Name, RENEWALS_PER_TTL, Record, clock};
 use serde_json::{Value, json};
 
+use super::process_info::ProcessInfo;
 use crate::output::text::{self, escaped};
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,6 +58,7 @@ impl AskListener {
                 token: guard.fencing_token(),
                 by: text::process(&ask.by),
                 why: escaped(ask.why()),
+                record: ask.by.clone(),
             };
             self.reported[at] = Some(ask);
             return request;
@@ -69,18 +71,25 @@ impl AskListener {
 pub(crate) struct ReleaseRequest {
     pub(crate) name: Name,
     pub(crate) token: FencingToken,
-    /// The requester, safe to print.
+    /// The requester's process, safe to print.
     pub(crate) by: String,
     /// The reason, safe to print.
     pub(crate) why: String,
+    record: Record,
 }
 
 impl ReleaseRequest {
     pub(crate) fn message(&self) -> String {
-        format!("{} asks for the lock {}: {}", self.by, self.name, self.why)
+        format!("{} asks for the lock {}: {}", text::author(&self.record), self.name, self.why)
     }
 
     pub(crate) fn details(&self) -> Value {
-        json!({ "name": self.name.to_string(), "token": self.token, "by": self.by, "why": self.why })
+        json!({
+            "name": self.name.to_string(),
+            "token": self.token,
+            "by": self.by,
+            "user": ProcessInfo::of(&self.record).user,
+            "why": self.why,
+        })
     }
 }

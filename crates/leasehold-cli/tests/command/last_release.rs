@@ -102,6 +102,26 @@ fn handle_passes_on(first: &Host<'_>, second: &Host<'_>) {
     first.exits(0, "run -n handed -- true");
 }
 
+/// Today's command records its user, and the release does not.
+fn request_and_break_are_understood(first: &Host<'_>, second: &Host<'_>) {
+    let mut holder = Running::start(first.command("hold --ttl 15s stuck"));
+    let token = holder.first_line.split('\t').nth(1).unwrap().to_owned();
+    second.exits(0, "ask stuck --why hotfix");
+    read_until(&mut holder.child, "asks for the lock stuck: hotfix");
+    assert!(first.exits(0, "show stuck").contains(": hotfix"));
+    let breaking = format!("break stuck --expect-token {token} --reason hangs --delay 10m");
+    Running::start(second.command(&breaking)).terminate();
+    assert!(holder.exits(123).contains(": hangs"));
+    let shown = parse_json(first.exits(0, "show --json stuck").as_bytes());
+    assert_eq!(shown["broken"]["reason"], "hangs");
+    first.exits(124, "run -n stuck -- true");
+    let today = Host { program: LEASEHOLD, env: first.env };
+    if let Some(handle) = parse_json(today.exits(0, "show --json stuck").as_bytes())["handle"].as_str() {
+        first.exits(0, &format!("release {handle}"));
+        first.exits(0, "run -w 60s stuck -- true");
+    }
+}
+
 fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
     let job = "run --once-per 1h --slot one report -- printenv LEASEHOLD_TOKEN";
     let token: u64 = first.exits(0, job).parse().unwrap();
@@ -181,8 +201,14 @@ fn shares(kind: Kind) {
         let site = Site::start(kind);
         let env = TestEnv::with_store(site.url());
         let [first, second] = programs.map(|program| Host { program, env: &env });
-        let common =
-            [lock_passes_on, handle_passes_on, job_runs_once, declaration_is_shared, running_job_is_shared];
+        let common = [
+            lock_passes_on,
+            handle_passes_on,
+            request_and_break_are_understood,
+            job_runs_once,
+            declaration_is_shared,
+            running_job_is_shared,
+        ];
         for scenario in common.iter().chain(further) {
             scenario(&first, &second);
         }

@@ -11,9 +11,9 @@ use super::throttle::Throttle;
 use crate::clock::task::{catch_panic, spawn_boxed};
 use crate::clock::{self, Clock};
 use crate::store::Store;
-use crate::store::breaking::{BreakSearch, RecordedBreak, find_break};
+use crate::store::breaking::{BreakSearch, RecordedBreak, describe_author, find_break};
 use crate::store::lease::DEFAULT_TTL;
-use crate::types::{Escaped, Fencing, FencingToken, Held, Name, Query, Record};
+use crate::types::{Escaped, Fencing, FencingToken, Held, Name, Query};
 
 /// The time limit of a whole look-up.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -111,8 +111,9 @@ impl Removals {
 fn log(store: &dyn Store, name: &Name, locks: u64, answer: Answer) {
     let (locks, found) = match answer.removal {
         // A break says nothing about the other locks.
-        Removal::Broken(RecordedBreak { record: Record { host, pid, label, .. }, .. }) => {
-            let text = format!("it was broken by {host}:{pid}: {}", label.unwrap_or_default());
+        Removal::Broken(RecordedBreak { record, .. }) => {
+            let author = describe_author(&record);
+            let text = format!("it was broken by {author}: {}", record.label.unwrap_or_default());
             (1, Escaped(text.as_bytes()).to_string())
         }
         Removal::Server(text) => (locks, text),

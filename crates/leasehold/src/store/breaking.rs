@@ -8,8 +8,8 @@ use crate::clock::{self, Clock, Instant};
 use crate::store::Store;
 use crate::store::{grace, note};
 use crate::types::{
-    Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Handle, Held, Holder, LockView, Name, Note,
-    Query, Record, Released, Result, Revoked,
+    Binding, Claim, ClaimId, Error, ErrorKind, FencingToken, Handle, Held, Holder, LockView,
+    MAX_RECORD_BYTES, Name, Note, Query, Record, Released, Result, Revoked,
 };
 
 /// How long the note about a broken lock is kept, if the store allows that TTL.
@@ -23,8 +23,47 @@ const ASK_NOTE_TTL: Duration = Duration::from_secs(3600);
 
 /// In the metadata of a breaker: the revoked token.
 const BROKEN_TOKEN: &str = "broken-token";
+/// In the metadata of a breaker: a description of the former holder.
+const BROKEN_HOLDER: &str = "broken-holder";
 /// In the metadata of a request to several holders: the largest of their tokens.
 const UP_TO_TOKEN: &str = "up-to-token";
+/// In the metadata that the command writes: the user who ran it. Nothing verifies that name.
+pub const USER_METADATA: &str = "leasehold.user";
+
+/// Why a lock is broken or asked for, and by whom.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reason<'a> {
+    pub(crate) text: &'a str,
+    pub(crate) user: Option<&'a str>,
+}
+
+impl<'a> Reason<'a> {
+    pub(crate) fn without_user(text: &'a str) -> Self {
+        Self { text, user: None }
+    }
+
+    fn record(self) -> Record {
+        Record { label: Some(self.text.to_owned()), ..Record::of_this_process() }
+    }
+
+    /// Adds the user to an otherwise complete record, unless that makes it too long.
+    fn sign(self, record: &mut Record) {
+        let Some(user) = self.user else { return };
+        record.metadata.insert(USER_METADATA.into(), user.into());
+        if record.encode().len() > MAX_RECORD_BYTES {
+            record.metadata.remove(USER_METADATA);
+        }
+    }
+}
+
+/// Who wrote the record of a break or request, as `user@host:pid` or `host:pid`. The text is not escaped.
+pub fn describe_author(record: &Record) -> String {
+    let Record { host, pid, metadata, .. } = record;
+    match metadata.get(USER_METADATA) {
+        Some(user) => format!("{user}@{host}:{pid}"),
+        None => format!("{host}:{pid}"),
+    }
+}
 
 /// The outcome of [`Locks::break_lock`](crate::Locks::break_lock).
 ///
@@ -93,6 +132,12 @@ impl Break {
     #[allow(dead_code, reason = "only the feature `once` uses it")]
     pub(crate) fn end_delay(&mut self) {
         self.free_at = self.clock.now();
+    }
+
+    /// See [`handle_of`]. Takes one round trip, because a revocation does not return its token.
+    pub(crate) async fn handle(&self) -> Result<Option<Handle>> {
+        let own = hold_of(&*self.store, &self.by.name, self.by.id).await?;
+        Ok(own.and_then(|own| handle_of(&*self.store, &self.by.name, &own)))
     }
 
     /// Waits for the delay to pass, then releases the lock to the next waiter.
@@ -168,10 +213,10 @@ pub(crate) async fn break_lock(
     name: Name,
     expected: FencingToken,
     own: FencingToken,
-    reason: &str,
+    reason: Reason<'_>,
     delay: Duration,
 ) -> Result<Broken> {
-    let mut record = Record { label: Some(reason.to_owned()), ..Record::of_this_process() };
+    let mut record = reason.record();
     record.metadata.insert(BROKEN_TOKEN.into(), own.to_string());
     note::encoded(&record, &name)?;
     let holders = holders_of(&*store, &name).await?;
@@ -180,9 +225,8 @@ pub(crate) async fn break_lock(
     let (Some(id), Some(_)) = (holder.id, holder.token.filter(|token| *token == expected)) else {
         return Ok(Broken::HolderChanged(holder));
     };
-    record
-        .metadata
-        .insert("broken-holder".into(), holder.to_string().chars().take(MAX_HOLDER_CHARS).collect());
+    record.metadata.insert(BROKEN_HOLDER.into(), holder.to_string().chars().take(MAX_HOLDER_CHARS).collect());
+    reason.sign(&mut record);
     // Not capped at the remaining lease: the holder may renew between our read and the revocation.
     let guarantees = store.guarantees();
     let ttl =
@@ -226,8 +270,8 @@ async fn revoke(store: &dyn Store, held: &Held, by: &Claim) -> Result<Revoked> {
 }
 
 /// See [`Locks::ask`](crate::Locks::ask).
-pub(crate) async fn ask(store: &dyn Store, name: &Name, why: &str) -> Result<Asked> {
-    let mut record = Record { label: Some(why.to_owned()), ..Record::of_this_process() };
+pub(crate) async fn ask(store: &dyn Store, name: &Name, why: Reason<'_>) -> Result<Asked> {
+    let mut record = why.record();
     // A placeholder of the real length, so that an oversized reason is rejected even if the lock is free.
     record.metadata.insert("claim".into(), ClaimId::from_bytes([0; 16]).to_string());
     note::encoded(&record, name)?;
@@ -242,6 +286,7 @@ pub(crate) async fn ask(store: &dyn Store, name: &Name, why: &str) -> Result<Ask
     if let [_, .., Holder { token: Some(last), .. }] = holders[..] {
         record.metadata.insert(UP_TO_TOKEN.into(), last.to_string());
     }
+    why.sign(&mut record);
     note::write(store, note::ASK, name, &record, ASK_NOTE_TTL).await?;
     Ok(Asked::Asked(holder))
 }
@@ -261,6 +306,21 @@ pub(crate) async fn asked(store: &dyn Store, held: &Held) -> Result<Option<Ask>>
 /// Whether this holder only keeps others out during the delay after a break.
 pub(crate) fn is_breaker(holder: &Holder) -> bool {
     holder.record.as_ref().is_some_and(|record| record.metadata.contains_key(BROKEN_TOKEN))
+}
+
+/// The handle of a break's claim, whose release ends the delay. `None` for any other holder, and on a quorum, whose
+/// nodes may each have given the claim another token.
+///
+/// The handle names the claim's random id, so it cannot release a later holder.
+pub(crate) fn handle_of(store: &dyn Store, name: &Name, holder: &Holder) -> Option<Handle> {
+    let metadata = &holder.record.as_ref()?.metadata;
+    let broken = FencingToken::new(metadata.get(BROKEN_TOKEN)?.parse().ok()?);
+    if !metadata.contains_key(BROKEN_HOLDER) || store.guarantees().is_quorum {
+        return None;
+    }
+    // On etcd the claim shows no token, because it has taken over the key, and so the token, of the broken holder.
+    let token = holder.token.unwrap_or(broken);
+    Some(Handle::new(name.clone(), holder.id?, token).with_mode(holder.mode))
 }
 
 pub(crate) async fn holders_of(store: &dyn Store, name: &Name) -> Result<Vec<Holder>> {

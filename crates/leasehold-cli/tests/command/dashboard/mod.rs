@@ -93,6 +93,22 @@ fn every_command_that_a_page_offers_is_accepted() {
 }
 
 #[test]
+fn waiters_have_labels_and_a_break_shows_no_handle() {
+    let env = TestEnv::new();
+    env.exits(0, ["acquire", "--owner", "stuck", "--ttl", "10m", "x"]);
+    let waiter = env.spawn(["hold", "x", "--label", "<b>import"]);
+    env.await_waiters(1);
+    let mut breaking = env.leasehold("break x --expect-owner stuck --reason repair --delay 10m".split(' '));
+    Running::of(breaking.env("SUDO_USER", "<b>ann").stdout(Stdio::piped()).spawn().unwrap()).terminate();
+    let handle = env.show()["handle"].as_str().unwrap().to_owned();
+    let page = Dashboard::start(&env).awaits("/show?name=x", &["repair", "waiter 1"]);
+    env.exits(0, ["release", &handle]);
+    Running::of(waiter).terminate();
+    assert!(page.contains("import") && !page.contains("<b>import") && !page.contains("<b>ann"), "{page}");
+    assert!(!page.contains(&handle), "{page}");
+}
+
+#[test]
 #[ignore = "needs chromium"]
 fn pages_work_in_a_browser() {
     let env = TestEnv::new();

@@ -9,6 +9,7 @@ mod limits;
 mod max_queue;
 mod modes;
 mod permits;
+mod repairs;
 mod run;
 mod scripts;
 mod starvation;

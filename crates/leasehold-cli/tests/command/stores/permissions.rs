@@ -6,6 +6,7 @@ use leasehold_chaos::resp::Reply;
 use leasehold_chaos::sentinel::{Layout, url_via};
 use leasehold_chaos::servers::RedisServer;
 
+use super::readers::reader_cannot_end_a_break;
 use super::servers::assert_has;
 use crate::common::{Running, TestEnv, eventually, json_lines, text};
 use crate::jobs::fleet::states;
@@ -66,6 +67,7 @@ fn both_users_work(url: &str) {
     running.terminate();
     Running::of(waiter).terminate();
     member.terminate();
+    reader_cannot_end_a_break(&writer, &reader);
 }
 
 /// `options` ends with `?` or `&`.

@@ -49,6 +49,18 @@ fn observe(writer: &TestEnv, reader: &TestEnv, meanwhile: impl FnOnce()) {
     Running::of(waiter).terminate();
 }
 
+/// Anybody who can read a lock sees the handle of its break, but only a writer can use it.
+pub(super) fn reader_cannot_end_a_break(writer: &TestEnv, reader: &TestEnv) {
+    writer.exits(0, ["acquire", "--owner", "stuck", "repair"]);
+    writer
+        .launch(["break", "repair", "--expect-owner", "stuck", "--reason", "why", "--delay", "10m"])
+        .terminate();
+    let handle = reader.show_lock("repair")["handle"].as_str().unwrap().to_owned();
+    reader.exits(125, ["release", &handle]);
+    assert_eq!(reader.show_lock("repair")["handle"], handle);
+    writer.exits(0, ["release", &handle]);
+}
+
 fn postgres_with_roles() -> (PostgresServer, [TestEnv; 2]) {
     let server = PostgresServer::start();
     server.sql("CREATE ROLE app LOGIN; CREATE ROLE reader LOGIN");
@@ -82,6 +94,7 @@ fn postgres_reader_sees_waiters_but_not_their_channels() {
         // Such a function would run with its owner's privileges.
         assert_eq!(session.sql("SELECT count(*) FROM pg_proc WHERE prosecdef"), "0");
     });
+    reader_cannot_end_a_break(&app, &reader);
 }
 
 #[test]
@@ -122,6 +135,7 @@ fn etcd_reader_cannot_end_a_hold() {
         let output = as_reader.args(["lease", "revoke", &lease]).output().unwrap();
         assert_has(&text(&output.stderr), "permission denied");
     });
+    reader_cannot_end_a_break(&writer, &reader);
 }
 
 #[test]
@@ -142,6 +156,7 @@ fn consul_reader_cannot_end_a_hold_and_the_writer_cannot_read_the_admins_token()
         let session = agent.session_of("prefix/x/.lock").unwrap();
         assert_eq!(call(readers_token, "PUT", &format!("/v1/session/destroy/{session}")).status, 403);
     });
+    reader_cannot_end_a_break(&writer, &reader);
     let settings = call(writers_token, "GET", "/v1/agent/self").body;
     assert!(settings.contains("DebugConfig") && !settings.contains(MASTER_TOKEN), "{settings}");
     assert_eq!(call(writers_token, "GET", "/v1/acl/tokens").status, 403);
