@@ -1,4 +1,5 @@
 # Alerts on the metrics of `leasehold dashboard`; see docs/reference/dashboard.md. Each job is judged by its own schedule.
+# docs/reference/trouble.md says what to do about each alert.
 # Give each store a scrape job of its own. Dashboards in one scrape job stand in for each other.
 #
 # After a failed read or scrape, the metrics of the jobs are missing. The `or` of each alert on them then keeps it firing,
@@ -20,7 +21,7 @@ groups:
           severity: warning
         annotations:
           summary: "The job {{ $labels.lock }} has failed"
-          description: "Failures since its last success: {{ $value }}. `leasehold jobs history` shows them."
+          description: "Failures since its last success: {{ $value }}. Start with `leasehold jobs history NAME`, which shows their hosts and exit codes."
       - alert: LeaseholdJobOverdue
         expr: >-
           max without (instance, state) (leasehold_job_state{state="overdue"})
@@ -32,7 +33,7 @@ groups:
           severity: critical
         annotations:
           summary: "The job {{ $labels.lock }} is overdue"
-          description: "No host has started it, or its last run hangs. `leasehold jobs forget` retires a job."
+          description: "No host has started it, or its last run hangs. Start with `leasehold jobs history NAME`, which shows whether a run is still in progress."
       - alert: LeaseholdJobOffSchedule
         expr: >-
           max without (instance) (leasehold_job_off_schedule) > 0
@@ -44,7 +45,7 @@ groups:
           severity: info
         annotations:
           summary: "The job {{ $labels.lock }} is called off schedule"
-          description: "Calls that match no scheduled time are skipped. Make --cron and --time-zone match your scheduler, then declare the job again with `leasehold jobs declare`."
+          description: "Calls that match no scheduled time are skipped. Start with `leasehold jobs`, which shows the stored schedule. Make --cron and --time-zone match your scheduler, then declare the job again with `leasehold jobs declare`."
       - alert: LeaseholdJobBackgroundKilled
         expr: >-
           max without (instance) (leasehold_job_background_killed) > 0
@@ -56,7 +57,7 @@ groups:
           severity: info
         annotations:
           summary: "Background processes of the job {{ $labels.lock }} were killed"
-          description: "Add --wait-for-children to let them finish under the lock, or --leave-running for a service."
+          description: "Start with `leasehold jobs history NAME`, which shows the host. Add --wait-for-children to let them finish under the lock, or --leave-running for a service."
       - alert: LeaseholdJobDamaged
         expr: >-
           max without (instance, state) (leasehold_job_state{state="damaged"})
@@ -68,7 +69,7 @@ groups:
           severity: warning
         annotations:
           summary: "The state of the job {{ $labels.lock }} cannot be read"
-          description: "`leasehold jobs` says what is damaged."
+          description: "Start with `leasehold jobs`, which says what is damaged."
       - alert: LeaseholdJobsIncomplete
         expr: >-
           max without (instance) (leasehold_store_complete) == 0
@@ -80,7 +81,7 @@ groups:
           severity: warning
         annotations:
           summary: "The list of jobs on {{ $labels.store }} may be incomplete"
-          description: "A job could be in trouble without an alert. The dashboard gives the reason."
+          description: "A job could be in trouble without an alert. Start with `leasehold jobs`, which gives the reason."
       - alert: LeaseholdJobsVanished
         expr: >-
           max without (instance) (leasehold_store_jobs)
@@ -93,7 +94,7 @@ groups:
           severity: warning
         annotations:
           summary: "Most jobs on {{ $labels.store }} are gone"
-          description: "Unless they were retired, the store has lost its data. A job is monitored again once it runs or is declared."
+          description: "Unless they were retired, the store has lost its data. A job is monitored again once it runs or is declared. Start with `leasehold doctor`, which checks persistence and eviction."
       - alert: LeaseholdStoreUnreadable
         expr: max without (instance) (leasehold_store_up) == 0
         for: 2m
@@ -101,7 +102,7 @@ groups:
           severity: critical
         annotations:
           summary: "The dashboard cannot read {{ $labels.store }}"
-          description: "Jobs are not being watched, and probably cannot run. The dashboard shows the error."
+          description: "Jobs are not being watched, and probably cannot run. Start with `leasehold doctor` on the dashboard's host."
       - alert: LeaseholdDashboardFlaps
         # Each failed read or scrape starts the waits of the other alerts again, so they might never fire.
         expr: >-
@@ -110,7 +111,7 @@ groups:
           severity: warning
         annotations:
           summary: "Reads of the store, or scrapes of the dashboard, keep failing"
-          description: "A job could be in trouble without an alert."
+          description: "A job could be in trouble without an alert. Start with Prometheus's page `/targets`, which shows whether the scrapes fail."
       - alert: LeaseholdDashboardDown
         # The first part finds one store among several. The second also finds a dashboard that was never set up.
         expr: >-
@@ -121,4 +122,4 @@ groups:
           severity: critical
         annotations:
           summary: "Prometheus gets no metrics from `leasehold dashboard`"
-          description: "Jobs are not being watched."
+          description: "Jobs are not being watched. Start with Prometheus's page `/targets`."

@@ -53,7 +53,7 @@ tests:
           - exp_labels: { severity: critical, lock: a, command: run }
             exp_annotations:
               summary: "The last run under a lost its lock"
-              description: "Its work may have overlapped with the next holder, unless the resource checks the fencing token."
+              description: "Its work may have overlapped with the next holder, unless the resource checks the fencing token. Start with what `leasehold run` printed."
 
   - name: a lock is lost, and its holder keeps working
     interval: 1m
@@ -69,14 +69,14 @@ tests:
           - exp_labels: { severity: critical, job: app, store: redis, lock: a, reason: removed }
             exp_annotations:
               summary: "A lock on redis was lost while it was held (removed)"
-              description: "Work under the lock a may have overlapped with the next holder, unless the resource checks the fencing token. expired: the store did not answer renewals in time; removed: it was broken, or the store lost its data; max_hold: the program exceeded its own time limit."
+              description: "Work under the lock a may have overlapped with the next holder, unless the resource checks the fencing token. expired: the store did not answer renewals in time; removed: it was broken, or the store lost its data; max_hold: the program exceeded its own time limit. Start with `lock lost` in its log."
       - eval_time: 7m
         alertname: LeaseholdReleasedLate
         exp_alerts:
           - exp_labels: { severity: warning, job: app, store: redis, lock: a }
             exp_annotations:
               summary: "A lock on redis was already lost when it was released"
-              description: "The work that relied on a continued without the lock."
+              description: "The work that relied on a continued without the lock. Start with `leasehold show NAME`, which reports the last break."
 
   - name: the store gets slow, and then silent
     interval: 1m
@@ -98,14 +98,14 @@ tests:
           - exp_labels: { severity: warning, job: app, store: etcd }
             exp_annotations:
               summary: "50% of the renewals on etcd are failing"
-              description: "Held locks are unsure, and will be lost within a TTL unless renewals recover."
+              description: "Held locks are unsure, and will be lost within a TTL unless renewals recover. Start with `leasehold doctor` on that host."
       - eval_time: 20m
         alertname: LeaseholdRenewalMarginLow
         exp_alerts:
           - exp_labels: { severity: warning, job: app, store: etcd }
             exp_annotations:
               summary: "Renewals on etcd complete with only 125ms of the lease left"
-              description: "The store is slow, or the process is starved. If this gets worse, locks will be lost."
+              description: "The store is slow, or the process is starved. If this gets worse, locks will be lost. Start with `leasehold doctor` on that host."
 
   - name: long waits
     interval: 1m
@@ -127,11 +127,11 @@ tests:
           - exp_labels: { severity: warning, job: app, store: sqlite, lock: a }
             exp_annotations:
               summary: "Waits for a on sqlite take longer than a minute"
-              description: "`leasehold show` lists the holder and the waiters. The waiters' `still waiting` events give the reason."
+              description: "Start with `leasehold show NAME`, which lists the holder and the waiters. The waiters' `still waiting` events give the reason."
       - eval_time: 30m
         alertname: LeaseholdNobodyHolds
         exp_alerts:
           - exp_labels: { severity: warning, job: app, store: sqlite, lock: a }
             exp_annotations:
               summary: "a on sqlite has waiters, but no scraped process holds it"
-              description: "Its holder has crashed and left a long lease, is stuck and not being scraped, or is another program."
+              description: "Its holder has crashed and left a long lease, is stuck and not being scraped, or is another program. Start with `leasehold show NAME`."

@@ -1,5 +1,6 @@
 # Alerts on the metrics of docs/reference/observability.md. `promtool check rules` and `promtool test rules` run in the tests.
 # Thresholds assume the default TTL of 30 s. For another TTL, set the margin to a sixth of it.
+# docs/reference/trouble.md says what to do about each alert.
 # The alerts for scheduled jobs are in leasehold-jobs.rules.yml.
 groups:
   - name: leasehold
@@ -13,14 +14,14 @@ groups:
           description: >-
             Work under the lock {{ $labels.lock }} may have overlapped with the next holder, unless the resource checks the
             fencing token. expired: the store did not answer renewals in time; removed: it was broken, or the store lost its data;
-            max_hold: the program exceeded its own time limit.
+            max_hold: the program exceeded its own time limit. Start with `lock lost` in its log.
       - alert: LeaseholdReleasedLate
         expr: sum by (job, store, lock) (increase(leasehold_releases_total{result=~"not_held|held_by_other"}[10m])) > 0
         labels:
           severity: warning
         annotations:
           summary: "A lock on {{ $labels.store }} was already lost when it was released"
-          description: "The work that relied on {{ $labels.lock }} continued without the lock."
+          description: "The work that relied on {{ $labels.lock }} continued without the lock. Start with `leasehold show NAME`, which reports the last break."
       - alert: LeaseholdRenewalMarginLow
         expr: >-
           histogram_quantile(0.05, sum by (job, store, le) (rate(leasehold_renewal_margin_seconds_bucket[10m]))) < 5
@@ -29,7 +30,7 @@ groups:
           severity: warning
         annotations:
           summary: "Renewals on {{ $labels.store }} complete with only {{ $value | humanizeDuration }} of the lease left"
-          description: "The store is slow, or the process is starved. If this gets worse, locks will be lost."
+          description: "The store is slow, or the process is starved. If this gets worse, locks will be lost. Start with `leasehold doctor` on that host."
       - alert: LeaseholdRenewalsFail
         expr: >-
           sum by (job, store) (rate(leasehold_renewals_total{result="failed"}[5m]))
@@ -39,7 +40,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of the renewals on {{ $labels.store }} are failing"
-          description: "Held locks are unsure, and will be lost within a TTL unless renewals recover."
+          description: "Held locks are unsure, and will be lost within a TTL unless renewals recover. Start with `leasehold doctor` on that host."
       - alert: LeaseholdLongWaits
         expr: >-
           histogram_quantile(0.95, sum by (job, store, lock, le)
@@ -49,7 +50,7 @@ groups:
           severity: warning
         annotations:
           summary: "Waits for {{ $labels.lock }} on {{ $labels.store }} take longer than a minute"
-          description: "`leasehold show` lists the holder and the waiters. The waiters' `still waiting` events give the reason."
+          description: "Start with `leasehold show NAME`, which lists the holder and the waiters. The waiters' `still waiting` events give the reason."
       - alert: LeaseholdNobodyHolds
         expr: >-
           sum by (job, store, lock) (leasehold_waiters) > 0
@@ -59,7 +60,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.lock }} on {{ $labels.store }} has waiters, but no scraped process holds it"
-          description: "Its holder has crashed and left a long lease, is stuck and not being scraped, or is another program."
+          description: "Its holder has crashed and left a long lease, is stuck and not being scraped, or is another program. Start with `leasehold show NAME`."
       - alert: LeaseholdRunLostItsLock
         # A command can exit 123 by itself, as xargs does. Versions up to 0.1.9 do not export the second gauge.
         expr: max by (lock, command) (leasehold_run_exit_code == 123 unless leasehold_run_lost_lock == 0)
@@ -67,4 +68,4 @@ groups:
           severity: critical
         annotations:
           summary: "The last run under {{ $labels.lock }} lost its lock"
-          description: "Its work may have overlapped with the next holder, unless the resource checks the fencing token."
+          description: "Its work may have overlapped with the next holder, unless the resource checks the fencing token. Start with what `leasehold run` printed."

@@ -6,3 +6,4 @@ mod environment;
 mod fencing;
 mod other_languages;
 mod readme;
+mod trouble;

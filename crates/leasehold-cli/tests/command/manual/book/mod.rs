@@ -49,6 +49,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/guides/scripts.md", "sh", 2),
     // Run by `deploy_lock`, and by the tests of the Python package.
     ("docs/guides/scripts.md", "yaml", 1),
+    // Run by the drill among the tests of the Python package.
+    ("docs/reference/trouble.md", "sh", 1),
     // Takes many minutes.
     ("docs/reference/how-tested.md", "sh,shown", 1),
     // Run against PostgreSQL by the fencing tests.
