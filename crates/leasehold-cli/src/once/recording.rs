@@ -98,6 +98,12 @@ impl Recording {
                 log => self.log = Some(log?),
             }
         }
+        if let Some(error) = self.log.as_ref().and_then(leasehold::internal::start_error) {
+            reporter.note(&format!(
+                "warning: could not write the start of this run to the job's history, so a crash may leave no trace: \
+                 {error}"
+            ));
+        }
         self.warn_of_dropped_runs(reporter);
         // The change may be intended, so `--quiet` hides it.
         if let Some(warning) = self.log.as_ref().and_then(leasehold::internal::overdue_warning) {

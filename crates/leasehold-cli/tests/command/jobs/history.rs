@@ -173,3 +173,20 @@ fn skip_is_no_finished_run_and_the_last_success_stays_in_the_metrics() {
         assert!(time.is_some() && time <= success, "{time:?} {success:?}");
     }
 }
+
+#[test]
+#[ignore = "needs redis"]
+fn run_whose_start_cannot_be_recorded_warns_and_goes_on() {
+    let server = RedisServer::start();
+    let env = TestEnv::with_store(server.url());
+    assert_eq!(env.expect("$L run --record x -- true", 0, ""), "");
+    let first = env.start(&[], HANG);
+    let second = env.spawn(["run", "--quiet", "--record", "x", "--", "echo", "ran"]);
+    env.await_waiters(1);
+    // A full Redis still hands the lock to a waiter.
+    server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+    first.terminate();
+    let output = second.wait_with_output().unwrap();
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "ran\n"), "{output:?}");
+    assert!(text(&output.stderr).contains("warning: could not write the start of this run"), "{output:?}");
+}
