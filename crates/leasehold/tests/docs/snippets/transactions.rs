@@ -14,7 +14,8 @@ async fn pay_unless_paid(transaction: &mut Transaction, _order_id: i32) -> anyho
 }
 
 async fn pay(locks: Locks, pool: PgPool, order_id: i32) -> anyhow::Result<()> {
-    let guard = locks.mutex(format!("lock:order:{order_id}")).max_wait(WAIT).max_queue(50).lock().await?;
+    let lock = locks.mutex(format!("lock:order:{order_id}")).label("pay-order");
+    let guard = lock.max_wait(WAIT).max_queue(50).lock().await?;
     let payment = guard.spawn(async move |_held| {
         let mut transaction = pool.begin().await?;
         pay_unless_paid(&mut transaction, order_id).await?;

@@ -28,6 +28,8 @@ struct App {
     shop: Arc<Shop>,
 }
 
+// Adds the order to the log of this request. Every argument that is not skipped is logged, so skip any secret.
+#[tracing::instrument(skip(app))]
 async fn pay(State(app): State<App>, Path(order): Path<u64>) -> StatusCode {
     match charge(app, order).await {
         Ok(()) => StatusCode::OK,
@@ -40,8 +42,8 @@ async fn pay(State(app): State<App>, Path(order): Path<u64>) -> StatusCode {
 }
 
 async fn charge(app: App, order: u64) -> anyhow::Result<()> {
-    let lock = app.locks.mutex(format!("lock:order:{order}")).max_wait(Duration::from_secs(5)).max_queue(10);
-    let guard = lock.lock().await?;
+    let lock = app.locks.mutex(format!("lock:order:{order}")).label("pay-order"); // for `leasehold show`
+    let guard = lock.max_wait(Duration::from_secs(5)).max_queue(10).lock().await?;
     guard.spawn(async move |held| app.shop.charge_unless_paid(order, held.fencing_token()).await).await
 }
 
