@@ -6,7 +6,7 @@ import _thread
 import os
 import sys
 
-from . import _native
+from . import _native, _unfinished
 from ._modules import loaded
 
 TYPE_CHECKING = False
@@ -53,6 +53,9 @@ def _print(message: str) -> None:
 def deliver_logs() -> None:
     failure = None
     while events := _native.take_logs():
+        # Before any handler runs, because one that is slow would let the work move on.
+        if any(fields["event"] == "lock lost" for _, _, fields in events):
+            _unfinished.report()
         for event in events:
             try:
                 log(*event)

@@ -15,7 +15,7 @@ from functools import partial
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Any, TypeVar
 
-from . import _native
+from . import _native, _unfinished
 from ._errors import LockLost
 
 _T = TypeVar("_T")
@@ -175,7 +175,10 @@ class Watch:
             return
         self._bridge.lease_ends.pop(self._number, None)
         if done[0]:
-            self._on_loss()
+            try:
+                _unfinished.report(self._hold)
+            finally:
+                self._on_loss()
 
     def _on_loss(self) -> None:
         if self._share:

@@ -42,12 +42,17 @@ pub(crate) fn offered(lock: &Bound<'_, PyAny>, frame: &Bound<'_, PyAny>) -> Opti
     take_offer(|it| it.lock_and_frame == (lock.as_ptr().addr(), frame.as_ptr().addr()))
 }
 
-/// The open entries whose names have the hash of `key`, of one thread or of all.
+/// The open entries whose names have the hash of `key`, of one thread or of all. If `key` is `None`, every entry, once
+/// for each of its names.
 #[pyfunction]
 #[pyo3(signature = (key, thread))]
 pub(crate) fn entries<'py>(key: &Bound<'py, PyAny>, thread: Option<u64>) -> PyResult<Vec<Bound<'py, PyAny>>> {
-    let hash = key.hash()?;
-    let places = (hash, thread.unwrap_or(0), 0)..=(hash, thread.unwrap_or(u64::MAX), u64::MAX);
+    let places = if key.is_none() {
+        (isize::MIN, 0, 0)..=(isize::MAX, u64::MAX, u64::MAX)
+    } else {
+        let hash = key.hash()?;
+        (hash, thread.unwrap_or(0), 0)..=(hash, thread.unwrap_or(u64::MAX), u64::MAX)
+    };
     Ok(locked(&OPEN).range(places).filter_map(|(_, it)| it.bind(key.py()).upgrade()).collect())
 }
 

@@ -186,6 +186,26 @@ fn recipes_with_a_grace() {
 }
 
 #[test]
+fn unfinished() {
+    on_redis("unfinished");
+}
+
+fn drill(kind: Kind) {
+    let site = Site::start(kind);
+    pytest("drill", &[("STORE", site.url())]);
+}
+
+#[test]
+fn drill_on_redis() {
+    drill(Kind::Redis);
+}
+
+#[test]
+fn drill_on_etcd() {
+    drill(Kind::Etcd);
+}
+
+#[test]
 fn testing() {
     pytest("testing", &[]);
 }

@@ -1,0 +1,244 @@
+"""After a loss, the log says where the work is."""
+
+import asyncio
+import contextlib
+import json
+import logging
+import re
+import subprocess
+import sys
+import threading
+
+import pyleasehold
+import pytest
+from pyleasehold import _native
+from support import TIMEOUT, command, eventually, line, program, run
+
+EVENT = "work had not finished when its lock was lost"
+needs_gil = pytest.mark.skipif(
+    not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="without the GIL, only the `with` is reported"
+)
+
+
+@pytest.fixture
+def lose(redis_url):
+    """Breaks the first holder of a lock."""
+
+    def lose(name):
+        token = json.loads(run(*command(redis_url, "show", "--json", name)).stdout)["holder"]["token"]
+        flags = "--expect-token", str(token), "--reason", "it hangs", "--delay", "0s"
+        assert run(*command(redis_url, "break", name, *flags)).returncode == 0
+
+    return lose
+
+
+@pytest.fixture
+def places(caplog):
+    """Waits for this many reports, and returns the functions in each report so far."""
+
+    def reports():
+        return [it for it in caplog.records if getattr(it, "event", None) == EVENT]
+
+    def places(count=1):
+        eventually(lambda: len(reports()) >= count)
+        _native.flush_logs()
+        return [re.findall(r"([\w?]+):\d+", it.at) for it in reports()]
+
+    return places
+
+
+@contextlib.contextmanager
+def hanging(work, *arguments):
+    """Runs `work` on a thread, until it calls its first argument. That call returns when this block ends."""
+    has_begun, may_end = threading.Lock(), threading.Lock()
+
+    def hang():
+        has_begun.release()
+        may_end.acquire(timeout=TIMEOUT)
+
+    def main():
+        with contextlib.suppress(pyleasehold.LockLost):
+            work(hang, *arguments)
+
+    has_begun.acquire(), may_end.acquire()
+    thread = threading.Thread(target=main)
+    thread.start()
+    try:
+        assert has_begun.acquire(timeout=TIMEOUT)
+        yield
+    finally:
+        may_end.release()
+        thread.join(TIMEOUT)
+
+
+@needs_gil
+def test_thread_is_reported_without_paths_or_arguments(locks, name, lose, places, caplog):
+    # The log escapes this name, and a loader has named the module after its file.
+    name += "\x1b é"
+    bank = {"__name__": "/srv/secret/bank.py"}
+    exec(compile("def charge(hang, card):\n    hang()", "/srv/secret/bank.py", "exec"), bank)  # noqa: S102
+
+    @locks.mutex(name, ttl=10)
+    def pay(hang, card):
+        bank["charge"](hang, card)
+
+    with hanging(pay, "4111-secret"):
+        lose(name)
+        assert places() == [["pay", "charge", "hang"]]
+    [message] = [it for it in caplog.messages if EVENT in it]
+    first = pay.__wrapped__.__code__.co_firstlineno + 2
+    assert re.fullmatch(
+        rf"{EVENT} lock=test-\w+\\u{{1b}} é at={__name__}\.pay:{first} > \?\.charge:2 > {__name__}\.hang:\d+",
+        message,
+    )
+
+
+@needs_gil
+def test_each_block_of_the_lost_hold_gets_one_line_and_other_holds_none(locks, name, lose, places):
+    def broken(hang):
+        with locks.rw_lock(name, ttl=10).read as held:
+            nested(hang, held)
+
+    def nested(hang, held):
+        with held:
+            hang()
+
+    def healthy(hang):
+        with locks.rw_lock(name, ttl=10).read:
+            hang()
+
+    def released(hang):
+        with locks.mutex(name + "-early") as held:
+            held.release()
+            hang()
+
+    with hanging(broken), hanging(healthy), hanging(released):
+        lose(name)
+        assert places(2) == [["broken", "nested", "hang"], ["nested", "hang"]]
+        lose(name)
+        assert places(3)[2:] == [["healthy", "hang"]]
+
+
+@needs_gil
+def test_set_is_reported_once_and_a_deep_stack_is_shortened(locks, name, lose, places):
+    def descend(hang, depth):
+        return descend(hang, depth - 1) if depth else hang()
+
+    def work(hang):
+        with locks.all([name + "a", name + "b"], ttl=10):
+            descend(hang, 50)
+
+    with hanging(work):
+        lose(name + "b")
+        assert places() == [["work", *["descend"] * 10, "hang"]]
+
+
+def test_suspended_generator_has_the_line_of_its_with(locks, name, lose, places, caplog):
+    def export():
+        with locks.mutex(name, ttl=10):
+            yield
+
+    next(rows := export())
+    lose(name)
+    assert places() == [["export"]]
+    assert f"at={__name__}.export:{export.__code__.co_firstlineno + 1}\n" in caplog.text
+    with pytest.raises(pyleasehold.LockLost):
+        next(rows)
+
+
+async def fetch(on_hang):
+    on_hang()
+    await asyncio.get_running_loop().create_future()
+
+
+async def plainly(lock, on_hang):
+    async with lock:
+        await fetch(on_hang)
+
+
+async def finishing(lock, on_hang):
+    async with lock as held:
+        await held.finish_async(fetch(on_hang))
+
+
+async def with_a_dependency(lock, on_hang):
+    async def enter(stack):
+        await stack.enter_async_context(lock)
+
+    async with contextlib.AsyncExitStack() as stack:
+        await enter(stack)
+        await fetch(on_hang)
+
+
+def lose_task(work, lock, on_hang):
+    with pytest.raises(pyleasehold.LockLost):
+        asyncio.run(asyncio.wait_for(work(lock, on_hang), TIMEOUT))
+
+
+@needs_gil
+@pytest.mark.parametrize("work", [plainly, finishing, with_a_dependency])
+def test_task_is_reported_before_its_cancellation_unwinds_it(locks, name, lose, places, work):
+    loser = threading.Thread(target=lose, args=[name])
+    lose_task(work, locks.mutex(name, ttl=10), loser.start)
+    [place] = places()
+    assert place[-2:] == [work.__name__, "fetch"]
+
+
+@needs_gil
+@pytest.mark.parametrize("work", [plainly, finishing])
+def test_task_that_blocks_its_loop_is_reported(locks, name, lose, places, work):
+    with hanging(lambda hang: asyncio.run(work(locks.mutex(name, ttl=10), hang))):
+        lose(name)
+        assert places() == [[work.__name__, "fetch", "hang"]]
+    assert len(places()) == 1
+
+
+@pytest.mark.parametrize("fault", ["blocks", "raises"])
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_faulty_logger_stops_neither_a_cancellation_nor_a_renewal(locks, name, lose, places, fault):
+    may_go_on = threading.Event()
+
+    def emit(record):
+        if fault == "raises":
+            raise OSError("the disk is full")
+        assert may_go_on.wait(2 * TIMEOUT)
+
+    handler = logging.Handler()
+    handler.emit = emit
+    logging.getLogger("pyleasehold").addHandler(handler)
+    try:
+        with locks.mutex(name + "-healthy", ttl=10) as healthy:
+            loser = threading.Thread(target=lose, args=[name])
+            lose_task(plainly, locks.mutex(name, ttl=10), loser.start)
+            seen = [healthy.remaining]
+            eventually(lambda: seen.append(healthy.remaining) or seen[-1] > seen[-2])
+    finally:
+        logging.getLogger("pyleasehold").removeHandler(handler)
+        may_go_on.set()
+        _native.flush_logs()
+    if fault == "blocks":
+        # The loop has read the frames, although the logging thread could not.
+        assert places()[0][0] == "plainly"
+
+
+def test_failure_to_read_the_frames_does_not_prevent_the_cancellation(locks, name, lose, monkeypatch):
+    monkeypatch.setattr("pyleasehold._unfinished._describe", lambda *_: 1 / 0)
+    lose_task(plainly, locks.mutex(name, ttl=10), threading.Thread(target=lose, args=[name]).start)
+
+
+def test_gevent_has_the_line_of_the_with(redis_url, name, lose, start):
+    code = """
+        import gevent
+        def work():
+            with locks.mutex(name, ttl=10):
+                print(sys._getframe().f_lineno - 1)
+                gevent.sleep(600)
+        gevent.spawn(work).join()
+    """
+    before = "from gevent import monkey; monkey.patch_all()"
+    process = start(*program(redis_url, name, code, before), stderr=subprocess.STDOUT)
+    number = line(process)
+    lose(name)
+    assert eventually(lambda: EVENT in (text := line(process)) and text).endswith(
+        f"at=__main__.work:{number}"
+    )
