@@ -110,6 +110,16 @@ fn stray_sentinel_fails_doctor_but_a_dead_one_does_not() {
 }
 
 #[test]
+#[ignore = "needs redis, extra-time"]
+fn stray_fails_doctor_even_if_its_sentinel_cannot_log_in_to_it() {
+    let [master, stray] = [(); 2].map(|()| RedisServer::builder().user("locks on >pw ~* &* +@all").start());
+    assert_eq!(stray.cli(&["CONFIG", "SET", "requirepass", "other"]), "OK");
+    let sentinels = [sentinel_of(&master), Layout::default().down_after_ms(600_000).watching(stray.port())];
+    let url = url_via(&sentinels.each_ref().map(RedisServer::port)).replace("://", "://locks:pw@");
+    Report::of(url).finds(1, "masters", &["failure: ", &master.address(), &stray.address()]);
+}
+
+#[test]
 #[ignore = "needs redis, namespaces, extra-time"]
 fn stray_sentinel_is_found_behind_a_name_and_beside_a_silent_address() {
     let (master, stray, silent) = (RedisServer::start(), RedisServer::start(), SilentPort::frozen());
@@ -143,16 +153,16 @@ fn other_redis_at_the_masters_loopback_address_fails_doctor() {
     Report::of(url_via(&[sentinel.port()])).finds(1, "master 127", &["failure: another Redis"]);
 }
 
-/// Returns the port of a proxy that passes for its server, but gives a new run id in every reply.
-fn proxy_with_changing_ids(upstream: u16) -> u16 {
+/// Returns the port of a proxy that passes for its server, but gives a new run id in every reply or on every connection.
+fn proxy_with_changing_ids(upstream: u16, is_per_reply: bool) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let copy = |mut from: TcpStream, mut to: TcpStream| {
-        let mut buffer = vec![0; 1 << 16];
+    let copy = move |mut from: TcpStream, mut to: TcpStream| {
+        let (mut buffer, first) = (vec![0; 1 << 16], leasehold::clock::claim_id());
         while let Ok(len @ 1..) = from.read(&mut buffer) {
             if let Some(at) = buffer[..len].windows(47).position(|part| part.starts_with(b"run_id:")) {
-                buffer[at + 7..][..16]
-                    .copy_from_slice(&leasehold::clock::claim_id().to_string().as_bytes()[..16]);
+                let id = if is_per_reply { leasehold::clock::claim_id() } else { first };
+                buffer[at + 7..][..32].copy_from_slice(&id.to_string().as_bytes()[..32]);
             }
             let _ = to.write_all(&buffer[..len]);
         }
@@ -172,11 +182,14 @@ fn proxy_with_changing_ids(upstream: u16) -> u16 {
 #[ignore = "needs redis, extra-time"]
 fn proxy_with_changing_run_ids_is_no_second_master() {
     let master = old_server();
-    let sentinel = Layout::default().down_after_ms(600_000).watching(proxy_with_changing_ids(master.port()));
-    eventually("the sentinel has an id", || {
-        !sentinel.cli(&["SENTINEL", "MASTER", MASTER]).contains("runid\n\n")
-    });
-    Report::of(url_via(&[sentinel.port()])).passes_without("master");
+    for is_per_reply in [true, false] {
+        let proxy = proxy_with_changing_ids(master.port(), is_per_reply);
+        let sentinel = Layout::default().down_after_ms(600_000).watching(proxy);
+        eventually("the sentinel has an id", || {
+            !sentinel.cli(&["SENTINEL", "MASTER", MASTER]).contains("runid\n\n")
+        });
+        Report::of(url_via(&[sentinel.port()])).passes_without("master");
+    }
 }
 
 #[test]
