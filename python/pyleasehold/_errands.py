@@ -6,7 +6,7 @@ import _thread
 import os
 import sys
 
-from . import _native, _unfinished
+from . import _native
 from ._modules import loaded
 
 TYPE_CHECKING = False
@@ -50,12 +50,20 @@ def _print(message: str) -> None:
         return
 
 
+def _report_unfinished() -> None:
+    try:
+        from ._unfinished import report
+    except Exception:  # noqa: BLE001 - as while the interpreter exits; the other events must still be delivered
+        return
+    report()
+
+
 def deliver_logs() -> None:
     failure = None
     while events := _native.take_logs():
         # Before any handler runs, because one that is slow would let the work move on.
         if any(fields["event"] == "lock lost" for _, _, fields in events):
-            _unfinished.report()
+            _report_unfinished()
         for event in events:
             try:
                 log(*event)

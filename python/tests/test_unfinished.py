@@ -242,3 +242,8 @@ def test_gevent_has_the_line_of_the_with(redis_url, name, lose, start):
     assert eventually(lambda: EVENT in (text := line(process)) and text).endswith(
         f"at=__main__.work:{number}"
     )
+
+
+def test_module_is_not_loaded_before_a_loss():
+    code = "import sys, pyleasehold; sys.exit('pyleasehold._unfinished' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False, timeout=TIMEOUT).returncode == 0
