@@ -75,7 +75,8 @@ async fn next_minutes(locks: &Locks, calls: &[Call]) -> Result<()> {
         trace!("the job is copied to a store with smaller tokens");
         Box::pin(raise_stored_tokens(locks)).await?;
     }
-    let tick = secs((wall().as_secs() + 1).next_multiple_of(60));
+    // By a store whose clock is ahead, an earlier tick could fall into the pause that has just ended.
+    let tick = secs(((wall() + plan().skew * 2).as_secs() + 1).next_multiple_of(60));
     until(tick + secs(2)).await;
     let _ = job.run_once(&line, async |_| Err::<(), _>(())).await?;
     expect(locks, JobState::Failed, true).await?;
