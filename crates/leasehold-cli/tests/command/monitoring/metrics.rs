@@ -345,7 +345,9 @@ fn documented_spans_and_events_match_the_library() {
     let files = fs::read_dir(root().join("crates/leasehold/src/observe")).unwrap();
     let code: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     let elections = fs::read_to_string(root().join("crates/leasehold/src/api/guard.rs")).unwrap();
-    let code = (code + &elections).replace("warn_throttled!(", "tracing::warn!(target: TARGET, ");
+    let python = fs::read_to_string(root().join("python/src/hold.rs")).unwrap();
+    let python = python.replace("target: \"leasehold\"", "target: TARGET");
+    let code = (code + &elections + &python).replace("warn_throttled!(", "tracing::warn!(target: TARGET, ");
     let calls: Vec<&str> =
         code.split("tracing::").skip(1).filter(|call| call.contains("target: TARGET")).collect();
     let mut messages = BTreeSet::new();
