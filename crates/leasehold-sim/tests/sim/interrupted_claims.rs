@@ -21,7 +21,7 @@ use leasehold_sim::network::{connections, script};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::memory::Memory;
-use leasehold_sim::stores::redis::{Redis, Sentinel};
+use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, slot_of};
 use leasehold_sim::{report, scripted, scripted_with_preemption};
 
 use crate::claims::{claim, nodes, on, quorum, take};
@@ -266,5 +266,29 @@ fn majority_that_is_counted_after_a_release_grants_nothing() {
             assert!(nodes.iter().all(|node| node.holds(&name()).is_empty()));
         })
         .await;
+    });
+}
+
+/// The slot's new node does not have the claim's tombstone yet.
+#[test]
+fn released_claim_does_not_follow_a_redirect_into_a_migrating_slot() {
+    on_one(Cluster::start, async |cluster, process| {
+        let (store, slot) = (&*process.store, slot_of(b"a"));
+        take(store, &claim("a", secs(60))).await;
+        let [first, second, late] = [(); 3].map(|()| claim("a", secs(60)).with_queue(true));
+        let other = Process::start(process.layout.clone()).await;
+        for waiter in [first.clone(), second.clone()] {
+            other.run(async move |other| drop(enqueue(&*other.store, &waiter).await)).await;
+        }
+        let mut asking = store.acquire(&late);
+        assert!((&mut asking).now_or_never().is_none());
+        sleep(ms(50)).await;
+        store.release(&Held::unanswered(&late)).await.unwrap();
+        let migration = cluster.begin_move(slot, (cluster.shard_of(slot) + 1) % 3);
+        cluster.move_keys(migration, |key| !key.contains(":gone:"));
+        assert!(asking.await.is_err());
+        cluster.move_keys(migration, |_| true);
+        cluster.end_move(migration).await;
+        assert_eq!(cluster.waiters(&late.name), [first.id, second.id]);
     });
 }
