@@ -43,8 +43,10 @@ fn recorded_crash_stops_the_queue_until_a_repair() {
     crashing.finish();
     for waiter in queued {
         let output = waiter.wait_with_output().unwrap();
-        assert_eq!((output.status.code(), &output.stdout[..]), (Some(1), &b""[..]), "{output:?}");
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(printed.starts_with("deploy has failed") && !printed.contains("damage"), "{printed}");
     }
     env.expect(repair, 0, "");
-    env.expect(&deploy("echo deployed"), 0, "deployed\n");
+    env.expect(&deploy("echo deployed"), 0, "no trouble in 1 job\ndeployed\n");
 }
