@@ -17,6 +17,8 @@ use crate::sites::{self, Addresses};
 /// Longer than the default TTL, so that a holder which cannot renew is stopped.
 pub(crate) const BEYOND_THE_TTL: u64 = 35;
 const LIMIT: Duration = Duration::from_secs(90);
+/// Longer than any job's `--wait`.
+const START_LIMIT: Duration = Duration::from_secs(11 * 60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -160,6 +162,7 @@ impl<'a> Case<'a> {
 
 /// Lets a job start and end.
 fn outcome(job: &Job) -> Outcome {
+    within(START_LIMIT, "the job starts or gives up", || job.has_started() || job.exit_code().is_some());
     match job.finish() {
         0 if job.has_started() => Outcome::Works,
         _ if job.stderr().contains("DNS lookup") => Outcome::BlamesDns,
@@ -177,8 +180,9 @@ fn check(net: &Network, site: &Addresses, fault: Fault, spoil: impl FnOnce() -> 
     within(LIMIT, "the waiter waits", || waiter.stderr().contains("held by"));
 
     let _faults = (spoil(), case.inject(fault));
-    // By chance, lost packets can defeat any single attempt to connect.
-    let wait: &[&str] = if fault == Fault::PacketLoss { &["--wait", "1m"] } else { &[] };
+    // With a pod's search list, a lookup takes 16 packets, so four in five lose one and then outlast the timeout.
+    // On Consul an attempt takes 6 s, and about one command in ten needs more than a minute.
+    let wait: &[&str] = if fault == Fault::PacketLoss { &["--wait", "10m"] } else { &[] };
     let new = case.job(&[wait, &[&format!("{name}-new")]].concat());
     pass(BEYOND_THE_TTL);
     let [of_new, of_holder] = [&new, &holder].map(outcome);
