@@ -122,7 +122,10 @@ def test_example_survives_its_setting(example: Example) -> None:
     assert example.source.setting
     faults = sweep(example.source.setting, partial(example.paste, example.source))
     assert faults == example.uncovered
-    assert ("# Not covered: " in example.source.code) == bool(faults)
+    risk = example.source.risk
+    assert bool(risk) == bool(faults), "put <!-- risk: WORDS --> before the setting exactly if it has faults"
+    comments = [line.partition("# ")[2] for line in example.source.code.splitlines()]
+    assert not risk or any(risk in it for it in comments), f"no comment in the block says {risk!r}"
 
 
 @pytest.mark.parametrize(("example", "setting", "event", "fault"), CONTROLS, ids=str)

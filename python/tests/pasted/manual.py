@@ -13,7 +13,8 @@ OLD_PAGE = f"{OLD}/blocks.md"
 PAGE_OF_0_1_10 = "python/tests/pasted/0.1.10/blocks.md"
 
 _BLOCK = re.compile(
-    r"^(?: *<!-- setting: (\S+) -->\n)? *```(\w*)[^\n]*\n(.*?)^ *```", re.MULTILINE | re.DOTALL
+    r"^(?: *<!-- risk: (\S[^\n]*) -->\n)?(?: *<!-- setting: (\S+) -->\n)? *```(\w*)[^\n]*\n(.*?)^ *```",
+    re.MULTILINE | re.DOTALL,
 )
 # What a fragment in Python may call. Anything else stands for the reader's work.
 _HARMLESS_CALL = re.compile(r"(locks|pyleasehold)\..*|locked|Depends")
@@ -32,6 +33,8 @@ class Source:
     language: str
     code: str
     setting: str | None = None
+    # Words of the comment with which the block admits the events that it does not survive.
+    risk: str | None = None
 
     def __str__(self) -> str:
         return f"{self.path}: {self.code.splitlines()[0]}"
@@ -52,8 +55,8 @@ def read(path: str) -> str:
 def blocks(page: str) -> list[Source]:
     """Leaves out Rust, which has a sweep of its own, and configuration."""
     found = [
-        Source(page, language, code, setting or None)
-        for setting, language, code in _BLOCK.findall(read(page))
+        Source(page, language, code, setting or None, risk or None)
+        for risk, setting, language, code in _BLOCK.findall(read(page))
     ]
     return [it for it in found if it.language not in ("rust", "toml")]
 

@@ -180,7 +180,7 @@ def test_django_gets_its_connection_back_from_work_in_a_thread(
     django_app: Any, follows_comment: bool, leaked: int
 ) -> None:
     code, for_django = block("docs/guides/python.md", "def pay_async").code, "sync_to_async(work)(held)"
-    assert f"In Django, pass `{for_django}`" in code
+    assert f"`{for_django}`" in code
     if follows_comment:
         code = code.replace("asyncio.to_thread(work, held)", for_django)
     pay_async = paste(code, sync_to_async=sync_to_async, pay_unless_paid=query)["pay_async"]

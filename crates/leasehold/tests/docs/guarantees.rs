@@ -150,8 +150,10 @@ fn every_promise_of_safety_has_a_test_or_the_manual_admits_none() {
     let manual = read("docs/reference/how-tested.md");
     for row in tested {
         if row[2] == "none" {
-            let admits = |line: &str| [row[0], row[1], "an argument"].iter().all(|it| line.contains(it));
-            assert!(manual.lines().any(admits), "the manual does not admit {row:?}");
+            let admits =
+                |text: &str| [row[0], row[1], "<!-- untested -->"].iter().all(|it| text.contains(it));
+            let mut passages = manual.split("\n\n").flat_map(|paragraph| paragraph.split("\n- "));
+            assert!(passages.any(|it| admits(&it.replace('\n', " "))), "the manual does not admit {row:?}");
         } else {
             for name in row[2].split(", ") {
                 assert!(is_test(name.trim_matches('`')), "there is no test {name}");

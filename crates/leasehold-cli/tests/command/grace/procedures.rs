@@ -1,5 +1,5 @@
 //! The manual's restarts and failovers, under a job and its rivals. The TTL and the servers' timeouts have their
-//! defaults. Each test quotes its steps, so that they cannot change without it.
+//! defaults. Each test lists the steps that its page marks, so that they cannot change without it.
 
 use std::thread;
 use std::time::Duration;
@@ -17,12 +17,69 @@ use leasehold_chaos::site::Kind;
 use super::rounds::{JOB, RIVAL};
 use crate::common::{TestEnv, eventually, read_until};
 use crate::manual::book;
+use crate::manual::steps::{Procedure, steps};
 
 const GRACE: &str = "?grace=30s";
 /// Where a restart is an outage, the manual allows it half the TTL.
 const RESTART: Duration = Duration::from_secs(10);
 /// Elsewhere it may outlast the leases on that server.
 const REBOOT: Duration = Duration::from_secs(35);
+
+/// A page in `docs`, and its steps.
+type Page = (&'static str, Procedure);
+
+const REDIS: Page = (
+    "concepts/grace.md",
+    &[
+        ("deployments", &["`leasehold acquire`"]),
+        ("doctor", &["`leasehold doctor`"]),
+        ("restart", &["TTL"]),
+        ("check", &["`leasehold ls`"]),
+    ],
+);
+const QUORUM: Page = (
+    "reference/stores/quorum.md",
+    &[("one-at-a-time", &[]), ("await-grace", &["`leasehold run test -- true`"]), ("wait-one-ttl", &["TTL"])],
+);
+const SENTINEL: Page = (
+    "reference/stores/sentinel.md",
+    &[
+        ("restart-replicas", &[]),
+        ("catch-up", &["`INFO replication`", "`master_link_status:up`", "`SENTINEL REPLICAS`", "`slave`"]),
+        ("stop-master", &[]),
+        ("fail-over", &["`SENTINEL FAILOVER`"]),
+        ("start-old-master", &[]),
+    ],
+);
+const CLUSTER: Page = (
+    "reference/stores/cluster.md",
+    &[
+        ("restart-replicas", &[]),
+        ("catch-up", &["`CLUSTER NODES`", "`fail`", "`disconnected`"]),
+        ("fail-over", &["`CLUSTER FAILOVER`", "`FORCE`", "`TAKEOVER`"]),
+        ("restart-old-master", &[]),
+    ],
+);
+const POSTGRES: Page = (
+    "reference/stores/postgres.md",
+    &[("stop-primary", &["primary"]), ("promote", &["promot"]), ("list-hosts", &["URL"])],
+);
+const LEADER_LAST: Procedure = &[("one-at-a-time", &[]), ("leader-last", &["leader"]), ("rejoin", &[])];
+const ETCD: Page = ("reference/stores/etcd.md", LEADER_LAST);
+const CONSUL: Page = ("reference/stores/consul.md", LEADER_LAST);
+const KUBERNETES: Page = ("reference/stores/kubernetes.md", &[("short-downtime", &["TTL"])]);
+const RAISING: Page = ("reference/grace.md", &[("raise-grace", &["grace"]), ("raise-ttl", &["TTL"])]);
+
+fn assert_documented((page, procedure): Page) {
+    steps(page, &book::read(&format!("docs/{page}")), procedure);
+}
+
+#[test]
+fn manual_has_the_steps_that_are_tested() {
+    for page in [REDIS, QUORUM, SENTINEL, CLUSTER, POSTGRES, ETCD, CONSUL, KUBERNETES, RAISING] {
+        assert_documented(page);
+    }
+}
 
 #[expect(clippy::disallowed_methods, reason = "these times are steps of the procedures")]
 fn wait(span: Duration) {
@@ -46,11 +103,8 @@ fn take_a_lock(url: &str) {
 }
 
 /// One rival waits throughout, and others try every second.
-fn under_a_job(url: &str, quoted: &str, steps: impl FnOnce() + Send) {
-    let stores = ["sentinel", "cluster", "quorum", "postgres", "etcd", "consul", "kubernetes"];
-    let pages = stores.map(|store| book::read(&format!("docs/reference/stores/{store}.md"))).concat()
-        + &["docs/concepts/grace.md", "docs/reference/grace.md"].map(book::read).concat();
-    assert!(pages.replace('\n', " ").contains(quoted), "the manual no longer says: {quoted}");
+fn under_a_job(url: &str, page: Page, follow: impl FnOnce() + Send) {
+    assert_documented(page);
     let env = TestEnv::with_store(url.into());
     let mut job = env.launch_with_stdin(["run", "x", "-c", JOB]);
     let mut waiter = env.spawn(["run", "--wait=20m", "x", "-c", RIVAL]);
@@ -58,7 +112,7 @@ fn under_a_job(url: &str, quoted: &str, steps: impl FnOnce() + Send) {
     env.exits(0, ["doctor"]);
     thread::scope(|scope| {
         let operator = scope.spawn(|| {
-            steps();
+            follow();
             // By now, a lease that nobody renews has ended.
             wait(DEFAULT_TTL);
             take_a_lock(url);
@@ -87,7 +141,7 @@ fn nodes(kind: Kind) -> ([RedisServer; 3], String) {
 #[ignore = "takes minutes: scripts/test grace"]
 fn redis() {
     let mut server = RedisServer::start();
-    under_a_job(&(server.url() + GRACE), "restart Redis under running jobs", || {
+    under_a_job(&(server.url() + GRACE), REDIS, || {
         restart(&mut server, RESTART);
     });
 }
@@ -96,7 +150,7 @@ fn redis() {
 #[ignore = "takes minutes: scripts/test grace"]
 fn ring() {
     let (mut servers, url) = nodes(Kind::Ring);
-    under_a_job(&url, "restart Redis under running jobs", || {
+    under_a_job(&url, REDIS, || {
         for server in &mut servers {
             restart(server, RESTART);
         }
@@ -107,9 +161,7 @@ fn ring() {
 #[ignore = "takes minutes: scripts/test grace"]
 fn quorum() {
     let (mut servers, url) = nodes(Kind::Quorum);
-    let quoted = "Restart one node at a time. Before each restart, run `leasehold run test -- true` against \
-                  every node separately, which waits until that node's grace period is over. Then wait one TTL.";
-    under_a_job(&url, quoted, || {
+    under_a_job(&url, QUORUM, || {
         for next in 0..servers.len() {
             for server in &servers {
                 TestEnv::with_store(server.url() + GRACE).exits(0, ["run", "test", "--", "true"]);
@@ -129,11 +181,7 @@ fn sentinel() {
     for sentinel in &site.sentinels {
         assert_eq!(sentinel.cli(&[&["SENTINEL", "SET", MASTER], &defaults[..]].concat()), "OK");
     }
-    let quoted = "Restart the replicas one at a time. Let each catch up, until its `INFO replication` shows \
-                  `master_link_status:up`, and `SENTINEL REPLICAS` shows it with no flag but `slave`. 2. Stop \
-                  the master, and run `SENTINEL FAILOVER` at once. 3. Start the old master when every sentinel \
-                  names the new one.";
-    under_a_job(&(site.url() + GRACE), quoted, || {
+    under_a_job(&(site.url() + GRACE), SENTINEL, || {
         let old = site.master();
         for replica in (0..3).filter(|it| *it != old) {
             restart(&mut site.servers[replica], REBOOT);
@@ -155,10 +203,7 @@ fn cluster_with(options: &str) {
     let set_defaults =
         |node: &RedisServer| assert_eq!(node.cli(&["CONFIG", "SET", "cluster-node-timeout", "15000"]), "OK");
     site.nodes.iter().for_each(set_defaults);
-    let quoted = "Restart a master's replicas, and let them catch up, until `CLUSTER NODES` on every master shows \
-                  none as `fail` or `disconnected`. Then run `CLUSTER FAILOVER` on one, without \
-                  `FORCE` or `TAKEOVER`. Restart the former master when it has become a replica.";
-    under_a_job(&format!("{}?prefix={{0}}{options}", site.url()), quoted, || {
+    under_a_job(&format!("{}?prefix={{0}}{options}", site.url()), CLUSTER, || {
         let home = site.home("0");
         let replica = &mut site.nodes[home + 3];
         restart(replica, REBOOT);
@@ -199,7 +244,7 @@ fn postgres() {
         primary.port(),
         standby.port()
     );
-    under_a_job(&url, "stop the primary before you promote. List all hosts in the URL.", || {
+    under_a_job(&url, POSTGRES, || {
         primary.stop();
         wait(RESTART);
         primary.restart();
@@ -209,13 +254,11 @@ fn postgres() {
     });
 }
 
-const LEADER_LAST: &str = "Restart one server at a time, the leader last, and let each rejoin.";
-
 #[test]
 #[ignore = "takes minutes: scripts/test grace"]
 fn etcd() {
     let mut site = EtcdCluster::start();
-    under_a_job(&site.url(), LEADER_LAST, || {
+    under_a_job(&site.url(), ETCD, || {
         let leader = site.leader();
         for step in 1..=3 {
             let member = &mut site.members[(leader + step) % 3];
@@ -231,7 +274,7 @@ fn etcd() {
 #[ignore = "takes minutes: scripts/test grace"]
 fn consul() {
     let mut site = ConsulCluster::start();
-    under_a_job(&site.agents[0].url(), LEADER_LAST, || {
+    under_a_job(&site.agents[0].url(), CONSUL, || {
         let leader = site.leader();
         for step in 1..=3 {
             site.wait_for_all_voters();
@@ -244,7 +287,7 @@ fn consul() {
 #[ignore = "takes minutes: scripts/test grace"]
 fn kubernetes() {
     let mut server = ApiServer::start();
-    under_a_job(&server.url().replace("timeout=30s&", ""), "its downtime is the outage", || {
+    under_a_job(&server.url().replace("timeout=30s&", ""), KUBERNETES, || {
         server.kill9();
         server.restart();
     });
@@ -254,7 +297,7 @@ fn kubernetes() {
 #[ignore = "takes minutes: scripts/test grace"]
 fn raising_the_length() {
     let mut server = RedisServer::start();
-    under_a_job(&(server.url() + GRACE), "Raise the grace on every client before you raise any TTL.", || {
+    under_a_job(&(server.url() + GRACE), RAISING, || {
         take_a_lock(&(server.url() + "?grace=40s"));
         restart(&mut server, RESTART);
         take_a_lock(&(server.url() + "?grace=40s"));

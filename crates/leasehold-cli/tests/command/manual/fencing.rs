@@ -5,12 +5,33 @@ use std::process::Command;
 
 use leasehold_chaos::postgres::PostgresServer;
 
-const PAGE: &str = include_str!("../../../../../docs/concepts/fencing.md");
+use super::book::shell_blocks;
 
-/// The page's shell code blocks.
-fn blocks() -> Vec<&'static str> {
-    let after = PAGE.split("\n```sh\n").skip(1);
-    after.map(|rest| rest.split_once("\n```").unwrap().0).collect()
+pub(super) const PAGE: &str = "docs/concepts/fencing.md";
+
+/// For a page that does not create the table itself.
+const TABLE: &str = "psql -Xc \"CREATE TABLE leasehold_page_reports AS \
+                     SELECT 1 AS id, 'empty'::text AS body, 0::bigint AS lock_token\"";
+
+/// The page's shell blocks, which are known by their commands.
+struct Examples {
+    job: String,
+    make: Option<String>,
+    under_the_lock: String,
+    too_late: Option<String>,
+    remove: Option<String>,
+}
+
+/// Fails if the page has a block that no test runs, or has those for the table out of order.
+fn examples() -> Examples {
+    let mut blocks = shell_blocks(PAGE);
+    let job = blocks.remove(blocks.iter().position(|it| it.contains("raise_fence")).expect("raise_fence"));
+    let mut blocks = blocks.into_iter().peekable();
+    let [make, under_the_lock, too_late, remove] =
+        ["CREATE TABLE", "leasehold run report", "token=1", "DROP TABLE"]
+            .map(|part| blocks.next_if(|block| block.contains(part)));
+    assert_eq!(blocks.next(), None, "this block is unknown, or out of order");
+    Examples { job, make, under_the_lock: under_the_lock.expect("leasehold run report"), too_late, remove }
 }
 
 /// A shell whose environment points to the database.
@@ -70,32 +91,39 @@ impl Shell {
 #[ignore = "needs postgres"]
 fn fencing_examples_work_as_documented() {
     let shell = Shell { server: PostgresServer::start(), home: tempfile::tempdir().unwrap() };
-    let [_, make, under_the_lock, too_late, remove] = blocks()[..] else {
-        panic!("unexpected blocks: {:?}", blocks())
-    };
-    assert_eq!(shell.succeed(make), "CREATE TABLE\nINSERT 0 1");
+    let Examples { make, under_the_lock, too_late, remove, .. } = &examples();
+    match make {
+        Some(make) => assert_eq!(shell.succeed(make), "CREATE TABLE\nINSERT 0 1"),
+        None => assert_eq!(shell.succeed(TABLE), "SELECT 1"),
+    }
     assert_eq!(shell.succeed(under_the_lock), "UPDATE 1\nUPDATE 1");
     let row = shell.row();
     let (body, token) = row.split_once('|').unwrap();
     assert!(body == "empty, then written under the lock" && token.parse::<u64>().unwrap() > 1, "{row}");
-    shell.refused(too_late, "no rows returned");
+    if let Some(too_late) = too_late {
+        shell.refused(too_late, "no rows returned");
+    }
     // A write under the lock also fails, and changes nothing, if a later holder has written.
     shell.succeed(&format!("psql -Xc 'UPDATE leasehold_page_reports SET lock_token = {}'", i64::MAX));
     shell.refused(under_the_lock, "no rows returned");
     assert_eq!(shell.row(), format!("{body}|{}", i64::MAX));
-    // An existing table of the same name is left untouched.
-    shell.refused(make, "already exists");
-    assert_eq!(shell.row(), format!("{body}|{}", i64::MAX));
-    assert_eq!(shell.succeed(remove), "DROP TABLE");
-    let tables = "psql -XAt -c \"SELECT count(*) FROM pg_tables WHERE schemaname = 'public'\"";
-    assert_eq!(shell.succeed(tables), "0");
+    if let Some(make) = make {
+        // An existing table of the same name is left untouched.
+        shell.refused(make, "already exists");
+        assert_eq!(shell.row(), format!("{body}|{}", i64::MAX));
+    }
+    if let Some(remove) = remove {
+        assert_eq!(shell.succeed(remove), "DROP TABLE");
+        let tables = "psql -XAt -c \"SELECT count(*) FROM pg_tables WHERE schemaname = 'public'\"";
+        assert_eq!(shell.succeed(tables), "0");
+    }
 }
 
 #[test]
 #[ignore = "needs postgres"]
 fn stale_psql_job_commits_nothing_and_fails() {
     let shell = Shell { server: PostgresServer::start(), home: tempfile::tempdir().unwrap() };
-    let job = format!("export LEASEHOLD_STORE={}\n{}", shell.server.url(), blocks()[0]);
+    let job = format!("export LEASEHOLD_STORE={}\n{}", shell.server.url(), examples().job);
     let mut admin = shell.server.session();
     admin.sql("CREATE TABLE accounts AS SELECT 0 AS due");
     for isolation in ["read committed", "repeatable read", "serializable"] {
@@ -110,8 +138,13 @@ fn stale_psql_job_commits_nothing_and_fails() {
 }
 
 #[test]
+fn every_shell_block_is_run() {
+    examples();
+}
+
+#[test]
 fn fencing_examples_pass_no_url_as_an_argument() {
-    for block in blocks() {
+    for block in shell_blocks(PAGE) {
         assert!(!block.contains("://") && !block.contains("_URL"), "{block}");
     }
 }

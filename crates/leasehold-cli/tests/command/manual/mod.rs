@@ -6,4 +6,5 @@ mod environment;
 mod fencing;
 mod other_languages;
 mod readme;
+pub(super) mod steps;
 mod trouble;

@@ -1,6 +1,7 @@
 //! The troubleshooting page: its alerts, and its recipe against a crash.
 
 use super::book::read;
+use super::steps::step;
 use crate::common::{Running, TestEnv, eventually};
 
 const PAGE: &str = "docs/reference/trouble.md";
@@ -31,10 +32,11 @@ fn every_alert_has_a_row_and_names_the_same_first_step() {
 #[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn recorded_crash_stops_the_queue_until_a_repair() {
     let (env, page) = (TestEnv::new(), read(PAGE));
-    let section = page.split_once("### Stop the queue after a crash").unwrap().1;
-    let recipe = section.lines().find_map(|line| line.strip_prefix("$ ")).unwrap();
+    let mut commands = page.lines().filter_map(|line| line.strip_prefix("$ "));
+    let recipe = commands.find(|it| it.contains("jobs check") && it.contains("./deploy")).unwrap();
     let deploy = |work: &str| format!("exec {}", recipe.replace("./deploy", work));
-    let repair = section.split('`').find(|span| span.ends_with("-- true")).unwrap();
+    let advice = step(&page, "repair");
+    let repair = advice.split('`').find(|span| span.ends_with("-- true")).unwrap();
 
     let mut crashing = Running::start(env.script("bash", &deploy("echo began && sleep 300")));
     let queued = [(); 2].map(|()| env.shell(&deploy("echo damage")).spawn().unwrap());

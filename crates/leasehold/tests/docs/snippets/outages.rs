@@ -33,7 +33,7 @@ async fn refresh(
         Ok(Some(guard)) => guard.spawn(async move |_held| rebuild.await).await,
         Ok(None) => Ok(()), // another replica is rebuilding it
         Err(error) if error.is_transient() || error.has_passing_cause() => {
-            // Not covered: during an outage, several callers can rebuild at once.
+            // Without the lock, several callers can rebuild at once.
             tracing::warn!(%error, "rebuilding the page without its lock");
             rebuild.await
         }

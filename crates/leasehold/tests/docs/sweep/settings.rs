@@ -4,8 +4,6 @@ use crate::repo::{files, read};
 
 const SNIPPETS: &str = "crates/leasehold/tests/docs/snippets";
 const FRONT_PAGE: &str = "crates/leasehold/src/lib.rs";
-/// Begins the comment with which a block admits the events that it does not survive.
-const ADMISSION: &str = "Not covered:";
 
 /// All that a fragment may call. Anything else counts as a write.
 const HARMLESS: &str = "Err Ok Some and_then at_most beyond_grace changed clone close connect election \
@@ -15,24 +13,31 @@ const HARMLESS: &str = "Err Ok Some and_then at_most beyond_grace changed clone 
 
 struct Block {
     setting: Option<String>,
+    /// Words of the comment with which the block admits the events that it does not survive.
+    risk: Option<String>,
     /// The lines that readers see.
     lines: Vec<String>,
 }
 
+/// The value of a hidden marker, such as `<!-- setting: job -->`.
+fn marker(line: &str, kind: &str) -> Option<String> {
+    Some(line.strip_prefix(&format!("<!-- {kind}: "))?.strip_suffix(" -->")?.to_owned())
+}
+
 /// The Rust blocks of a page, or of API documentation, where a block without a language is Rust and can hide lines.
 fn blocks(text: &str, is_rustdoc: bool) -> Vec<Block> {
-    let (mut found, mut lines, mut previous) = (Vec::new(), text.lines().map(str::trim), "");
+    let (mut found, mut lines, mut previous) = (Vec::new(), text.lines().map(str::trim), ["", ""]);
     while let Some(line) = lines.next() {
         if let Some(language) = line.strip_prefix("```") {
             let is_hidden = |line: &str| is_rustdoc && (line == "#" || line.starts_with("# "));
             let code = lines.by_ref().take_while(|line| *line != "```").filter(|line| !is_hidden(line));
             let code = code.map(str::to_owned).collect();
-            let setting = previous.strip_prefix("<!-- setting: ").and_then(|rest| rest.strip_suffix(" -->"));
+            let (risk, setting) = (marker(previous[0], "risk"), marker(previous[1], "setting"));
             if language.starts_with("rust") || is_rustdoc && ["", "no_run", "ignore"].contains(&language) {
-                found.push(Block { setting: setting.map(str::to_owned), lines: code });
+                found.push(Block { setting, risk, lines: code });
             }
         }
-        previous = line;
+        previous = [previous[1], line];
     }
     found
 }
@@ -96,11 +101,16 @@ fn check(block: &Block, module: &str) -> Result<(), String> {
     let mut sweeps = tests.filter_map(|test| Some(test.split_once(&sweep)?.1));
     let arguments = sweeps.find(|arguments| arguments.contains(&call));
     let arguments = arguments.ok_or(format!("no test passes `{function}` to sweep::{setting}"))?;
-    let is_admitted = block.lines.iter().any(|line| line.contains(ADMISSION));
-    if arguments.contains(" &[],") == is_admitted {
-        return Err(format!("a block needs the comment `{ADMISSION}` exactly if its sweep lists events"));
+    if arguments.contains(" &[],") == block.risk.is_some() {
+        return Err("put <!-- risk: WORDS --> before the setting exactly if the sweep lists events".into());
     }
-    Ok(())
+    let mut comments = block.lines.iter().filter_map(|line| Some(line.split_once("// ")?.1));
+    match &block.risk {
+        Some(risk) if risk.trim().is_empty() || !comments.any(|comment| comment.contains(risk)) => {
+            Err(format!("no comment in the block says `{risk}`"))
+        }
+        _ => Ok(()),
+    }
 }
 
 #[test]
@@ -162,5 +172,23 @@ fn missing_and_wrong_settings_are_detected() {
         [("&[]", "&[Event::Busy]"), ("#[test]", "#[test]\n#[ignore]"), ("sweep::", "// sweep::")]
     {
         assert_ne!(problem("job", "charge().await;", &module.replace(from, to)), "", "{to}");
+    }
+}
+
+#[test]
+fn risk_needs_listed_events_and_a_comment() {
+    let code = "charge().await; // can charge twice";
+    let passes = |marker: &str, events: &str| {
+        let module = format!(
+            "async fn pay() {{\n    {code}\n}}\n\n\
+             #[test]\nfn test() {{\n    sweep::job(\"a\", &[{events}], async |_, _| pay().await);\n}}\n"
+        );
+        let page = format!("{marker}\n<!-- setting: job -->\n```rust\n{code}\n```\n");
+        check(&blocks(&page, false)[0], &module).is_ok()
+    };
+    assert!(passes("<!-- risk: charge twice -->", "Event::Busy"));
+    assert!(!passes("<!-- risk: charge twice -->", ""));
+    for marker in ["", "<!-- risk:  -->", "<!-- risk: other words -->", "<!-- risk: charge() -->"] {
+        assert!(!passes(marker, "Event::Busy"), "{marker}");
     }
 }

@@ -53,8 +53,6 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/reference/trouble.md", "sh", 1),
     // Takes many minutes.
     ("docs/reference/how-tested.md", "sh,shown", 1),
-    // Run against PostgreSQL by the fencing tests.
-    ("docs/concepts/fencing.md", "sh", 5),
     // Installation and configuration.
     ("docs/reference/command.md", "toml", 1),
     ("docs/reference/dashboard.md", "yaml", 1),
@@ -103,10 +101,14 @@ fn pages() -> Vec<String> {
     found
 }
 
+pub(crate) fn shell_blocks(page: &str) -> Vec<String> {
+    let scripts = blocks(&read(page)).into_iter().filter(|block| block.info == "sh");
+    scripts.map(|block| block.lines.join("\n") + "\n").collect()
+}
+
 /// The `sh` block of a page that contains this text.
 pub(crate) fn shell_block(page: &str, part: &str) -> String {
-    let scripts = blocks(&read(page)).into_iter().filter(|block| block.info == "sh");
-    scripts.map(|block| block.lines.join("\n") + "\n").find(|script| script.contains(part)).unwrap()
+    shell_blocks(page).into_iter().find(|script| script.contains(part)).unwrap()
 }
 
 pub(crate) fn read(page: &str) -> String {
@@ -213,7 +215,9 @@ fn untested_blocks_are_accounted_for() {
                 "{page}:{}: commands belong in a console block",
                 block.at
             );
-            if !EXEMPT_KINDS.contains(&&*block.info) {
+            // The fencing tests account for these themselves.
+            let is_fencing = page == super::fencing::PAGE && block.info == "sh";
+            if !EXEMPT_KINDS.contains(&&*block.info) && !is_fencing {
                 *found.entry((page.clone(), block.info)).or_insert(0) += 1;
             }
         }

@@ -10,6 +10,7 @@ use super::servers::assert_has;
 use crate::common::{TestEnv, eventually};
 use crate::grace::rounds::{JOB, RIVAL};
 use crate::manual::book;
+use crate::manual::steps::step;
 
 /// The rule for the sentinels' user in the manual of 0.1.8.
 const OLD_WATCH: &str = "watch on >pw allchannels -@all +ping +subscribe +sentinel|master \
@@ -21,10 +22,9 @@ fn section(page: &str, heading: &str) -> String {
     page.split_once(&format!("# {heading}\n")).expect(heading).1.split("\n#").next().unwrap().to_owned()
 }
 
-/// The step of the upgrade from `version` that contains `words`.
-fn upgrade_step(version: &str, words: &str) -> String {
-    let steps = section("CHANGELOG.md", &format!("Upgrading from {version}"));
-    steps.split("\n- ").find(|step| step.contains(words)).expect(words).to_owned()
+/// The step with this marker in the upgrade from `version`.
+fn upgrade_step(version: &str, name: &str) -> String {
+    step(&section("CHANGELOG.md", &format!("Upgrading from {version}")), name)
 }
 
 /// The spans between backticks.
@@ -35,6 +35,23 @@ fn spans(text: &str) -> impl Iterator<Item = &str> {
 /// The command in `text` that begins with `start`, in a span or on a line of a block.
 fn command<'a>(text: &'a str, start: &str) -> &'a str {
     spans(text).flat_map(str::lines).map(str::trim).find(|line| line.starts_with(start)).expect(start)
+}
+
+#[test]
+fn changelog_has_the_steps_that_are_tested() {
+    passwords::repair_steps();
+    for (version, name, parts) in [
+        ("0.1.8", "revoke-config", &["`requirepass`", passwords::LINK][..]),
+        ("0.1.8", "narrow-users", &["cluster.md#permissions", "ACL SETUSER locks", "ACL SETUSER reader"]),
+        ("0.1.8", "hide-channels", &["REVOKE SELECT", "GRANT SELECT", "`pg_monitor`", "`pg_dump "]),
+        ("0.1.9", "restore-permissions", &["`ACL SETUSER locks"]),
+        ("0.1.9", "revoke-writes", &["`REVOKE ALL"]),
+    ] {
+        let text = upgrade_step(version, name);
+        for part in parts {
+            assert_has(&text, part);
+        }
+    }
 }
 
 #[track_caller]

@@ -15,11 +15,74 @@ use super::{
     upgrade_step,
 };
 use crate::common::{TestEnv, eventually, json_lines};
+use crate::manual::steps::{Procedure, steps};
 use crate::stores::permissions::SENTINEL_LOGIN;
 use crate::stores::servers::assert_has;
 
 /// A sentinel polls the servers every ten seconds, and waits for about as long before it demotes one.
 const ROLE_CHANGE: Duration = Duration::from_secs(90);
+
+const PAGE: &str = "docs/reference/stores/redis.md";
+pub(super) const LINK: &str = "redis.md#change-the-admins-password";
+
+const CHANGE: Procedure = &[
+    ("hide-events", &["sentinel", "`ACL SETUSER watch "]),
+    ("add-password", &["server", "`ACL SETUSER default >NEW`", "`ACL SETUSER NAME >NEW`"]),
+    ("masterauth", &["server", "`CONFIG SET masterauth NEW`"]),
+    ("auth-pass", &["sentinel", "`SENTINEL SET "]),
+    ("applications", &["`default`"]),
+    (
+        "check-links",
+        &["`CONFIG GET masterauth`", "`master_link_status:up`", "`auth-pass`", "`leasehold doctor`"],
+    ),
+    (
+        "remove-password",
+        &[
+            "server",
+            "`CONFIG SET requirepass NEW`",
+            "`CLIENT KILL USER default`",
+            "`ACL SETUSER NAME <OLD`",
+            "`CLIENT KILL USER NAME`",
+        ],
+    ),
+    ("save", &["server", "`CONFIG REWRITE`", "`aclfile`", "`ACL SAVE`"]),
+    ("restart", &["replica"]),
+];
+const REPAIR: Procedure = &[
+    ("repair-passwords", &[]),
+    ("count-masters", &["`ROLE`"]),
+    ("stop-holders", &["holders"]),
+    ("whole-procedure", &[LINK]),
+];
+
+/// The manual's steps. Each is a numbered item of its own, and no item is left out.
+fn change_steps() -> Vec<(&'static str, String)> {
+    let text = section(PAGE, "Change the admin's password");
+    let found = steps(PAGE, &text, CHANGE);
+    let number = |line: &str| line.split_once(". ")?.0.parse::<usize>().ok();
+    let numbers: Vec<_> = (1..=CHANGE.len()).collect();
+    assert_eq!(text.lines().filter_map(number).collect::<Vec<_>>(), numbers, "the numbered items");
+    assert_eq!(found.iter().filter_map(|step| number(&step.1)).collect::<Vec<_>>(), numbers, "the steps");
+    found
+}
+
+/// The changelog's repair of a change that left the sentinels out.
+pub(super) fn repair_steps() -> String {
+    let text = upgrade_step("0.1.9", "repair-passwords");
+    steps("CHANGELOG.md", &text, REPAIR);
+    text
+}
+
+/// The commands for Redis in a step.
+fn commands(step: &str) -> impl Iterator<Item = &str> {
+    spans(step)
+        .filter(|span| ["ACL ", "CONFIG ", "CLIENT ", "SENTINEL "].iter().any(|it| span.starts_with(it)))
+}
+
+#[test]
+fn manual_has_the_steps_that_are_tested() {
+    change_steps();
+}
 
 /// The passwords are the manual's placeholders, `OLD` and `NEW`.
 fn server(settings: &str) -> Builder {
@@ -103,34 +166,18 @@ struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    fn change_the_password(&mut self) {
-        self.change_the_password_from(1);
-    }
-
-    /// Follows the changelog's repair of a change that left the sentinels out, after its check of the roles.
+    /// Follows the changelog's repair, after its check of the roles.
     fn repair(&mut self) {
-        let text = upgrade_step("0.1.9", "If you changed Redis's passwords");
-        for command in spans(&text).filter(|span| span.starts_with("SENTINEL SET")) {
+        for command in spans(&repair_steps()).filter(|span| span.starts_with("SENTINEL SET")) {
             run_on(self.sentinels, command);
         }
-        assert_has(&text, "redis.md#change-the-admins-password");
-        let first = text.split_once("from step ").map_or("1", |(_, rest)| &rest[..1]);
-        self.change_the_password_from(first.parse().unwrap());
+        self.change_the_password();
     }
 
-    fn change_the_password_from(&mut self, first: usize) {
-        let text = section("docs/reference/stores/redis.md", "Change the admin's password");
-        let paragraph = |start| text.split("\n\n").find(|it| it.starts_with(start)).expect(start);
-        let for_users = paragraph("If replicas or sentinels log in as other users");
+    fn change_the_password(&mut self) {
         let mut old_sessions: Vec<_> = self.servers.iter().map(RedisServer::connect).collect();
-        for step in paragraph("1. ").replace("\n   ", " ").lines().skip(first - 1) {
-            let (number, step) = step.split_once(". ").unwrap();
-            self.follow(step);
-            let mut parts = for_users.split_inclusive([',', '.']);
-            let part = parts.find(|part| part.contains(&format!("` in step {number}"))).unwrap_or_default();
-            for user in self.users {
-                spans(part).for_each(|command| run_on(self.servers, &command.replace("NAME", user)));
-            }
+        for (name, step) in change_steps() {
+            self.follow(name, &step);
         }
         assert!(old_sessions.iter_mut().all(|session| session.call(&["PING"]).is_err()));
         for server in &*self.servers {
@@ -146,31 +193,34 @@ impl Admin<'_> {
         }
     }
 
-    fn follow(&mut self, step: &str) {
-        let commands = spans(step.split(". ").next().unwrap());
-        if step.starts_with("On every sentinel, run") {
-            commands.for_each(|command| run_on(self.sentinels, command));
-        } else if step.starts_with("On every server, run") {
-            for command in commands {
-                run_on(self.servers, command);
-                if command.ends_with("default >NEW") || command.ends_with("requirepass NEW") {
-                    self.servers.iter_mut().for_each(|server| server.set_client_password("NEW"));
-                }
+    fn follow(&mut self, name: &str, step: &str) {
+        match name {
+            "hide-events" | "auth-pass" => commands(step).for_each(|command| run_on(self.sentinels, command)),
+            "add-password" | "masterauth" | "remove-password" | "save" => {
+                commands(step).for_each(|command| self.run_on_servers(command));
             }
-            if step.contains("`aclfile`") && !self.users.is_empty() {
-                run_on(self.servers, command(step, "ACL "));
+            "applications" => fs::write(self.env.path("password"), "NEW").unwrap(),
+            "check-links" => self.check_links(),
+            "restart" => {
+                let replica = self.servers.iter().rposition(|server| !is_master(server)).unwrap_or(0);
+                self.servers[replica].stop();
+                self.servers[replica].restart();
+                self.check_links();
             }
-        } else if step.starts_with("Give the new password to every application") {
-            fs::write(self.env.path("password"), "NEW").unwrap();
-        } else if step.starts_with("Check every link") {
-            self.check_links();
-        } else if step.starts_with("Restart a replica, or [your only server]") {
-            let replica = self.servers.iter().rposition(|server| !is_master(server)).unwrap_or(0);
-            self.servers[replica].stop();
-            self.servers[replica].restart();
-            self.check_links();
-        } else {
-            panic!("the test does not know this step: {step}");
+            _ => panic!("the test does not know this step: {step}"),
+        }
+    }
+
+    fn run_on_servers(&mut self, command: &str) {
+        if command.contains("NAME") {
+            for user in self.users {
+                run_on(self.servers, &command.replace("NAME", user));
+            }
+        } else if command != "ACL SAVE" || !self.users.is_empty() {
+            run_on(self.servers, command);
+        }
+        if command.ends_with("default >NEW") || command.ends_with("requirepass NEW") {
+            self.servers.iter_mut().for_each(|server| server.set_client_password("NEW"));
         }
     }
 
@@ -215,7 +265,6 @@ fn change_and_fail_over(mut site: Deployment, users: &[&str]) {
 #[test]
 #[ignore = "needs redis"]
 fn on_sentinel() {
-    assert_has(&upgrade_step("0.1.8", "`requirepass`"), "redis.md#change-the-admins-password");
     change_and_fail_over(deployment([server(""), server("")], 3, ""), &[]);
 }
 
@@ -284,10 +333,9 @@ fn changelog_repairs_a_group_that_has_two_masters_after_a_restart_with_the_old_p
     detect_failures_slowly(&site);
     let holder = env.hold(&["x"]);
 
-    let text = upgrade_step("0.1.9", "If you changed Redis's passwords");
+    let text = repair_steps();
     let roles = site.servers.iter().map(|server| server.cli(&[command(&text, "ROLE")]));
     assert_eq!(roles.filter(|role| role.starts_with("master")).count(), 2);
-    assert_has(&text, "stop all holders");
     holder.terminate();
     Admin { env: &env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.repair();
     beside_a_holder_and_a_waiter(&env, || fail_over(&mut site));

@@ -41,7 +41,7 @@ fn cluster_user_keeps_the_permissions_that_were_added() {
         env.exits(0, ["jobs", "clear", "job"]);
     };
     beside_a_holder_and_a_waiter(&env, || {
-        let step = upgrade_step("0.1.8", "cluster.md#permissions");
+        let step = upgrade_step("0.1.8", "narrow-users");
         run_on(&cluster.nodes, command(&step, "ACL SETUSER locks"));
         run_on(&cluster.nodes, command(&step, "ACL SETUSER reader"));
         additions_work();
@@ -63,7 +63,7 @@ fn cluster_user_keeps_the_permissions_that_were_added() {
         &format!("ACL SETUSER {}", rule("stores/cluster.md").replacen(" on ", " reset on ", 1)),
     );
     assert_has(&lock_with_a_replica(&env.url()).unwrap_err(), "ACL SETUSER locks +wait");
-    run_on(&cluster.nodes, command(&upgrade_step("0.1.9", "with `reset`"), "ACL SETUSER"));
+    run_on(&cluster.nodes, command(&upgrade_step("0.1.9", "restore-permissions"), "ACL SETUSER"));
     additions_work();
 }
 
@@ -111,7 +111,7 @@ fn postgres_reader_is_narrowed_and_a_backup_role_stays() {
     let [app, reader] = ["app", "reader"]
         .map(|role| TestEnv::with_store(format!("postgres://{role}@{hosts}/postgres?timeout=20s")));
     beside_a_holder_and_a_waiter(&app, || {
-        let step = upgrade_step("0.1.8", "hide the waiters' channels");
+        let step = upgrade_step("0.1.8", "hide-channels");
         primary.sql(command(&step, "REVOKE"));
         primary.sql(command(&step, "GRANT"));
         let roles: Vec<_> =
@@ -153,7 +153,7 @@ fn refused_read_advises_no_write_and_the_changelog_takes_writes_back() {
 
     server.sql(text(&reader.exits(0, ["schema"]).stdout));
     reader.exits(0, ["run", "y", "--", "true"]);
-    server.sql(command(&upgrade_step("0.1.9", "read-only PostgreSQL role"), "REVOKE"));
+    server.sql(command(&upgrade_step("0.1.9", "revoke-writes"), "REVOKE"));
     server.sql(&printed("jobs.md", "GRANT USAGE"));
     reader.exits(0, ["ls"]);
     reader.exits(125, ["run", "y", "--", "true"]);
