@@ -3,8 +3,9 @@
 import asyncio
 import re
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pyleasehold
@@ -37,6 +38,33 @@ def test_guide_and_reference_run(url):
     assert first.startswith("working with token ") and rest == ["sending invoices", "paying order 7"]
     [token] = run_page("reference/python.md", url)
     assert token.isdigit()
+
+
+def test_task_of_the_reference_commits_inside_the_lock_of_its_order(lock_world: World) -> None:
+    from celery import Celery
+
+    locks, holders = pyleasehold.connect("memory:"), []
+
+    @contextmanager
+    def atomic(durable: bool) -> Any:
+        yield
+        holders.append(len(locks.mutex("lock:order:7").holders()))
+
+    app = Celery(set_as_current=False)
+    names = {"__name__": "shop", "app": app, "locks": locks, "transaction": SimpleNamespace(atomic=atomic)}
+    page = (Path(__file__).parents[2] / "docs/reference/python.md").read_text()
+    [code] = re.findall(r"```python,shown\n(.*?)```", page, re.DOTALL)
+    exec(code, names)  # noqa: S102 - the manual's own code
+    app.tasks["shop.pay"](7)
+    assert holders == [1]
+
+
+def test_loop_of_the_reference_stops_after_a_loss(lock_world: World) -> None:
+    send_all = function_of("reference/python.md", "send_all", locks=pyleasehold.connect("memory:"))
+    first = SimpleNamespace(send=lambda: lock_world.lose("outbox"))
+    second = SimpleNamespace(send=lambda: pytest.fail("sent without the lock"))
+    with pytest.raises(pyleasehold.LockLost):
+        send_all([first, second])
 
 
 def test_hot_lock_issues_one_coupon_for_each_accepted_request(redis_url):

@@ -31,7 +31,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/guides/python.md", "python", 4),
     ("docs/reference/elections.md", "python", 1),
     ("docs/reference/migration.md", "python", 2),
-    ("docs/reference/python.md", "python", 6),
+    ("docs/reference/python.md", "python", 9),
+    ("docs/reference/python.md", "python,shown", 1),
     ("docs/reference/schedules.md", "python", 1),
     // Run by `scripts/test migrations`.
     ("docs/reference/stores/postgres.md", "python", 1),
