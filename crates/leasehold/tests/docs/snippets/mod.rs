@@ -7,6 +7,7 @@
 mod cookbook;
 mod elections;
 mod hot_locks;
+mod observability;
 mod outages;
 mod readme;
 mod rust;
