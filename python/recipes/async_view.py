@@ -48,7 +48,8 @@ def return_connection() -> None:
 def book_alone(account_id: int) -> None:
     # Waiters that kept their connections could leave none in the pool for the holder.
     return_connection()
-    # A waiter occupies a thread, so for a hot lock, keep `max_queue` below half of your threads.
+    # Under ASGI, Django starts a thread for each request, so 50 waiters take no threads from other requests.
+    # A WSGI server has a fixed number of threads. There, keep `max_queue` below half of them.
     with locks.mutex(f"lock:account:{account_id}", wait=WAIT, max_queue=50) as held:
         book(account_id, held)
 

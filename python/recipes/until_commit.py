@@ -28,6 +28,8 @@ from django.db import transaction
 locks = pyleasehold.connect(os.environ["LEASEHOLD_STORE"])
 # Well below the clients' timeout, so that a request that gets the lock still has time for its work.
 WAIT = float(os.environ.get("LOCK_WAIT_SECONDS", "5"))
+# The request threads of all your processes, such as 8 for `gunicorn --workers 2 --threads 4`.
+THREADS = int(os.environ.get("REQUEST_THREADS", "8"))
 _transaction: ContextVar[tuple[ExitStack, dict[str, pyleasehold.Held]]] = ContextVar("until_commit.atomic")
 
 
@@ -50,6 +52,6 @@ def lock_until_commit(name: str) -> pyleasehold.Held:
     stack, holds = _transaction.get()
     if name not in holds:
         # With a limit, because the database cannot see a deadlock between its row locks and this one.
-        # A waiter occupies a thread, so for a hot lock, keep `max_queue` below half of your threads.
-        holds[name] = stack.enter_context(locks.mutex(name, wait=WAIT, max_queue=50))
+        # Each waiter occupies a thread, so fewer than half of your threads may wait.
+        holds[name] = stack.enter_context(locks.mutex(name, wait=WAIT, max_queue=(THREADS - 1) // 2))
     return holds[name]

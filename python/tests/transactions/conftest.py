@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 from proxy import Proxy
-from replicas.common import WAIT, printed
+from replicas.common import THREADS, WAIT, printed
 from shop import SCHEMA, Database, Form, Replica, Shop
 from support import command, eventually, line, run
 
@@ -101,6 +101,7 @@ def deploy() -> Iterator[Deploy]:
             "LEASEHOLD_STORE": os.environ["LEASEHOLD_TEST_REDIS"],
             "LEASEHOLD_TEST_REPLICA": "1",
             "LOCK_WAIT_SECONDS": str(WAIT),
+            "REQUEST_THREADS": str(THREADS),
             "PGSSLMODE": "disable",
             "PYTHONPATH": os.pathsep.join(
                 [os.environ["PYTHONPATH"], str(HERE.parent), str(HERE.parents[1] / "recipes")]

@@ -20,6 +20,8 @@ import uvicorn
 DOCS = Path(__file__).parents[4] / "docs"
 POOL_SIZE = 2
 WAIT = 60
+# Lets 50 requests wait, which is more than any burst has.
+THREADS = 101
 
 
 def printed(page: str, part: str) -> str:
@@ -31,7 +33,7 @@ def printed(page: str, part: str) -> str:
 
 def from_guide(part: str, **names: object) -> dict[str, Any]:
     """Runs a block of the guide with these names, and returns what it defines."""
-    names |= {"WAIT": WAIT, "asyncio": asyncio, "pyleasehold": pyleasehold}
+    names |= {"WAIT": WAIT, "THREADS": THREADS, "asyncio": asyncio, "pyleasehold": pyleasehold}
     exec(printed("guides/transactions.md", part), names)  # noqa: S102 - the manual's own code
     return names
 
