@@ -18,6 +18,7 @@ from pyleasehold.testing import World
 from support import TIMEOUT, eventually
 
 TWICE, HALF = "2 payments for one order", "half a transaction was committed"
+UNLOCKED = "it worked without the lock"
 LEAVES, LEAVES_EARLY = "leaves during the write", "leaves during the read"
 
 
@@ -35,6 +36,7 @@ class Example:
 EXAMPLES = [
     Example(guide("hot-locks", "def redeem"), programs.redeem),
     Example(guide("hot-locks", "def buy"), programs.buy),
+    Example(guide("outages", "def refresh"), programs.refresh, {"store is down": UNLOCKED}),
     Example(guide("python", "send_invoices"), partial(programs.script, "working", "report")),
     Example(guide("python", "send_invoices"), partial(programs.script, "sending", "invoices")),
     Example(guide("python", "def pay("), partial(programs.script, "paying", programs.ORDER)),

@@ -23,7 +23,7 @@ ORDER, ACCOUNT, COUPON = "lock:order:7", "lock:account:7", "lock:coupon:spring"
 def run(code: str, **names: Any) -> dict[str, Any]:
     # Celery identifies a task by its module's name.
     module = {"__name__": f"pasted_{uuid.uuid4().hex}", "locks": pyleasehold.connect("memory:")}
-    names = module | {"asyncio": asyncio, "pyleasehold": pyleasehold, "WAIT": 5} | names
+    names = module | {"asyncio": asyncio, "pyleasehold": pyleasehold, "WAIT": 5, "THREADS": 8} | names
     exec(code, names)  # noqa: S102 - the manual's own code
     return names
 
@@ -117,6 +117,16 @@ def redeem(source: Source, ledger: Ledger) -> Program:
 
 def buy(source: Source, ledger: Ledger) -> Program:
     return on_thread(COUPON, run(source.code)["buy"], ledger.pay_unless_paid)
+
+
+def refresh(source: Source, ledger: Ledger) -> Program:
+    function = run(source.code)["refresh"]
+
+    def view() -> int:
+        function(ledger.pay_unless_paid)
+        return 200 if ledger.reads else 409
+
+    return on_thread("lock:front-page", view)
 
 
 def script(work: str, lock: str, source: Source, ledger: Ledger) -> Program:

@@ -28,6 +28,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/guides/examples.md", "console,example", 4),
     // Run by the tests of the Python package.
     ("docs/guides/hot-locks.md", "python", 2),
+    ("docs/guides/outages.md", "python", 1),
     ("docs/guides/python.md", "python", 4),
     ("docs/reference/elections.md", "python", 1),
     ("docs/reference/migration.md", "python", 2),
