@@ -1,4 +1,4 @@
-//! The code of `docs/reference/elections.md`.
+//! The code of `docs/reference/elections.md`, and the loop that `src/api/rare-cases.md` refers to.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
