@@ -155,7 +155,7 @@ fn short_wait_on_consul_gets_a_free_lock_during_the_pause() {
 }
 
 #[test]
-#[ignore = "prints the figures in docs/reference/performance.md: scripts/test long"]
+#[ignore = "prints the figures in bench/README.md: scripts/test long"]
 fn measure() {
     let stores: [fn() -> Rc<dyn Backend>; 2] = [|| Consul::with_query(""), || Kubernetes::start()];
     for (store, start) in ["Consul", "Kubernetes"].into_iter().zip(stores) {
