@@ -40,6 +40,13 @@ def test_guide_and_reference_run(url):
     assert token.isdigit()
 
 
+@pytest.mark.parametrize("page", ["../README.md", "../python/README.md"])
+def test_readme_holds_its_lock_only_inside_the_block(page, url):
+    count = 'print(len(locks.mutex("report").holders()))'
+    code = blocks(page).replace('"sqlite:"', repr(url)).replace("...", count)
+    assert printed(sys.executable, "-c", code + count) == ["1", "0"]
+
+
 def test_task_of_the_reference_commits_inside_the_lock_of_its_order(lock_world: World) -> None:
     from celery import Celery
 

@@ -180,6 +180,7 @@ fn readme_has_the_dependency_line_of_the_guide() {
     let [readme, guide] = ["README.md", "docs/guides/rust.md"]
         .map(|page| read(page).lines().find(|line| line.starts_with("leasehold = ")).unwrap().to_owned());
     assert_eq!(readme, guide);
+    assert!(read("crates/leasehold/src/lib.rs").contains(&format!("\n//! {guide}\n")));
 }
 
 #[test]

@@ -27,6 +27,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     // Run by `docs::examples` and the test program `examples`.
     ("docs/guides/examples.md", "console,example", 4),
     // Run by the tests of the Python package.
+    ("README.md", "python", 1),
     ("docs/guides/hot-locks.md", "python", 2),
     ("docs/guides/outages.md", "python", 1),
     ("docs/guides/python.md", "python", 4),
