@@ -19,12 +19,12 @@ fn pooler_for(server: &PostgresServer) -> Pgpool {
     Pgpool::start(server, server, settings)
 }
 
-/// The error of a client whose login is answered with `XX000` and this text.
-fn login_error(text: &str) -> Error {
+/// The error of a client whose login is answered with this code and text.
+fn login_error(code: &str, text: &str) -> Error {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url =
         format!("postgres://app@{}/postgres?sslmode=disable&timeout=20s", listener.local_addr().unwrap());
-    let fields = format!("SFATAL\0CXX000\0M{text}\0\0");
+    let fields = format!("SFATAL\0C{code}\0M{text}\0\0");
     let length = u32::try_from(4 + fields.len()).unwrap().to_be_bytes();
     let reply = [b"E", &length[..], fields.as_bytes()].concat();
     std::thread::spawn(move || {
@@ -59,12 +59,19 @@ fn internal_error_at_login_is_an_outage_only_if_the_server_is_lost() {
         ("failed to create a backend 0 connection", ErrorKind::Unavailable),
         ("unable to read data from DB node 0", ErrorKind::Unavailable),
         ("unable to read message kind", ErrorKind::Unavailable),
-        ("pgpool is not accepting any new connections", ErrorKind::Rejected),
         ("cache lookup failed for database 5", ErrorKind::Rejected),
     ] {
-        let error = login_error(text);
+        let error = login_error("XX000", text);
         assert!(error.kind() == kind && error.to_string().contains(text), "{error:?}");
     }
+}
+
+#[test]
+fn pooler_that_has_detached_every_server_is_an_outage() {
+    // The reply of Pgpool-II 4.3.5.
+    let text = "pgpool is not accepting any new connections";
+    let error = login_error("08S01", text);
+    assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains(text), "{error:?}");
 }
 
 #[test]
