@@ -88,7 +88,12 @@ class Held(Block):
 
     @property
     def status(self) -> Literal["held", "unsure", "lost", "released"]:
-        """What is known, without I/O. "unsure" means that the lease is valid, but its last renewal failed."""
+        """What is known, without I/O.
+
+        "unsure" means that the lease is valid, but its last renewal failed, or the machine seems to have been paused.
+        A "lost" hold cannot get its lock back. After a release or a hand-over, the status is "released", even if the
+        lock had been lost.
+        """
         return self._hold.status
 
     @property

@@ -57,7 +57,10 @@ class World:
     """Inside `with World():`, every `Locks` of this process uses an empty, private store: one for each prefix.
 
     Its clock stands still, except in `advance` and while a call waits with a limit. If the call waits because of
-    `busy` or `unavailable`, its time passes at once; otherwise at about the usual speed.
+    `busy` or `unavailable`, its time passes at once; otherwise at about the usual speed. The timeout of
+    `Held.wait_lost` stays in real time.
+
+    While a world is open, a Python child process that tries to connect raises `Unsupported`.
     """
 
     def __init__(self) -> None:

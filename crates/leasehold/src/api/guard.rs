@@ -36,6 +36,10 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A guard can be dropped anywhere, even outside a runtime. `drop` does not block, unless the guard is the last
 /// handle of its [`Locks`](crate::Locks): it then waits for the release, by default for up to 500 ms.
 ///
+/// A client's next request can reach another replica before a background release is done, and find the lock still
+/// held. `run`, `spawn` and `unlock` wait for the release. Always use one of them on AWS Lambda, which can freeze the
+/// process as soon as the handler returns.
+///
 /// # Process exit
 /// If a guard is never dropped, or the process exits before the release is sent, others wait until the TTL
 /// expires. This happens with a guard or [`Locks`](crate::Locks) in a `static`, with `std::process::exit` and

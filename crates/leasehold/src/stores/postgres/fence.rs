@@ -3,6 +3,9 @@
 //! The store's schema has the function `raise_fence(name, token)`. Call it first in every transaction that
 //! the lock protects. It aborts the transaction if a later holder has called it, and otherwise makes later
 //! holders' calls wait until the transaction ends. It never delays the lock or its renewals.
+//!
+//! `raise_fence` succeeds as long as nobody has committed a larger token, even if your lease has expired. At
+//! `REPEATABLE READ` and above, it can also fail with the SQLSTATE `40001`.
 
 use std::fmt;
 
@@ -53,7 +56,8 @@ impl PostgresFence {
     }
 
     /// The statement for `sqlx` and other clients. Bind the lock's name as `bytea` or `text`, and the token
-    /// as `bigint`. A stale token fails with the SQLSTATE [`STALE_TOKEN`].
+    /// as `bigint`. A stale token fails with the SQLSTATE [`STALE_TOKEN`]. With `sqlx`, compare that with the
+    /// `code()` of `error.as_database_error()`.
     pub fn statement(&self) -> &str {
         &self.statement
     }

@@ -52,6 +52,12 @@ impl RedisStore {
 
     /// Returns a fence for data stored on this server. Use [`Locks::store`](crate::Locks::store) to get the
     /// store.
+    ///
+    /// The fence writes over the store's connection, and keeps the token under an internal key of its own. It cannot
+    /// raise a token without writing, so don't use it for a read-modify-write.
+    ///
+    /// It works only on a single server. On Redis Cluster, run the script in `docs/concepts/fencing.md` with your own
+    /// client. Don't mix that script and this fence on one key.
     pub fn fence(self: &Arc<Self>) -> RedisFence {
         RedisFence { client: self.client.clone(), _refresh: self.refresh.clone() }
     }

@@ -104,13 +104,3 @@ pause_redis() {
 resume_redis() {
   kill -CONT "$(cat "$FOLDER/stopped")"
 }
-
-# consul_at ADDRESS: starts a development server.
-consul_at() {
-  mkdir -p "$FOLDER/servers/consul"
-  (cd "$FOLDER/servers/consul" && exec consul agent -dev -bind "$1" -client "$1" >log 2>&1) &
-  until consul kv put -http-addr="$1:8500" there yes; do
-    kill -0 $! || { cat "$FOLDER/servers/consul/log" >&2; exit 1; }
-    sleep 0.1
-  done
-}

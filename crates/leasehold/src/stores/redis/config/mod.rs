@@ -76,8 +76,8 @@ impl RedisConfig {
     /// Parameters: `prefix`, `timeout` (default `2s`), `connect_timeout`, [`grace`](Self::with_grace),
     /// [`replicas`](Self::with_replicas), `keep_tokens` (`1m` to `80m`), `db`, `user`, `password`,
     /// `user_file`, `password_file`, `line` (default `yes`; `no` is [`without_queue`](Self::without_queue)) and `direct`; for
-    /// TLS `ca`, `fingerprint`, `cert` and `key` (see `docs/reference/tls.md`). `docs/reference/stores/redis.md` explains them, and
-    /// lists the forms of other clients that work as well.
+    /// TLS `ca`, `fingerprint`, `cert` and `key` (see `docs/reference/tls.md`). `docs/reference/stores/redis.md` explains them.
+    /// Most URLs of other clients work as well.
     ///
     /// A scheme ending in `+sentinel` takes a list of sentinels (default port 26379) and the master's name:
     /// `redis+sentinel://host,host2/master/database`. It adds the parameters `sentinel_user`,
