@@ -158,12 +158,10 @@ fn run_page(page: &str, text: &str) -> (Vec<String>, String) {
 }
 
 #[test]
-#[ignore = "needs namespaces, redis, consul, git"]
+#[ignore = "needs namespaces, redis, git"]
 fn console_blocks_match_actual_output() {
-    // The pages start these themselves.
-    for server in ["redis-server", "consul"] {
-        leasehold_chaos::tool(server);
-    }
+    // The pages start it themselves.
+    leasehold_chaos::tool("redis-server");
     let pages = pages();
     // Pages measure their servers' latency, so run at most one per core.
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
