@@ -10,6 +10,9 @@ COMMITTED, Django's default. At REPEATABLE READ, take all locks before the trans
 A plain `with lock:` would end before the commit, so the next holder would read old rows. A release in
 `transaction.on_commit` would never run after a rollback.
 
+Set `REQUEST_THREADS` to the number of request threads in all your processes. With the default of 8, only three requests
+can wait for one lock, and the next gets `Busy` at once.
+
 A waiter keeps its database connection. With Django's pool, take the lock this way everywhere, or the waiters can leave
 no connection for a holder that has yet to get one.
 
@@ -52,6 +55,6 @@ def lock_until_commit(name: str) -> pyleasehold.Held:
     stack, holds = _transaction.get()
     if name not in holds:
         # With a limit, because the database cannot see a deadlock between its row locks and this one.
-        # Each waiter occupies a thread, so fewer than half of your threads may wait.
+        # Each waiter occupies a thread, so fewer than half of your threads may wait for one lock.
         holds[name] = stack.enter_context(locks.mutex(name, wait=WAIT, max_queue=(THREADS - 1) // 2))
     return holds[name]

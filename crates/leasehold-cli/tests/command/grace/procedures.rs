@@ -46,7 +46,7 @@ const SENTINEL: Page = (
     &[
         ("restart-replicas", &[]),
         ("catch-up", &["`INFO replication`", "`master_link_status:up`", "`SENTINEL REPLICAS`", "`slave`"]),
-        ("stop-master", &[]),
+        ("stop-master", &["Stop", "master"]),
         ("fail-over", &["`SENTINEL FAILOVER`"]),
         ("start-old-master", &[]),
     ],
@@ -56,19 +56,21 @@ const CLUSTER: Page = (
     &[
         ("restart-replicas", &[]),
         ("catch-up", &["`CLUSTER NODES`", "`fail`", "`disconnected`"]),
-        ("fail-over", &["`CLUSTER FAILOVER`", "`FORCE`", "`TAKEOVER`"]),
+        ("fail-over", &["`CLUSTER FAILOVER`", "without", "`FORCE`", "`TAKEOVER`"]),
         ("restart-old-master", &[]),
     ],
 );
 const POSTGRES: Page = (
     "reference/stores/postgres.md",
-    &[("stop-primary", &["primary"]), ("promote", &["promot"]), ("list-hosts", &["URL"])],
+    &[("stop-primary", &["stop", "primary"]), ("promote", &["promot"]), ("list-hosts", &["URL"])],
 );
-const LEADER_LAST: Procedure = &[("one-at-a-time", &[]), ("leader-last", &["leader"]), ("rejoin", &[])];
+const LEADER_LAST: Procedure =
+    &[("one-at-a-time", &[]), ("leader-last", &["leader", "last"]), ("rejoin", &[])];
 const ETCD: Page = ("reference/stores/etcd.md", LEADER_LAST);
 const CONSUL: Page = ("reference/stores/consul.md", LEADER_LAST);
 const KUBERNETES: Page = ("reference/stores/kubernetes.md", &[("short-downtime", &["TTL"])]);
-const RAISING: Page = ("reference/grace.md", &[("raise-grace", &["grace"]), ("raise-ttl", &["TTL"])]);
+const RAISING: Page =
+    ("reference/grace.md", &[("raise-grace", &["raise", "grace"]), ("raise-ttl", &["raise", "TTL"])]);
 
 fn assert_documented((page, procedure): Page) {
     steps(page, &book::read(&format!("docs/{page}")), procedure);

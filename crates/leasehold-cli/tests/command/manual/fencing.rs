@@ -9,29 +9,22 @@ use super::book::shell_blocks;
 
 pub(super) const PAGE: &str = "docs/concepts/fencing.md";
 
-/// For a page that does not create the table itself.
 const TABLE: &str = "psql -Xc \"CREATE TABLE leasehold_page_reports AS \
                      SELECT 1 AS id, 'empty'::text AS body, 0::bigint AS lock_token\"";
 
 /// The page's shell blocks, which are known by their commands.
 struct Examples {
     job: String,
-    make: Option<String>,
     under_the_lock: String,
-    too_late: Option<String>,
-    remove: Option<String>,
 }
 
-/// Fails if the page has a block that no test runs, or has those for the table out of order.
+/// Fails if the page has a block that no test runs.
 fn examples() -> Examples {
     let mut blocks = shell_blocks(PAGE);
-    let job = blocks.remove(blocks.iter().position(|it| it.contains("raise_fence")).expect("raise_fence"));
-    let mut blocks = blocks.into_iter().peekable();
-    let [make, under_the_lock, too_late, remove] =
-        ["CREATE TABLE", "leasehold run report", "token=1", "DROP TABLE"]
-            .map(|part| blocks.next_if(|block| block.contains(part)));
-    assert_eq!(blocks.next(), None, "this block is unknown, or out of order");
-    Examples { job, make, under_the_lock: under_the_lock.expect("leasehold run report"), too_late, remove }
+    let [job, under_the_lock] = ["raise_fence", "leasehold run report"]
+        .map(|part| blocks.remove(blocks.iter().position(|it| it.contains(part)).expect(part)));
+    assert_eq!(blocks, [""; 0], "no test runs these blocks");
+    Examples { job, under_the_lock }
 }
 
 /// A shell whose environment points to the database.
@@ -91,32 +84,16 @@ impl Shell {
 #[ignore = "needs postgres"]
 fn fencing_examples_work_as_documented() {
     let shell = Shell { server: PostgresServer::start(), home: tempfile::tempdir().unwrap() };
-    let Examples { make, under_the_lock, too_late, remove, .. } = &examples();
-    match make {
-        Some(make) => assert_eq!(shell.succeed(make), "CREATE TABLE\nINSERT 0 1"),
-        None => assert_eq!(shell.succeed(TABLE), "SELECT 1"),
-    }
+    let under_the_lock = &examples().under_the_lock;
+    assert_eq!(shell.succeed(TABLE), "SELECT 1");
     assert_eq!(shell.succeed(under_the_lock), "UPDATE 1\nUPDATE 1");
     let row = shell.row();
     let (body, token) = row.split_once('|').unwrap();
     assert!(body == "empty, then written under the lock" && token.parse::<u64>().unwrap() > 1, "{row}");
-    if let Some(too_late) = too_late {
-        shell.refused(too_late, "no rows returned");
-    }
     // A write under the lock also fails, and changes nothing, if a later holder has written.
     shell.succeed(&format!("psql -Xc 'UPDATE leasehold_page_reports SET lock_token = {}'", i64::MAX));
     shell.refused(under_the_lock, "no rows returned");
     assert_eq!(shell.row(), format!("{body}|{}", i64::MAX));
-    if let Some(make) = make {
-        // An existing table of the same name is left untouched.
-        shell.refused(make, "already exists");
-        assert_eq!(shell.row(), format!("{body}|{}", i64::MAX));
-    }
-    if let Some(remove) = remove {
-        assert_eq!(shell.succeed(remove), "DROP TABLE");
-        let tables = "psql -XAt -c \"SELECT count(*) FROM pg_tables WHERE schemaname = 'public'\"";
-        assert_eq!(shell.succeed(tables), "0");
-    }
 }
 
 #[test]

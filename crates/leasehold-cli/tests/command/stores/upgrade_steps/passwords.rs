@@ -26,10 +26,10 @@ const PAGE: &str = "docs/reference/stores/redis.md";
 pub(super) const LINK: &str = "redis.md#change-the-admins-password";
 
 const CHANGE: Procedure = &[
-    ("hide-events", &["sentinel", "`ACL SETUSER watch "]),
-    ("add-password", &["server", "`ACL SETUSER default >NEW`", "`ACL SETUSER NAME >NEW`"]),
-    ("masterauth", &["server", "`CONFIG SET masterauth NEW`"]),
-    ("auth-pass", &["sentinel", "`SENTINEL SET "]),
+    ("hide-events", &["every sentinel", "`ACL SETUSER watch "]),
+    ("add-password", &["every server", "`ACL SETUSER default >NEW`", "`ACL SETUSER NAME >NEW`"]),
+    ("masterauth", &["every server", "`CONFIG SET masterauth NEW`"]),
+    ("auth-pass", &["every sentinel", "`SENTINEL SET "]),
     ("applications", &["`default`"]),
     (
         "check-links",
@@ -38,21 +38,21 @@ const CHANGE: Procedure = &[
     (
         "remove-password",
         &[
-            "server",
+            "every server",
             "`CONFIG SET requirepass NEW`",
             "`CLIENT KILL USER default`",
             "`ACL SETUSER NAME <OLD`",
             "`CLIENT KILL USER NAME`",
         ],
     ),
-    ("save", &["server", "`CONFIG REWRITE`", "`aclfile`", "`ACL SAVE`"]),
+    ("save", &["every server", "`CONFIG REWRITE`", "`aclfile`", "`ACL SAVE`"]),
     ("restart", &["replica"]),
 ];
 const REPAIR: Procedure = &[
     ("repair-passwords", &[]),
     ("count-masters", &["`ROLE`"]),
-    ("stop-holders", &["holders"]),
-    ("whole-procedure", &[LINK]),
+    ("stop-holders", &["stop", "holders"]),
+    ("whole-procedure", &["whole", LINK]),
 ];
 
 /// The manual's steps. Each is a numbered item of its own, and no item is left out.
@@ -70,6 +70,7 @@ fn change_steps() -> Vec<(&'static str, String)> {
 pub(super) fn repair_steps() -> String {
     let text = upgrade_step("0.1.9", "repair-passwords");
     steps("CHANGELOG.md", &text, REPAIR);
+    assert!(!text.contains("from step"), "the test follows every step");
     text
 }
 

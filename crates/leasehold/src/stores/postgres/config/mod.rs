@@ -84,7 +84,7 @@ impl PostgresConfig {
     /// - Parameters: `lock_schema` (default `leasehold`), `timeout` per request (default `2s`), `shedlock`,
     ///   [`grace`](Self::with_grace), `user_file`, `password_file`, and most of libpq's, such as `sslmode`.
     ///
-    /// `docs/reference/stores/postgres-connecting.md` lists all parameters and environment variables.
+    /// `docs/reference/stores/postgres-connecting.md` lists the common parameters and environment variables.
     ///
     /// # Errors
     /// `Invalid`, naming the incorrect part. `Unsupported` if the URL requires TLS and this build has none.
