@@ -22,7 +22,7 @@ use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, Server, slot_of};
 use crate::claims::{claim, take};
 
 /// Runs a script on a client that connects with URLs of its own.
-fn on_client(script: impl Future<Output = ()> + 'static) {
+pub(crate) fn on_client(script: impl Future<Output = ()> + 'static) {
     scripted(async { start(plan().machine(Role::Client), script).await });
 }
 
@@ -47,12 +47,12 @@ fn point_at<'a>(servers: impl IntoIterator<Item = &'a Rc<Server>>) {
     set_name("db", Lookup::Finds(servers.into_iter().map(|server| server.address).collect()));
 }
 
-fn has(backend: &dyn Backend, name: &str) -> bool {
+pub(crate) fn has(backend: &dyn Backend, name: &str) -> bool {
     !backend.holds(&Name::new(name).unwrap()).is_empty()
 }
 
 /// Takes a lock, and checks which server has it.
-async fn assert_granted_by(backend: &dyn Backend, locks: &Locks, name: &str) {
+pub(crate) async fn assert_granted_by(backend: &dyn Backend, locks: &Locks, name: &str) {
     let guard = locks.mutex(name).try_lock().await.unwrap().unwrap();
     assert!(has(backend, name), "another server has granted {name}");
     guard.unlock().await.unwrap();

@@ -7,35 +7,18 @@ use std::time::Duration;
 
 use leasehold::admin::Query;
 use leasehold::clock::{now, sleep};
-use leasehold::store::Name;
 use leasehold::{Connector, Finding, Locks, Status};
-use leasehold_sim::backend::Backend;
-use leasehold_sim::machine::{Machine, Role};
+use leasehold_sim::machine::Machine;
 use leasehold_sim::network::{connections, cut, set_distance, swap_addresses, take_down};
-use leasehold_sim::plan::plan;
 use leasehold_sim::random::{ms, secs};
-use leasehold_sim::scheduler::start;
-use leasehold_sim::scripted;
 use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, Server, slot_of};
+
+use crate::redis_addresses::{assert_granted_by, has, on_client};
 
 /// How long a client waits for the other sentinels, at most.
 const PATIENCE: Duration = ms(500);
 /// By then, a client has rechecked its slot map once, and not twice.
 const RECHECKED: Duration = secs(31);
-
-fn on_client(script: impl Future<Output = ()> + 'static) {
-    scripted(async { start(plan().machine(Role::Client), script).await });
-}
-
-fn has(backend: &dyn Backend, name: &str) -> bool {
-    !backend.holds(&Name::new(name).unwrap()).is_empty()
-}
-
-async fn assert_granted_by(backend: &dyn Backend, locks: &Locks, name: &str) {
-    let guard = locks.mutex(name).try_lock().await.unwrap().unwrap();
-    assert!(has(backend, name), "another server has granted {name}");
-    guard.unlock().await.unwrap();
-}
 
 struct Client {
     locks: Locks,
