@@ -38,7 +38,8 @@ fn jobs_of_a_matrix_deploy_in_turn_despite_the_clean_up_of_a_third() {
     env.expect(&deploy("1"), 0, "");
     let second = Running::start(env.shell(&format!("echo ready; {}", deploy("2"))));
     eventually("the second job waits", || env.show_lock("deploy")["waiters"] == 1);
-    env.expect(&step("3", &format!("{} >&2", printed(CLEAN_UP))), 1, "");
+    let clean_up = printed(CLEAN_UP).replace("4711", "$CI_JOB_ID");
+    env.expect(&step("3", &format!("{clean_up} >&2")), 1, "");
     assert_eq!(deployments(&env), "1\n");
     env.expect(&step("1", &printed(RELEASE)), 0, "");
     second.exits(0);
