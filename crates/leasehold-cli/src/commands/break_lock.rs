@@ -52,7 +52,8 @@ Use this only for a stuck holder; try `leasehold ask` first. The holder notices 
 the lock passes on two seconds after the delay (later on Consul).
 
 A holder that is frozen or cut off stops only when its lease expires. If that is more than a minute away, \
-pass it as --delay.
+pass it as --delay. Consul does not report when a lease expires, so the default there is 1m. If the TTL is \
+longer, pass the TTL, even for a healthy holder.
 
 To repair before the queue goes on, pass a long --delay, and interrupt `break`. It prints a handle, except on \
 a quorum: `leasehold renew` extends the delay, and `leasehold release` ends it. Release it only once the \
