@@ -1,5 +1,6 @@
 //! Features for shell scripts: surviving services, detached holds, and clean-up after a cancelled job.
 
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::ExitStatusExt as _;
 
 use rustix::process::Signal;
@@ -40,9 +41,16 @@ fn subcommands_that_wait_exit_on_a_signal_as_process_1() {
     for line in ["dashboard --listen 127.0.0.1:0", "watch", "wait x --free -w 1h", "ask x --why test -w 1h"] {
         for (signal, code) in [(Signal::TERM, 143), (Signal::INT, 130)] {
             let script = format!("exec unshare -r --pid --fork --kill-child --mount-proc $L {line}");
-            let timeout = env.shell(&script).spawn().unwrap();
-            let init = || children(timeout.id().cast_signed()).into_iter().flat_map(children).next();
-            eventually("it opens the store", || init().as_ref().is_some_and(has_store_open));
+            let mut timeout = env.shell(&script).spawn().unwrap();
+            let pid = timeout.id().cast_signed();
+            let init = || children(pid).into_iter().flat_map(children).next();
+            if line.starts_with("dashboard") {
+                // It has the store open only during a read, which is easy to miss.
+                let url = BufReader::new(timeout.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+                assert!(url.starts_with("http://"), "{url}");
+            } else {
+                eventually("it opens the store", || init().as_ref().is_some_and(has_store_open));
+            }
             send(init().unwrap(), signal);
             let output = timeout.wait_with_output().unwrap();
             assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
