@@ -108,9 +108,14 @@ impl<'a> Case<'a> {
         self.names().for_each(|name| self.net.dns().answer(&name, answer));
     }
 
-    fn silence(&self) -> Vec<network::Fault> {
+    /// The client's open connections, one on each line.
+    fn connections(&self) -> String {
         let open = self.client.command("ss").args(["-Htn", "state", "established"]).output().unwrap().stdout;
-        let open = String::from_utf8(open).unwrap();
+        String::from_utf8(open).unwrap()
+    }
+
+    fn silence(&self) -> Vec<network::Fault> {
+        let open = self.connections();
         let ports = open.lines().filter_map(|line| line.split_whitespace().nth(2)?.rsplit(':').next());
         let ports = ports.collect::<Vec<_>>().join(", ");
         ["sport", "dport"]
@@ -178,6 +183,11 @@ fn check(net: &Network, site: &Addresses, fault: Fault, spoil: impl FnOnce() -> 
     holder.wait_until_working();
     let waiter = case.job(&["--wait", "10m", &name]);
     within(LIMIT, "the waiter waits", || waiter.stderr().contains("held by"));
+    if site.store == Kind::Sentinel {
+        // Each job polls three sentinels and subscribes to one, on connections that it opens in the background.
+        // Like a new client, it would trust a stranger that the names lead to by then.
+        within(LIMIT, "both watch the sentinels", || case.connections().matches(":26379").count() >= 2 * 4);
+    }
 
     let _faults = (spoil(), case.inject(fault));
     // With a pod's search list, a lookup takes 16 packets, so four in five lose one and then outlast the timeout.

@@ -97,6 +97,8 @@ fn documented_move_to_another_server_keeps_one_holder() {
     let mut old = RedisServer::builder().on(&net.host("old")).start();
     net.dns().set("db", &[old.host().ip()]);
     let (job, waiter) = (holder(&app, url, "a"), Job::start(&app, url, &["a"]));
+    // Without `--wait`, a command outlasts an outage only once it is in the queue.
+    within(PATIENCE, "the waiter waits", || waiter.stderr().contains("held by"));
 
     let new = replica_of(&old, &net.host("new"));
     old.stop();
