@@ -240,6 +240,34 @@ fn lock_with_a_waiter_is_released_before_its_keys_have_moved() {
 }
 
 #[test]
+fn waiters_do_not_queue_twice_while_their_queue_is_on_two_nodes() {
+    for late in [&[":order:", ":waiter:"][..], &[":queue:"]] {
+        scripted(async move {
+            let cluster = Cluster::start();
+            let process = Process::start(add(cluster.clone())).await;
+            let mut guard = process.run(lock).await;
+            let mut waiters = Vec::new();
+            for _ in 0..3 {
+                waiters.push(process.run(lock));
+                sleep(ms(100)).await;
+            }
+            let migration = cluster.begin_move(slot_of(b"a"), 1);
+            cluster.move_keys(migration, |key| !late.iter().any(|kind| key.contains(kind)));
+            sleep(secs(10)).await;
+            assert_eq!(cluster.waiters(&name()).len(), 3, "{late:?}");
+            cluster.move_keys(migration, |_| true);
+            cluster.end_move(migration).await;
+            sleep(secs(3)).await;
+            for waiter in waiters {
+                process.run(async move |_| guard.unlock().await.map(drop).unwrap()).await;
+                guard = timeout_at(now().plus(ms(100)), waiter).await.expect("it has kept its position");
+            }
+            assert_eq!(cluster.waiters(&name()), []);
+        });
+    }
+}
+
+#[test]
 fn release_that_follows_a_stale_ask_still_frees_the_lock() {
     scripted(async {
         let (cluster, slot) = (Cluster::start(), slot_of(b"a"));
