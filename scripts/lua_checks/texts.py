@@ -23,6 +23,11 @@ AMENDMENTS: dict[str, str] = {
         or not string.find(options.wait.process, '^leasehold:push:')
           and Reply__is_error(redis.pcall('EXISTS', side('queue'), side('order')))
         or not BehindWaiter__register(""",
+    # A claim that comes again renews the front.
+    "return i - 1, ": """
+        redis.call('PEXPIRE', queue.front, '60000')
+        redis.call('PEXPIRE', queue.alive, '60000')
+        return i - 1, """,
 }
 VARIANTS = ["server", "cluster", "grace", "brief"]
 

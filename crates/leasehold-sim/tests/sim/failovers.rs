@@ -268,6 +268,32 @@ fn waiters_do_not_queue_twice_while_their_queue_is_on_two_nodes() {
 }
 
 #[test]
+fn waiters_outlast_a_long_migration_once_their_keys_have_moved() {
+    for count in [1, 3] {
+        scripted(async move {
+            let cluster = Cluster::start();
+            let process = Process::start(add(cluster.clone())).await;
+            let mut guard = process.run(lock).await;
+            let mut waiters = Vec::new();
+            for _ in 0..count {
+                waiters.push(process.run(lock));
+                sleep(ms(100)).await;
+            }
+            let migration = cluster.begin_move(slot_of(b"a"), 1);
+            cluster.move_keys(migration, |_| true);
+            sleep(secs(300)).await;
+            assert_eq!(cluster.waiters(&name()).len(), count);
+            cluster.end_move(migration).await;
+            sleep(secs(3)).await;
+            for waiter in waiters {
+                process.run(async move |_| guard.unlock().await.map(drop).unwrap()).await;
+                guard = timeout_at(now().plus(ms(100)), waiter).await.expect("it has kept its position");
+            }
+        });
+    }
+}
+
+#[test]
 fn release_that_follows_a_stale_ask_still_frees_the_lock() {
     scripted(async {
         let (cluster, slot) = (Cluster::start(), slot_of(b"a"));

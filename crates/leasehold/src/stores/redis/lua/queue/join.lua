@@ -47,7 +47,8 @@ local function rejoin_front(queue, listed, id, process, heartbeat)
     if Entry.claim(entry) == id then
       -- Its process may listen on another channel now, because it has reconnected or the slot has moved.
       if Entry.process(entry) ~= process then change_process(queue, listed, i, process) end
-      redis.call('HSET', queue.alive, Heartbeat.FIELD .. process, heartbeat)
+      -- No refresh reaches the new node of a migrating slot, so only this keeps the front from expiring there.
+      Front.keep(queue, process, heartbeat)
       return i - 1, Entry.joined(entry)
     end
   end
