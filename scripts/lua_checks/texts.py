@@ -23,10 +23,12 @@ AMENDMENTS: dict[str, str] = {
         or not string.find(options.wait.process, '^leasehold:push:')
           and Reply__is_error(redis.pcall('EXISTS', side('queue'), side('order')))
         or not BehindWaiter__register(""",
-    # A claim that comes again renews the front.
+    # In a cluster, a claim that comes again renews the front.
     "return i - 1, ": """
-        redis.call('PEXPIRE', queue.front, '60000')
-        redis.call('PEXPIRE', queue.alive, '60000')
+        if Channel__is_in_cluster(process) then
+          redis.call('PEXPIRE', queue.front, '60000')
+          redis.call('PEXPIRE', queue.alive, '60000')
+        end
         return i - 1, """,
 }
 VARIANTS = ["server", "cluster", "grace", "brief"]

@@ -47,8 +47,12 @@ local function rejoin_front(queue, listed, id, process, heartbeat)
     if Entry.claim(entry) == id then
       -- Its process may listen on another channel now, because it has reconnected or the slot has moved.
       if Entry.process(entry) ~= process then change_process(queue, listed, i, process) end
-      -- No refresh reaches the new node of a migrating slot, so only this keeps the front from expiring there.
-      Front.keep(queue, process, heartbeat)
+      if Channel.is_in_cluster(process) then
+        -- No refresh reaches the new node of a migrating slot, so only this keeps the front from expiring there.
+        Front.keep(queue, process, heartbeat)
+      else
+        redis.call('HSET', queue.alive, Heartbeat.FIELD .. process, heartbeat)
+      end
       return i - 1, Entry.joined(entry)
     end
   end
