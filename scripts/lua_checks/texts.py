@@ -13,24 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 CRATE = Path("crates/leasehold")
 SOURCES = "src/stores/redis/lua"
 # What has changed on purpose since the last release, as replacements in its text. Empty this after a release.
-AMENDMENTS: dict[str, str] = {
-    # In a cluster, a claim joins a queue only if both of its parts are on the node.
-    "local is_front_taken = Front__fill(queue, listed)": """
-        if value and Value__has_queue(value) and Channel__is_in_cluster(wait.process)
-          and Entry__claim(listed[1] or '') ~= claim.id then redis.call('EXISTS', queue.front, queue.order) end
-        local is_front_taken = Front__fill(queue, listed)""",
-    "or not BehindWaiter__register(": """
-        or not string.find(options.wait.process, '^leasehold:push:')
-          and Reply__is_error(redis.pcall('EXISTS', side('queue'), side('order')))
-        or not BehindWaiter__register(""",
-    # In a cluster, a claim that comes again renews the front.
-    "return i - 1, ": """
-        if Channel__is_in_cluster(process) then
-          redis.call('PEXPIRE', queue.front, '60000')
-          redis.call('PEXPIRE', queue.alive, '60000')
-        end
-        return i - 1, """,
-}
+AMENDMENTS: dict[str, str] = {}
 VARIANTS = ["server", "cluster", "grace", "brief"]
 
 Texts = dict[tuple[str, str], str]
