@@ -9,7 +9,7 @@ from opcode import opmap
 
 from . import _native
 from ._entries import Entry, offer_to_wrapper, running_task, site_of
-from ._errands import WARNING, log
+from ._errands import WARNING, log, queue_exception
 from ._errors import LeaseholdError, LockLost
 from ._waiting import block, bridge
 
@@ -38,15 +38,9 @@ def log_replaced(error: object, hold: _native.Hold | None = None) -> None:
     """
     if not isinstance(error, Exception):
         return
-    import traceback
-
-    fields = {"event": "exception replaced", "error": repr(error)}
-    step = "closing the connection"
-    if hold is not None:
-        fields["lock"] = hold.shown_name
-        step = f"releasing the lock {hold.shown_name}"
-    trace = "".join(traceback.format_exception(error)).rstrip()
-    log(WARNING, f"a cancellation or interrupt while {step} replaced this exception:\n{trace}", fields)
+    name = None if hold is None else hold.shown_name
+    step = "closing the connection" if name is None else f"releasing the lock {name}"
+    queue_exception(f"a cancellation or interrupt while {step} replaced this exception", error, name)
 
 
 def _raise_if_only_loss(group: BaseExceptionGroup[BaseException], hold: _native.Hold) -> None:
@@ -148,19 +142,23 @@ class Block:
 
     def _take(self, frame: FrameType) -> Entry:
         """The entry for a call of `__exit__` by hand. A wrapper's methods usually stay in their thread or task."""
-        # A fork or the garbage collector can take an entry off the first list.
-        known = dict.fromkeys(_native.entries(self._keys[0], None)) | self._entries
-        found = entries = [it for it in known if it.lock == id(self)]
-        if len(entries) != 1:
-            site = site_of(frame)
-            found = [entry for entry in entries if entry.site is site]
-            if not found:
-                caller = running_task() or _thread.get_ident()
-                found = [entry for entry in entries if (entry.task or entry.thread) == caller]
-            if not found:
-                raise RuntimeError(f"{self!r} was not entered here; use acquire() and release() instead")
+        site, own = site_of(frame), _native.entries(self._keys[0], _thread.get_ident(), [running_task()])
+        found = [it for it in own if it.lock == id(self) and it.site is site] or self._search(site)
+        if not found:
+            raise RuntimeError(f"{self!r} was not entered here; use acquire() and release() instead")
         self._entries.pop(found[-1], None)
         return found[-1]
+
+    def _search(self, site: object) -> list[Entry]:
+        """The entries of all threads and tasks that an exit from `site` can mean."""
+        # A fork or the garbage collector can take an entry off the first list.
+        known = dict.fromkeys(_native.entries(self._keys[0], None)) | self._entries
+        entries = [it for it in known if it.lock == id(self)]
+        if len(entries) == 1:
+            return entries
+        caller = running_task() or _thread.get_ident()
+        from_site = [it for it in entries if it.site is site]
+        return from_site or [it for it in entries if (it.task or it.thread) == caller]
 
     def _successor(self, entry: Entry) -> Entry:
         """For a body that has left by hand: the entry with which it came back, or else the old one."""
@@ -200,7 +198,7 @@ class Block:
                 f"work under the lock {hold.shown_name} was cancelled; if it awaited a thread, that goes on without "
                 "the lock, so lock inside that thread (logged at most once a minute)"
             )
-            log(WARNING, message, {"event": "work cancelled", "lock": hold.shown_name})
+            _native.queue_warning(message, "work cancelled", hold.shown_name, None)
 
     def _release_failed(
         self, hold: _native.Hold, failure: LeaseholdError, error: BaseException | None
@@ -210,10 +208,15 @@ class Block:
             failure._of(hold)
         if error is None and (self._is_job or isinstance(failure, LockLost)):
             raise failure
-        if not isinstance(failure, LockLost):
-            event = "could not record the run" if self._is_job else "could not release the lock yet"
+        if isinstance(failure, LockLost):
+            return
+        event = "could not record the run" if self._is_job else "could not release the lock yet"
+        if error is None or isinstance(error, Exception):
             fields = {"event": event, "lock": hold.shown_name, "error": str(failure)}
             log(WARNING, f"{event}: {failure}", fields)
+        else:
+            # A cancellation or an interrupt must not wait for a log handler.
+            _native.queue_warning(f"{event}: {failure}", event, hold.shown_name, str(failure))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

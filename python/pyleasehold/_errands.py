@@ -19,6 +19,25 @@ start_thread = _thread.start_new_thread
 
 
 def log(level: int, message: str, fields: Mapping[str, object] | None = None) -> None:
+    """Runs the log's handlers in the caller's thread. A filter or handler that raises does not fail the caller."""
+    try:
+        _handle(level, message, fields)
+    except Exception:  # noqa: BLE001 - the message still reaches somebody
+        _print(message)
+
+
+def queue_exception(message: str, error: Exception, lock: str | None) -> None:
+    """Warns of an exception that a cancellation replaces. The cancellation does not wait for the log's handlers."""
+    import traceback
+
+    try:
+        shown, trace = repr(error), "".join(traceback.format_exception(error)).rstrip()
+    except Exception:  # noqa: BLE001 - the exception's own methods can fail
+        shown = trace = type(error).__name__
+    _native.queue_warning(f"{message}:\n{trace}", "exception replaced", lock, shown)
+
+
+def _handle(level: int, message: str, fields: Mapping[str, object] | None) -> None:
     """The fields become attributes of the record, except those that it already has."""
     logging = loaded("logging")
     if logging is None:
@@ -50,23 +69,25 @@ def _print(message: str) -> None:
         return
 
 
-def _report_unfinished() -> None:
+def _report_unfinished(tokens: list[int]) -> None:
     try:
         from ._unfinished import report
     except Exception:  # noqa: BLE001 - as while the interpreter exits; the other events must still be delivered
         return
-    report()
+    report(tokens)
 
 
 def deliver_logs() -> None:
     failure = None
-    while events := _native.take_logs():
+    # Unlike a call, `iter` gives Python 3.11 no chance to switch threads between the last, empty batch and the end of
+    # this thread. An exit that has waited for that batch would see another thread, and release nothing.
+    for events in iter(_native.take_logs, []):
         # Before any handler runs, because one that is slow would let the work move on.
-        if any(fields["event"] == "lock lost" for _, _, fields in events):
-            _report_unfinished()
+        if lost := [fields["token"] for _, _, fields in events if fields["event"] == "lock lost"]:
+            _report_unfinished(lost)
         for event in events:
             try:
-                log(*event)
+                _handle(*event)
             except BaseException as error:  # noqa: BLE001 - nobody else would deliver the rest
                 failure = error
     if failure:

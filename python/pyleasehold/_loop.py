@@ -176,7 +176,7 @@ class Watch:
         self._bridge.lease_ends.pop(self._number, None)
         if done[0]:
             try:
-                _unfinished.report(self._hold)
+                _unfinished.report_hold(self._hold)
             finally:
                 self._on_loss()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import gc
 import os
 import sys
 from weakref import ref
@@ -79,11 +80,25 @@ def prepare() -> None:
             Finalize(None, _withdraw_last, exitpriority=-101)
 
 
+def _is_only_thread() -> bool:
+    """Whether no other thread can be using a lock, including those that `threading` does not know."""
+    if sys.version_info >= (3, 12):
+        return sum(it.f_code is not deliver_logs.__code__ for it in sys._current_frames().values()) == 1
+    # Python 3.11 deadlocks if the garbage collector runs while it lists its threads (CPython issue 106883).
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        return len(sys._current_exceptions()) == 1
+    finally:
+        if was_collecting:
+            gc.enable()
+
+
 def _at_exit() -> None:
     """Releases what is still held, unless another thread may be using it, and waits briefly for the store."""
     _native.stop_logs()
     flush_logs()
-    if sum(frame.f_code is not deliver_logs.__code__ for frame in sys._current_frames().values()) == 1:
+    if _is_only_thread():
         entered = [entry.hold for entry in _native.take_entries()]
         for hold in [*entered, *_kept, *(reference() for reference in list(holds))]:
             if hold:

@@ -80,7 +80,7 @@ class Scope(Block):
     def _waiting(self, is_blocking: bool) -> _native.Call[_native.Hold]:
         """The request for the lock, unless it would wait for its own caller for ever."""
         for key in self._keys:
-            if _native.entries(key, _thread.get_ident()) and not self._options.has_limit:
+            if _native.has_entries(key, _thread.get_ident()) and not self._options.has_limit:
                 self._check_self_wait(key, is_blocking)
         call = self._acquiring()
         if _process.world is not None:
@@ -93,6 +93,11 @@ class Scope(Block):
             return
         if any(entry.task not in (None, running_task()) for entry in entries):
             why = "a task of the loop that this wait would block; use `async with`"
+        elif not all(entry.allows_reentry for entry in entries):
+            why = (
+                "a block of another task, for which `finish_async` runs this code; to enter a reentrant lock again, "
+                "await `finish_async` directly in that block, and not through `gather` or a new task"
+            )
         else:
             why = (
                 "an enclosing `with` or decorator of this code; release it first, or, to enter the same lock "
@@ -105,7 +110,7 @@ class Scope(Block):
         self._filled_store()
         for entry in blocked_by_wait(self._store_id, self._keys[0], False):
             has_names = set(entry.keys).issuperset(self._keys)
-            is_own = entry.task is running_task() and entry.encloses_caller()
+            is_own = entry.task is running_task() and entry.allows_reentry and entry.encloses_caller()
             if has_names and is_own and self._options.is_covered_by(entry.hold):
                 return entry.hold
         return None

@@ -6,11 +6,13 @@ The lines go through the library's queue of events, so no caller waits for a log
 from __future__ import annotations
 
 import sys
+from weakref import ref
 
 from . import _native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from types import FrameType
     from typing import Any
 
@@ -19,18 +21,28 @@ if TYPE_CHECKING:
 _MAX_FRAMES = 12
 # `inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR`
 _GENERATOR = 0x220
+# Weak in the way of `_process.holds`.
+_reported: set[ref[_native.Hold]] = set()
 
 
-def report(hold: _native.Hold | None = None) -> None:
-    """Logs each open `with` of `hold`, or of every lost hold, unless that has been done."""
+def report_hold(hold: _native.Hold) -> None:
+    """Like `report`, for each of the tasks that a lost hold is about to cancel."""
+    if ref(hold) not in _reported:
+        report([hold.token])
+        _reported.add(ref(hold, _reported.discard))
+
+
+def report(tokens: Iterable[int]) -> None:
+    """Logs each open `with` of the lost holds that have these fencing tokens, unless that has been done."""
     try:
-        listed = dict.fromkeys(_native.entries(hold.key if hold else None, None))
-        lost = [it for it in listed if hold in (None, it.hold) and _is_due(it)]
+        listed = dict.fromkeys(it for token in set(tokens) for it in _native.entries_of_grant(token))
+        lost = list(filter(_is_due, listed))
         if not lost:
             return
-        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
         # Without the GIL, it is not safe to follow the frames of another thread.
-        threads = sys._current_frames() if has_gil else {}
+        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+        # In Python 3.11, this call can deadlock with the garbage collector (CPython issue 106883).
+        threads = sys._current_frames() if has_gil and sys.version_info >= (3, 12) else {}
         for entry in lost:
             place = _describe(entry, _frames(entry, threads.get(entry.thread)) if has_gil else [])
             # A loop and the logging thread race for this. The loop cancels only afterwards, so the winner has read

@@ -16,8 +16,16 @@ use pyo3::types::{PyList, PyTuple, PyWeakrefReference};
 use crate::hold::Hold;
 use crate::process::locked;
 
-/// The hash of a lock's name, a thread, and a serial number.
-type Place = (isize, u64, u64);
+/// What an entry is listed under: each of its names, and each of its fencing tokens.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Heading {
+    /// The hash of the name, the thread, and the address of the task or of `None`.
+    Name(isize, u64, usize),
+    Token(u64),
+}
+
+/// With a serial number.
+type Place = (Heading, u64);
 
 /// The open entries.
 static OPEN: Mutex<BTreeMap<Place, Py<PyWeakrefReference>>> = Mutex::new(BTreeMap::new());
@@ -42,21 +50,43 @@ pub(crate) fn offered(lock: &Bound<'_, PyAny>, frame: &Bound<'_, PyAny>) -> Opti
     take_offer(|it| it.lock_and_frame == (lock.as_ptr().addr(), frame.as_ptr().addr()))
 }
 
-/// The open entries whose names have the hash of `key`, of one thread or of all. If `key` is `None`, every entry, once
-/// for each of its names.
-#[pyfunction]
-#[pyo3(signature = (key, thread))]
-pub(crate) fn entries<'py>(key: &Bound<'py, PyAny>, thread: Option<u64>) -> PyResult<Vec<Bound<'py, PyAny>>> {
-    let places = if key.is_none() {
-        (isize::MIN, 0, 0)..=(isize::MAX, u64::MAX, u64::MAX)
-    } else {
-        let hash = key.hash()?;
-        (hash, thread.unwrap_or(0), 0)..=(hash, thread.unwrap_or(u64::MAX), u64::MAX)
-    };
-    Ok(locked(&OPEN).range(places).filter_map(|(_, it)| it.bind(key.py()).upgrade()).collect())
+fn listed(py: Python<'_>, first: Heading, last: Heading) -> Vec<Bound<'_, PyAny>> {
+    locked(&OPEN).range((first, 0)..=(last, u64::MAX)).filter_map(|(_, it)| it.bind(py).upgrade()).collect()
 }
 
-/// Takes all open entries off the list.
+/// The open entries whose names have the hash of `key`: of all threads, of one, or of some of its tasks. Among the
+/// `tasks`, `None` stands for the code outside any task.
+#[pyfunction]
+#[pyo3(signature = (key, thread, tasks = None))]
+pub(crate) fn entries<'py>(
+    key: &Bound<'py, PyAny>,
+    thread: Option<u64>,
+    tasks: Option<&Bound<'py, PyList>>,
+) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    let (py, hash) = (key.py(), key.hash()?);
+    let (first, last) = (thread.unwrap_or(0), thread.unwrap_or(u64::MAX));
+    let of_tasks = |from, to| listed(py, Heading::Name(hash, first, from), Heading::Name(hash, last, to));
+    Ok(match tasks {
+        Some(tasks) => tasks.iter().flat_map(|it| of_tasks(it.as_ptr().addr(), it.as_ptr().addr())).collect(),
+        None => of_tasks(0, usize::MAX),
+    })
+}
+
+/// Whether `entries` would find any for this thread.
+#[pyfunction]
+pub(crate) fn has_entries(key: &Bound<'_, PyAny>, thread: u64) -> PyResult<bool> {
+    let hash = key.hash()?;
+    let places = (Heading::Name(hash, thread, 0), 0)..=(Heading::Name(hash, thread, usize::MAX), u64::MAX);
+    Ok(locked(&OPEN).range(places).next().is_some())
+}
+
+/// The open entries whose holds have this fencing token, for any name.
+#[pyfunction]
+pub(crate) fn entries_of_grant(py: Python<'_>, token: u64) -> Vec<Bound<'_, PyAny>> {
+    listed(py, Heading::Token(token), Heading::Token(token))
+}
+
+/// Takes all open entries off the list. Each comes once for each of its headings.
 #[pyfunction]
 pub(crate) fn take_entries(py: Python<'_>) -> Vec<Bound<'_, PyAny>> {
     let open = std::mem::take(&mut *locked(&OPEN));
@@ -129,14 +159,20 @@ impl Share {
         entry: &Bound<'_, PyAny>,
         keys: &Bound<'_, PyList>,
         thread: u64,
+        task: &Bound<'_, PyAny>,
+        hold: &Hold,
     ) -> PyResult<Option<String>> {
         let entry = PyWeakrefReference::new(entry)?;
-        for key in keys {
-            let place = (key.hash()?, thread, SERIAL.fetch_add(1, Relaxed));
+        let list = |heading| {
+            let place = (heading, SERIAL.fetch_add(1, Relaxed));
             locked(&self.0).places.push(place);
             locked(&OPEN).insert(place, entry.clone().unbind());
+        };
+        for key in keys {
+            list(Heading::Name(key.hash()?, thread, task.as_ptr().addr()));
         }
-        Ok(locked(&self.0).hold.as_ref().and_then(|hold| hold.get().obstacle()))
+        hold.tokens().map(Heading::Token).for_each(list);
+        Ok(hold.obstacle())
     }
 
     /// Undoes `join` and `open`. Returns whether no statement is left.

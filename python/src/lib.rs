@@ -32,11 +32,11 @@ mod _native {
     #[pymodule_export]
     use crate::errands::{ring_for_errands, take_errands};
     #[pymodule_export]
-    use crate::exit::{Owner, Share, entries, offered, take_entries};
+    use crate::exit::{Owner, Share, entries, entries_of_grant, has_entries, offered, take_entries};
     #[pymodule_export]
     use crate::hold::Hold;
     #[pymodule_export]
-    use crate::logs::{flush_logs, forward_logs, stop_logs, take_logs};
+    use crate::logs::{flush_logs, forward_logs, queue_warning, stop_logs, take_logs};
     #[pymodule_export]
     use crate::options::{Options, Schedule, encode_names, seconds, show_name};
     #[pymodule_export]
@@ -48,6 +48,8 @@ mod _native {
     #[pymodule_export]
     use crate::world::World;
 
+    #[pymodule_export]
+    const MAX_NAMES: usize = leasehold::internal::MAX_NAMES;
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
 }

@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use pyo3::types::{IntoPyDict as _, PyDict, PyTuple};
+use pyo3::types::{IntoPyDict as _, PyDict, PyString, PyTuple};
 use tracing::field::{Field, Visit};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber, span};
@@ -71,9 +71,11 @@ struct Record {
     /// The other fields, as they follow the message.
     shown: String,
     fields: Vec<(&'static str, Value)>,
+    /// The name of the event, unless that is the message.
+    event: Option<String>,
 }
 
-/// Those of `pyleasehold._errands.log`.
+/// Those of `pyleasehold._errands._handle`.
 type Arguments<'py> = (u8, String, Bound<'py, PyDict>);
 
 impl Record {
@@ -84,7 +86,7 @@ impl Record {
 
     fn arguments(self, py: Python<'_>, level: u8) -> PyResult<Arguments<'_>> {
         let fields = self.fields.into_py_dict(py)?;
-        fields.set_item("event", &self.message)?;
+        fields.set_item("event", self.event.as_ref().unwrap_or(&self.message))?;
         Ok((level, self.message + &self.shown, fields))
     }
 }
@@ -160,6 +162,22 @@ pub(crate) fn forward_logs(py: Python<'_>, with_debug: bool) -> PyResult<()> {
     QUEUE.current();
     INSTALLED.get_or_init(|| tracing::subscriber::set_global_default(Forwarder).is_ok());
     errands::prepare(py)
+}
+
+/// Logs a warning of the package without waiting for a handler.
+#[pyfunction]
+pub(crate) fn queue_warning(
+    message: &Bound<'_, PyString>,
+    event: String,
+    lock: Option<String>,
+    error: Option<&Bound<'_, PyString>>,
+) {
+    // An exception's text may have surrogates, as from a file name.
+    let text = |it: &Bound<'_, PyString>| it.to_string_lossy().into_owned();
+    let fields = [("lock", lock), ("error", error.map(text))];
+    let fields = fields.into_iter().filter_map(|(name, value)| Some((name, Value::Text(value?)))).collect();
+    let record = Record { message: text(message), shown: String::new(), fields, event: Some(event) };
+    QUEUE.current().push(30, record);
 }
 
 /// Takes the queued events. An empty result ends the errand.

@@ -79,6 +79,13 @@ fn sample_on_the_oldest_python() {
     pytest_with("pyleasehold-oldest", "nesting", &[("REDIS", redis.url())]);
 }
 
+/// Python 3.11 cannot safely list the frames of other threads.
+#[test]
+fn sample_on_the_oldest_python_with_lost_locks() {
+    let redis = RedisServer::start();
+    pytest_with("pyleasehold-oldest", "unfinished", &[("REDIS", redis.url())]);
+}
+
 #[test]
 fn scripts() {
     on_rented_redis("scripts");

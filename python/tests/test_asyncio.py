@@ -416,7 +416,9 @@ def test_error_of_the_work_is_logged_if_a_cancellation_replaces_it(
         asyncio.run(asyncio.wait_for(main(), TIMEOUT))
     finally:
         server.client_unpause()
-    [record] = [it for it in caplog.records if getattr(it, "event", None) == "exception replaced"]
+    [record] = eventually(
+        lambda: [it for it in caplog.records if getattr(it, "event", None) == "exception replaced"]
+    )
     assert "ValueError: the work failed" in record.getMessage() and "in main" in record.getMessage()
     eventually(lambda: not server.exists(name))
 

@@ -12,11 +12,15 @@ import threading
 import pyleasehold
 import pytest
 from pyleasehold import _native
+from pyleasehold.testing import World
 from support import TIMEOUT, command, eventually, line, program, run
 
 EVENT = "work had not finished when its lock was lost"
 needs_gil = pytest.mark.skipif(
     not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="without the GIL, only the `with` is reported"
+)
+needs_threads = pytest.mark.skipif(
+    sys.version_info < (3, 12), reason="Python 3.11 reports only a thread's `with`"
 )
 
 
@@ -72,6 +76,7 @@ def hanging(work, *arguments):
 
 
 @needs_gil
+@needs_threads
 def test_thread_is_reported_without_paths_or_arguments(locks, name, lose, places, caplog):
     # The log escapes this name, and a loader has named the module after its file.
     name += "\x1b é"
@@ -94,6 +99,7 @@ def test_thread_is_reported_without_paths_or_arguments(locks, name, lose, places
 
 
 @needs_gil
+@needs_threads
 def test_each_block_of_the_lost_hold_gets_one_line_and_other_holds_none(locks, name, lose, places):
     def broken(hang):
         with locks.rw_lock(name, ttl=10).read as held:
@@ -120,6 +126,7 @@ def test_each_block_of_the_lost_hold_gets_one_line_and_other_holds_none(locks, n
 
 
 @needs_gil
+@needs_threads
 def test_set_is_reported_once_and_a_deep_stack_is_shortened(locks, name, lose, places):
     def descend(hang, depth):
         return descend(hang, depth - 1) if depth else hang()
@@ -131,6 +138,80 @@ def test_set_is_reported_once_and_a_deep_stack_is_shortened(locks, name, lose, p
     with hanging(work):
         lose(name + "b")
         assert places() == [["work", *["descend"] * 10, "hang"]]
+
+
+def test_python_3_11_never_lists_the_frames_of_threads(redis_url, name, lose, start):
+    """Other versions show that this test sees the call."""
+    before = """if True:
+        import gc, os, sys
+        def audit(event, _):
+            if event == "sys._current_frames" or (event == "sys._current_exceptions" and gc.isenabled()):
+                os.write(1, b"may deadlock\\n")
+        sys.addaudithook(audit)"""
+    code = """
+        try:
+            with locks.mutex(name, ttl=10):
+                print(sys._getframe().f_lineno - 1)
+                input()
+        except pyleasehold.LockLost:
+            pass
+    """
+    process = start(*program(redis_url, name, code, before), stderr=subprocess.STDOUT)
+    number, lines = int(line(process)), []
+    lose(name)
+    eventually(lambda: lines.append(line(process)) or EVENT in lines[-1])
+    calls = "".join([*lines, process.communicate(b"\n", timeout=TIMEOUT)[0].decode()]).count("may deadlock")
+    if sys.version_info < (3, 12):
+        assert calls == 0 and lines[-1].endswith(f"at=__main__.<module>:{number}")
+    else:
+        assert calls > 0
+
+
+@pytest.mark.parametrize("way", ["with", "exit stack", "one hold"])
+def test_many_readers_are_taken_and_lost_in_linear_time(way):
+    """Counts the lines that the package runs on the loop's thread."""
+    lock = pyleasehold.connect("memory:").rw_lock("a").read
+
+    async def read(lock, entered):
+        async with (
+            contextlib.AsyncExitStack() as stack,
+            contextlib.nullcontext() if way == "exit stack" else lock,
+        ):
+            if way == "exit stack":
+                await stack.enter_async_context(lock)
+            entered.release()
+            await asyncio.Future()
+
+    async def take_and_lose(world, readers):
+        shared, entered, tasks = way == "one hold" and await lock.acquire_async(), asyncio.Semaphore(0), []
+        for _ in range(readers):
+            tasks.append(asyncio.create_task(read(shared or lock, entered)))
+            await entered.acquire()
+        world.lose("a")
+        assert {type(it) for it in await asyncio.gather(*tasks, return_exceptions=True)} == {
+            pyleasehold.LockLost
+        }
+
+    def count_steps(readers):
+        steps = 0
+
+        def count(frame, *_):
+            nonlocal steps
+            if frame.f_globals.get("__name__", "").startswith("pyleasehold."):
+                steps += 1
+                return count
+            return None
+
+        with World() as world:
+            sys.settrace(count)
+            try:
+                asyncio.run(asyncio.wait_for(take_and_lose(world, readers), TIMEOUT))
+            finally:
+                sys.settrace(None)
+        return steps
+
+    count_steps(1)
+    assert count_steps(300) < 14 * count_steps(30)
 
 
 def test_suspended_generator_has_the_line_of_its_with(locks, name, lose, places, caplog):
@@ -185,6 +266,7 @@ def test_task_is_reported_before_its_cancellation_unwinds_it(locks, name, lose, 
 
 
 @needs_gil
+@needs_threads
 @pytest.mark.parametrize("work", [plainly, finishing])
 def test_task_that_blocks_its_loop_is_reported(locks, name, lose, places, work):
     with hanging(lambda hang: asyncio.run(work(locks.mutex(name, ttl=10), hang))):
@@ -219,6 +301,68 @@ def test_faulty_logger_stops_neither_a_cancellation_nor_a_renewal(locks, name, l
     if fault == "blocks":
         # The loop has read the frames, although the logging thread could not.
         assert places()[0][0] == "plainly"
+
+
+class UnprintableError(Exception):
+    def __repr__(self):
+        raise ValueError
+
+
+async def cancelled_in_the_block(lock, server):
+    async with lock:
+        asyncio.current_task().cancel()
+        await asyncio.sleep(0)
+
+
+async def cancelled_in_the_release(lock, server):
+    async with lock:
+        server.client_pause(1000 * TIMEOUT, all=False)
+        asyncio.current_task().cancel()
+        raise UnprintableError
+
+
+async def cancelled_before_the_work_fails(lock, server):
+    async def work(caller):
+        caller.cancel()
+        await asyncio.sleep(0)
+        raise UnprintableError("\udcff")
+
+    async with lock as held:
+        await held.finish_async(work(asyncio.current_task()))
+
+
+@pytest.mark.parametrize("fault", ["blocks", "raises"])
+@pytest.mark.parametrize(
+    "work", [cancelled_in_the_block, cancelled_in_the_release, cancelled_before_the_work_fails]
+)
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_warning_of_a_cancellation_neither_delays_nor_replaces_it(
+    locks, name, server, monkeypatch, work, fault
+):
+    monkeypatch.setattr(pyleasehold._block, "_next_warning", 0)
+    has_ended, seen = threading.Event(), []
+
+    def emit(record):
+        seen.append(fault == "raises" or has_ended.wait(TIMEOUT))
+        if fault == "raises":
+            raise OSError("the disk is full")
+
+    monkeypatch.setattr(logging.getLogger("pyleasehold"), "handle", emit)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(work(locks.mutex(name), server))
+    server.client_unpause()
+    has_ended.set()
+    assert eventually(lambda: seen) == [True]
+    eventually(lambda: not locks.mutex(name).holders())
+    _native.flush_logs()
+
+
+def test_log_handler_that_raises_does_not_fail_a_skipped_call(locks, name, monkeypatch, caplog, capfd):
+    caplog.set_level(logging.INFO, "pyleasehold")
+    job = locks.once(name, per="1day", slot="first")(lambda: "ran")
+    assert job() == "ran"
+    monkeypatch.setattr(logging.getLogger("pyleasehold"), "handle", lambda _: 1 / 0)
+    assert job() is None and "skipped" in capfd.readouterr().err
 
 
 def test_failure_to_read_the_frames_does_not_prevent_the_cancellation(locks, name, lose, monkeypatch):
