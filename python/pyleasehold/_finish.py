@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import inspect
-import traceback
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any, TypeVar
 
 from . import _entries, _loop, _native
-from ._errands import WARNING, log
+from ._errands import queue_exception
 from ._errors import LockLost
-from ._held import Held
+from ._held import FINISHING, Held
 from ._modules import loaded
 from ._record import exit_code
 from ._waiting import bridge
@@ -78,6 +79,8 @@ class _Call:
         self._is_stopped = False
         # Whether the caller's next cancellation comes from a loss.
         self._is_loss_announced = False
+        # Whether the caller's `cancelling()` counts a request of an anyio scope.
+        self._counts_scope = False
 
     def start(self) -> None:
         self._held.check()
@@ -96,6 +99,8 @@ class _Call:
             # Otherwise a nested lock would wait for the caller, and no timeout could end that.
             _entries.callers[task] = caller, frames
             with self._held if self._is_in_block else nullcontext():
+                if self._is_in_block:
+                    self._entered(caller)
                 return await self._await_work(task), None
         except (asyncio.CancelledError, GeneratorExit):
             raise
@@ -103,6 +108,14 @@ class _Call:
             return None, error
         finally:
             _entries.callers.pop(task, None)
+
+    def _entered(self, caller: object) -> None:
+        """Keeps the `with` of `_run` from counting as a block of the program."""
+        entries = _native.entries(self._held._keys[0], _thread.get_ident(), [caller])
+        *outer, own = (it for it in entries if it.hold is self._hold)
+        # Otherwise two gathered calls would both enter a reentrant lock.
+        own.allows_reentry = any(it.allows_reentry for it in outer)
+        FINISHING.set((*FINISHING.get(), (self._hold, self._share, own.share)))
 
     async def _await_work(self, task: asyncio.Task[Any]) -> object:
         """Keeps the hold from being released if the work is cut off. A release would allow this:
@@ -157,6 +170,13 @@ class _Call:
         # But that scope lets no other end there, so the block of a lost lock passes the earlier one on.
         if self._is_loss_announced:
             vars(cancellation)["_displaced"] = self._cancellation
+        elif self._counts_scope and self._caller:
+            # The scope's cancellation is never raised. If it still counted, an `asyncio.timeout` inside that scope
+            # would take its own cancellation for somebody else's, and end the task.
+            self._caller.uncancel()
+            self._counts_scope = False
+        elif self._cancellation is None and (anyio := loaded("anyio")):
+            self._counts_scope = anyio.current_effective_deadline() == -math.inf
         self._cancellation, self._is_loss_announced = cancellation, False
         if self._watch is None:
             try:
@@ -186,18 +206,14 @@ class _Call:
         if not self._task.cancelled():
             _, failure = self._task.result()
             if isinstance(failure, Exception):
-                self._log(failure)
+                name = self._hold.shown_name
+                queue_exception(
+                    f"the work under the lock {name} failed after its caller was cancelled", failure, name
+                )
             elif failure is not None:
                 raise failure
             vars(self._cancellation)["_was_postponed"] = True
         raise self._cancellation
-
-    def _log(self, failure: Exception) -> None:
-        name, trace = self._hold.shown_name, "".join(traceback.format_exception(failure)).rstrip()
-        fields = {"event": "exception replaced", "lock": name, "error": repr(failure)}
-        log(
-            WARNING, f"the work under the lock {name} failed after its caller was cancelled:\n{trace}", fields
-        )
 
     def close(self) -> None:
         _loop.finishing.pop(self._caller, None)

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
     _T = TypeVar("_T")
 
 CURRENT: ContextVar[Held | None] = ContextVar("pyleasehold.current")
+# For each `finish_async` in a block whose work runs in this context: its hold, and the shares of its caller and its work.
+FINISHING: ContextVar[tuple[tuple[_native.Hold, _native.Share, _native.Share], ...]] = ContextVar(
+    "pyleasehold.finishing", default=()
+)
 
 
 def current() -> Held:
@@ -189,7 +193,7 @@ class Held(Block):
             error._of(self._hold)
         elif not isinstance(error, LeaseholdError):
             # Nobody gets a handle, and the lease may already be long.
-            self._hold.release_in_background()
+            self._hold.release(None, self._own_work()).cancel()
 
     def release(self) -> None:
         """Releases the lock. A second call does nothing.
@@ -212,14 +216,19 @@ class Held(Block):
 
     def _releasing(self) -> _native.Call[None]:
         self._check_can_end()
-        return self._hold.release(None)
+        return self._hold.release(None, self._own_work())
+
+    def _own_work(self) -> int:
+        """The number of calls of `finish_async` on this hold that wait for the running code."""
+        return sum(hold is self._hold and bool(work) for hold, _, work in FINISHING.get())
 
     def _check_can_end(self) -> None:
         if self._hold.is_job:
             raise RuntimeError(
                 "the lock of `once` is released when the job ends, after its result is recorded"
             )
-        if self._hold.depth > 1:
+        own = sum(bool(caller) + bool(work) for hold, caller, work in FINISHING.get() if hold is self._hold)
+        if self._hold.depth - own > 1:
             raise RuntimeError("an enclosing `with` relies on this lock, and releases it at its end")
 
     def _enclosing(self) -> _native.Hold:

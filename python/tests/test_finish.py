@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import weakref
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import ContextVar
 
 import anyio
@@ -16,7 +16,7 @@ import pyleasehold
 import pytest
 import uvloop
 from pyleasehold import Deadlock, LockLost
-from support import TIMEOUT, line, printed, program
+from support import TIMEOUT, eventually, line, printed, program
 
 locks = pyleasehold.connect("memory:")
 mutex = locks.mutex("a")
@@ -254,6 +254,30 @@ def test_cancelled_scope_of_anyio_neither_spins_nor_swallows_a_later_cancellatio
             assert not await is_held()
 
 
+@pytest.mark.parametrize("lock_is", ["outside", "inside"])
+def test_timeout_inside_a_cancelled_scope_of_anyio_does_not_end_the_task(run, lock_is):
+    timeout = None
+
+    async def request(work):
+        nonlocal timeout
+        async with AsyncExitStack() as stack:
+            held = lock_is == "outside" and await stack.enter_async_context(mutex)
+            with anyio.CancelScope() as scope, suppress(TimeoutError):
+                async with asyncio.timeout(None) as timeout, held or mutex as held:
+                    scope.cancel()
+                    await held.finish_async(work)
+        return "went on"
+
+    @run
+    async def _():
+        work = Work()
+        task = await work.start(request(work()))
+        timeout.reschedule(0)
+        await settle()
+        work.end.set()
+        assert (await outcome(task), task.cancelling(), work.events) == ("went on", 0, ["committed"])
+
+
 @pytest.mark.parametrize("scope_is", ["outside", "inside"])
 def test_loss_after_a_cancellation_by_anyio_ends_the_block(run, lock_world, scope_is):
     async def request(work):
@@ -282,7 +306,7 @@ def test_failure_during_a_cancellation_is_logged(run, caplog):
         work.end.set()
         assert not await is_held() and request.cancelled()
 
-    [record] = caplog.records
+    [record] = eventually(lambda: caplog.records)
     assert (record.event, record.lock) == ("exception replaced", "a")
     assert "Traceback" in record.message and "no such order" in record.message
 
@@ -362,8 +386,6 @@ def test_loss_elsewhere_cancels_the_work_only_while_a_cancellation_waits(run, lo
 def test_call_in_a_block_counts_as_a_nested_with(run):
     async def request(works):
         async with mutex as held:
-            with pytest.raises(RuntimeError, match="enclosing"):
-                await held.finish_async(held.release_async())
             await asyncio.gather(*(held.finish_async(it()) for it in works))
 
     @run
@@ -375,6 +397,54 @@ def test_call_in_a_block_counts_as_a_nested_with(run):
         assert await is_held() and task.cancelled()
         long.end.set()
         assert not await is_held() and long.events == ["committed"]
+
+
+@pytest.mark.parametrize("end", ["hand_over", "release"])
+@pytest.mark.parametrize("way", ["task", "thread", "twice", "gather"])
+def test_work_can_hand_over_or_release_the_lock_of_its_block(run, caplog, way, end):
+    @run
+    async def _():
+        async with mutex as held:
+            work = (
+                asyncio.to_thread(getattr(held, end)) if way == "thread" else getattr(held, f"{end}_async")()
+            )
+            call = held.finish_async(held.finish_async(work) if way == "twice" else work)
+            handle = (await asyncio.gather(call))[0] if way == "gather" else await call
+        if end == "hand_over":
+            await (await mutex.take_over_async(handle)).release_async()
+        assert not await is_held()
+
+    pyleasehold._native.flush_logs()
+    assert not caplog.records
+
+
+def test_work_cannot_end_a_hold_that_other_code_relies_on(run):
+    @run
+    async def _():
+        other = Work()
+        async with mutex as held:
+            async with held:
+                with pytest.raises(RuntimeError, match="enclosing"):
+                    await held.finish_async(held.hand_over_async())
+            call = await other.start(held.finish_async(other()))
+            with pytest.raises(RuntimeError, match="enclosing"):
+                await held.finish_async(held.release_async())
+            other.end.set()
+            await call
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("wait", "error"), [(0, pyleasehold.Busy), (None, Deadlock)])
+def test_gathered_calls_do_not_enter_a_reentrant_lock(run, wait, error, is_nested):
+    lock = locks.mutex("a", reentrant=True, wait=wait)
+
+    @run
+    async def _():
+        async with lock as held:
+            works = [held.finish_async(enter(lock)) if is_nested else enter(lock) for _ in range(2)]
+            results = await asyncio.gather(*map(held.finish_async, works), return_exceptions=True)
+        assert [type(it) for it in results] == [error, error]
+        assert error is not Deadlock or "await `finish_async` directly" in str(results[0])
 
 
 def test_block_that_ends_before_the_first_step_of_the_work_keeps_its_lock(run):
@@ -432,8 +502,9 @@ def test_work_reenters_and_deadlocks_as_its_caller_would(run):
                     assert await form(inner, enter(outer)) == held.fencing_token
                     with pytest.raises(Deadlock):
                         await form(inner, enter(locks.mutex("b")))
-        for form in (under, under_plain_with, under_gather, under_wait_for, twice):
+        for form in (under, under_plain_with, twice):
             assert await form(inner, enter(inner))
+        for form in (under, under_plain_with, under_gather, under_wait_for, twice):
             with pytest.raises(Deadlock):
                 await form(both.read, enter(both.write))
         with pytest.raises(pyleasehold.Busy):
