@@ -6,6 +6,7 @@ import dataclasses
 import enum
 import functools
 import inspect
+import itertools
 import pickle
 import threading
 from collections import namedtuple
@@ -443,3 +444,15 @@ def test_option_that_a_slot_ignores_is_warned_of_once(
         assert [job("a"), job("b"), job("a")] == ["a", "b", None]
     [record] = [it for it in caplog.records if getattr(it, "event", None) == "option ignored"]
     assert record.levelname == "WARNING" and option in record.getMessage()
+
+
+def test_set_stops_reading_an_endless_iterator_at_its_limit(locks):
+    def endless():
+        for number in itertools.count():
+            assert number <= 65_536, "it reads beyond the limit"
+            yield str(number)
+
+    with pytest.raises(pyleasehold.InvalidArgument, match="the limit is 65536"):
+        locks.all(endless())
+    with locks.all(itertools.chain(itertools.repeat("first", 70_000), ["last"])) as held:
+        assert list(held.fencing_tokens) == ["first", "last"]
