@@ -60,6 +60,8 @@ class World:
     `busy` or `unavailable`, its time passes at once; otherwise at about the usual speed. The timeout of
     `Held.wait_lost` stays in real time.
 
+    Each world starts its fencing tokens again, so empty a real fence between tests.
+
     While a world is open, a Python child process that tries to connect raises `Unsupported`.
     """
 
