@@ -17,7 +17,7 @@ use leasehold_chaos::site::Kind;
 use super::rounds::{JOB, RIVAL};
 use crate::common::{TestEnv, eventually, read_until};
 use crate::manual::book;
-use crate::manual::steps::{Procedure, steps};
+use crate::manual::steps::{Procedure, section, steps};
 
 const GRACE: &str = "?grace=30s";
 /// Where a restart is an outage, the manual allows it half the TTL.
@@ -25,7 +25,7 @@ const RESTART: Duration = Duration::from_secs(10);
 /// Elsewhere it may outlast the leases on that server.
 const REBOOT: Duration = Duration::from_secs(35);
 
-/// A page in `docs`, and its steps.
+/// A page in `docs`, perhaps followed by `#` and one of its headings, and the steps there.
 type Page = (&'static str, Procedure);
 
 const REDIS: Page = (
@@ -42,13 +42,15 @@ const QUORUM: Page = (
     &[("one-at-a-time", &[]), ("await-grace", &["`leasehold run test -- true`"]), ("wait-one-ttl", &["TTL"])],
 );
 const SENTINEL: Page = (
-    "reference/stores/sentinel.md",
+    "reference/stores/sentinel.md#Restarts and failovers",
     &[
         ("restart-replicas", &[]),
         ("catch-up", &["`INFO replication`", "`master_link_status:up`", "`SENTINEL REPLICAS`", "`slave`"]),
         ("stop-master", &["Stop", "master"]),
         ("fail-over", &["`SENTINEL FAILOVER`"]),
         ("start-old-master", &[]),
+        // An alternative to these steps, which `stores::upgrade_steps` follows.
+        ("repoint", &["`SENTINEL REMOVE", "`SENTINEL MONITOR", "auth-pass"]),
     ],
 );
 const CLUSTER: Page = (
@@ -73,7 +75,11 @@ const RAISING: Page =
     ("reference/grace.md", &[("raise-grace", &["raise", "grace"]), ("raise-ttl", &["raise", "TTL"])]);
 
 fn assert_documented((page, procedure): Page) {
-    steps(page, &book::read(&format!("docs/{page}")), procedure);
+    let text = match page.split_once('#') {
+        Some((page, heading)) => section(&format!("docs/{page}"), heading),
+        None => book::read(&format!("docs/{page}")),
+    };
+    steps(page, &text, procedure);
 }
 
 #[test]

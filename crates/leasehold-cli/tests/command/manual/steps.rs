@@ -8,6 +8,12 @@ const CLOSE: &str = " -->";
 /// The names of the steps, each with the commands and terms that it must show. All are in order.
 pub(crate) type Procedure = &'static [(&'static str, &'static [&'static str])];
 
+/// The text between a heading and the next one.
+pub(crate) fn section(page: &str, heading: &str) -> String {
+    let page = super::book::read(page);
+    page.split_once(&format!("# {heading}\n")).expect(heading).1.split("\n#").next().unwrap().to_owned()
+}
+
 /// The text of a line that begins a list item.
 fn item(line: &str) -> Option<&str> {
     let (bullet, text) = line.trim_start().split_once(' ')?;

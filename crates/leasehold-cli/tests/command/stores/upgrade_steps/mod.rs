@@ -1,6 +1,7 @@
 //! The procedures for changing passwords and permissions, taken from the text of the manual and the changelog.
 
 mod passwords;
+mod two_masters;
 mod users;
 
 use leasehold_chaos::cluster::Cluster;
@@ -9,18 +10,11 @@ use leasehold_chaos::servers::RedisServer;
 use super::servers::assert_has;
 use crate::common::{TestEnv, eventually};
 use crate::grace::rounds::{JOB, RIVAL};
-use crate::manual::book;
-use crate::manual::steps::step;
+use crate::manual::steps::{section, step};
 
 /// The rule for the sentinels' user in the manual of 0.1.8.
 const OLD_WATCH: &str = "watch on >pw allchannels -@all +ping +subscribe +sentinel|master \
                          +sentinel|get-master-addr-by-name +sentinel|replicas +sentinel|ckquorum";
-
-/// The text between a heading and the next one.
-fn section(page: &str, heading: &str) -> String {
-    let page = book::read(page);
-    page.split_once(&format!("# {heading}\n")).expect(heading).1.split("\n#").next().unwrap().to_owned()
-}
 
 /// The step with this marker in the upgrade from `version`.
 fn upgrade_step(version: &str, name: &str) -> String {

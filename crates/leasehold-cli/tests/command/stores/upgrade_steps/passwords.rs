@@ -11,8 +11,8 @@ use leasehold_chaos::within;
 use tempfile::TempDir;
 
 use super::{
-    OLD_WATCH, await_link, beside_a_holder_and_a_waiter, command, fail_over_cluster, run_on, section, spans,
-    upgrade_step,
+    OLD_WATCH, await_link, beside_a_holder_and_a_waiter, fail_over_cluster, run_on, section, spans,
+    two_masters, upgrade_step,
 };
 use crate::common::{TestEnv, eventually, json_lines};
 use crate::manual::steps::{Procedure, steps};
@@ -20,7 +20,7 @@ use crate::stores::permissions::SENTINEL_LOGIN;
 use crate::stores::servers::assert_has;
 
 /// A sentinel polls the servers every ten seconds, and waits for about as long before it demotes one.
-const ROLE_CHANGE: Duration = Duration::from_secs(90);
+pub(super) const ROLE_CHANGE: Duration = Duration::from_secs(90);
 
 const PAGE: &str = "docs/reference/stores/redis.md";
 pub(super) const LINK: &str = "redis.md#change-the-admins-password";
@@ -50,8 +50,8 @@ const CHANGE: Procedure = &[
 ];
 const REPAIR: Procedure = &[
     ("repair-passwords", &[]),
-    ("count-masters", &["`ROLE`"]),
-    ("stop-holders", &["stop", "holders"]),
+    ("count-masters", &["back up", "`ROLE`"]),
+    ("keep-the-data", &["two masters", "replica", two_masters::LINK]),
     ("whole-procedure", &["whole", LINK]),
 ];
 
@@ -67,17 +67,17 @@ fn change_steps() -> Vec<(&'static str, String)> {
 }
 
 /// The changelog's repair of a change that left the sentinels out.
-pub(super) fn repair_steps() -> String {
+pub(super) fn repair_steps() {
     let text = upgrade_step("0.1.9", "repair-passwords");
     steps("CHANGELOG.md", &text, REPAIR);
     assert!(!text.contains("from step"), "the test follows every step");
-    text
 }
 
 /// The commands for Redis in a step.
-fn commands(step: &str) -> impl Iterator<Item = &str> {
-    spans(step)
-        .filter(|span| ["ACL ", "CONFIG ", "CLIENT ", "SENTINEL "].iter().any(|it| span.starts_with(it)))
+pub(super) fn commands(step: &str) -> impl Iterator<Item = &str> {
+    spans(step).filter(|span| {
+        ["ACL ", "CONFIG ", "CLIENT ", "SENTINEL ", "REPLICAOF "].iter().any(|it| span.starts_with(it))
+    })
 }
 
 #[test]
@@ -86,13 +86,13 @@ fn manual_has_the_steps_that_are_tested() {
 }
 
 /// The passwords are the manual's placeholders, `OLD` and `NEW`.
-fn server(settings: &str) -> Builder {
+pub(super) fn server(settings: &str) -> Builder {
     let conf = format!("requirepass OLD\nmasterauth OLD\nrepl-ping-replica-period 1\n{settings}\n");
     RedisServer::builder().file(conf).client_password("OLD")
 }
 
 /// A master, a replica and sentinels that start no failover, however slow the machine is.
-fn deployment([master, replica]: [Builder; 2], sentinels: usize, settings: &str) -> Deployment {
+pub(super) fn deployment([master, replica]: [Builder; 2], sentinels: usize, settings: &str) -> Deployment {
     let master = master.start();
     let conf = format!(
         "sentinel monitor {MASTER} 127.0.0.1 {} {}\nsentinel auth-pass {MASTER} OLD\n\
@@ -109,12 +109,12 @@ fn deployment([master, replica]: [Builder; 2], sentinels: usize, settings: &str)
     site
 }
 
-fn detect_failures_quickly(site: &Deployment) {
+pub(super) fn detect_failures_quickly(site: &Deployment) {
     run_on(&site.sentinels, &format!("SENTINEL SET {MASTER} down-after-milliseconds 1500"));
 }
 
 /// The sentinels start no further failover, however slow the machine is.
-fn detect_failures_slowly(site: &Deployment) {
+pub(super) fn detect_failures_slowly(site: &Deployment) {
     run_on(&site.sentinels, &format!("SENTINEL SET {MASTER} down-after-milliseconds 60000"));
 }
 
@@ -122,12 +122,12 @@ fn is_master(server: &RedisServer) -> bool {
     server.ask(&["INFO", "replication"]).contains("role:master")
 }
 
-fn masters(servers: &[RedisServer]) -> usize {
+pub(super) fn masters(servers: &[RedisServer]) -> usize {
     servers.iter().filter(|server| is_master(server)).count()
 }
 
 /// What 0.1.9 first advised. It leaves out the sentinels, and saves nothing.
-fn change_only_the_running_servers(site: &mut Deployment) {
+pub(super) fn change_only_the_running_servers(site: &mut Deployment) {
     run_on(&site.servers, "CONFIG SET masterauth NEW");
     run_on(&site.servers, "CONFIG SET requirepass NEW");
     site.servers.iter_mut().for_each(|server| server.set_client_password("NEW"));
@@ -135,7 +135,7 @@ fn change_only_the_running_servers(site: &mut Deployment) {
 }
 
 /// Kills the master. The sentinels must replace it by themselves.
-fn fail_over(site: &mut Deployment) {
+pub(super) fn fail_over(site: &mut Deployment) {
     site.settle();
     let old = site.master();
     site.servers[old].kill9();
@@ -167,14 +167,6 @@ struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    /// Follows the changelog's repair, after its check of the roles.
-    fn repair(&mut self) {
-        for command in spans(&repair_steps()).filter(|span| span.starts_with("SENTINEL SET")) {
-            run_on(self.sentinels, command);
-        }
-        self.change_the_password();
-    }
-
     fn change_the_password(&mut self) {
         let mut old_sessions: Vec<_> = self.servers.iter().map(RedisServer::connect).collect();
         for (name, step) in change_steps() {
@@ -242,6 +234,11 @@ impl Admin<'_> {
             findings.iter().filter(|finding| finding["severity"] == "good").count() == self.sentinels.len()
         });
     }
+}
+
+/// The last step of the changelog's repair.
+pub(super) fn follow_the_whole_procedure(env: &TestEnv, site: &mut Deployment) {
+    Admin { env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.change_the_password();
 }
 
 #[test]
@@ -313,31 +310,7 @@ fn doctor_finds_a_sentinel_that_was_left_out_and_the_changelog_repairs_it() {
     assert_has(&finding["meaning"], "auth-pass");
 
     detect_failures_slowly(&site);
-    Admin { env: &env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.repair();
+    follow_the_whole_procedure(&env, &mut site);
     fail_over(&mut site);
     env.exits(0, ["run", "--wait=1m", "x", "--", "true"]);
-}
-
-#[test]
-#[ignore = "needs redis"]
-fn changelog_repairs_a_group_that_has_two_masters_after_a_restart_with_the_old_password() {
-    let user = "user locks on >pw ~* &* +@all";
-    let mut site = deployment([server(user), server(user)], 1, "");
-    let login = format!("redis+sentinel://locks:pw@{}/{MASTER}", site.sentinels[0].address());
-    let env = TestEnv::with_store(format!("{login}?prefix=lock:&timeout=20s"));
-    change_only_the_running_servers(&mut site);
-    site.servers[1].stop();
-    site.servers[1].set_client_password("OLD");
-    site.servers[1].restart();
-    detect_failures_quickly(&site);
-    within(ROLE_CHANGE, "the restarted server is promoted", || site.master() == 1);
-    detect_failures_slowly(&site);
-    let holder = env.hold(&["x"]);
-
-    let text = repair_steps();
-    let roles = site.servers.iter().map(|server| server.cli(&[command(&text, "ROLE")]));
-    assert_eq!(roles.filter(|role| role.starts_with("master")).count(), 2);
-    holder.terminate();
-    Admin { env: &env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.repair();
-    beside_a_holder_and_a_waiter(&env, || fail_over(&mut site));
 }
