@@ -165,5 +165,6 @@ async fn persistence_is_judged_by_info_where_config_is_blocked() {
         let finding = findings.iter().find(|finding| finding.check == "persistence").unwrap();
         assert_eq!(finding.severity == Severity::Warning, is_off, "{finding:?}");
         assert_eq!(finding.meaning.contains("set appendonly yes"), is_off, "{finding:?}");
+        assert_eq!(finding.meaning.contains("CONFIG SET first"), is_off, "{finding:?}");
     }
 }

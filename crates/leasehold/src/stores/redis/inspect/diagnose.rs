@@ -16,7 +16,7 @@ use crate::stores::redis::config::RedisConfig;
 use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply::{self, server_time};
 use crate::stores::redis::grace;
-use crate::types::{Check, Escaped, Finding, Name, Persistence, Result};
+use crate::types::{Check, Escaped, Finding, Name, Persistence, Result, Severity};
 
 const SAMPLED_SLOTS: usize = 256;
 /// The largest `maxmemory` for which `keep_tokens` is suggested.
@@ -422,6 +422,9 @@ fn persistence(info: &ServerInfo, has_grace: bool) -> Finding {
             check.note("not reported by the server", "grant INFO to see whether it has an append-only file")
         }
     };
+    if finding.severity == Severity::Warning && info.has_log() != Some(true) {
+        finding.meaning += ", with CONFIG SET first, because turning it on by a restart erases the data";
+    }
     if let Some(error) = &info.config_error {
         finding.found = format!("{} (CONFIG GET: {error})", finding.found);
     }
@@ -475,7 +478,6 @@ fn released_names(info: &ServerInfo, config: &RedisConfig) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Severity;
 
     #[test]
     fn garnet_gets_a_warning() {
