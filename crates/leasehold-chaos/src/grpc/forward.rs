@@ -7,7 +7,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
-use http::{Request, Response};
+use http::uri::PathAndQuery;
+use http::{Request, Response, Uri};
 use tokio::sync::watch;
 
 use super::gate::Gate;
@@ -93,8 +94,13 @@ async fn forward(
     mut respond: SendResponse<Bytes>,
     upstream: SendRequest<Bytes>,
 ) {
-    let (head, from_client) = request.into_parts();
+    let (mut head, from_client) = request.into_parts();
     let method = head.uri.path().rsplit('/').next().unwrap_or_default().to_owned();
+    if let Some(path) = shared.state().rerouted.get(&method) {
+        let mut parts = head.uri.into_parts();
+        parts.path_and_query = Some(PathAndQuery::from_static(path));
+        head.uri = Uri::from_parts(parts).expect("only the path has changed");
+    }
     let call = Call { shared, connection, method, pending: Pending::default() };
     let Ok(mut upstream) = upstream.ready().await else { return respond.send_reset(Reason::REFUSED_STREAM) };
     let Ok((response, to_server)) = upstream.send_request(Request::from_parts(head, ()), false) else {

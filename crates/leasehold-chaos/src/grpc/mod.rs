@@ -110,6 +110,11 @@ impl GrpcProxy {
         self.shared.change(|state| state.rewrite = Some(rewrite));
     }
 
+    /// Sends the calls of this method to another `path` from now on, such as one that the server refuses.
+    pub fn reroute(&self, method: &str, path: &'static str) {
+        self.shared.change(|state| state.rerouted.insert(method.into(), path));
+    }
+
     /// The number of dropped server messages.
     pub fn lost(&self) -> usize {
         self.shared.state().lost

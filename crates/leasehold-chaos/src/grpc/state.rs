@@ -62,6 +62,8 @@ pub(super) struct State {
     /// Matches the server messages to drop.
     pub(super) losing: Option<Matcher>,
     pub(super) rewrite: Option<fn(&Message) -> Vec<u8>>,
+    /// The path that the server gets in place of a method's own.
+    pub(super) rerouted: HashMap<String, &'static str>,
     pub(super) lost: usize,
     /// The methods whose server messages are held.
     pub(super) muted: Vec<String>,

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulAgent;
-use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
+use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer};
+use leasehold_chaos::grpc::GrpcProxy;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::relay::{Relay, SilentPort};
@@ -105,7 +106,9 @@ fn stray_sentinel_fails_doctor_but_a_dead_one_does_not() {
     let (master, stray) = (RedisServer::start(), RedisServer::start());
     let sentinels = [&stray, &master, &master].map(sentinel_of);
     let ports = sentinels.each_ref().map(RedisServer::port);
-    Report::of(url_via(&ports)).finds(1, "masters", &["failure: ", &master.address(), &stray.address()]);
+    let report = Report::of(url_via(&ports));
+    report.finds(1, "masters", &["failure: ", &master.address(), &stray.address()]);
+    assert_has(&text(&report.0.stdout), "erases");
     Report::of(url_via(&[ports[1], ports[2], closed_port()])).passes_without("master");
 }
 
@@ -237,6 +240,28 @@ fn replica_that_cannot_log_in_to_its_master_gets_a_warning() {
 }
 
 #[test]
+#[ignore = "needs redis"]
+fn old_master_that_is_not_yet_demoted_is_not_taken_for_a_broken_replica() {
+    let (new, old) = (RedisServer::start(), RedisServer::start());
+    // The sentinel cannot demote it, however long `doctor` takes.
+    assert_eq!(old.cli(&["ACL", "SETUSER", "default", "-slaveof", "-replicaof"]), "OK");
+    let conf = format!(
+        "sentinel monitor {MASTER} 127.0.0.1 {} 2\nsentinel known-replica {MASTER} 127.0.0.1 {}\n\
+         sentinel down-after-milliseconds {MASTER} 600000\n",
+        new.port(),
+        old.port()
+    );
+    let sentinel = RedisServer::builder().sentinel(conf).start();
+    eventually("the sentinel has asked it", || {
+        sentinel.cli(&["SENTINEL", "REPLICAS", MASTER]).contains("role-reported\nmaster")
+    });
+    let report = Report::of(url_via(&[sentinel.port()]) + "?timeout=20s");
+    let findings = report.findings(&format!("replica {}", old.address()));
+    assert!(findings.contains(&"warning: it is still a master".to_owned()), "{findings:?}");
+    assert!(!text(&report.0.stdout).contains("masterauth"), "{:?}", report.0);
+}
+
+#[test]
 #[ignore = "needs redis, namespaces"]
 fn name_with_two_redis_masters_gets_a_warning_but_not_one_with_a_replica() {
     let (master, other) = (RedisServer::start(), RedisServer::start());
@@ -306,6 +331,82 @@ fn members_of_two_etcd_clusters_fail_doctor() {
     );
     Report::behind_a_name("etcd://HOST", &[cluster.members[0].port(), other.port()])
         .finds(1, "clusters", &BOTH);
+}
+
+#[test]
+#[ignore = "needs etcd, extra-time"]
+fn two_etcd_clusters_fail_doctor_even_if_only_root_may_read_their_status() {
+    let mut servers = [(); 2].map(|()| EtcdServer::start());
+    let proxies = servers.each_mut().map(|server| {
+        server.enable_auth("locks/");
+        let proxy = GrpcProxy::start(server.port());
+        proxy.reroute("Status", "/etcdserverpb.Auth/UserList");
+        proxy
+    });
+    let [one, other] = proxies.each_ref().map(|proxy| format!("127.0.0.1:{}", proxy.port()));
+    let url = format!("etcd://{APP}:{APP_PASSWORD}@{one},{other}/locks?timeout=20s");
+    let report = Report::of(url.clone());
+    report.finds(1, "clusters", &["failure: ", &one, &other]);
+    report.finds(1, "version", &["only to root"]);
+    // A user with only a certificate gets no reply to a login. This one gets no header, which is the first field.
+    proxies[1].rewrite(|reply| {
+        let header = if reply.method == "Authenticate" { 2 + usize::from(reply.body[1]) } else { 0 };
+        reply.body[header..].to_vec()
+    });
+    Report::of(url).finds(0, "comparison", &[&format!("note: {other}: "), "cluster id"]);
+}
+
+#[test]
+#[ignore = "needs postgres, extra-time"]
+fn postgres_that_hides_its_start_time_is_named_as_not_compared() {
+    let servers = [(); 2].map(|()| PostgresServer::start());
+    for server in &servers {
+        server.sql("CREATE ROLE app LOGIN; GRANT CREATE ON DATABASE postgres TO app");
+    }
+    servers[1].sql("REVOKE ALL ON FUNCTION pg_postmaster_start_time FROM PUBLIC");
+    let [one, other] = servers.each_ref().map(PostgresServer::address);
+    let report = Report::of(format!("postgres://app@{one},{other}/postgres?timeout=20s"));
+    report.finds(0, "comparison", &[&format!("note: {other}: "), "pg_postmaster_start_time"]);
+    report.passes_without("primaries");
+    let standby = servers[0].standby();
+    Report::of(format!("postgres://app@{one},{}/postgres?timeout=20s", standby.address()))
+        .passes_without("comparison");
+}
+
+/// A server whose user `locks` may not run these commands.
+fn server_without(commands: &str) -> RedisServer {
+    RedisServer::builder().user(&format!("locks on >pw ~* &* +@all {commands}")).start()
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn redis_servers_that_hide_their_ids_are_named_as_not_compared() {
+    let servers = [server_without(""), server_without(""), server_without("-info")];
+    let [one, two, hidden] = servers.each_ref().map(|it| format!("redis://locks:pw@{}", it.address()));
+    let report = Report::of(format!("quorum:?node={one}&node={two}&node={hidden}"));
+    report.finds(0, "comparison", &["note: ", &servers[2].address()]);
+
+    let sentinels = [&servers[0], &servers[2]].map(sentinel_of);
+    let url = |ports: &[u16]| url_via(ports).replace("://", "://locks:pw@") + "?timeout=20s";
+    let report = Report::of(url(&sentinels.each_ref().map(RedisServer::port)));
+    report.finds(0, "comparison", &[&format!("note: {}: ", servers[2].address()), "run id"]);
+    Report::of(url(&[sentinels[1].port()])).passes_without("comparison");
+}
+
+#[test]
+#[ignore = "needs redis, namespaces"]
+fn address_of_a_name_that_hides_its_id_is_named_as_not_compared() {
+    let servers = [server_without(""), server_without("-info")];
+    let report = Report::behind_a_name("redis://locks:pw@HOST", &servers.each_ref().map(RedisServer::port));
+    report.finds(0, "comparison", &["note: 127.0.0.3:", "run id"]);
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn seed_that_is_down_is_named_as_not_compared() {
+    let (node, down) = (RedisServer::enforcing_slots(), format!("127.0.0.1:{}", closed_port()));
+    let report = Report::of(format!("redis+cluster://{},{down}", node.address()));
+    report.finds(0, "comparison", &[&format!("note: {down}: ")]);
 }
 
 #[test]

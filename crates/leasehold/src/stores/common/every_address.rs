@@ -1,6 +1,6 @@
 //! How `leasehold doctor` asks every address of a URL's hosts, to see whether they all lead to one store.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -12,7 +12,10 @@ use crate::clock::task::{join_all, locked};
 use crate::clock::{self, Instant, net};
 use crate::store::connect::resolver::is_name;
 use crate::store::connect::setup::Turns;
-use crate::types::{Check, Finding};
+use crate::types::{Check, Error, Finding, Result};
+
+/// How many of the servers that could not be compared a note names.
+const MOST_NAMED: usize = 3;
 
 /// One address of one of the URL's hosts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +35,8 @@ impl fmt::Display for Peer {
 /// The addresses of a URL's hosts, and the time that is left to ask them.
 pub(crate) struct Survey {
     pub(crate) peers: Vec<Peer>,
+    /// The names whose lookup has failed.
+    unresolved: Vec<(String, Error)>,
     /// How many names DNS has not answered for in time.
     slow_names: usize,
     turns: Turns,
@@ -51,53 +56,87 @@ impl Survey {
         }
         let answers = join_all(lookups).await;
         let slow_names = answers.iter().filter(|answer| answer.is_none()).count();
-        let mut peers = BTreeSet::new();
+        let (mut peers, mut unresolved) = (BTreeSet::new(), Vec::new());
         for (host, ((name, _), answer)) in hosts.iter().zip(answers).enumerate() {
-            let addresses = answer.and_then(Result::ok).unwrap_or_default();
+            let addresses = answer.unwrap_or(Ok(Vec::new())).unwrap_or_else(|error| {
+                unresolved.push((name.clone(), Error::unavailable("its DNS lookup failed").caused_by(error)));
+                Vec::new()
+            });
             peers.extend(addresses.into_iter().map(|address| Peer { host, address, name: name.clone() }));
         }
         let peers = peers.into_iter().collect();
-        Self { peers, slow_names, turns: turns.clone(), timeout, deadline: started.plus(timeout) }
+        Self { peers, unresolved, slow_names, turns: turns.clone(), timeout, deadline: started.plus(timeout) }
     }
 
-    /// Visits each address `times` times, a few at once. Returns a note if the time was not enough for all.
+    /// Leaves out every host, because the caller has asked them already.
+    #[allow(dead_code, reason = "only PostgreSQL asks its hosts in two ways")]
+    pub(crate) fn clear(&mut self) {
+        self.peers.clear();
+        self.unresolved.clear();
+    }
+
+    /// Visits each address `times` times, a few at once. Returns notes on the visits that failed or ran out of time.
     pub(crate) async fn visit<'a>(
         &self,
         times: usize,
-        visit: &(dyn Fn(Peer) -> BoxFuture<'a, ()> + Sync),
-    ) -> Option<Finding> {
-        let (asked, finished) = (&Mutex::new(BTreeSet::new()), &Mutex::new(BTreeSet::new()));
+        visit: &(dyn Fn(Peer) -> BoxFuture<'a, Result<()>> + Sync),
+    ) -> Vec<Finding> {
+        let (asked, finished) = (&Mutex::new(BTreeSet::new()), &Mutex::new(BTreeMap::new()));
         let mut visits = Vec::new();
         for number in 0..self.peers.len() * times {
-            let number = number % self.peers.len();
+            let peer = &self.peers[number % self.peers.len()];
             visits.push(clock::timeout_at(self.deadline, async move {
                 let _turn = self.turns.take().await;
                 // The visits that time out pass their turns on.
                 if clock::now() < self.deadline {
-                    locked(asked).insert(number);
-                    visit(self.peers[number].clone()).await;
-                    locked(finished).insert(number);
+                    locked(asked).insert(peer);
+                    let outcome = visit(peer.clone()).await;
+                    locked(finished).insert(peer, outcome);
                 }
             }));
         }
         join_all(visits).await;
-        let (asked, finished) = (locked(asked).len(), locked(finished).len());
-        self.note(self.peers.len() - asked, asked - finished)
+        let (asked, finished) = (locked(asked).len(), locked(finished));
+        self.notes(asked, &finished)
     }
 
-    /// Asks each address, unless there is only one. Returns two whose answers `differ`, and a note on any that were
+    /// Asks each address, unless there is only one. Returns two whose answers `differ`, and notes on any that were
     /// left out.
     pub(crate) async fn compare<'a, T: Clone + Send + Sync>(
         &self,
         ask: &'a Ask<'a, Peer, T>,
         differ: fn(&T, &T) -> bool,
-    ) -> (Option<Difference<Peer>>, Option<Finding>) {
+    ) -> (Option<Difference<Peer>>, Vec<Finding>) {
         if self.peers.len() < 2 {
-            return (None, self.note(0, 0));
+            return (None, self.note(0, 0).into_iter().chain(self.failures(&BTreeMap::new())).collect());
         }
         let comparison = &Comparison::new(ask, differ);
-        let note = self.visit(1, &|peer| Box::pin(comparison.add(peer))).await;
-        (comparison.difference(), note)
+        let notes = self.visit(1, &|peer| Box::pin(comparison.add(peer))).await;
+        (comparison.difference(), notes)
+    }
+
+    fn notes(&self, asked: usize, finished: &BTreeMap<&Peer, Result<()>>) -> Vec<Finding> {
+        let late = self.note(self.peers.len() - asked, asked - finished.len());
+        late.into_iter().chain(self.failures(finished)).collect()
+    }
+
+    /// A note on the hosts and addresses that have failed, unless there is nothing to compare them with.
+    fn failures(&self, finished: &BTreeMap<&Peer, Result<()>>) -> Option<Finding> {
+        let answers_in = |host, is_ipv4| {
+            finished.iter().any(|(peer, outcome)| {
+                (peer.host, peer.address.is_ipv4()) == (host, is_ipv4)
+                    && !outcome.as_ref().is_err_and(Error::is_transient)
+            })
+        };
+        // A name such as `localhost` lists its server under IPv4 and IPv6, of which only one may work.
+        let is_usable = |peer: &Peer| {
+            answers_in(peer.host, peer.address.is_ipv4()) || !answers_in(peer.host, !peer.address.is_ipv4())
+        };
+        let usable: Vec<_> = self.peers.iter().filter(|peer| is_usable(peer)).collect();
+        let failed =
+            usable.iter().filter_map(|peer| Some((peer.to_string(), finished.get(peer)?.clone().err()?)));
+        let failures: Vec<_> = failed.chain(self.unresolved.iter().cloned()).collect();
+        not_compared(&failures).filter(|_| usable.len() + self.unresolved.len() > 1)
     }
 
     fn note(&self, unasked: usize, unfinished: usize) -> Option<Finding> {
@@ -116,8 +155,19 @@ impl Survey {
     }
 }
 
-/// Asks a server who it is, on a new connection. `None` if it is down, refuses to tell, or grants no locks.
-pub(crate) type Ask<'a, K, T> = dyn Fn(K) -> BoxFuture<'a, Option<T>> + Sync + 'a;
+/// A note on the servers that could not be asked who they are, if there are any.
+pub(crate) fn not_compared(failures: &[(impl fmt::Display, Error)]) -> Option<Finding> {
+    let named = failures.iter().take(MOST_NAMED).map(|(server, error)| format!("{server}: {error}"));
+    let others = (failures.len() > MOST_NAMED).then(|| format!("and {} more", failures.len() - MOST_NAMED));
+    let found = named.chain(others).collect::<Vec<_>>().join("; ");
+    let meaning = "doctor could not check that the URL leads to only one store: run it again when every server is \
+                   up, as a user who may read their ids";
+    (!failures.is_empty()).then(|| Check(Finding::COMPARISON).note(found, meaning))
+}
+
+/// Asks a server who it is, on a new connection. `None` if it grants no locks, and an error if it is down or does
+/// not tell.
+pub(crate) type Ask<'a, K, T> = dyn Fn(K) -> BoxFuture<'a, Result<Option<T>>> + Sync + 'a;
 
 /// Two addresses that have answered as different stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,12 +210,15 @@ impl<'a, K: Clone + Ord, T: Clone> Comparison<'a, K, T> {
     }
 
     /// Asks a server, unless it has been asked. It has one question in flight at a time.
-    pub(crate) async fn add(&self, server: K) {
+    ///
+    /// # Errors
+    /// If the server does not say who it is.
+    pub(crate) async fn add(&self, server: K) -> Result<()> {
         let is_new = locked(&self.asked).insert(server.clone());
         if !is_new {
-            return;
+            return Ok(());
         }
-        let Some(answer) = (self.ask)(server.clone()).await else { return };
+        let Some(answer) = (self.ask)(server.clone()).await? else { return Ok(()) };
         let earlier = {
             let mut answers = locked(&self.answers);
             let earlier = answers.clone();
@@ -187,10 +240,11 @@ impl<'a, K: Clone + Ord, T: Clone> Comparison<'a, K, T> {
                 *locked(&self.difference) = Some(Difference { is_confirmed: true, ..difference });
             }
         }
+        Ok(())
     }
 
     async fn repeats(&self, server: K, answer: &T) -> bool {
-        (self.ask)(server).await.is_some_and(|again| !(self.differ)(answer, &again))
+        matches!((self.ask)(server).await, Ok(Some(again)) if !(self.differ)(answer, &again))
     }
 
     pub(crate) fn answers(&self) -> Vec<(K, T)> {
@@ -231,16 +285,45 @@ mod tests {
             ("a failover beside a second store", ["a", "bbb", "ccc"], Some(true)),
         ] {
             let answers = Mutex::new(answers.map(str::chars));
-            let ask = |peer: Peer| std::future::ready(locked(&answers)[peer.host].next()).boxed();
-            let (difference, note) = survey(3, &Turns::default(), LONG).await.compare(&ask, char::ne).await;
+            let ask = |peer: Peer| std::future::ready(Ok(locked(&answers)[peer.host].next())).boxed();
+            let (difference, notes) = survey(3, &Turns::default(), LONG).await.compare(&ask, char::ne).await;
             assert_eq!(difference.map(|it| it.is_confirmed), is_confirmed, "{case}");
-            assert!(note.is_none(), "{case}");
+            assert!(notes.is_empty(), "{case}");
+        }
+    }
+
+    #[tokio::test]
+    async fn failures_are_noted_except_in_an_address_family_that_does_not_work() {
+        for (hosts, expected) in [
+            (&[&["127.0.0.1:1", "[::1]:2"][..]][..], None),
+            (&[&["127.0.0.1:3", "[::1]:2"]], None),
+            (&[&["127.0.0.1:1", "[::1]:3"]], Some("[::1]:3: hidden")),
+            (&[&["127.0.0.1:1", "127.0.0.1:2"]], Some("127.0.0.1:2: down")),
+            (&[&["127.0.0.1:1"], &["[::1]:2"]], Some("[::1]:2: down")),
+        ] {
+            let mut survey = survey(0, &Turns::default(), LONG).await;
+            for (host, addresses) in hosts.iter().enumerate() {
+                let peer =
+                    |address: &&str| Peer { host, address: address.parse().unwrap(), name: "::1".into() };
+                survey.peers.extend(addresses.iter().map(peer));
+            }
+            let ask = |peer: Peer| {
+                let answer = match peer.address.port() {
+                    1 => Ok(Some('a')),
+                    2 => Err(Error::unavailable("down")),
+                    _ => Err(Error::rejected("hidden")),
+                };
+                std::future::ready(answer).boxed()
+            };
+            let (_, notes) = survey.compare(&ask, char::ne).await;
+            assert_eq!(notes.first().map(|note| &*note.found), expected, "{hosts:?}");
         }
     }
 
     #[tokio::test]
     async fn silent_address_does_not_delay_the_confirmation() {
-        let ask = |host| if host == 0 { pending().boxed() } else { std::future::ready(Some(host)).boxed() };
+        let ask =
+            |host| if host == 0 { pending().boxed() } else { std::future::ready(Ok(Some(host))).boxed() };
         let comparison = Comparison::new(&ask, usize::ne);
         assert!(join_all((0..3).map(|host| comparison.add(host)).collect()).now_or_never().is_none());
         assert_eq!(comparison.difference(), Some(Difference { one: 1, other: 2, is_confirmed: true }));
@@ -255,11 +338,13 @@ mod tests {
                 tokio::task::yield_now().await;
                 open.fetch_sub(1, Relaxed);
                 all.fetch_add(1, Relaxed);
+                Ok(())
             };
             visit.boxed()
         };
         let (one, other) = (survey(10, &turns, LONG).await, survey(10, &turns, LONG).await);
-        assert!(matches!(tokio::join!(one.visit(1, &visit), other.visit(1, &visit)), (None, None)));
+        let notes = tokio::join!(one.visit(1, &visit), other.visit(1, &visit));
+        assert!(notes.0.is_empty() && notes.1.is_empty());
         assert_eq!((most.load(Relaxed), all.load(Relaxed)), (8, 20));
     }
 
@@ -271,7 +356,7 @@ mod tests {
             asked.fetch_add(1, Relaxed);
             pending().boxed()
         };
-        let (note, asked) = (survey.visit(1, &visit).await.unwrap(), asked.load(Relaxed));
+        let (note, asked) = (survey.visit(1, &visit).await.remove(0), asked.load(Relaxed));
         assert!(asked <= 8, "{asked}");
         assert_eq!(
             note.found,

@@ -58,6 +58,8 @@ impl Finding {
     pub const SCHEMA_REPLACED: &str = "schema replaced";
     /// The check of a store whose permissions cover only some names, and so not that of a probe lock.
     pub(crate) const LIMITED_NAMES: &str = "allowed names";
+    /// The check that names the servers which could not be told apart from the others.
+    pub(crate) const COMPARISON: &str = "comparison";
     /// The check with which a node tells its quorum which server it uses. The quorum does not pass it on.
     pub(crate) const SERVER_ID: &str = "server id";
 

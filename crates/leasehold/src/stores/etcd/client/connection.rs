@@ -31,8 +31,8 @@ use crate::store::connect::resolver::Remembered;
 use crate::store::connect::tls;
 use crate::store::lease::capped_timeout;
 use crate::stores::etcd::format::messages::{
-    AuthenticateRequest, AuthenticateResponse, Empty, RangeRequest, RangeResponse, RequestOp, StatusResponse,
-    TxnRequest, TxnResponse,
+    AuthenticateRequest, AuthenticateResponse, Empty, Header, RangeRequest, RangeResponse, RequestOp,
+    StatusResponse, TxnRequest, TxnResponse,
 };
 use crate::types::{Error, ErrorKind, Reachability, Result};
 
@@ -74,7 +74,7 @@ pub(crate) struct Connection {
     abandoned: watch::Sender<bool>,
     /// The member's version, if the user may read it.
     pub(crate) version: Option<String>,
-    /// Its cluster's id, likewise.
+    /// Its cluster's id, from its status or from the reply to the login.
     cluster: Option<String>,
     address: SocketAddr,
     /// The failed lookup, if the address is a remembered one.
@@ -318,10 +318,10 @@ impl Client {
         dialled.await.map_err(|error| not_connected(error.into()))?
     }
 
-    /// The id of the cluster at one address of a member, if it is usable and tells. The caller limits the time.
-    pub(crate) async fn cluster_at(&self, index: usize, address: SocketAddr) -> Option<String> {
-        let stream = TcpStream::connect(address).await.ok()?;
-        self.dial(stream, address, index, 0).await.ok()?.cluster
+    /// The id of the cluster at one address of a member, if that tells. The caller limits the time.
+    pub(crate) async fn cluster_at(&self, index: usize, address: SocketAddr) -> Result<Option<String>> {
+        let stream = TcpStream::connect(address).await.map_err(|error| not_connected(error.into()))?;
+        Ok(self.dial(stream, address, index, 0).await?.cluster)
     }
 
     async fn dial(
@@ -336,18 +336,19 @@ impl Client {
         let transport = transport.map_err(not_connected)?;
         let until = clock::now().plus(self.timeout + self.dialler.allowance());
         let timed_out = || Error::unavailable("it accepted the connection but did not reply");
-        let token = clock::timeout_at(until, self.log_in(&transport)).await.ok_or_else(timed_out)??;
+        let login = clock::timeout_at(until, self.log_in(&transport)).await;
+        let (token, header) = login.ok_or_else(timed_out)??;
         let status = clock::timeout_at(until, self.check_member(&transport, token.as_ref())).await;
         let status = status.ok_or_else(timed_out)??;
-        let abandoned = watch::Sender::new(false);
+        let header = status.as_ref().and_then(|status| status.header.as_ref()).or(header.as_ref());
         Ok(Connection {
             transport,
             index,
             number,
             token: Mutex::new(token),
             login: SingleFlight::default(),
-            abandoned,
-            cluster: status.as_ref().and_then(|status| Some(status.header.as_ref()?.cluster_id.to_string())),
+            abandoned: watch::Sender::new(false),
+            cluster: header.map(|header| header.cluster_id.to_string()),
             version: status.map(|status| status.version),
             address,
             lookup_error: None,
@@ -378,19 +379,21 @@ impl Client {
         }
     }
 
-    /// Returns an auth token, or `None` if there is no user or authentication is disabled.
-    async fn log_in(&self, transport: &Transport) -> Result<Option<MetadataValue<Ascii>>> {
+    /// Returns an auth token and its reply's header, or neither if there is no user or authentication is disabled.
+    async fn log_in(&self, transport: &Transport) -> Result<(Option<MetadataValue<Ascii>>, Option<Header>)> {
         let account = self.account.get().unwrap_or_default();
-        let (Some(name), Some(password)) = (&account.user, &account.password) else { return Ok(None) };
+        let (Some(name), Some(password)) = (&account.user, &account.password) else {
+            return Ok((None, None));
+        };
         let request = AuthenticateRequest { name: name.clone(), password: password.expose().to_owned() };
         match unary::<_, AuthenticateResponse>(transport, None, AUTHENTICATE, request).await {
             Ok(reply) => {
                 let unreadable = |_| Error::rejected("etcd returned an invalid auth token");
                 let mut token = MetadataValue::try_from(reply.token).map_err(unreadable)?;
                 token.set_sensitive(true);
-                Ok(Some(token))
+                Ok((Some(token), reply.header))
             }
-            Err(status) if status.message().contains("authentication is not enabled") => Ok(None),
+            Err(status) if status.message().contains("authentication is not enabled") => Ok((None, None)),
             Err(status) => Err(account.explain(classify(status, Some(name)).into_error().into())),
         }
     }
@@ -611,12 +614,13 @@ impl Client {
             token = clock::timeout_at(until, self.log_in(&connection.transport)) => token,
             () = connection.abandoned() => None,
         };
-        let token = token.ok_or_else(|| self.login_timed_out())?.map_err(|error| match error.kind() {
-            ErrorKind::Unknown => Error::unavailable("etcd did not reply to the login")
-                .caused_by(error)
-                .on_store(&self.location),
-            _ => error.on_store(&self.location),
-        })?;
+        let (token, _) =
+            token.ok_or_else(|| self.login_timed_out())?.map_err(|error| match error.kind() {
+                ErrorKind::Unknown => Error::unavailable("etcd did not reply to the login")
+                    .caused_by(error)
+                    .on_store(&self.location),
+                _ => error.on_store(&self.location),
+            })?;
         *locked(&connection.token) = token;
         Ok(())
     }

@@ -171,6 +171,7 @@ messages! {
     }
 
     AuthenticateResponse {
+        header: optional message<Header> = 1,
         token: string = 2,
     }
 

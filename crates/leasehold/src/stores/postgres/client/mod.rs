@@ -33,7 +33,7 @@ use crate::types::{Error, Reachability, Result};
 /// After this long, the spare connection closes as soon as nobody uses it.
 const SPARE_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Tells running servers apart, without any privilege.
+/// Tells running servers apart. By default, every role may ask.
 pub(super) const START_TIME: &str = "SELECT extract(epoch FROM pg_postmaster_start_time())::text AS started";
 
 /// What a connection is for.
@@ -162,29 +162,37 @@ impl Connector {
         Box::pin(resolver.or_remembered(by_name, by_address)).await
     }
 
-    /// The hosts that accept writes, each with the start time of its server.
-    pub(super) async fn writable_hosts(self: &Arc<Self>) -> Result<Vec<(Host, String)>> {
+    /// Asks each host of the URL for [its start time](Self::start_time_of_primary).
+    pub(super) async fn start_times(self: &Arc<Self>) -> Result<Vec<(Host, Result<Option<String>>)>> {
         let this = self.clone();
         let visits = Flight::start(&self.runtime, async move {
             let (account, deadline) = (this.account().await?, this.attempt_deadline());
             let mut visits = Vec::new();
             for host in &this.config.hosts {
-                visits.push(clock::timeout_at(deadline, async {
-                    let (mut session, host) =
-                        this.open(&account, host, Role::Private, deadline).await.ok()?;
-                    Some((host, session.ask(START_TIME, deadline).await.ok()??))
-                }));
+                visits.push(async {
+                    let answer = clock::timeout_at(deadline, this.start_time(&account, host, deadline)).await;
+                    (host.clone(), answer.unwrap_or_else(|| Err(error::connect_timed_out())))
+                });
             }
-            Ok(join_all(visits).await.into_iter().flatten().flatten().collect())
+            Ok(join_all(visits).await)
         });
         visits.outcome().await
     }
 
-    /// The start time of the server at `host`, if it accepts writes. Call it on the runtime, and limit its time.
-    pub(super) async fn start_time_of_primary(&self, host: Host) -> Option<String> {
-        let (account, deadline) = (self.account().await.ok()?, self.attempt_deadline());
-        let (mut session, _) = self.open(&account, &host, Role::Private, deadline).await.ok()?;
-        session.ask(START_TIME, deadline).await.ok()?
+    /// The start time of the server at `host`, or `None` for a standby. Call it on the runtime, and limit its time.
+    pub(super) async fn start_time_of_primary(&self, host: Host) -> Result<Option<String>> {
+        let account = self.account().await?;
+        self.start_time(&account, &host, self.attempt_deadline()).await
+    }
+
+    async fn start_time(&self, account: &Account, host: &Host, deadline: Instant) -> Result<Option<String>> {
+        let (mut session, _) = match self.open(account, host, Role::Private, deadline).await {
+            Err(error) if error.advice() == Some(session::STANDBY_ADVICE) => return Ok(None),
+            opened => opened?,
+        };
+        let refused =
+            || Error::rejected("it accepts writes, but this role may not call pg_postmaster_start_time()");
+        session.ask(START_TIME, deadline).await?.ok_or_else(refused).map(Some)
     }
 
     /// Returns the one spare connection, or opens it to `host`. The caller checks its identity.

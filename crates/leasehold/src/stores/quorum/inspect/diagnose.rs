@@ -52,13 +52,19 @@ impl Quorum {
         findings
     }
 
-    /// Takes the ids of the servers out of the nodes' findings, and warns of each node that repeats one.
+    /// Takes the ids of the servers out of the nodes' findings, warns of each node that repeats one,
+    /// and notes those that have given none.
     fn shared_servers(&self, by_node: &mut [Option<Result<Vec<Finding>>>]) -> Vec<Finding> {
         let (mut warnings, mut seen) = (Vec::new(), Vec::<(String, &Arc<str>)>::new());
+        let mut unidentified = Vec::new();
         for (node, findings) in self.nodes.iter().zip(by_node) {
-            let Some(Ok(findings)) = findings else { continue };
-            let ids: Vec<_> =
-                findings.extract_if(.., |it| it.is(Finding::SERVER_ID)).map(|it| it.found).collect();
+            let mut ids = Vec::new();
+            if let Some(Ok(findings)) = findings {
+                ids.extend(findings.extract_if(.., |it| it.is(Finding::SERVER_ID)).map(|it| it.found));
+            }
+            if ids.is_empty() {
+                unidentified.push(&**node.location());
+            }
             if let Some((_, first)) = seen.iter().find(|(id, _)| ids.contains(id)) {
                 warnings.push(Check("independent nodes").warning(
                     format!("{first} and {} are the same server", node.location()),
@@ -67,6 +73,13 @@ impl Quorum {
                 ));
             }
             seen.extend(ids.into_iter().map(|id| (id, node.location())));
+        }
+        if !unidentified.is_empty() {
+            warnings.push(Check(Finding::COMPARISON).note(
+                format!("no server id from {}", unidentified.join(", ")),
+                "doctor could not check that each node has a server of its own: only Redis and PostgreSQL give an \
+                 id, and only if the user may call INFO or pg_postmaster_start_time()",
+            ));
         }
         warnings
     }

@@ -10,7 +10,7 @@ use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::connection::context::ServerContext;
 use crate::stores::redis::client::guarantees::ServerInfo;
 use crate::stores::redis::config::address::Endpoint;
-use crate::types::{Check, Finding};
+use crate::types::{Check, Error, Finding, Result};
 
 /// Nothing, unless something is wrong. It never fails, because the proxies of one store can each have a run id.
 pub(super) async fn findings(context: &Arc<ServerContext>) -> Vec<Finding> {
@@ -18,7 +18,7 @@ pub(super) async fn findings(context: &Arc<ServerContext>) -> Vec<Finding> {
     let this = context.clone();
     let task = spawn_on(&context.runtime, async move {
         let survey = Survey::of(vec![(host, port)], &this.config.setup.turns, this.timeout()).await;
-        let (difference, note) = survey.compare(&|peer| run_id(&this, peer).boxed(), String::ne).await;
+        let (difference, notes) = survey.compare(&|peer| run_id(&this, peer).boxed(), String::ne).await;
         let warning = difference.map(|Difference { one, other, .. }| {
             Check("masters").warning(
                 format!("{one} and {other} are masters with different run ids"),
@@ -26,13 +26,17 @@ pub(super) async fn findings(context: &Arc<ServerContext>) -> Vec<Finding> {
                  only one master",
             )
         });
-        warning.into_iter().chain(note).collect()
+        warning.into_iter().chain(notes).collect()
     });
     task.await.unwrap_or_default()
 }
 
-async fn run_id(context: &Arc<ServerContext>, peer: Peer) -> Option<String> {
-    let connection = Connection::open(context, &context.config.address, Some(peer.address)).await.ok()?;
-    let info = ServerInfo::parse(&connection.ask(redis::pipe().cmd("INFO")).await.ok()?);
-    info.master_id().map(str::to_owned)
+async fn run_id(context: &Arc<ServerContext>, peer: Peer) -> Result<Option<String>> {
+    let connection = Connection::open(context, &context.config.address, Some(peer.address)).await?;
+    let info = ServerInfo::parse(&connection.ask(redis::pipe().cmd("INFO")).await?);
+    if info.is_replica() {
+        return Ok(None);
+    }
+    let id = info.master_id().ok_or_else(|| Error::rejected("it does not report a run id (INFO)"))?;
+    Ok(Some(id.to_owned()))
 }

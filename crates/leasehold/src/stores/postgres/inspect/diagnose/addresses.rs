@@ -12,18 +12,23 @@ use crate::stores::postgres::config::Host;
 use crate::stores::postgres::format::rows::column;
 use crate::types::{Check, Finding, Severity};
 
-/// Returns the finding `by_host`, which has asked one address of each host, unless the other addresses show worse.
-pub(super) async fn primaries(connector: &Arc<Connector>, by_host: Option<Finding>) -> Vec<Finding> {
+/// Returns the verdict `by_host` and its note, which come from one address of each host, unless the other addresses
+/// show worse.
+pub(super) async fn primaries(
+    connector: &Arc<Connector>,
+    (by_host, note): (Option<Finding>, Option<Finding>),
+) -> Vec<Finding> {
     if by_host.as_ref().is_some_and(|finding| finding.severity == Severity::Failure) {
-        return by_host.into_iter().collect();
+        return by_host.into_iter().chain(note).collect();
     }
     let this = connector.clone();
     let task = spawn_on(&connector.runtime, async move { by_address(&this).await });
-    let (found, note) = task.await.unwrap_or_default();
-    found.or(by_host).into_iter().chain(note).collect()
+    let (found, notes) = task.await.unwrap_or_default();
+    let note = note.filter(|note| notes.iter().all(|other| other.check != note.check));
+    found.or(by_host).into_iter().chain(note).chain(notes).collect()
 }
 
-async fn by_address(connector: &Connector) -> (Option<Finding>, Option<Finding>) {
+async fn by_address(connector: &Connector) -> (Option<Finding>, Vec<Finding>) {
     let config = &connector.config;
     let hosts: Vec<&Host> = config.hosts.iter().filter(|host| host.socket().is_none()).collect();
     let name = |host: &Host| host.address.map_or_else(|| host.name.clone(), |address| address.to_string());
@@ -31,15 +36,15 @@ async fn by_address(connector: &Connector) -> (Option<Finding>, Option<Finding>)
     let mut survey = Survey::of(names, &config.setup.turns, config.timeout).await;
     if survey.peers.windows(2).all(|pair| pair[0].host != pair[1].host) {
         // Each has been asked already.
-        survey.peers.clear();
+        survey.clear();
     }
     let ask = |Peer { host, address, .. }| {
         let host = Host { address: Some(address.ip()), port: address.port(), ..hosts[host].clone() };
         connector.start_time_of_primary(host).boxed()
     };
-    let (difference, note) = survey.compare(&ask, String::ne).await;
+    let (difference, notes) = survey.compare(&ask, String::ne).await;
     let advice = "stop the old primary, or take its address out of the name";
-    (difference.map(|it| it.finding(Check("primaries"), "servers that both accept writes", advice)), note)
+    (difference.map(|it| it.finding(Check("primaries"), "servers that both accept writes", advice)), notes)
 }
 
 /// What tells this server from the other nodes of its quorum.

@@ -7,6 +7,7 @@ mod shedlock;
 
 use tokio_postgres::Row;
 
+use crate::stores::common::every_address::not_compared;
 use crate::stores::common::round_trip;
 use crate::stores::postgres::config::Host;
 use crate::stores::postgres::format::rows::{column, malformed};
@@ -57,7 +58,7 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
         }));
     }
     let has_several_hosts = connector.config.hosts.len() > 1;
-    let by_host = if has_several_hosts { primaries(&connector.writable_hosts().await?) } else { None };
+    let by_host = if has_several_hosts { primaries(connector.start_times().await?) } else { (None, None) };
     findings.extend(addresses::primaries(connector, by_host).await);
     findings.extend(addresses::server_id(connector, &connection).await);
     findings.extend(grace::check(&connection, &connector.config, may_forget).await);
@@ -89,8 +90,23 @@ fn check_server(row: &Row, guarantees: &Guarantees) -> Result<Vec<Finding>> {
     ])
 }
 
+/// The verdict on the hosts that have given their start times, and a note on those that have not.
+fn primaries(answers: Vec<(Host, Result<Option<String>>)>) -> (Option<Finding>, Option<Finding>) {
+    let (mut writable, mut failures) = (Vec::new(), Vec::new());
+    for (host, answer) in answers {
+        match answer {
+            Ok(started) => writable.extend(started.map(|started| (host, started))),
+            Err(error) => failures.push((host, error)),
+        }
+    }
+    // A server that refuses to tell is up, and may be a second primary.
+    let has_refusal = failures.iter().any(|(_, error)| !error.is_transient());
+    let verdict = compare_start_times(&writable).filter(|it| it.severity != Severity::Good || !has_refusal);
+    (verdict, not_compared(&failures))
+}
+
 /// Hosts with the same start time are ways to one server.
-fn primaries(writable: &[(Host, String)]) -> Option<Finding> {
+fn compare_start_times(writable: &[(Host, String)]) -> Option<Finding> {
     let (check, (_, first)) = (Check("primaries"), writable.first()?);
     let hosts = writable.iter().map(|(host, _)| host.to_string()).collect::<Vec<_>>().join(", ");
     if writable.iter().all(|(_, started)| started == first) {
