@@ -52,6 +52,20 @@ fn holder_and_waiter_survive_a_server_restart() {
     unlock(hand_off(guard, waiter));
 }
 
+/// Pgpool-II loses step after about one in six of the statements that find no schema.
+#[test]
+fn connection_stays_usable_after_a_statement_has_failed() {
+    let server = PostgresServer::start();
+    let standby = server.standby();
+    let pooler = Pgpool::start(&server, &standby, "");
+    let locks = client(&pooler.url());
+    server.sql("DROP SCHEMA leasehold CASCADE");
+    for _ in 0..100 {
+        block_on(locks.show("a")).unwrap();
+    }
+    unlock(hold(&locks, "a"));
+}
+
 #[test]
 fn internal_error_at_login_is_an_outage_only_if_the_server_is_lost() {
     for (text, kind) in [
