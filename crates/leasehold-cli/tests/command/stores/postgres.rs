@@ -31,6 +31,18 @@ fn schema_needs_no_store_but_rejects_another_kind() {
 }
 
 #[test]
+fn schema_of_another_store_says_how_to_print_the_fence() {
+    let (env, command) = (TestEnv::new(), "--store postgres://HOST/DB schema");
+    let nodes = "node=redis://127.0.0.1:1&node=redis://127.0.0.1:2&node=redis://127.0.0.1:3";
+    for store in ["redis://127.0.0.1:1", &format!("quorum:?{nodes}")] {
+        let error = env.expect(&format!("$L --store '{store}' schema"), 64, "");
+        assert!(error.contains(command), "{error}");
+    }
+    assert!(crate::manual::book::read("docs/concepts/fencing.md").contains(command));
+    env.expect(&format!("$L {command} | grep -q raise_fence"), 0, "");
+}
+
+#[test]
 #[ignore = "needs postgres"]
 fn login_and_tls_default_to_the_environment() {
     let server = PostgresServer::builder().hba("host all all 127.0.0.1/32 password").start();
