@@ -18,7 +18,7 @@ use crate::{exit, parse};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnceCommand {
-    /// Shows the last 20 runs of a job, newest first
+    /// Shows the last 20 runs of a job and its last failure, newest first
     #[command(after_help = "Example:\n  leasehold once history nightly-backup")]
     History {
         /// The lock

@@ -12,6 +12,11 @@ use crate::output::{shell, style};
 /// not change.
 pub(crate) const BACKGROUND_STOPPED: &str = "its background processes were stopped";
 
+/// The last 20 runs, without the older failure that a history may keep.
+pub(crate) fn recent(history: &History) -> &[Entry] {
+    history.runs().get(..20).unwrap_or(history.runs())
+}
+
 pub(crate) fn table(history: &History) -> String {
     let row = |run: &Entry| {
         let mut row = vec![

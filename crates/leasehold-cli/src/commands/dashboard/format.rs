@@ -11,6 +11,7 @@ use leasehold::once::{Entry, History, JobState, JobStatus, State};
 use leasehold::{LockView, Name};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
+use crate::once::history::recent;
 use crate::output::text;
 
 const UNKNOWN: &str = "–";
@@ -73,10 +74,10 @@ pub(super) struct Bar<'a> {
 /// The newest run is on the right, and the longest has the full height. A failure hangs below the line.
 pub(super) fn bars(history: &History) -> Vec<Bar<'_>> {
     let millis = |run: &Entry| run.duration.unwrap_or_default().as_millis();
-    let longest = history.runs().iter().map(millis).fold(1, u128::max);
+    let longest = recent(history).iter().map(millis).fold(1, u128::max);
     let bar = |(run, place)| {
         let height = 4 + 12 * millis(run) / longest;
         Bar { run, x: 8 * place + 1, y: if class(run) == "failed" { 19 } else { 17 - height }, height }
     };
-    history.runs().iter().zip((0..20).rev()).map(bar).collect()
+    recent(history).iter().zip((0..20).rev()).map(bar).collect()
 }

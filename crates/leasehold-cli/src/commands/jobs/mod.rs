@@ -37,7 +37,7 @@ enum JobsCommand {
     /// Reports the jobs that are overdue, or have failed and not succeeded since, and exits 0 only if there are none
     #[command(after_help = CHECK_HELP)]
     Check(ListArgs),
-    /// Shows the last 20 runs of a job, newest first
+    /// Shows the last 20 runs of a job and its last failure, newest first
     #[command(after_help = "Example:\n  leasehold jobs history billing")]
     History {
         /// The job

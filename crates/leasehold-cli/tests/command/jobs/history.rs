@@ -24,6 +24,18 @@ fn check(env: &TestEnv, code: i32) -> String {
 }
 
 #[test]
+fn failure_is_still_listed_after_twenty_one_successes() {
+    let env = TestEnv::new();
+    let locks = leasehold::blocking::connect(&env.url()).unwrap();
+    env.exits(3, ["run", "--record", "x", "-c", "exit 3"]);
+    for _ in 0..21 {
+        locks.mutex("x").run_recorded(|_| Ok::<_, ()>(())).unwrap().unwrap();
+    }
+    assert_eq!(states(&env, "x"), format!("failed{}", " succeeded".repeat(20)));
+    env.exits(0, ["jobs", "check", "x"]);
+}
+
+#[test]
 #[ignore = "needs etcd"]
 fn job_that_fails_after_a_copy_to_a_new_cluster_is_reported_with_a_warning() {
     const HISTORY: &str = "once-history";
