@@ -1,6 +1,6 @@
 //! Cron lines, and the states, pauses and stops of jobs, in virtual time.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join;
 use leasehold::once::{DAY, JobState, Outcome, Schedule, Turn};
@@ -22,7 +22,8 @@ fn wrong_expression_names_its_field() {
         ("0 0 L * *", "the day of the month"),
         ("0 0 * é *", "the month"),
         ("0 0 * * 5#2", "the day of the week"),
-        ("0 0 * * fri-sun", "the day of the week"),
+        ("0 0 * * fri-mon", "the day of the week"),
+        ("0 0 * * sat-sun/0", "the day of the week"),
         ("0 0 30 2 *", "it never fires"),
         ("@reboot", "expected five fields"),
         ("", "expected five fields"),
@@ -44,6 +45,31 @@ fn spellings_of_kubernetes_become_those_that_every_release_reads() {
     ] {
         assert_eq!(cron(given).to_string(), format!("{plain} (UTC)"));
     }
+}
+
+#[test]
+fn range_of_weekdays_may_end_on_sunday() {
+    // 1 January 2024 was a Monday, so these are also the days of the month.
+    let monday = UNIX_EPOCH + Duration::from_secs(1_704_067_200);
+    for (given, plain, days) in [
+        ("sat-sun", "sat-7", &[6, 7][..]),
+        ("MON-SUN", "mon-7", &[1, 2, 3, 4, 5, 6, 7]),
+        ("Mon-Sun/2", "mon-7/2", &[1, 3, 5, 7]),
+        ("tue-sun/2", "tue-7/2", &[2, 4, 6]),
+        ("5-sun,wed", "5-7,wed", &[3, 5, 6, 7]),
+        ("sun-sun", "sun-0", &[7]),
+        ("0-sun", "0-0", &[7]),
+        ("7-sun", "7-7", &[7]),
+    ] {
+        let line = cron(&format!("0 0 * * {given}"));
+        assert_eq!(line.to_string(), format!("0 0 * * {plain} (UTC)"));
+        let has_tick = |day: &u32| {
+            let midnight = monday + DAY * (day - 1);
+            line.period_at(midnight).unwrap().start == midnight
+        };
+        assert_eq!((1..=7).filter(has_tick).collect::<Vec<_>>(), days, "{given}");
+    }
+    assert_eq!(cron("0 0 12 ? * SAT-SUN").to_string(), "0 0 12 * * sat-7 (UTC)");
 }
 
 #[tokio::test]

@@ -89,7 +89,8 @@ fn whole_second(moment: Timestamp, zone: &TimeZone) -> Option<ZonedDateTime> {
     Some(ZonedDateTime::new(Timestamp::from_second(moment.as_second()).ok()?, zone.clone()))
 }
 
-/// Rewrites the spellings of Kubernetes: `1/6` goes on to the last value of its field, and `?` is any day.
+/// Rewrites the spellings of Kubernetes and cronie: `1/6` goes on to the last value of its field, `?` is any day, and
+/// `sat-sun` is the weekend.
 fn plain_line(text: &str) -> String {
     let given: Vec<_> = text.split(' ').collect();
     let Some(skipped) = FIELDS.len().checked_sub(given.len()).filter(|skipped| *skipped <= 1) else {
@@ -107,11 +108,20 @@ fn plain_line(text: &str) -> String {
             Some((first, step)) if is_value(first, FIELDS[at].2) => {
                 format!("{first}-{}/{step}", LAST_VALUES[at])
             }
+            _ if at == DAY_FIELDS[1] => number_final_sunday(term).unwrap_or_else(|| term.to_owned()),
             _ => term.to_owned(),
         });
         terms.collect::<Vec<_>>().join(",")
     };
     (skipped..).zip(&given).map(plain_field).collect::<Vec<_>>().join(" ")
+}
+
+/// Replaces the `sun` that ends a range by 7, or by 0 if the range also starts there, and so is a single day.
+fn number_final_sunday(term: &str) -> Option<String> {
+    let (first, step) = term.split_once("-sun")?;
+    let last = if first == "sun" || first.parse() == Ok(0_u8) { 0 } else { 7 };
+    (is_value(first, WEEKDAYS) && (step.is_empty() || step.starts_with('/')))
+        .then(|| format!("{first}-{last}{step}"))
 }
 
 fn fields(text: &str) -> Result<[&str; 6]> {
@@ -151,12 +161,11 @@ fn engine(fields: [&str; 6]) -> Option<croner::Cron> {
         .ok()
 }
 
-/// Whether Debian's cron has this form too. It lacks `L`, `W`, `#` and `?`, and reads `fri-sun` as 5-0.
+/// Whether Debian's cron has this form too. It lacks `L`, `W`, `#` and `?`.
 fn is_plain(term: &str, words: &[&str]) -> bool {
     let is_value = |text: &str| is_value(text, words);
     let is_range = |text: &str| {
-        text == "*"
-            || text.split_once('-').is_some_and(|(from, to)| is_value(from) && is_value(to) && to != "sun")
+        text == "*" || text.split_once('-').is_some_and(|(from, to)| is_value(from) && is_value(to))
     };
     match term.split_once('/') {
         Some((range, step)) => is_range(range) && is_number(step),
