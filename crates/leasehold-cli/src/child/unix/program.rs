@@ -54,7 +54,15 @@ pub(crate) fn find(program: &OsStr) -> Result<(), (u8, String)> {
 /// Replaces this process with the command. On failure, prints the reason and returns an exit code.
 pub(crate) fn exec(command: &mut Command) -> u8 {
     let error = command.exec();
-    let (code, why) = exec_error(command.get_program(), &error);
+    let program = command.get_program();
+    let (code, mut why) = exec_error(program, &error);
+    if error.kind() == io::ErrorKind::NotFound && find(program).is_ok() {
+        why = format!(
+            "{}: the file exists, but its interpreter was not found; if it is a script, check its #! line, and that \
+             its lines end in LF instead of CRLF",
+            leasehold::Escaped(program.as_encoded_bytes())
+        );
+    }
     log(&why);
     code
 }

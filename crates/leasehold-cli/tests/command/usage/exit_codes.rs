@@ -325,3 +325,16 @@ fn program_in_the_current_directory_is_not_run_but_pointed_out() {
     let errors = env.expect("$L run x -- other-job", 127, "");
     assert!(errors.ends_with("other-job: command not found\n"), "{errors}");
 }
+
+#[test]
+fn script_whose_interpreter_is_missing_is_not_called_missing_itself() {
+    let env = TestEnv::new();
+    for first_line in [r"#!/bin/sh\r", "#!/no/such/interpreter"] {
+        env.expect(&format!(r"printf '{first_line}\necho ran\n' >job; chmod +x job"), 0, "");
+        for call in ["$L run x -- ./job", "PATH=$PWD:$PATH $L run x -- job"] {
+            let errors = env.expect(call, 127, "");
+            assert!(errors.contains("#! line") && errors.contains("CRLF"), "{errors}");
+            assert!(!errors.contains("command not found"), "{errors}");
+        }
+    }
+}
