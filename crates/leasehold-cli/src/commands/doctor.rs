@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use leasehold::{Connector, Finding, Result, Severity};
 
+use crate::child;
 use crate::exit;
 use crate::output::json;
 use crate::output::style::{BAD, DIM, GOOD, HEADING, WARN, styled};
@@ -35,6 +36,7 @@ Example:
 
 pub(crate) async fn run(store: &str, args: &DoctorArgs) -> Result<(String, u8)> {
     let mut findings = leasehold::admin::diagnose_for(store, args.ttl).await;
+    findings.extend(process_warning());
     let broken = findings.iter().any(|finding| finding.severity == Severity::Failure);
     let text = if args.json {
         json::lines(findings.iter().map(|finding| serde_json::json!(finding)))
@@ -43,6 +45,12 @@ pub(crate) async fn run(store: &str, args: &DoctorArgs) -> Result<(String, u8)> 
         render(&findings)
     };
     Ok((text, if broken { exit::UNHEALTHY } else { 0 }))
+}
+
+/// Warns if locks may work here, but commands cannot be run under them.
+fn process_warning() -> Option<Finding> {
+    let why = child::check_system_calls().err()?;
+    Some(Finding::new("processes", Severity::Warning, "`run` and `cron` refuse to start here", why))
 }
 
 /// Shows a Redis prefix, which the store's own findings omit.

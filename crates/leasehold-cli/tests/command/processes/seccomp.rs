@@ -12,15 +12,23 @@ use seccompiler::{
     apply_filter,
 };
 
-use crate::common::{Running, TestEnv, eventually, is_alive, parse_pid, text};
+use crate::common::{Running, TestEnv, eventually, is_alive, json_lines, parse_pid, text};
+use crate::stores::users::root_command;
 
 /// Starts a process in which these system calls fail with EPERM. Its descendants inherit the filter.
 fn start_without(calls: &[libc::c_long], command: Command) -> Child {
     start_denying(calls.iter().map(|&call| (call, Vec::new())).collect(), command)
 }
 
-pub(crate) fn start_denying(rules: BTreeMap<i64, Vec<SeccompRule>>, mut command: Command) -> Child {
-    let forbidden = SeccompAction::Errno(libc::EPERM.cast_unsigned());
+pub(crate) fn start_denying(rules: BTreeMap<i64, Vec<SeccompRule>>, command: Command) -> Child {
+    start_filtered(rules, SeccompAction::Errno(libc::EPERM.cast_unsigned()), command)
+}
+
+fn start_filtered(
+    rules: BTreeMap<i64, Vec<SeccompRule>>,
+    forbidden: SeccompAction,
+    mut command: Command,
+) -> Child {
     let this = std::env::consts::ARCH.try_into().unwrap();
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, forbidden, this).unwrap();
     let program = BpfProgram::try_from(filter).unwrap();
@@ -99,6 +107,56 @@ fn run_takes_no_lock_if_an_essential_system_call_is_denied() {
             "{name}: unexpected side effects"
         );
     }
+}
+
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+fn emulator_without_subreapers_is_named_and_doctor_warns_of_it() {
+    let env = TestEnv::new();
+    std::fs::write(env.path("crontab"), "# leasehold: x\n0 3 * * * true\n").unwrap();
+    // This is how QEMU's user mode answers.
+    let emulated = |arguments: &[&str]| {
+        let option = libc::PR_SET_CHILD_SUBREAPER.cast_unsigned().into();
+        let is_option = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, option).unwrap();
+        let rules = [(libc::SYS_prctl, vec![SeccompRule::new(vec![is_option]).unwrap()])].into();
+        let mut command = env.leasehold(arguments);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let invalid = SeccompAction::Errno(libc::EINVAL.cast_unsigned());
+        start_filtered(rules, invalid, command).wait_with_output().unwrap()
+    };
+    for arguments in [&["run", "x", "--", "true"][..], &["cron", "crontab"]] {
+        let output = emulated(arguments);
+        let errors = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(125), "{output:?}");
+        assert!(errors.contains("QEMU") && !errors.contains("seccomp"), "{errors}");
+    }
+    let output = emulated(&["doctor", "--json"]);
+    let findings = json_lines(&output.stdout);
+    let found = findings.iter().find(|finding| finding["check"] == "processes");
+    assert!(
+        found.is_some_and(|it| it["severity"] == "warning" && it.to_string().contains("QEMU")),
+        "{output:?}"
+    );
+    assert_eq!(output.status.code(), Some(0));
+    assert!(!text(&env.exits(0, ["doctor"]).stdout).contains("QEMU"));
+}
+
+#[test]
+#[ignore = "needs users"]
+fn second_user_of_a_file_survives_a_filter_that_kills_for_fchown() {
+    // A filter rules out the set-user-ID programs that map subordinate ids.
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let env = TestEnv::new();
+    // Root's own runs are left out, because SQLite calls `fchown` for root.
+    let script = "mkdir shared; chgrp 41020 shared; chmod 2770 shared
+        export LEASEHOLD_STORE=sqlite:$PWD/shared/locks.db
+        for user in 41021 41022 41021; do as $user 41020 $L run -n x -- echo ran; done";
+    let rules = [(libc::SYS_fchown, Vec::new())].into();
+    let shell = start_filtered(rules, SeccompAction::KillProcess, env.shell(&root_command(&env, script)));
+    let output = shell.wait_with_output().unwrap();
+    assert_eq!(text(&output.stdout), "ran\nran\nran\n", "{output:?}");
 }
 
 #[test]

@@ -21,9 +21,14 @@ const PREAMBLE: &str = r#"
 #[track_caller]
 pub(crate) fn as_root(script: &str, printed: &str) -> String {
     let env = TestEnv::new();
+    env.expect(&root_command(&env, script), 0, printed)
+}
+
+/// Saves a script, and returns the shell command that runs it as root.
+pub(crate) fn root_command(env: &TestEnv, script: &str) -> String {
     std::fs::write(env.path("script"), [PREAMBLE, script].concat()).unwrap();
     let root = if rustix::process::geteuid().is_root() { "" } else { "unshare --map-auto --map-root-user" };
-    env.expect(&format!("{root} bash script"), 0, printed)
+    format!("{root} bash script")
 }
 
 /// Wraps a script for [`as_root`], so that it looks for the default configuration files but cannot see the system's.

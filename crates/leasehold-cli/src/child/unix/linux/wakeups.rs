@@ -16,8 +16,8 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
-/// Checks that seccomp allows the system calls needed to stop a command in time. Call this before acquiring a
-/// lock.
+/// Checks that the system calls needed to stop a command in time work. Seccomp may forbid them, and an emulator may
+/// lack them. Call this before acquiring a lock.
 pub(crate) fn check_system_calls() -> Result<(), String> {
     let signal = parent_process_death_signal().and_then(set_parent_process_death_signal);
     let subreaper = set_child_subreaper(Some(getpid()));
@@ -37,6 +37,10 @@ pub(crate) fn check_system_calls() -> Result<(), String> {
         outcome.map_err(|error| {
             let advice = match rustix::io::Errno::from_io_error(&error) {
                 Some(rustix::io::Errno::MFILE) => "raise the limit on open files: ulimit -n",
+                Some(rustix::io::Errno::INVAL) if call == "prctl" => {
+                    "emulators such as QEMU lack PR_SET_CHILD_SUBREAPER, so use a build or an image for this \
+                     machine's own architecture"
+                }
                 _ => "allow it in the seccomp profile of the container",
             };
             format!(

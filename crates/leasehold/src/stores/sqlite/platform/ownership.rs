@@ -152,10 +152,18 @@ pub(crate) fn match_database(file: &File, database: &Metadata) {
     }
 }
 
-/// Copies owner and group from another file. Only root can change the owner.
+/// Copies owner and group from another file. Only root can change the owner, and only the owner the group.
+///
+/// Avoids calls that cannot change anything, because systemd's `SystemCallFilter=~@privileged` kills a process for
+/// `fchown`. SQLite itself makes that call for root, so root's unit needs `SystemCallErrorNumber=EPERM` too.
 fn copy_owner(file: &File, like: &Metadata) {
-    let _ =
-        fchown(file, Some(like.uid()), Some(like.gid())).or_else(|_| fchown(file, None, Some(like.gid())));
+    let user = rustix::process::geteuid();
+    let copy_group = || fchown(file, None, Some(like.gid()));
+    if user.is_root() {
+        let _ = fchown(file, Some(like.uid()), Some(like.gid())).or_else(|_| copy_group());
+    } else if file.metadata().is_ok_and(|found| found.uid() == user.as_raw() && found.gid() != like.gid()) {
+        let _ = copy_group();
+    }
 }
 
 pub(crate) fn check_permissions(database: &Path) -> Finding {
