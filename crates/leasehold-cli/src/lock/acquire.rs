@@ -222,7 +222,7 @@ async fn lock_all(
             Ok(Some(guard)) => return Ok(Some(guard)),
             Ok(None) if lock.wait_limit == WaitLimit::None => break,
             Ok(None) => None,
-            Err(error) if lock.outlasts(&error) => Some(error),
+            Err(error) if lock.outlasts(&error) && clock::now() < *deadline => Some(error),
             Err(error) => return Err(error),
         };
         let was_busy = refusal.is_none();
@@ -242,22 +242,22 @@ async fn lock_all(
             Err(error) => return Err(error),
         };
     }
-    let (name, view, description) = find_holder(locks, &lock.names, lock.mode, reporter).await;
+    let (name, view, state) = find_holder(locks, &lock.names, lock.mode, reporter).await;
     let holder = view.and_then(|view| view.holder);
     let gave_up = match lock.wait_limit {
         WaitLimit::For(span) => format!("; gave up after {}", text::duration(span)),
         _ => String::new(),
     };
-    reporter.busy(holder.as_ref(), false, format!("{name} is held by {description}{gave_up}"));
+    reporter.busy(holder.as_ref(), false, format!("{name} is {state}{gave_up}"));
     Ok(None)
 }
 
 /// Reports the lock whose queue is full, which need not be the first busy one.
 async fn report_full_queue(locks: &Locks, lock: &LockRequest, error: &Error, reporter: &Reporter) {
     let names = error.name().map_or(&lock.names[..], std::slice::from_ref);
-    let (name, view, description) = find_holder(locks, names, lock.mode, reporter).await;
+    let (name, view, state) = find_holder(locks, names, lock.mode, reporter).await;
     let holder = view.and_then(|view| view.holder);
-    let message = format!("{name} is held by {description}; its queue is full (--max-queue)");
+    let message = format!("{name} is {state}; its queue is full (--max-queue)");
     reporter.busy(holder.as_ref(), true, message);
 }
 
@@ -271,24 +271,25 @@ async fn wait(
     reporter: &Reporter,
     refusal: Option<Error>,
 ) -> Result<Option<GuardSet>, Error> {
-    let (name, view, description) = find_holder(locks, &lock.names, lock.mode, reporter).await;
+    let (name, view, state) = find_holder(locks, &lock.names, lock.mode, reporter).await;
     if let Some(view) = &view
         && let Some(warning) = check_parents(&view.name, view.holders(), lock)?
     {
         reporter.progress(&warning);
     }
-    let is_free = view.as_ref().is_some_and(|view| view.holder.is_none());
     let holder = view.and_then(|view| view.holder);
-    let announce = || reporter.waiting(holder.as_ref(), format!("waiting for {name}, held by {description}"));
+    let announce = || reporter.waiting(holder.as_ref(), format!("waiting for {name}, {state}"));
     let mut announces_when_queued = false;
     match refusal {
+        // With no time left, the next try would have no limit.
+        Some(error) if clock::now() >= deadline => return Err(error),
         // The next try reports the grace.
         Some(error) if error.grace_left().is_some() && holder.is_none() => {}
         // The holder may be that try itself, if the replicas did not confirm it.
         Some(error) if error.grace_left().is_none() && locks.guarantees().grace.is_some() => {
             reporter.waiting_for_store(&error);
         }
-        Some(error) if is_free => reporter.waiting_for_store(&error),
+        Some(error) if holder.is_none() => reporter.waiting_for_store(&error),
         // The queue may be full.
         None if lock.max_queue.is_some() && locks.guarantees().has_queue() => announces_when_queued = true,
         _ => announce(),
@@ -366,7 +367,7 @@ pub(crate) fn long_ttl_warning(locks: &Locks, ttl: Duration) -> Option<String> {
     ))
 }
 
-/// The first busy lock, its state, and a description of holder and store. If all locks are free, the state is
+/// The first busy lock, its view, and a phrase such as `held by db1:7 (STORE)`. If all locks are free, the view is
 /// that of the last one. Errors are ignored, because a wait goes on without them.
 async fn find_holder(
     locks: &Locks,
@@ -380,23 +381,25 @@ async fn find_holder(
         let view = match clock::timeout_at(until, locks.show(name.as_bytes())).await {
             Some(Ok(view)) => view,
             Some(Err(error)) if error.is_transient() => {
-                let description = format!("another process, as far as is known ({store} is unavailable)");
-                return (text::names(names), None, description);
+                let state = format!("held by another process, as far as is known ({store} is unavailable)");
+                return (text::names(names), None, state);
             }
-            _ => return (text::names(names), None, format!("another process ({store})")),
+            _ => return (text::names(names), None, format!("held by another process ({store})")),
         };
         if let Some(warning) =
             view.holder.as_ref().and_then(|holder| holder.data_key_warning(&locks.location()))
         {
             reporter.met_data(name, warning);
-            return (name.to_string(), Some(view), format!("another library or program ({store})"));
+            return (name.to_string(), Some(view), format!("held by another library or program ({store})"));
         }
         if let Some(obstacle) = describe_obstacle(&view.without_values(), mode) {
-            return (name.to_string(), Some(view), format!("{obstacle} ({store})"));
+            return (name.to_string(), Some(view), format!("held by {obstacle} ({store})"));
         }
         free = Some(view).filter(|view| view.holder.is_none());
     }
-    (text::names(names), free, format!("another process ({store})"))
+    let state =
+        if free.is_some() { "busy, though it shows no holder now" } else { "held by another process" };
+    (text::names(names), free, format!("{state} ({store})"))
 }
 
 /// Describes the holders, if a claim of this mode has to wait.

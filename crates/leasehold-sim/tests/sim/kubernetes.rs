@@ -3,10 +3,11 @@
 use std::rc::Rc;
 
 use leasehold::clock::{claim_id, now, sleep};
+use leasehold::internal::try_before_waiting;
 use leasehold::once::{DAY, Outcome, Schedule};
 use leasehold::store::{Acquired, Claim, Held, Name};
 use leasehold::stores::kubernetes::{KubernetesConfig, KubernetesStore};
-use leasehold::{ErrorKind, Locks, Record, Released, Status};
+use leasehold::{ErrorKind, Locks, Record, Released, Severity, Status};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::network::{Fate, script};
 use leasehold_sim::process::Process;
@@ -421,5 +422,75 @@ fn erased_note_keeps_its_lease_while_a_creation_may_arrive() {
             assert_eq!(store.clean_up().await.unwrap(), 1);
         });
         calls.await;
+    });
+}
+
+#[test]
+fn probe_of_a_slow_server_warns_and_one_of_a_hanging_server_names_webhooks() {
+    for (delay, severity) in [(3, Severity::Warning), (4, Severity::Warning), (600, Severity::Failure)] {
+        scripted(async move {
+            let (cluster, process, _) = start().await;
+            cluster.set_condition(Condition::SlowWrites(secs(delay)));
+            let finding = process.run(async |process| process.locks.probe().await.remove(0)).await;
+            assert!(
+                finding.severity == severity && format!("{finding:?}").contains("webhook"),
+                "{finding:?}"
+            );
+        });
+    }
+}
+
+#[test]
+fn wait_that_ends_while_writes_hang_names_webhooks_in_time() {
+    for is_first_try in [false, true] {
+        scripted(async move {
+            let (cluster, process, _) = start().await;
+            cluster.set_condition(Condition::SlowWrites(secs(600)));
+            let call = process.run(async move |process| {
+                let (set, limit) = (process.locks.all(["a"]), now().plus(secs(8)));
+                let result = if is_first_try {
+                    try_before_waiting(&set, limit).await
+                } else {
+                    set.lock_for(secs(8)).await
+                };
+                let error = result.unwrap_err();
+                assert!(
+                    error.kind() == ErrorKind::Unknown && error.to_string().contains("webhook"),
+                    "{error}"
+                );
+                assert!(now() < limit.plus(secs(1)), "{:?} late", now().since(limit));
+            });
+            call.await;
+        });
+    }
+}
+
+#[test]
+fn first_try_on_a_slow_server_may_outlast_a_short_wait() {
+    scripted(async {
+        let (cluster, process, _) = start().await;
+        cluster.set_condition(Condition::SlowWrites(secs(3)));
+        let call = process.run(async |process| {
+            let tried = try_before_waiting(&process.locks.all(["a"]), now().plus(secs(1))).await;
+            assert!(tried.unwrap().is_some());
+        });
+        call.await;
+    });
+}
+
+#[test]
+fn lock_is_busy_again_once_a_claim_is_answered_after_a_lost_write() {
+    scripted(async {
+        let (cluster, waiter, holder) = start().await;
+        cluster.set_condition(Condition::SlowWrites(secs(600)));
+        let waiting =
+            waiter.run(async |waiter| waiter.locks.mutex("a").lock_for(secs(8)).await.map(|it| it.is_some()));
+        let holding = holder.run(async move |holder| {
+            sleep(secs(1)).await;
+            cluster.set_condition(Condition::Healthy);
+            let _guard = holder.locks.mutex("a").lock().await.unwrap();
+            sleep(secs(10)).await;
+        });
+        assert!(!futures_util::future::join(waiting, holding).await.0.unwrap());
     });
 }

@@ -51,7 +51,13 @@ pub(crate) async fn probe(store: &dyn Store) -> Finding {
     let mut lacks_messages = false;
     for (mode, label) in modes {
         let mut probe = Probe::new(store, &name, *mode, !lacks_messages);
-        let outcome = clock::timeout_at(clock::now().plus(TIME_LIMIT), probe.run()).await;
+        let deadline = clock::now().plus(TIME_LIMIT);
+        let outcome = clock::timeout_at(deadline, probe.run()).await;
+        // A step that hangs takes most of the time by itself.
+        if outcome.is_none() && deadline.since(probe.step.began) < TIME_LIMIT / 2 {
+            probe.clean_up().await;
+            return too_slow(label);
+        }
         if let Err(error) = outcome.unwrap_or_else(|| Err(broken("it did not finish in time"))) {
             probe.clean_up().await;
             if error.grace_left().is_some() {
@@ -64,7 +70,7 @@ pub(crate) async fn probe(store: &dyn Store) -> Finding {
             } else {
                 "only exclusive locks work on this server"
             };
-            let found = format!("could not {} in {label} mode: {error}", probe.step);
+            let found = format!("could not {} in {label} mode: {error}", probe.step.name);
             return Finding::new(CHECK, Severity::Failure, found, meaning);
         }
         // A single late hand-off may be due to a pause of this process.
@@ -79,6 +85,13 @@ pub(crate) async fn probe(store: &dyn Store) -> Finding {
     Finding::new(CHECK, Severity::Good, labels.join(", "), meaning)
 }
 
+fn too_slow(mode: &str) -> Finding {
+    let found = format!("too slow to finish in {mode} mode within {TIME_LIMIT:?}, but no step failed");
+    let meaning = "locks are slow, and one with a short TTL can be lost: check the server's load and the network, \
+                   and on Kubernetes the admission webhooks";
+    Finding::new(CHECK, Severity::Warning, found, meaning)
+}
+
 fn broken(what: &'static str) -> Error {
     Error::new(ErrorKind::Rejected, what)
 }
@@ -88,9 +101,20 @@ fn broken(what: &'static str) -> Error {
 struct Probe<'a> {
     store: &'a dyn Store,
     claimants: [Claimant<'a>; 4],
-    /// What is being tried.
-    step: &'static str,
+    step: Step,
     missed_messages: usize,
+}
+
+/// What is being tried.
+struct Step {
+    name: &'static str,
+    began: Instant,
+}
+
+impl Step {
+    fn begin(name: &'static str) -> Self {
+        Self { name, began: clock::now() }
+    }
 }
 
 impl<'a> Probe<'a> {
@@ -103,32 +127,32 @@ impl<'a> Probe<'a> {
             Claimant { store, claim, state: ClaimState::default(), woken_at: Instant::FAR }
         };
         let claimants = [(mode, false), (mode, false), (Mode::Exclusive, queue), (mode, queue)].map(claimant);
-        Self { store, claimants, step: "acquire", missed_messages: 0 }
+        Self { store, claimants, step: Step::begin("acquire"), missed_messages: 0 }
     }
 
     async fn run(&mut self) -> Result<()> {
         let [first, second, waiters @ ..] = &mut self.claimants;
         let (mut held, mut holder) = (first.take().await?, first);
-        self.step = "renew";
+        self.step = Step::begin("renew");
         renew(self.store, &held).await?;
         if !held.mode.is_exclusive() {
-            self.step = "add a holder";
+            self.step = Step::begin("add a holder");
             renew(self.store, &second.take().await?).await?;
             second.unlock().await?;
         }
-        self.step = "show";
+        self.step = Step::begin("show");
         let shown = self.store.inspect(&Query::One(held.name.clone())).await?;
         if shown.items.iter().all(|view| view.holder.is_none()) {
             return Err(broken("a held lock is shown as free"));
         }
         for waiter in waiters {
-            self.step = "queue";
+            self.step = Step::begin("queue");
             let ticket = match waiter.submit().await? {
                 Acquired::Granted(_) => return Err(broken("a held lock was granted again")),
                 Acquired::Queued(ticket) => Some(ticket),
                 Acquired::Busy(_) => None,
             };
-            self.step = "hand off";
+            self.step = Step::begin("hand off");
             holder.unlock().await?;
             let awaits_message = ticket.as_ref().is_some_and(|ticket| ticket.awaits_message);
             let due = clock::now().plus(MESSAGE_TIMEOUT);
@@ -137,10 +161,10 @@ impl<'a> Probe<'a> {
                 self.missed_messages += 1;
             }
             holder = waiter;
-            self.step = "renew";
+            self.step = Step::begin("renew");
             renew(self.store, &held).await?;
         }
-        self.step = "release";
+        self.step = Step::begin("release");
         holder.unlock().await
     }
 

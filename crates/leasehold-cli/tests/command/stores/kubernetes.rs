@@ -1,5 +1,6 @@
-//! A writer's reservation on Kubernetes.
+//! Kubernetes: a writer's reservation, and an admission webhook that hangs.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
 use leasehold::clock;
@@ -82,4 +83,41 @@ fn distant_writer_behind_looping_readers_is_busy_at_its_limit() {
     let errors = text(&output.stderr);
     assert!(errors.contains("gave up after 8s"), "{output:?}");
     reader.terminate();
+}
+
+#[test]
+#[ignore = "needs kubernetes, extra-time"]
+fn hanging_webhook_is_named_and_neither_invents_a_holder_nor_prolongs_the_wait() {
+    let server = ApiServer::start();
+    // The API server opens a connection for each write, and waits for a handshake that never comes.
+    let webhook = TcpListener::bind("127.0.0.1:0").unwrap();
+    webhook.set_nonblocking(true).unwrap();
+    let writes = || webhook.incoming().map_while(Result::ok).count();
+    let hook = json!({
+        "name": "policy.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "failurePolicy": "Ignore", "clientConfig": { "url": format!("https://{}/", webhook.local_addr().unwrap()) },
+        "namespaceSelector": { "matchLabels": { "kubernetes.io/metadata.name": "default" } },
+        "rules": [{ "apiGroups": ["coordination.k8s.io"], "apiVersions": ["*"], "resources": ["*"], "operations": ["*"] }],
+    });
+    let configuration = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
+        "metadata": { "name": "policy" }, "webhooks": [hook],
+    });
+    server.apply(&configuration.to_string());
+    let lease =
+        json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": { "name": "trial" } });
+    eventually("the webhook applies", || {
+        let path = "/apis/coordination.k8s.io/v1/namespaces/default/leases?dryRun=All&timeout=1s";
+        let _ = server.try_kubectl(&["create", "--raw", path, "-f", "-"], &lease.to_string());
+        writes() > 0
+    });
+
+    let env = TestEnv::with_store(server.url().replace("timeout=30s", "timeout=3s"));
+    // The first wait ends during the first three writes, which are one attempt, and the second one after them.
+    for (limit, most_writes) in [("4s", 5), ("13s", usize::MAX)] {
+        let output = env.exits(125, ["run", "-w", limit, "x", "--", "true"]);
+        let errors = text(&output.stderr);
+        assert!(errors.contains("admission webhook") && !errors.contains("held by"), "{errors}");
+        assert!(writes() <= most_writes, "{errors}");
+    }
 }

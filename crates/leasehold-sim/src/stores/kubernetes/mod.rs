@@ -89,6 +89,8 @@ pub enum Condition {
     ThrottlingWatches,
     /// etcd is slow: a write fails, and may be committed later.
     TimingOut,
+    /// An admission webhook delays every write by this long.
+    SlowWrites(Duration),
     /// Connections break.
     Stopped,
     /// No role is loaded yet, so they deny everything.
@@ -233,9 +235,14 @@ impl Kubernetes {
                 }
                 text(failure(pick(&[500, 504]), "Timeout"))
             }
-            Condition::Healthy | Condition::ThrottlingWatches | Condition::TimingOut => {
+            Condition::SlowWrites(delay) if request.method != "GET" => {
+                sleep(delay).await;
                 text(self.apply(&request))
             }
+            Condition::Healthy
+            | Condition::ThrottlingWatches
+            | Condition::TimingOut
+            | Condition::SlowWrites(_) => text(self.apply(&request)),
         };
         let date = httpdate::fmt_http_date(UNIX_EPOCH + self.wall());
         trace!("   {} = {status} at {}", summary(&request), &date[20..25]);

@@ -16,6 +16,7 @@ use async_trait::async_trait;
 use tokio::runtime::Handle;
 
 use super::common::round_trip;
+use crate::clock::task::locked;
 use crate::store::ledger::Ledger;
 use crate::store::{Store, Woken, check_mode, check_record, check_ttl};
 use crate::types::{
@@ -23,6 +24,7 @@ use crate::types::{
     Reachability, Released, Renewal, Result, Revoked, Ticket, stable_hash,
 };
 use client::connection::Client;
+use client::error::write_hangs;
 use inspect::census::Census;
 use inspect::{diagnose, list};
 use lock::cache::{LockTable, Source};
@@ -102,15 +104,15 @@ impl KubernetesStore {
         (purpose, timeout): (Purpose, Duration),
         rule: impl Fn(&mut Edit) -> Result<T> + Send + Sync + 'static,
     ) -> Result<T> {
-        let transaction = Transaction {
-            client: self.client.clone(),
-            lock: self.locks.get(name),
-            purpose,
-            timeout,
-            via: None,
-        };
+        let lock = self.locks.get(name);
+        let transaction =
+            Transaction { client: self.client.clone(), lock: lock.clone(), purpose, timeout, via: None };
         let outcome = self.client.run(Box::pin(transaction.run(rule))).await;
         let (reply, reading) = outcome.map_err(|error| error.for_name(name))?;
+        // That `show` gets an answer says nothing about writes.
+        if !matches!(purpose, Purpose::Other) {
+            *locked(&lock.hangs_until) = None;
+        }
         if reading.source == Source::Creation {
             self.census.after_creation();
         }
@@ -153,8 +155,14 @@ impl Store for KubernetesStore {
         stable_hash(b"", name.as_bytes())
     }
 
-    fn reachability(&self, _name: &Name) -> Reachability {
-        self.client.pool.reachability()
+    fn reachability(&self, name: &Name) -> Reachability {
+        match self.client.pool.reachability() {
+            silent @ Reachability::Silent(_) => silent,
+            _ if self.locks.hangs(name) => {
+                Reachability::Down(write_hangs().into_unavailable().on_store(&self.client.location))
+            }
+            other => other,
+        }
     }
 
     async fn reconnect(&self, _name: &Name) -> Result<()> {

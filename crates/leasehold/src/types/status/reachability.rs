@@ -16,7 +16,7 @@ pub enum Reachability {
     Connected,
     /// There is no connection, but no sign of an outage.
     Disconnected,
-    /// Connecting has failed or a request has timed out, and the server has not answered since.
+    /// Connecting has failed or a request has timed out, and the server has not answered since, or has answered only reads.
     /// A wait that ends now returns this error.
     Down(Error),
     /// Like `Down`, and a whole attempt to connect has just timed out. New calls fail at once.

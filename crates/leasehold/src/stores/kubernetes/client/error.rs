@@ -6,6 +6,7 @@ use crate::types::{Error, ErrorKind};
 
 /// What the store does with Leases.
 pub(crate) const VERBS: [&str; 6] = ["get", "list", "watch", "create", "update", "delete"];
+const TIMED_OUT: &str = "the request timed out";
 
 /// The commands that give a user the Role. `user` is as the API server names it.
 pub(crate) fn role_advice(namespace: &str, user: &str) -> String {
@@ -50,8 +51,24 @@ pub(crate) fn status_error(status: u16, message: &str, namespace: &str, unanswer
 }
 
 pub(crate) fn timed_out(unanswered: ErrorKind) -> Error {
-    Error::new(unanswered, "the request timed out").without_reply().advise(
-        "check the network and each API server's /readyz; only if all servers are slow, raise timeout= and the TTL",
+    let advice = if unanswered == ErrorKind::Unknown {
+        "check the admission webhooks, the network and each API server's /readyz; only if all servers are slow, \
+         raise timeout= and the TTL"
+    } else {
+        "check the network and each API server's /readyz; only if all servers are slow, raise timeout= and the TTL"
+    };
+    Error::new(unanswered, TIMED_OUT).without_reply().advise(advice)
+}
+
+pub(crate) fn has_timed_out(error: &Error) -> bool {
+    error.what() == TIMED_OUT
+}
+
+/// The error for a write that timed out just after a read was answered. Only writes pass admission webhooks.
+pub(crate) fn write_hangs() -> Error {
+    Error::unknown("the API server answered a read, but the write timed out").without_reply().advise(
+        "an admission webhook may hang: repair it, or exempt Leases from it; kubectl get \
+         validatingwebhookconfigurations,mutatingwebhookconfigurations lists them. Otherwise check the cluster's etcd",
     )
 }
 

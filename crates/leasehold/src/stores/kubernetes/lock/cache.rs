@@ -54,6 +54,8 @@ pub(crate) struct Lock {
     pub(crate) unwritten: Mutex<BTreeSet<ClaimId>>,
     pub(crate) changed: Notify,
     pub(crate) watch: Mutex<Watch>,
+    /// Until when writes are taken to hang, because that of a claim has timed out after an answered read.
+    pub(crate) hangs_until: Mutex<Option<Instant>>,
     latest: Mutex<Option<Arc<Reading>>>,
 }
 
@@ -112,6 +114,12 @@ impl Lock {
 pub(crate) struct LockTable(Mutex<Swept<BTreeMap<Name, Arc<Lock>>>>);
 
 impl LockTable {
+    /// Whether the writes to this lock's Lease are known to hang.
+    pub(crate) fn hangs(&self, name: &Name) -> bool {
+        let until = locked(&self.0).get(name).and_then(|lock| *locked(&lock.hangs_until));
+        until.is_some_and(|until| clock::now() < until)
+    }
+
     pub(crate) fn get(&self, name: &Name) -> Arc<Lock> {
         let mut all = locked(&self.0);
         if let Some(lock) = all.get(name) {
@@ -132,6 +140,7 @@ impl LockTable {
             unwritten: Mutex::default(),
             changed: Notify::new(),
             watch: Mutex::default(),
+            hangs_until: Mutex::default(),
             latest: Mutex::default(),
         });
         all.insert(name.clone(), lock.clone());

@@ -10,10 +10,12 @@ use tokio::sync::MutexGuard;
 use super::cache::{Lock, Reading, Source};
 use super::rules::Edit;
 use crate::clock::host::{self, Branch};
+use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::stores::common::hedge::hedged;
 use crate::stores::common::http::Connections;
 use crate::stores::kubernetes::client::connection::{Client, Lane, Outcome, Reply, Request};
+use crate::stores::kubernetes::client::error::{has_timed_out, write_hangs};
 use crate::types::{ClaimId, Error, Result};
 
 /// How long a task waits for the others of its process that use the same Lease.
@@ -221,12 +223,23 @@ impl Transaction {
         self.lock.read(object, time, Source::Reply)
     }
 
+    /// A claim writes only after a read, so its timeout shows that writes alone hang.
+    fn explain_failed_write(&self, error: Error) -> Error {
+        if !matches!(self.purpose, Purpose::Claim { .. }) || !has_timed_out(&error) {
+            return error;
+        }
+        // This lasts through the claim's next read and write, so that a wait that ends meanwhile can report it.
+        *locked(&self.lock.hangs_until) = Some(clock::now().plus(self.timeout).plus(self.timeout));
+        write_hangs()
+    }
+
     /// Writes the edited Lease. Returns `None` if the Lease has changed since the reading `base`.
     async fn write(&self, base: &Reading, edit: Edit) -> Result<Option<Arc<Reading>>> {
         let Edit { lease, now, extended, .. } = edit;
         let (method, source) =
             if lease.exists() { (Method::PUT, Source::Reply) } else { (Method::POST, Source::Creation) };
-        let Reply { outcome, body, time } = self.call(method, Some(lease.into_object(now)?)).await?;
+        let reply = self.call(method, Some(lease.into_object(now)?)).await;
+        let Reply { outcome, body, time } = reply.map_err(|error| self.explain_failed_write(error))?;
         if outcome != Outcome::Done {
             return Ok(None);
         }
