@@ -13,7 +13,11 @@ ROOT = Path(__file__).resolve().parents[2]
 CRATE = Path("crates/leasehold")
 SOURCES = "src/stores/redis/lua"
 # What has changed on purpose since the last release, as replacements in its text. Empty this after a release.
-AMENDMENTS: dict[str, str] = {}
+AMENDMENTS: dict[str, str] = {
+    # In a migrating slot, the client checks that the queue has moved, and the scripts do not.
+    "Join__refuse_split_queue(queue, claim, value, listed[1])": "",
+    "or BehindWaiter__may_be_split(claim, side)": "",
+}
 VARIANTS = ["server", "cluster", "grace", "brief"]
 
 Texts = dict[tuple[str, str], str]

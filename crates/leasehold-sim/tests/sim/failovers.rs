@@ -268,6 +268,68 @@ fn waiters_do_not_queue_twice_while_their_queue_is_on_two_nodes() {
 }
 
 #[test]
+fn waiters_create_no_key_that_is_still_on_the_old_node() {
+    for late in [":heard:", ":alive:", ":waiter:", ":order:", ":queue:"] {
+        scripted(async move {
+            let (cluster, slot) = (Cluster::start(), slot_of(b"a"));
+            let (process, home) = (Process::start(add(cluster.clone())).await, cluster.shard_of(slot));
+            take(&process, Claim::new(name(), claim_id(), secs(60))).await;
+            let claims = [(); 3].map(|()| Claim::new(name(), claim_id(), secs(60)).with_queue(true));
+            let submit =
+                |claim: Claim| process.run(async move |it| enqueue(&*it.store, &claim).await.ahead());
+            for claim in &claims {
+                submit(claim.clone()).await;
+            }
+            // The slot comes back while it still has the heartbeat of the process's channel at its first node.
+            cluster.reshard(slot, 1).await;
+            for claim in &claims {
+                submit(claim.clone()).await;
+            }
+            let migration = cluster.begin_move(slot, home);
+            cluster.move_keys(migration, |key| !key.contains(late));
+            let positions = claims.map(submit);
+            sleep(ms(300)).await;
+            assert_eq!(cluster.duplicate_keys(migration), [""; 0]);
+            cluster.move_keys(migration, |_| true);
+            for (expected, position) in (0..).zip(positions) {
+                assert_eq!(position.await, Some(expected), "{late}");
+            }
+            cluster.end_move(migration).await;
+        });
+    }
+}
+
+#[test]
+fn new_waiters_queue_for_a_lock_that_has_moved_while_its_slot_is_open() {
+    for earlier in 0..3 {
+        scripted(async move {
+            let cluster = Cluster::start();
+            let process = Process::start(add(cluster.clone())).await;
+            let mut guard = process.run(lock).await;
+            let mut waiters = Vec::new();
+            let mut add_waiters = async |count| {
+                for _ in 0..count {
+                    waiters.push(process.run(lock));
+                    sleep(ms(100)).await;
+                }
+            };
+            add_waiters(earlier).await;
+            let migration = cluster.begin_move(slot_of(b"a"), 1);
+            cluster.move_keys(migration, |_| true);
+            add_waiters(3 - earlier).await;
+            sleep(secs(100)).await;
+            assert_eq!(cluster.waiters(&name()).len(), 3, "{earlier} came before the migration");
+            cluster.end_move(migration).await;
+            sleep(secs(3)).await;
+            for waiter in waiters {
+                process.run(async move |_| guard.unlock().await.map(drop).unwrap()).await;
+                guard = timeout_at(now().plus(ms(100)), waiter).await.expect("it is served in order");
+            }
+        });
+    }
+}
+
+#[test]
 fn waiters_outlast_a_long_migration_once_their_keys_have_moved() {
     for count in [1, 3] {
         scripted(async move {
@@ -281,8 +343,12 @@ fn waiters_outlast_a_long_migration_once_their_keys_have_moved() {
             }
             let migration = cluster.begin_move(slot_of(b"a"), 1);
             cluster.move_keys(migration, |_| true);
-            sleep(secs(300)).await;
-            assert_eq!(cluster.waiters(&name()).len(), count);
+            let queue = cluster.waiters(&name());
+            assert_eq!(queue.len(), count);
+            for _ in 0..300 {
+                sleep(secs(1)).await;
+                assert_eq!(cluster.waiters(&name()), queue);
+            }
             cluster.end_move(migration).await;
             sleep(secs(3)).await;
             for waiter in waiters {

@@ -203,6 +203,48 @@ async fn cancelled_and_migrated_waits_leave_no_state() {
     });
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiter_does_not_make_migrate_fail_when_its_slot_returns() {
+    let cluster = Cluster::without_replicas(&[]);
+    let store = store(&cluster).await;
+    let name = cluster.name_at(0, "back-again-");
+    let slot = cluster.slot(name.as_bytes());
+    acquire_free(&*store, &claim(&name)).await;
+    let waiter = claim(&name).with_queue(true);
+    assert!(matches!(store.acquire(&waiter).await.unwrap(), Acquired::Queued(_)));
+    cluster.migrate_slot(slot, 0, 1);
+    assert!(matches!(store.acquire(&waiter).await.unwrap(), Acquired::Queued(_)));
+    // The heartbeat that the process wrote on the first node is the last key to return there.
+    cluster.begin_move(slot, 1, 0);
+    cluster.move_keys(slot, 1, 0, |key| !key.contains(":heard:"));
+    // The claim succeeds only if that heartbeat has expired meanwhile.
+    if let Err(error) = store.acquire(&waiter).await {
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    }
+    // This panics on `BUSYKEY`.
+    cluster.move_keys(slot, 1, 0, |_| true);
+    cluster.end_move(slot, 0);
+    assert!(matches!(store.acquire(&waiter).await.unwrap(), Acquired::Queued(_)));
+    assert_eq!(queue_len(&cluster.nodes[0], &name), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_waiter_queues_for_a_lock_that_has_moved() {
+    let cluster = Cluster::without_replicas(&[]);
+    let store = store(&cluster).await;
+    let name = cluster.name_at(0, "moved-");
+    let slot = cluster.slot(name.as_bytes());
+    acquire_free(&*store, &claim(&name)).await;
+    let [first, second] = [(); 2].map(|()| claim(&name).with_queue(true));
+    assert!(matches!(store.acquire(&first).await.unwrap(), Acquired::Queued(_)));
+    cluster.begin_move(slot, 0, 1);
+    cluster.move_keys(slot, 0, 1, |_| true);
+    let Acquired::Queued(ticket) = store.acquire(&second).await.unwrap() else { panic!("not queued") };
+    assert_eq!(ticket.ahead(), Some(1));
+    cluster.end_move(slot, 1);
+    assert_eq!(queue_len(&cluster.nodes[1], &name), 2);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_are_awaited_while_the_slot_migrates() {
     let cluster = Cluster::start();

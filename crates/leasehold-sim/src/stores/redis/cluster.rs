@@ -128,6 +128,15 @@ impl Cluster {
         staying.len()
     }
 
+    /// The keys that both nodes have. Without `REPLACE`, `MIGRATE` refuses them, and a reshard stops.
+    pub fn duplicate_keys(&self, migration: Migration) -> Vec<String> {
+        let (source, target) = (self.shards[migration.from].master(), self.shards[migration.to].master());
+        let has = |node: &Server, key: &[u8]| node.keyspace.borrow().get(key, node.micros()).is_some();
+        let keyspace = source.keyspace.borrow();
+        let keys = keyspace.entries.keys().filter(|key| has(source, key) && has(target, key));
+        keys.map(|key| lossy(key).to_string()).collect()
+    }
+
     /// Tells the nodes of the slot's new shard: that one first, then the old one, then the third.
     pub async fn end_move(&self, Migration { slot, from, to }: Migration) {
         let (source, target) = (&self.shards[from], &self.shards[to]);

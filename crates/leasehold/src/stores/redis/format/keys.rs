@@ -280,6 +280,19 @@ impl Keys<'_> {
         self.side(b"}:leases:")
     }
 
+    /// Every key that `lua/queue/join.lua` may create for the claim `id` of `process`.
+    pub(crate) fn of_waiter(&self, id: ClaimId, process: &str) -> [Vec<u8>; 6] {
+        let owned = |kind, owner: &str| [&self.side(kind)[..], b":", owner.as_bytes()].concat();
+        [
+            self.side(b"}:queue:"),
+            self.side(b"}:alive:"),
+            self.side(b"}:order:"),
+            self.side(b"}:looked:"),
+            owned(b"}:waiter:", &id.to_string()),
+            owned(b"}:heard:", process),
+        ]
+    }
+
     fn side(&self, kind: &[u8]) -> Vec<u8> {
         let mut key = Vec::with_capacity(self.max_len());
         in_memory(self.write_side(kind, &mut key));

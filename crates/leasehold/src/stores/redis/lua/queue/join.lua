@@ -1,6 +1,7 @@
 -- Adds a claim to the queue. A claim comes again if its reply was lost, and then keeps its position.
 --
--- `value` is the lock's, if it is held.
+-- `value` is the lock's, if it is held. cluster/import.rs relies on `Keys::of_waiter` to list every key that joining
+-- may create.
 local Channel = require 'server.channel'
 local Entry = require 'format.entry'
 local Front = require 'queue.front'
@@ -100,14 +101,6 @@ local function join_time(lock, earlier)
   return earlier and tonumber(earlier) <= lock.now and earlier or lock.now_text
 end
 
--- While a slot migrates, a part of the queue may still be on the old node. A claim that joined here could then be in
--- the queue twice, and stay there after its turn. EXISTS fails in a migrating slot unless both keys are here, and
--- the client retries. The first claim needs no check, because it adds nothing.
-local function refuse_split_queue(queue, claim, value, first)
-  local may_be_split = value and Value.has_queue(value) and Channel.is_in_cluster(claim.options.wait.process)
-  if may_be_split and Entry.claim(first or '') ~= claim.id then Queue.exists(queue) end
-end
-
 -- Returns the claim's position, from 0, and its join time; or an error.
 -- @deferred
 function Join.enqueue(queue, claim, value)
@@ -116,7 +109,6 @@ function Join.enqueue(queue, claim, value)
   queue.is_on_node = claim.is_on_node
   local listed = check_in(queue, wait, heartbeat)
   if listed.err then return listed end
-  refuse_split_queue(queue, claim, value, listed[1])
   local is_front_taken = Front.fill(queue, listed)
 
   local position, joined = rejoin_front(queue, listed, claim.id, wait.process, heartbeat)

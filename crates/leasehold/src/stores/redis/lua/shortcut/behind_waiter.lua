@@ -1,7 +1,6 @@
 -- Queues a new claim behind another waiter, as queue/join.lua would.
 --
 -- The rules can take over even after a failed write, because joining is idempotent.
-local Channel = require 'server.channel'
 local Entry = require 'format.entry'
 local Fence = require 'format.fence'
 local Heartbeat = require 'format.heartbeat'
@@ -45,12 +44,6 @@ local function blocking_holder(claim, lock, side, marks)
   return Value.truncated(value), redis.call('PTTL', lock.key)
 end
 
--- In a migrating slot the order may be on the other node. A command with two keys then fails.
-local function may_be_split(claim, side)
-  return Channel.is_in_cluster(claim.options.wait.process)
-    and Reply.is_error(redis.pcall('EXISTS', side(Keys.FRONT), side(Keys.ORDER)))
-end
-
 -- Writes the claim's entry and its process's heartbeat. Returns whether that succeeded.
 local function register(claim, side, now_text)
   local wait = claim.options.wait
@@ -77,7 +70,7 @@ function BehindWaiter.join(claim, lock, marks)
   if options.tokens ~= 1 or options.wait.limit or options.wait.since then return nil end
   local side = Keys.beside(lock.fence_key)
   local holder, left = blocking_holder(claim, lock, side, marks)
-  if not holder or may_be_split(claim, side) or not register(claim, side, lock.now_text) then return nil end
+  if not holder or not register(claim, side, lock.now_text) then return nil end
 
   local order = side(Keys.ORDER)
   if Reply.is_error(redis.pcall('ZADD', order, lock.now_text, claim.id)) then return nil end
