@@ -232,6 +232,20 @@ fn lease_that_has_aged_on_one_node_is_renewed_before_the_guard_is_returned() {
 }
 
 #[test]
+fn first_local_waiter_does_not_keep_a_free_lock_from_others_after_an_outage() {
+    crate::setup::on_memory(async |memory, process| {
+        let mutex = process.locks.mutex("a").fairness(Fairness::LocalFirst { max: 9 }).wait_for_store(true);
+        network::take_down(memory.machine, ms(200));
+        let slow = async { drop(mutex.clone().retry(Retry::constant(secs(30))).lock().await.unwrap()) };
+        let other = async {
+            sleep(secs(2)).await;
+            assert!(mutex.lock_for(ms(500)).await.unwrap().is_some());
+        };
+        Box::pin(join(slow, other)).await;
+    });
+}
+
+#[test]
 fn local_waiter_with_slow_retries_does_not_keep_a_free_lock_from_others_after_an_outage() {
     crate::setup::on_memory(async |memory, process| {
         let mutex = process.locks.mutex("a").fairness(Fairness::LocalFirst { max: 9 });
