@@ -86,7 +86,7 @@ pub struct JobStatus {
     pub state: JobState,
     /// Such as `0 3 * * * (Europe/Berlin)` or `every 1day (UTC)`; `None` if the job has no periods.
     pub schedule: Option<String>,
-    /// Its last 20 runs, and its last success.
+    /// Its last 20 runs, its last success and its last failure.
     pub history: History,
     /// The runs that have ended since the last success.
     pub failures: u32,
