@@ -73,6 +73,11 @@ impl Recording {
                 Err(error) if matches!(error.kind(), ErrorKind::Paused | ErrorKind::Invalid) => {
                     return Ok(Some(reporter.failed(&error.to_string(), exit::for_error(&error)).code()));
                 }
+                // The cron runner goes on to the current tick.
+                Err(error) if error.kind() == ErrorKind::Busy => {
+                    reporter.busy(None, false, error.to_string());
+                    return Ok(Some(exit::BUSY));
+                }
                 turn => turn?,
             };
             match turn {

@@ -24,6 +24,10 @@ pub(super) enum Answer {
 #[derive(Debug, Default)]
 pub(super) struct Call {
     pub(super) tick: u32,
+    /// Whether it has waited for so long that it runs for a later tick, which `tick` then is.
+    pub(super) has_moved: bool,
+    /// Whether it has returned so late that the record of its own tick may have expired.
+    pub(super) is_late: bool,
     /// Whether it waits for the lock and the store without a limit.
     pub(super) waits: bool,
     pub(super) made: Duration,
@@ -48,9 +52,9 @@ impl Call {
     }
 }
 
-pub(super) fn ticks(calls: &[Call], schedule: &Schedule, kept: Duration) {
+pub(super) fn ticks(calls: &[Call], schedule: &Schedule) {
     for call in calls {
-        if let Some(earlier) = calls.iter().find(|earlier| repeats(call, earlier, schedule, kept)) {
+        if let Some(earlier) = calls.iter().find(|earlier| repeats(call, earlier, schedule)) {
             fail(Violation::RepeatedTick, format!("{call:?} ran after {earlier:?}"));
         }
         match call.answer {
@@ -64,6 +68,9 @@ pub(super) fn ticks(calls: &[Call], schedule: &Schedule, kept: Duration) {
                 if call.waits && call.started.is_none() =>
             {
                 fail(Violation::NeedlessError, format!("{call:?} did not wait for the store"));
+            }
+            Some((_, Answer::Failed(ErrorKind::Busy))) if call.waits && !call.is_late => {
+                fail(Violation::LostTick, format!("{call:?} gave up its tick"));
             }
             _ => {}
         }
@@ -82,17 +89,16 @@ pub(super) fn history(calls: &[Call], history: &History) {
     }
 }
 
-/// Whether `call` started although the store had the record of `earlier`, for the same tick or a later one.
-fn repeats(call: &Call, earlier: &Call, schedule: &Schedule, kept: Duration) -> bool {
-    let (Some(started), Some(ended), Some((_, Answer::Recorded))) =
+/// Whether `call` started although `earlier` had recorded the same tick or a later one.
+fn repeats(call: &Call, earlier: &Call, schedule: &Schedule) -> bool {
+    let (Some(started), Some(_), Some((_, Answer::Recorded))) =
         (call.started, earlier.completed(schedule), earlier.answer)
     else {
         return false;
     };
-    let has_expired = started >= ended + kept;
     // A replaced master goes on answering for a while, and what it is told is lost too.
     let may_be_lost = report::lost_data(earlier.made.saturating_sub(STALE_MASTER)..started);
-    earlier.tick >= call.tick && earlier.started < call.started && !has_expired && !may_be_lost
+    earlier.tick >= call.tick && earlier.started < call.started && !may_be_lost
 }
 
 /// Whether the run of `other` is a reason to have skipped `call` at this time.

@@ -44,8 +44,8 @@ struct Job {
     ticks: Vec<(u32, Duration)>,
     /// The Unix time of each tick, if half of the calls name theirs.
     named_ticks: Option<Vec<Duration>>,
-    /// How long a record lasts at least.
-    kept: Duration,
+    /// The Unix time at which each period starts, by the number of its tick.
+    starts: Vec<Duration>,
     jitter: Duration,
     longest_run: Duration,
     /// The probability that a run fails.
@@ -66,6 +66,27 @@ impl Job {
             }
             _ => schedule,
         }
+    }
+
+    /// Whether the record of a run for `tick` may have expired by this host's clock, or is about to.
+    fn may_be_forgotten(&self, tick: u32) -> bool {
+        // A scheduler that fires at a boundary may call in the period before it.
+        let periods = if self.schedule.cron_line().is_some() { 2 } else { 1 };
+        let slack = self.schedule.window() + plan().skew * 2 + secs(1);
+        wall() + slack >= self.starts[tick as usize + periods]
+    }
+
+    /// Notes that a run has begun. It may count for a later tick than its call, but only if it had to.
+    fn start(&self, call: &mut Call, guard: &Guard) {
+        call.started = Some(elapsed());
+        call.token = Some(guard.fencing_token());
+        let period = (0..).zip(&self.starts).find(|(_, start)| Some(UNIX_EPOCH + **start) == guard.tick());
+        let Some((later, _)) = period.filter(|(number, _)| *number > call.tick) else { return };
+        if !self.may_be_forgotten(call.tick) {
+            fail(Violation::LostTick, format!("{call:?} ran for tick {later}"));
+        }
+        call.tick = later;
+        call.has_moved = true;
     }
 }
 
@@ -102,7 +123,7 @@ async fn schedule_everywhere(layout: Layout) {
         schedule,
         ticks: (0..TICKS).map(|tick| (tick, first + PERIOD * tick)).collect(),
         named_ticks: None,
-        kept: PERIOD * 2,
+        starts: (0..100).map(|tick| boundary + PERIOD * tick).collect(),
         jitter: pick(&[ms(0), ms(60), ms(400)]),
         longest_run: pick(&[ms(10), ms(10), secs(1), secs(1), PERIOD * 2 / 3, PERIOD * 3 / 2]),
         failure: pick(&[0.0, 0.0, 0.4]),
@@ -116,7 +137,7 @@ async fn schedule_everywhere(layout: Layout) {
         return;
     }
     let calls = job.calls.take();
-    check::ticks(&calls, &job.schedule, job.kept);
+    check::ticks(&calls, &job.schedule);
     let reader = Process::start(layout).await;
     if let Ok(history) = reader.run(async |process| process.locks.history(NAME).await).await {
         check::history(&calls, &history);
@@ -164,8 +185,7 @@ async fn call(job: &Job, schedule: &Schedule, process: &Process, tick: u32) {
     let work = async |guard: &Guard| {
         trace!("starts tick {tick}");
         checks::count_grant();
-        job.calls.borrow_mut()[index].started = Some(elapsed());
-        job.calls.borrow_mut()[index].token = Some(guard.fencing_token());
+        job.start(&mut job.calls.borrow_mut()[index], guard);
         sleep(job.longest_run.mul_f64(fastrand::f64())).await;
         let succeeded = !chance(job.failure);
         trace!("ends tick {tick}");
@@ -186,6 +206,7 @@ async fn call(job: &Job, schedule: &Schedule, process: &Process, tick: u32) {
     };
     let call = &mut job.calls.borrow_mut()[index];
     call.answer = Some((elapsed(), answer));
+    call.is_late = job.may_be_forgotten(tick);
     call.was_undisturbed = checks::was_undisturbed(call.made);
 }
 

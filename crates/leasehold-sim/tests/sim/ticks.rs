@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join;
-use leasehold::Locks;
 use leasehold::clock::{now, sleep};
 use leasehold::once::{Begun, JobState, Outcome, Schedule, TickState, Turn};
+use leasehold::{ErrorKind, Locks};
 use leasehold_sim::machine::{Machine, elapsed};
 use leasehold_sim::network::Fate::{Delivered, Refused, Slow, SlowReply};
 use leasehold_sim::network::{script, take_down};
@@ -74,23 +74,19 @@ fn call_that_waits_into_the_next_period_belongs_to_its_own() {
 #[test]
 fn slow_waiter_does_not_repeat_its_tick_after_the_next_has_failed() {
     on_memory(async |_, process| {
-        let mut calls = Vec::new();
-        for time in [59_500, 60_500, 119_500] {
-            until(ms(time)).await;
-            calls.push(now());
-        }
-        // All get the lock in one period, so their records replace each other.
+        let (job, schedule) = (process.locks.mutex("a"), period().retry_failed(true));
+        assert!(runs_at(ms(59_500), &process.locks, &schedule).await);
+        until(ms(60_500)).await;
+        let called = now();
+        until(ms(119_500)).await;
+        let failed = Box::pin(job.run_once(&schedule, async |_| Err::<(), _>(()))).await;
+        assert!(matches!(failed, Ok(Outcome::Ran(_))));
+        // If both runs begin in one period, the second record replaces the first.
+        let first = tick(0).duration_since(UNIX_EPOCH).unwrap().as_secs() / 60;
+        process.locks.erase_note("a", &format!("once:period:60000:{first}")).await.unwrap();
         until(secs(130)).await;
-        let mut have_run = Vec::new();
-        for (called, code) in [(calls[0], 0), (calls[2], 1), (calls[1], 0)] {
-            let guard = process.locks.mutex("a").lock().await.unwrap();
-            let turn = Turn::check_since(&period().retry_failed(true), &guard, called).await.unwrap();
-            have_run.push(matches!(turn, Turn::Pending(_)));
-            if let Turn::Pending(run) = turn {
-                run.record(&guard, code).await.unwrap();
-            }
-        }
-        assert_eq!(have_run, [true, true, false]);
+        let turn = Turn::check_since(&schedule, &job.lock().await.unwrap(), called).await;
+        assert!(matches!(turn, Ok(Turn::Done(_))), "{turn:?}");
     });
 }
 
@@ -237,6 +233,85 @@ fn call_that_names_its_tick_neither_repeats_nor_drops_one() {
         assert!(runs_at(secs(131), locks, &named(2)).await);
         assert_eq!(locks.job("a").await.unwrap().unwrap().off_schedule, None);
         assert!(cron().for_tick(tick(0) + secs(1)).is_err() && period().for_tick(tick(0)).is_err());
+    });
+}
+
+/// The tick that a call at `called` runs for, if the lock is held until `granted`.
+async fn tick_after_a_wait(
+    locks: &Locks,
+    schedule: &Schedule,
+    called: Duration,
+    granted: Duration,
+) -> leasehold::Result<Option<SystemTime>> {
+    let job = locks.mutex("a");
+    until(called).await;
+    let guard = job.lock().await.unwrap();
+    let release = async {
+        until(granted).await;
+        drop(guard);
+    };
+    let call = Box::pin(job.run_once(schedule, async |held| Ok(held.tick().unwrap())));
+    join(call, release).await.0?.into_result()
+}
+
+#[test]
+fn call_that_outlasts_the_record_of_its_tick_counts_for_the_current_one() {
+    for (schedule, called) in [(cron(), 2), (cron(), 50), (period(), 2), (period(), 50)] {
+        on_memory(async move |_, process| {
+            let locks = &process.locks;
+            assert!(runs_at(secs(1), locks, &schedule).await);
+            let ran = tick_after_a_wait(locks, &schedule, secs(called), secs(130)).await.unwrap();
+            assert_eq!(ran, Some(tick(2)), "{schedule}, called at {called} s");
+            assert!(!runs_at(secs(131), locks, &schedule).await);
+            assert!(runs_at(secs(180), locks, &schedule).await);
+        });
+    }
+}
+
+#[test]
+fn waiter_keeps_its_tick_for_as_long_as_a_record_would_last() {
+    for schedule in [cron(), period()] {
+        on_memory(async move |_, process| {
+            let ran = tick_after_a_wait(&process.locks, &schedule, secs(1), secs(110)).await.unwrap();
+            assert_eq!(ran, Some(tick(0)), "{schedule}");
+        });
+    }
+}
+
+#[test]
+fn call_that_moves_on_just_before_a_tick_leaves_that_tick_to_its_scheduler() {
+    for schedule in [cron(), period()] {
+        on_memory(async move |_, process| {
+            let ran = tick_after_a_wait(&process.locks, &schedule, secs(1), secs(178)).await.unwrap();
+            assert_eq!(ran, Some(tick(2)), "{schedule}");
+            assert!(runs_at(secs(180), &process.locks, &schedule).await);
+        });
+    }
+}
+
+#[test]
+fn waiter_behind_a_long_run_of_its_tick_is_skipped() {
+    for schedule in [cron(), period()] {
+        on_memory(async move |_, process| {
+            until(secs(1)).await;
+            let job = process.locks.mutex("a");
+            let long = Box::pin(job.run_once(&schedule, async |_| {
+                until(secs(200)).await;
+                Ok::<_, ()>(())
+            }));
+            assert!(!join(long, runs_at(secs(2), &process.locks, &schedule)).await.1);
+        });
+    }
+}
+
+#[test]
+fn call_that_names_a_forgotten_tick_runs_nothing() {
+    on_memory(async |_, process| {
+        let locks = &process.locks;
+        assert!(runs_at(secs(1), locks, &named(0)).await);
+        let skipped = tick_after_a_wait(locks, &named(0), secs(2), secs(130)).await.unwrap_err();
+        assert_eq!(skipped.kind(), ErrorKind::Busy);
+        assert!(runs_at(secs(131), locks, &named(2)).await);
     });
 }
 

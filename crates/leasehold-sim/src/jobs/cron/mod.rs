@@ -63,7 +63,7 @@ async fn day(layout: Layout, resolution: Duration) {
             .map(|(number, tick)| (number, tick.saturating_sub(early)))
             .collect(),
         named_ticks: chance(0.5).then(|| ticks.clone()),
-        kept: PERIOD,
+        starts: ticks.clone(),
         jitter,
         longest_run: pick(&[ms(10), secs(1), secs(8), secs(40)]),
         failure: pick(&[0.0, 0.4]),
@@ -91,8 +91,8 @@ async fn day(layout: Layout, resolution: Duration) {
         return;
     }
     let mut calls = job.calls.take();
-    stops::check(&day.stops.borrow(), &mut calls, job.kept);
-    check::ticks(&calls, &job.schedule, job.kept);
+    stops::check(&day.stops.borrow(), &mut calls, PERIOD);
+    check::ticks(&calls, &job.schedule);
     day.check_pauses(&calls);
     if plan().weather == Weather::Calm {
         day.check_states(&calls, resolution);

@@ -49,6 +49,23 @@ impl Call {
         schedule.period_start_at(self.place(schedule, runs)?.tick.counts_for)
     }
 
+    /// The start of the current period, if a run for `tick` may have left a record that has expired since. The store
+    /// keeps no record for longer than `most_kept`.
+    pub(crate) fn outlasts(self, schedule: &Schedule, tick: Tick, most_kept: Duration) -> Option<SystemTime> {
+        let period = schedule.period_at(tick.counts_for).filter(|_| schedule.key.is_none())?;
+        if self.granted < period.end {
+            return None;
+        }
+        // From the start of the period, because that run may have been much earlier than this call.
+        let kept = schedule.two_periods(period.start).min(most_kept);
+        // Its host may have been ahead, or have called just before the period began.
+        let margin = schedule.window.min(kept / 8);
+        if self.granted + margin < period.start + kept {
+            return None;
+        }
+        schedule.period_start_at(self.granted)
+    }
+
     /// A record counts for a tick of a cron line if it is that tick's, or a later one's.
     fn place_on_line<'a>(self, schedule: &Schedule, runs: &'a [Run]) -> Option<Place<'a>> {
         let period = schedule.period_at(schedule.tick_of(self.made)?)?;

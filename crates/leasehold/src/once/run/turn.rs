@@ -65,7 +65,8 @@ impl Turn {
     ///
     /// # Errors
     /// `Invalid` if the guard is not exclusive or the store cannot keep a record for one period, `Lost` if the
-    /// lock is lost, `Paused` for a paused slot, or any store error. An outage is retried for one lease.
+    /// lock is lost, `Paused` for a paused slot, `Busy` for a [named tick](Schedule::for_tick) whose record may have
+    /// expired, or any store error. An outage is retried for one lease.
     ///
     /// # Cancel safety
     /// Safe, but the history may show an interrupted run.
@@ -112,6 +113,7 @@ impl Turn {
             return Ok(Self::Done(PastRun::new(schedule, run.clone(), found.call.granted)));
         }
 
+        leave_forgotten_tick(&job, schedule, &mut found)?;
         await_tick(guard, &job, schedule, &mut found).await?;
         check_held(&job)?;
         let now = found.snapshot.time.at(guard.clock().now());
@@ -122,6 +124,26 @@ impl Turn {
         };
         Ok(Self::Done(PastRun::new(schedule, run, now)))
     }
+}
+
+/// Makes a call that has waited for longer than records last count for the current tick. Otherwise:
+/// 1. one host runs the tick, and another takes the lock and crashes;
+/// 2. this call waits for that lease to end, and the record of the run expires meanwhile;
+/// 3. it finds no record, and runs the tick again.
+fn leave_forgotten_tick(job: &Job, schedule: &Schedule, found: &mut LookUp) -> Result<()> {
+    let Ok(Verdict::Due(tick)) = found.verdict(schedule, found.call.granted) else { return Ok(()) };
+    let most_kept = job.store.guarantees().most_note_ttl();
+    let Some(current) = found.call.outlasts(schedule, tick, most_kept) else { return Ok(()) };
+    if let Some(named) = schedule.named_tick {
+        let what = format!(
+            "the tick of {} is skipped: it is too old to tell whether it ran",
+            schedule.local_time(named)
+        );
+        return Err(job.located(Error::new(ErrorKind::Busy, what)));
+    }
+    // The look-up has also read the records of the current tick.
+    found.call.made = current;
+    Ok(())
 }
 
 /// Lets an early call wait until its tick has come by the store's clock.
