@@ -1,11 +1,13 @@
 //! One run for each tick, and the exceptions that `docs/reference/schedules.md` and the README of `once` admit.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use leasehold::once::{History, Schedule, State};
 use leasehold::{ErrorKind, FencingToken};
 
 use crate::plan::{Weather, plan};
+use crate::random::ms;
 use crate::report::{self, Violation, fail};
 
 /// How long a replaced master may go on answering.
@@ -24,8 +26,11 @@ pub(super) enum Answer {
 #[derive(Debug, Default)]
 pub(super) struct Call {
     pub(super) tick: u32,
-    /// Whether it has waited for so long that it runs for a later tick, which `tick` then is.
-    pub(super) has_moved: bool,
+    /// The Unix time of the call, by its host's clock.
+    pub(super) wall: Duration,
+    /// The Unix times of the later period that it runs for, if it has waited too long for its own. `tick` is then the
+    /// number of that period.
+    pub(super) moved_to: Option<Range<Duration>>,
     /// Whether it has returned so late that the record of its own tick may have expired.
     pub(super) is_late: bool,
     /// Whether it waits for the lock and the store without a limit.
@@ -103,9 +108,15 @@ fn repeats(call: &Call, earlier: &Call, schedule: &Schedule) -> bool {
 
 /// Whether the run of `other` is a reason to have skipped `call` at this time.
 fn covers(other: &Call, call: &Call, at: Duration, schedule: &Schedule) -> bool {
-    let ended =
-        if other.tick > call.tick { other.ended.map(|(at, _)| at) } else { other.completed(schedule) };
-    other.tick >= call.tick && ended.into_iter().chain(other.settled).any(|time| time <= at)
+    let (mut is_later, mut is_same) = (other.tick > call.tick, other.tick == call.tick);
+    // A scheduler that fires just before each boundary calls in the period before that of its tick's number.
+    if let Some(period) = other.moved_to.as_ref().filter(|_| schedule.cron_line().is_none()) {
+        let called = call.wall.saturating_sub(plan().skew * 2 + ms(1));
+        is_later |= period.start > called;
+        is_same |= period.end > called + schedule.window();
+    }
+    let ended = if is_later { other.ended.map(|(at, _)| at) } else { other.completed(schedule) };
+    (is_later || is_same) && ended.into_iter().chain(other.settled).any(|time| time <= at)
 }
 
 /// After a loss of data, a failed run can count for the period of an earlier success, which `call` still sees.

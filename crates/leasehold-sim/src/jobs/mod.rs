@@ -86,7 +86,7 @@ impl Job {
             fail(Violation::LostTick, format!("{call:?} ran for tick {later}"));
         }
         call.tick = later;
-        call.has_moved = true;
+        call.moved_to = Some(self.starts[later as usize]..self.starts[later as usize + 1]);
     }
 }
 
@@ -177,7 +177,7 @@ fn start_scheduler(crowd: &Rc<Crowd>, job: &Rc<Job>, process: &Rc<Process>) {
 
 async fn call(job: &Job, schedule: &Schedule, process: &Process, tick: u32) {
     let (index, waits) = (job.calls.borrow().len(), !chance(job.impatience));
-    job.calls.borrow_mut().push(Call { tick, waits, made: elapsed(), ..Call::default() });
+    job.calls.borrow_mut().push(Call { tick, waits, made: elapsed(), wall: wall(), ..Call::default() });
     report::update(|report| report.calls += 1);
     trace!("calls tick {tick} at {:?}", wall());
     let mutex = process.locks.mutex(NAME).ttl(plan().ttl);

@@ -305,6 +305,23 @@ fn waiter_behind_a_long_run_of_its_tick_is_skipped() {
 }
 
 #[test]
+fn waiter_behind_a_long_failure_retries_its_own_tick() {
+    on_memory(async |_, process| {
+        until(secs(1)).await;
+        let (job, schedule) = (process.locks.mutex("a"), cron().retry_failed(true));
+        let long = Box::pin(job.run_once(&schedule, async |_| {
+            until(secs(200)).await;
+            Err::<(), _>(())
+        }));
+        let retry = async {
+            until(secs(2)).await;
+            Box::pin(job.run_once(&schedule, async |held| Ok::<_, ()>(held.tick()))).await.unwrap()
+        };
+        assert!(matches!(join(long, retry).await.1, Outcome::Ran(Ok(ran)) if ran == Some(tick(0))));
+    });
+}
+
+#[test]
 fn call_that_names_a_forgotten_tick_runs_nothing() {
     on_memory(async |_, process| {
         let locks = &process.locks;

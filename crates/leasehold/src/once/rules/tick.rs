@@ -49,11 +49,17 @@ impl Call {
         schedule.period_start_at(self.place(schedule, runs)?.tick.counts_for)
     }
 
-    /// The start of the current period, if a run for `tick` may have left a record that has expired since. The store
-    /// keeps no record for longer than `most_kept`.
-    pub(crate) fn outlasts(self, schedule: &Schedule, tick: Tick, most_kept: Duration) -> Option<SystemTime> {
-        let period = schedule.period_at(tick.counts_for).filter(|_| schedule.key.is_none())?;
-        if self.granted < period.end {
+    /// The start of the current period, if the call's own tick has no record, but may have had one that has expired.
+    /// The store keeps no record for longer than `most_kept`.
+    pub(crate) fn outlasts(
+        self,
+        schedule: &Schedule,
+        runs: &[Run],
+        most_kept: Duration,
+    ) -> Option<SystemTime> {
+        let place = self.place(schedule, runs)?;
+        let period = schedule.period_at(place.tick.counts_for)?;
+        if schedule.key.is_some() || !place.runs.is_empty() || self.granted < period.end {
             return None;
         }
         // From the start of the period, because that run may have been much earlier than this call.
