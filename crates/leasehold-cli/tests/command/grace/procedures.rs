@@ -49,8 +49,6 @@ const SENTINEL: Page = (
         ("stop-master", &["Stop", "master"]),
         ("fail-over", &["`SENTINEL FAILOVER`"]),
         ("start-old-master", &[]),
-        // An alternative to these steps, which `stores::upgrade_steps` follows.
-        ("repoint", &["`SENTINEL REMOVE", "`SENTINEL MONITOR", "auth-pass"]),
     ],
 );
 const CLUSTER: Page = (

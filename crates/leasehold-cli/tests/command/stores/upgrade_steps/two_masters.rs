@@ -12,7 +12,7 @@ use super::passwords::{
 };
 use super::{await_link, beside_a_holder_and_a_waiter, run_on, section, upgrade_step};
 use crate::common::{TestEnv, eventually, json_lines, text};
-use crate::manual::steps::{Procedure, step, steps};
+use crate::manual::steps::{Procedure, steps};
 use crate::stores::servers::assert_has;
 
 const PAGE: &str = "docs/reference/stores/sentinel.md";
@@ -20,7 +20,7 @@ pub(super) const LINK: &str = "sentinel.md#repair-two-masters";
 
 const REPAIR: Procedure = &[
     ("stop-clients", &["Stop", "holders"]),
-    ("back-up", &["every server", "`BGSAVE`", "`rdb_bgsave_in_progress:0`", "`dump.rdb`"]),
+    ("back-up", &["every server", "data directory", "`BGSAVE`", "`rdb_bgsave_in_progress:0`", "`dump.rdb`"]),
     ("choose", &["`DBSIZE`"]),
     ("remove", &["every sentinel", "`sentinel.conf`", "`SENTINEL REMOVE "]),
     ("keep", &["`REPLICAOF NO ONE`"]),
@@ -33,6 +33,14 @@ const REPAIR: Procedure = &[
     ("check-jobs", &["`leasehold jobs`", "pause", "second time"]),
 ];
 
+const PROMOTION: Procedure = &[
+    ("stop-old", &["Stop", "master"]),
+    ("promote", &["`REPLICAOF NO ONE`", "`CONFIG REWRITE`"]),
+    ("follow", &["every other replica", "`REPLICAOF HOST PORT`", "`CONFIG REWRITE`"]),
+    ("repoint", &["`SENTINEL REMOVE ", "`SENTINEL MONITOR ", "auth-pass"]),
+    ("start-old", &["`replicaof HOST PORT`", "before"]),
+];
+
 const FINISHED_JOB: &str = "run --once-per 30days --slot x invoices -- echo ran";
 const PAUSED_JOB: &str = "run --record migrate -- echo ran";
 
@@ -40,9 +48,14 @@ fn repair_steps() -> Vec<(&'static str, String)> {
     steps(PAGE, &section(PAGE, "Repair two masters"), REPAIR)
 }
 
+fn promotion_steps() -> Vec<(&'static str, String)> {
+    steps(PAGE, &section(PAGE, "Promote a replica by hand"), PROMOTION)
+}
+
 #[test]
 fn manual_has_the_steps_that_are_tested() {
     repair_steps();
+    promotion_steps();
 }
 
 /// Runs the commands of a step, with `master` for its placeholders.
@@ -173,13 +186,27 @@ fn changelog_keeps_the_data_if_only_a_replica_has_it() {
 #[ignore = "needs redis, extra-time"]
 fn sentinels_can_fail_over_after_a_promotion_by_hand() {
     let mut site = deployment([server(""), server("")], 1, "");
+    site.servers.push(server("").replica_of(site.servers[0].port()).start());
+    await_link(&site.servers[2]);
     let options = saved_options(&site.sentinels[0]);
-    let [old, new] = [&site.servers[..1], &site.servers[1..]];
-    run_on(old, &format!("REPLICAOF 127.0.0.1 {}", new[0].port()));
-    run_on(new, "REPLICAOF NO ONE");
-    run_step(&step(&section(PAGE, "Restarts and failovers"), "repoint"), &site.sentinels, &new[0]);
-    for command in options {
-        run_on(&site.sentinels, &command);
+    for (name, step) in promotion_steps() {
+        let Deployment { servers, sentinels } = &mut site;
+        match name {
+            "stop-old" => servers[0].stop(),
+            "promote" => run_step(&step, &servers[1..2], &servers[1]),
+            "follow" => run_step(&step, &servers[2..], &servers[1]),
+            "repoint" => {
+                run_step(&step, sentinels, &servers[1]);
+                options.iter().for_each(|command| run_on(sentinels, command));
+            }
+            "start-old" => {
+                let port = servers[1].port();
+                servers[0] = server("").replica_of(port).start();
+            }
+            _ => panic!("the test does not know this step: {step}"),
+        }
     }
+    site.servers.iter().for_each(await_link);
+    assert_has(&site.servers[1].cli(&["INFO", "replication"]), "connected_slaves:2");
     fail_over(&mut site);
 }
