@@ -9,7 +9,7 @@ from opcode import opmap
 
 from . import _native
 from ._entries import Entry, offer_to_wrapper, running_task, site_of
-from ._errands import WARNING, log, queue_exception
+from ._errands import WARNING, log, queue_exception, queue_warning
 from ._errors import LeaseholdError, LockLost
 from ._waiting import block, bridge
 
@@ -198,7 +198,7 @@ class Block:
                 f"work under the lock {hold.shown_name} was cancelled; if it awaited a thread, that goes on without "
                 "the lock, so lock inside that thread (logged at most once a minute)"
             )
-            _native.queue_warning(message, "work cancelled", hold.shown_name, None)
+            queue_warning(message, "work cancelled", hold.shown_name)
 
     def _release_failed(
         self, hold: _native.Hold, failure: LeaseholdError, error: BaseException | None
@@ -215,8 +215,7 @@ class Block:
             fields = {"event": event, "lock": hold.shown_name, "error": str(failure)}
             log(WARNING, f"{event}: {failure}", fields)
         else:
-            # A cancellation or an interrupt must not wait for a log handler.
-            _native.queue_warning(f"{event}: {failure}", event, hold.shown_name, str(failure))
+            queue_warning(f"{event}: {failure}", event, hold.shown_name, str(failure))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

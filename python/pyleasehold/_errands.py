@@ -26,15 +26,22 @@ def log(level: int, message: str, fields: Mapping[str, object] | None = None) ->
         _print(message)
 
 
+def queue_warning(message: str, event: str, lock: str | None, error: str | None = None) -> None:
+    """For the path of a cancellation, which must not wait for the log's handlers."""
+    if not _native.queue_warning(message, event, lock, error):
+        # As in an exit handler that runs after ours.
+        _print(message)
+
+
 def queue_exception(message: str, error: Exception, lock: str | None) -> None:
-    """Warns of an exception that a cancellation replaces. The cancellation does not wait for the log's handlers."""
+    """Warns of an exception that a cancellation replaces."""
     import traceback
 
     try:
         shown, trace = repr(error), "".join(traceback.format_exception(error)).rstrip()
     except Exception:  # noqa: BLE001 - the exception's own methods can fail
         shown = trace = type(error).__name__
-    _native.queue_warning(f"{message}:\n{trace}", "exception replaced", lock, shown)
+    queue_warning(f"{message}:\n{trace}", "exception replaced", lock, shown)
 
 
 def _handle(level: int, message: str, fields: Mapping[str, object] | None) -> None:

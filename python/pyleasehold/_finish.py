@@ -5,7 +5,6 @@ from __future__ import annotations
 import _thread
 import asyncio
 import inspect
-import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
@@ -79,8 +78,8 @@ class _Call:
         self._is_stopped = False
         # Whether the caller's next cancellation comes from a loss.
         self._is_loss_announced = False
-        # Whether the caller's `cancelling()` counts a request of an anyio scope.
-        self._counts_scope = False
+        # The caller's `cancelling()` after its first cancellation, if that came from a scope of anyio.
+        self._count_after_scope: int | None = None
 
     def start(self) -> None:
         self._held.check()
@@ -170,13 +169,8 @@ class _Call:
         # But that scope lets no other end there, so the block of a lost lock passes the earlier one on.
         if self._is_loss_announced:
             vars(cancellation)["_displaced"] = self._cancellation
-        elif self._counts_scope and self._caller:
-            # The scope's cancellation is never raised. If it still counted, an `asyncio.timeout` inside that scope
-            # would take its own cancellation for somebody else's, and end the task.
-            self._caller.uncancel()
-            self._counts_scope = False
-        elif self._cancellation is None and (anyio := loaded("anyio")):
-            self._counts_scope = anyio.current_effective_deadline() == -math.inf
+        elif self._cancellation is None and self._caller and "cancel scope" in str(cancellation):
+            self._count_after_scope = self._caller.cancelling()
         self._cancellation, self._is_loss_announced = cancellation, False
         if self._watch is None:
             try:
@@ -213,7 +207,20 @@ class _Call:
             elif failure is not None:
                 raise failure
             vars(self._cancellation)["_was_postponed"] = True
+        self._drop_scopes_request()
         raise self._cancellation
+
+    def _drop_scopes_request(self) -> None:
+        """Takes a scope's cancellation out of the caller's count, if that of a timeout may have replaced it.
+
+        Otherwise an `asyncio.timeout` inside the scope takes its own for somebody else's, and ends the task. With any
+        further request, the count must stay, or that timeout or a lost lock would swallow a real cancellation.
+        """
+        if self._count_after_scope is None or not self._caller or not self._cancellation:
+            return
+        # A timeout sends no message, unlike a scope or a loss.
+        if self._caller.cancelling() == self._count_after_scope + 1 and not self._cancellation.args:
+            self._caller.uncancel()
 
     def close(self) -> None:
         _loop.finishing.pop(self._caller, None)

@@ -45,16 +45,18 @@ struct Queue {
 static QUEUE: PerProcess<Queue> = PerProcess::new();
 
 impl Queue {
-    fn push(&self, level: u8, record: Record) {
+    /// Returns false if the record is dropped.
+    fn push(&self, level: u8, record: Record) -> bool {
         let mut state = locked(&self.state);
         if state.is_stopped || state.events.len() >= MAX_QUEUED {
-            return;
+            return false;
         }
         state.events.push_back((level, record));
         if !state.has_errand {
             // After a failure, the next event tries again.
             state.has_errand = Errand("deliver_logs", Box::new(|py| Ok(PyTuple::empty(py)))).post();
         }
+        true
     }
 }
 
@@ -164,20 +166,20 @@ pub(crate) fn forward_logs(py: Python<'_>, with_debug: bool) -> PyResult<()> {
     errands::prepare(py)
 }
 
-/// Logs a warning of the package without waiting for a handler.
+/// Logs a warning of the package without waiting for a handler. Returns false if the queue is full or has stopped.
 #[pyfunction]
 pub(crate) fn queue_warning(
     message: &Bound<'_, PyString>,
     event: String,
     lock: Option<String>,
     error: Option<&Bound<'_, PyString>>,
-) {
+) -> bool {
     // An exception's text may have surrogates, as from a file name.
     let text = |it: &Bound<'_, PyString>| it.to_string_lossy().into_owned();
     let fields = [("lock", lock), ("error", error.map(text))];
     let fields = fields.into_iter().filter_map(|(name, value)| Some((name, Value::Text(value?)))).collect();
     let record = Record { message: text(message), shown: String::new(), fields, event: Some(event) };
-    QUEUE.current().push(30, record);
+    QUEUE.current().push(30, record)
 }
 
 /// Takes the queued events. An empty result ends the errand.

@@ -278,6 +278,38 @@ def test_timeout_inside_a_cancelled_scope_of_anyio_does_not_end_the_task(run, lo
         assert (await outcome(task), task.cancelling(), work.events) == ("went on", 0, ["committed"])
 
 
+@pytest.mark.parametrize(
+    "events", ["scope cancel timeout", "scope timeout cancel", "cancel+scope timeout", "scope cancel loss"]
+)
+@pytest.mark.parametrize("timeout_is", ["outside", "inside"])
+def test_real_cancellation_survives_a_scope_of_anyio_and_a_timeout_or_loss(
+    run, lock_world, events, timeout_is
+):
+    actions = {"loss": lambda: lock_world.lose("a")}
+
+    async def request(work):
+        with suppress(TimeoutError, LockLost):
+            async with mutex as held, asyncio.timeout(None) as outside:
+                with anyio.CancelScope() as scope:
+                    async with asyncio.timeout(None) as inside:
+                        timeout = outside if timeout_is == "outside" else inside
+                        actions.update(scope=scope.cancel, timeout=lambda: timeout.reschedule(0))
+                        await held.finish_async(work)
+
+    @run
+    async def _():
+        work = Work()
+        task = await work.start(request(work()))
+        actions["cancel"] = task.cancel
+        for together in events.split():
+            for event in together.split("+"):
+                actions[event]()
+            await settle()
+        work.end.set()
+        await outcome(task)
+        assert task.cancelled()
+
+
 @pytest.mark.parametrize("scope_is", ["outside", "inside"])
 def test_loss_after_a_cancellation_by_anyio_ends_the_block(run, lock_world, scope_is):
     async def request(work):

@@ -454,5 +454,7 @@ def test_set_stops_reading_an_endless_iterator_at_its_limit(locks):
 
     with pytest.raises(pyleasehold.InvalidArgument, match="the limit is 65536"):
         locks.all(endless())
+    with pytest.raises(pyleasehold.InvalidArgument, match="has not ended"):
+        locks.all(itertools.repeat("a", 1_000_001))
     with locks.all(itertools.chain(itertools.repeat("first", 70_000), ["last"])) as held:
         assert list(held.fencing_tokens) == ["first", "last"]

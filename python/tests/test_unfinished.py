@@ -357,6 +357,24 @@ def test_warning_of_a_cancellation_neither_delays_nor_replaces_it(
     _native.flush_logs()
 
 
+def test_failure_of_cancelled_work_is_reported_from_the_last_exit_handler(name):
+    code = """
+        import asyncio
+        async def work(caller):
+            caller.cancel()
+            await asyncio.sleep(0)
+            raise ValueError("the commit failed")
+        async def request():
+            async with locks.mutex(name) as held:
+                await held.finish_async(work(asyncio.current_task()))
+        async def main():
+            await asyncio.gather(request(), return_exceptions=True)
+        asyncio.run(locks.mutex(name).holders_async())
+    """
+    before = "import atexit; atexit.register(lambda: asyncio.run(main()))"
+    assert "ValueError: the commit failed" in run(*program("memory:", name, code, before)).stderr
+
+
 def test_log_handler_that_raises_does_not_fail_a_skipped_call(locks, name, monkeypatch, caplog, capfd):
     caplog.set_level(logging.INFO, "pyleasehold")
     job = locks.once(name, per="1day", slot="first")(lambda: "ran")
