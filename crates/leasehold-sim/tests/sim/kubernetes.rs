@@ -442,39 +442,34 @@ fn probe_of_a_slow_server_warns_and_one_of_a_hanging_server_names_webhooks() {
 
 #[test]
 fn wait_that_ends_while_writes_hang_names_webhooks_in_time() {
-    for is_first_try in [false, true] {
-        scripted(async move {
-            let (cluster, process, _) = start().await;
-            cluster.set_condition(Condition::SlowWrites(secs(600)));
-            let call = process.run(async move |process| {
-                let (set, limit) = (process.locks.all(["a"]), now().plus(secs(8)));
-                let result = if is_first_try {
-                    try_before_waiting(&set, limit).await
-                } else {
-                    set.lock_for(secs(8)).await
-                };
-                let error = result.unwrap_err();
-                assert!(
-                    error.kind() == ErrorKind::Unknown && error.to_string().contains("webhook"),
-                    "{error}"
-                );
-                assert!(now() < limit.plus(secs(1)), "{:?} late", now().since(limit));
-            });
-            call.await;
-        });
-    }
-}
-
-#[test]
-fn first_try_on_a_slow_server_may_outlast_a_short_wait() {
     scripted(async {
         let (cluster, process, _) = start().await;
-        cluster.set_condition(Condition::SlowWrites(secs(3)));
+        cluster.set_condition(Condition::SlowWrites(secs(600)));
+        let call = process.run(async |process| {
+            let limit = now().plus(secs(8));
+            let error = process.locks.all(["a"]).lock_for(secs(8)).await.unwrap_err();
+            assert!(error.kind() == ErrorKind::Unknown && error.to_string().contains("webhook"), "{error}");
+            assert!(now() < limit.plus(secs(1)), "{:?} late", now().since(limit));
+        });
+        call.await;
+    });
+}
+
+/// A command that gave up sooner could exit with a grant that it never hears of.
+#[test]
+fn first_try_recovers_from_a_timeout_even_after_a_short_wait_has_ended() {
+    scripted(async {
+        let (cluster, process, _) = start().await;
+        cluster.set_condition(Condition::SlowWrites(secs(600)));
         let call = process.run(async |process| {
             let tried = try_before_waiting(&process.locks.all(["a"]), now().plus(secs(1))).await;
             assert!(tried.unwrap().is_some());
         });
-        call.await;
+        let repair = async {
+            sleep(secs(7)).await;
+            cluster.set_condition(Condition::Healthy);
+        };
+        futures_util::future::join(call, repair).await;
     });
 }
 
