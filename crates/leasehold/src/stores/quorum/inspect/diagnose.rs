@@ -78,7 +78,7 @@ impl Quorum {
             warnings.push(Check(Finding::COMPARISON).note(
                 format!("no server id from {}", unidentified.join(", ")),
                 "doctor could not check that each node has a server of its own: only Redis and PostgreSQL give an \
-                 id, and only if the user may call INFO or pg_postmaster_start_time()",
+                 id, and only if they are up and the user may call INFO or pg_postmaster_start_time()",
             ));
         }
         warnings
