@@ -81,9 +81,12 @@ impl Job {
         call.started = Some(elapsed());
         call.token = Some(guard.fencing_token());
         let period = (0..).zip(&self.starts).find(|(_, start)| Some(UNIX_EPOCH + **start) == guard.tick());
-        let Some((later, _)) = period.filter(|(number, _)| *number > call.tick) else { return };
-        if !self.may_be_forgotten(call.tick) {
-            fail(Violation::LostTick, format!("{call:?} ran for tick {later}"));
+        let Some((later, start)) = period else { return };
+        if !self.may_be_forgotten(call.tick) || *start <= call.wall {
+            if later > call.tick {
+                fail(Violation::LostTick, format!("{call:?} ran for tick {later}"));
+            }
+            return;
         }
         call.tick = later;
         call.moved_to = Some(self.starts[later as usize]..self.starts[later as usize + 1]);

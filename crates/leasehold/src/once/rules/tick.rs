@@ -50,20 +50,14 @@ impl Call {
     }
 
     /// The start of the current period, if the call's own tick has no record, but may have had one that has expired.
-    /// The store keeps no record for longer than `most_kept`.
-    pub(crate) fn outlasts(
-        self,
-        schedule: &Schedule,
-        runs: &[Run],
-        most_kept: Duration,
-    ) -> Option<SystemTime> {
+    pub(crate) fn outlasts(self, schedule: &Schedule, runs: &[Run]) -> Option<SystemTime> {
         let place = self.place(schedule, runs)?;
         let period = schedule.period_at(place.tick.counts_for)?;
         if schedule.key.is_some() || !place.runs.is_empty() || self.granted < period.end {
             return None;
         }
         // From the start of the period, because that run may have been much earlier than this call.
-        let kept = schedule.two_periods(period.start).min(most_kept);
+        let kept = schedule.two_periods(period.start);
         // Its host may have been ahead, or have called just before the period began.
         let margin = schedule.window.min(kept / 8);
         if self.granted + margin < period.start + kept {

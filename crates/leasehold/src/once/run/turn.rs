@@ -132,8 +132,7 @@ impl Turn {
 /// 3. it finds no record, and runs the tick again.
 fn leave_forgotten_tick(job: &Job, schedule: &Schedule, found: &mut LookUp) -> Result<()> {
     let Ok(Verdict::Due(_)) = found.verdict(schedule, found.call.granted) else { return Ok(()) };
-    let most_kept = job.store.guarantees().most_note_ttl();
-    let Some(current) = found.call.outlasts(schedule, &found.runs, most_kept) else { return Ok(()) };
+    let Some(current) = found.call.outlasts(schedule, &found.runs) else { return Ok(()) };
     if let Some(named) = schedule.named_tick {
         let what = format!(
             "the tick of {} is skipped: it is too old to tell whether it ran",
