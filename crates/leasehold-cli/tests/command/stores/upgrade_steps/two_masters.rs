@@ -197,7 +197,9 @@ fn sentinels_can_fail_over_after_a_promotion_by_hand() {
             "follow" => run_step(&step, &servers[2..], &servers[1]),
             "repoint" => {
                 run_step(&step, sentinels, &servers[1]);
-                options.iter().for_each(|command| run_on(sentinels, command));
+                for command in &options {
+                    run_on(sentinels, command);
+                }
             }
             "start-old" => {
                 let port = servers[1].port();
