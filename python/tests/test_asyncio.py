@@ -430,7 +430,7 @@ def test_error_of_the_work_is_logged_if_an_exit_interrupts_the_release(
         # As a signal handler does during the wait for the store.
         monkeypatch.setattr("pyleasehold._block.block", lambda *_, **__: sys.exit(0))
         raise ValueError("the work failed")
-    assert "ValueError: the work failed" in caplog.text
+    eventually(lambda: "ValueError: the work failed" in caplog.text)
 
 
 class SteppedLoop:
