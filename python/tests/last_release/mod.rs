@@ -21,8 +21,13 @@ fn its_tests_pass() {
         let redis = if file == "test_scripts.py" { RedisServer::rented() } else { RedisServer::start() };
         let urls = [redis.url(), postgres.url(), etcd.url(), consul.url()].join(" ");
         let stores = format!("memory: sqlite:locks.db {urls}");
-        let servers =
-            [("REDIS", redis.url()), ("POSTGRES", postgres.url()), ("ETCD", etcd.url()), ("STORES", stores)];
+        let servers = [
+            ("REDIS", redis.url()),
+            ("STORE", redis.url()),
+            ("POSTGRES", postgres.url()),
+            ("ETCD", etcd.url()),
+            ("STORES", stores),
+        ];
         let path = format!("{folder}/{file}");
         let arguments = ["-m", "pytest", "-q", "--basetemp=tmp", "-m", "not long", &path];
         catch_unwind(|| crate::python("pyleasehold", &arguments, &servers)).is_err()
