@@ -81,7 +81,7 @@ class History(_Report):
     """The last runs of a job, on any host."""
 
     runs: list[Run]
-    """The last 20, newest first. If none of them failed, the newest earlier run that did not succeed follows them."""
+    """The last 20, newest first. If they all succeeded, the newest earlier run that did not follows them."""
     last_success: Run | None
     """Even if more than 20 have failed since."""
     read_at: float
