@@ -26,7 +26,9 @@ pub(super) fn check(stops: &[Stop], calls: &mut [Call], kept: Duration) {
             Ok(Some(run)) => Some(run),
             Err(_) => None,
         };
-        let target = run.and_then(|run| calls.iter().position(|call| call.token == Some(run.token)));
+        // A store that has lost its data can grant a token again. The stop has then met the later run.
+        let is_target = |call: &Call| call.made <= stop.during.end && call.token == run.map(|run| run.token);
+        let target = (0..calls.len()).filter(|at| is_target(&calls[*at])).max_by_key(|at| calls[*at].started);
         let (Some(run), Some(target)) = (run, target) else {
             // It failed halfway, or met a run whose work never began.
             for call in calls.iter_mut().filter(|call| call.made <= stop.during.end) {
