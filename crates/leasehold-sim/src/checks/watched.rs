@@ -271,20 +271,4 @@ impl Store for Watched {
     fn liveness_file(&self) -> Option<Arc<File>> {
         self.store.liveness_file()
     }
-
-    async fn woken(&self, ticket: &Ticket) -> Woken {
-        self.wait_for_grant(ticket).await
-    }
-
-    fn company(&self, name: &Name) -> u64 {
-        self.renewal_group(name)
-    }
-
-    async fn disturbed(&self) {
-        self.revalidation_needed().await;
-    }
-
-    fn lifeline(&self) -> Option<Arc<File>> {
-        self.liveness_file()
-    }
 }

@@ -243,6 +243,4 @@ impl Store for LazyStore {
     fn liveness_file(&self) -> Option<Arc<File>> {
         self.store.get().and_then(|store| store.liveness_file())
     }
-
-    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed, liveness_file);
 }

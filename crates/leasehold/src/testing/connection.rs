@@ -170,6 +170,4 @@ impl Store for Connection {
     fn liveness_file(&self) -> Option<Arc<File>> {
         self.store.liveness_file()
     }
-
-    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed, liveness_file);
 }

@@ -322,10 +322,7 @@ fn wrappers_of_stores_are_linted_for_missing_methods() {
     let mut linted = 0;
     for file in crate::repo::files("crates", ".rs") {
         let is_store = file.starts_with("crates/leasehold/src/stores/") && file.ends_with("/mod.rs");
-        if is_store && !file.contains("/quorum/") && !file.contains("/ring/")
-            || file.contains("/examples/")
-            || file.contains("/release_1/")
-        {
+        if is_store && !file.contains("/quorum/") && !file.contains("/ring/") || file.contains("/examples/") {
             continue;
         }
         let code = crate::repo::read(&file);

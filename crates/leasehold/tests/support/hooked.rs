@@ -140,16 +140,4 @@ impl<H: Hooks> Store for Hooked<H> {
     fn is_connected(&self) -> bool {
         self.0.inner().is_connected()
     }
-    async fn woken(&self, ticket: &Ticket) -> Woken {
-        self.wait_for_grant(ticket).await
-    }
-    fn company(&self, name: &Name) -> u64 {
-        self.renewal_group(name)
-    }
-    async fn disturbed(&self) {
-        self.revalidation_needed().await;
-    }
-    fn lifeline(&self) -> Option<Arc<File>> {
-        self.liveness_file()
-    }
 }

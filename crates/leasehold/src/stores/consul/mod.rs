@@ -43,7 +43,7 @@ use lock::waiting::Waiting;
 use state::claims::{self, Claims};
 use state::leases::Sessions;
 
-pub use client::config::{ConsulConfig, DEFAULT_TIMEOUT, MAX_LOCK_DELAY, MOST_LOCK_DELAY, TOKEN_VARIABLE};
+pub use client::config::{ConsulConfig, DEFAULT_TIMEOUT, MAX_LOCK_DELAY, TOKEN_VARIABLE};
 
 /// The limit on attempts at an operation, which is repeated if the key changes between two of its requests.
 const MAX_ATTEMPTS: usize = 4;
@@ -270,6 +270,4 @@ impl Store for ConsulStore {
     async fn diagnose(&self) -> Vec<Finding> {
         self.findings().await.unwrap_or_else(round_trip::unreachable)
     }
-
-    crate::store::former_names!(wait_for_grant, revalidation_needed);
 }

@@ -218,6 +218,4 @@ impl Store for KubernetesStore {
         let findings = diagnose::findings(self.client.clone(), self.census.max());
         self.client.run(findings).await.unwrap_or_else(round_trip::unreachable)
     }
-
-    crate::store::former_names!(wait_for_grant, renewal_group);
 }

@@ -522,8 +522,6 @@ impl Store for MemoryStore {
             "other processes are not excluded: use it for tests only",
         )]
     }
-
-    crate::store::former_names!(wait_for_grant);
 }
 
 #[cfg(test)]

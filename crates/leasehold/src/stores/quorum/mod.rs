@@ -29,9 +29,6 @@ use state::attempt;
 pub use client::node::{NodeSource, Opening};
 pub use state::{MIN_NODES, NEEDED_NODE_TIMEOUT, NODE_TIMEOUT};
 
-#[doc(hidden)]
-pub const LEAST_NODES: usize = MIN_NODES;
-
 /// A store that holds each lock on a majority of independent nodes.
 ///
 /// ```
@@ -240,8 +237,6 @@ impl Store for QuorumStore {
     fn liveness_file(&self) -> Option<Arc<File>> {
         None
     }
-
-    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed, liveness_file);
 }
 
 #[cfg(test)]

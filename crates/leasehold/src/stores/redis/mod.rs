@@ -194,8 +194,6 @@ impl Store for RedisStore {
         findings.extend(outsiders(self).await);
         findings
     }
-
-    crate::store::former_names!(wait_for_grant, revalidation_needed);
 }
 
 #[cfg(test)]

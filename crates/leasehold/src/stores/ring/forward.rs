@@ -234,6 +234,4 @@ impl Store for RingStore {
     fn liveness_file(&self) -> Option<Arc<File>> {
         None
     }
-
-    crate::store::former_names!(wait_for_grant, renewal_group, revalidation_needed, liveness_file);
 }

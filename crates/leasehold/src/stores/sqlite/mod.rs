@@ -196,6 +196,4 @@ impl Store for SqliteStore {
     fn liveness_file(&self) -> Option<Arc<File>> {
         Some(locked(&self.liveness_file).clone())
     }
-
-    crate::store::former_names!(wait_for_grant, liveness_file);
 }

@@ -99,15 +99,3 @@ impl Ticket {
         self.holder.as_ref()
     }
 }
-
-/// Former names.
-#[doc(hidden)]
-impl Ticket {
-    pub fn without_line(claim: &Claim) -> Self {
-        Self::without_queue(claim)
-    }
-
-    pub fn is_in_line(&self) -> bool {
-        self.is_queued()
-    }
-}

@@ -16,9 +16,6 @@ use crate::types::Result;
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest lock-delay that Consul accepts.
 pub const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
-/// An alias of [`MAX_LOCK_DELAY`].
-#[doc(hidden)]
-pub const MOST_LOCK_DELAY: Duration = MAX_LOCK_DELAY;
 /// The environment variable that supplies the ACL token if the URL has none.
 pub const TOKEN_VARIABLE: &str = "LEASEHOLD_CONSUL_TOKEN";
 

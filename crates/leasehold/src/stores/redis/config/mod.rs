@@ -300,13 +300,6 @@ impl RedisConfig {
         self
     }
 
-    /// The former name of `without_queue`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn without_line(self) -> Self {
-        self.without_queue()
-    }
-
     /// The TTL against which `doctor` judges the time of a failover.
     pub(super) fn expected_ttl(&self) -> Duration {
         self.setup.ttl.unwrap_or(DEFAULT_TTL.min(self.grace.unwrap_or(DEFAULT_TTL)))
