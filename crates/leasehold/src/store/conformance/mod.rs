@@ -54,23 +54,15 @@ pub use waiting::{
     the_queue_is_served_in_order,
 };
 
-// Former names, which `Clause::name` still reports.
-#[doc(hidden)]
-pub use self::{
-    notes_are_not_locks as notes_are_no_locks,
-    releasing_again_is_not_an_error as releasing_again_is_an_answer,
-    the_queue_is_served_in_order as the_line_is_served_in_order,
-};
-
 /// A running check.
 pub type Check<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// A clause of the contract and its check.
 #[derive(Clone, Copy, Debug)]
 pub struct Clause {
-    /// The number in the contract.
+    /// The number in the contract, which is stable across releases.
     pub number: u8,
-    /// An identifier for the check that is stable across releases.
+    /// The name of the check's function in this module.
     pub name: &'static str,
     /// The check. Panics if the store violates the clause.
     pub check: for<'a> fn(&'a dyn Store) -> Check<'a>,
@@ -91,11 +83,11 @@ clauses! {
     1 one_holder,
     2 same_claim_same_grant,
     3 release_by_a_stranger_changes_nothing,
-    4 releasing_again_is_an_answer,
+    4 releasing_again_is_not_an_error,
     5 an_unrenewed_claim_becomes_free,
     6 renewing_after_a_loss_says_lost,
     7 tokens_grow,
-    8 the_line_is_served_in_order,
+    8 the_queue_is_served_in_order,
     9 a_cancelled_acquire_leaves_nothing,
     10 a_late_request_creates_nothing,
     11 names_never_collide,
@@ -103,7 +95,7 @@ clauses! {
     13 a_dead_waiter_delays_nobody_for_long,
     14 a_lock_is_revoked_from_one_grant_only,
     15 a_hold_is_known_by_its_claim,
-    16 notes_are_no_locks,
+    16 notes_are_not_locks,
     17 modes_let_readers_share,
     18 modes_count_permits,
     19 modes_keep_holders_apart,
