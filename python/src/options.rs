@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use leasehold::{LockOptions, Locks, Mode, Mutex, MutexSet, Name, Owner, once};
+use leasehold::store::Name;
+use leasehold::{LockOptions, Locks, Mode, Mutex, MutexSet, Owner, once};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};
 

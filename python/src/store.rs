@@ -4,7 +4,8 @@ use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
 
 use leasehold::once::{Begun, PastRun, RunLog};
-use leasehold::{Connector, Locks, MutexSet, Name, admin, clock};
+use leasehold::store::Name;
+use leasehold::{Connector, Locks, MutexSet, admin, clock};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;

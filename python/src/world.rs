@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use leasehold::blocking::block_on;
 use leasehold::clock::{self, Instant};
-use leasehold::store::{Acquired, Claim, Store as _};
-use leasehold::{Locks, Name, once, testing};
+use leasehold::store::{Acquired, Claim, Name, Store as _};
+use leasehold::{Locks, once, testing};
 use pyo3::prelude::*;
 
 use crate::call::{Call, reply};

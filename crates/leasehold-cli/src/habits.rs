@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ErrorKind};
-use leasehold::Escaped;
+use leasehold::store::Escaped;
 
 use crate::child;
 use crate::lock::request::LockArgs;

@@ -284,7 +284,7 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
         sleep(lease / 8).await;
     }
     let (name, limit) = (pick(plan.names), RECOVERY + lease * 8);
-    let ttl = plan.grace.unwrap_or(leasehold::DEFAULT_TTL);
+    let ttl = plan.grace.unwrap_or(leasehold::admin::DEFAULT_TTL);
     let last_call = pick(&crowd.processes()).run(async move |process| {
         // A TTL that a grace keeps short leaves one request too little time to find its connection silent.
         let mutex = process.locks.mutex(name).ttl(ttl).wait_for_store(ttl < secs(10));

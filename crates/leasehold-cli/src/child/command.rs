@@ -49,7 +49,7 @@ pub(super) fn not_found(program: &OsStr, can_run: impl FnOnce(&Path) -> bool) ->
     if Path::new(program).components().count() != 1 || !can_run(&Path::new(".").join(program)) {
         return (code, why);
     }
-    let program = leasehold::Escaped(program.as_encoded_bytes());
+    let program = leasehold::store::Escaped(program.as_encoded_bytes());
     (code, format!("{why}; for the one in the current directory, write .{MAIN_SEPARATOR}{program}"))
 }
 
@@ -64,7 +64,7 @@ fn is_for_a_shell(word: &str) -> bool {
 
 /// The exit code and the message for a program that cannot be executed.
 pub(super) fn exec_error(program: &OsStr, error: &io::Error) -> (u8, String) {
-    let program = leasehold::Escaped(program.as_encoded_bytes());
+    let program = leasehold::store::Escaped(program.as_encoded_bytes());
     match error.kind() {
         io::ErrorKind::NotFound => (exit::NOT_FOUND, format!("{program}: command not found")),
         io::ErrorKind::PermissionDenied => {

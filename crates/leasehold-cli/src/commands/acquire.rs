@@ -4,8 +4,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
+use leasehold::admin::Handle;
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, Handle, Locks};
+use leasehold::{Error, Locks};
 use serde_json::json;
 use tokio::sync::oneshot;
 

@@ -4,7 +4,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold::{Asked, Connector, Holder, LockView, Locks, Name, Result, clock, internal};
+use leasehold::admin::{Asked, Holder, LockView};
+use leasehold::store::Name;
+use leasehold::{Connector, Locks, Result, clock, internal};
 
 use crate::inspect::pattern;
 use crate::inspect::poll::{poll_until, show_reclaimed};

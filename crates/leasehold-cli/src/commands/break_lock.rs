@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use leasehold::{
-    Break, Broken, FencingToken, Handle, Holder, LockView, Locks, Name, RENEWALS_PER_TTL, Result, internal,
-};
+use leasehold::admin::{Break, Broken, Handle, Holder, LockView, RENEWALS_PER_TTL};
+use leasehold::store::Name;
+use leasehold::{FencingToken, Locks, Result, internal};
 use serde_json::{Value, json};
 
 use crate::inspect::pattern::Pattern;

@@ -3,8 +3,10 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use leasehold::admin::LockView;
 use leasehold::internal::find_break;
-use leasehold::{FencingToken, Guarantees, LockView, Name, Result};
+use leasehold::store::{Guarantees, Name};
+use leasehold::{FencingToken, Result};
 use serde_json::json;
 
 use crate::exit;

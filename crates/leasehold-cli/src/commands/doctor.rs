@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold::{Connector, Finding, Result, Severity};
+use leasehold::admin::{Finding, Severity};
+use leasehold::{Connector, Result};
 
 use crate::child;
 use crate::exit;

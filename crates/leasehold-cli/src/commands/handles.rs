@@ -5,7 +5,9 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use clap::Args;
-use leasehold::{Connector, Error, ErrorKind, Handle, Name, Renewal, Result, clock};
+use leasehold::admin::Handle;
+use leasehold::store::{Name, Renewal};
+use leasehold::{Connector, Error, ErrorKind, Result, clock};
 use serde_json::json;
 
 use crate::lock::acquire::long_ttl_warning;

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::io::{IsTerminal as _, stdout};
 
 use clap::Args;
-use leasehold::{Holder, LockView, Result};
+use leasehold::Result;
+use leasehold::admin::{Holder, LockView};
 
 use crate::inspect::omitted;
 use crate::inspect::pattern::Pattern;

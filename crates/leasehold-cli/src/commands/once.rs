@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use leasehold::once::Run;
-use leasehold::{Locks, Name, Result};
+use leasehold::store::Name;
+use leasehold::{Locks, Result};
 use serde_json::Value;
 
 use crate::inspect::pattern::Pattern;

@@ -4,8 +4,10 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use leasehold::admin::{Holder, LockView};
 use leasehold::clock::{self, Instant};
-use leasehold::{Connector, Fencing, Guarantees, Holder, LockView, Name, Result};
+use leasehold::store::{Fencing, Guarantees, Name};
+use leasehold::{Connector, Result};
 use serde_json::json;
 
 use crate::inspect::poll::poll_until;

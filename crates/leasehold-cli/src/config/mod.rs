@@ -79,7 +79,8 @@ pub(crate) fn missing_store_warning(flag: Option<&Path>) -> Option<String> {
 
 /// Recreates the error from escaped arguments, because it quotes them and they may be untrusted.
 pub(crate) fn printable(argv: &[OsString], error: clap::Error) -> clap::Error {
-    let plain = argv.iter().map(|argument| leasehold::Escaped(argument.as_encoded_bytes()).to_string());
+    let plain =
+        argv.iter().map(|argument| leasehold::store::Escaped(argument.as_encoded_bytes()).to_string());
     if !error.use_stderr() || plain.clone().eq(argv.iter().map(|argument| argument.to_string_lossy())) {
         return error;
     }

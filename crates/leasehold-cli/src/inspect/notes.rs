@@ -1,7 +1,9 @@
 //! Reads the notes that `ask` and `break` leave on a lock.
 
+use leasehold::admin::{Holder, LockView, Note, Record};
 use leasehold::internal::RecordedBreak;
-use leasehold::{FencingToken, Holder, LockView, Locks, Name, Note, Record, Result};
+use leasehold::store::Name;
+use leasehold::{FencingToken, Locks, Result};
 use serde_json::{Value, json};
 
 use crate::lock::process_info::ProcessInfo;

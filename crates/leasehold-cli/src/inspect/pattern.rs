@@ -2,7 +2,9 @@
 
 use std::ffi::OsStr;
 
-use leasehold::{LockView, Locks, Name, Query, Result, clock};
+use leasehold::admin::{LockView, Query};
+use leasehold::store::Name;
+use leasehold::{Locks, Result, clock};
 use wildmatch::WildMatch;
 
 use super::tracker::Snapshot;

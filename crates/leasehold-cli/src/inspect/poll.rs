@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use leasehold::admin::LockView;
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, ErrorKind, LockView, Locks, Name, Result};
+use leasehold::store::Name;
+use leasehold::{Error, ErrorKind, Locks, Result};
 
 use crate::output::{log, text};
 

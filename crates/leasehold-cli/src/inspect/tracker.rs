@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
+use leasehold::FencingToken;
+use leasehold::admin::{Holder, LockView};
 use leasehold::clock::Instant;
-use leasehold::{ClaimId, FencingToken, Holder, LockView, Name};
+use leasehold::store::{ClaimId, Name};
 
 /// The result of one poll.
 #[derive(Debug)]
@@ -250,7 +252,8 @@ impl<'a> GrantKey<'a> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use leasehold::{Mode, Record};
+    use leasehold::Mode;
+    use leasehold::admin::Record;
 
     use super::*;
 

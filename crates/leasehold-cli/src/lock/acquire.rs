@@ -4,9 +4,11 @@ use std::mem::discriminant;
 use std::pin::pin;
 use std::time::Duration;
 
+use leasehold::admin::{Holder, LockView};
 use leasehold::clock::{self, Instant};
 use leasehold::internal::{MAX_NAMES, try_before_waiting};
-use leasehold::{Connector, Error, ErrorKind, GuardSet, Holder, LockView, Locks, Mode, MutexSet, Name};
+use leasehold::store::Name;
+use leasehold::{Connector, Error, ErrorKind, GuardSet, Locks, Mode, MutexSet};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::connect::connect;

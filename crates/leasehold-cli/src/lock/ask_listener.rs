@@ -5,7 +5,9 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use leasehold::{Ask, FencingToken, GuardSet, Name, RENEWALS_PER_TTL, Record, clock};
+use leasehold::admin::{Ask, RENEWALS_PER_TTL, Record};
+use leasehold::store::Name;
+use leasehold::{FencingToken, GuardSet, clock};
 use serde_json::{Value, json};
 
 use super::process_info::ProcessInfo;

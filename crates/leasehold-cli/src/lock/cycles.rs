@@ -11,7 +11,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leasehold::{ClaimId, Error, ErrorKind, Holder, LockView, Locks, Waiter, clock};
+use leasehold::admin::{Holder, LockView, Waiter};
+use leasehold::store::ClaimId;
+use leasehold::{Error, ErrorKind, Locks, clock};
 
 use super::enclosing::Hold;
 use super::process_info::ProcessInfo;

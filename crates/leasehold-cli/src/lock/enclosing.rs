@@ -1,6 +1,7 @@
 //! What a run passes on to the runs inside it: its owner, and the holds that last until they exit.
 
-use leasehold::{FencingToken, Guard, Name, Owner};
+use leasehold::store::Name;
+use leasehold::{FencingToken, Guard, Owner};
 use serde::{Deserialize, Serialize};
 
 use crate::child;

@@ -2,7 +2,9 @@
 
 use std::ffi::OsString;
 
-use leasehold::{ClaimId, FencingToken, Holder, Name};
+use leasehold::FencingToken;
+use leasehold::admin::Holder;
+use leasehold::store::{ClaimId, Name};
 
 use crate::child;
 

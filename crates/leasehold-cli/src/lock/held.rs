@@ -4,7 +4,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use leasehold::internal::{self, Evidence};
-use leasehold::{ErrorKind, FencingToken, Guard, GuardSet, Locks, Loss, Name, Status};
+use leasehold::store::Name;
+use leasehold::{ErrorKind, FencingToken, Guard, GuardSet, Locks, Loss, Status};
 
 use crate::inspect::notes::BreakNote;
 use crate::output::text;

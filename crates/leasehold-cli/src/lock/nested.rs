@@ -1,8 +1,8 @@
 //! Detects locks that are held by an enclosing `leasehold run`, or for an enclosing script.
 
-use leasehold::{
-    ClaimId, Connector, Error, ErrorKind, FencingToken, Holder, LockView, Locks, Mode, Name, Result, clock,
-};
+use leasehold::admin::{Holder, LockView};
+use leasehold::store::{ClaimId, Name};
+use leasehold::{Connector, Error, ErrorKind, FencingToken, Locks, Mode, Result, clock};
 
 use super::connect::connect;
 use super::enclosing::Enclosing;

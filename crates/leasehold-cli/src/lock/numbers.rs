@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, Guard, GuardSet, Locks, Mode, Name, Status};
+use leasehold::store::Name;
+use leasehold::{Error, Guard, GuardSet, Locks, Mode, Status};
 
 use super::grace;
 use super::reporter::Reporter;

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use leasehold::admin::Handle;
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, ErrorKind, GuardSet, Handle, Locks, Name, Released, Result};
+use leasehold::store::Name;
+use leasehold::{Error, ErrorKind, GuardSet, Locks, Released, Result};
 
 use super::acquire::unless_terminated;
 use super::reporter::Reporter;

@@ -6,8 +6,9 @@ use std::io::Write as _;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, SystemTime};
 
+use leasehold::Error;
+use leasehold::admin::Holder;
 use leasehold::once::Run;
-use leasehold::{Error, Holder};
 use serde_json::{Value, json};
 
 use super::environment;
@@ -236,7 +237,7 @@ impl Reporter {
     }
 
     /// Warns, once and however quiet the run is, of a lock that will never be free.
-    pub(crate) fn met_data(&self, name: &leasehold::Name, warning: &str) {
+    pub(crate) fn met_data(&self, name: &leasehold::store::Name, warning: &str) {
         if !self.has_met_data.replace(true) {
             self.note(&format!("warning: {name}: {warning}"));
         }

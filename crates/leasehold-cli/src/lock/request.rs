@@ -5,9 +5,10 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
+use leasehold::admin::{MAX_RECORD_BYTES, Record};
 use leasehold::clock::Instant;
-use leasehold::store::MAX_PERMITS;
-use leasehold::{Error, LockOptions, MAX_RECORD_BYTES, Mode, Name, Owner, Record};
+use leasehold::store::{MAX_PERMITS, Name};
+use leasehold::{Error, LockOptions, Mode, Owner};
 
 use super::enclosing::{Enclosing, Hold};
 use super::process_info::{ProcessInfo, WITHIN};

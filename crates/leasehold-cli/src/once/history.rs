@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use leasehold::Name;
 use leasehold::once::{Entry, History, JobStatus, State};
+use leasehold::store::Name;
 
 use crate::output::text::{self, escaped};
 use crate::output::{shell, style};

@@ -7,8 +7,9 @@ pub(crate) mod recording;
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use leasehold::clock;
 use leasehold::once::{PastRun, Schedule};
-use leasehold::{Name, clock};
+use leasehold::store::Name;
 
 use crate::output::shell::{argument, quoted};
 use crate::output::text::{self, escaped};
@@ -83,7 +84,7 @@ pub(crate) fn message(past: &PastRun, schedule: &Schedule) -> String {
 
 #[cfg(test)]
 mod tests {
-    use leasehold::Record;
+    use leasehold::admin::Record;
     use leasehold::once::{DAY, Run};
 
     use super::*;

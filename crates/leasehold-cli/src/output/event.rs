@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
-use leasehold::Holder;
+use leasehold::admin::Holder;
 use serde_json::{Value, json};
 
 use super::json::{self, millis};
@@ -95,7 +95,8 @@ const LATEST: Duration = Duration::from_secs(253_402_300_799);
 
 #[cfg(test)]
 mod tests {
-    use leasehold::{FencingToken, LockView};
+    use leasehold::FencingToken;
+    use leasehold::admin::LockView;
 
     use super::*;
     use crate::inspect::tracker::Tracker;

@@ -1,6 +1,7 @@
 //! Describes a group: the readers or permit holders of one lock.
 
-use leasehold::{Holder, LockView, Mode};
+use leasehold::Mode;
+use leasehold::admin::{Holder, LockView};
 
 use super::text;
 

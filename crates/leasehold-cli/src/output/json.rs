@@ -3,7 +3,9 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use leasehold::{Holder, LockView, Mode, Name, Record, Waiter};
+use leasehold::Mode;
+use leasehold::admin::{Holder, LockView, Record, Waiter};
+use leasehold::store::Name;
 use serde_json::{Value, json};
 
 use super::group;

@@ -1,6 +1,6 @@
 //! Names and other words in the commands that we suggest.
 
-use leasehold::{Escaped, Name};
+use leasehold::store::{Escaped, Name};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 /// The name as the last argument of a command.

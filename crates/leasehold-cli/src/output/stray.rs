@@ -1,6 +1,6 @@
 //! Warns about lock names that probably contain a character by accident.
 
-use leasehold::Name;
+use leasehold::store::Name;
 
 use super::{log, text};
 

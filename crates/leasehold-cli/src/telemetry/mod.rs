@@ -6,7 +6,7 @@ mod server;
 mod shared_file;
 mod traces;
 
-use leasehold::Name;
+use leasehold::store::Name;
 
 use self::args::MetricsArgs;
 use self::prometheus::Metrics;

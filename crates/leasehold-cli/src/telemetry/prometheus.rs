@@ -6,7 +6,8 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use leasehold::{Name, clock, observe};
+use leasehold::store::Name;
+use leasehold::{clock, observe};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 use super::args::MetricsArgs;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use leasehold::admin::Handle;
 use leasehold::blocking::{Guard, Locks, connect};
-use leasehold::{Mode, Renewal, Status, clock};
+use leasehold::store::Renewal;
+use leasehold::{Mode, Status, clock};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::network::{Host, Network};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually, within};
@@ -248,7 +249,7 @@ fn process_keeps_ten_thousand_locks_through_an_election() {
     cluster.enable_auth("app/");
     let (leader, began) = (cluster.leader(), clock::now());
     cluster.members[leader].kill9();
-    wait_for_renewals(guards.iter().map(|guard| (guard, leasehold::DEFAULT_TTL)));
+    wait_for_renewals(guards.iter().map(|guard| (guard, leasehold::admin::DEFAULT_TTL)));
     println!("all were renewed {:.1?} after the leader's death", clock::now().since(began));
     assert_eq!(guards.iter().filter(|guard| guard.status() != Status::Lost).count(), 10_000);
 }
@@ -275,7 +276,7 @@ fn thousand_waiters_cost_few_raft_writes_and_keep_their_places() {
         let committed =
             || cluster.members[(leader + 1) % 3].metric("etcd_server_proposals_committed_total", &[]);
         let before = committed();
-        pass(leasehold::DEFAULT_TTL);
+        pass(leasehold::admin::DEFAULT_TTL);
         committed() - before
     };
     let calm = writes_in_one_ttl(&cluster);

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use leasehold::DEFAULT_TTL;
+use leasehold::admin::DEFAULT_TTL;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::network::{Answer, Host, Network};
 use leasehold_chaos::servers::RedisServer;

@@ -2,7 +2,8 @@
 
 use std::thread;
 
-use leasehold::{LockView, blocking};
+use leasehold::admin::LockView;
+use leasehold::blocking;
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PostgresServer, Session};
 use leasehold_chaos::servers::RedisServer;

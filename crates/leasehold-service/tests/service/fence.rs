@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use leasehold::fence::StaleToken;
+use leasehold::store::Name;
 use leasehold::stores::postgres::fence::{FenceError, PostgresFence, STALE_TOKEN};
 use leasehold::stores::postgres::{PostgresConfig, schema_sql};
-use leasehold::{FencingToken, Name, Released, clock};
+use leasehold::{FencingToken, Released, clock};
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Session};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use sqlx::{Connection as _, Executor as _, PgConnection};

@@ -56,7 +56,7 @@ pub fn simulate_ordinary(store: &StoreKind, seed: u64) -> Report {
     use Feature::{LocalFirst, LongHolds, Modes, Owners, Pool, Semaphore, Sets};
     let Plan { processes, latency, cancel, extend, preempt, epoch, skew, drift, oldest_first, grace, .. } =
         plan_of(store, seed);
-    let ttl = pick(&[store.short_ttl * 3, leasehold::DEFAULT_TTL, LONG_TTL]);
+    let ttl = pick(&[store.short_ttl * 3, leasehold::admin::DEFAULT_TTL, LONG_TTL]);
     let mut plan = Plan {
         processes,
         names: &NAMES,

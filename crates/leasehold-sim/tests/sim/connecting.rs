@@ -314,7 +314,7 @@ fn kubernetes_connects_although_most_connections_reach_a_bad_server() {
         let bad = [Slow(secs(600)); 5];
         script(cluster.servers()[0], [&bad[..], &[Delivered], &bad].concat());
         let store = cluster.open(Executor::Keeper.runtime()).await.unwrap();
-        store.inspect(&leasehold::Query::One(Name::new("a").unwrap())).await.unwrap();
+        store.inspect(&leasehold::admin::Query::One(Name::new("a").unwrap())).await.unwrap();
     });
 }
 
@@ -340,7 +340,7 @@ fn kubernetes_leaves_the_pool_that_a_renewal_had_to_avoid() {
         for _ in 0..10 {
             network::silence(process.machine, cluster.servers()[0]);
             guard.extend(secs(30)).await.unwrap();
-            process.store.inspect(&leasehold::Query::One(Name::new("a").unwrap())).await.unwrap();
+            process.store.inspect(&leasehold::admin::Query::One(Name::new("a").unwrap())).await.unwrap();
         }
     });
 }

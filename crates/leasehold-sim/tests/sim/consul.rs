@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use futures_util::future::join;
-use leasehold::Record;
+use leasehold::admin::Record;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Acquired, Held, Renewal, Revoked};
 use leasehold_sim::backend::Backend as _;

@@ -3,10 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use leasehold::admin::Record;
 use leasehold::clock::sleep;
 use leasehold::once::{DAY, JobState, Outcome, Schedule};
 use leasehold::stores::consul::{ConsulConfig, ConsulStore};
-use leasehold::{ErrorKind, Guard, Locks, Record};
+use leasehold::{ErrorKind, Guard, Locks};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::Fate::{Delivered, Late};
 use leasehold_sim::network::script;

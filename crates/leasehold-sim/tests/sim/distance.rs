@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use leasehold::clock::{now, sleep};
-use leasehold::{Held, Mode, Retry};
+use leasehold::store::Held;
+use leasehold::{Mode, Retry};
 use leasehold_sim::backend::Backend;
 use leasehold_sim::network::set_distance;
 use leasehold_sim::process::Process;

@@ -4,10 +4,10 @@ use std::rc::Rc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
-use leasehold::admin::Handle;
+use leasehold::admin::{Handle, Query};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Held, Renewal, Revoked, Store};
-use leasehold::{ErrorKind, Mode, Query, Status};
+use leasehold::{ErrorKind, Mode, Status};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::checks::Belief;
 use leasehold_sim::machine::elapsed;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use leasehold::Mode::{self, Exclusive, Shared};
-use leasehold::Query;
+use leasehold::admin::Query;
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Claim, Held, Store, Withdrawal, Woken};
 use leasehold_sim::backend::Backend as _;

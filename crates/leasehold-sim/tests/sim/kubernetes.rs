@@ -2,12 +2,13 @@
 
 use std::rc::Rc;
 
+use leasehold::admin::{Record, Severity};
 use leasehold::clock::{claim_id, now, sleep};
 use leasehold::internal::try_before_waiting;
 use leasehold::once::{DAY, Outcome, Schedule};
 use leasehold::store::{Acquired, Claim, Held, Name};
 use leasehold::stores::kubernetes::{KubernetesConfig, KubernetesStore};
-use leasehold::{ErrorKind, Locks, Record, Released, Severity, Status};
+use leasehold::{ErrorKind, Locks, Released, Status};
 use leasehold_sim::backend::{Backend as _, add};
 use leasehold_sim::network::{Fate, script};
 use leasehold_sim::process::Process;

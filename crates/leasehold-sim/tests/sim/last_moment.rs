@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join;
+use leasehold::admin::DEFAULT_TTL;
 use leasehold::clock::{now, sleep};
 use leasehold::once::{DAY, Schedule};
 use leasehold::store::{Held, Renewal, Withdrawal};
-use leasehold::{DEFAULT_TTL, Error, ErrorKind, Locks, Mode, Retry};
+use leasehold::{Error, ErrorKind, Locks, Mode, Retry};
 use leasehold_sim::network::Direction::Down;
 use leasehold_sim::network::connections;
 use leasehold_sim::process::Process;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
-use leasehold::admin::Query;
+use leasehold::admin::{Broken, Query};
 use leasehold::clock::host::Branch;
 use leasehold::clock::sleep;
 use leasehold::store::{Acquired, Held, Name, Store as _};
 use leasehold::stores::quorum::QuorumStore;
-use leasehold::{Broken, ErrorKind, Fairness, Mode, Retry};
+use leasehold::{ErrorKind, Fairness, Mode, Retry};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::Direction::Up;

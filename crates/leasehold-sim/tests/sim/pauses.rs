@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures_util::future::{join, join_all};
-use leasehold::admin::{LockView, Page, Query};
+use leasehold::admin::{LockView, Page, Query, Record};
 use leasehold::clock::{now, sleep};
 use leasehold::once::{DAY, JobState};
 use leasehold::store::{Acquired, Claim, Store};
-use leasehold::{ErrorKind, Locks, Record, Result};
+use leasehold::{ErrorKind, Locks, Result};
 use leasehold_sim::process::Process;
 use leasehold_sim::random::secs;
 use leasehold_sim::stores::STORES;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::clock::sleep;
-use leasehold::store::{Claim, HAND_OFF_TTL, Held};
-use leasehold::{ClaimId, ErrorKind, Retry};
+use leasehold::store::{Claim, ClaimId, HAND_OFF_TTL, Held};
+use leasehold::{ErrorKind, Retry};
 use leasehold_sim::backend::Layout;
 use leasehold_sim::machine::elapsed;
 use leasehold_sim::network::{crash, set_distance, take_down};

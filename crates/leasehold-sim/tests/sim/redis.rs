@@ -2,9 +2,10 @@
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
+use leasehold::Error;
+use leasehold::admin::{Broken, Severity};
 use leasehold::clock::{now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Renewal, Woken, refresh_interval};
-use leasehold::{Broken, Error, Severity};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network::Direction::{Down, Up};
 use leasehold_sim::network::{connections, silence};

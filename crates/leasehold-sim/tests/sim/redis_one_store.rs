@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use leasehold::admin::Query;
+use leasehold::admin::{Finding, Query};
 use leasehold::clock::{now, sleep};
-use leasehold::{Connector, Finding, Locks, Status};
+use leasehold::{Connector, Locks, Status};
 use leasehold_sim::machine::Machine;
 use leasehold_sim::network::{connections, cut, set_distance, swap_addresses, take_down};
 use leasehold_sim::random::{ms, secs};

@@ -2,9 +2,10 @@
 
 use std::rc::Rc;
 
+use leasehold::admin::Query;
 use leasehold::clock::sleep;
 use leasehold::store::{Held, Name};
-use leasehold::{Error, FencingToken, Mode, Query};
+use leasehold::{Error, FencingToken, Mode};
 use leasehold_sim::backend::{Layout, add};
 use leasehold_sim::plan::set_keep_tokens;
 use leasehold_sim::process::Process;

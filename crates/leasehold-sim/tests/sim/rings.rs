@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join;
-use leasehold::admin::Query;
+use leasehold::admin::{Query, Record};
 use leasehold::clock::sleep;
 use leasehold::store::{Claim, Held, Name, Renewal, Store as _};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, FencingToken, Locks, Record, Released, Status};
+use leasehold::{ErrorKind, FencingToken, Locks, Released, Status};
 use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::network::{set_distance, take_down};
 use leasehold_sim::process::Process;

@@ -2,9 +2,10 @@
 
 use std::error::Error as _;
 
+use leasehold::FencingToken;
 use leasehold::fence::Refused;
+use leasehold::store::Name;
 use leasehold::stores::postgres::fence::{FenceError, PostgresFence};
-use leasehold::{FencingToken, Name};
 use tokio_postgres::{Client, NoTls};
 
 use super::{LOCK_NAME, Outcome};

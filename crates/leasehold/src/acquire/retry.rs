@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::clock::Clock;
 
 /// The delays of one acquisition. The acquisition gives up when they run out.
-pub type Waits = Box<dyn Iterator<Item = Duration> + Send>;
+pub(crate) type Waits = Box<dyn Iterator<Item = Duration> + Send>;
 
 /// A retry policy: how long to wait between attempts on a busy lock, and how many to make.
 ///

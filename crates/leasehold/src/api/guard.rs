@@ -398,7 +398,7 @@ impl Guard {
     }
 
     /// Renews the lock to its full TTL one last time and leaves it held. It expires after that TTL, whether
-    /// or not this process is alive. Some stores [take longer](crate::Guarantees::free_after) to free it.
+    /// or not this process is alive. Some stores [take longer](crate::store::Guarantees::free_after) to free it.
     ///
     /// # Errors
     /// As [`extend`](Self::extend); the lock is then released.

@@ -111,22 +111,22 @@ impl Default for LockOptions {
 macro_rules! option_methods {
     (common) => {
         /// Sets how long the lock outlives its last renewal, and thus how long a crashed holder can block
-        /// others. Some stores [take longer](crate::Guarantees::free_after) to free the lock. On Consul, it can
+        /// others. Some stores [take longer](crate::store::Guarantees::free_after) to free the lock. On Consul, it can
         /// take more than three TTLs.
         ///
-        /// A TTL outside the store's range ([`Guarantees`](crate::Guarantees)) is an error when locking. That
+        /// A TTL outside the store's range ([`Guarantees`](crate::store::Guarantees)) is an error when locking. That
         /// takes no I/O, unless the store has yet to connect.
         ///
         /// # Default
         /// 30 s, renewed every 3 s. Failed renewals are retried until the lease expires. If the store's
-        /// [grace period](crate::Guarantees::grace) is shorter, a lock that is renewed takes that instead.
+        /// [grace period](crate::store::Guarantees::grace) is shorter, a lock that is renewed takes that instead.
         #[must_use = "this returns the changed value"]
         pub fn ttl(self, ttl: Duration) -> Self {
             self.configure(|options| options.set_ttl(ttl))
         }
 
         /// Sets whether a TTL or an extension may be longer than the store's
-        /// [grace period](crate::Guarantees::grace). **Such a lease is not protected**: after a restart or
+        /// [grace period](crate::store::Guarantees::grace). **Such a lease is not protected**: after a restart or
         /// failover, a second holder can get the lock. Without a grace period, this has no effect.
         ///
         /// # Default
@@ -240,7 +240,7 @@ macro_rules! option_methods {
         }
 
         /// Fails with [`QueueFull`](crate::ErrorKind::QueueFull) if `limit` waiters are already queued. A store
-        /// [without a queue](crate::Guarantees::has_queue) ignores the limit, which is logged as a warning once.
+        /// [without a queue](crate::store::Guarantees::has_queue) ignores the limit, which is logged as a warning once.
         ///
         /// # Default
         /// No limit.
@@ -279,7 +279,7 @@ macro_rules! option_methods {
         /// start waiting gets [`Deadlock`](crate::ErrorKind::Deadlock) with a description of the cycle. Its
         /// claim is withdrawn, and the others continue once it releases its locks.
         ///
-        /// Detection needs a store with a queue ([`Guarantees::fifo`](crate::Guarantees)), because a polling
+        /// Detection needs a store with a queue ([`Guarantees::fifo`](crate::store::Guarantees)), because a polling
         /// waiter is invisible to others. A claim with an owner always joins that queue, regardless of
         /// [`Fairness`](crate::Fairness). Cycles that span stores or involve waits for anything but a lock
         /// are not detected.
@@ -373,7 +373,7 @@ macro_rules! option_methods {
         /// Sets which waiter gets the lock next; see [`Fairness`](crate::Fairness). Sets of locks ignore it.
         ///
         /// # Default
-        /// `Fifo`: waiters are served in order of arrival, if the store [keeps that order](crate::Guarantees::fifo).
+        /// `Fifo`: waiters are served in order of arrival, if the store [keeps that order](crate::store::Guarantees::fifo).
         #[must_use = "this returns the changed value"]
         pub fn fairness(self, fairness: $crate::types::Fairness) -> Self {
             self.configure(|options| options.fairness = fairness)

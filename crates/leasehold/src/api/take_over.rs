@@ -19,7 +19,7 @@ use crate::types::{Binding, Claim, Error, ErrorKind, Grant, Handle, Held, Renewa
 impl Mutex {
     /// Continues a hold that was [handed over](Guard::hand_over), with this mutex's options. No waiter gets the
     /// lock in between, and the handle is void afterwards, for every process. The fencing token grows, except
-    /// on etcd, where it stays. During a [grace period](crate::Guarantees::grace), it renews the handle and waits.
+    /// on etcd, where it stays. During a [grace period](crate::store::Guarantees::grace), it renews the handle and waits.
     ///
     /// A store that [loses data](crate#what-a-lock-cannot-promise) can forget the takeover, and the handle then
     /// works again.

@@ -244,7 +244,7 @@ impl Error {
         error
     }
 
-    /// The rest of the store's [grace period](crate::Guarantees::grace), if that is why it refused. Calls that may
+    /// The rest of the store's [grace period](crate::store::Guarantees::grace), if that is why it refused. Calls that may
     /// wait do so by themselves. The others fail, because the lock may well be free.
     pub fn grace_left(&self) -> Option<Duration> {
         self.0.grace_left.or_else(|| self.cause()?.downcast_ref::<Self>()?.grace_left())

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::admin::{LockView, Query};
+use leasehold::store::{ClaimId, Name, Store};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{ClaimId, Guard, LockView, Locks, Name, Query, Result, Status, clock};
+use leasehold::{Guard, Locks, Result, Status, clock};
 use peak_alloc::PeakAlloc;
 use tokio::task::JoinHandle;
 use tracing::field::Field;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use leasehold::keyed::{KeyedLocks, KeyedMutex};
+use leasehold::store::Name;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::redis::RedisStore;
-use leasehold::{
-    Connector, ErrorKind, FencingToken, KeyedLocks, KeyedMutex, Name, Released, Status, connect, observe,
-};
+use leasehold::{Connector, ErrorKind, FencingToken, Released, Status, connect, observe};
 use leasehold_chaos::servers::RedisServer;
 
 #[tokio::test]

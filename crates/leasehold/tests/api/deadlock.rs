@@ -5,12 +5,10 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use leasehold::store::Store;
+use leasehold::admin::{LockView, Page, Query, Record};
+use leasehold::store::{Acquired, Claim, Held, Name, Store, Ticket};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{
-    Acquired, Claim, Error, ErrorKind, Held, LockView, Locks, Mode, Name, Owner, Page, Query, Record, Result,
-    Ticket, clock,
-};
+use leasehold::{Error, ErrorKind, Locks, Mode, Owner, Result, clock};
 
 use crate::common::{in_time, locks_over, ms, secs, spawn_lock, started, until_true};
 use crate::support::faults::assert_never_waits_for;

@@ -2,9 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use leasehold::admin::Broken;
+use leasehold::admin::{Broken, DEFAULT_TTL};
+use leasehold::store::Name;
 use leasehold::testing::World;
-use leasehold::{DEFAULT_TTL, Election, Guard, LockOptions, Locks, Name, blocking};
+use leasehold::{Election, Guard, LockOptions, Locks, blocking};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 

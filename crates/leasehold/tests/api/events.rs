@@ -3,9 +3,10 @@
 use std::future::pending;
 
 use futures_util::FutureExt as _;
+use leasehold::Released;
+use leasehold::store::Name;
 use leasehold::stores::memory::{Fault, Verb};
 use leasehold::testing::World;
-use leasehold::{Name, Released};
 use tracing::Level;
 
 use crate::common::{capture_log, in_time, isolate, memory, secs, started};

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use leasehold::store::Store;
+use leasehold::admin::Query;
+use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
-use leasehold::{
-    Acquired, Claim, ErrorKind, Held, Locks, Loss, Name, Query, Released, Renewal, Result, Status, clock,
-};
+use leasehold::{ErrorKind, Locks, Loss, Released, Result, Status, clock};
 use tokio::sync::Semaphore;
 
 use crate::common::{assert_renewed_for, holder_of, in_time, inject_panic, locks_over, memory, ms, view_of};

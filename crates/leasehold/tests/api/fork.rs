@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Stdio;
 
 use futures_util::FutureExt as _;
-use leasehold::store::Store;
+use leasehold::clock;
+use leasehold::store::{Claim, Name, Store};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{Claim, Name, clock};
 use pollster::block_on;
 
 use crate::common::{ms, this_test};
@@ -152,7 +152,7 @@ fn dropping_a_store_in_a_forked_child_keeps_the_parents_connection() {
         fork();
         if std::process::id() == parent {
             wait_for_child(&output);
-            let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), leasehold::DEFAULT_TTL);
+            let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), leasehold::admin::DEFAULT_TTL);
             let outcome = block_on(store.acquire(&claim)).map(|_| "answered");
             report(&output, &format!("parent: {:?}", outcome.map_err(|error| error.kind())));
         } else {

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use leasehold::store::Store;
+use leasehold::admin::{LockView, Page, Query};
+use leasehold::store::{Held, Renewal, Store};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Held, LockView, Locks, Page, Query, Renewal, Result};
+use leasehold::{Locks, Result};
 use tokio::sync::Semaphore;
 
 use crate::common::{locks_over, until_true};

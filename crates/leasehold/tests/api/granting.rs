@@ -5,11 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
-use leasehold::store::{Store, Woken};
-use leasehold::{
-    Acquired, Claim, Error, ErrorKind, FencingToken, Finding, Grant, Guarantees, Held, LockView, Page, Query,
-    Released, Renewal, Result, Ticket,
-};
+use leasehold::admin::{Finding, LockView, Page, Query};
+use leasehold::store::{Acquired, Claim, Grant, Guarantees, Held, Renewal, Store, Ticket, Woken};
+use leasehold::{Error, ErrorKind, FencingToken, Released, Result};
 
 /// Grants every claim. The field is the last token.
 #[derive(Debug, Default)]

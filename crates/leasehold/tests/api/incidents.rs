@@ -5,13 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt as _;
-use leasehold::store::Store;
+use leasehold::admin::{Broken, LockView, Page, Query};
+use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
-use leasehold::{
-    Acquired, Broken, Claim, Error, ErrorKind, Held, LockView, Locks, Name, Page, Query, Renewal, Result,
-    blocking,
-};
+use leasehold::{Error, ErrorKind, Locks, Result, blocking};
 use tokio::sync::Notify;
 
 use crate::common::{assert_one_line, in_time, isolate, locks_over, memory, ms, secs, started, until_true};

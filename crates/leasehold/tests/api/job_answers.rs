@@ -36,7 +36,7 @@ async fn stop_waits_out_the_lease_of_a_cancelled_future() {
         week.locks.clock().sleep(SECOND).await;
         let began = week.locks.clock().now();
         let run = week.locks.stop_job("x", "hangs").await.unwrap().unwrap();
-        assert!(week.locks.clock().now().since(began) >= leasehold::DEFAULT_TTL);
+        assert!(week.locks.clock().now().since(began) >= leasehold::admin::DEFAULT_TTL);
         run
     };
     let (outcome, run) = week.world.until(Box::pin(join(work, stop))).await;
@@ -74,7 +74,7 @@ async fn stop_returns_as_soon_as_the_run_reports_its_end() {
     let run =
         week.world.until(Box::pin(join(week.locks.stop_job("x", "hangs"), thread))).await.0.unwrap().unwrap();
     assert_eq!((run.code, run.cause.as_deref(), run.has_reported_end()), (Some(7), Some("stopped"), true));
-    assert!(week.locks.clock().now().since(began) < leasehold::DEFAULT_TTL / 2);
+    assert!(week.locks.clock().now().since(began) < leasehold::admin::DEFAULT_TTL / 2);
     assert_eq!(warned(), [""; 0]);
 }
 
@@ -122,7 +122,7 @@ fn failed_slot_is_an_error_and_a_failed_tick_a_warning() {
 fn record_without_a_result_warns() {
     isolate!();
     let (warned, locks) = (warnings(), leasehold::blocking::connect("memory:").unwrap());
-    locks.write_note("x", "once:key:v8", &leasehold::Record::default(), DAY).unwrap();
+    locks.write_note("x", "once:key:v8", &leasehold::admin::Record::default(), DAY).unwrap();
     let v8 = Schedule::every(DAY).unwrap().slot("v8").unwrap();
     assert_eq!(locks.mutex("x").run_once(&v8, |_| Ok::<_, Error>(())).unwrap().into_result().unwrap(), None);
     assert_one_line(&warned(), &["does not say whether its run succeeded"]);

@@ -3,8 +3,9 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join;
+use leasehold::ErrorKind;
+use leasehold::admin::Record;
 use leasehold::once::{DAY, JobState, Outcome, Schedule, Turn};
-use leasehold::{ErrorKind, Record};
 
 use crate::week::{HOUR, SECOND, Week, cron};
 
@@ -200,7 +201,7 @@ async fn stop_settles_only_its_own_tick_and_waits_out_a_run_that_goes_on() {
     assert_eq!(week.job(SECOND * 91).await.state, JobState::Overdue);
     let stopped = week.locks.clock().now();
     assert!(week.world.until(Box::pin(week.locks.stop_job("x", "hangs"))).await.unwrap().is_some());
-    assert!(week.locks.clock().now().since(stopped) >= leasehold::DEFAULT_TTL);
+    assert!(week.locks.clock().now().since(stopped) >= leasehold::admin::DEFAULT_TTL);
     let guard = week.world.locks().mutex("x").try_lock().await.unwrap().unwrap();
     let waiter = Turn::check_since(&line, &guard, called).await.unwrap();
     assert!(matches!(waiter, Turn::Done(past) if past.run.was_stopped()));

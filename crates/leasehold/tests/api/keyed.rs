@@ -7,12 +7,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use leasehold::store::Store;
+use leasehold::keyed::{KeyedLocks, KeyedMutex};
+use leasehold::store::{Acquired, Claim, Store};
 use leasehold::testing::World;
-use leasehold::{
-    Acquired, Claim, ErrorKind, FencingToken, KeyedLocks, KeyedMutex, Locks, Owner, Released, Result, clock,
-    connect,
-};
+use leasehold::{ErrorKind, FencingToken, Locks, Owner, Released, Result, clock, connect};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 

@@ -1,6 +1,6 @@
 //! What the keyed API logs.
 
-use leasehold::KeyedLocks;
+use leasehold::keyed::KeyedLocks;
 use tracing::Level;
 
 use crate::common::{capture_log, isolate, ms};

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use leasehold::{KeyedLocks, Locks};
+use leasehold::Locks;
+use leasehold::keyed::KeyedLocks;
 use leasehold_chaos::eventually;
 
 use crate::common::{MEMORY, isolate, ms};

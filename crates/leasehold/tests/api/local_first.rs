@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use leasehold::admin::Asked;
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
 use leasehold::{
-    Asked, ErrorKind, Fairness, FencingToken, Guard, Locks, Loss, Mutex, Released, Retry, Status, clock,
+    ErrorKind, Fairness, FencingToken, Guard, Locks, Loss, Mutex, Released, Retry, Status, clock,
 };
 use leasehold_chaos::servers::RedisServer;
 
@@ -587,10 +588,10 @@ async fn handle_carries_the_guards_token_after_a_local_hand_off() {
     assert_eq!(calls_before, 1, "the hand-off was local");
     let text = guard.hand_over().await.unwrap().to_string();
     // Another process takes over.
-    let handle: leasehold::Handle = text.parse().unwrap();
+    let handle: leasehold::admin::Handle = text.parse().unwrap();
     assert_eq!(handle.fencing_token(), token);
     let there = Locks::over(store.clone()).unwrap();
-    assert!(matches!(there.renew(&handle, ms(60_000)).await.unwrap(), leasehold::Renewal::Renewed(_)));
+    assert!(matches!(there.renew(&handle, ms(60_000)).await.unwrap(), leasehold::store::Renewal::Renewed(_)));
     assert_eq!(there.release(&handle).await.unwrap(), Released::Released);
     assert!(there.mutex("a").lock().await.unwrap().fencing_token() > token);
 }

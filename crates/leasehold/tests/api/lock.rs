@@ -443,7 +443,7 @@ async fn many_tasks_never_overlap_and_every_token_is_larger() {
 struct Counting {
     memory: MemoryStore,
     batches: AtomicU64,
-    renewed: std::sync::Mutex<HashSet<leasehold::ClaimId>>,
+    renewed: std::sync::Mutex<HashSet<leasehold::store::ClaimId>>,
 }
 
 #[async_trait::async_trait]
@@ -451,7 +451,10 @@ impl Hooks for Counting {
     fn inner(&self) -> &dyn Store {
         &self.memory
     }
-    async fn renew(&self, held: &[leasehold::Held]) -> Vec<leasehold::Result<leasehold::Renewal>> {
+    async fn renew(
+        &self,
+        held: &[leasehold::store::Held],
+    ) -> Vec<leasehold::Result<leasehold::store::Renewal>> {
         self.batches.fetch_add(1, Ordering::SeqCst);
         self.renewed.lock().unwrap().extend(held.iter().map(|held| held.id));
         self.memory.renew(held).await

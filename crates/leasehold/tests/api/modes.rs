@@ -1,7 +1,8 @@
 //! Semaphores and read-write locks, in simulated time.
 
+use leasehold::admin::DEFAULT_TTL;
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{DEFAULT_TTL, ErrorKind, Fairness, Guard, LockOptions, Mode, Owner, Status, blocking};
+use leasehold::{ErrorKind, Fairness, Guard, LockOptions, Mode, Owner, Status, blocking};
 
 use crate::common::{ms, secs, spawn_lock};
 

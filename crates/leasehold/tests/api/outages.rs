@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use leasehold::keyed::KeyedLocks;
+use leasehold::store::Fencing;
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{Connector, ErrorKind, Fairness, Fencing, KeyedLocks, Retry, Status, blocking, clock};
+use leasehold::{Connector, ErrorKind, Fairness, Retry, Status, blocking, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;

@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use leasehold::keyed::KeyedLocks;
-use leasehold::store::{Store, Withdrawal};
+use leasehold::store::{Acquired, Claim, Held, Store, Withdrawal};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
-use leasehold::{
-    Acquired, Claim, ErrorKind, Fairness, Held, Locks, Released, Result, Retry, blocking, clock,
-};
+use leasehold::{ErrorKind, Fairness, Locks, Released, Result, Retry, blocking, clock};
 use tokio::sync::Semaphore;
 
 use crate::common::{in_time, locks_over, memory, ms, secs, started};

@@ -1,7 +1,8 @@
 //! Work under a lock: what the caller learns of a loss, and work that does not wait.
 
+use leasehold::store::Name;
 use leasehold::testing::World;
-use leasehold::{Error, ErrorKind, Loss, Name, RunOutcome, Status, blocking};
+use leasehold::{Error, ErrorKind, Loss, RunOutcome, Status, blocking};
 
 use crate::common::{memory, secs};
 

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::admin::Query;
+use leasehold::keyed::MAX_STRIPES;
+use leasehold::store::{Acquired, Claim, Held, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::testing::World;
 use leasehold::{
-    Acquired, Claim, Error, ErrorKind, Fairness, Guard, Held, Locks, Loss, MAX_STRIPES, Owner, Query,
-    Released, Retry, Status, clock, connect,
+    Error, ErrorKind, Fairness, Guard, Locks, Loss, Owner, Released, Retry, Status, clock, connect,
 };
 use leasehold_chaos::servers::RedisServer;
 

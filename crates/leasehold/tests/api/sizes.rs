@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use leasehold::admin::Record;
 use leasehold::stores::memory::{MemoryStore, Verb};
-use leasehold::{ErrorKind, Locks, Owner, Record, Released, connect};
+use leasehold::{ErrorKind, Locks, Owner, Released, connect};
 use leasehold_chaos::servers::RedisServer;
 use rustix::time::{ClockId, clock_gettime};
 

@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt as _;
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, Store};
 use leasehold::stores::memory::MemoryStore;
 use leasehold::testing::World;
-use leasehold::{Acquired, Claim, Error, ErrorKind, Fairness, Result};
+use leasehold::{Error, ErrorKind, Fairness, Result};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::postgres::PostgresServer;

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex as StdMutex};
 use std::time::Duration;
 
+use leasehold::admin::RENEWALS_PER_TTL;
+use leasehold::keyed::{KeyedLocks, KeyedMutex};
 use leasehold::testing::{Fault, Verb, World};
-use leasehold::{
-    ErrorKind, FencingToken, KeyedLocks, KeyedMutex, Locks, Loss, Owner, RENEWALS_PER_TTL, Released, Status,
-};
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, Owner, Released, Status};
 
 use crate::common::{in_time, ms, secs, spawn_lock, started};
 
-const TTL: Duration = leasehold::DEFAULT_TTL;
+const TTL: Duration = leasehold::admin::DEFAULT_TTL;
 
 /// A resource that rejects stale fencing tokens.
 #[derive(Default)]

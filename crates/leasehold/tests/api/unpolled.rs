@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use leasehold::Released;
+use leasehold::keyed::KeyedLocks;
 use leasehold::stores::memory::{Fault, Verb};
-use leasehold::{KeyedLocks, Released};
 
 use crate::common::{assert_renewed_for, holder_of, in_time, secs, started, until};
 use crate::gated::Gated;

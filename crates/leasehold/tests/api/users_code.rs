@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use leasehold::keyed::KeyedLocks;
 use leasehold::stores::memory::{Fault, Verb};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{KeyedLocks, Locks, Released, clock};
+use leasehold::{Locks, Released, clock};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 use tracing::span::{Attributes, Id, Record};

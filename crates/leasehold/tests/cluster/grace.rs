@@ -1,6 +1,7 @@
 //! The option `grace`, with all locks in one slot.
 
-use leasehold::{Locks, Mode, Severity};
+use leasehold::admin::Severity;
+use leasehold::{Locks, Mode};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;
@@ -81,7 +82,7 @@ fn doctor_advises_the_option_only_with_a_hash_tag_and_verifies_it() {
         ("?prefix={0}", "other clients have declared"),
         ("?prefix={0}&grace=60m", "this long to reclaim"),
     ] {
-        let findings = block_on(leasehold::diagnose(&(cluster.url() + options)));
+        let findings = block_on(leasehold::admin::diagnose(&(cluster.url() + options)));
         let grace = findings.iter().find(|it| it.is("grace"));
         assert!(format!("{grace:?}").contains(expected), "{grace:?}");
         assert!(

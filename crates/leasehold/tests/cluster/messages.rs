@@ -4,7 +4,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use leasehold::{Locks, Severity, Status, clock};
+use leasehold::admin::Severity;
+use leasehold::{Locks, Status, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::proxy::{Command, PushFault};
 use leasehold_chaos::resp::Client;

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::store::Store;
-use leasehold::{Acquired, ErrorKind, Held, Query, Record, Released, Replication, Ticket};
+use leasehold::admin::{Query, Record};
+use leasehold::store::{Acquired, Held, Replication, Store, Ticket};
+use leasehold::{ErrorKind, Released};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;

@@ -1,8 +1,9 @@
 //! Readers and permit holders in a cluster.
 
-use leasehold::store::Mode;
+use leasehold::ErrorKind;
+use leasehold::admin::Query;
+use leasehold::store::{Held, Mode, Replication};
 use leasehold::stores::redis::{ClusterConfig, ClusterStore};
-use leasehold::{ErrorKind, Held, Query, Replication};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use pollster::block_on;

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use leasehold::store::Store;
-use leasehold::{
-    ErrorKind, Locks, Loss, Name, Persistence, Query, Released, Renewal, Severity, Status, clock,
-};
+use leasehold::admin::{Query, Severity};
+use leasehold::store::{Name, Persistence, Renewal, Store};
+use leasehold::{ErrorKind, Locks, Loss, Released, Status, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Fault};

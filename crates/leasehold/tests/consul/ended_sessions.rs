@@ -1,8 +1,9 @@
 //! The keys that ended sessions leave behind, and sessions that outlast their agent.
 
+use leasehold::admin::{Record, Severity};
 use leasehold::store::Mode::{Exclusive, Shared};
-use leasehold::store::Store;
-use leasehold::{Claim, Connector, ErrorKind, Name, Record, Renewal, Severity, clock};
+use leasehold::store::{Claim, Name, Renewal, Store};
+use leasehold::{Connector, ErrorKind, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use pollster::block_on;
 use serde_json::Value;

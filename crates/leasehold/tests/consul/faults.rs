@@ -1,7 +1,8 @@
 //! The public API under Consul faults: data loss, deleted sessions and keys, elections and lost replies. A
 //! `Ledger` checks that tokens keep growing throughout.
 
-use leasehold::{ErrorKind, Loss, Released, Severity, Status, clock};
+use leasehold::admin::Severity;
+use leasehold::{ErrorKind, Loss, Released, Status, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulCluster, MASTER_TOKEN};
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::{eventually, within};
@@ -202,7 +203,7 @@ fn losing_the_majority_expires_locks_and_causes_transient_errors() {
     assert_eq!(block_on(guard.lost()), Loss::Expired);
     let error = block_on(locks.mutex("b").lock()).unwrap_err();
     assert!(error.is_transient(), "{error}");
-    let findings = block_on(leasehold::diagnose(&cluster.agents[mine].url()));
+    let findings = block_on(leasehold::admin::diagnose(&cluster.agents[mine].url()));
     let text = format!("{findings:?}").to_lowercase();
     assert!(findings.iter().any(|finding| finding.severity == Severity::Failure), "{text}");
     println!("{text}");

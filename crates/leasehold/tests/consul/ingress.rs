@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use leasehold::{Error, ErrorKind, Locks, Query, Status};
+use leasehold::admin::Query;
+use leasehold::{Error, ErrorKind, Locks, Status};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold::store::Mode::{Exclusive, Shared};
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::consul::ConsulStore;
-use leasehold::{Acquired, Claim, ErrorKind, Held, Name, Released, Renewal, clock};
+use leasehold::{ErrorKind, Released, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Injected, Proxy};
 use leasehold_chaos::within;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use leasehold::{Connector, Record};
+use leasehold::Connector;
+use leasehold::admin::Record;
 use leasehold_chaos::consul::ConsulAgent;
 use pollster::block_on;
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use leasehold::store::Mode::{Exclusive, Shared};
-use leasehold::store::{Mode, Store};
-use leasehold::{Claim, ErrorKind, Guard, Locks, Name, Released, Renewal, clock};
+use leasehold::store::{Claim, Mode, Name, Renewal, Store};
+use leasehold::{ErrorKind, Guard, Locks, Released, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Proxy};

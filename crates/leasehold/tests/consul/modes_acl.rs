@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use leasehold::ErrorKind;
 use leasehold::store::Mode::{Exclusive, Shared};
-use leasehold::store::Store;
+use leasehold::store::{Renewal, Store};
 use leasehold::stores::consul::ConsulStore;
-use leasehold::{ErrorKind, Renewal};
 use leasehold_chaos::consul::{ConsulAgent, MASTER_TOKEN};
 use pollster::block_on;
 

@@ -1,8 +1,8 @@
 //! Readers and permits when processes die, messages are lost or late, and keys or sessions disappear.
 
 use leasehold::store::Mode::{Exclusive, Shared};
-use leasehold::store::Store;
-use leasehold::{Acquired, ErrorKind, Held, Released, Renewal, Status, clock};
+use leasehold::store::{Acquired, Held, Renewal, Store};
+use leasehold::{ErrorKind, Released, Status, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::within;

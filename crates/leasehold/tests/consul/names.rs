@@ -1,7 +1,8 @@
 //! Consul quotes keys in its errors, so a name may contain the words by which errors are classified.
 
+use leasehold::clock;
 use leasehold::store::Mode::{Exclusive, Shared};
-use leasehold::{Claim, Name, Renewal, clock};
+use leasehold::store::{Claim, Name, Renewal};
 use leasehold_chaos::consul::ConsulAgent;
 
 use crate::common::store_at;

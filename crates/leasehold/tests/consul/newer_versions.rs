@@ -3,8 +3,9 @@
 use std::thread;
 use std::time::Duration;
 
+use leasehold::admin::{Query, Severity};
 use leasehold::clock;
-use leasehold::{ErrorKind, Locks, Query, Severity};
+use leasehold::{ErrorKind, Locks};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::within;
 use pollster::block_on;

@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use leasehold::{Broken, Loss, Released, Status, clock};
+use leasehold::admin::Broken;
+use leasehold::{Loss, Released, Status, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock};
 use leasehold_chaos::{eventually, within};
 use pollster::block_on;

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leasehold::store::Store;
-use leasehold::{Acquired, Claim, ErrorKind, Fencing, Held, Name, Renewal, Severity, clock};
+use leasehold::admin::Severity;
+use leasehold::store::{Acquired, Claim, Fencing, Held, Name, Renewal, Store};
+use leasehold::{ErrorKind, clock};
 use leasehold_chaos::consul::{ConsulAgent, ConsulLock, MASTER_TOKEN};
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::{eventually, within};
@@ -300,7 +301,7 @@ fn show_reports_own_and_foreign_holders() {
     assert_eq!(holder.record.as_ref().and_then(|record| record.label.as_deref()), Some("nightly"));
     let holder = block_on(locks.show("theirs")).unwrap().holder.unwrap();
     assert!(holder.foreign.is_some() && holder.id.is_none(), "{holder:?}");
-    let query = leasehold::Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
+    let query = leasehold::admin::Query::Prefix { prefix: Vec::new(), after: None, limit: 10 };
     let page = block_on(locks.inspect(&query)).unwrap();
     let names: Vec<_> = page.items.iter().map(|view| view.name.to_string()).collect();
     assert_eq!(names, ["ours/a", "theirs"]);
@@ -331,12 +332,13 @@ fn acl_token_for_the_prefix_suffices_and_is_never_printed() {
 fn doctor_reports_leader_version_and_permissions() {
     let agent = ConsulAgent::builder().acl().start();
     let good = format!("consul://:{MASTER_TOKEN}@127.0.0.1:{}/app", agent.port());
-    let findings = block_on(leasehold::diagnose(&good));
+    let findings = block_on(leasehold::admin::diagnose(&good));
     let text = format!("{findings:?}");
     assert!(findings.iter().all(|finding| finding.severity < Severity::Failure), "{text}");
     assert!(text.contains("1.8.7") && text.contains("leader"), "{text}");
     let weak = agent.token("reader", "key_prefix \"\" { policy = \"read\" }");
-    let findings = block_on(leasehold::diagnose(&format!("consul://:{weak}@127.0.0.1:{}/app", agent.port())));
+    let findings =
+        block_on(leasehold::admin::diagnose(&format!("consul://:{weak}@127.0.0.1:{}/app", agent.port())));
     let text = format!("{findings:?}");
     assert!(findings.iter().any(|finding| finding.severity == Severity::Failure), "{text}");
     assert!(text.contains("session") && !text.contains(&weak), "{text}");
@@ -344,7 +346,7 @@ fn doctor_reports_leader_version_and_permissions() {
     let rules = "session_prefix \"\" { policy = \"write\" } key_prefix \"\" { policy = \"deny\" }";
     let blind = agent.token("blind", rules);
     let findings =
-        block_on(leasehold::diagnose(&format!("consul://:{blind}@127.0.0.1:{}/app", agent.port())));
+        block_on(leasehold::admin::diagnose(&format!("consul://:{blind}@127.0.0.1:{}/app", agent.port())));
     let severity = |about: &str| findings.iter().find(|one| one.check == about).map(|one| one.severity);
     assert_eq!(severity("session write"), Some(Severity::Good), "{findings:?}");
     assert_eq!(severity("key read"), Some(Severity::Failure), "{findings:?}");

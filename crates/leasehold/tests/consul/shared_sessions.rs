@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, poll_immediate};
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Binding, Claim, Held, Name, Renewal, Revoked, Store};
 use leasehold::stores::consul::ConsulStore;
-use leasehold::{Acquired, Binding, Claim, ErrorKind, Held, Name, Released, Renewal, Revoked, clock};
+use leasehold::{ErrorKind, Released, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::{eventually, within};

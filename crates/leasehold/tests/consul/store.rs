@@ -7,13 +7,14 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leasehold::admin::{Query, Severity};
 use leasehold::clock;
-use leasehold::store::{Store, Woken};
+use leasehold::store::{Acquired, Claim, Grant, Held, Name, Renewal, Store, Woken};
 use leasehold::stores::consul::ConsulStore;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{Acquired, Claim, ErrorKind, Grant, Held, Name, Query, Released, Renewal, Severity, Status};
+use leasehold::{ErrorKind, Released, Status};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use leasehold::FencingToken;
 use leasehold::clock;
 use leasehold::fence::{Fence, Refused, SqlFence};
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, Name, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{Acquired, Claim, FencingToken, Name};
 use leasehold_chaos::postgres::PostgresServer;
 use pollster::block_on;
 use rusqlite::{Connection, OptionalExtension};

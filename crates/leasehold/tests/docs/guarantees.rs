@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::time::Duration;
 
-use leasehold::Guarantees;
+use leasehold::store::Guarantees;
 use leasehold_chaos::site::{Kind, Site};
 use pollster::block_on;
 

@@ -35,7 +35,7 @@ fn failover_begins_well_within_the_default_ttl() {
     let page = read("docs/reference/stores/redis-helm.md");
     let value = page.lines().find_map(|line| line.trim().strip_prefix("downAfterMilliseconds: "));
     let millis: u128 = value.and_then(|value| value.parse().ok()).expect("the page sets it");
-    assert!(millis <= leasehold::DEFAULT_TTL.as_millis() / 3);
+    assert!(millis <= leasehold::admin::DEFAULT_TTL.as_millis() / 3);
 }
 
 /// `scripts/test clusters` runs the chart's values, and the Sentinel page relies on that.

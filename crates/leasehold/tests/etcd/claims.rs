@@ -6,12 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use leasehold::store::{Store, Woken};
+use leasehold::admin::{Finding, Query, Severity};
+use leasehold::store::{Acquired, Binding, Claim, Fencing, Held, Name, Renewal, Store, Woken};
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
-use leasehold::{
-    Acquired, Binding, Claim, Connector, ErrorKind, Fencing, Finding, Held, Name, Query, Released, Renewal,
-    Severity, clock,
-};
+use leasehold::{Connector, ErrorKind, Released, clock};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer};
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
@@ -460,7 +458,7 @@ async fn listing_during_a_hand_off_shows_the_new_holder() {
 
 /// The doctor's warnings and failures, except those of the `ignored` checks.
 async fn problems(url: &str, ignored: &[&str]) -> Vec<Finding> {
-    let findings = leasehold::diagnose(url).await;
+    let findings = leasehold::admin::diagnose(url).await;
     let checks: Vec<_> = findings.iter().map(|finding| finding.check.as_str()).collect();
     for check in ["reach", "version", "leader", "database", "members", "alarms", "round trip", "rights"] {
         assert!(checks.contains(&check), "{check} is missing: {findings:?}");
@@ -487,11 +485,11 @@ async fn doctor_accepts_a_healthy_cluster_and_reports_problems() {
     for login in ["root:open", "app:hunter2"] {
         let found = problems(&with(login, "/app"), &["members"]).await;
         assert!(found.is_empty(), "{login}: {found:?}");
-        let found = leasehold::diagnose(&with(login, "/app")).await;
+        let found = leasehold::admin::diagnose(&with(login, "/app")).await;
         let alarms = found.iter().find(|finding| finding.check == "alarms").unwrap();
         assert_eq!((alarms.severity, &*alarms.found), (Severity::Good, "none"), "{login} may read them");
     }
-    let found = leasehold::diagnose(&with("app:hunter2", "/elsewhere")).await;
+    let found = leasehold::admin::diagnose(&with("app:hunter2", "/elsewhere")).await;
     let rights = found.iter().find(|finding| finding.check == "rights").unwrap();
     assert_eq!(rights.severity, Severity::Failure);
     assert!(rights.found.contains("user app") && rights.found.contains("readwrite"), "{rights:?}");

@@ -5,12 +5,11 @@ use std::thread;
 
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
+use leasehold::admin::Query;
 use leasehold::store::Mode::{self, Exclusive, Shared};
-use leasehold::store::{ClaimId, Store, Woken};
+use leasehold::store::{Acquired, Claim, ClaimId, Held, Renewal, Store, Ticket, Woken};
 use leasehold::stores::etcd::EtcdStore;
-use leasehold::{
-    Acquired, Claim, ErrorKind, Guard, Held, Locks, Loss, Query, Released, Renewal, Ticket, clock,
-};
+use leasehold::{ErrorKind, Guard, Locks, Loss, Released, clock};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};

@@ -2,7 +2,8 @@
 
 use std::thread;
 
-use leasehold::{ErrorKind, Owner, Renewal};
+use leasehold::store::Renewal;
+use leasehold::{ErrorKind, Owner};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use pollster::block_on;

@@ -1,6 +1,7 @@
 //! Requests that etcd rejects: wrong passwords, missing permissions, expired auth tokens and a full database.
 
-use leasehold::{ErrorKind, Finding, Locks, Loss, Owner, Released, Severity, Status, clock};
+use leasehold::admin::{Finding, Severity};
+use leasehold::{ErrorKind, Locks, Loss, Owner, Released, Status, clock};
 use leasehold_chaos::etcd::{APP, APP_PASSWORD, EtcdCluster, EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{Fault, GrpcProxy, Message};
@@ -265,7 +266,7 @@ fn full_server_rejects_new_locks_but_renews_and_releases() {
 }
 
 fn finding_of(url: &str, check: &str) -> Option<Finding> {
-    block_on(leasehold::diagnose(url)).into_iter().find(|finding| finding.check == check)
+    block_on(leasehold::admin::diagnose(url)).into_iter().find(|finding| finding.check == check)
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 use std::thread;
 
-use leasehold::{Connector, ErrorKind, Fencing, Guard, Query, Released, Status, clock};
+use leasehold::admin::Query;
+use leasehold::store::Fencing;
+use leasehold::{Connector, ErrorKind, Guard, Released, Status, clock};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::eventually;
 use leasehold_chaos::grpc::{GrpcProxy, Message};

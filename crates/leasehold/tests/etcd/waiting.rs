@@ -26,7 +26,7 @@ pub(crate) fn wait_in_order(
     let start = |mutex: Mutex| {
         let is_queued = Arc::new(AtomicBool::new(false));
         let shared = is_queued.clone();
-        let mutex = mutex.on_wait(move |_: &leasehold::Ticket| shared.store(true, Ordering::Release));
+        let mutex = mutex.on_wait(move |_: &leasehold::store::Ticket| shared.store(true, Ordering::Release));
         let task = runtime.spawn(async move { mutex.lock().await.unwrap() });
         eventually("the waiter is queued", || is_queued.load(Ordering::Acquire));
         task
@@ -168,7 +168,7 @@ fn queue_position_ignores_keys_of_nested_names() {
     let waiting = wait_in_order(&runtime, (0..40).map(|_| locks.mutex("a")));
     let ahead = Arc::new(std::sync::Mutex::new(None));
     let shared = ahead.clone();
-    let mutex = locks.mutex("a").on_wait(move |ticket: &leasehold::Ticket| {
+    let mutex = locks.mutex("a").on_wait(move |ticket: &leasehold::store::Ticket| {
         shared.lock().unwrap().get_or_insert((ticket.ahead(), ticket.holder().and_then(|holder| holder.id)));
     });
     let last = runtime.spawn(async move { mutex.lock().await.unwrap() });

@@ -1,7 +1,7 @@
 //! The nested transactions with which a waiter gives up, at their largest.
 
-use leasehold::store::{Mode, Store as _, Withdrawal};
-use leasehold::{Claim, Held, clock};
+use leasehold::clock;
+use leasehold::store::{Claim, Held, Mode, Store as _, Withdrawal};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 
 use crate::claims::open_store;

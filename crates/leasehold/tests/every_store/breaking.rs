@@ -5,8 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leasehold::admin::{Asked, Broken, Handle};
+use leasehold::store::Renewal;
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Asked, Broken, ErrorKind, FencingToken, Handle, Locks, Loss, Released, Renewal, clock};
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, Released, clock};
 use leasehold_chaos::proxy::{Command, Fault};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::site::{Kind, Site, shared};

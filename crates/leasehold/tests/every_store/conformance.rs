@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
-use leasehold::store::Store;
+use leasehold::Result;
 #[allow(clippy::wildcard_imports, reason = "every clause is used")]
 use leasehold::store::conformance::*;
-use leasehold::{Acquired, Claim, Result};
+use leasehold::store::{Acquired, Claim, Store};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::etcd::{EtcdCluster, EtcdServer};
 use leasehold_chaos::on_every_store;

@@ -7,16 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use leasehold::store::{Store, Withdrawal};
+use leasehold::admin::{LockView, Page, Query};
+use leasehold::store::{Held, Store, Ticket, Withdrawal};
 use leasehold::stores::etcd::EtcdStore;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::postgres::PostgresStore;
 use leasehold::stores::redis::{ClusterStore, RedisStore};
 use leasehold::stores::ring::RingStore;
 use leasehold::stores::sqlite::SqliteStore;
-use leasehold::{
-    Error, ErrorKind, Guard, Held, LockView, Locks, Owner, Page, Query, Released, Ticket, clock,
-};
+use leasehold::{Error, ErrorKind, Guard, Locks, Owner, Released, clock};
 use leasehold_chaos::on_every_store;
 use leasehold_chaos::site::{Kind, Site};
 use tokio::sync::Notify;

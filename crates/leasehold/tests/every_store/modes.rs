@@ -101,7 +101,7 @@ async fn contention(clients: &[Locks]) {
     });
     join_all(tasks).await.into_iter().for_each(Result::unwrap);
     assert!(resource.lock().unwrap().most_inside > 1, "holders never overlapped");
-    let last = clients[0].mutex("mixed").lock_for(leasehold::DEFAULT_TTL / 2).await.unwrap();
+    let last = clients[0].mutex("mixed").lock_for(leasehold::admin::DEFAULT_TTL / 2).await.unwrap();
     unlock(last.expect("a cancelled claim was left behind")).await;
 }
 

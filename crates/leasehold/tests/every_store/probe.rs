@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use leasehold::store::Store;
+use leasehold::admin::{Query, Severity};
+use leasehold::store::{Acquired, Claim, Held, Renewal, Store};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Acquired, Claim, Held, Locks, Mode, Query, Released, Renewal, Result, Severity};
+use leasehold::{Locks, Mode, Released, Result};
 
 use crate::support::hooked::{Hooked, Hooks};
 

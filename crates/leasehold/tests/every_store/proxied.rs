@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use leasehold::{FencingToken, LockView, Locks, clock};
+use leasehold::admin::LockView;
+use leasehold::{FencingToken, Locks, clock};
 use leasehold_chaos::etcd::{EtcdServer, Version};
 use leasehold_chaos::grpc::{self, GrpcProxy};
 use leasehold_chaos::proxy::{self, Command, Fault, Proxy};

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leasehold::admin::Broken;
 use leasehold::clock::Instant;
-use leasehold::store::{Store, Woken};
+use leasehold::store::{Acquired, Claim, Grant, Held, Name, Renewal, Revoked, Store, Woken};
 use leasehold::stores::consul::{ConsulConfig, ConsulStore};
 use leasehold::stores::etcd::{EtcdConfig, EtcdStore};
-use leasehold::{
-    Acquired, Broken, Claim, ErrorKind, Grant, Guard, Held, Loss, Name, Released, Renewal, Result, Revoked,
-    Status, clock,
-};
+use leasehold::{ErrorKind, Guard, Loss, Released, Result, Status, clock};
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::EtcdServer;
 use leasehold_chaos::grpc::{Fault as GrpcFault, GrpcProxy};

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use leasehold::store::{Store, Woken};
+use leasehold::admin::{Holder, Query, Record};
+use leasehold::store::{Acquired, Binding, Claim, Grant, Held, Name, Renewal, Revoked, Store, Woken};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::redis::{ClusterConfig, ClusterStore, RedisConfig, RedisStore};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{
-    Acquired, Binding, Claim, ErrorKind, FencingToken, Grant, Held, Holder, Name, Query, Record, Released,
-    Renewal, Revoked, clock,
-};
+use leasehold::{ErrorKind, FencingToken, Released, clock};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
@@ -315,7 +313,7 @@ async fn invalid_revoker_is_rejected_and_a_flushed_script_is_reloaded() {
     let (held, _) = acquire(&*store, &claim("a")).await;
     for bad in [
         with_ttl(Duration::ZERO, revoker("a")),
-        revoker("a").with_record("x".repeat(leasehold::MAX_RECORD_BYTES + 1).into()),
+        revoker("a").with_record("x".repeat(leasehold::admin::MAX_RECORD_BYTES + 1).into()),
     ] {
         assert_eq!(store.revoke(&held, &bad).await.unwrap_err().kind(), ErrorKind::Invalid);
     }

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use leasehold::store::{Store, Withdrawal};
+use leasehold::store::{Claim, Held, Name, Renewal, Store, Withdrawal};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Claim, Held, Mode, Name, Renewal, clock};
+use leasehold::{Mode, clock};
 use leasehold_chaos::on_every_store;
 
 use crate::stores::with_store;

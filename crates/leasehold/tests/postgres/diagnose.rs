@@ -1,7 +1,8 @@
 //! What `doctor` finds, as a role without special rights.
 
+use leasehold::Locks;
+use leasehold::admin::{Finding, Severity};
 use leasehold::stores::postgres::{PostgresConfig, schema_sql};
-use leasehold::{Finding, Locks, Severity};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Version};
 use pollster::block_on;

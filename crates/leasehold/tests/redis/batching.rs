@@ -6,9 +6,9 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, Held, Renewal, Store};
 use leasehold::stores::redis::RedisStore;
-use leasehold::{Acquired, Claim, ErrorKind, Held, Released, Renewal};
+use leasehold::{ErrorKind, Released};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 

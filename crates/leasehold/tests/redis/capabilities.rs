@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Locks, Severity, clock};
+use leasehold::admin::Severity;
+use leasehold::{ErrorKind, Locks, clock};
 use leasehold_chaos::servers::{Builder, RedisServer};
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 

@@ -1,8 +1,8 @@
 //! A former master that has become a replica, and lags behind the new one.
 
-use leasehold::store::{Claim, Held, Store as _};
+use leasehold::store::{Claim, Held, Name, Store as _};
 use leasehold::stores::redis::RedisStore;
-use leasehold::{ErrorKind, Name, Result, clock};
+use leasehold::{ErrorKind, Result, clock};
 use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
 

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Waker};
 
 use futures_util::FutureExt as _;
-use leasehold::store::{Store, Woken};
-use leasehold::{Acquired, ErrorKind, Held, Locks, Released, blocking, clock};
+use leasehold::store::{Acquired, Held, Store, Woken};
+use leasehold::{ErrorKind, Locks, Released, blocking, clock};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::proxy::{Command, Fault, Proxy};
 use leasehold_chaos::sentinel::Deployment;

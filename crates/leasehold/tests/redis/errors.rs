@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leasehold::admin::{Finding, Query, Severity};
 use leasehold::clock;
-use leasehold::store::{Store, Woken};
+use leasehold::store::{Acquired, Grant, Held, Renewal, Store, Woken};
 use leasehold::stores::redis::{FENCED_SET, RedisConfig, RedisStore};
-use leasehold::{Acquired, FencingToken, Finding, Grant, Held, Query, Released, Renewal, Severity};
 use leasehold::{Error, ErrorKind};
+use leasehold::{FencingToken, Released};
 use pollster::block_on;
 
 use crate::support::redis::{multi_thread, renew, store_on};

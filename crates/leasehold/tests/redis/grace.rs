@@ -1,7 +1,8 @@
 //! The options `grace` and `replicas`: clauses 28 and 29 of the contract.
 
+use leasehold::admin::Broken;
 use leasehold::stores::grace::{Period, Verdict, reclaim};
-use leasehold::{Broken, Connector, ErrorKind, Guard, Locks, Mode, Status};
+use leasehold::{Connector, ErrorKind, Guard, Locks, Mode, Status};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
@@ -214,7 +215,7 @@ fn default_ttl_fits_the_grace_only_while_it_is_renewed() {
         let guard = lock_soon(&mutex);
         assert!(guard.remaining() <= grace);
         assert!(block_on(guard.hand_over()).is_err_and(is_refusal));
-        for refused in [mutex.clone().renew(false), mutex.clone().ttl(leasehold::DEFAULT_TTL)] {
+        for refused in [mutex.clone().renew(false), mutex.clone().ttl(leasehold::admin::DEFAULT_TTL)] {
             assert!(block_on(refused.try_lock()).is_err_and(is_refusal));
         }
         let handle = block_on(lock_soon(&mutex.clone().beyond_grace(true)).hand_over()).unwrap();

@@ -4,8 +4,8 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::thread;
 
-use leasehold::admin::diagnose;
-use leasehold::{ErrorKind, Finding, Mode, Severity};
+use leasehold::admin::{Finding, Severity, diagnose};
+use leasehold::{ErrorKind, Mode};
 use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::resp;
 use leasehold_chaos::servers::RedisServer;

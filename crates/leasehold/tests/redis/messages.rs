@@ -2,8 +2,8 @@
 
 use std::sync::Mutex;
 
-use leasehold::admin::diagnose;
-use leasehold::{Finding, Released, Severity, blocking};
+use leasehold::admin::{Finding, Severity, diagnose};
+use leasehold::{Released, blocking};
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::{Deployment, Layout};

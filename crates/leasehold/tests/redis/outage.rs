@@ -2,7 +2,8 @@
 
 use std::thread;
 
-use leasehold::{ErrorKind, FencingToken, Locks, Loss, Name, Released, Retry, Status, clock};
+use leasehold::store::Name;
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, Released, Retry, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
@@ -370,9 +371,9 @@ fn invalid_and_unreachable_urls_give_clear_errors() {
         let error = refused(&url);
         assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
         assert!(!format!("{error} {error:?}").contains("hunter2"), "{error}");
-        let findings = block_on(leasehold::diagnose(&url));
+        let findings = block_on(leasehold::admin::diagnose(&url));
         assert!(
-            findings.iter().any(|finding| finding.severity == leasehold::Severity::Failure),
+            findings.iter().any(|finding| finding.severity == leasehold::admin::Severity::Failure),
             "{findings:?}"
         );
     }

@@ -1,8 +1,9 @@
 //! Processes of release 1 and of the current release wait for the same lock, as in a rolling deployment.
 
+use leasehold::admin::Record;
 use leasehold::store::Mode;
 use leasehold::stores::redis::release_script;
-use leasehold::{Locks, Record, Released, clock};
+use leasehold::{Locks, Released, clock};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::store::{Mode, Store};
+use leasehold::admin::Severity;
+use leasehold::store::{Held, Mode, Revoked, Store};
 use leasehold::stores::redis::RedisConfig;
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, FencingToken, Held, Released, Revoked, Severity};
+use leasehold::{ErrorKind, FencingToken, Released};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use leasehold::store::Store;
-use leasehold::{Acquired, Claim, ErrorKind, Held, Mode, Query, Released, Renewal, Severity};
+use leasehold::admin::{Query, Severity};
+use leasehold::store::{Acquired, Claim, Held, Renewal, Store};
+use leasehold::{ErrorKind, Mode, Released};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::servers::RedisServer;

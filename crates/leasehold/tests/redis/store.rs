@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use leasehold::ErrorKind;
+use leasehold::admin::{Holder, Page, Query, Record};
 use leasehold::clock;
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, ClaimId, Fencing, Held, Name, Persistence, Renewal, Store};
 use leasehold::stores::redis::{RedisStore, key_names};
-use leasehold::{
-    Acquired, Claim, ClaimId, Fencing, FencingToken, Held, Holder, Name, Page, Persistence, Query, Record,
-    Released, Renewal,
-};
+use leasehold::{FencingToken, Released};
 use pollster::block_on;
 
 use crate::support::redis::renew;

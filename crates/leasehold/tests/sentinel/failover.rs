@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use leasehold::{Error, ErrorKind, Guard, Locks, Loss, Released, Severity, Status, clock};
+use leasehold::admin::Severity;
+use leasehold::{Error, ErrorKind, Guard, Locks, Loss, Released, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::{Deployment, Layout, MASTER, url_via};
 use leasehold_chaos::servers::{RedisServer, free_port};
@@ -296,7 +297,7 @@ fn doctor_checks_sentinels_replicas_and_clocks() {
     let replica = (deployment.master() + 1) % 3;
     let port = deployment.servers[replica].port();
     deployment.servers[replica].set_clock_offset(-5_000_000);
-    let findings = block_on(leasehold::diagnose(&deployment.url()));
+    let findings = block_on(leasehold::admin::diagnose(&deployment.url()));
     let of = |check: &str| {
         let found: Vec<_> = findings.iter().filter(|finding| finding.check.starts_with(check)).collect();
         assert!(!found.is_empty(), "{check}: {findings:#?}");
@@ -321,7 +322,7 @@ fn doctor_checks_sentinels_replicas_and_clocks() {
     eventually("the last sentinel notices", || {
         deployment.sentinels[0].cli(&["SENTINEL", "CKQUORUM", MASTER]).starts_with("NOQUORUM")
     });
-    let findings = block_on(leasehold::diagnose(&deployment.url()));
+    let findings = block_on(leasehold::admin::diagnose(&deployment.url()));
     let sentinels: Vec<_> =
         findings.iter().filter(|finding| finding.check.starts_with("sentinel ")).collect();
     assert_eq!(sentinels.len(), 3);
@@ -398,7 +399,7 @@ fn documented_sentinel_permissions_are_sufficient() {
     let url = format!(
         "redis+sentinel://locks:hunter2@{hosts}?prefix=lock:&sentinel_user=watch&sentinel_password=hunter3"
     );
-    for finding in block_on(leasehold::diagnose(&url)) {
+    for finding in block_on(leasehold::admin::diagnose(&url)) {
         let is_right = !finding.found.contains("NOPERM") && finding.severity != Severity::Failure;
         assert!(is_right, "{finding:?}");
     }
@@ -430,7 +431,7 @@ fn lack_of_replicas_is_blamed_neither_on_a_failover_nor_on_permissions() {
     let url = format!("redis+sentinel://127.0.0.1:{}/{MASTER}?timeout=30s", sentinel.port());
     let error = block_on(connect(&url).mutex("a").try_lock()).unwrap_err();
     assert!(error.to_string().contains("min-replicas-to-write"), "{error}");
-    let findings = block_on(leasehold::diagnose(&url));
+    let findings = block_on(leasehold::admin::diagnose(&url));
     let rights: Vec<_> = findings.iter().filter(|finding| finding.check == "rights").collect();
     assert!(matches!(rights[..], [only] if only.found.contains("NOREPLICAS")), "{rights:#?}");
 }
@@ -443,7 +444,7 @@ fn doctor_warns_if_an_isolated_master_would_outlast_the_failover() {
     let url = format!("redis+sentinel://127.0.0.1:{}/{MASTER}", sentinel.port());
     for (lag, severity) in [("10", Severity::Warning), ("0", Severity::Warning), ("3", Severity::Good)] {
         assert_eq!(master.cli(&["CONFIG", "SET", "min-replicas-max-lag", lag]), "OK");
-        let findings = block_on(leasehold::diagnose(&url));
+        let findings = block_on(leasehold::admin::diagnose(&url));
         let found = findings.iter().find(|finding| finding.check == "min-replicas-max-lag");
         assert_eq!(found.map(|found| found.severity), Some(severity), "{findings:#?}");
     }

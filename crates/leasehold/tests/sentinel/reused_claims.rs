@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{Acquired, Claim, Held, Locks, Name, Released, Renewal, clock};
+use leasehold::{Locks, Released, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::sentinel::Deployment;
 use leasehold_chaos::servers::RedisServer;
@@ -119,7 +119,7 @@ async fn retried_claim_on_a_migrating_ring_survives_failover_of_the_old_node() {
         let mine = names.next().unwrap();
         let held = acquire_free(&ring, &mine).await;
         let is_there = async |store: &dyn Store| {
-            let page = store.inspect(&leasehold::Query::One(mine.name.clone())).await.unwrap();
+            let page = store.inspect(&leasehold::admin::Query::One(mine.name.clone())).await.unwrap();
             page.items[0].holder.is_some()
         };
         if is_there(&*old).await && is_there(&*new).await {

@@ -2,9 +2,9 @@
 
 use std::sync::{Condvar, Mutex};
 
-use leasehold::store::{Store, Withdrawal};
+use leasehold::store::{Acquired, Claim, Held, Name, Store, Withdrawal};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Acquired, Claim, Held, Name, Released, Result, clock};
+use leasehold::{Released, Result, clock};
 use tokio::sync::watch;
 
 use crate::support::faults::ms;

@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::clock;
+use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{Acquired, Claim, Held, Name, Renewal, clock};
 use pollster::block_on;
 use tempfile::TempDir;
 

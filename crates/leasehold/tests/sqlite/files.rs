@@ -7,10 +7,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::time::Duration;
 
+use leasehold::Released;
+use leasehold::admin::{Finding, Query, Severity};
 use leasehold::clock;
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Binding, Name, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore, default_path};
-use leasehold::{Acquired, Binding, Finding, Name, Query, Released, Severity};
 use leasehold::{Error, ErrorKind};
 use pollster::block_on;
 

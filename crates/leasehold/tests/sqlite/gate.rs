@@ -8,10 +8,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use leasehold::admin::{Query, Severity};
 use leasehold::clock;
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, Name, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{Acquired, Claim, Error, ErrorKind, Name, Query, Severity};
+use leasehold::{Error, ErrorKind};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 
@@ -143,7 +144,7 @@ fn opening_reading_and_writing_time_out_at_a_blocked_gate() {
                 }
             }
         });
-        let found = scope.spawn(|| block_on(leasehold::diagnose(&url)));
+        let found = scope.spawn(|| block_on(leasehold::admin::diagnose(&url)));
         assert_names_gate(&written.join().unwrap(), &path);
         assert_names_gate(&read.join().unwrap(), &path);
         let found = found.join().unwrap();

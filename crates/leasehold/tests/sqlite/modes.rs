@@ -4,11 +4,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use leasehold::store::{ClaimId, Mode, Store, Woken};
+use leasehold::admin::Query;
+use leasehold::store::{Acquired, Binding, Claim, ClaimId, Held, Mode, Name, Renewal, Store, Ticket, Woken};
 use leasehold::stores::sqlite::SqliteStore;
-use leasehold::{
-    Acquired, Binding, Claim, FencingToken, Held, Name, Query, Released, Renewal, Ticket, clock,
-};
+use leasehold::{FencingToken, Released, clock};
 use pollster::block_on;
 use rusqlite::Connection;
 

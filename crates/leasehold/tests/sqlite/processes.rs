@@ -12,10 +12,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use leasehold::Error;
+use leasehold::admin::{Query, Severity};
 use leasehold::clock;
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Binding, Claim, Grant, Held, Name, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{Acquired, Binding, Claim, FencingToken, Grant, Held, Name, Query, Released, Severity};
+use leasehold::{FencingToken, Released};
 use pollster::block_on;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;

@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use leasehold::admin::{LockView, Query};
 use leasehold::clock;
-use leasehold::store::{HAND_OFF_TTL, Store, Woken};
+use leasehold::store::{Acquired, Claim, Grant, HAND_OFF_TTL, Held, Name, Renewal, Store, Ticket, Woken};
 use leasehold::stores::sqlite::SqliteStore;
-use leasehold::{
-    Acquired, Claim, Grant, Held, LockView, Locks, Name, Query, Released, Renewal, Status, Ticket,
-};
+use leasehold::{Locks, Released, Status};
 use pollster::block_on;
 use rustix::process::Signal;
 

@@ -6,9 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::admin::{Query, Severity};
+use leasehold::store::{Binding, Name, Renewal, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore, suspend_for_fork};
-use leasehold::{Binding, ErrorKind, Locks, Name, Query, Renewal, Severity, clock};
+use leasehold::{ErrorKind, Locks, clock};
 use pollster::block_on;
 
 use crate::common::{LONG, beside, claim, execute, is_busy, is_lost, is_open, open, take, temp_path, until};

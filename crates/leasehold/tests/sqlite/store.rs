@@ -9,13 +9,11 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use leasehold::ErrorKind;
+use leasehold::admin::{Holder, LockView, MAX_RECORD_BYTES, Query, Record};
 use leasehold::clock;
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Binding, Claim, Fencing, Grant, Held, Name, Renewal, Store};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{
-    Acquired, Binding, Claim, Fencing, FencingToken, Grant, Held, Holder, LockView, MAX_RECORD_BYTES, Name,
-    Query, Record, Released, Renewal,
-};
+use leasehold::{FencingToken, Released};
 use pollster::block_on;
 
 use crate::common::{LONG, execute, open, temp_path, until};

@@ -6,11 +6,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::store::{Reachability, Store, Withdrawal, Woken};
-use leasehold::{
-    Acquired, Claim, ClaimId, FencingToken, Finding, Guarantees, Held, LockView, Name, Page, Query, Released,
-    Renewal, Replication, Result, Revoked, Ticket,
+use leasehold::admin::{Finding, LockView, Page, Query};
+use leasehold::store::{
+    Acquired, Claim, ClaimId, Guarantees, Held, Name, Reachability, Renewal, Replication, Revoked, Store,
+    Ticket, Withdrawal, Woken,
 };
+use leasehold::{FencingToken, Released, Result};
 
 /// Overrides for a store's methods. Each defaults to calling [`inner`](Self::inner).
 #[async_trait::async_trait]

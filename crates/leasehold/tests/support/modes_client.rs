@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use leasehold::store::{Mode, Store, Woken};
-use leasehold::{Acquired, Claim, Held, LockView, Query, Released, Renewal, Ticket, clock};
+use leasehold::admin::{LockView, Query};
+use leasehold::store::{Acquired, Claim, Held, Mode, Renewal, Store, Ticket, Woken};
+use leasehold::{Released, clock};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, Held, Renewal, Store};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::{Acquired, Claim, FencingToken, Guard, Held, Renewal};
+use leasehold::{FencingToken, Guard};
 use leasehold_chaos::proxy::{Fault, Injected, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};

@@ -6,9 +6,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::clock;
+use leasehold::store::{Acquired, Claim, Grant, Held, Name, Store};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::{Acquired, Claim, Grant, Held, Name, clock};
 use leasehold_chaos::servers::{default_program, free_port};
 use pollster::block_on;
 use tempfile::TempDir;

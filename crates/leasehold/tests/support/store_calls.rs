@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use leasehold::store::Store;
-use leasehold::{Acquired, Claim, Grant, Held, Holder, LockView, Name, Query, Released, Renewal, Ticket};
+use leasehold::Released;
+use leasehold::admin::{Holder, LockView, Query};
+use leasehold::store::{Acquired, Claim, Grant, Held, Name, Renewal, Store, Ticket};
 
 pub(crate) async fn granted(store: &Arc<impl Store + ?Sized>, claim: &Claim) -> Grant {
     match store.acquire(claim).await.unwrap() {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
-use leasehold::store::{Store, Withdrawal};
+use leasehold::store::{Acquired, Claim, Held, Renewal, Store, Withdrawal};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Acquired, Claim, Held, Released, Renewal, Result};
+use leasehold::{Released, Result};
 
 use super::hooked::{Hooked, Hooks};
 

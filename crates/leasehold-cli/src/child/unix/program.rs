@@ -60,7 +60,7 @@ pub(crate) fn exec(command: &mut Command) -> u8 {
         why = format!(
             "{}: the file exists, but its interpreter was not found; if it is a script, check its #! line, and that \
              its lines end in LF instead of CRLF",
-            leasehold::Escaped(program.as_encoded_bytes())
+            leasehold::store::Escaped(program.as_encoded_bytes())
         );
     }
     log(&why);

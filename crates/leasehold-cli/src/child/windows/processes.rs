@@ -36,7 +36,7 @@ fn list<T>(fact: impl Fn(&PROCESSENTRY32) -> T) -> HashMap<u32, T> {
 
 /// The name of each process, safe to print.
 pub(super) fn names() -> HashMap<u32, String> {
-    list(|entry| leasehold::Escaped(entry.szExeFile().as_bytes()).to_string())
+    list(|entry| leasehold::store::Escaped(entry.szExeFile().as_bytes()).to_string())
 }
 
 /// Names the processes that a kill has not ended.

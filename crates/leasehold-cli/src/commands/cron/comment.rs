@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use leasehold::admin::MAX_RECORD_BYTES;
 use leasehold::once::Schedule;
-use leasehold::{MAX_RECORD_BYTES, Name};
+use leasehold::store::Name;
 
 use super::job::Defaults;
 use crate::child::{OnLost, StopPolicy};

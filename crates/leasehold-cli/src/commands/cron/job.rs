@@ -4,8 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use leasehold::Connector;
 use leasehold::once::{DAY, Schedule};
-use leasehold::{Connector, Name};
+use leasehold::store::Name;
 
 use crate::config::settings::Settings;
 use crate::parse;

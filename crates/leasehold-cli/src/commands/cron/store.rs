@@ -5,9 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use leasehold::admin::LockView;
 use leasehold::clock::{self, Instant};
 use leasehold::once::{State, TickState};
-use leasehold::{Connector, LockView, Locks, Name, Result};
+use leasehold::store::Name;
+use leasehold::{Connector, Locks, Result};
 
 use super::agenda::{Progress, Sight, Starts};
 use super::job::Job;

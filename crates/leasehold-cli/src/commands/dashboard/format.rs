@@ -7,8 +7,9 @@
 
 use std::time::{Duration, SystemTime};
 
+use leasehold::admin::LockView;
 use leasehold::once::{Entry, History, JobState, JobStatus, State};
-use leasehold::{LockView, Name};
+use leasehold::store::Name;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use crate::once::history::recent;

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use hyper::body::Bytes;
-use leasehold::Name;
 use leasehold::once::{JobList, JobStatus, State};
+use leasehold::store::Name;
 
 use super::snapshot::Snapshot;
 use crate::once::history::BACKGROUND_STOPPED;

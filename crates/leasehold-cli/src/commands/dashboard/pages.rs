@@ -1,8 +1,9 @@
 //! What each page shows. The markup is in `templates`, which escapes every value.
 
 use askama::Template;
+use leasehold::admin::LockView;
 use leasehold::once::{DamagedJob, JobStatus};
-use leasehold::{LockView, MAX_NAME_BYTES, Name};
+use leasehold::store::{MAX_NAME_BYTES, Name};
 use wildmatch::WildMatch;
 
 use super::format;

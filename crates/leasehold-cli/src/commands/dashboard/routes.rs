@@ -3,7 +3,7 @@
 use askama::Template;
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, StatusCode};
-use leasehold::Name;
+use leasehold::store::Name;
 use percent_encoding::percent_decode_str;
 
 use super::access::Access;

@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 
+use leasehold::Result;
+use leasehold::admin::LockView;
 use leasehold::clock::{self, Instant};
 use leasehold::once::JobList;
-use leasehold::{LockView, Result};
 
 use crate::inspect::pattern::Pattern;
 use crate::inspect::{connect, omitted};

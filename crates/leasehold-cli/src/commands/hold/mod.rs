@@ -5,7 +5,8 @@ mod input;
 use clap::{Args, ValueEnum};
 use leasehold::clock::{self, Instant};
 use leasehold::once::State;
-use leasehold::{GuardSet, Locks, Loss, Name, Released};
+use leasehold::store::Name;
+use leasehold::{GuardSet, Locks, Loss, Released};
 use serde_json::json;
 
 use self::input::Input;

@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Locks, Name, Result};
+use leasehold::store::Name;
+use leasehold::{ErrorKind, Locks, Result};
 use serde_json::{Value, json};
 
 use super::list::find;

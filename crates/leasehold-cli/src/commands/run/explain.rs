@@ -2,8 +2,9 @@
 
 use std::time::UNIX_EPOCH;
 
+use leasehold::admin::RENEWALS_PER_TTL;
 use leasehold::once::Schedule;
-use leasehold::{Connector, RENEWALS_PER_TTL, Result};
+use leasehold::{Connector, Result};
 use serde_json::json;
 
 use super::args::OnAsk;

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
 use leasehold::once::{PendingRun, Schedule, TickState};
-use leasehold::{ErrorKind, Locks, Name, Result, clock};
+use leasehold::store::Name;
+use leasehold::{ErrorKind, Locks, Result, clock};
 
 use super::plan::Call;
 

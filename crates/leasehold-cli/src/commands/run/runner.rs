@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use leasehold::clock::{self, Instant};
 use leasehold::once::State;
-use leasehold::{Guard, GuardSet, Locks, Loss, Name, Released};
+use leasehold::store::Name;
+use leasehold::{Guard, GuardSet, Locks, Loss, Released};
 use serde_json::json;
 
 use super::args::OnAsk;

@@ -6,7 +6,9 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 
-use leasehold::{FencingToken, Holder, LockView, Mode, Name, Record, Waiter};
+use leasehold::admin::{Holder, LockView, Record, Waiter};
+use leasehold::store::Name;
+use leasehold::{FencingToken, Mode};
 use serde_json::{Value, json};
 
 use crate::output::json;

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
+use leasehold::admin::{LockView, Record, Waiter};
 use leasehold::clock::Now;
-use leasehold::{LockView, Record, Waiter};
 use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Color, Style};

@@ -13,9 +13,11 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use clap::Args;
+use leasehold::admin::LockView;
 use leasehold::clock::{self, Instant, Now};
 use leasehold::internal::describe_store;
-use leasehold::{LockView, Locks, Name, Result};
+use leasehold::store::Name;
+use leasehold::{Locks, Result};
 use ratatui_crossterm::crossterm::event::{self, Event as InputEvent};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 

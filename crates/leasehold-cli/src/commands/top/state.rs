@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use leasehold::admin::LockView;
 use leasehold::clock::{Instant, Now};
-use leasehold::{LockView, Name};
+use leasehold::store::Name;
 use ratatui_core::layout::Rect;
 use ratatui_crossterm::crossterm::event::{
     Event as InputEvent, KeyCode, KeyEvent, KeyEventKind, KeyModifiers,
@@ -403,7 +404,8 @@ fn detail_height<'a>(history: impl Iterator<Item = &'a Event>, open: &Detail) ->
 
 #[cfg(test)]
 pub(super) mod tests {
-    use leasehold::{Error, ErrorKind, Waiter};
+    use leasehold::admin::Waiter;
+    use leasehold::{Error, ErrorKind};
 
     use super::*;
     use crate::inspect::tracker::tests::{at, held, snapshot};
@@ -627,7 +629,7 @@ pub(super) mod tests {
         // Known data appears before the next poll.
         assert_eq!(top.open.as_ref().unwrap().view.waiters, 5);
         let mut view = held("b", 1, 30_000, 1);
-        view.queue = vec![Waiter::new(leasehold::ClaimId::from_bytes([7; 16]), None, None)];
+        view.queue = vec![Waiter::new(leasehold::store::ClaimId::from_bytes([7; 16]), None, None)];
         top.update(three(1000), Some(view), at(1010));
         assert_eq!(top.open.as_ref().unwrap().view.queue.len(), 1);
         // A late reply for a previously opened lock is ignored.

@@ -1,7 +1,9 @@
 //! Rendering tests for several screen sizes.
 
+use leasehold::admin::{Record, Waiter};
 use leasehold::clock::Now;
-use leasehold::{ClaimId, Error, ErrorKind, Record, Waiter};
+use leasehold::store::ClaimId;
+use leasehold::{Error, ErrorKind};
 use ratatui_core::backend::TestBackend;
 use ratatui_core::style::{Color, Modifier};
 use ratatui_core::terminal::Terminal;
@@ -197,7 +199,7 @@ fn detail_view_counts_the_waiters_that_the_store_did_not_list() {
 fn detail_view_shows_that_a_lock_became_free() {
     let mut top = of_three();
     press(&mut top, KeyCode::Enter);
-    let mut free = leasehold::LockView::free(leasehold::Name::new("a").unwrap());
+    let mut free = leasehold::admin::LockView::free(leasehold::store::Name::new("a").unwrap());
     free.last_token = Some(leasehold::FencingToken::new(3000));
     top.update(snapshot(1000, []), Some(free), at(1010));
     let lines = lines(&mut top, 80, 24);

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Duration;
 
-use leasehold::DEFAULT_TTL;
+use leasehold::admin::DEFAULT_TTL;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::consul::ConsulCluster;
 use leasehold_chaos::etcd::EtcdCluster;

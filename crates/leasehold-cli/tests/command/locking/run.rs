@@ -59,7 +59,7 @@ fn command_gets_its_lock_in_the_environment_and_tokens_grow() {
         let words: Vec<&str> = text(&output.stdout).split_whitespace().collect();
         let [name, token, owner, ttl, lost, store] = words[..] else { panic!("{words:?}") };
         assert_eq!((name, ttl, store), ("x", "7000", env.url().as_str()));
-        assert!(leasehold::ClaimId::parse(owner).is_some(), "{owner}");
+        assert!(leasehold::store::ClaimId::parse(owner).is_some(), "{owner}");
         assert!(lost.parse::<u32>().unwrap() > 2);
         let token: u64 = token.parse().unwrap();
         assert!(token > last, "{token} after {last}");
@@ -99,7 +99,7 @@ fn several_locks_appear_one_per_line_in_the_environment() {
     assert_eq!((z, x, single), ("z", "x", "none none none"));
     assert_ne!(token_of_z.parse::<u64>().unwrap(), token_of_x.parse::<u64>().unwrap());
     assert!(
-        [owner_of_z, owner_of_x].iter().all(|owner| leasehold::ClaimId::parse(owner).is_some()),
+        [owner_of_z, owner_of_x].iter().all(|owner| leasehold::store::ClaimId::parse(owner).is_some()),
         "{lines:?}"
     );
     let shown = env.show_lock("z");

@@ -2,7 +2,7 @@
 
 use super::{Mutex, MutexSet};
 
-/// A fixed number of locks for any number of keys; see [`leasehold::Striped`](crate::Striped).
+/// A fixed number of locks for any number of keys; see [`leasehold::keyed::Striped`](crate::keyed::Striped).
 ///
 /// ```
 /// # let locks = leasehold::blocking::connect("memory:")?;
@@ -15,7 +15,7 @@ use super::{Mutex, MutexSet};
 pub struct Striped(pub(super) crate::api::striped::Striped);
 
 impl Striped {
-    /// As [`Striped::options`](crate::Striped::options).
+    /// As [`Striped::options`](crate::keyed::Striped::options).
     pub fn options(self, set: impl FnOnce(Mutex) -> Mutex) -> Self {
         Self(self.0.options(|each| set(Mutex(each)).0))
     }

@@ -103,7 +103,7 @@ impl RingStore {
     ///   identity.
     /// - `Unsupported` if a node ties locks to the life of the process, since a ring could only expose one
     ///   [`Store::liveness_file`], or if the ring is changing and a node lacks
-    ///   [`Guarantees::takes_ballots`](crate::Guarantees::takes_ballots).
+    ///   [`Guarantees::takes_ballots`](crate::store::Guarantees::takes_ballots).
     pub fn new(nodes: Vec<Node>) -> Result<Self> {
         if [Membership::Adding, Membership::Removing]
             .iter()

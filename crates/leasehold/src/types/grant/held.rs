@@ -11,7 +11,7 @@ use crate::types::{Binding, Claim, ClaimId, FencingToken, Grant, Mode, Name, Sta
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # use std::time::Duration;
-/// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
+/// # use leasehold::{store::{Acquired, Claim, Held, Name, Store}, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
 /// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("the lock is busy") };

@@ -11,7 +11,7 @@ use crate::types::{FencingToken, Holder, Ticket};
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # use std::time::Duration;
-/// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
+/// # use leasehold::{store::{Acquired, Claim, Held, Name, Store}, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
 /// match store.acquire(&claim).await? {
@@ -38,7 +38,7 @@ pub enum Acquired {
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # use std::time::Duration;
-/// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
+/// # use leasehold::{store::{Acquired, Claim, Held, Name, Store}, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
 /// let Acquired::Granted(grant) = store.acquire(&claim).await? else { panic!("the lock is busy") };
@@ -64,7 +64,7 @@ pub struct Grant {
 /// # let guard = locks.mutex("bill").lock().await?;
 /// use leasehold::store::Renewal;
 /// let handle = guard.hand_over().await?;
-/// match locks.renew(&handle, leasehold::DEFAULT_TTL).await? {
+/// match locks.renew(&handle, leasehold::admin::DEFAULT_TTL).await? {
 ///     Renewal::Renewed(left) => println!("for {left:?}"),
 ///     Renewal::Lost => println!("stop working"),
 /// }
@@ -119,7 +119,7 @@ impl fmt::Display for Released {
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # use std::time::Duration;
-/// # use leasehold::{Claim, Held, Name, store::Store, stores::memory::MemoryStore};
+/// # use leasehold::{store::{Claim, Held, Name, Store}, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
 /// # let waiter = Held::unanswered(&claim);
@@ -145,7 +145,7 @@ pub enum Withdrawal {
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # use std::time::Duration;
-/// # use leasehold::{Acquired, Claim, Held, Name, store::Store, stores::memory::MemoryStore};
+/// # use leasehold::{store::{Acquired, Claim, Held, Name, Store}, stores::memory::MemoryStore};
 /// # let store = MemoryStore::new();
 /// # let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), Duration::from_secs(30));
 /// use leasehold::store::Revoked;

@@ -63,8 +63,8 @@ impl fmt::Debug for ClaimId {
 /// What a claim's lifetime is tied to.
 ///
 /// ```
-/// # use leasehold::{Binding, Claim, Name};
-/// let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), leasehold::DEFAULT_TTL);
+/// # use leasehold::store::{Binding, Claim, Name};
+/// let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), leasehold::admin::DEFAULT_TTL);
 /// assert_eq!(claim.with_binding(Binding::Expiry).binding, Binding::Expiry);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
@@ -81,7 +81,7 @@ pub enum Binding {
 ///
 /// ```
 /// use leasehold::{store::Claim, store::Name};
-/// let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), leasehold::DEFAULT_TTL);
+/// let claim = Claim::new(Name::new("bill")?, leasehold::clock::claim_id(), leasehold::admin::DEFAULT_TTL);
 /// assert!(!claim.queue);
 /// # Ok::<(), leasehold::Error>(())
 /// ```
@@ -114,7 +114,7 @@ pub struct Claim {
     /// Whether the holder renews regularly. If so, the store may attach the claim to a shared lease, and must
     /// expire the claim itself when its renewals stop.
     pub renewed: bool,
-    /// The encoded [`Record`](crate::Record).
+    /// The encoded [`Record`](crate::admin::Record).
     pub record: Arc<str>,
     pub(crate) tenure: Option<Arc<Tenure>>,
     /// Whether its lease may be longer than the grace period.

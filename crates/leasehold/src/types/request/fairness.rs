@@ -20,7 +20,7 @@
 #[non_exhaustive]
 pub enum Fairness {
     /// Order of arrival across all processes, if the store has a queue
-    /// ([`Guarantees::fifo`](crate::Guarantees)).
+    /// ([`Guarantees::fifo`](crate::store::Guarantees)).
     ///
     /// The exception is overload. While many of a process's waits for a lock time out, or the store is slow to answer
     /// them, its further callers with such a timeout are *held back*, and share a few places in the queue. They keep

@@ -60,8 +60,8 @@ impl Record {
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> leasehold::Result<()> {
 /// # let locks = leasehold::connect("memory:").await?;
-/// # use leasehold::{Note, Record};
-/// locks.write_note("bill", "done", &Record::of_this_process(), leasehold::DEFAULT_TTL).await?;
+/// # use leasehold::admin::{Note, Record};
+/// locks.write_note("bill", "done", &Record::of_this_process(), leasehold::admin::DEFAULT_TTL).await?;
 /// let note: Note = locks.note("bill", "done").await?.unwrap();
 /// println!("by {} for {:?}", note.record.host, note.remaining);
 /// # Ok(()) }

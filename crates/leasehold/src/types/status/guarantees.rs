@@ -125,12 +125,12 @@ pub struct Guarantees {
     /// Whether an acknowledged grant can be lost by a failover to a replica. With a [`grace`](Self::grace), its
     /// guard then reclaims it.
     pub lost_at_failover: bool,
-    /// Whether a claim may propose a token ([`Claim::ballot`](crate::Claim::ballot)) or reserve several
-    /// ([`Claim::tokens`](crate::Claim::tokens)). A store whose tokens are its revision numbers ignores
+    /// Whether a claim may propose a token ([`Claim::ballot`](crate::store::Claim::ballot)) or reserve several
+    /// ([`Claim::tokens`](crate::store::Claim::tokens)). A store whose tokens are its revision numbers ignores
     /// ballots, and returns `Unsupported` for more than one token.
     pub takes_ballots: bool,
     /// Whether the store can report waiters and the time left on a lease. If not,
-    /// [`LockView::waiters`](crate::LockView::waiters) is 0 and the remaining time is unknown.
+    /// [`LockView::waiters`](crate::admin::LockView::waiters) is 0 and the remaining time is unknown.
     pub knows_waiters: bool,
     /// Whether a lock is listed as soon as it is granted. If not, it appears at its first renewal, about a
     /// second later, or through its waiters.

@@ -5,7 +5,7 @@ use crate::types::Error;
 /// What a store's client knows about the server of a lock, without asking it.
 ///
 /// ```
-/// use leasehold::{Name, store::{Reachability, Store}, stores::memory::MemoryStore};
+/// use leasehold::{store::{Name, Reachability, Store}, stores::memory::MemoryStore};
 /// assert!(matches!(MemoryStore::new().reachability(&Name::new("bill")?), Reachability::Connected));
 /// # Ok::<(), leasehold::Error>(())
 /// ```

@@ -110,7 +110,7 @@ pub struct LockView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub now_unix_micros: Option<u64>,
     /// For [`Query::One`] of a lock that shows no holder: the rest of the store's
-    /// [grace period](crate::Guarantees::grace), if one is running. The lock may then be held all the same.
+    /// [grace period](crate::store::Guarantees::grace), if one is running. The lock may then be held all the same.
     #[serde(rename = "grace_left_ms", serialize_with = "millis", skip_serializing_if = "Option::is_none")]
     pub grace_left: Option<Duration>,
     /// On a quorum: the claims that may have a majority, counting the nodes that did not reply.

@@ -5,7 +5,8 @@ mod holder;
 
 use std::time::Duration;
 
-use leasehold::{Broken, clock};
+use leasehold::admin::Broken;
+use leasehold::clock;
 use leasehold_chaos::consul::ConsulAgent;
 use leasehold_chaos::etcd::APP_PASSWORD as PASSWORD;
 use leasehold_chaos::postgres::PostgresServer;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::admin::Severity;
+use leasehold::admin::{Record, Severity};
 use leasehold::store::{Acquired, Claim, Grant, Held, Name, Renewal, Revoked, Store};
 use leasehold::stores::kubernetes::KubernetesStore;
-use leasehold::{ErrorKind, Locks, Mode, Record, Released, clock};
+use leasehold::{ErrorKind, Locks, Mode, Released, clock};
 use leasehold_chaos::kubernetes::ApiServer;
 use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::{eventually, http, within};
@@ -500,12 +500,13 @@ fn doctor_accepts_a_role_for_some_names_if_one_of_them_works() {
     let in_namespace = |user| server.url_as(user).replace("/default?", "/named?");
     let (url, locks) = (in_namespace("nobody"), connect(&in_namespace("nobody")));
     eventually("the role applies", || block_on(locks.show("job")).is_ok());
-    let worst = || block_on(leasehold::diagnose(&url)).into_iter().max_by_key(|it| it.severity).unwrap();
+    let worst =
+        || block_on(leasehold::admin::diagnose(&url)).into_iter().max_by_key(|it| it.severity).unwrap();
     assert_eq!(worst().severity, Severity::Failure, "the Lease is missing, and may not be created");
 
     use_once(&connect(&in_namespace("admin")), "job");
     use_once(&locks, "job");
-    let findings = block_on(leasehold::diagnose(&url));
+    let findings = block_on(leasehold::admin::diagnose(&url));
     assert!(findings.iter().all(|it| it.severity < Severity::Failure), "{findings:#?}");
     assert!(findings.iter().any(|it| it.found.ends_with("Leases: job")), "{findings:#?}");
 }

@@ -4,7 +4,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use leasehold::{ErrorKind, Guard, Handle, Locks, Mode, Renewal, Status, Ticket};
+use leasehold::admin::Handle;
+use leasehold::store::{Renewal, Ticket};
+use leasehold::{ErrorKind, Guard, Locks, Mode, Status};
 use leasehold_chaos::eventually;
 use leasehold_chaos::site::Kind;
 use pollster::block_on;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use leasehold::{Guard, Locks, Mode, Ticket, clock};
+use leasehold::store::Ticket;
+use leasehold::{Guard, Locks, Mode, clock};
 use tokio::sync::watch;
 
 use super::journal::{Journal, PERMITS};

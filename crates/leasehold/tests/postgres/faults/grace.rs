@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use leasehold::admin::{Finding, Record, Severity};
 use leasehold::stores::grace::{Period, Verdict, reclaim};
 use leasehold::stores::postgres::{PostgresConfig, schema_sql};
-use leasehold::{Connector, Error, ErrorKind, Finding, Locks, Mode, Record, Severity};
+use leasehold::{Connector, Error, ErrorKind, Locks, Mode};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer, Session};
 use pollster::block_on;
@@ -294,7 +295,7 @@ fn looking_starts_no_grace_but_waiting_for_its_end_does() {
     server.sql(&schema_sql(&PostgresConfig::from_url(&url).unwrap()));
     let (locks, records) = (deferred(&url), || server.sql("SELECT count(*) FROM leasehold.grace"));
     let view = block_on(locks.show("a")).unwrap();
-    block_on(leasehold::diagnose(&url));
+    block_on(leasehold::admin::diagnose(&url));
     assert_eq!((view.grace_left, &*records()), (Some(TTL), "0"));
     block_on(locks.start_grace(&view.name)).unwrap();
     assert!(block_on(locks.show("a")).unwrap().grace_left.is_some_and(|left| left < TTL));

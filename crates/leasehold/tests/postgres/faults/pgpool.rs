@@ -3,7 +3,8 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
-use leasehold::{Error, ErrorKind, Severity};
+use leasehold::admin::Severity;
+use leasehold::{Error, ErrorKind};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{Pgpool, PostgresServer};
 use pollster::block_on;

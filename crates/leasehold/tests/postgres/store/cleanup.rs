@@ -1,8 +1,8 @@
 //! Removal of unused rows.
 
 use futures_util::future::join_all;
-use leasehold::store::Store;
-use leasehold::{ErrorKind, FencingToken, Held, Renewal};
+use leasehold::store::{Held, Renewal, Store};
+use leasehold::{ErrorKind, FencingToken};
 use leasehold_chaos::postgres::PostgresServer;
 
 use super::helpers::{TTL, claim, connect, waiter};

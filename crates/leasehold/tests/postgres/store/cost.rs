@@ -1,7 +1,7 @@
 //! The rows that requests read among many waiters or holders, as counted by the server.
 
+use leasehold::admin::{Query, Record};
 use leasehold::store::Store;
-use leasehold::{Query, Record};
 use leasehold_chaos::postgres::{PostgresServer, Session, Version};
 
 use super::helpers::{claim, connect, stop_the_clock, waiter};

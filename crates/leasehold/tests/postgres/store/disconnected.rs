@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::store::Mode;
+use leasehold::store::{Claim, ClaimId, Mode};
 use leasehold::stores::postgres::PostgresStore;
-use leasehold::{Claim, ClaimId};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use leasehold_chaos::proxy::Proxy;

@@ -1,7 +1,7 @@
 //! Claims that a full queue turns away without locking a row, and those that it must not.
 
-use leasehold::store::{Mode, Store};
-use leasehold::{Claim, ErrorKind, Held};
+use leasehold::ErrorKind;
+use leasehold::store::{Claim, Held, Mode, Store};
 use leasehold_chaos::postgres::PostgresServer;
 
 use super::helpers::{claim, connect, stop_the_clock, waiter};

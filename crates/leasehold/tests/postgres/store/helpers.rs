@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::store::{Store, Woken};
+use leasehold::store::{Acquired, Claim, Held, Name, Store, Ticket, Woken};
 use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
-use leasehold::{Acquired, Claim, Held, Name, Result, Ticket, clock};
+use leasehold::{Result, clock};
 use leasehold_chaos::postgres::PostgresServer;
 use tokio::runtime::Handle;
 

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use leasehold::store::{Mode, Store};
+use leasehold::ErrorKind;
+use leasehold::admin::Query;
+use leasehold::store::{Claim, Held, Mode, Renewal, Store};
 use leasehold::stores::postgres::PostgresStore;
-use leasehold::{Claim, ErrorKind, Held, Query, Renewal};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use leasehold_chaos::proxy::Proxy;

@@ -1,6 +1,6 @@
 //! Requests that wait while a table is rewritten. The new table looks empty to every older snapshot.
 
-use leasehold::Query;
+use leasehold::admin::Query;
 use leasehold::store::Store;
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};

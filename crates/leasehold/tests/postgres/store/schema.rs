@@ -1,8 +1,9 @@
 //! Creation of the schema, and its version.
 
 use futures_util::future::join_all;
+use leasehold::ErrorKind;
+use leasehold::store::Renewal;
 use leasehold::stores::postgres::{PostgresConfig, schema_sql};
-use leasehold::{ErrorKind, Renewal};
 use leasehold_chaos::postgres::PostgresServer;
 
 use super::helpers::{claim, connect, try_connect, waiter};

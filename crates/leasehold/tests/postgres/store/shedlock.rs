@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::store::{Mode, Store};
+use leasehold::store::{Acquired, Held, Mode, Renewal, Store};
 use leasehold::stores::postgres::PostgresStore;
-use leasehold::{Acquired, ErrorKind, Held, Renewal, clock};
+use leasehold::{ErrorKind, clock};
 use leasehold_chaos::postgres::PostgresServer;
 
 use super::helpers::{TTL, admitted, bounded, claim, connect, waiter};

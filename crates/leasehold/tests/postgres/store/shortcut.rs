@@ -1,7 +1,7 @@
 //! The function for the usual requests, and the ways around it.
 
 use futures_util::future::join_all;
-use leasehold::Severity;
+use leasehold::admin::Severity;
 use leasehold::store::Store;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use leasehold_chaos::proxy::Proxy;

@@ -1,8 +1,8 @@
 //! Commits that wait for a synchronous standby that is down.
 
-use leasehold::store::{Store, Woken};
+use leasehold::ErrorKind;
+use leasehold::store::{Acquired, Store, Ticket, Woken};
 use leasehold::stores::postgres::{PostgresConfig, PostgresStore};
-use leasehold::{Acquired, ErrorKind, Ticket};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::PostgresServer;
 use tokio::runtime::Handle;

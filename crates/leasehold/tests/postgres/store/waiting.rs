@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use leasehold::store::{HAND_OFF_TTL, Mode, Store, Woken};
-use leasehold::{Held, clock};
+use leasehold::clock;
+use leasehold::store::{HAND_OFF_TTL, Held, Mode, Store, Woken};
 use leasehold_chaos::eventually;
 use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use leasehold_chaos::proxy::{Proxy, PushFault};

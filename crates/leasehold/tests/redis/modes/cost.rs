@@ -1,7 +1,6 @@
 //! Commands and messages, counted at a proxy and in the server.
 
-use leasehold::store::Mode;
-use leasehold::{Claim, Held, Renewal};
+use leasehold::store::{Claim, Held, Mode, Renewal};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Command;
 use leasehold_chaos::servers::RedisServer;
@@ -56,7 +55,7 @@ fn thousand_queued_readers_are_admitted_a_hundred_per_command() {
         let runtime = multi_thread(1);
         let leaving = if trigger == "give up" {
             let (writer, store) = (client.enqueue(Mode::Exclusive), client.store.clone());
-            let ticket = leasehold::Ticket::new(&writer);
+            let ticket = leasehold::store::Ticket::new(&writer);
             runtime.spawn(async move { store.wait_for_grant(&ticket).await });
             Held::queued(&writer, 0)
         } else {

@@ -1,7 +1,7 @@
 //! Dead holders and waiters, and lost replies and messages.
 
-use leasehold::store::{Mode, refresh_interval};
-use leasehold::{Acquired, ErrorKind, Held, Released, clock};
+use leasehold::store::{Acquired, Held, Mode, refresh_interval};
+use leasehold::{ErrorKind, Released, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, PushFault};
 use leasehold_chaos::servers::RedisServer;

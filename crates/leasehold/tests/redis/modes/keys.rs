@@ -1,7 +1,8 @@
 //! A group's keys: their expiry, their loss, and the memory and permissions they need.
 
-use leasehold::store::Mode;
-use leasehold::{ErrorKind, FencingToken, Held, Released, Severity};
+use leasehold::admin::Severity;
+use leasehold::store::{Held, Mode};
+use leasehold::{ErrorKind, FencingToken, Released};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;

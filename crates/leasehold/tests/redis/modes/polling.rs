@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
-use leasehold::store::Mode;
-use leasehold::{Acquired, clock};
+use leasehold::clock;
+use leasehold::store::{Acquired, Mode};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
 use pollster::block_on;
@@ -79,7 +79,7 @@ fn reservation_holds_up_readers_until_the_next_grant() {
     let resent = block_on(client.store.acquire(&claim)).unwrap();
     assert!(matches!(resent, Acquired::Granted(again) if again.token == grant.token), "{resent:?}");
 
-    client.release(&leasehold::Held::new(&claim, &grant));
+    client.release(&leasehold::store::Held::new(&claim, &grant));
     // These are enough to share a command.
     let claims = [Mode::Shared, permits(1)].repeat(10).into_iter().map(|mode| client.claim(mode, LONG));
     let claims: Vec<_> = claims.collect();

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::clock;
+use leasehold::store::{Acquired, Claim, Name, Store};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
-use leasehold::{Acquired, Claim, Name, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;

@@ -2,8 +2,8 @@
 
 use std::sync::mpsc::channel;
 
-use leasehold::store::Store;
-use leasehold::{Claim, FencingToken, Held, Locks, Name, Released, clock};
+use leasehold::store::{Claim, Held, Name, Store};
+use leasehold::{FencingToken, Locks, Released, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::Fault;
 use leasehold_chaos::servers::RedisServer;
@@ -100,7 +100,7 @@ fn release_concurrently(server: &RedisServer, meanwhile: impl FnOnce()) -> (usiz
     let runtime = current_thread();
     let store = store_on(&runtime, &server.url());
     let claim = Claim::new(Name::new("a").unwrap(), clock::claim_id(), ms(30_000));
-    let leasehold::Acquired::Granted(grant) = runtime.block_on(store.acquire(&claim)).unwrap() else {
+    let leasehold::store::Acquired::Granted(grant) = runtime.block_on(store.acquire(&claim)).unwrap() else {
         panic!()
     };
     meanwhile();

@@ -3,8 +3,8 @@
 
 use std::task::{Context, Waker};
 
-use leasehold::store::Store;
-use leasehold::{Claim, Name, Released, Status, clock};
+use leasehold::store::{Claim, Name, Store};
+use leasehold::{Released, Status, clock};
 use leasehold_chaos::checker::boot_nanos;
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy, PushFault};

@@ -1,7 +1,8 @@
 //! The hash of the names that an owner waits for.
 
-use leasehold::store::Store;
-use leasehold::{Acquired, Claim, Name, Query, Record, clock};
+use leasehold::admin::{Query, Record};
+use leasehold::clock;
+use leasehold::store::{Acquired, Claim, Name, Store};
 use leasehold_chaos::servers::RedisServer;
 
 use crate::support::faults::ms;

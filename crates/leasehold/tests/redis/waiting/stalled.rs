@@ -2,8 +2,8 @@
 
 use std::pin::pin;
 
-use leasehold::store::Store;
-use leasehold::{Acquired, Guard, Released};
+use leasehold::store::{Acquired, Store};
+use leasehold::{Guard, Released};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use pollster::block_on;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use leasehold::store::{Store, Withdrawal};
+use leasehold::store::{Acquired, Claim, Grant, Held, Store, Withdrawal};
 use leasehold::stores::redis::RedisStore;
-use leasehold::{Acquired, Claim, Grant, Held, Mode, Released};
+use leasehold::{Mode, Released};
 use leasehold_chaos::proxy::{Fault, Proxy, PushFault};
 use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;

@@ -5,12 +5,10 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::time::Duration;
 
-use leasehold::store::Store;
+use leasehold::admin::{Handle, Record};
+use leasehold::store::{Acquired, Claim, Held, Name, Renewal, Store};
 use leasehold::stores::quorum::NODE_TIMEOUT;
-use leasehold::{
-    Acquired, Claim, ErrorKind, Guard, Handle, Held, Locks, Loss, Name, Record, Released, Renewal, Retry,
-    Status, clock,
-};
+use leasehold::{ErrorKind, Guard, Locks, Loss, Released, Retry, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Fault, Proxy};
 use leasehold_chaos::servers::RedisServer;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use leasehold::store::Store;
+use leasehold::store::{Claim, Held, Name, Store};
 use leasehold::stores::memory::{MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{Claim, Connector, ErrorKind, Held, Mode, Name, clock, connect};
+use leasehold::{Connector, ErrorKind, Mode, clock, connect};
 
 use super::helpers::{Nodes, quorum_over};
 use crate::support::faults::ms;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, Held, Store};
 use leasehold::stores::memory::{Fault, Verb};
 use leasehold::stores::quorum::{NODE_TIMEOUT, QuorumStore};
-use leasehold::{Acquired, Claim, ErrorKind, Held, clock};
+use leasehold::{ErrorKind, clock};
 use leasehold_chaos::eventually;
 use pollster::block_on;
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use leasehold::store::Store;
+use leasehold::store::{Claim, Held, Name, Store};
 use leasehold::stores::memory::MemoryStore;
-use leasehold::{Claim, Held, Name, Released, Result, clock};
+use leasehold::{Released, Result, clock};
 use tokio::sync::{Mutex, oneshot};
 
 use super::helpers::quorum_over;

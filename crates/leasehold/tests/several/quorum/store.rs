@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use leasehold::store::Store;
+use leasehold::admin::{Query, Severity};
+use leasehold::store::{Fencing, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::stores::quorum::{NodeSource, QuorumStore};
 use leasehold::stores::sqlite::{Options, SqliteStore};
-use leasehold::{ErrorKind, Fencing, Query, Released, Severity, Status, clock};
+use leasehold::{ErrorKind, Released, Status, clock};
 use leasehold_chaos::eventually;
 use leasehold_chaos::servers::{RedisServer, free_port};
 use pollster::block_on;
@@ -290,8 +291,9 @@ fn inspection_uses_the_majority_and_doctor_checks_each_node() {
     assert_eq!(of("number of nodes").severity, Severity::Warning, "an even number");
     assert_eq!(of(&format!("node {}", nodes.proxies[0].url())).severity, Severity::Good);
     assert_eq!(of(&format!("node {}", nodes.proxies[2].url())).severity, Severity::Warning);
-    let of_a_node =
-        |finding: &&leasehold::Finding| finding.check.starts_with(&format!("{}: ", nodes.proxies[0].url()));
+    let of_a_node = |finding: &&leasehold::admin::Finding| {
+        finding.check.starts_with(&format!("{}: ", nodes.proxies[0].url()))
+    };
     assert!(findings.iter().any(|finding| of_a_node(&finding)), "each node is diagnosed");
 }
 
@@ -369,7 +371,8 @@ fn store_with_a_liveness_file_cannot_be_a_node() {
     let locks = leasehold::Locks::over(store.clone()).unwrap();
     let guard = lock(&locks.mutex("a"));
     assert_eq!(store.set_aside(), [Arc::from("sqlite:c")]);
-    let gives_reason = |finding: &leasehold::Finding| format!("{finding:?}").contains("life of the process");
+    let gives_reason =
+        |finding: &leasehold::admin::Finding| format!("{finding:?}").contains("life of the process");
     eventually("doctor says why", || block_on(locks.diagnose()).iter().any(gives_reason));
     block_on(guard.unlock()).unwrap();
     assert_eq!(tries.load(Ordering::SeqCst), 2, "the node is not reopened");

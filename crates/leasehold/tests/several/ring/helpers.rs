@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use leasehold::store::Store;
+use leasehold::Result;
+use leasehold::store::{Held, Name, Renewal, Store};
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{Held, Name, Renewal, Result};
 
 use crate::support::hooked::Hooks;
 

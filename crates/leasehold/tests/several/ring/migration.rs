@@ -2,13 +2,10 @@
 
 use std::sync::Arc;
 
-use leasehold::store::Store;
+use leasehold::store::{Acquired, Claim, ClaimId, Held, Name, Store};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{
-    Acquired, Claim, ClaimId, ErrorKind, FencingToken, Held, Locks, Loss, Mutex, Name, Released, Retry,
-    Status, clock, connect,
-};
+use leasehold::{ErrorKind, FencingToken, Locks, Loss, Mutex, Released, Retry, Status, clock, connect};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 

@@ -6,13 +6,11 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use leasehold::store::Store;
+use leasehold::admin::{LockView, Page, Query};
+use leasehold::store::{Acquired, Claim, ClaimId, Held, Name, Renewal, Revoked, Store};
 use leasehold::stores::memory::{MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{
-    Acquired, Claim, ClaimId, ErrorKind, FencingToken, Held, LockView, Locks, Mode, Name, Page, Query,
-    Released, Renewal, Result, Revoked, clock, connect,
-};
+use leasehold::{ErrorKind, FencingToken, Locks, Mode, Released, Result, clock, connect};
 use leasehold_chaos::servers::RedisServer;
 
 use crate::support::faults::ms;

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use leasehold::store::Store;
+use leasehold::Result;
+use leasehold::store::{Acquired, Claim, Held, Store};
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{Acquired, Claim, Held, Result};
 
 use crate::gated::{Gated, arrives, claim};
 use crate::support::hooked::{Hooked, Hooks};

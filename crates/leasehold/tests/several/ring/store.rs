@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use leasehold::admin::Query;
+use leasehold::store::Name;
 use leasehold::stores::memory::{MemoryStore, Verb};
 use leasehold::stores::ring::{Node, RingStore};
-use leasehold::{ErrorKind, Locks, Loss, Name, Owner, Query, Released, Status, clock, connect};
+use leasehold::{ErrorKind, Locks, Loss, Owner, Released, Status, clock, connect};
 use leasehold_chaos::WAIT_TIMEOUT;
 use leasehold_chaos::servers::RedisServer;
 

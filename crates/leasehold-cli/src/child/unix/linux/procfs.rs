@@ -48,7 +48,7 @@ pub(super) fn stat(pid: i32) -> Option<Stat> {
 /// The name of a process, safe to print.
 pub(super) fn name(pid: i32) -> String {
     let text = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
-    leasehold::Escaped(text.trim_ascii_end()).to_string()
+    leasehold::store::Escaped(text.trim_ascii_end()).to_string()
 }
 
 /// The parent of a process, if visible.

@@ -81,7 +81,7 @@ fn parse(mut line: &str) -> Option<Entry> {
     let (pid, parent, group) = (number()?, number()?, number()?);
     // macOS prints the whole path.
     let name = line.rsplit('/').next()?.trim();
-    Some(Entry { pid, parent, group, name: leasehold::Escaped(name.as_bytes()).to_string() })
+    Some(Entry { pid, parent, group, name: leasehold::store::Escaped(name.as_bytes()).to_string() })
 }
 
 /// The identities of the runners whose guardians would stop this process.

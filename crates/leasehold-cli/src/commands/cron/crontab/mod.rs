@@ -12,8 +12,8 @@ use std::io::Read as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use leasehold::Name;
 use leasehold::once::Schedule;
+use leasehold::store::Name;
 
 use super::comment::{self, Comment};
 use super::job::{Defaults, Job};

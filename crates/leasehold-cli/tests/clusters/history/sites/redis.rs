@@ -169,7 +169,7 @@ impl Topology for Quorum {
                 let shown: Vec<_> =
                     holders().into_iter().map(|it| it.map(|it| (it.token, it.remaining))).collect();
                 println!("{name} is on a bare majority: {shown:?}");
-                within(leasehold::DEFAULT_TTL * 3 / 2, "every node has the lock", agree);
+                within(leasehold::admin::DEFAULT_TTL * 3 / 2, "every node has the lock", agree);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leasehold::Name;
+use leasehold::store::Name;
 use leasehold::stores::memory::MemoryStore;
 use leasehold::stores::ring::{Node, RingStore};
 use leasehold_chaos::checker::boot_nanos;
