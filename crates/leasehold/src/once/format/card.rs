@@ -1,5 +1,4 @@
-//! A job's card: the note in which each run or declaration leaves its schedule. Versions 0.1.0 to 0.1.2
-//! neither read nor erase the card.
+//! A job's card: the note in which each run or declaration leaves its schedule.
 
 use std::time::{Duration, SystemTime};
 
@@ -28,7 +27,6 @@ pub(crate) struct Card {
     host: String,
     pid: u32,
     pub(crate) attempt: Option<Box<Attempt>>,
-    // A run of version 0.1.3 erases the next two, so no decision to run may depend on them.
     /// The host that has stored the schedule, unless the last run had it.
     declared_on: Option<String>,
     pub(crate) off_schedule: Option<OffSchedule>,

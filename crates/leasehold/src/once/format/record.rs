@@ -1,4 +1,4 @@
-//! The stored record of a run and the kinds of its notes. This format is shared by all releases.
+//! The stored record of a run and the kinds of its notes. The records of every release must stay readable.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -18,11 +18,10 @@ const STOPPED: &str = "stopped";
 const SLOT: &str = "slot";
 const TOKEN: &str = "token";
 const CODE: &str = "code";
-/// Versions 0.1.0 and 0.1.1 read this field as the start of the run, and count the run for the period that
-/// contains this time.
+/// [`Tick::dated`]. In a record of version 0.1.0 or 0.1.1, it is the start of the run.
 const DATED: &str = "started-ms";
 const ENDED: &str = "ended-ms";
-// Versions 0.1.0 and 0.1.1 neither read nor write the next three fields.
+// The records of those two versions lack the next three fields.
 const STARTED: &str = "began-ms";
 const CALLED: &str = "called-ms";
 const COUNTS_FOR: &str = "counts-for-ms";
@@ -35,7 +34,8 @@ pub(crate) struct Tick {
     /// A moment in the period that it counts for.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub(crate) counts_for: SystemTime,
-    /// When a run of version 0.1.1 would have started instead: now, or at the boundary that is about to come.
+    /// Chooses the key of the run's record: now, or the boundary that is about to come. The last release cannot
+    /// parse a history's attempt without it.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub(crate) dated: SystemTime,
 }
