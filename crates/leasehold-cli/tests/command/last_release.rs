@@ -126,13 +126,13 @@ fn job_runs_once(first: &Host<'_>, second: &Host<'_>) {
     let job = "run --once-per 1h --slot one report -- printenv LEASEHOLD_TOKEN";
     let token: u64 = first.exits(0, job).parse().unwrap();
     assert_eq!(second.exits(0, job), "");
-    assert!(second.exits(0, "once history report").contains(&token.to_string()));
+    assert!(second.exits(0, "jobs history report").contains(&token.to_string()));
     second.exits(0, "once check report --within 1h");
     // The last release keeps no longer period on Consul. Its start is far from now.
     let hour = (leasehold::clock::wall().as_secs() / 3600 + 12) % 24;
     let job = &format!("run --once-per 1day --period-start {hour:02}:00 periodic -- echo ran");
     assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
-    second.exits(0, "once clear periodic");
+    second.exits(0, "jobs clear periodic");
     assert_eq!([first, second].map(|host| host.exits(0, job)), ["ran", ""]);
 }
 
@@ -423,7 +423,7 @@ fn each_version_honours_and_changes_the_others_jobs_on_consul() {
             let both = |job: &str| [first, second].map(|host| host.exits(0, job));
             for (job, name) in [(&daily, "daily"), (&slot, "slot")] {
                 assert_eq!(both(job), ["ran", ""]);
-                second.exits(0, &format!("once clear {name}"));
+                second.exits(0, &format!("jobs clear {name}"));
                 assert_eq!(both(job), ["ran", ""]);
             }
             assert_eq!(both(&sync), ["ran", "ran"]);
