@@ -5,6 +5,7 @@ mod dead_waiters;
 mod edge_cases;
 mod keys;
 mod latency;
+mod lost_marks;
 mod network;
 mod owners;
 mod processes;
