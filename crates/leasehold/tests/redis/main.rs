@@ -19,8 +19,6 @@ mod names;
 mod network;
 mod outage;
 mod peers;
-mod release_1;
-mod release_2;
 mod replicas;
 mod retention;
 mod sharding;

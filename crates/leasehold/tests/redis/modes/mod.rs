@@ -1,4 +1,4 @@
-//! Readers and permit holders. Tests that need Sentinel, a cluster or release 1 are with the other tests of those.
+//! Readers and permit holders. Tests that need Sentinel or a cluster are with the other tests of those.
 
 mod cost;
 mod faults;
