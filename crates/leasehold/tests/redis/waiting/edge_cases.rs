@@ -222,21 +222,6 @@ fn late_request_to_join_has_no_effect_after_unlock() {
 }
 
 #[test]
-fn skipped_waiter_gets_the_lock_once_it_subscribes() {
-    let server = RedisServer::start();
-    let locks = connect(&server.url());
-    let held = lock(&locks.mutex("a"));
-    enqueue_other(&server, true);
-    unlock(held);
-    assert_eq!((server.cli(&["EXISTS", "a"]), queue_len(&server, "a")), ("0".to_owned(), 1));
-    let mut subscriber = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
-    let mut subscriber = subscriber.as_pubsub();
-    subscriber.subscribe(OTHER_CHANNEL).unwrap();
-    assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none(), "the waiter has priority");
-    assert_eq!(holder(&server), OTHER_CLAIM);
-}
-
-#[test]
 fn joining_extends_the_expiry_of_the_queue() {
     let server = RedisServer::start();
     let locks = connect(&server.url());

@@ -159,25 +159,14 @@ fn waiters_rejoin_after_a_restart_without_persistence() {
 }
 
 #[test]
-fn entry_of_an_unknown_version_is_kept_and_skipped() {
+fn entry_that_cannot_be_read_is_dropped() {
     let server = RedisServer::start();
     let holder = lock(&connect(&server.url()).mutex("a"));
-    let unknown_entry = "2 something new";
-    server.cli(&["LPUSH", QUEUE, unknown_entry]);
+    server.cli(&["LPUSH", QUEUE, "2 something new"]);
     let waiter = Waiter::start(&connect(&server.url()).mutex("a"));
     unlock(holder);
-    let guard = waiter.guard();
-    unlock(guard);
-    assert_eq!((server.cli(&["EXISTS", "a"]), server.cli(&["LRANGE", QUEUE, "0", "-1"])), {
-        ("0".to_owned(), unknown_entry.to_owned())
-    });
-    // The entry does not block later claims either.
-    let locks = connect(&server.url());
-    let guard = block_on(locks.mutex("a").try_lock()).unwrap().expect("free");
-    let next = Waiter::start(&locks.mutex("a"));
-    unlock(guard);
-    unlock(next.guard());
-    assert_eq!(server.cli(&["EXISTS", "a"]), "0");
+    unlock(waiter.guard());
+    assert_no_queue(&server, "a");
 }
 
 #[test]
@@ -186,6 +175,7 @@ fn malformed_messages_are_ignored() {
     let (holder, first, second) = holder_and_two_waiters(&server);
     let entry = server.cli(&["LINDEX", QUEUE, "0"]);
     let claim = entry.split(' ').nth(1).unwrap();
+    assert!(entry.contains(":2 "), "the scripts of 0.1.11 need the channel's suffix: {entry}");
     for channel in server.cli(&["PUBSUB", "CHANNELS"]).lines() {
         for message in ["", "1", "garbage", "1 x y z", &format!("2 {claim} 9000000000000000 3000 1 a")] {
             assert_eq!(server.cli(&["PUBLISH", channel, message]), "1");

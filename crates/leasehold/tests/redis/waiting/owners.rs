@@ -24,9 +24,8 @@ fn names(server: &RedisServer) -> Vec<String> {
 /// Moves the time in a field back by a minute.
 fn age(server: &RedisServer, name: &str) {
     let value = server.cli(&["HGET", KEY, name]);
-    if let Some((claim, seconds)) = value.split_once(' ') {
-        server.cli(&["HSET", KEY, name, &format!("{claim} {}", seconds.parse::<u64>().unwrap() - 60)]);
-    }
+    let (claim, seconds) = value.split_once(' ').unwrap();
+    server.cli(&["HSET", KEY, name, &format!("{claim} {}", seconds.parse::<u64>().unwrap() - 60)]);
 }
 
 #[test]
@@ -36,8 +35,6 @@ fn names_that_are_no_longer_announced_are_removed_even_without_hdel() {
     let store = store_on(&runtime, &server.url());
     runtime.block_on(async {
         let mut tickets = Vec::new();
-        // Release 1 stores neither a claim nor a time.
-        server.cli(&["HSET", KEY, "release 1, over", "1", "release 1, waiting", "1"]);
         for name in ["over", "waiting", "again"] {
             acquire_free(&*store, &claim(name)).await;
             let acquired = store.acquire(&claim(name).with_queue(true)).await.unwrap();
@@ -45,13 +42,12 @@ fn names_that_are_no_longer_announced_are_removed_even_without_hdel() {
             store.announce(&ticket, "me").await.unwrap();
             tickets.push(ticket);
         }
-        assert_eq!(names(&server).len(), 5);
-        for name in ["over", "again", "release 1, over", "release 1, waiting"] {
+        assert_eq!(names(&server).len(), 3);
+        for name in ["over", "again"] {
             age(&server, name);
         }
-        server.cli(&["HSET", KEY, "release 1, waiting", "1"]);
         store.announce(&tickets[2], "me").await.unwrap();
-        assert_eq!(names(&server), ["again", "release 1, waiting", "waiting"]);
+        assert_eq!(names(&server), ["again", "waiting"]);
         assert!(server.cli(&["PTTL", KEY]).parse::<i64>().unwrap() > 0);
         let waits = store.inspect(&Query::Waits { owner: "me".into() }).await.unwrap();
         assert_eq!(waits.items.len(), 2);

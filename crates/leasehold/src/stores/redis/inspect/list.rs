@@ -207,9 +207,7 @@ pub(crate) async fn announced(
             Some((name.clone(), ClaimId::parse(reply::text(&value)?.split(' ').next()?)?))
         })
         .collect();
-    // The early 0.1.0 announces no claim ids, so its waiters are searched for at the front of the queue.
-    let first = if claims.len() == names.len() { 0 } else { MAX_WAITERS };
-    Ok((names, WaiterFilter { first, claims }))
+    Ok((names, WaiterFilter { first: 0, claims }))
 }
 
 /// Inspects locks in one round trip, plus a few per large group. The result is ordered by slot, then by

@@ -27,7 +27,7 @@ use queue::{Occupancy, Queue};
 /// Set in the session of a grant that came from the queue. Its release checks the queue even if the lock's
 /// value has no queue mark.
 pub(crate) const HANDED_OFF: u64 = 1 << 63;
-/// Ends every channel name. It shows the scripts that this process knows the queue's sorted set.
+/// Ends every channel name. Only the scripts of 0.1.11 read it: without it, they would not keep the queue in order.
 const CHANNEL_VERSION: &str = ":2";
 /// With more local waiters than this for a lock, the next claim is expected to queue.
 const CONTENDED_WAITERS: usize = 10;
