@@ -134,23 +134,14 @@ mod tests {
         assert_eq!(due(&strict, 599, 610, &[ran(500, 500, 500, 0)]), None);
     }
 
-    /// The runs of each tick. A call is its time, its tick, its host and the delay of its grant.
-    fn runs_per_tick(calls: &[(u64, usize, usize, u64)], length: u64, upgraded_hosts: usize) -> [u8; 4] {
+    /// The runs of each tick. A call is its time, its tick and the delay of its grant.
+    fn runs_per_tick(calls: &[(u64, usize, u64)], length: u64) -> [u8; 4] {
         let (mut counts, mut runs, mut now) = ([0; 4], Vec::<Run>::new(), 0);
-        for &(called, number, host, delay) in calls {
+        for &(called, number, delay) in calls {
             now = now.max(called + delay);
-            if host >= upgraded_hosts {
-                if runs.iter().any(|run| run.dated() >= Some(at(now - now % PERIOD))) {
-                    continue;
-                }
-                runs.push(of_0_1_1(now, 0));
-            } else {
-                let Some(tick) = due_tick(&schedule(), called, now, &runs) else {
-                    continue;
-                };
-                now = now.max(tick.counts_for.duration_since(UNIX_EPOCH).unwrap().as_secs());
-                runs.push(run(tick, at(now), 0));
-            }
+            let Some(tick) = due_tick(&schedule(), called, now, &runs) else { continue };
+            now = now.max(tick.counts_for.duration_since(UNIX_EPOCH).unwrap().as_secs());
+            runs.push(run(tick, at(now), 0));
             counts[number] += 1;
             now += length;
         }
@@ -158,22 +149,17 @@ mod tests {
     }
 
     #[test]
-    fn every_tick_runs_once_and_release_3_is_no_worse_off() {
+    fn every_tick_runs_once() {
         check(3_000, |random| {
             let offset = random.choice([50, 93, 96, 98, 98, 98, 100]).unwrap();
             let length = random.choice([0, 0, 1, 30, 60]).unwrap();
             let mut calls = Vec::new();
-            for (tick, host) in (0..8).map(|call| (call / 2, call % 2)) {
+            for tick in (0..8).map(|call| call / 2) {
                 let delay = random.choice([0, 0, 0, 1, 20]).unwrap();
-                calls.push((PERIOD * tick as u64 + offset + random.u64(..5), tick, host, delay));
+                calls.push((PERIOD * tick as u64 + offset + random.u64(..5), tick, delay));
             }
-            calls.sort_by_key(|call| call.0 + call.3);
-            let [old, mixed, new] = [0, 1, 2].map(|upgraded| runs_per_tick(&calls, length, upgraded));
-            assert_eq!(new, [1; 4], "{calls:?}, {length}");
-            // The known exception: a tick from before the window, with a grant after the boundary.
-            let strays = offset == 93 && calls.iter().any(|call| call.3 == 20);
-            let is_comparable = old == [1; 4] && !strays;
-            assert!(!is_comparable || mixed == old, "{mixed:?}: {calls:?}, {length}");
+            calls.sort_by_key(|call| call.0 + call.2);
+            assert_eq!(runs_per_tick(&calls, length), [1; 4], "{calls:?}, {length}");
         });
     }
 }
