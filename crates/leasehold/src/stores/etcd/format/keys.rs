@@ -11,8 +11,6 @@ use crate::types::{ClaimId, Escaped, FencingToken, Holder, Mode, Name, RESERVED_
 const MAX_SHOWN_BYTES: usize = 64;
 /// The length of `lh1:<claim ID in hex>:`.
 const HEAD_BYTES: usize = 37;
-/// Separates the prefix from the name in a holder hint, which clients up to version 0.1.6 write.
-const HOLDER: &[u8] = b"/leasehold:holder/";
 /// Follows the TTL in the value of a claim that took the key over by revocation.
 const REVOKER: char = 'r';
 
@@ -124,11 +122,9 @@ impl Keyspace {
         self.key(name, position.suffix)
     }
 
-    /// The lock that `key` is a claim on, if any. Excludes holder hints and notes under a longer prefix,
-    /// which can look like claims.
+    /// The lock that `key` is a claim on, if any. Excludes notes under a longer prefix, which can look like claims.
     pub(crate) fn name_of(&self, key: &[u8]) -> Option<Name> {
-        let is_holder = key.windows(HOLDER.len()).any(|part| part == HOLDER);
-        self.split(key).filter(|_| !is_holder).and_then(Name::stored).filter(|name| !name.is_nested_note())
+        self.split(key).and_then(Name::stored).filter(|name| !name.is_nested_note())
     }
 
     fn split<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
