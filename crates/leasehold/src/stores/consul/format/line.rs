@@ -3,8 +3,8 @@
 //! A waiting process has a *place*, `NAME/.lock-line-INDEX-ID`. The *flag*, `NAME/.lock-line`, exists while there are
 //! places, so that a claim can check for all of them with one condition. These keys have no session.
 //!
-//! A place has its waiter's [`Rank`] in its flags and value, so that the next waiter can reuse its name. Version 0.1.8
-//! writes and reads the rank in the name instead.
+//! A place has its waiter's [`Rank`] in its flags and value, so that the next waiter can reuse its name. A place
+//! stays until a client deletes it, so one that 0.1.8 has left, with the rank only in its name, must still be read.
 
 use super::keys::WAITER;
 use super::messages::{Entry, Op};
@@ -16,14 +16,9 @@ pub(crate) fn flag_key(lock_key: &str) -> String {
     format!("{lock_key}{FLAG}")
 }
 
-/// The key of a place, whose name says nothing about its rank.
-///
-/// Version 0.1.8 sorts it by its creation, because of the high index. The low ID keeps it ahead of that version's next
-/// arrival, which has the same index.
+/// The key of a place, whose name says nothing about its rank. Other clients recognise it by this form.
 pub(crate) fn place_key(lock_key: &str, random: ClaimId) -> String {
-    let mut id = *random.as_bytes();
-    id[..4].fill(0);
-    Rank { index: u64::MAX, id: ClaimId::from_bytes(id) }.key(lock_key)
+    Rank { index: u64::MAX, id: random }.key(lock_key)
 }
 
 /// The key of the lock that a place or a flag belongs to. `None` for any other key.
@@ -63,7 +58,7 @@ impl Rank {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     rank: Rank,
-    /// The ID in the name, by which every version orders places with the same index.
+    /// The ID in the name, by which all clients order places with the same index.
     tie_break: ClaimId,
     pub(crate) key: String,
     pub(crate) modify_index: u64,
@@ -165,27 +160,6 @@ mod tests {
             let mut positions: Vec<_> = ranks.iter().map(|rank| line.ahead_of(*rank).len()).collect();
             positions.sort_unstable();
             assert_eq!(positions, [0, 1, 2, 3, 4, 5, 6, 7]);
-        });
-    }
-
-    /// Otherwise each version would leave a free lock to the other.
-    #[test]
-    fn some_waiter_is_first_in_its_own_view_beside_a_version_that_reads_only_names() {
-        check(500, |random| {
-            let (mut names, mut entries, mut waiters) = (Vec::new(), Vec::new(), Vec::new());
-            for id in 1..5 {
-                let (waiter, is_old) = (rank(number(random) % 3, id), number(random) % 2 == 1);
-                let key = if is_old { waiter.key(LOCK) } else { place_key(LOCK, rank(0, 9 - id).id) };
-                let mut entry = entry(&key, number(random) % 3);
-                names.push(entry.clone());
-                if !is_old {
-                    (entry.flags, entry.value) = (waiter.index, waiter.id.to_string().into());
-                }
-                entries.push(entry);
-                waiters.push((waiter.id, is_old));
-            }
-            let [old, new] = [names, entries].map(|entries| Line::of(LOCK, &entries).first().unwrap());
-            assert!(waiters.contains(&(old, true)) || waiters.contains(&(new, false)));
         });
     }
 
