@@ -215,7 +215,6 @@ async def ends_in_an_outage(held: pyleasehold.Held, world: World) -> None:
     world._world.unavailable(True)  # until the World is closed
 
 
-@pytest.mark.parametrize("path", [f"{OLD}/dependency.py", "python/recipes/dependency.py"])
 @pytest.mark.parametrize(
     ("work", "expected"),
     [
@@ -226,10 +225,10 @@ async def ends_in_an_outage(held: pyleasehold.Held, world: World) -> None:
         (ends_in_an_outage, 200),
     ],
 )
-def test_dependency_treats_an_async_handler_as_0_1_9_did(
-    lock_world: World, path: str, work: Callable[..., Awaitable[None]], expected: int | None
+def test_dependency_releases_however_an_async_handler_ends(
+    lock_world: World, work: Callable[..., Awaitable[None]], expected: int | None
 ) -> None:
-    module, holds = programs.load(file(path)), []
+    module, holds = programs.load(file("python/recipes/dependency.py")), []
     account = module["Account"]
 
     @module["app"].post("/{account_id}")

@@ -174,15 +174,15 @@ fn schema_version_1_is_migrated_in_place() {
     assert!(take(&stores[1], &next).token > held.token);
 }
 
-/// Release 1 keeps working with the file while a newer release adds the column `began`.
+/// A row that the early 0.1.0 has written lacks `began`, or has that of an earlier grant.
 #[test]
-fn holds_of_release_1_are_respected_across_containers() {
+fn holds_without_their_boot_time_are_respected_across_containers() {
     let (_directory, path) = temp_path();
     drop(open(&path));
     execute(&path, "ALTER TABLE locks DROP COLUMN began");
     let older = rusqlite::Connection::open(&path).unwrap();
     older.busy_timeout(Duration::from_secs(10)).unwrap();
-    // The statement of release 1, verbatim.
+    // The statement of that release, verbatim.
     let mut grant = older
         .prepare(
             "INSERT INTO locks (name, token, claim, boot, expires, lifeline, granted, record, line, spare) \
@@ -192,7 +192,7 @@ fn holds_of_release_1_are_respected_across_containers() {
         )
         .unwrap();
     let store = open(&path);
-    // A grant from before a reboot, whose `began` release 1 does not overwrite.
+    // A grant from before a reboot, whose `began` that statement does not overwrite.
     let again = "in a container, again";
     assert_eq!(block_on(store.release(&take(&store, &claim(again)))).unwrap(), Released::Released);
     execute(&path, "UPDATE locks SET began = began - 86400000000");
@@ -214,7 +214,7 @@ fn holds_of_release_1_are_respected_across_containers() {
     assert!(!is_busy(&store, "before the machine was restarted"));
 }
 
-/// Release 1 accepted such URLs and created such files.
+/// The early 0.1.0 accepted such URLs and created such files.
 #[test]
 fn file_named_with_a_carriage_return_keeps_its_locks_when_renamed() {
     let (directory, path) = temp_path();

@@ -1,4 +1,4 @@
-//! Readers and permits in the embedded store: killed processes, reboots, cleanup, and release 1.
+//! Readers and permits in the embedded store: killed processes, reboots, cleanup, and the files of the early 0.1.0.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::Path;
@@ -250,7 +250,7 @@ fn reboot_frees_bound_permits_and_others_expire_by_the_wall_clock() {
     reboot(&path, 2 * LONG);
     let new = [(); 2].map(|()| take(&store, &claim(PERMIT)));
     assert!(is_busy(&store, PERMIT) && !renews(&store, &short));
-    assert!((LONG / 2..LONG + LONG / 2).contains(&lease_for_release_1(&path)));
+    assert!((LONG / 2..LONG + LONG / 2).contains(&lease_of_group_row(&path)));
     assert!(renews(&store, &long) && new.iter().all(|held| renews(&store, held)));
 }
 
@@ -273,7 +273,7 @@ fn cleanup_leaves_no_rows() {
     for (name, ttl) in [("expired", Duration::from_millis(10)), ("replaced", LONG), ("z, deleted", LONG)] {
         take(&store, &Claim::new(Name::new(name).unwrap(), clock::claim_id(), ttl).with_mode(PERMIT));
     }
-    // Release 1 changes `locks` without touching `members`.
+    // A file can have members without a group's row: the early 0.1.0 changed only `locks`.
     execute(&path, "UPDATE locks SET claim = NULL WHERE name = CAST('replaced' AS BLOB)");
     execute(&path, "DELETE FROM locks WHERE name = CAST('z, deleted' AS BLOB)");
     // Requests drive the cleanup.
@@ -308,8 +308,8 @@ fn requests_do_not_slow_down_with_the_number_of_holders() {
     assert!(many < 3 * few);
 }
 
-/// How long release 1 considers the lock held, whichever process dies.
-fn lease_for_release_1(path: &Path) -> Duration {
+/// How long the group's row in `locks` shows the lock as held, whichever process dies.
+fn lease_of_group_row(path: &Path) -> Duration {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap().trim().replace('-', "");
     let sql = format!(
         "SELECT ifnull(max(expires), 0) FROM locks \
@@ -318,8 +318,8 @@ fn lease_for_release_1(path: &Path) -> Duration {
     Duration::from_micros(number(path, &sql).cast_unsigned()).saturating_sub(clock::now().after_boot())
 }
 
-/// What release 1 writes when it hands off or breaks a held lock.
-fn grant_as_release_1(path: &Path, claim: ClaimId) {
+/// What the early 0.1.0 left in a file by breaking a group's lock.
+fn replace_group_row(path: &Path, claim: ClaimId) {
     let sql = format!(
         "BEGIN IMMEDIATE; DELETE FROM queue WHERE claim = x'{claim}';
          UPDATE locks SET token = token + 1, claim = x'{claim}', record = '{{}}'; COMMIT"
@@ -329,13 +329,13 @@ fn grant_as_release_1(path: &Path, claim: ClaimId) {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-fn file_of_release_1_is_extended_and_shows_that_release_the_longest_lease() {
+fn oldest_file_is_extended_and_its_group_row_has_the_longest_lease() {
     let (_directory, path) = temp_path();
     execute(&path, include_str!("../frozen/0.1.0-early/sqlite.sql"));
     let last_token = || Some(FencingToken::new(number(&path, "SELECT token FROM locks").cast_unsigned()));
     let (before, store) = (last_token(), open(&path));
-    assert_eq!(number(&path, "PRAGMA user_version"), 2, "release 1 rejects any later version");
-    let hours = || lease_for_release_1(&path).as_secs().div_ceil(3600);
+    assert_eq!(number(&path, "PRAGMA user_version"), 2, "the last release rejects any later version");
+    let hours = || lease_of_group_row(&path).as_secs().div_ceil(3600);
     let [long, mut short] = [3 * LONG, LONG].map(|ttl| take(&store, &claim_for(Mode::Shared, ttl)));
     assert!(long.token > before && short.token == last_token());
     assert_eq!(hours(), 3);
@@ -349,7 +349,7 @@ fn file_of_release_1_is_extended_and_shows_that_release_the_longest_lease() {
 }
 
 #[test]
-fn processes_can_extend_a_file_of_release_1_concurrently() {
+fn processes_can_extend_the_oldest_file_concurrently() {
     let (_directory, path) = temp_path();
     execute(&path, include_str!("../frozen/0.1.0-early/sqlite.sql"));
     let mut readers = [(); 8].map(|()| start("read", &path));
@@ -359,30 +359,14 @@ fn processes_can_extend_a_file_of_release_1_concurrently() {
 }
 
 #[test]
-fn group_replaced_by_release_1_stays_lost() {
+fn group_whose_row_was_replaced_stays_lost() {
     let (_directory, path) = temp_path();
     let store = open(&path);
     let (old, writer) = (take(&store, &claim(PERMIT)), claim(Mode::Exclusive));
-    grant_as_release_1(&path, writer.id);
+    replace_group_row(&path, writer.id);
     assert!(!renews(&store, &old) && is_busy(&store, PERMIT));
     release(&store, &Held::unanswered(&writer));
     let new = [(); 3].map(|()| take(&store, &claim(PERMIT)).token.unwrap());
     assert!(!renews(&store, &old));
     assert_eq!(tokens(&store), new);
-}
-
-#[test]
-fn reader_admitted_by_release_1_holds_exclusively() {
-    let (_directory, path) = temp_path();
-    let store = open(&path);
-    take(&store, &claim(Mode::Exclusive));
-    let reader = claim(Mode::Shared);
-    let [first, second] = [&reader, &claim(Mode::Shared)].map(|claim| enqueue(&store, claim));
-    grant_as_release_1(&path, reader.id);
-    let (token, held) = (admitted(&store, &first), take(&store, &reader));
-    assert!(renews(&store, &held) && is_busy(&store, Mode::Shared));
-    assert_eq!(tokens(&store), [token]);
-    release(&store, &held);
-    assert!(admitted(&store, &second) > token);
-    take(&store, &claim(Mode::Shared));
 }

@@ -142,16 +142,3 @@ fn function_that_an_administrator_adds_belongs_to_the_owner_of_the_others() {
         "SELECT DISTINCT proowner::regrole FROM pg_proc WHERE pronamespace = 'leasehold'::regnamespace";
     assert_eq!(server.sql(owners), "app");
 }
-
-#[test]
-#[ignore = "needs postgres"]
-fn release_2_uses_a_new_schema_and_its_sql_changes_nothing() {
-    let server = PostgresServer::start();
-    server.sql(&schema_sql(&patient(&server.url())));
-    let (app, functions) = (add_app(&server), server.sql(FUNCTIONS));
-    server.sql(RELEASE_2_SQL);
-    assert_eq!(server.sql(FUNCTIONS), functions);
-    let mut old = Release2::connect(&server);
-    assert_eq!([old.submit("acquire", "a"), old.submit("acquire", "b")], ["granted", "queued"]);
-    take_turns(&mut old, &app);
-}

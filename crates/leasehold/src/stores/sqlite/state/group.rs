@@ -1,7 +1,7 @@
 //! The readers or permit holders of one lock: rows of `members`, and a row of `locks` that stands for them.
 //!
-//! To the early 0.1.0, that row is an unbound holder with the longest lease of the group. Members count only while
-//! it is in place, so they are all lost if the early 0.1.0 breaks the lock.
+//! That row is an unbound holder with the longest lease of the group. Every client finds the members only through
+//! it, so without it a writer would be granted beside them.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::stores::sqlite::error::failure;
 use crate::stores::sqlite::files::liveness::{Liveness, LivenessCache, LivenessId};
 use crate::types::{ClaimId, FencingToken, Name, Result};
 
-/// What the early 0.1.0 shows as the holder.
+/// The record in the group's row. Clients cannot read a held row that has none.
 const RECORD: &str = r#"{"host":"group","label":"readers or permit holders"}"#;
 
 /// A query for [`Group::read`], over the members of the lock `?1` that expire after `?2`.
@@ -170,7 +170,7 @@ impl<'a> Group<'a> {
 /// Writing, which must end with [`save`](Self::save) unless the group's row is replaced.
 impl<'a> Group<'a> {
     pub(crate) fn create(context: Context<'a>) -> Result<Self> {
-        // The early 0.1.0 leaves the members behind when it replaces a group.
+        // A file may still have the members of a group that the early 0.1.0 replaced.
         delete_members(context.connection, context.name.as_bytes())?;
         Ok(Self::empty(context, micros(clock::wall())))
     }

@@ -7,7 +7,7 @@ use crate::stores::sqlite::files::liveness::LivenessId;
 use crate::types::{ClaimId, Result};
 
 pub(crate) enum Holders<'a> {
-    /// The holder in `locks`. The early 0.1.0 puts any waiter there, which then holds exclusively.
+    /// The holder in `locks`. It holds exclusively, whatever mode it had asked for.
     Exclusive(Option<LiveHold>),
     Group(Group<'a>),
 }

@@ -97,7 +97,7 @@ pub(crate) struct HoldRow {
     pub(crate) token: FencingToken,
     pub(crate) boot: Vec<u8>,
     pub(crate) expires: i64,
-    /// The wall-clock time at which the holder's machine booted. The early build of 0.1.0 does not write this
+    /// The wall-clock time at which the holder's machine booted. The early build of 0.1.0 did not write this
     /// column, so it can be missing or left over from an earlier grant.
     pub(crate) began: Option<i64>,
     pub(crate) process: Option<LivenessId>,
