@@ -87,6 +87,6 @@ pub(crate) async fn outsiders(store: &dyn Store) -> Option<Finding> {
     let (name, holder) = outsiders.first()?;
     Some(check.warning(
         format!("{} of the current holders, such as that of {name}: {holder}", outsiders.len()),
-        "after a restart or failover they can take a lock that is held: upgrade them, and give them the option",
+        "after a restart or failover they can take a lock that is held: give them the option",
     ))
 }

@@ -255,7 +255,7 @@ impl Guarantees {
     pub fn session_warning(&self) -> Option<&'static str> {
         self.notes_end_with_sessions.then_some(
             "Consul keeps a job's runs and pauses for only 24 hours, and loses them if the agent that wrote them \
-             leaves; add durable_jobs=yes to the store's URL once every host accepts that option",
+             leaves; add durable_jobs=yes to the store's URL",
         )
     }
 

@@ -92,8 +92,8 @@ fn proxy(info: &ServerInfo) -> Option<Finding> {
         return None;
     }
     let found = "the endpoint does not identify itself as a Redis server, so each lock gets its own command";
-    let meaning = "if it is a sharding proxy, listings that scan (`jobs records`, `jobs ls --scan`) may be incomplete, \
-                   and a client of 0.1.4 or earlier can give a lock two holders: upgrade every client";
+    let meaning =
+        "if it is a sharding proxy, listings that scan (`jobs records`, `jobs ls --scan`) may be incomplete";
     Some(if info.is_standalone() {
         // Probably a server on which HELLO is disabled.
         Check("proxy").note(found, meaning)
@@ -164,7 +164,7 @@ async fn push_messages(client: &Client, connection: &Arc<Connection>) -> Result<
     if client.connector.may_miscount(connection) {
         findings.push(Check("waiting").warning(
             "scripts may not call PUBSUB NUMSUB, and the endpoint may be a cluster",
-            "waiters poll, and clients of 0.1.8 or earlier can give a lock two holders: grant +pubsub|numsub, or add line=no to every client's URL",
+            "waiters poll: grant +pubsub|numsub, or add line=no to every client's URL",
         ));
     }
     for (command, scope) in [("SUBSCRIBE", " on the channels leasehold:*"), ("UNSUBSCRIBE", "")] {
@@ -331,6 +331,7 @@ fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
         ("LRANGE", call(&[b"LRANGE", side, b"0", b"-1"])),
         ("LREM", call(&[b"LREM", side, b"1", b"0"])),
         ("LPOP", call(&[b"LPOP", side])),
+        // No script calls this, but the manual grants it as long as the last release's `doctor` asks for it.
         ("RPOP", call(&[b"RPOP", side])),
         ("DEL", call(&[b"DEL", side])),
         (PUBLISH, call(&[b"PUBLISH", b"leasehold:push:probe", b"0"])),
