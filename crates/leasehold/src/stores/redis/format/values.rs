@@ -1,6 +1,6 @@
 //! Parses what the scripts store and publish: lock values, fences, queue entries and grant messages.
 //!
-//! These formats are shared with older releases on the same server, and must not change.
+//! The last release's clients share these formats, and a lock value or a fence may be from any release.
 
 use std::time::Duration;
 
