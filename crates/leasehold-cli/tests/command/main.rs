@@ -5,6 +5,7 @@
 mod common;
 mod cron;
 mod dashboard;
+mod frozen;
 mod grace;
 mod jobs;
 mod last_release;
