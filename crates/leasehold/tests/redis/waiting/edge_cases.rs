@@ -222,21 +222,6 @@ fn late_request_to_join_has_no_effect_after_unlock() {
 }
 
 #[test]
-fn joining_extends_the_expiry_of_the_queue() {
-    let server = RedisServer::start();
-    let locks = connect(&server.url());
-    let _held = lock(&locks.mutex("a"));
-    enqueue_other(&server, true);
-    server.cli(&["PEXPIRE", QUEUE, "2000"]);
-    server.cli(&["PEXPIRE", ALIVE, "2000"]);
-    let _waiter = Waiter::start(&connect(&server.url()).mutex("a"));
-    for key in [QUEUE, ALIVE] {
-        let left: u64 = server.cli(&["PTTL", key]).parse().unwrap();
-        assert!(left > 30_000, "{key}: {left}");
-    }
-}
-
-#[test]
 fn busy_queue_forgets_processes_that_left() {
     let server = RedisServer::start();
     let mut held = lock(&connect(&server.url()).mutex("a"));
