@@ -97,13 +97,6 @@ pub(crate) fn of_stop(target: &Target, token: FencingToken, ran: Range<SystemTim
     record
 }
 
-/// Removes the exit code and the end time from the record of a stopped run. Versions 0.1.0 to 0.1.2 retry a
-/// stopped run like any failure. If the record has no code, they skip the run and exit 0, which a slot's
-/// caller would take for success. If it has no end time, they keep the run out of their history and metrics.
-pub(crate) fn hide_result(stop: &mut Record) {
-    stop.metadata.retain(|key, _| key != CODE && key != ENDED);
-}
-
 /// A recorded run of a job.
 ///
 /// ```
@@ -192,6 +185,7 @@ impl Run {
         self.number(TOKEN).map(FencingToken::new)
     }
 
+    /// Versions up to 0.1.11 have stored a stopped tick without its code.
     pub(crate) fn stored_code(&self) -> Option<u64> {
         self.number(CODE).or(self.was_stopped().then_some(STOPPED_CODE.into()))
     }
@@ -222,5 +216,16 @@ impl Serialize for Run {
             "ended_unix_ms": self.number(ENDED),
         });
         fields.serialize(serializer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopped_run_without_a_code_is_no_success() {
+        let record = Record { metadata: [(STOPPED.into(), "true".into())].into(), ..Record::default() };
+        assert_eq!(Run { name: Name::new("x").unwrap(), kind: String::new(), record }.code(), STOPPED_CODE);
     }
 }
