@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use leasehold::admin::LockView;
 use leasehold::clock::{self, Instant};
+use leasehold::internal::GraceWait;
 use leasehold::store::Name;
 use leasehold::{Error, ErrorKind, Locks, Result};
 
@@ -13,34 +14,21 @@ use crate::output::{log, text};
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Allows for the requests around the start and the end of a grace period.
-const GRACE_MARGIN: Duration = Duration::from_secs(5);
-
-/// The first grace period that has left a lock's holder unknown.
-struct Grace {
-    met: Instant,
-    /// Its rest at that time.
-    left: Duration,
-}
-
-impl Grace {
-    /// Starts it if it is only due, which shows in a rest that does not fall.
-    async fn start(&self, locks: &Locks, view: &LockView) -> Result<()> {
-        if view.grace_left < Some(self.left) {
-            return Ok(());
-        }
-        // A user that may only read can still wait for one that another has started.
-        let started = locks.start_grace(&view.name).await;
-        let is_stuck = clock::now().since(self.met) > GRACE_MARGIN && view.grace_left == Some(self.left);
-        if is_stuck {
-            clock::sleep(MIN_INTERVAL).await;
-            if locks.show(view.name.as_bytes()).await.is_ok_and(|now| now.grace_left == view.grace_left) {
-                let what = "the store is due a grace period, which this user cannot start: take any lock as one that may write";
-                return started.and(Err(Error::new(ErrorKind::Rejected, what)));
-            }
-        }
-        Ok(())
+/// Starts a grace period that is only due, which shows in a rest that has not fallen below the `first` one seen.
+async fn start_if_due(locks: &Locks, view: &LockView, first: Duration, wait: &GraceWait) -> Result<()> {
+    if view.grace_left < Some(first) {
+        return Ok(());
     }
+    // A user that may only read can still wait for one that another has started.
+    let started = locks.start_grace(&view.name).await;
+    if wait.postponement() > GraceWait::MARGIN && view.grace_left == Some(first) {
+        clock::sleep(MIN_INTERVAL).await;
+        if locks.show(view.name.as_bytes()).await.is_ok_and(|now| now.grace_left == view.grace_left) {
+            let what = "the store is due a grace period, which this user cannot start: take any lock as one that may write";
+            return started.and(Err(Error::new(ErrorKind::Rejected, what)));
+        }
+    }
+    Ok(())
 }
 
 fn may_be_held(name: &Name, left: Duration) -> String {
@@ -62,28 +50,30 @@ pub(crate) async fn poll_until(
     deadline: Instant,
     is_met: impl Fn(&LockView) -> bool,
 ) -> Result<(LockView, bool)> {
+    let mut asked = clock::now();
     let mut view = locks.show(name.as_bytes()).await?;
-    let (mut pause, mut outage, mut grace) = (MIN_INTERVAL, None, None);
-    let mut in_grace = Duration::ZERO;
+    let (mut pause, mut outage, mut first_left) = (MIN_INTERVAL, None, None);
+    let wait = GraceWait::new(locks.clock());
     while !is_met(&view) {
-        let mut deadline = deadline.plus(in_grace);
+        let mut next_look = None;
         if let Some(left) = view.grace_left {
-            let grace = grace.get_or_insert_with(|| {
+            let first = *first_left.get_or_insert_with(|| {
                 log(&format!("waiting, because {}", may_be_held(name, left)));
-                Grace { met: clock::now(), left }
+                left
             });
-            grace.start(locks, &view).await?;
-            in_grace = (clock::now().since(grace.met) + MAX_INTERVAL).min(grace.left);
-            deadline = deadline.max(grace.met.plus(grace.left + GRACE_MARGIN));
+            start_if_due(locks, &view, first, &wait).await?;
+            next_look = wait.count(asked, left);
         }
-        if clock::now() >= deadline {
+        let deadline = deadline.plus(wait.postponement());
+        let deadline = next_look.map_or(deadline, |next_look| next_look.max(deadline));
+        if next_look.is_none() && clock::now() >= deadline {
             return outage.map_or(Ok((view, false)), Err);
         }
         // Poll no later than when a lease would expire.
         let ends = view.holders().filter_map(|holder| holder.remaining).min().unwrap_or(MAX_INTERVAL);
         let again = clock::now().plus((pause / 2 + clock::jitter(pause / 2)).min(ends.max(MIN_INTERVAL)));
         clock::sleep_until(again.min(deadline)).await;
-        pause = (pause * 2).min(MAX_INTERVAL);
+        (pause, asked) = ((pause * 2).min(MAX_INTERVAL), clock::now());
         match locks.show(name.as_bytes()).await {
             Ok(now) => (view, outage) = (now, None),
             // Tolerate outages until the deadline.

@@ -12,10 +12,11 @@ use leasehold::{Connector, Error, ErrorKind, GuardSet, Locks, Mode, MutexSet};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::connect::connect;
+use super::grace::Deadline;
 use super::nested::{EnclosingRuns, check_parents};
 use super::reporter::Reporter;
 use super::request::{LockRequest, WaitLimit};
-use super::{cycles, grace, numbers};
+use super::{cycles, numbers};
 use crate::child::{self, Descriptor, SignalEvent, Signals};
 use crate::exit::{self, ExitStatus};
 use crate::output::reminder::reminding;
@@ -178,15 +179,15 @@ async fn lock_and_number(
     reporter: &Reporter,
     started: Instant,
 ) -> Result<Option<GuardSet>, Error> {
-    let mut deadline = lock.deadline(started);
+    let deadline = Deadline::new(locks, lock.deadline(started));
     let guard = loop {
-        let Some(mut guard) = lock_all(locks, lock, reporter, &mut deadline).await? else { return Ok(None) };
-        if !lock.is_numbered || numbers::take(locks, lock, &mut guard, reporter, &mut deadline).await? {
+        let Some(mut guard) = lock_all(locks, lock, reporter, &deadline).await? else { return Ok(None) };
+        if !lock.is_numbered || numbers::take(locks, lock, &mut guard, reporter, &deadline).await? {
             break guard;
         }
         let _ = guard.unlock().await;
         // Otherwise the permit was lost, and the run queues again.
-        if clock::now() >= deadline {
+        if deadline.has_passed() {
             let name = text::names(&lock.names);
             reporter.busy(None, false, format!("{name} has a free permit, but its numbers are still held"));
             return Ok(None);
@@ -199,50 +200,45 @@ async fn lock_and_number(
     Ok(Some(guard))
 }
 
-/// The time in a grace period postpones `deadline`.
+/// `None` means that the locks stayed busy, which has been reported.
 async fn lock_all(
     locks: &Locks,
     lock: &LockRequest,
     reporter: &Reporter,
-    deadline: &mut Instant,
+    deadline: &Deadline,
 ) -> Result<Option<GuardSet>, Error> {
     let mutex =
         locks.all(lock.names.iter().map(Name::as_bytes)).options(lock.options.clone()).mode(lock.mode);
-    let mut tried = try_before_waiting(&mutex, *deadline).await;
-    loop {
-        let is_in_grace = tried.as_ref().is_err_and(|error| error.grace_left().is_some());
-        let may_wait =
-            tried.as_ref().map_or_else(|error| is_in_grace || lock.outlasts(error), Option::is_none);
-        if may_wait && lock.wait_limit != WaitLimit::None {
-            EnclosingRuns::find().check_deadlock(locks, lock).await?;
-        }
-        if let (true, Err(refusal)) = (is_in_grace, &tried) {
-            reporter.waiting_for_store(refusal);
-            tried = grace::outlast(locks, refusal, deadline, || mutex.try_lock()).await;
-        }
-        let refusal = match tried {
-            Ok(Some(guard)) => return Ok(Some(guard)),
-            Ok(None) if lock.wait_limit == WaitLimit::None => break,
-            Ok(None) => None,
-            Err(error) if lock.outlasts(&error) && clock::now() < *deadline => Some(error),
-            Err(error) => return Err(error),
-        };
+    let mut tried = try_before_waiting(&mutex, deadline.at()).await;
+    if lock.wait_limit != WaitLimit::None
+        && tried.as_ref().map_or_else(|it| lock.outlasts(it), Option::is_none)
+    {
+        EnclosingRuns::find().check_deadlock(locks, lock).await?;
+    }
+    if let Some(refusal) = tried.as_ref().err().filter(|error| error.grace_left().is_some()) {
+        reporter.waiting_for_store(refusal);
+        tried = mutex.clone().options(deadline.postponing(lock.options.clone())).try_lock().await;
+    }
+    let refusal = match tried {
+        Ok(Some(guard)) => return Ok(Some(guard)),
+        Ok(None) => None,
+        Err(error) if lock.outlasts(&error) && !deadline.has_passed() => Some(error),
+        Err(error) => return Err(error),
+    };
+    if lock.wait_limit != WaitLimit::None {
         let was_busy = refusal.is_none();
-        tried = match Box::pin(wait(locks, mutex.clone(), lock, *deadline, reporter, refusal)).await {
+        match Box::pin(wait(locks, mutex, lock, deadline, reporter, refusal)).await {
             Ok(Some(guard)) => return Ok(Some(guard)),
-            Ok(None) => break,
-            Err(error) if error.kind() == ErrorKind::Busy => break,
+            Ok(None) => {}
+            Err(error) if error.kind() == ErrorKind::Busy => {}
             Err(error) if error.kind() == ErrorKind::QueueFull => {
                 report_full_queue(locks, lock, &error, reporter).await;
                 return Ok(None);
             }
-            Err(error) if error.grace_left().is_some() => Err(error),
             // The deadline passed while a request was in flight.
-            Err(error) if was_busy && error.is_cut_short() && clock::now() >= *deadline => {
-                break;
-            }
+            Err(error) if was_busy && error.is_cut_short() && deadline.has_passed() => {}
             Err(error) => return Err(error),
-        };
+        }
     }
     let (name, view, state) = find_holder(locks, &lock.names, lock.mode, reporter).await;
     let holder = view.and_then(|view| view.holder);
@@ -264,12 +260,11 @@ async fn report_full_queue(locks: &Locks, lock: &LockRequest, error: &Error, rep
 }
 
 /// Waits for the locks and reports each change of holder. `refusal` is the error of the first try.
-/// A grace period ends a wait that has a limit, with its error.
 async fn wait(
     locks: &Locks,
     mutex: MutexSet,
     lock: &LockRequest,
-    deadline: Instant,
+    deadline: &Deadline,
     reporter: &Reporter,
     refusal: Option<Error>,
 ) -> Result<Option<GuardSet>, Error> {
@@ -284,7 +279,7 @@ async fn wait(
     let mut announces_when_queued = false;
     match refusal {
         // With no time left, the next try would have no limit.
-        Some(error) if clock::now() >= deadline => return Err(error),
+        Some(error) if deadline.has_passed() => return Err(error),
         // The next try reports the grace.
         Some(error) if error.grace_left().is_some() && holder.is_none() => {}
         // The holder may be that try itself, if the replicas did not confirm it.
@@ -299,13 +294,14 @@ async fn wait(
     let mut reported = holder.clone().unwrap_or_default();
     let (stuck, options) = lock.stuck_holds();
     let (sender, mut tickets) = unbounded_channel();
-    let mutex = mutex.options(options).on_wait(move |ticket| drop(sender.send(ticket.clone())));
+    let mutex =
+        mutex.options(deadline.postponing(options)).on_wait(move |ticket| drop(sender.send(ticket.clone())));
     let (sender, mut outages) = unbounded_channel();
     let mutex = mutex.on_outage(move |error| drop(sender.send(error.clone())));
     let mut granted = pin!(async {
         match lock.wait_limit {
             WaitLimit::Forever => mutex.lock().await.map(Some),
-            _ => mutex.lock_for(deadline.since(clock::now())).await,
+            _ => mutex.lock_for(deadline.at().since(clock::now())).await,
         }
     });
     let mut deadlock = pin!(cycles::deadlock(locks, lock, &stuck, reporter));
@@ -315,9 +311,6 @@ async fn wait(
             granted = &mut granted => return granted,
             Some(ticket) = tickets.recv() => ticket,
             Some(error) = outages.recv() => {
-                if error.grace_left().is_some() && !lock.outlasts(&error) {
-                    return Err(error);
-                }
                 reporter.waiting_for_store(&error);
                 continue;
             }

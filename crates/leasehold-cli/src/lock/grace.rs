@@ -1,30 +1,39 @@
-//! Waits out the store's grace period. `--nonblock` and `--wait` are for a busy lock, and do not count that time.
+//! `--nonblock` and `--wait` are for a busy lock, so they do not count the time in the store's grace period.
 
 use leasehold::clock::{self, Instant};
-use leasehold::{Error, Locks, Result};
+use leasehold::internal::{GraceWait, waiting_out_grace};
+use leasehold::{Error, LockOptions, Locks, Result};
 
 use crate::output::log;
+
+/// The end of a wait, which grace periods postpone.
+pub(super) struct Deadline {
+    stated: Instant,
+    grace: GraceWait,
+}
+
+impl Deadline {
+    pub(super) fn new(locks: &Locks, stated: Instant) -> Self {
+        Self { stated, grace: GraceWait::new(locks.clock()) }
+    }
+
+    pub(super) fn at(&self) -> Instant {
+        self.stated.plus(self.grace.postponement())
+    }
+
+    pub(super) fn has_passed(&self) -> bool {
+        clock::now() >= self.at()
+    }
+
+    /// Options for a call that waits out grace periods, and postpones this deadline by them.
+    pub(super) fn postponing(&self, options: LockOptions) -> LockOptions {
+        waiting_out_grace(options, &self.grace)
+    }
+}
 
 /// The refusal's own advice is for a caller that does not wait.
 pub(super) fn waiting_message(refusal: &Error) -> String {
     format!("waiting, because {}", refusal.clone().advise("this command goes on afterwards"))
-}
-
-/// Repeats `attempt` after a `refusal`, until the grace period is over. That time postpones `deadline`.
-pub(super) async fn outlast<T, F: Future<Output = Result<T>>>(
-    locks: &Locks,
-    refusal: &Error,
-    deadline: &mut Instant,
-    attempt: impl Fn() -> F,
-) -> Result<T> {
-    let (mut wait, mut result) = (locks.grace_wait(), Err(refusal.clone()));
-    while let Err(error) = &result
-        && wait.outlasts(error).await
-    {
-        result = Box::pin(attempt()).await;
-    }
-    *deadline = deadline.plus(wait.elapsed());
-    result
 }
 
 /// Makes a request of a command that takes no lock, after the grace period if need be.
@@ -32,11 +41,14 @@ pub(crate) async fn after_grace<T, F: Future<Output = Result<T>>>(
     locks: &Locks,
     attempt: impl Fn() -> F,
 ) -> Result<T> {
-    match attempt().await {
-        Err(refusal) if refusal.grace_left().is_some() => {
-            log(&waiting_message(&refusal));
-            outlast(locks, &refusal, &mut clock::now(), attempt).await
-        }
-        result => result,
+    let (wait, mut result) = (GraceWait::new(locks.clock()), attempt().await);
+    if let Some(refusal) = result.as_ref().err().filter(|error| error.grace_left().is_some()) {
+        log(&waiting_message(refusal));
     }
+    while let Err(error) = &result
+        && wait.outlasts(error).await
+    {
+        result = Box::pin(attempt()).await;
+    }
+    result
 }

@@ -9,7 +9,7 @@ use leasehold::clock::{self, Instant};
 use leasehold::store::Name;
 use leasehold::{Error, Guard, GuardSet, Locks, Mode, Status};
 
-use super::grace;
+use super::grace::Deadline;
 use super::reporter::Reporter;
 use super::request::LockRequest;
 
@@ -46,18 +46,21 @@ pub(super) async fn take(
     lock: &LockRequest,
     guard: &mut GuardSet,
     reporter: &Reporter,
-    deadline: &mut Instant,
+    deadline: &Deadline,
 ) -> Result<bool, Error> {
     let (Mode::Permit { count, of }, [name]) = (lock.mode, &lock.names[..]) else { return Ok(true) };
     let mut report_at = clock::now().plus(MIN_WAIT);
     let (mut taken, mut pause, soonest) = (0, MIN_PAUSE, report_at);
+    let mut has_reported_grace = false;
     loop {
         for number in 0..of {
             let mutex = locks.mutex(name_of(name, number)).options(lock.options.clone());
             let mut tried = mutex.try_lock().await;
             if let Some(refusal) = tried.as_ref().err().filter(|error| error.grace_left().is_some()) {
-                reporter.waiting_for_store(refusal);
-                tried = grace::outlast(locks, refusal, deadline, || mutex.try_lock()).await;
+                if !std::mem::replace(&mut has_reported_grace, true) {
+                    reporter.waiting_for_store(refusal);
+                }
+                tried = mutex.options(deadline.postponing(lock.options.clone())).try_lock().await;
             }
             match tried {
                 Ok(Some(number)) => {
@@ -65,14 +68,14 @@ pub(super) async fn take(
                     taken += 1;
                 }
                 Ok(None) => {}
-                Err(error) if lock.outlasts(&error) && clock::now() < soonest.max(*deadline) => break,
+                Err(error) if lock.outlasts(&error) && clock::now() < soonest.max(deadline.at()) => break,
                 Err(error) => return Err(error),
             }
             if taken == count {
                 return Ok(guard.status() != Status::Lost);
             }
         }
-        if clock::now() >= soonest.max(*deadline) || guard.status() == Status::Lost {
+        if clock::now() >= soonest.max(deadline.at()) || guard.status() == Status::Lost {
             return Ok(false);
         }
         if clock::now() >= report_at {

@@ -279,7 +279,7 @@ impl LockRequest {
     /// Whether the wait continues after this error of the store.
     pub(crate) fn outlasts(&self, error: &Error) -> bool {
         match error.grace_left() {
-            Some(_) => self.wait_limit == WaitLimit::Forever,
+            Some(_) => self.wait_limit != WaitLimit::None,
             None => self.waits_for_store && error.is_transient(),
         }
     }

@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
+use leasehold::internal::{GraceWait, waiting_out_grace};
 use leasehold::{ErrorKind, Fairness, Guard, GuardSet, LockOptions, Mode, Mutex, Owner, Result};
 
 use super::crowd::{Crowd, cancellable, choose_mode, interrupted};
 use super::holder::hold;
 use super::order::Place;
 use crate::backend::Layout;
-use crate::checks::{check_busy, check_claim_error, check_limited_claim_error};
+use crate::checks::{
+    check_busy, check_claim_error, check_limited_claim_error, check_waited, was_undisturbed,
+};
 use crate::machine::elapsed;
 use crate::plan::{Feature, Weather, plan};
 use crate::process::Process;
@@ -59,9 +62,23 @@ pub(crate) fn choose_options() -> LockOptions {
     options
 }
 
+/// Lets some calls wait out grace periods, as the command and jobs do.
+fn like_the_command(
+    options: LockOptions,
+    style: Style,
+    process: &Process,
+) -> (LockOptions, Option<GraceWait>) {
+    if plan().grace.is_none() || !matches!(style, Style::Try | Style::Limited | Style::Set) || chance(0.7) {
+        return (options, None);
+    }
+    let wait = GraceWait::new(process.locks.clock());
+    (waiting_out_grace(options, &wait), Some(wait))
+}
+
 /// Makes one call. Returns whether the next one may not find the lock busy because of it.
 pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool) -> bool {
-    let (plan, style, options) = (plan(), choose_style(), choose_options());
+    let (plan, style) = (plan(), choose_style());
+    let (options, grace_wait) = like_the_command(choose_options(), style, process);
     let (name, mode) = (pick(plan.names), choose_mode(process));
     let mutex = process.locks.mutex(name).mode(mode).options(options.clone());
     trace!("locks {name}: {style:?}, {mode:?}");
@@ -101,13 +118,19 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         }
         Some(Ok(_)) => {
             trace!("finds {name} busy");
-            if style == Style::Limited && elapsed() < began + limit.mul_f64(0.99) {
+            let in_grace = grace_wait.map_or(Duration::ZERO, |wait| wait.postponement());
+            if style == Style::Limited && elapsed() < began + (limit + in_grace).mul_f64(0.99) {
                 fail(Violation::WrongTimeout, format!("a wait of {limit:?} gives up early"));
             }
             // A local queue would not have asked the store.
             if !plan.has(Feature::LocalFirst) {
                 check_busy(name, began);
             }
+        }
+        Some(Err(error))
+            if grace_wait.is_some() && error.grace_left().is_some() && was_undisturbed(began) =>
+        {
+            check_waited(began);
         }
         Some(Err(error))
             if (error.kind() == ErrorKind::Unknown || error.is_cut_short()) && style == Style::Limited =>

@@ -48,7 +48,7 @@ pub(crate) async fn start(layout: Layout) -> Rc<Process> {
 }
 
 /// Runs `script` in a client of one server, of a changing ring of two, or of a quorum.
-fn on_nodes<const N: usize>(script: impl AsyncFnOnce([Rc<Redis>; N], Rc<Process>) + 'static) {
+pub(crate) fn on_nodes<const N: usize>(script: impl AsyncFnOnce([Rc<Redis>; N], Rc<Process>) + 'static) {
     scripted_with_grace(GRACE, async {
         let nodes = [(); N].map(|()| Redis::start());
         let layout = match nodes.clone().map(|node| add(node)).as_slice() {

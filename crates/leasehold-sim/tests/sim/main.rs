@@ -49,6 +49,7 @@ mod outages;
 mod overload;
 mod pauses;
 mod postgres;
+mod postponed_waits;
 mod promptness;
 mod quorum_jobs;
 mod quorum_leaders;

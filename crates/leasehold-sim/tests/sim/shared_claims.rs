@@ -494,6 +494,19 @@ fn grace_period_that_refuses_a_try_is_reported_by_held_back_callers() {
 }
 
 #[test]
+fn job_that_is_held_back_waits_out_a_grace_period() {
+    let report = scripted_with_grace(secs(1), async {
+        let redis = Redis::start();
+        let fleet = Fleet::on(backend::add(redis.clone()), 1, 0, 1).await;
+        redis.flush();
+        let job = async |mutex: Mutex| Box::pin(mutex.max_wait(ms(LIMIT)).lock_for_job()).await.map(Some);
+        let (_, job) = join(flood(&fleet, 0..600), fleet.call_with(0, SETTLED + 80, 1, job)).await;
+        assert!(job.token().is_some(), "{job:?}");
+    });
+    assert!(report.branches.contains_key(&Branch::HeldBack));
+}
+
+#[test]
 fn outage_fails_new_callers_at_once_and_held_back_callers_at_their_limit() {
     holding_back(async {
         let mut fleet = Fleet::start("redis", 1, 0, 1).await;

@@ -36,6 +36,12 @@ impl Deadline {
         Self { stated, postponed: stated, overtime_end: None }
     }
 
+    /// Moves the limit itself, because a grace period has taken this much of the wait.
+    pub(super) fn add_grace(&mut self, span: Duration) {
+        *self =
+            Self { stated: self.stated.plus(span), postponed: self.postponed.plus(span), overtime_end: None };
+    }
+
     pub(super) fn has_passed(&self, clock: &Clock) -> bool {
         clock.now() >= self.postponed
     }

@@ -6,7 +6,7 @@ use crate::acquire::options::{WaitOptions, is_endless};
 use crate::acquire::retry::Retry;
 use crate::clock::{Clock, Instant};
 use crate::keeper::Keeper;
-use crate::types::Error;
+use crate::types::{Error, Setback};
 
 /// The shortest outage that a waiter tolerates. A restart or failover takes this long, however short the TTL.
 const MIN_TOLERATED_OUTAGE: Duration = Duration::from_secs(30);
@@ -26,8 +26,11 @@ pub(crate) fn tolerated_outage(ttl: Duration) -> Duration {
 /// served a claim before, which shows that the configuration is right. A grace period, in which a restarted server
 /// grants nothing, does not count: every waiter outlasts that, within its own limits.
 pub(crate) fn is_outage(keeper: &Keeper, error: &Error, retry: Option<&Retry>, deadline: Instant) -> bool {
-    error.is_transient() && error.grace_left().is_none()
-        || error.has_passing_cause() && is_endless(retry, deadline) && keeper.has_served()
+    match error.setback() {
+        Setback::Grace(_) => false,
+        Setback::Outage => true,
+        Setback::Final => error.has_passing_cause() && is_endless(retry, deadline) && keeper.has_served(),
+    }
 }
 
 /// A run of errors from the store, because it is down or in a grace period.
@@ -54,14 +57,14 @@ impl Outage {
         has_waited: bool,
     ) -> bool {
         let is_tolerated = has_waited && keeper.clock().now().since(self.since) <= tolerated_outage(ttl);
-        if options.retry.is_none() {
-            return false;
+        match self.latest.setback() {
+            _ if options.retry.is_none() => false,
+            Setback::Grace(_) => true,
+            Setback::Outage | Setback::Final => {
+                is_outage(keeper, &self.latest, options.retry, options.deadline)
+                    && (is_tolerated || options.wait_for_store)
+            }
         }
-        if self.grace_left().is_some() {
-            return true;
-        }
-        is_outage(keeper, &self.latest, options.retry, options.deadline)
-            && (is_tolerated || options.wait_for_store)
     }
 
     pub(super) fn grace_left(&self) -> Option<Duration> {

@@ -6,7 +6,7 @@ use crate::clock::Now;
 use crate::clock::host::{self, Branch};
 use crate::keeper::Keeper;
 use crate::store::lease::{DEFAULT_TTL, valid_until};
-use crate::types::{Claim, Error, ErrorKind, Grant, Held, Renewal, Result};
+use crate::types::{Claim, Error, ErrorKind, Grant, Held, Renewal, Result, Setback};
 
 /// The maximum number of times that a claim is sent in a row.
 const MAX_TRIES: u32 = 3;
@@ -55,7 +55,7 @@ pub(super) async fn until_usable(
             Err(error) => return Err(pending.qualify(error)),
         };
         // A store refuses all claims until its grace period ends, so resending at once would not help.
-        if tries >= MAX_TRIES || error.grace_left().is_some() {
+        if tries >= MAX_TRIES || matches!(error.setback(), Setback::Grace(_)) {
             return Err(error);
         }
     }

@@ -5,7 +5,7 @@ pub(crate) mod connect;
 pub(crate) mod default_limits;
 pub(crate) mod election;
 pub(crate) mod first_loss;
-mod grace;
+pub(crate) mod grace;
 pub(crate) mod guard;
 pub(crate) mod incident;
 pub mod keyed;

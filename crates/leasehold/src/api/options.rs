@@ -9,6 +9,7 @@ use super::default_limits::{DefaultLimits, Limit};
 use crate::acquire::options::Callback;
 use crate::acquire::retry::Retry;
 use crate::store::check_ttl_of;
+use crate::store::grace::GraceWait;
 use crate::store::lease::DEFAULT_TTL;
 use crate::types::{Error, Fairness, Guarantees, Name, Owner, Replication, Result, Ticket};
 
@@ -42,6 +43,8 @@ pub struct LockOptions {
     pub(crate) wait_for_store: bool,
     /// Whether the caller stands in an election, where a quick failover matters more than taking turns.
     pub(super) is_candidate: bool,
+    /// Set for one call of a job or the command, whose deadline a grace period postpones.
+    pub(super) grace_wait: Option<GraceWait>,
     pub(crate) max_queue: Option<u32>,
     pub(super) on_wait: Option<Callback<Ticket>>,
     pub(super) on_outage: Option<Callback<Error>>,
@@ -91,6 +94,7 @@ impl Default for LockOptions {
             max_wait: None,
             wait_for_store: false,
             is_candidate: false,
+            grace_wait: None,
             max_queue: None,
             on_wait: None,
             on_outage: None,

@@ -14,7 +14,9 @@ use crate::store::grace::GraceWait;
 use crate::store::lease::RENEWALS_PER_TTL;
 use crate::store::ledger::ClaimState;
 use crate::store::{Store, breaking};
-use crate::types::{Binding, Claim, Error, ErrorKind, Grant, Handle, Held, Renewal, Result, Revoked};
+use crate::types::{
+    Binding, Claim, Error, ErrorKind, Grant, Handle, Held, Renewal, Result, Revoked, Setback,
+};
 
 impl Mutex {
     /// Continues a hold that was [handed over](Guard::hand_over), with this mutex's options. No waiter gets the
@@ -65,14 +67,14 @@ impl Mutex {
         let (store, mut grace) = (self.keeper.store(), GraceWait::new(self.clock()));
         loop {
             let refusal = match self.succeed(&old).await {
-                Err(error) if error.grace_left().is_some() => error,
+                Err(error) if matches!(error.setback(), Setback::Grace(_)) => error,
                 ended => return ended,
             };
             let (ttl, beyond_grace) =
                 (self.options.terms(&old.name, &store.guarantees())?.ttl, self.options.beyond_grace);
             match store.renew(&[Held { extend: Some(ttl), beyond_grace, ..old.clone() }]).await.pop() {
                 Some(Ok(Renewal::Lost)) => return Ok(None),
-                Some(Err(error)) if !error.is_transient() => return Err(error),
+                Some(Err(error)) if error.setback() == Setback::Final => return Err(error),
                 _ => {}
             }
             grace = grace.pausing_at_most(ttl / RENEWALS_PER_TTL);

@@ -13,7 +13,7 @@ use super::throttle::Throttle;
 use crate::clock::task::{catch_panic, locked};
 use crate::clock::{Clock, Instant};
 use crate::store::Store;
-use crate::types::{Error, Name};
+use crate::types::{Error, Name, Setback};
 
 /// The most servers whose failures are tracked at once.
 const MAX_SERVERS: usize = 16;
@@ -124,15 +124,15 @@ impl Outages {
 
     #[cold]
     fn record_in_trouble(&self, request: Request, kind: RequestKind, name: &Name, error: Option<&Error>) {
-        // A store that is in a grace period has answered.
-        catch_panic(|| match error.filter(|error| error.grace_left().is_none()) {
-            None => self.answered(request, kind, name),
-            Some(error) if error.is_cut_short() || error.innermost().is_about_one_lock() => {}
-            Some(error) if error.is_transient() || error.has_passing_cause() => {
-                self.failed(request, kind, name, error.innermost());
+        catch_panic(|| match error.map(|error| (error, error.setback())) {
+            // A store that is in a grace period has answered.
+            None | Some((_, Setback::Grace(_))) => self.answered(request, kind, name),
+            Some((error, _)) if error.is_cut_short() || error.innermost().is_about_one_lock() => {}
+            // The error concerns only this request.
+            Some((error, Setback::Final)) if !error.has_passing_cause() => {}
+            Some((error, Setback::Outage | Setback::Final)) => {
+                self.failed(request, kind, name, error.innermost())
             }
-            // Any other error concerns only this request.
-            Some(_) => {}
         });
     }
 

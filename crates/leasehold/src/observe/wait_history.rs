@@ -86,7 +86,7 @@ impl WaitHistory {
     pub(super) fn record_error(&mut self, error: &Error, now: Instant) -> bool {
         let before = self.outage.take();
         self.outage = Some((before.as_ref().map_or(now, |(since, _)| *since), error.clone()));
-        let class = |error: &Error| (error.is_transient(), error.grace_left().is_some());
+        let class = |error: &Error| std::mem::discriminant(&error.setback());
         before.is_none_or(|(_, before)| class(&before) != class(error))
     }
 

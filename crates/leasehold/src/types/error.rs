@@ -115,6 +115,17 @@ struct Inner {
     grace_left: Option<Duration>,
 }
 
+/// What an error means to a caller that could try again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Setback {
+    /// The store answers, but grants nothing for this long.
+    Grace(Duration),
+    /// The store is down, or has not replied.
+    Outage,
+    /// The same request would fail again, unless the error [has a passing cause](Error::has_passing_cause).
+    Final,
+}
+
 /// When the caller's limit passed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Limit {
@@ -443,6 +454,14 @@ impl Error {
     /// Whether a retry may succeed without intervention.
     pub fn is_transient(&self) -> bool {
         matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Unknown)
+    }
+
+    pub(crate) fn setback(&self) -> Setback {
+        match self.grace_left() {
+            Some(left) => Setback::Grace(left),
+            None if self.is_transient() => Setback::Outage,
+            None => Setback::Final,
+        }
     }
 
     /// Writes the message, without the lock and the store if an `outer` error has just named them.

@@ -11,10 +11,10 @@ mod request;
 mod status;
 pub(crate) mod text;
 
-pub(crate) use error::ULIMIT_ADVICE;
 pub use error::{Error, ErrorKind, Result};
 #[allow(unused_imports, reason = "only the stores with a server connect")]
 pub(crate) use error::{NO_THREAD, is_shortage};
+pub(crate) use error::{Setback, ULIMIT_ADVICE};
 pub(crate) use first_use::FirstUse;
 pub use grant::handle::Handle;
 pub use grant::held::Held;

@@ -15,7 +15,8 @@ use crate::clock;
 use crate::types::{FencingToken, Handle, Held, Name, Result};
 pub(crate) use doctor::{Reading, is_unfinished, other_length, outsiders, with_option, without_option};
 pub(crate) use reclaim::{Reclaim, Reclaimer, after_inspect, after_release, after_renewals};
-pub(crate) use wait::GraceWait;
+pub use wait::GraceWait;
+pub(crate) use wait::{KnownGrace, KnownGraces};
 
 const MIN_LENGTH: Duration = Duration::from_secs(1);
 /// Ends the record of a client with the option. Every release ignores unknown fields.

@@ -1,49 +1,148 @@
-//! Waits out a grace period, for a caller whose own limit is not meant for that.
+//! Waiting out a grace period, for a call whose limit is meant for a busy lock.
+//!
+//! The time in a grace period postpones the deadline of such a call, and a single attempt is repeated afterwards.
+//! Otherwise a nightly job would start the grace period that refuses it, on every host.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::clock::task::locked;
 use crate::clock::{Clock, Instant};
-use crate::types::Error;
+use crate::store::lease::drift;
+use crate::types::{Error, Setback};
 
 /// Asking this often keeps a database awake that sleeps when idle. It would start another grace on waking.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Allows for the requests around the end of a grace.
-const MARGIN: Duration = Duration::from_secs(2);
 
-/// The refusals that one call has met. For the command.
-#[derive(Debug)]
-#[doc(hidden)]
+/// The time that one call has spent in grace periods. The steps of the call share it through clones.
+///
+/// The call outlasts two periods in a row, as on a changing ring, but not a server that keeps restarting. After
+/// those two, its time counts again.
+#[derive(Clone, Debug)]
 pub struct GraceWait {
     clock: Clock,
     max_pause: Duration,
-    since: Option<Instant>,
+    tally: Arc<Mutex<Tally>>,
+}
+
+#[derive(Debug, Default)]
+struct Tally {
+    total: Duration,
+    /// The part of `total` that is from the latest periods in a row, and the longest of those.
+    in_a_row: Duration,
     longest: Duration,
+    /// The end of the time that has been counted, which includes the next pause.
+    until: Option<Instant>,
+}
+
+impl Tally {
+    fn is_used_up(&self) -> bool {
+        self.in_a_row > self.longest * 2 + GraceWait::MARGIN
+    }
 }
 
 impl GraceWait {
-    pub(crate) fn new(clock: &Clock) -> Self {
-        Self { clock: clock.clone(), max_pause: MAX_PAUSE, since: None, longest: Duration::ZERO }
+    /// Allows for the requests around the start and the end of a grace period.
+    pub const MARGIN: Duration = Duration::from_secs(5);
+
+    /// For a call that begins now.
+    pub fn new(clock: &Clock) -> Self {
+        Self { clock: clock.clone(), max_pause: MAX_PAUSE, tally: Arc::default() }
     }
 
     pub(crate) fn pausing_at_most(self, pause: Duration) -> Self {
         Self { max_pause: pause.min(MAX_PAUSE), ..self }
     }
 
-    /// The time since the first refusal.
-    pub fn elapsed(&self) -> Duration {
-        self.since.map_or(Duration::ZERO, |since| self.clock.now().since(since))
+    /// By how much the call's deadline has been postponed so far.
+    pub fn postponement(&self) -> Duration {
+        locked(&self.tally).total
     }
 
-    /// If a grace has caused `error`, pauses and returns true: the caller tries again. It outlasts two in a row,
-    /// as on a changing ring, but not a server that keeps restarting.
-    pub async fn outlasts(&mut self, error: &Error) -> bool {
-        let Some(left) = error.grace_left() else { return false };
-        self.since.get_or_insert(self.clock.now());
-        self.longest = self.longest.max(left);
-        if self.elapsed() > self.longest * 2 + MARGIN {
-            return false;
+    /// Whether the call is in a grace period or has just left one. It may have no time left, but awaits replies
+    /// until the returned instant.
+    pub(crate) fn margin_end(&self) -> Option<Instant> {
+        let end = locked(&self.tally).until?.plus(Self::MARGIN);
+        (self.clock.now() < end).then_some(end)
+    }
+
+    /// Counts a grace period that has held the call up `since` some time, and has `left` to go. Returns when to ask
+    /// again, or `None` if the call has waited enough.
+    pub fn count(&self, since: Instant, left: Duration) -> Option<Instant> {
+        self.count_until(since, self.clock.now().plus(left))
+    }
+
+    /// Counts what the process knows of a grace period, for a call that has not asked the store since it `began`.
+    pub(crate) fn count_known(&self, began: Instant, known: KnownGrace) {
+        if began < known.end {
+            self.count_until(known.met.max(began), known.end);
         }
-        self.clock.sleep(left.min(self.max_pause) + Duration::from_millis(1)).await;
+    }
+
+    fn count_until(&self, from: Instant, end: Instant) -> Option<Instant> {
+        let again = end.min(self.clock.now().plus(self.max_pause)).plus(Duration::from_millis(1));
+        let mut tally = locked(&self.tally);
+        if tally.is_used_up() {
+            return None;
+        }
+        let until = tally.until.unwrap_or(from);
+        if from > until.plus(Self::MARGIN) {
+            (tally.in_a_row, tally.longest) = (Duration::ZERO, Duration::ZERO);
+        }
+        let span = again.since(from.max(until));
+        tally.total += span;
+        tally.in_a_row += span;
+        tally.longest = tally.longest.max(end.since(from));
+        tally.until = Some(again.max(until));
+        Some(again)
+    }
+
+    /// For a loop without a deadline. If a grace period has caused `error`, pauses and returns true: the caller
+    /// tries again.
+    pub async fn outlasts(&self, error: &Error) -> bool {
+        let Setback::Grace(left) = error.setback() else { return false };
+        let since = locked(&self.tally).until.unwrap_or_else(|| self.clock.now());
+        let Some(again) = self.count(since, left) else { return false };
+        self.clock.sleep_until(again).await;
         true
+    }
+}
+
+/// A grace period that some call of this process has met.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KnownGrace {
+    end: Instant,
+    met: Instant,
+}
+
+impl KnownGrace {
+    pub(crate) fn left(self, now: Instant) -> Option<Duration> {
+        Some(self.end.since(now)).filter(|left| !left.is_zero())
+    }
+}
+
+/// The latest grace period of each [outage group](crate::store::Store::outage_group), for the callers that wait
+/// in the process and so don't ask the store themselves.
+#[derive(Debug, Default)]
+pub(crate) struct KnownGraces(Mutex<BTreeMap<u64, KnownGrace>>);
+
+impl KnownGraces {
+    /// Records that a server, at some time from `asked` to `now`, has reported a grace period with `left` remaining.
+    pub(crate) fn record(&self, group: u64, asked: Instant, now: Instant, left: Duration) {
+        let mut groups = locked(&self.0);
+        let known = groups.get(&group).copied();
+        // A reply that was read late must not postpone a known end that agrees with it. The server rounds
+        // `left`, and measures it on its own clock.
+        let earliest = asked.plus(left).minus(drift(left));
+        if known.is_some_and(|known| (earliest..now.plus(left)).contains(&known.end)) {
+            return;
+        }
+        let met = known.filter(|known| now <= known.end).map_or(now, |known| known.met);
+        groups.insert(group, KnownGrace { end: now.plus(left), met });
+    }
+
+    pub(crate) fn latest(&self, group: u64) -> Option<KnownGrace> {
+        locked(&self.0).get(&group).copied()
     }
 }

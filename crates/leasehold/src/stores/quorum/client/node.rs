@@ -19,7 +19,7 @@ use crate::store::Store;
 use crate::store::connect::flight::{Flight, SingleFlight};
 use crate::types::{
     Acquired, Claim, Error, ErrorKind, Held, LockView, Name, Page, Query, Released, Renewal, Result, Revoked,
-    Withdrawal,
+    Setback, Withdrawal,
 };
 
 /// How often a node that is set aside is probed.
@@ -283,9 +283,7 @@ impl Node {
         match error {
             Some(error) if error.needs_new_claim() => {}
             // During its grace, a node must get the renewals that reclaim.
-            Some(error)
-                if error.is_transient() && error.grace_left().is_none() || self.opened().is_none() =>
-            {
+            Some(error) if error.setback() == Setback::Outage || self.opened().is_none() => {
                 self.record_failure(call, error);
             }
             _ => self.record_answer(call),
