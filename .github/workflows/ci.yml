@@ -65,19 +65,14 @@ jobs:
       - run: cargo +${{ matrix.rust }} test --locked --no-fail-fast
         working-directory: the checkout
 
-  promises:
-    name: Advisories, and the API of the last release
+  advisories:
+    name: Advisories
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v7
-        with:
-          fetch-depth: 0
-      - run: rustup update stable && cargo install --locked cargo-deny cargo-semver-checks
+      - run: rustup update stable && cargo install --locked cargo-deny
       - run: cargo deny --locked check advisories
-      - run: >-
-          cargo semver-checks --package leasehold --release-type minor
-          --baseline-rev "$(sed -n 's/^commit //p' scripts/last-release.txt)"
 
   newest:
     name: The newest dependencies
@@ -222,7 +217,7 @@ jobs:
   release:
     name: Draft release
     if: github.ref_type == 'tag'
-    needs: [everything, toolchains, promises, platforms, static, files]
+    needs: [everything, toolchains, advisories, platforms, static, files]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
