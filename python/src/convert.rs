@@ -111,18 +111,9 @@ pub(crate) fn duration(value: &Bound<'_, PyAny>, what: &str) -> PyResult<Duratio
 pub(crate) fn period(value: &Bound<'_, PyAny>) -> PyResult<Duration> {
     let Ok(text) = value.cast::<PyString>() else { return duration(value, "per") };
     let text = text.to_str()?;
-    // humantime can panic if the sum of the terms overflows.
-    let is_short = text.len() <= 64 && text.split(char::is_alphabetic).all(|number| number.len() <= 10);
-    is_short
-        .then(|| humantime::parse_duration(text).ok())
-        .flatten()
-        .or(leasehold::once::named_period(text))
-        .ok_or_else(|| {
-            invalid(
-                value.py(),
-                format!("per must be a period such as '15min', '1day' or '1month', not {text:?}"),
-            )
-        })
+    leasehold::internal::parse_period(text).ok().or(leasehold::once::named_period(text)).ok_or_else(|| {
+        invalid(value.py(), format!("per must be a period such as '15min', '1day' or '1month', not {text:?}"))
+    })
 }
 
 /// The name of a time zone: text, `datetime.UTC`, or a zone of `zoneinfo` or pytz.

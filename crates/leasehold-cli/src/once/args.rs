@@ -168,7 +168,7 @@ fn period(text: &str) -> Result<Period, String> {
         None if text.starts_with(char::is_alphabetic) => {
             return Err("expected a length such as 15min, or hourly, daily, weekly, monthly or yearly".into());
         }
-        None => parse::span(text)?,
+        None => leasehold::internal::parse_period(text)?,
     };
     if span < Duration::from_secs(1) {
         Err("the minimum is 1s".into())

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use leasehold::Connector;
-use leasehold::internal::has_gap_beyond;
+use leasehold::internal::{has_gap_beyond, is_true};
 use leasehold::once::DAY;
 
 use super::crontab::Crontab;
@@ -28,7 +28,8 @@ pub(super) fn refusals(store: &str, crontab: &Crontab) -> Vec<String> {
     if let Err(error) = Connector::new(store).location() {
         refusals.push(format!("the cron runner will not start: {error}"));
     }
-    let forgets_after_a_day = store.starts_with("consul") && !store.contains("durable_jobs=yes");
+    let is_durable = store.split(['?', '&']).any(|it| it.strip_prefix("durable_jobs=").is_some_and(is_true));
+    let forgets_after_a_day = store.starts_with("consul") && !is_durable;
     for job in &crontab.jobs {
         let why = if has_gap_beyond(&job.schedule, MAX_TTL) {
             "366 days apart; schedule it at least once a year, and test the date in its command"

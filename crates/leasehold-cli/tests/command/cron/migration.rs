@@ -133,6 +133,7 @@ fn check_warns_of_a_store_that_the_runner_would_refuse() {
     assert!(said("--store consul://db.invalid").contains("add durable_jobs=yes"));
     assert!(said("--store consul://db.invalid?durable_jobs=no").contains("will never run"));
     assert_eq!(said("--store consul://db.invalid?durable_jobs=yes"), "");
+    assert_eq!(said("--store consul://db.invalid?durable_jobs=true"), "");
 }
 
 #[test]

@@ -4,8 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use percent_encoding::percent_decode_str;
 use url::Url;
 
+use crate::types::text::duration::parse_duration;
 use crate::types::{Error, Escaped, Result, stray_advice, stray_character};
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(600);
@@ -79,7 +81,7 @@ impl UrlSyntax {
 
     /// Percent-decodes a part, which must yield UTF-8. Unlike in form data, `+` is not a space.
     pub(crate) fn decoded(self, text: &str, part: &str) -> Result<String> {
-        String::from_utf8(percent_decoded(text))
+        String::from_utf8(percent_decode_str(text).collect())
             .map_err(|_| self.bad(format!("the {part} is not valid UTF-8 when percent-decoded")))
     }
 
@@ -120,37 +122,25 @@ impl UrlSyntax {
         self.decoded(text, part).map(PathBuf::from)
     }
 
-    /// Parses a duration such as `250ms`, `2s` or `1m`.
+    /// Parses a duration such as `250ms`, `1.5s` or `1m30s`. The stores count whole milliseconds.
     pub(crate) fn duration(self, text: &str, part: &str) -> Result<Duration> {
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let unit = match unit {
-            "ms" => Some(1),
-            "s" => Some(1000),
-            "m" => Some(60_000),
-            _ => None,
+        // The parser's own message could quote a part of a secret.
+        let fault = match parse_duration(text) {
+            Ok(span) if span.subsec_nanos().is_multiple_of(1_000_000) => return Ok(span),
+            Ok(_) => "is not a whole number of milliseconds",
+            Err(_) => "is not a duration",
         };
-        let millis = unit.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
-        millis.map(Duration::from_millis).ok_or_else(|| {
-            self.bad(format!("the {part} {} is not a duration: write 250ms, 2s or 1m", self.shown(text)))
-        })
+        Err(self.bad(format!("the {part} {} {fault}: write 250ms, 2s or 1m", self.shown(text))))
     }
 
     /// Parses a `connect_timeout`: seconds as other clients write them, or a duration. 0 selects the default.
     pub(crate) fn connect_timeout(self, text: &str) -> Result<Option<Duration>> {
-        let span = seconds(text).or_else(|| self.duration(text, "connect_timeout").ok());
+        // The largest integer, written for "no limit", has more milliseconds than `duration` accepts.
+        let millis = || text.strip_suffix("ms")?.parse().ok().map(Duration::from_millis);
+        let span = seconds(text).or_else(millis).or_else(|| self.duration(text, "connect_timeout").ok());
         let span =
             span.ok_or_else(|| self.bad("connect_timeout is a number of seconds, such as 10 or 10s"))?;
         Ok(Some(span.min(MAX_TIMEOUT)).filter(|span| !span.is_zero()))
-    }
-
-    #[allow(dead_code, reason = "only Redis and Consul use it")]
-    pub(crate) fn yes_or_no(self, text: &str, part: &str) -> Result<bool> {
-        match text {
-            "yes" => Ok(true),
-            "no" => Ok(false),
-            _ => Err(self.bad(format!("{part} must be yes or no, not {}", self.shown(text)))),
-        }
     }
 
     pub(crate) fn check_prefix_length(self, prefix: &[u8]) -> Result<()> {
@@ -190,33 +180,9 @@ pub(crate) fn login_variable(name: &str) -> Option<String> {
     Some(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// A `%` that is not followed by two hexadecimal digits stands for itself.
-pub(crate) fn percent_decoded(text: &str) -> Vec<u8> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let escaped = match tail {
-            [high, low, ..] if *first == b'%' => hex(*high).zip(hex(*low)),
-            _ => None,
-        };
-        if let Some((high, low)) = escaped {
-            out.push(high << 4 | low);
-            rest = &tail[2..];
-        } else {
-            out.push(*first);
-            rest = tail;
-        }
-    }
-    out
-}
-
 /// Percent-decodes a part in order to search it.
 pub(crate) fn lossily_decoded(text: &str) -> String {
-    String::from_utf8_lossy(&percent_decoded(text)).into_owned()
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Asserts that a URL is invalid, and that the error names `part` but not the secret `hunter2`.
@@ -237,20 +203,31 @@ mod tests {
 
     #[test]
     fn only_valid_percent_escapes_are_decoded() {
-        for (text, expected) in
-            [("a%20b", "a b"), ("a+b&c=d", "a+b&c=d"), ("%C3%a9", "é"), ("%", "%"), ("%4", "%4")]
-        {
+        for (text, expected) in [
+            ("a%20b", "a b"),
+            ("a+b&c=d", "a+b&c=d"),
+            ("%C3%a9", "é"),
+            ("%", "%"),
+            ("%4", "%4"),
+            ("%zz", "%zz"),
+        ] {
             assert_eq!(FORM.decoded(text, "prefix").unwrap(), expected);
         }
         assert!(FORM.decoded("%ff", "prefix").unwrap_err().to_string().contains("not valid UTF-8"));
-        assert_eq!(percent_decoded("%zz%ff"), b"%zz\xff");
     }
 
     #[test]
     fn durations_need_a_known_unit() {
         let millis = |text| FORM.duration(text, "timeout").ok().map(|span| span.as_millis());
         assert_eq!(["250ms", "2s", "1m", "0s"].map(millis), [250, 2000, 60_000, 0].map(Some));
-        assert_eq!(["", "2", "s", "-1s", "1.5s", "1h", "99999999999999999m"].map(millis), [None; 7]);
+        assert_eq!(["1.5s", "1m30s", "1h"].map(millis), [1500, 90_000, 3_600_000].map(Some));
+        assert_eq!(["", "2", "s", "-1s", "10M", "500us", "999999999999999999m"].map(millis), [None; 7]);
+        assert_invalid(
+            FORM.duration("5hunter2@h", "timeout"),
+            "x://u:p?timeout=5hunter2@h",
+            "not a duration",
+        );
+        assert_eq!(FORM.connect_timeout("9223372036854775807ms").unwrap(), Some(MAX_TIMEOUT));
         for (span, fits) in [(0, false), (1, true), (600_000, true), (600_001, false)] {
             assert_eq!(FORM.timeout(Duration::from_millis(span)).is_ok(), fits, "{span}");
         }
@@ -276,21 +253,15 @@ mod tests {
     fn url_duration_is_parsed_exactly_or_rejected() {
         check(3_000, |random| {
             let (unit, millis) = random.choice([("ms", 1), ("s", 1_000), ("m", 60_000)]).unwrap();
-            let count = number(random);
+            let count = number(random) % (1 << 40);
             let text = format!("{count}{unit}");
-            let expected = count.checked_mul(millis).map(Duration::from_millis);
-            assert_eq!(FORM.duration(&text, "timeout").ok(), expected, "{text}");
-            let text = mutated_text(random, &text);
-            match FORM.duration(&text, "timeout") {
-                Ok(span) => {
-                    let all = span.as_millis();
-                    let spellings =
-                        [format!("{all}ms"), format!("{}s", all / 1_000), format!("{}m", all / 60_000)];
-                    let is_text =
-                        |spelling: &String| spelling.trim_start_matches('0') == text.trim_start_matches('0');
-                    assert!(spellings.iter().any(is_text), "{text}");
-                }
-                Err(error) => assert!(is_printable(&error.to_string()), "{error:?}"),
+            assert_eq!(
+                FORM.duration(&text, "timeout").unwrap(),
+                Duration::from_millis(count * millis),
+                "{text}"
+            );
+            if let Err(error) = FORM.duration(&mutated_text(random, &text), "timeout") {
+                assert!(is_printable(&error.to_string()), "{error:?}");
             }
         });
     }

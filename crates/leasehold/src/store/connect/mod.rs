@@ -46,6 +46,8 @@ pub(crate) mod small_file;
     feature = "redis-plain"
 ))]
 pub(crate) mod tls;
-#[cfg(any(feature = "postgres-plain", feature = "redis-plain"))]
-#[cfg_attr(not(feature = "postgres-plain"), allow(dead_code, reason = "Redis does not check its names"))]
+#[cfg_attr(
+    not(all(feature = "postgres-plain", feature = "redis-plain")),
+    allow(dead_code, reason = "each store uses only part of it")
+)]
 pub(crate) mod vocabulary;

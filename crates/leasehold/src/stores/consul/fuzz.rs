@@ -4,7 +4,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::json;
 
-use super::client::agent::parse_duration;
 use super::client::error::not_a_lock;
 use super::format::keys::{self, Keyspace, LOCK_FLAGS, Occupant, SEMAPHORE_FLAGS, Value};
 use super::format::messages::Entry;
@@ -55,13 +54,10 @@ pub fn stored(bytes: &[u8]) {
     }
 }
 
-/// Reads `bytes` as a duration, as the JSON of entries, and as `suffix|session|value` for
+/// Reads `bytes` as the JSON of entries, and as `suffix|session|value` for
 /// each key of a lock, which spares the fuzzer the base64.
 pub fn replies(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    if parse_duration(&text).is_some() {
-        assert!(text.ends_with(['h', 'm', 's']), "{text}");
-    }
     if let Ok(entries) = serde_json::from_slice(bytes) {
         check_entries(entries);
     }

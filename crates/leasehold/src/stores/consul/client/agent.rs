@@ -7,6 +7,7 @@ use serde_json::Value as Json;
 
 use super::config::ConsulConfig;
 use super::connection::Client;
+use crate::types::text::duration::parse_duration;
 use crate::types::{Error, ErrorKind, Guarantees, Persistence, Result};
 
 /// Consul's default bounds on a session's TTL.
@@ -53,7 +54,8 @@ pub(crate) async fn guarantees(client: &Client, config: &ConsulConfig) -> Result
     guarantees.least_ttl = MIN_TTL;
     // The minimum is a server setting, so only a server agent knows whether it was changed.
     if at("/Config/Server").and_then(Json::as_bool) == Some(true) {
-        let min_ttl = at("/DebugConfig/SessionTTLMin").and_then(Json::as_str).and_then(parse_duration);
+        let min_ttl = at("/DebugConfig/SessionTTLMin").and_then(Json::as_str);
+        let min_ttl = min_ttl.and_then(|text| parse_duration(text).ok());
         guarantees.least_ttl = min_ttl.filter(|min_ttl| !min_ttl.is_zero()).unwrap_or(MIN_TTL);
     }
     // Without a session, a note can last as long as on any other store.
@@ -70,60 +72,4 @@ pub(crate) async fn guarantees(client: &Client, config: &ConsulConfig) -> Result
     guarantees.knows_waiters = false;
     guarantees.has_advisory_queue = true;
     Ok(guarantees)
-}
-
-/// Parses a duration in Go's format: `1m30s`, `1.5s`, `250ms`.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
-    let (mut total, mut rest) = (Duration::ZERO, text);
-    while !rest.is_empty() {
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let unit = rest[number..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |unit| number + unit);
-        let seconds = match &rest[number..unit] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 0.001,
-            _ => return None,
-        };
-        let part = Duration::try_from_secs_f64(rest[..number].parse::<f64>().ok()? * seconds).ok()?;
-        total = total.checked_add(part)?;
-        rest = &rest[unit..];
-    }
-    (!text.is_empty()).then_some(total)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::arbitrary::{check, mutated_text, number};
-
-    #[test]
-    fn go_durations_are_parsed() {
-        let millis = |text| parse_duration(text).map(|duration| duration.as_millis());
-        assert_eq!(
-            ["1.5s", "10s", "1m30s", "1h0m0s", "250ms", "0s"].map(millis),
-            [1500, 10_000, 90_000, 3_600_000, 250, 0].map(Some)
-        );
-        assert_eq!(["s", "1", "1d", "-1s", "1e999s", "1..5s", ".s"].map(millis), [None; 7]);
-        assert_eq!(parse_duration(&"999999999999999h".repeat(6)), None, "overflow");
-    }
-
-    #[test]
-    fn go_duration_round_trips_and_other_text_is_rejected() {
-        check(5_000, |random| {
-            let millis = number(random) % 100_000_000;
-            let seconds = Duration::from_millis(millis % 60_000).as_secs_f64();
-            let text = match millis {
-                1..1_000 => format!("{millis}ms"),
-                0 | 1_000..60_000 => format!("{seconds}s"),
-                60_000..3_600_000 => format!("{}m{seconds}s", millis / 60_000),
-                _ => format!("{}h{}m{seconds}s", millis / 3_600_000, millis / 60_000 % 60),
-            };
-            assert_eq!(parse_duration(&text), Some(Duration::from_millis(millis)), "{text}");
-            let text = mutated_text(random, &text);
-            let is_plausible = text.ends_with(['h', 'm', 's'])
-                && text.chars().all(|c| c.is_ascii_digit() || ".hms".contains(c));
-            assert!(parse_duration(&text).is_none() || is_plausible, "{text:?}");
-        });
-    }
 }

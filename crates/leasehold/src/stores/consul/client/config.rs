@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(read("consuls://h/").port, 8501);
         assert!(!plain.has_durable_jobs && !plain.has_durable_sessions);
         let is_durable = |value| read(&format!("consul://h?durable_jobs={value}")).has_durable_jobs;
-        assert_eq!(["yes", "no"].map(is_durable), [true, false]);
+        assert_eq!(["yes", "True", "1", "no", "OFF"].map(is_durable), [true, true, true, false, false]);
     }
 
     #[test]

@@ -8,9 +8,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use percent_encoding::percent_decode_str;
 use url::Url;
 
-use crate::store::connect::address::{authority, non_empty, percent_decoded};
+use crate::store::connect::address::{authority, non_empty};
 use crate::store::connect::login::{Login, Names};
 use crate::store::connect::setup::Setup;
 use crate::store::connect::tls;
@@ -167,7 +168,7 @@ impl RedisConfig {
             return Ok(());
         }
         match key {
-            "prefix" => self.prefix = percent_decoded(value),
+            "prefix" => self.prefix = percent_decode_str(value).collect(),
             "timeout" => self.timeout = parameters::timeout(value)?.unwrap_or(DEFAULT_TIMEOUT),
             "connect_timeout" => self.connect_timeout = FORM.connect_timeout(value)?,
             "grace" => self.grace = Some(grace::parse(FORM, value)?),
@@ -311,7 +312,7 @@ fn address(url: &Url) -> Result<Address> {
         "redis" | "valkey" | "rediscache" | "tcp" => false,
         "rediss" | "valkeys" | "tls" => true,
         "redis+unix" | "valkey+unix" | "redis+socket" | "unix" => {
-            let path = String::from_utf8(percent_decoded(url.path()))
+            let path = String::from_utf8(percent_decode_str(url.path()).collect())
                 .map_err(|_| FORM.bad("the socket path is not valid UTF-8"))?;
             if url.host().is_some() || path.len() < 2 {
                 return Err(FORM.bad("the path of the socket is missing: redis+unix:///run/redis.sock"));
