@@ -3,6 +3,7 @@
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::types::text::percent;
@@ -14,6 +15,8 @@ const PLAIN: &str = "lh1";
 const HANDED_OFF: &str = "lh2";
 /// The format for a suspect claim, whose release must leave a tombstone. This format has both tokens.
 const SUSPECT: &str = "lh3";
+/// The bytes of a name that are percent-encoded. The checksum covers the result, so this can never change.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
 
 /// A held lock in a text form that another process can use. Created by
 /// [`Guard::hand_over`](crate::Guard::hand_over) and accepted by [`Locks::renew`](crate::Locks::renew) and
@@ -86,13 +89,7 @@ impl Handle {
             false if token == claimed => format!("{PLAIN}.{id}.{token}."),
             false => format!("{HANDED_OFF}.{id}.{token}.{claimed}."),
         };
-        for byte in self.name.as_bytes() {
-            if byte.is_ascii_alphanumeric() || b"-_~".contains(byte) {
-                text.push(char::from(*byte));
-            } else {
-                let _ = write!(text, "%{byte:02X}");
-            }
-        }
+        text.extend(percent_encode(self.name.as_bytes(), ESCAPED));
         if !self.mode.is_exclusive() {
             let _ = write!(text, ".{}", self.mode.encode());
         }

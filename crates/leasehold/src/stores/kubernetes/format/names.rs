@@ -1,6 +1,6 @@
 //! The names of Lease objects. All processes must agree on them, so they can never change.
 
-use std::fmt::Write as _;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use crate::types::text::percent;
 use crate::types::{Name, stable_hash};
@@ -10,6 +10,7 @@ const MAX_LABEL_BYTES: usize = 63;
 const MAX_SLUG_BYTES: usize = 40;
 const HASH_MARK: &str = "-lh-";
 const HASH_DIGITS: usize = 32;
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
 fn is_label_of_any_length(text: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
@@ -47,14 +48,7 @@ pub(crate) fn object_name(name: &Name) -> String {
 
 /// The lock's name as text.
 pub(crate) fn encode(name: &Name) -> String {
-    name.as_bytes().iter().fold(String::new(), |mut text, &byte| {
-        if byte.is_ascii_graphic() && byte != b'%' {
-            text.push(byte.into());
-        } else {
-            let _ = write!(text, "%{byte:02X}");
-        }
-        text
-    })
+    percent_encode(name.as_bytes(), ESCAPED).to_string()
 }
 
 pub(crate) fn decode(text: &str) -> Option<Name> {
