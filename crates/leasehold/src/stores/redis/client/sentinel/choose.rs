@@ -55,7 +55,7 @@ impl Sighting {
 
 /// What a server that claims to be the master says about itself.
 #[derive(Clone, Debug)]
-pub(super) struct Claimant {
+pub(super) struct Candidate {
     pub(super) host: Endpoint,
     /// `None` also for a proxy, which may pass on the id of any of its servers.
     pub(super) run_id: Option<String>,
@@ -65,7 +65,7 @@ pub(super) struct Claimant {
     pub(super) is_familiar: bool,
 }
 
-impl Claimant {
+impl Candidate {
     /// When a sentinel last saw another process at its address, unless one has seen this process there.
     pub(super) fn mismatch<'a>(&self, sightings: impl Iterator<Item = &'a Sighting>) -> Option<Instant> {
         let id = self.run_id.as_ref()?;
@@ -89,7 +89,7 @@ impl Claimant {
     }
 }
 
-/// How well a claimant is supported. The greatest is used, so clients that hear the same answers agree.
+/// How well a candidate is supported. The greatest is used, so clients that hear the same answers agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     votes: usize,
@@ -108,7 +108,7 @@ pub(super) enum Choice {
 }
 
 /// The answers so far.
-pub(super) struct Ballot<'a> {
+pub(super) struct Answers<'a> {
     /// Those of the latest epoch, each with its sentinel's place in the URL.
     pub(super) reports: Vec<(usize, &'a Report)>,
     /// How many sentinels the URL lists.
@@ -117,13 +117,13 @@ pub(super) struct Ballot<'a> {
     pub(super) is_elected: bool,
 }
 
-impl Ballot<'_> {
+impl Answers<'_> {
     /// Before the first failover, no epoch tells the master from a *stray*: a server that has started on its own, with
     /// its own sentinel. So a master that has no replica, or has a rival, waits for a majority.
     ///
     /// No candidate is refused, even if most sentinels report another server. That may be gone, as during a switch
     /// by hand.
-    pub(super) fn choose(&self, candidates: &[&Claimant]) -> Option<Choice> {
+    pub(super) fn choose(&self, candidates: &[&Candidate]) -> Option<Choice> {
         let (rank, number) = candidates.iter().map(|it| self.rank(it)).zip(0..).max()?;
         let best = candidates[number];
         let has_majority = 2 * rank.votes > self.sentinels;
@@ -134,7 +134,7 @@ impl Ballot<'_> {
     }
 
     /// A warning if other clients may use another server than the `chosen` one.
-    pub(super) fn warning(&self, chosen: &Claimant) -> Option<Finding> {
+    pub(super) fn warning(&self, chosen: &Candidate) -> Option<Finding> {
         let (check, host) = (Check("masters"), &chosen.host);
         if chosen.is_stranger(self.sightings()) {
             return Some(check.warning(format!("using {host}, but {STRANGER}"), STRANGER_ADVICE));
@@ -154,19 +154,19 @@ impl Ballot<'_> {
     }
 
     /// Another server that a sentinel takes for the master.
-    fn rival(&self, claimant: &Claimant) -> Option<&Endpoint> {
+    fn rival(&self, candidate: &Candidate) -> Option<&Endpoint> {
         let is_alias =
-            |other| self.sightings().any(|it| it.host == claimant.host && it.is_same_server(other));
-        self.sightings().filter(|it| !claimant.is_seen_in(it) && !is_alias(it)).map(|it| &it.host).min()
+            |other| self.sightings().any(|it| it.host == candidate.host && it.is_same_server(other));
+        self.sightings().filter(|it| !candidate.is_seen_in(it) && !is_alias(it)).map(|it| &it.host).min()
     }
 
-    fn rank(&self, claimant: &Claimant) -> Rank {
+    fn rank(&self, candidate: &Candidate) -> Rank {
         let voters = self.reports.iter().filter(|(_, Report { master, sighting })| {
-            master.host == claimant.host || sighting.as_ref().is_some_and(|it| claimant.is_seen_in(it))
+            master.host == candidate.host || sighting.as_ref().is_some_and(|it| candidate.is_seen_in(it))
         });
         Rank {
             votes: voters.clone().count(),
-            has_replica: claimant.has_replica,
+            has_replica: candidate.has_replica,
             first: Reverse(voters.map(|(number, _)| *number).min().unwrap_or(usize::MAX)),
         }
     }
@@ -195,20 +195,20 @@ mod tests {
     }
 
     /// `+` marks a server with a replica, and `*` the one that the client has used last.
-    fn claimant(text: &str) -> Claimant {
+    fn candidate(text: &str) -> Candidate {
         let (host, run_id) = host_and_id(text);
         let (has_replica, is_familiar) = (text.contains('+'), text.contains('*'));
-        Claimant { host, run_id, started_at: None, has_replica, is_familiar }
+        Candidate { host, run_id, started_at: None, has_replica, is_familiar }
     }
 
     /// Returns the choice, and whether the client warns.
     fn choose(sentinels: &str, candidates: &str, is_elected: bool) -> (Choice, bool) {
-        let answers: Vec<_> = sentinels.split(' ').map(report).collect();
-        let reports = answers.iter().enumerate().filter_map(|(number, it)| Some((number, it.as_ref()?)));
-        let ballot = Ballot { reports: reports.collect(), sentinels: answers.len(), is_elected };
-        let candidates: Vec<_> = candidates.split(' ').map(claimant).collect();
-        let choice @ (Clear(best) | Doubtful(best)) = ballot.choose(&Vec::from_iter(&candidates)).unwrap();
-        (choice, ballot.warning(&candidates[best]).is_some())
+        let replies: Vec<_> = sentinels.split(' ').map(report).collect();
+        let reports = replies.iter().enumerate().filter_map(|(number, it)| Some((number, it.as_ref()?)));
+        let answers = Answers { reports: reports.collect(), sentinels: replies.len(), is_elected };
+        let candidates: Vec<_> = candidates.split(' ').map(candidate).collect();
+        let choice @ (Clear(best) | Doubtful(best)) = answers.choose(&Vec::from_iter(&candidates)).unwrap();
+        (choice, answers.warning(&candidates[best]).is_some())
     }
 
     #[test]
@@ -257,7 +257,7 @@ mod tests {
             let host = Endpoint { host: name.into(), port: 1 };
             let sighting = Sighting { host: host.clone(), run_id: "1".into(), seen_at: NOW };
             let started_at = Some(NOW.minus(Duration::from_secs(uptime)));
-            let server = Claimant { host, started_at, ..claimant(id) };
+            let server = Candidate { host, started_at, ..candidate(id) };
             assert_eq!(server.is_stranger([&sighting].into_iter()), is_stranger, "{server:?}");
         }
     }
