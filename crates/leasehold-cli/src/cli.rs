@@ -139,11 +139,11 @@ pub(crate) enum Command {
     Cron(CronArgs),
     /// Lists, checks, declares, pauses and stops scheduled jobs
     Jobs(JobsArgs),
-    /// Shows and checks a job's history, and lists or clears its records
+    /// Checks that a job has succeeded recently
     #[command(
         subcommand,
         hide = true,
-        after_help = "Examples:\n  leasehold once history nightly-backup\n  leasehold once clear nightly-backup"
+        after_help = "Example:\n  leasehold once check nightly-backup --within 26h"
     )]
     Once(OnceCommand),
     /// Shows the settings from configuration files and the environment

@@ -117,6 +117,9 @@ fn tip(error: &Error) -> Option<&'static str> {
         (ErrorKind::InvalidSubcommand, None) => {
             find(SUBCOMMANDS, ContextKind::InvalidSubcommand).or(as_for_flock)
         }
+        (ErrorKind::InvalidSubcommand, Some("once")) => Some(
+            "for a job's runs, use `leasehold jobs history`, `leasehold jobs records` or `leasehold jobs clear`",
+        ),
         (ErrorKind::UnknownArgument, Some("break")) if context(ContextKind::InvalidArg) == "--force" => {
             Some(BREAK)
         }

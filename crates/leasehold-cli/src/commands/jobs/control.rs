@@ -8,7 +8,7 @@ use leasehold::{ErrorKind, Locks, Result};
 use serde_json::{Value, json};
 
 use super::list::find;
-use crate::commands::once::open;
+use super::records::open;
 use crate::exit;
 use crate::inspect::pattern::Pattern;
 use crate::output::{json, log, text};

@@ -7,7 +7,7 @@ use leasehold::{Error, Result};
 use serde_json::json;
 
 use super::control::line;
-use crate::commands::once::open;
+use super::records::open;
 use crate::once::args::OnceArgs;
 use crate::output::{log, text};
 

@@ -3,6 +3,7 @@
 mod control;
 mod declare;
 mod list;
+pub(super) mod records;
 mod stop;
 
 use std::ffi::OsString;
@@ -13,8 +14,8 @@ use leasehold::Result;
 
 use self::declare::DeclareArgs;
 use self::list::ListArgs;
-use super::once::{clear, list_records, open, show_history};
-use crate::{exit, once, parse};
+use self::records::{clear, list_records, open, show_history};
+use crate::{once, parse};
 
 #[derive(Args, Debug)]
 #[command(
@@ -139,9 +140,6 @@ pub(crate) async fn run(store: &str, args: &JobsArgs) -> Result<(String, u8)> {
         Some(JobsCommand::Stop { name, reason }) => stop::run(store, name, reason, json).await,
         Some(JobsCommand::Declare(args)) => declare::run(store, args, json).await,
         Some(JobsCommand::Records { pattern }) => Ok((list_records(store, pattern, json).await?, 0)),
-        Some(JobsCommand::Clear { name, slot }) => {
-            let (text, count) = clear(store, name, slot.as_deref(), json).await?;
-            Ok((text, if count == 0 { exit::MISMATCH } else { 0 }))
-        }
+        Some(JobsCommand::Clear { name, slot }) => clear(store, name, slot.as_deref(), json).await,
     }
 }

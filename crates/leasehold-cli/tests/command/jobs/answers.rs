@@ -206,7 +206,6 @@ fn jobs_lists_and_clears_records_and_once_has_left_the_help() {
         1
     );
     env.exits(1, ["jobs", "clear", "y"]);
-    env.exits(0, ["once", "clear", "y"]);
     run("v7", "");
     run("v8", "ran\n");
     assert!(!text(&env.exits(0, ["--help"]).stdout).contains("\n  once "));

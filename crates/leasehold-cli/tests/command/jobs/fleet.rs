@@ -159,7 +159,7 @@ fn latest_record_and_pause_survive_eviction_but_not_their_deadline() {
     assert_eq!(states(&env, 0, &[]), "c:paused a:ok b:ok");
     assert!(text(&env.run(["jobs"]).stderr).contains("may be incomplete"));
     server.set_clock_offset(3 * 86_400_000_000);
-    assert_eq!(parse_json(&env.run(["once", "ls", "--json"]).stdout)["name"], "b");
+    assert_eq!(parse_json(&env.run(["jobs", "records", "--json"]).stdout)["name"], "b");
     env.expect("$L run --record d -- false", 1, "");
     assert_eq!(server.cli(&["PTTL", "leasehold:note:12:once-history:d"]).trim(), "-1");
     // Any later run deletes what is past its deadline.

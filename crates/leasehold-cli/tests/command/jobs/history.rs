@@ -13,7 +13,7 @@ const HANG: &str = "echo $LEASEHOLD_TOKEN; exec sleep 1000";
 
 /// The states of the runs of `name`, oldest first.
 pub(crate) fn states(env: &TestEnv, name: &str) -> String {
-    let runs = json_lines(&env.exits(0, ["once", "history", name, "--json"]).stdout);
+    let runs = json_lines(&env.exits(0, ["jobs", "history", name, "--json"]).stdout);
     runs.iter().rev().map(|run| run["state"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
 }
 

@@ -58,11 +58,11 @@ fn record_of_release_1_is_honoured_listed_and_cleared() {
     let failed = "leasehold: x already ran today (Asia/Tokyo) on vm and failed (exit 3); --retry-failed runs it again\n";
     assert_eq!(env.expect(job, 3, ""), failed);
     env.expect("$L run --once-per 1h --slot k x -- true; $L run --once-per 1h xy -- true", 0, "");
-    let list = "$L once ls | awk 'NR > 1 { print $1, $2, $NF }'";
+    let list = "$L jobs records | awk 'NR > 1 { print $1, $2, $NF }'";
     env.expect(list, 0, "x 1day 3\nx slot 0\nxy 1h 0\n");
-    env.exits(0, ["once", "clear", "x", "--slot", "k"]);
+    env.exits(0, ["jobs", "clear", "x", "--slot", "k"]);
     env.expect(list, 0, "x 1day 3\nxy 1h 0\n");
-    assert!(text(&env.run(["once", "clear", "x"]).stdout).starts_with("cleared 1 record of x"));
+    assert!(text(&env.run(["jobs", "clear", "x"]).stdout).starts_with("cleared 1 record of x"));
     env.expect(list, 0, "xy 1h 0\n");
     env.expect(job, 0, "ran\n");
 }
@@ -122,7 +122,7 @@ fn quorum_remembers_a_run_when_one_node_missed_it_and_another_is_down() {
     servers[2].restart();
     servers[0].kill9();
     env.expect(job, 0, "");
-    env.expect("$L once ls --json | wc -l", 0, "1\n");
+    env.expect("$L jobs records --json | wc -l", 0, "1\n");
 }
 
 #[test]

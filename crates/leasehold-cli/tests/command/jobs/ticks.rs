@@ -31,7 +31,7 @@ fn early_tick_waits_for_its_period_and_runs() {
         env.expect(DAILY, 0, "ran\n");
         env.expect(DAILY, 0, "");
     }
-    let records = json_lines(&env.run(["once", "ls", "--json"]).stdout);
+    let records = json_lines(&env.run(["jobs", "records", "--json"]).stdout);
     assert_eq!(records[1]["started_unix_ms"].as_u64().unwrap() / 86_400_000, 40_001);
 }
 
@@ -137,10 +137,10 @@ fn records_move_with_a_ring_when_they_are_read_or_listed() {
     before.expect(&[job("read"), job("listed")].join(";"), 0, "ran\nran\n");
     during.expect(&job("read"), 0, "");
     after.expect(&job("read"), 0, "");
-    during.exits(0, ["once", "ls"]);
+    during.exits(0, ["jobs", "records"]);
     after.expect(&job("listed"), 0, "");
     assert_eq!(states(&after, "x"), "succeeded succeeded");
-    during.exits(0, ["once", "clear", "x"]);
+    during.exits(0, ["jobs", "clear", "x"]);
     during.expect(&job("read"), 0, "ran\n");
 }
 

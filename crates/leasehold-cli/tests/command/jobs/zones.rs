@@ -58,7 +58,7 @@ fn name_keeps_its_meaning_in_a_container_with_a_mounted_zone() {
         for reader in ["", &container] {
             assert_eq!(next_hour(&listed(&env, reader)), "12", "from {writer} to {reader}");
         }
-        env.exits(0, ["once", "clear", "x"]);
+        env.exits(0, ["jobs", "clear", "x"]);
     }
 }
 
@@ -71,7 +71,7 @@ fn zone_that_the_system_lacks_is_bundled() {
         let job = listed(&env, &slim);
         assert_eq!(job["schedule"], "0 12 * * * (US/Hawaii)");
         assert_eq!(next_hour(&job), "22");
-        env.exits(0, ["once", "clear", "x"]);
+        env.exits(0, ["jobs", "clear", "x"]);
     }
     let errors = env.expect(&format!("{slim} TZ=US/Atlantis $L run --cron @daily x -- echo ran"), 64, "");
     assert!(errors.contains("unknown zone"), "{errors}");

@@ -174,7 +174,7 @@ fn job_counts_only_with_an_exit_code_and_shares_its_record_with_run() {
     let (input, _open) = std::io::pipe().unwrap();
     let skipped = env.leasehold(job).stdin(input).output().unwrap();
     assert_eq!((skipped.status.code(), text(&skipped.stdout)), (Some(0), ""));
-    let history = env.exits(0, ["once", "history", "x"]);
+    let history = env.exits(0, ["jobs", "history", "x"]);
     let counts =
         ["succeeded", "failed", "lost", "interrupted"].map(|it| text(&history.stdout).matches(it).count());
     assert_eq!(counts, [1, 1, 2, 5], "{history:?}");

@@ -101,7 +101,7 @@ fn name_with_a_stray_character_gets_one_warning_and_stays_a_different_lock() {
         (1, &["check", "--token", "1", "x\r"]),
         (0, &["ask", "--why", "test", "x\r"]),
         (1, &["break", "--expect-token", "1", "--reason", "test", "x\r"]),
-        (0, &["once", "clear", "x\r"]),
+        (1, &["jobs", "clear", "x\r"]),
     ] {
         let lines = warnings(code, arguments);
         assert!(matches!(&lines[..], [line] if line.contains(r#""x\u{d}""#)), "{arguments:?}: {lines:?}");

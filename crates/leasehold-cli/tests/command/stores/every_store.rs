@@ -78,14 +78,14 @@ fn once(env: &TestEnv) {
     let second = env.exits(0, arguments);
     assert_eq!(text(&second.stdout), "", "{second:?}");
     assert!(text(&second.stderr).contains("nightly"), "{second:?}");
-    let listed = parse_json(&env.run(["once", "ls", "night*", "--json"]).stdout);
+    let listed = parse_json(&env.run(["jobs", "records", "night*", "--json"]).stdout);
     assert_eq!(
         (&listed["name"], &listed["slot"], &listed["code"]),
         (&"nightly".into(), &"v1".into(), &0.into())
     );
-    env.exits(0, ["once", "clear", "nightly"]);
+    env.exits(0, ["jobs", "clear", "nightly"]);
     assert_eq!(text(&env.run(arguments).stdout), "ran\n");
-    env.expect("$L run --record nightly -c '$L once history nightly | grep -c running; exit 3'", 3, "1\n");
+    env.expect("$L run --record nightly -c '$L jobs history nightly | grep -c running; exit 3'", 3, "1\n");
     assert_eq!(crate::jobs::history::states(env, "nightly"), "succeeded succeeded failed");
     env.exits(0, ["once", "check", "nightly", "--within", "1h"]);
 }

@@ -27,7 +27,7 @@ const SUCCESS: &[Row] = &[
         "hourly already ran in the period",
     ),
     (0, &["ls"], ""),
-    (0, &["once", "ls"], ""),
+    (0, &["jobs", "records"], ""),
     (0, &["jobs", "ls"], ""),
     (0, &["cron", "--check", "/dev/null"], "has no jobs"),
     (0, &["show", "held"], ""),
@@ -115,8 +115,9 @@ const NO_STORE: &[Row] =
 const USAGE: &[Row] = &[
     (64, &["cron", "no-such-file"], "cannot read no-such-file"),
     (64, &["cron", "/dev/zero"], "larger than 1 MiB"),
-    (64, &["once", "clear", ""], "empty"),
+    (64, &["jobs", "clear", ""], "empty"),
     (64, &["jobs", "stop", ""], "empty"),
+    (64, &["once", "ls"], "leasehold jobs records"),
     (64, &["dashboard", "--listen", "nowhere"], "[ADDRESS:]PORT"),
     (64, &[], "Usage"),
     (64, &["frobnicate"], "unrecognized"),
@@ -230,7 +231,7 @@ fn table_covers_every_subcommand() {
 
 /// Every subcommand that uses the store.
 const STORE_COMMANDS: &[&[&str]] = &[
-    &["once", "ls"],
+    &["jobs", "records"],
     &["jobs", "check"],
     &["run", "x", "--", "touch", "ran"],
     &["hold", "x"],

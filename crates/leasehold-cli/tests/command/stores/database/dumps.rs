@@ -74,8 +74,8 @@ fn commands_that_take_no_lock_create_nothing() {
         "check x --token 1",
         "ask x --why test",
         "break x --expect-token 1 --reason test",
-        "once ls",
-        "once clear x",
+        "jobs records",
+        "jobs clear x",
         "doctor",
     ];
     let run_all = || commands.map(|command| env.run(command.split(' ')).status.code());
