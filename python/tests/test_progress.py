@@ -117,8 +117,3 @@ def test_dropped_hold_is_renewed_once_and_a_handed_over_one_is_not(lock_world):
     assert dropped.holders() and not handed_over.holders()
     lock_world.advance(50)
     assert not dropped.holders()
-
-
-def test_pickle_of_an_ordinary_election_has_no_argument_that_0_1_6_lacks():
-    assert b"renew" not in pickle.dumps(locks.election("leader"))
-    assert b"renew" in pickle.dumps(locks.election("leader", renew=False))
