@@ -7,7 +7,7 @@ import sys
 import time
 from opcode import opmap
 
-from . import _native
+from . import _cancellations, _native
 from ._entries import Entry, offer_to_wrapper, running_task, site_of
 from ._errands import WARNING, log, queue_exception, queue_warning
 from ._errors import LeaseholdError, LockLost
@@ -189,8 +189,7 @@ class Block:
     def _cancelled(self, hold: _native.Hold, error: BaseException) -> None:
         global _next_warning
         hold.record_cancelled_work()
-        if getattr(error, "_was_postponed", False):
-            # By `finish_async`, until the work had ended.
+        if error in _cancellations.postponed:
             return
         if (now := time.monotonic()) >= _next_warning:
             _next_warning = now + _WARNING_INTERVAL
@@ -269,7 +268,7 @@ class Block:
             if error is None or was_cancelled_by_loss:
                 message = f"the lock {hold.shown_name} was lost: {loss or 'see the log'}"
                 raise LockLost(message)._of(hold) from error
-            if earlier := getattr(error, "_displaced", None):
+            if earlier := _cancellations.take_displaced(error):
                 # `finish_async` was cancelled from outside this block before the loss.
                 raise earlier
         elif is_last:

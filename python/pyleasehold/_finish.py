@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any, TypeVar
 
-from . import _entries, _loop, _native
+from . import _cancellations, _entries, _loop, _native
 from ._errands import queue_exception
 from ._errors import LockLost
 from ._held import FINISHING, Held
@@ -168,7 +168,8 @@ class _Call:
         # The last one counts, because a scope of anyio swallows its own, and the later ones would vanish with it.
         # But that scope lets no other end there, so the block of a lost lock passes the earlier one on.
         if self._is_loss_announced:
-            vars(cancellation)["_displaced"] = self._cancellation
+            if self._cancellation is not None:
+                _cancellations.displace(self._cancellation, by=cancellation)
         elif self._cancellation is None and self._caller and "cancel scope" in str(cancellation):
             self._count_after_scope = self._caller.cancelling()
         self._cancellation, self._is_loss_announced = cancellation, False
@@ -206,7 +207,7 @@ class _Call:
                 )
             elif failure is not None:
                 raise failure
-            vars(self._cancellation)["_was_postponed"] = True
+            _cancellations.postponed.add(self._cancellation)
         self._drop_scopes_request()
         raise self._cancellation
 
