@@ -11,7 +11,7 @@ use crate::jobs::fleet::states;
 use crate::manual::book;
 
 /// What `leasehold schema` of 0.1.8 prints for the role `app`.
-pub(super) const RELEASE_10_SQL: &str = "crates/leasehold/tests/frozen/0.1.8/postgres.sql";
+const SCHEMA_OF_0_1_8: &str = "crates/leasehold/tests/frozen/0.1.8/postgres.sql";
 
 /// The code block or span that begins with `start`, on a page of the reference.
 pub(crate) fn printed(page: &str, start: &str) -> String {
@@ -69,7 +69,7 @@ fn postgres_with_roles() -> (PostgresServer, [TestEnv; 2]) {
 }
 
 /// Whether the reader can send a notification to a waiter, which takes a well-formed one for a grant.
-pub(super) fn can_notify_a_waiter(server: &PostgresServer) -> bool {
+fn can_notify_a_waiter(server: &PostgresServer) -> bool {
     let mut session = server.session();
     session.sql("SET SESSION AUTHORIZATION reader");
     let sent = session.try_sql("SELECT pg_notify(split_part(channel, ' ', 1), '') FROM leasehold.waiter");
@@ -99,9 +99,9 @@ fn postgres_reader_sees_waiters_but_not_their_channels() {
 
 #[test]
 #[ignore = "needs postgres"]
-fn schema_of_release_10_works_unchanged_and_the_upgrade_steps_hide_its_channels() {
+fn schema_of_0_1_8_works_unchanged_and_the_manuals_grants_hide_its_channels() {
     let (server, [app, reader]) = postgres_with_roles();
-    server.sql(&book::read(RELEASE_10_SQL));
+    server.sql(&book::read(SCHEMA_OF_0_1_8));
     server.sql(
         "GRANT USAGE ON SCHEMA leasehold TO reader; GRANT SELECT ON ALL TABLES IN SCHEMA leasehold TO reader",
     );
@@ -111,9 +111,9 @@ fn schema_of_release_10_works_unchanged_and_the_upgrade_steps_hide_its_channels(
         assert!(can_notify_a_waiter(&server));
     });
 
-    server.sql(&printed("../../CHANGELOG.md", "REVOKE SELECT"));
+    server.sql(&printed("jobs.md", "GRANT USAGE"));
     observe(&app, &reader, || {
-        reader.exits(125, ["show", "--graph", "x"]);
+        assert_has(&reader.expect("$L show --graph x > /dev/null", 125, ""), "functions need upgrading");
         server.sql(text(&app.exits(0, ["schema"]).stdout));
         reader.exits(0, ["show", "--graph", "x"]);
         assert!(!can_notify_a_waiter(&server));

@@ -1,4 +1,4 @@
-//! The procedures for changing passwords and permissions, taken from the text of the manual and the changelog.
+//! The procedures for changing passwords and permissions, taken from the text of the manual.
 
 mod passwords;
 mod two_masters;
@@ -10,42 +10,15 @@ use leasehold_chaos::servers::RedisServer;
 use super::servers::assert_has;
 use crate::common::{TestEnv, eventually};
 use crate::grace::rounds::{JOB, RIVAL};
-use crate::manual::steps::{section, step};
+use crate::manual::steps::section;
 
 /// The rule for the sentinels' user in the manual of 0.1.8.
 const OLD_WATCH: &str = "watch on >pw allchannels -@all +ping +subscribe +sentinel|master \
                          +sentinel|get-master-addr-by-name +sentinel|replicas +sentinel|ckquorum";
 
-/// The step with this marker in the upgrade from `version`.
-fn upgrade_step(version: &str, name: &str) -> String {
-    step(&section("CHANGELOG.md", &format!("Upgrading from {version}")), name)
-}
-
 /// The spans between backticks.
 fn spans(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
-}
-
-/// The command in `text` that begins with `start`, in a span or on a line of a block.
-fn command<'a>(text: &'a str, start: &str) -> &'a str {
-    spans(text).flat_map(str::lines).map(str::trim).find(|line| line.starts_with(start)).expect(start)
-}
-
-#[test]
-fn changelog_has_the_steps_that_are_tested() {
-    passwords::repair_steps();
-    for (version, name, parts) in [
-        ("0.1.8", "revoke-config", &["`requirepass`", passwords::LINK][..]),
-        ("0.1.8", "narrow-users", &["cluster.md#permissions", "ACL SETUSER locks", "ACL SETUSER reader"]),
-        ("0.1.8", "hide-channels", &["REVOKE SELECT", "GRANT SELECT", "`pg_monitor`", "`pg_dump "]),
-        ("0.1.9", "restore-permissions", &["`ACL SETUSER locks"]),
-        ("0.1.9", "revoke-writes", &["`REVOKE ALL"]),
-    ] {
-        let text = upgrade_step(version, name);
-        for part in parts {
-            assert_has(&text, part);
-        }
-    }
 }
 
 #[track_caller]

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::{
     OLD_WATCH, await_link, beside_a_holder_and_a_waiter, fail_over_cluster, run_on, section, spans,
-    two_masters, upgrade_step,
+    two_masters,
 };
 use crate::common::{TestEnv, eventually, json_lines};
 use crate::manual::steps::{Procedure, steps};
@@ -23,7 +23,6 @@ use crate::stores::servers::assert_has;
 pub(super) const ROLE_CHANGE: Duration = Duration::from_secs(90);
 
 const PAGE: &str = "docs/reference/stores/redis.md";
-pub(super) const LINK: &str = "redis.md#change-the-admins-password";
 
 const CHANGE: Procedure = &[
     ("hide-events", &["every sentinel", "`ACL SETUSER watch "]),
@@ -49,10 +48,9 @@ const CHANGE: Procedure = &[
     ("restart", &["replica"]),
 ];
 const REPAIR: Procedure = &[
-    ("repair-passwords", &[]),
     ("count-masters", &["back up", "`ROLE`"]),
     ("keep-the-data", &["two masters", "replica", two_masters::LINK]),
-    ("whole-procedure", &["whole", LINK]),
+    ("whole-procedure", &["whole", "#change-the-admins-password"]),
 ];
 
 /// The manual's steps. Each is a numbered item of its own, and no item is left out.
@@ -66,13 +64,6 @@ fn change_steps() -> Vec<(&'static str, String)> {
     found
 }
 
-/// The changelog's repair of a change that left the sentinels out.
-pub(super) fn repair_steps() {
-    let text = upgrade_step("0.1.9", "repair-passwords");
-    steps("CHANGELOG.md", &text, REPAIR);
-    assert!(!text.contains("from step"), "the test follows every step");
-}
-
 /// The commands for Redis in a step.
 pub(super) fn commands(step: &str) -> impl Iterator<Item = &str> {
     spans(step).filter(|span| {
@@ -83,6 +74,7 @@ pub(super) fn commands(step: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn manual_has_the_steps_that_are_tested() {
     change_steps();
+    steps(PAGE, &section(PAGE, "Repair an incomplete change"), REPAIR);
 }
 
 /// The passwords are the manual's placeholders, `OLD` and `NEW`.
@@ -236,7 +228,7 @@ impl Admin<'_> {
     }
 }
 
-/// The last step of the changelog's repair.
+/// The last step of [`REPAIR`].
 pub(super) fn follow_the_whole_procedure(env: &TestEnv, site: &mut Deployment) {
     Admin { env, servers: &mut site.servers, sentinels: &site.sentinels, users: &[] }.change_the_password();
 }
@@ -295,7 +287,7 @@ fn on_a_cluster() {
 
 #[test]
 #[ignore = "needs redis"]
-fn doctor_finds_a_sentinel_that_was_left_out_and_the_changelog_repairs_it() {
+fn doctor_finds_a_sentinel_that_was_left_out() {
     let mut site = deployment([server(""), server("")], 1, "");
     let env = application(&(site.url() + "?"));
     change_only_the_running_servers(&mut site);
@@ -308,9 +300,4 @@ fn doctor_finds_a_sentinel_that_was_left_out_and_the_changelog_repairs_it() {
     let finding = &sentinel_findings(&env)[0];
     assert_eq!(finding["severity"], "warning", "{finding}");
     assert_has(&finding["meaning"], "auth-pass");
-
-    detect_failures_slowly(&site);
-    follow_the_whole_procedure(&env, &mut site);
-    fail_over(&mut site);
-    env.exits(0, ["run", "--wait=1m", "x", "--", "true"]);
 }

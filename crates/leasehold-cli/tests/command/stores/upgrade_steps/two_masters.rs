@@ -10,7 +10,7 @@ use super::passwords::{
     ROLE_CHANGE, change_only_the_running_servers, commands, deployment, detect_failures_quickly,
     detect_failures_slowly, fail_over, follow_the_whole_procedure, masters, server,
 };
-use super::{await_link, beside_a_holder_and_a_waiter, run_on, section, upgrade_step};
+use super::{await_link, beside_a_holder_and_a_waiter, run_on, section};
 use crate::common::{TestEnv, eventually, json_lines, text};
 use crate::manual::steps::{Procedure, steps};
 use crate::stores::servers::assert_has;
@@ -151,10 +151,9 @@ fn after_a_restart_of(restarted: usize) -> (TestEnv, Deployment) {
     (env, site)
 }
 
-fn follow_the_changelog_and_find_the_data(env: &TestEnv, site: &mut Deployment) {
-    if upgrade_step("0.1.9", "repair-passwords").contains(LINK) {
-        repair(env, site);
-    }
+/// Follows the manual's "Repair an incomplete change", whose steps `passwords` checks.
+fn repair_and_find_the_data(env: &TestEnv, site: &mut Deployment) {
+    repair(env, site);
     follow_the_whole_procedure(env, site);
     for server in &site.servers {
         assert_eq!(server.cli(&["MGET", "order:1", "order:2"]), "paid\nsent", "the application's keys");
@@ -164,22 +163,22 @@ fn follow_the_changelog_and_find_the_data(env: &TestEnv, site: &mut Deployment) 
 
 #[test]
 #[ignore = "needs redis"]
-fn changelog_keeps_the_data_if_an_empty_replica_was_promoted() {
+fn repair_keeps_the_data_if_an_empty_replica_was_promoted() {
     let (env, mut site) = after_a_restart_of(1);
     detect_failures_quickly(&site);
     within(ROLE_CHANGE, "the restarted server is promoted", || site.master() == 1);
     detect_failures_slowly(&site);
     assert_eq!(masters(&site.servers), 2);
-    follow_the_changelog_and_find_the_data(&env, &mut site);
+    repair_and_find_the_data(&env, &mut site);
     beside_a_holder_and_a_waiter(&env, || fail_over(&mut site));
 }
 
 #[test]
 #[ignore = "needs redis, extra-time"]
-fn changelog_keeps_the_data_if_only_a_replica_has_it() {
+fn repair_keeps_the_data_if_only_a_replica_has_it() {
     let (env, mut site) = after_a_restart_of(0);
     assert_eq!(masters(&site.servers), 1);
-    follow_the_changelog_and_find_the_data(&env, &mut site);
+    repair_and_find_the_data(&env, &mut site);
 }
 
 #[test]
