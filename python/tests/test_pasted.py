@@ -12,7 +12,18 @@ import pyleasehold
 import pytest
 from fastapi import HTTPException
 from pasted import programs, scripts
-from pasted.manual import OLD, OLD_PAGE, PAGE_OF_0_1_10, Source, all_sources, block, file, guide, read, recipe
+from pasted.manual import (
+    FAULTY,
+    FAULTY_CANCELLATIONS,
+    FAULTY_PAGE,
+    Source,
+    all_sources,
+    block,
+    file,
+    guide,
+    read,
+    recipe,
+)
 from pasted.sweep import Ledger, Program, StillWorld, session, sweep
 from pyleasehold.testing import World
 from support import TIMEOUT, eventually
@@ -63,15 +74,15 @@ EXAMPLES = [
 
 SIGTERM = "SIGTERM during the write"
 CONTROLS = [
-    (Example(block(OLD_PAGE, "def redeem"), programs.redeem), "handler", LEAVES, TWICE),
-    (Example(block(OLD_PAGE, "pool.acquire()"), programs.async_transaction), "handler", LEAVES, TWICE),
-    (Example(block(OLD_PAGE, "@app.post"), programs.locked_session), "handler", LEAVES, TWICE),
-    (Example(file(f"{OLD}/dependency.py"), programs.dependency), "handler", LEAVES, TWICE),
-    (Example(block(OLD_PAGE, "def lead("), programs.leader_with_progress), "leader", SIGTERM, TWICE),
-    (Example(file(f"{OLD}/leader.py"), programs.leader), "leader", SIGTERM, TWICE),
-    (Example(file(f"{OLD}/retries.py"), programs.handed_over_task), "job", "loss", "the task was dropped"),
+    (Example(block(FAULTY_PAGE, "def redeem"), programs.redeem), "handler", LEAVES, TWICE),
+    (Example(block(FAULTY_PAGE, "pool.acquire()"), programs.async_transaction), "handler", LEAVES, TWICE),
+    (Example(block(FAULTY_PAGE, "@app.post"), programs.locked_session), "handler", LEAVES, TWICE),
+    (Example(file(f"{FAULTY}/dependency.py"), programs.dependency), "handler", LEAVES, TWICE),
+    (Example(block(FAULTY_PAGE, "def lead("), programs.leader_with_progress), "leader", SIGTERM, TWICE),
+    (Example(file(f"{FAULTY}/leader.py"), programs.leader), "leader", SIGTERM, TWICE),
+    (Example(file(f"{FAULTY}/retries.py"), programs.handed_over_task), "job", "loss", "the task was dropped"),
     *(
-        (Example(block(PAGE_OF_0_1_10, part), paste), "handler", event, fault)
+        (Example(block(FAULTY_CANCELLATIONS, part), paste), "handler", event, fault)
         for part, paste, event, fault in [
             ("def redeem", programs.redeem, LEAVES_EARLY, HALF),
             ("def pay_async", programs.work_in_thread, LEAVES_EARLY, HALF),
@@ -169,7 +180,9 @@ def test_leader_whose_step_hangs_still_shuts_down_and_leaves_its_lock_to_expire(
     assert not module["election"].leader()
 
 
-@pytest.mark.parametrize(("page", "stops"), [("docs/reference/elections.md", True), (PAGE_OF_0_1_10, False)])
+@pytest.mark.parametrize(
+    ("page", "stops"), [("docs/reference/elections.md", True), (FAULTY_CANCELLATIONS, False)]
+)
 def test_leader_in_a_cancelled_task_group_of_anyio_stops_after_its_step(
     lock_world: World, page: str, stops: bool
 ) -> None:

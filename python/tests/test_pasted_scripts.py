@@ -24,7 +24,7 @@ def test_failure_is_reported_and_frees_the_lock(tmp_path: Path, example: Example
 
 
 @pytest.mark.parametrize(("example", "fault"), CONTROLS, ids=str)
-def test_failure_shows_the_fault_of_an_example_of_0_1_9(tmp_path: Path, example: Example, fault: str) -> None:
+def test_failure_shows_the_fault_of_a_faulty_example(tmp_path: Path, example: Example, fault: str) -> None:
     assert fault_after_failure(Host(tmp_path, example)) == fault
 
 

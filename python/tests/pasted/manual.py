@@ -8,9 +8,9 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 GUIDES = sorted(f"docs/guides/{it.name}" for it in (ROOT / "docs/guides").glob("*.md"))
 PAGES = ["README.md", *GUIDES, "docs/reference/cookbook.md", "docs/reference/elections.md"]
-OLD = "python/tests/pasted/0.1.9"
-OLD_PAGE = f"{OLD}/blocks.md"
-PAGE_OF_0_1_10 = "python/tests/pasted/0.1.10/blocks.md"
+FAULTY = "python/tests/pasted/faulty"
+FAULTY_PAGE = f"{FAULTY}/blocks.md"
+FAULTY_CANCELLATIONS = f"{FAULTY}/cancellations.md"
 
 _BLOCK = re.compile(
     r"^(?: *<!-- risk: (\S[^\n]*) -->\n)?(?: *<!-- setting: (\S+) -->\n)? *```(\w*)[^\n]*\n(.*?)^ *```",

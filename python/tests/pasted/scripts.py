@@ -12,7 +12,7 @@ from pathlib import Path
 
 from support import TIMEOUT
 
-from .manual import OLD_PAGE, Source, block, blocks, guide, read
+from .manual import FAULTY_PAGE, Source, block, blocks, guide, read
 
 # Stands in for each of the reader's programs. `restart-app` must also name a live process.
 WORK = """#!/bin/sh
@@ -118,12 +118,12 @@ EXAMPLES = [
     scheduler_line("docs/guides/cron.md"),
     three_containers(),
 ]
-OLD_DEPLOY = console(block(OLD_PAGE, "leasehold acquire"), "deploy")
+FAULTY_DEPLOY = console(block(FAULTY_PAGE, "leasehold acquire"), "deploy")
 CONTROLS = [
-    (OLD_DEPLOY, "the lock is still held"),
-    (replace(OLD_DEPLOY, steps=list(map(Step, commands(OLD_DEPLOY.source)))), "the lock is still held"),
-    (console(block(OLD_PAGE, "xargs"), *TENANTS), "the failure was not reported"),
-    (scheduler_line(OLD_PAGE), "the failure was not reported"),
+    (FAULTY_DEPLOY, "the lock is still held"),
+    (replace(FAULTY_DEPLOY, steps=list(map(Step, commands(FAULTY_DEPLOY.source)))), "the lock is still held"),
+    (console(block(FAULTY_PAGE, "xargs"), *TENANTS), "the failure was not reported"),
+    (scheduler_line(FAULTY_PAGE), "the failure was not reported"),
 ]
 
 

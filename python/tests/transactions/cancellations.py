@@ -1,6 +1,6 @@
 """The manual's async handlers in real FastAPI and Django, whose requests are cancelled in the middle of the work.
 
-The blocks of 0.1.10 are controls, which show that each test can do damage.
+The faulty blocks are controls, which show that each test can do damage.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from django.db import connection
 from django.http import HttpRequest, HttpResponse
 from django.urls import clear_url_caches, path
 from fastapi import Depends, FastAPI
-from pasted.manual import PAGE_OF_0_1_10, block
+from pasted.manual import FAULTY_CANCELLATIONS, block
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from support import TIMEOUT
@@ -66,7 +66,7 @@ async def wait_for_the_work() -> None:
         pass
 
 
-@pytest.mark.parametrize(("page", "stock"), [(HOT_LOCKS, 9), (PAGE_OF_0_1_10, 10)])
+@pytest.mark.parametrize(("page", "stock"), [(HOT_LOCKS, 9), (FAULTY_CANCELLATIONS, 10)])
 def test_fastapi_commits_the_whole_transaction_after_a_timeout_behind_a_middleware(
     page: str, stock: int
 ) -> None:
@@ -147,7 +147,7 @@ def count_borrowed_connections() -> int:
     return statistics["pool_size"] - statistics["pool_available"]
 
 
-@pytest.mark.parametrize(("page", "leaked"), [(HOT_LOCKS, 0), (PAGE_OF_0_1_10, 1)])
+@pytest.mark.parametrize(("page", "leaked"), [(HOT_LOCKS, 0), (FAULTY_CANCELLATIONS, 1)])
 def test_django_gets_its_connection_back_after_a_hang_up(django_app: Any, page: str, leaked: int) -> None:
     redeem, hangs_up, requests, done = (
         paste(block(page, "def redeem").code)["redeem"],

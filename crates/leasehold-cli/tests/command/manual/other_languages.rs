@@ -254,9 +254,9 @@ fn go_example_gets_the_lock_its_token_and_its_loss() {
 
 #[test]
 #[ignore = "needs go"]
-fn go_recipe_of_0_1_9_repeats_a_panic() {
+fn faulty_go_recipe_repeats_a_panic() {
     let env = stage("go", &[]);
-    fs::write(env.path("lock.go"), read("python/tests/pasted/0.1.9/lock.go")).unwrap();
+    fs::write(env.path("lock.go"), read("python/tests/pasted/faulty/lock.go")).unwrap();
     fs::write(env.path("main.go"), GO_MAIN).unwrap();
     build_go(&env, ["lock.go", "main.go"]);
     assert!(panic_is_repeated(&env, "./example", false));
