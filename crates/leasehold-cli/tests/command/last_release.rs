@@ -504,7 +504,7 @@ fn durable_jobs_honours_the_last_release_and_can_be_rolled_back() {
     // The last release has the option too.
     assert_eq!(all(&Host { program: &released, env: &with_option }), [""; 3]);
 
-    // The steps for going back, from `CHANGELOG.md`.
+    // A pause also reaches the hosts that no longer have the option.
     upgraded.exits(0, "jobs pause sync --for 30days");
     new.exits(0, "jobs pause sync --for 24h");
     assert_eq!(all(&old), [""; 3]);
