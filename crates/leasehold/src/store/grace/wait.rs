@@ -20,6 +20,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The call outlasts two periods in a row, as on a changing ring, but not a server that keeps restarting. After
 /// those two, its time counts again.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct GraceWait {
     clock: Clock,
     max_pause: Duration,
