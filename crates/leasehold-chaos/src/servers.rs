@@ -406,14 +406,6 @@ impl RedisServer {
         }
     }
 
-    /// The URL of the default user, with any password.
-    pub fn admin_url(&self) -> String {
-        match &self.builder.password {
-            None => format!("redis://{}", self.address()),
-            Some(password) => format!("redis://:{password}@{}", self.address()),
-        }
-    }
-
     /// The ID of the running process.
     pub fn pid(&self) -> u32 {
         self.running().pid()

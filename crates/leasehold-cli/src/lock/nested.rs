@@ -15,8 +15,7 @@ use crate::inspect::poll::show_reclaimed;
 /// The runs that enclose this process.
 pub(crate) struct EnclosingRuns {
     runners: Vec<String>,
-    /// The claims of the innermost run, from the environment. These also identify a run in another namespace
-    /// or of an older release.
+    /// The claims of the innermost run, from the environment. These also identify a run in another namespace.
     claims: String,
 }
 

@@ -1,5 +1,6 @@
 //! What a process remembers of the grace periods of several servers.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join;
@@ -29,8 +30,8 @@ fn graces_of_a_slot_that_moves_twice_do_not_use_up_a_jobs_wait() {
     });
 }
 
-#[test]
-fn grace_of_one_node_of_a_ring_does_not_fail_waiters_on_another() {
+/// Runs `script` on a ring of two servers. Each name belongs to the server with the same index.
+pub(crate) fn on_ring(script: impl AsyncFnOnce([Rc<Redis>; 2], Locks, [Name; 2]) + 'static) {
     scripted_with_grace(GRACE, async {
         let servers = [Redis::start(), Redis::start()];
         let process = start(add(servers[0].clone())).await;
@@ -38,19 +39,26 @@ fn grace_of_one_node_of_a_ring_does_not_fail_waiters_on_another() {
         let script = process.run(async move |process| {
             let nodes = [&process, &other].map(|it| Node::new(it.store.clone()));
             let ring = Arc::new(RingStore::new(nodes.into()).unwrap());
-            let locks = Locks::over(ring.clone()).unwrap();
-            let [restarted, healthy] = [0, 1].map(|node| {
+            let names = [0, 1].map(|node| {
                 let mut names = (0..99).map(|number| Name::new(format!("a{number}")).unwrap());
-                let name = names.find(|name| ring.renewal_group(name) == node).unwrap();
-                locks.mutex(name.as_bytes()).ttl(GRACE).fairness(Fairness::LocalFirst { max: 9 })
+                names.find(|name| ring.renewal_group(name) == node).unwrap()
             });
-            let _held = [restarted.lock().await.unwrap(), healthy.lock().await.unwrap()];
-            servers[0].flush();
-            let fifo = restarted.clone().fairness(Fairness::Fifo);
-            assert!(fifo.try_lock().await.unwrap_err().grace_left().is_some());
-            assert!(healthy.lock_for(ms(100)).await.unwrap().is_none());
-            assert!(restarted.lock_for(ms(100)).await.unwrap_err().grace_left().is_some());
+            script(servers, Locks::over(ring).unwrap(), names).await;
         });
         script.await;
+    });
+}
+
+#[test]
+fn grace_of_one_node_of_a_ring_does_not_fail_waiters_on_another() {
+    on_ring(async |servers, locks, names| {
+        let [restarted, healthy] = names
+            .map(|name| locks.mutex(name.as_bytes()).ttl(GRACE).fairness(Fairness::LocalFirst { max: 9 }));
+        let _held = [restarted.lock().await.unwrap(), healthy.lock().await.unwrap()];
+        servers[0].flush();
+        let fifo = restarted.clone().fairness(Fairness::Fifo);
+        assert!(fifo.try_lock().await.unwrap_err().grace_left().is_some());
+        assert!(healthy.lock_for(ms(100)).await.unwrap().is_none());
+        assert!(restarted.lock_for(ms(100)).await.unwrap_err().grace_left().is_some());
     });
 }

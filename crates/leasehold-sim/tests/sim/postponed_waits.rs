@@ -1,20 +1,18 @@
 //! Calls whose deadline a grace period postpones: those of jobs and the command.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join3};
 use leasehold::clock::{now, sleep};
 use leasehold::internal::{GraceWait, waiting_out_grace};
-use leasehold::store::{Name, Store as _};
-use leasehold::stores::ring::{Node, RingStore};
 use leasehold::{Fairness, LockOptions, Locks};
-use leasehold_sim::backend::{Backend as _, add};
+use leasehold_sim::backend::Backend as _;
+use leasehold_sim::network;
 use leasehold_sim::random::{ms, secs};
 use leasehold_sim::stores::redis::Redis;
-use leasehold_sim::{network, scripted_with_grace};
 
-use crate::grace::{GRACE, lock, mutex, on_nodes, start};
+use crate::grace::{GRACE, lock, mutex, on_nodes};
+use crate::known_graces::on_ring;
 
 fn options(locks: &Locks) -> LockOptions {
     waiting_out_grace(LockOptions::new().ttl(GRACE), &GraceWait::new(locks.clock()))
@@ -132,26 +130,13 @@ fn job_behind_another_task_of_its_process_keeps_its_whole_wait() {
 
 #[test]
 fn set_that_tries_holds_no_lock_of_a_healthy_node_during_the_grace_of_another() {
-    scripted_with_grace(GRACE, async {
-        let servers = [Redis::start(), Redis::start()];
-        let process = start(add(servers[0].clone())).await;
-        let other = start(add(servers[1].clone())).await;
-        let script = process.run(async move |process| {
-            let nodes = [&process, &other].map(|it| Node::new(it.store.clone()));
-            let ring = Arc::new(RingStore::new(nodes.into()).unwrap());
-            let locks = Locks::over(ring.clone()).unwrap();
-            let [restarted, healthy] = [0, 1].map(|node| {
-                let mut names = (0..99).map(|number| Name::new(format!("a{number}")).unwrap());
-                names.find(|name| ring.renewal_group(name) == node).unwrap()
-            });
-            servers[0].flush();
-            let set = locks.all([restarted.as_bytes(), healthy.as_bytes()]).options(options(&locks));
-            let look = async {
-                sleep(ms(500)).await;
-                assert_eq!(servers[1].holds(&healthy), []);
-            };
-            assert!(join(set.try_lock(), look).await.0.unwrap().is_some());
-        });
-        script.await;
+    on_ring(async |servers, locks, [restarted, healthy]| {
+        servers[0].flush();
+        let set = locks.all([restarted.as_bytes(), healthy.as_bytes()]).options(options(&locks));
+        let look = async {
+            sleep(ms(500)).await;
+            assert_eq!(servers[1].holds(&healthy), []);
+        };
+        assert!(join(set.try_lock(), look).await.0.unwrap().is_some());
     });
 }

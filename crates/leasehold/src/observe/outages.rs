@@ -131,7 +131,7 @@ impl Outages {
             // The error concerns only this request.
             Some((error, Setback::Final)) if !error.has_passing_cause() => {}
             Some((error, Setback::Outage | Setback::Final)) => {
-                self.failed(request, kind, name, error.innermost())
+                self.failed(request, kind, name, error.innermost());
             }
         });
     }

@@ -47,11 +47,11 @@ fn no_night_is_skipped_or_repeated_when_daylight_saving_begins() {
 
 #[test]
 #[ignore = "needs redis"]
-fn record_of_release_1_is_honoured_listed_and_cleared() {
+fn record_of_the_early_0_1_0_is_honoured_listed_and_cleared() {
     let server = RedisServer::builder().own_clock().start();
     server.set_clock_offset(offset_to("2026-12-25T02:00"));
     let env = TestEnv::with_store(format!("{}?prefix=[a]*", server.url()));
-    // As release 1 wrote it, for a run that failed in the morning of the 25th in Tokyo.
+    // As the early 0.1.0 wrote it, for a run that failed in the morning of the 25th in Tokyo.
     let value = r#"lh1:3a77c3d0e19e7209e31b9bb38155307b:1798152928518374:{"host":"vm","pid":9438,"meta":{"code":"3","ended-ms":"1798152928518","slot":"20811","started-ms":"1798152928509","token":"1798152928509657"}}"#;
     server.command(&["SET", "[a]*leasehold:note:26:once:period:86400000:20811:x", value, "EX", "100000"]);
     let job = "$L run -q --once-per 1day --time-zone Asia/Tokyo x -- echo ran";
@@ -130,7 +130,7 @@ fn quorum_remembers_a_run_when_one_node_missed_it_and_another_is_down() {
 fn months_follow_the_calendar_without_a_zone_and_earlier_records_count() {
     let server = RedisServer::builder().own_clock().start();
     let env = TestEnv::with_store(server.url());
-    // As release 2 wrote it on 1 February, in the 30.44 days that end on the 2nd.
+    // As 0.1.0 wrote it on 1 February, in the 30.44 days that end on the 2nd.
     let started = "2027-02-01T03:00Z".parse::<jiff::Timestamp>().unwrap().as_millisecond();
     let kind = format!("once:period:2630016000:{}", started / 2_630_016_000);
     let record = format!(r#"{{"host":"vm","pid":9,"meta":{{"code":"0","started-ms":"{started}"}}}}"#);

@@ -2,7 +2,7 @@
 
 use leasehold_chaos::postgres::PostgresServer;
 
-use super::helpers::{HAS_SCHEMA, RELEASE_2_SQL, RELEASE_2_VERSION, assert_has, client, finding, patient};
+use super::helpers::{HAS_SCHEMA, SCHEMA_OF_0_1_0, SCHEMA_VERSION, assert_has, client, finding, patient};
 use crate::common::text;
 
 const TRUNCATE: &str = "SET search_path = leasehold; \
@@ -29,12 +29,11 @@ fn schema_without_rows_works_and_cleans_up() {
     };
     let expect_working = || {
         env.expect("$L run x -- echo ran", 0, "ran\n");
-        assert_eq!(server.sql(RELEASE_2_VERSION), "1");
-        server.sql(RELEASE_2_SQL);
+        assert_eq!(server.sql(SCHEMA_VERSION), "1");
         expect_cleanup(&server);
     };
-    // The first dump is of the schema of release 2.
-    server.sql(RELEASE_2_SQL);
+    // The first dump is of the schema of 0.1.0.
+    server.sql(SCHEMA_OF_0_1_0);
     for options in ["", "", "--no-comments"] {
         reload(options);
         expect_working();
@@ -50,15 +49,15 @@ fn schema_without_rows_works_and_cleans_up() {
 
 #[test]
 #[ignore = "needs postgres"]
-fn role_that_owns_nothing_completes_the_truncated_schema_of_release_2() {
+fn role_that_owns_nothing_completes_the_truncated_schema_of_0_1_0() {
     let server = PostgresServer::start();
-    server.sql(RELEASE_2_SQL);
+    server.sql(SCHEMA_OF_0_1_0);
     server.sql(&format!(
         "CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA leasehold TO app;
          GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA leasehold TO app; {TRUNCATE}"
     ));
     patient(&server.url_as("app")).expect("$L run x -- echo ran", 0, "ran\n");
-    assert_eq!(server.sql(RELEASE_2_VERSION), "1");
+    assert_eq!(server.sql(SCHEMA_VERSION), "1");
     expect_cleanup(&server);
 }
 

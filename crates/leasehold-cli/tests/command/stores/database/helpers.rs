@@ -4,12 +4,11 @@ use leasehold_chaos::postgres::PostgresServer;
 
 use crate::common::{TestEnv, json_lines, text};
 
-/// What `leasehold schema` of release 2 prints, and what its clients run if they find no version.
-pub(super) const RELEASE_2_SQL: &str =
+/// What `leasehold schema` of 0.1.0 prints.
+pub(super) const SCHEMA_OF_0_1_0: &str =
     include_str!("../../../../../leasehold/tests/frozen/0.1.0/postgres.sql");
-/// How clients of release 2 open the store. They accept only 1.
-pub(super) const RELEASE_2_VERSION: &str =
-    "SELECT version FROM \"leasehold\".leasehold_version ORDER BY 1 DESC";
+/// How clients of 0.1.0 to 0.1.11 check the schema. They accept only 1.
+pub(super) const SCHEMA_VERSION: &str = "SELECT version FROM \"leasehold\".leasehold_version ORDER BY 1 DESC";
 pub(super) const HAS_SCHEMA: &str = "SELECT to_regnamespace('leasehold') IS NOT NULL";
 
 /// An environment whose requests do not time out on a busy machine.
