@@ -189,7 +189,7 @@ class Block:
     def _cancelled(self, hold: _native.Hold, error: BaseException) -> None:
         global _next_warning
         hold.record_cancelled_work()
-        if error in _cancellations.postponed:
+        if _cancellations.was_postponed(error):
             return
         if (now := time.monotonic()) >= _next_warning:
             _next_warning = now + _WARNING_INTERVAL

@@ -207,7 +207,7 @@ class _Call:
                 )
             elif failure is not None:
                 raise failure
-            _cancellations.postponed.add(self._cancellation)
+            _cancellations.postpone(self._cancellation)
         self._drop_scopes_request()
         raise self._cancellation
 

@@ -34,6 +34,17 @@ async def forever():
     await asyncio.Event().wait()
 
 
+def test_unhashable_cancellation_leaves_the_block_unchanged(locks, name, run):
+    class Stop(asyncio.CancelledError):
+        __hash__ = None
+
+    @run
+    async def _():
+        with pytest.raises(Stop):
+            async with locks.mutex(name):
+                raise Stop
+
+
 def test_tasks_that_share_a_mutex_take_turns(locks, name, run):
     mutex, inside, tokens = locks.mutex(name), [], []
 
