@@ -275,7 +275,7 @@ pub(crate) fn documented_acl() -> String {
 }
 
 /// The commands needed for locking and waiting.
-const PERMISSIONS: [&str; 28] = [
+const PERMISSIONS: [&str; 27] = [
     "evalsha",
     "eval",
     "set",
@@ -292,7 +292,6 @@ const PERMISSIONS: [&str; 28] = [
     "zrem",
     "setrange",
     "rpush",
-    "rpop",
     "lpush",
     "lpop",
     "llen",

@@ -31,8 +31,7 @@ pub(super) fn needs_memory(verb: &[u8]) -> bool {
 }
 
 pub(super) fn is_write(verb: &[u8]) -> bool {
-    needs_memory(verb)
-        || matches!(verb, b"DEL" | b"PEXPIRE" | b"LPOP" | b"RPOP" | b"LREM" | b"HDEL" | b"ZREM")
+    needs_memory(verb) || matches!(verb, b"DEL" | b"PEXPIRE" | b"LPOP" | b"LREM" | b"HDEL" | b"ZREM")
 }
 
 /// The keys of a command that [`Keyspace::execute`] knows.
@@ -191,7 +190,6 @@ fn list(items: &mut Vec<Bytes>, verb: &[u8], words: &[Bytes]) -> Reply {
         b"LLEN" => Reply::count(items.len()),
         b"LRANGE" => Reply::Array(range(items, &words[0], &words[1]).iter().map(Reply::text).collect()),
         b"LPOP" => optional((!items.is_empty()).then(|| items.remove(0))),
-        b"RPOP" => optional(items.pop()),
         b"LPUSH" | b"RPUSH" => {
             items.insert(if verb == b"LPUSH" { 0 } else { items.len() }, words[0].clone());
             Reply::count(items.len())

@@ -331,8 +331,6 @@ fn probes(lock: &[u8], side: &[u8], index: &[u8]) -> Vec<(&'static str, Cmd)> {
         ("LRANGE", call(&[b"LRANGE", side, b"0", b"-1"])),
         ("LREM", call(&[b"LREM", side, b"1", b"0"])),
         ("LPOP", call(&[b"LPOP", side])),
-        // No script calls this, but the manual grants it as long as the last release's `doctor` asks for it.
-        ("RPOP", call(&[b"RPOP", side])),
         ("DEL", call(&[b"DEL", side])),
         (PUBLISH, call(&[b"PUBLISH", b"leasehold:push:probe", b"0"])),
     ]
