@@ -6,10 +6,10 @@ use super::shedlock::Candidates;
 use crate::store::connect::address::Secret;
 use crate::stores::postgres::config::PostgresConfig;
 
-/// Changes only if earlier releases cannot use the schema, because they reject a higher one.
+/// Changes only if the last release cannot use the schema, because it rejects a higher one.
 pub(super) const VERSION: i32 = 1;
-/// Grows with each change to `FUNCTIONS`. A client works with every revision of its version. Earlier releases
-/// grant privileges only on the names that they know, so a new function is either optional or overloads such a name.
+/// Grows with each change to `FUNCTIONS`. A client works with every revision of its version. The last release
+/// grants privileges only on the names that it knows, so a new function is either optional or overloads such a name.
 pub(super) const REVISION: i32 = 7;
 /// The first revision in which `submit` knows the verb `withdraw`.
 pub(super) const WITHDRAWAL_REVISION: i32 = 4;
