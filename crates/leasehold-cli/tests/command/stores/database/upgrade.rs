@@ -61,6 +61,8 @@ fn upgrade_keeps_locks_queues_tokens_and_records() {
         server.sql("SELECT has_function_privilege('app', 'leasehold.shortcut'::regproc, 'EXECUTE')"),
         "t"
     );
+    // The dead waiter would be handed the lock for 30 s.
+    server.sql("DELETE FROM leasehold.waiter");
     app.exits(124, ["run", "-n", "x", "--", "true"]);
     app.exits(
         0,
