@@ -61,8 +61,13 @@ pub(crate) async fn poll_until(
                 log(&format!("waiting, because {}", may_be_held(name, left)));
                 left
             });
-            start_if_due(locks, &view, first, &wait).await?;
-            next_look = wait.count(asked, left);
+            next_look = if outage.is_some() {
+                wait.count_outage();
+                wait.margin_end()
+            } else {
+                start_if_due(locks, &view, first, &wait).await?;
+                wait.count(asked, left)
+            };
         }
         let deadline = deadline.plus(wait.postponement());
         let deadline = next_look.map_or(deadline, |next_look| next_look.max(deadline));

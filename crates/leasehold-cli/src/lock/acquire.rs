@@ -312,6 +312,10 @@ async fn wait(
             Some(ticket) = tickets.recv() => ticket,
             Some(error) = outages.recv() => {
                 reporter.waiting_for_store(&error);
+                if error.grace_left().is_some() {
+                    // So the holder is named again afterwards.
+                    reported = Holder::default();
+                }
                 continue;
             }
             error = &mut deadlock => return Err(error),

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::join;
+use futures_util::future::{Either, join, select};
 use leasehold::clock::{now, sleep};
 use leasehold::store::{Name, Store as _};
 use leasehold::stores::ring::{Node, RingStore};
@@ -18,13 +18,17 @@ use crate::grace::{GRACE, lock, move_locks, mutex, on_cluster, start};
 #[test]
 fn graces_of_a_slot_that_moves_twice_do_not_use_up_a_jobs_wait() {
     on_cluster(async |cluster, home, process| {
-        let (_guard, began, job) = (lock(&process).await, now(), mutex(&process).max_wait(secs(8)));
+        let local = mutex(&process).fairness(Fairness::LocalFirst { max: 9 });
+        let (_guard, began, job) = (lock(&process).await, now(), local.clone().max_wait(secs(8)));
         move_locks(&cluster, (home + 1) % 3).await;
         let move_on = async {
             sleep(secs(6)).await;
             move_locks(&cluster, (home + 2) % 3).await;
         };
-        assert_eq!(join(move_on, Box::pin(job.lock_for_job())).await.1.unwrap_err().kind(), ErrorKind::Busy);
+        // Behind another task, the job knows only what its process has recorded.
+        let waiting = select(Box::pin(local.lock()), Box::pin(job.lock_for_job()));
+        let Either::Right((job, _)) = join(move_on, waiting).await.1 else { panic!("the lock is held") };
+        assert_eq!(job.unwrap_err().kind(), ErrorKind::Busy);
         let waited = now().since(began);
         assert!(waited > secs(6) + GRACE + secs(6), "{waited:?}");
     });

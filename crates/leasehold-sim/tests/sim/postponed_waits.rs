@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::{join, join3};
 use leasehold::clock::{now, sleep};
 use leasehold::internal::{GraceWait, waiting_out_grace};
+use leasehold::store::Name;
 use leasehold::{Fairness, LockOptions, Locks};
 use leasehold_sim::backend::Backend as _;
 use leasehold_sim::network;
@@ -138,5 +139,38 @@ fn set_that_tries_holds_no_lock_of_a_healthy_node_during_the_grace_of_another() 
             assert_eq!(servers[1].holds(&healthy), []);
         };
         assert!(join(set.try_lock(), look).await.0.unwrap().is_some());
+    });
+}
+
+#[test]
+fn set_that_waits_releases_its_other_locks_for_a_grace() {
+    on_ring(async |servers, locks, names| {
+        let (kept, awaited) = if names[0] < names[1] { (0, 1) } else { (1, 0) };
+        let _unrenewed = locks.mutex(names[awaited].as_bytes()).ttl(GRACE).renew(false).lock().await.unwrap();
+        let set = locks.all(names.iter().map(Name::as_bytes)).options(options(&locks));
+        let look = async {
+            sleep(ms(500)).await;
+            assert_eq!(servers[kept].holds(&names[kept]).len(), 1);
+            servers[awaited].flush();
+            sleep(secs(5)).await;
+            assert_eq!(servers[kept].holds(&names[kept]), []);
+        };
+        assert!(join(set.lock_for(secs(4)), look).await.0.unwrap().is_some());
+    });
+}
+
+#[test]
+fn outage_within_a_grace_does_not_use_up_the_wait() {
+    on_nodes(async |[redis], process| {
+        redis.flush();
+        let outage = async {
+            sleep(ms(1500)).await;
+            network::take_down(redis.0.machine, secs(7));
+        };
+        let options = || options(&process.locks).wait_for_store(true);
+        let one = mutex(&process).options(options()).lock_for(secs(1));
+        let set = process.locks.all(["b", "c"]).options(options()).lock_for(secs(1));
+        let (one, set, ()) = join3(one, set, outage).await;
+        assert!(one.unwrap().is_some() && set.unwrap().is_some());
     });
 }

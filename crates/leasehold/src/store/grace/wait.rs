@@ -35,6 +35,8 @@ struct Tally {
     longest: Duration,
     /// The end of the time that has been counted, which includes the next pause.
     until: Option<Instant>,
+    /// The end of the latest period, unless the store has served the call since.
+    end: Option<Instant>,
 }
 
 impl Tally {
@@ -63,8 +65,9 @@ impl GraceWait {
 
     /// Whether the call is in a grace period or has just left one. It may have no time left, but awaits replies
     /// until the returned instant.
-    pub(crate) fn margin_end(&self) -> Option<Instant> {
-        let end = locked(&self.tally).until?.plus(Self::MARGIN);
+    pub fn margin_end(&self) -> Option<Instant> {
+        let Tally { until, end, .. } = *locked(&self.tally);
+        let end = until.max(end)?.plus(Self::MARGIN);
         (self.clock.now() < end).then_some(end)
     }
 
@@ -72,6 +75,24 @@ impl GraceWait {
     /// again, or `None` if the call has waited enough.
     pub fn count(&self, since: Instant, left: Duration) -> Option<Instant> {
         self.count_until(since, self.clock.now().plus(left))
+    }
+
+    /// Counts the time since the last refusal for a store that is now down, as far as that period was to last.
+    pub fn count_outage(&self) {
+        self.count_rest(Instant::FAR);
+    }
+
+    /// The same for a store that has served the call, which shows that the period is over.
+    pub(crate) fn count_answer(&self) {
+        self.count_rest(self.clock.now());
+        locked(&self.tally).end = None;
+    }
+
+    fn count_rest(&self, at_most_until: Instant) {
+        let Tally { until: Some(until), end: Some(end), .. } = *locked(&self.tally) else { return };
+        if until < end.min(at_most_until) {
+            self.count_until(until, end.min(at_most_until));
+        }
     }
 
     /// Counts what the process knows of a grace period, for a call that has not asked the store since it `began`.
@@ -95,7 +116,7 @@ impl GraceWait {
         tally.total += span;
         tally.in_a_row += span;
         tally.longest = tally.longest.max(end.since(from));
-        tally.until = Some(again.max(until));
+        (tally.until, tally.end) = (Some(again.max(until)), Some(end));
         Some(again)
     }
 
