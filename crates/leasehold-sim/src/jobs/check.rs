@@ -28,8 +28,8 @@ pub(super) struct Call {
     pub(super) tick: u32,
     /// The Unix time of the call, by its host's clock.
     pub(super) wall: Duration,
-    /// The Unix times of the later period that it runs for, if it has waited too long for its own. `tick` is then the
-    /// number of that period.
+    /// The Unix times of the period that it runs for, if it or an earlier call has waited too long for its own. The
+    /// `tick` of such a call is the number of that period.
     pub(super) moved_to: Option<Range<Duration>>,
     /// Whether it has returned so late that the record of its own tick may have expired.
     pub(super) is_late: bool,
@@ -111,7 +111,8 @@ fn covers(other: &Call, call: &Call, at: Duration, schedule: &Schedule) -> bool 
     let (mut is_later, mut is_same) = (other.tick > call.tick, other.tick == call.tick);
     // A scheduler that fires just before each boundary calls in the period before that of its tick's number.
     if let Some(period) = other.moved_to.as_ref().filter(|_| schedule.cron_line().is_none()) {
-        let called = call.wall.saturating_sub(plan().skew * 2 + ms(1));
+        let drift = call.made.mul_f64(f64::from(plan().drift) * 2e-6);
+        let called = call.wall.saturating_sub(plan().skew * 2 + drift + ms(1));
         is_later |= period.start > called;
         is_same |= period.end > called + schedule.window();
     }

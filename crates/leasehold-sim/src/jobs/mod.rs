@@ -4,7 +4,7 @@ mod check;
 mod copy;
 mod cron;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -54,6 +54,8 @@ struct Job {
     impatience: f64,
     /// Whether the work goes on after a loss of its lock, as a thread does.
     is_stubborn: bool,
+    /// Whether a call has waited so long that it ran for a later period. That can shift the early calls after it too.
+    has_moved: Cell<bool>,
     calls: RefCell<Vec<Call>>,
 }
 
@@ -86,10 +88,13 @@ impl Job {
             if later > call.tick {
                 fail(Violation::LostTick, format!("{call:?} ran for tick {later}"));
             }
-            return;
+        } else {
+            call.tick = later;
+            self.has_moved.set(true);
         }
-        call.tick = later;
-        call.moved_to = Some(self.starts[later as usize]..self.starts[later as usize + 1]);
+        if self.has_moved.get() {
+            call.moved_to = Some(*start..self.starts[later as usize + 1]);
+        }
     }
 }
 
@@ -132,6 +137,7 @@ async fn schedule_everywhere(layout: Layout) {
         failure: pick(&[0.0, 0.0, 0.4]),
         impatience: pick(&[0.0, 0.0, 0.5]),
         is_stubborn: false,
+        has_moved: Cell::default(),
         calls: RefCell::default(),
     });
     trace!("ticks from {first:?}, retries: {}, {:?}", job.schedule.retries_failed(), plan());

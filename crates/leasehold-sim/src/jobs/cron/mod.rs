@@ -5,7 +5,7 @@ mod operator;
 mod stops;
 mod truth;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -69,6 +69,7 @@ async fn day(layout: Layout, resolution: Duration) {
         failure: pick(&[0.0, 0.4]),
         impatience: pick(&[0.0, 0.0, 0.5]),
         is_stubborn: chance(0.4),
+        has_moved: Cell::default(),
         calls: RefCell::default(),
     });
     trace!(
