@@ -521,7 +521,8 @@ fn waiters_keep_their_order_when_the_line_is_deleted() {
         unlock(holder).await;
         assert!(join_all(waiters).await.is_sorted());
 
-        scene.consul.change_keys("set", &keys);
+        // The flag is written last. Otherwise the last place would tie with the next arrival, and might stay behind it.
+        scene.consul.change_keys("set", &[&keys[1..], &keys[..1]].concat());
         let (holder, idle) = timed(scene.holder()).await;
         assert!(idle < ms(2100), "{idle:?}");
         unlock(holder).await;
