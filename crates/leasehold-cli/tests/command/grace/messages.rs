@@ -69,6 +69,22 @@ fn job_that_ends_before_its_reclaim_succeeds_and_waiters_are_told_why_they_wait(
 
 #[test]
 #[ignore = "needs redis"]
+fn waiter_names_the_holder_again_after_a_grace() {
+    let (mut server, env) = serving(HOUR);
+    env.exits(0, ["acquire", "--ttl=1h", "x"]);
+    server.cli(&["SAVE"]);
+    let mut waiter = env.spawn(["run", "-w", "150s", "x", "--", "true"]);
+    read_until(&mut waiter, "held by");
+    server.restart();
+    read_until(&mut waiter, IN_GRACE);
+    server.end_grace(HOUR);
+    read_until(&mut waiter, "now held by");
+    waiter.kill().unwrap();
+    waiter.wait().unwrap();
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn commands_wait_out_a_grace_and_then_try() {
     let (mut server, env) = serving(HOUR);
     env.exits(0, ["acquire", "--ttl=1h", "--owner=b", "held", "stuck"]);
