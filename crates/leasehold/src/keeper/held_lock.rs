@@ -94,6 +94,13 @@ impl Upkeep {
         }
     }
 
+    /// Tells the store for how long to reclaim the lock, if the renewal `held` only confirms it.
+    pub(super) fn note_rest(&self, held: &Held, now: Instant) {
+        if let (None, Some(tenure)) = (held.extend, &held.tenure) {
+            tenure.set_rest(self.lease.valid_until().since(now));
+        }
+    }
+
     /// How long to postpone a due renewal, if another is in flight or a hand-off has not been accepted. The
     /// waiter's future may have been leaked, so such a lock is left to expire.
     pub(crate) fn renewal_delay(&self, now: Instant) -> Option<Duration> {

@@ -100,6 +100,10 @@ impl Observer {
 
     /// Logs an error after which a waiter or candidate tries again.
     pub(crate) fn failed_claim(&self, name: &Name, error: &Error) {
+        if error.grace_left().is_some() {
+            // Each grace period has a line of its own.
+            return;
+        }
         catch_panic(|| {
             warn_throttled!(self.failed_claims, lock = %name, %error, "could not claim the lock, trying again");
         });

@@ -28,6 +28,8 @@ pub const RENEWAL_MARGIN: &str = "leasehold_renewal_margin_seconds";
 pub const LOST: &str = "leasehold_lost_total";
 /// Counter of locks that were restored during a grace period.
 pub const RECLAIMS: &str = "leasehold_reclaims_total";
+/// Grace periods that have refused a claim of this process. It never has the label [`LOCK_LABEL`].
+pub const GRACE_PERIODS: &str = "leasehold_grace_periods_total";
 /// Releases, by `result`.
 pub const RELEASES: &str = "leasehold_releases_total";
 /// Locks received from the previous holder without a new request. The label `by` is `store` or `process`.
@@ -195,6 +197,12 @@ pub const METRICS: &[Metric] = &[
         kind: Kind::Counter,
         label: None,
         help: "Grants to a waiter that had already left, or whose work was then cancelled",
+    },
+    Metric {
+        name: GRACE_PERIODS,
+        kind: Kind::Counter,
+        label: None,
+        help: "Grace periods that have refused a claim of this process, after a restart or failover of a server",
     },
 ];
 

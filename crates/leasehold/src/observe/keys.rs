@@ -7,9 +7,9 @@ use std::sync::Once;
 use std::time::Duration;
 
 use super::catalog::{
-    ABANDONED_GRANTS, ACQUISITIONS, BY, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind, LAST_SUCCESS,
-    LOCK_LABEL, LOST, METRICS, REASON, REASONS, RECLAIMS, RELEASE_RESULTS, RELEASES, RENEWAL_MARGIN,
-    RENEWAL_RESULTS, RENEWALS, RESULT, RESULTS, STORE_LABEL, TARGET, WAIT, WAITERS,
+    ABANDONED_GRANTS, ACQUISITIONS, BY, GRACE_PERIODS, HAND_OFF_KINDS, HAND_OFFS, HELD, HOLD, Kind,
+    LAST_SUCCESS, LOCK_LABEL, LOST, METRICS, REASON, REASONS, RECLAIMS, RELEASE_RESULTS, RELEASES,
+    RENEWAL_MARGIN, RENEWAL_RESULTS, RENEWALS, RESULT, RESULTS, STORE_LABEL, TARGET, WAIT, WAITERS,
 };
 
 /// Evaluates `$body` for each version, and returns both results. In it, `$facade` is that version's crate, and
@@ -55,6 +55,7 @@ pub(crate) struct Keys {
     pub(super) margin: Key,
     pub(super) lost: [Key; 3],
     pub(super) reclaims: Key,
+    pub(super) grace_periods: Key,
     pub(super) releases: [Key; 4],
     pub(super) hand_offs: [Key; 2],
     pub(super) abandoned: Key,
@@ -77,6 +78,7 @@ impl Keys {
             margin: plain(RENEWAL_MARGIN),
             lost: each(LOST, &base, REASON, REASONS),
             reclaims: plain(RECLAIMS),
+            grace_periods: key(GRACE_PERIODS, &[(STORE_LABEL, store)]),
             releases: each(RELEASES, &base, RESULT, RELEASE_RESULTS),
             hand_offs: each(HAND_OFFS, &base, BY, HAND_OFF_KINDS),
             abandoned: plain(ABANDONED_GRANTS),
@@ -93,7 +95,9 @@ impl Keys {
         self.registered.call_once_force(|_| {
             let counters =
                 [&self.acquisitions[..], &self.renewals, &self.lost, &self.releases, &self.hand_offs];
-            for key in counters.into_iter().flatten().chain([&self.reclaims, &self.abandoned]) {
+            for key in
+                counters.into_iter().flatten().chain([&self.reclaims, &self.grace_periods, &self.abandoned])
+            {
                 with_handles!(register_counter(key), |counter| drop(counter));
             }
             for key in [&self.waiters, &self.held] {

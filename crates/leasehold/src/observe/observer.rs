@@ -129,6 +129,17 @@ impl Observer {
         }
     }
 
+    /// Reports the first `refusal` that a grace period has caused in this client.
+    pub(crate) fn grace_period(&self, refusal: &Error) {
+        self.with_keys(None, |keys| count(&keys.grace_periods));
+        let (store, reason) =
+            (refusal.innermost().store().unwrap_or(&self.location), refusal.innermost().what());
+        let left_ms = millis(refusal.grace_left().unwrap_or_default());
+        catch_panic(
+            || tracing::warn!(target: TARGET, parent: None, %store, left_ms, %reason, "grace period"),
+        );
+    }
+
     /// Warns, once, that the store has no queue to limit.
     pub(crate) fn ignored_max_queue(&self, name: &Name) {
         self.ignored_max_queue.call_once_force(|_| {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::default::{Cause, Obstacle};
 use crate::store::Store;
 use crate::store::lease::DEFAULT_TTL;
 use crate::types::{Check, Finding, Query, Result};
@@ -12,8 +13,23 @@ const SAMPLE: usize = 1_000;
 pub(super) const MAX_LENGTH: Duration = Duration::from_secs(3600);
 const UNFINISHED: &str =
     "the store is new, or has restarted or failed over: it grants nothing for one grace from the first claim";
+const RECLAIMS: &str =
+    "after a restart or failover, running holders have a few seconds to reclaim their locks";
 
-/// What a server says about its grace.
+/// What a client without the option has instead.
+#[derive(Debug)]
+pub(crate) enum Protection {
+    /// Its URL has `grace=off`.
+    Off,
+    Lacking(Obstacle),
+    /// The default grace period, of which none is due or running.
+    Ready,
+    Due(Cause),
+    /// With the rest of the period.
+    Running(Duration),
+}
+
+/// What a server says about the option.
 #[derive(Debug)]
 pub(crate) struct Reading {
     /// The rest, which is all of it if it has yet to start. An error if the server cannot keep one now.
@@ -46,26 +62,51 @@ pub(crate) fn with_option(length: Duration, reading: &Reading) -> Vec<Finding> {
     [period].into_iter().chain(other_length(length, reading.stored)).collect()
 }
 
-/// Recommends the option for a server that `may_forget` a held lock, if it would work there with this `ttl`.
-pub(crate) fn without_option(reading: &Reading, may_forget: bool, ttl: Option<Duration>) -> Finding {
+/// Says what protects a client without the option. `reading` is about the option, which this recommends for a server
+/// that `may_forget` a held lock, if it would work there with this `ttl`.
+pub(crate) fn without_option(
+    protection: &Protection,
+    reading: &Reading,
+    may_forget: bool,
+    ttl: Option<Duration>,
+) -> Finding {
     let (check, length) = (Check("grace"), ttl.unwrap_or_default().max(DEFAULT_TTL));
-    let risk = "a restart or failover can give a held lock to a second holder: let the resource check tokens";
-    match (reading.stored, &reading.left) {
-        (Some(length), _) => check.warning(
-            format!("off, but other clients have declared grace={length:?}"),
+    let found = match protection {
+        Protection::Off => "off".to_owned(),
+        Protection::Lacking(Obstacle::Permission(why) | Obstacle::Server(why)) => format!("none: {why}"),
+        Protection::Ready => "default".to_owned(),
+        Protection::Due(cause) => {
+            format!("default, and due at the first lock: the store {}", cause.describe())
+        }
+        Protection::Running(left) => format!("default, and in progress for another {left:.1?}"),
+    };
+    if let Some(length) = reading.stored {
+        return check.warning(
+            format!("{found}, but other clients have declared grace={length:?}"),
             "after a restart or failover this client can take a lock that they hold: add the option to its URL",
+        );
+    }
+    let option = match &reading.left {
+        Err(error) => {
+            format!("let the resource check tokens, since the option grace would not work: {error}")
+        }
+        Ok(_) if length > MAX_LENGTH => {
+            "let the resource check tokens, since the option grace protects no TTL above 60m".to_owned()
+        }
+        Ok(_) => format!(
+            "add grace={}s to every client's URL: see \"The grace period\" in the manual",
+            length.as_millis().div_ceil(1000)
         ),
-        _ if !may_forget => check.good("off", "not needed, because this server keeps its locks"),
-        (_, Err(error)) => check.note(format!("off, and it would not work: {error}"), risk),
-        _ if length > MAX_LENGTH => check.note("off, and it protects no TTL above 60m", risk),
-        _ => check.note(
-            "off",
-            format!(
-                "add grace={}s to every client's URL, so that held locks survive a restart or failover: \
-                 see \"The grace period\" in the manual",
-                length.as_millis().div_ceil(1000)
-            ),
-        ),
+    };
+    let risk = "a restart or failover can give a held lock to a second holder";
+    match protection {
+        Protection::Off | Protection::Lacking(_) if !may_forget => {
+            check.good(found, "not needed, because this server keeps its locks")
+        }
+        Protection::Off => check.note(found, format!("{risk}: remove grace=off from the URL")),
+        Protection::Lacking(_) => check.warning(found, risk),
+        _ if !may_forget => check.good(found, RECLAIMS),
+        _ => check.good(found, format!("{RECLAIMS}. For holders that are frozen or cut off, {option}")),
     }
 }
 

@@ -3,13 +3,12 @@
 //! The time in a grace period postpones the deadline of such a call, and a single attempt is repeated afterwards.
 //! Otherwise a nightly job would start the grace period that refuses it, on every host.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use super::known::KnownGrace;
 use crate::clock::task::locked;
 use crate::clock::{Clock, Instant};
-use crate::store::lease::drift;
 use crate::types::{Error, Setback};
 
 /// Asking this often keeps a database awake that sleeps when idle. It would start another grace on waking.
@@ -37,6 +36,8 @@ struct Tally {
     until: Option<Instant>,
     /// The end of the latest period, unless the store has served the call since.
     end: Option<Instant>,
+    /// For how long after a default grace period the call lets earlier calls go first.
+    delay: Option<Duration>,
 }
 
 impl Tally {
@@ -77,6 +78,18 @@ impl GraceWait {
         self.count_until(since, self.clock.now().plus(left))
     }
 
+    /// The same for a default grace period, which is too short to need polling. Returns the call's turn.
+    pub(crate) fn count_in_order(&self, since: Instant, end: Instant, known: KnownGrace) -> Option<Instant> {
+        // A call that is refused again has found a longer period, or another node's. It keeps its place.
+        let delay = *locked(&self.tally).delay.get_or_insert(known.delay_of(since));
+        let turn = end.plus(delay);
+        self.count_span(since, turn, turn)
+    }
+
+    pub(crate) fn has_counted(&self) -> bool {
+        locked(&self.tally).until.is_some()
+    }
+
     /// Counts the time since the last refusal for a store that is now down, as far as that period was to last.
     pub fn count_outage(&self) {
         self.count_rest(Instant::FAR);
@@ -103,7 +116,11 @@ impl GraceWait {
     }
 
     fn count_until(&self, from: Instant, end: Instant) -> Option<Instant> {
-        let again = end.min(self.clock.now().plus(self.max_pause)).plus(Duration::from_millis(1));
+        self.count_span(from, end, end.min(self.clock.now().plus(self.max_pause)))
+    }
+
+    fn count_span(&self, from: Instant, end: Instant, again: Instant) -> Option<Instant> {
+        let again = again.plus(Duration::from_millis(1));
         let mut tally = locked(&self.tally);
         if tally.is_used_up() {
             return None;
@@ -128,43 +145,5 @@ impl GraceWait {
         let Some(again) = self.count(since, left) else { return false };
         self.clock.sleep_until(again).await;
         true
-    }
-}
-
-/// A grace period that some call of this process has met.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KnownGrace {
-    end: Instant,
-    met: Instant,
-}
-
-impl KnownGrace {
-    pub(crate) fn left(self, now: Instant) -> Option<Duration> {
-        Some(self.end.since(now)).filter(|left| !left.is_zero())
-    }
-}
-
-/// The latest grace period of each [outage group](crate::store::Store::outage_group), for the callers that wait
-/// in the process and so don't ask the store themselves.
-#[derive(Debug, Default)]
-pub(crate) struct KnownGraces(Mutex<BTreeMap<u64, KnownGrace>>);
-
-impl KnownGraces {
-    /// Records that a server, at some time from `asked` to `now`, has reported a grace period with `left` remaining.
-    pub(crate) fn record(&self, group: u64, asked: Instant, now: Instant, left: Duration) {
-        let mut groups = locked(&self.0);
-        let known = groups.get(&group).copied();
-        // A reply that was read late must not postpone a known end that agrees with it. The server rounds
-        // `left`, and measures it on its own clock.
-        let earliest = asked.plus(left).minus(drift(left));
-        if known.is_some_and(|known| (earliest..now.plus(left)).contains(&known.end)) {
-            return;
-        }
-        let met = known.filter(|known| now <= known.end).map_or(now, |known| known.met);
-        groups.insert(group, KnownGrace { end: now.plus(left), met });
-    }
-
-    pub(crate) fn latest(&self, group: u64) -> Option<KnownGrace> {
-        locked(&self.0).get(&group).copied()
     }
 }

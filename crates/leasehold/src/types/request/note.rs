@@ -137,6 +137,15 @@ impl Name {
     pub(crate) fn is_note(&self) -> bool {
         self.0.starts_with(NOTE_PREFIX)
     }
+
+    /// Whether a claim neither starts nor awaits the default grace period. Nobody reclaims a note. Nobody can hold the
+    /// random name of a probe lock, and `doctor` must not use up the period of a server that will replace another.
+    #[allow(dead_code, reason = "only Redis and PostgreSQL have one")]
+    pub(crate) fn skips_default_grace(&self) -> bool {
+        let is_random =
+            |rest: &[u8]| rest.last_chunk::<32>().is_some_and(|id| id.iter().all(u8::is_ascii_hexdigit));
+        self.is_note() || self.0.strip_prefix(b"leasehold-probe-").is_some_and(is_random)
+    }
 }
 
 #[cfg(test)]

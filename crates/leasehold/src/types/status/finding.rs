@@ -56,6 +56,12 @@ impl Finding {
     pub const SCHEMA_ABSENT: &str = "no schema";
     /// The check of a store whose schema was dropped or replaced, with its locks, after it connected.
     pub const SCHEMA_REPLACED: &str = "schema replaced";
+    /// The check of a warning on connecting: the user lacks a permission for the default grace period.
+    #[doc(hidden)]
+    pub const GRACE_FORBIDDEN: &str = "grace forbidden";
+    /// The same if the server can have no such period.
+    #[doc(hidden)]
+    pub const GRACE_UNSUPPORTED: &str = "grace unsupported";
     /// The check of a store whose permissions cover only some names, and so not that of a probe lock.
     pub(crate) const LIMITED_NAMES: &str = "allowed names";
     /// The check that names the servers which could not be told apart from the others.

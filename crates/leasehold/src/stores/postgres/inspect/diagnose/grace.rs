@@ -23,7 +23,12 @@ pub(super) async fn check(
         let stored = if has_table { stored_length(connection, config).await.ok().flatten() } else { None };
         let left = read_timeline(connection, config).await.map(|()| Duration::ZERO);
         let is_wanted = may_forget && left.is_ok();
-        let mut finding = without_option(&Reading { left, stored }, may_forget, config.setup.ttl);
+        let mut finding = without_option(
+            &crate::store::grace::Protection::Off,
+            &Reading { left, stored },
+            may_forget,
+            config.setup.ttl,
+        );
         if is_wanted && !has_table && needs_owner(connection, config).await.unwrap_or(true) {
             finding.meaning = format!("{ASK_THE_OWNER}; only then {}", finding.meaning);
         }
