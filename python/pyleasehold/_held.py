@@ -44,7 +44,7 @@ class Held(Block):
     releasing it does nothing.
 
     If the lease runs out, the hold counts as lost before the store can grant the lock again. If the store loses the
-    lock, as in a restart of Redis, the next renewal finds out, and another holder may have started by then. See
+    lock, as in a flush of Redis, the next renewal finds out, and another holder may have started by then. See
     docs/concepts/guarantees.md in Leasehold's repository.
     """
 

@@ -118,7 +118,7 @@ fn failure_table_gives_a_linked_verdict_for_every_store() {
             assert!(
                 [
                     "[safe",
-                    "[**two holders** without `grace`",
+                    "[safe if reclaimed",
                     "[**two holders** without `durable_sessions`",
                     "[**two holders**"
                 ]
