@@ -156,7 +156,7 @@ pub(crate) struct Quiet {
     pub(crate) progress: bool,
     /// Those about other holders.
     pub(crate) busy: bool,
-    /// That about the grant.
+    /// Those that only `--verbose` shows, such as that about the grant.
     pub(crate) grant: bool,
 }
 

@@ -17,6 +17,8 @@ use crate::store::lease::drift;
 use crate::types::Error;
 
 const IDLE_AFTER: Duration = Duration::from_secs(60);
+/// Only a server that keeps restarting makes one period so long that this limits the delay of a call.
+const MAX_DELAY: Duration = Duration::from_secs(2);
 /// A refusal this soon after the end of a period belongs to it: the nodes of a quorum end theirs one by one.
 const SAME_PERIOD: Duration = Duration::from_secs(1);
 
@@ -36,7 +38,7 @@ impl KnownGrace {
 
     /// For how long after the end of a default grace period a call that `arrived` then lets earlier calls go first.
     pub(super) fn delay_of(self, arrived: Instant) -> Duration {
-        arrived.since(self.met) / CATCH_UP
+        (arrived.since(self.met) / CATCH_UP).min(MAX_DELAY)
     }
 
     /// Whether a call that arrives `now` has to wait for its turn.
@@ -73,7 +75,7 @@ impl KnownGraces {
         }
     }
 
-    fn is_new_or_idle(&self, now: Instant) -> bool {
+    pub(crate) fn is_new_or_idle(&self, now: Instant) -> bool {
         now.after_boot().as_secs() >= self.idle_from.load(Ordering::Relaxed)
     }
 
