@@ -120,6 +120,9 @@ fn is_rolled_back(db: &DbError) -> bool {
         && *db.code() != SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN
 }
 
+/// The classes of [`is_temporary`], as a condition of PL/pgSQL.
+pub(crate) const TEMPORARY_CLASSES: &str = "connection_exception OR transaction_rollback OR insufficient_resources OR operator_intervention OR system_error";
+
 /// The classes for connections, conflicts, resources, operator intervention and I/O, and Pgpool-II's equivalent.
 pub(crate) fn is_temporary(db: &DbError) -> bool {
     matches!(db.code().code().get(..2), Some("08" | "40" | "53" | "57" | "58")) || is_lost_by_pgpool(db)

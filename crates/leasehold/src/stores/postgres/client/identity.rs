@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use super::error::TEMPORARY_CLASSES;
+
 /// The control file's timeline would lag until the first checkpoint after a promotion.
 const QUERY: &str = "SELECT system_identifier || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8) \
     FROM pg_control_system()";
@@ -14,8 +16,7 @@ pub(super) fn query(has_plpgsql: bool) -> String {
     }
     format!(
         "DO $$ BEGIN PERFORM set_config('leasehold.identity', ({QUERY}), true);\n\
-         EXCEPTION WHEN connection_exception OR transaction_rollback OR insufficient_resources \
-           OR operator_intervention OR system_error THEN RAISE;\n\
+         EXCEPTION WHEN {TEMPORARY_CLASSES} THEN RAISE;\n\
          WHEN OTHERS THEN NULL;\n\
          END $$; SELECT current_setting('leasehold.identity', true)"
     )

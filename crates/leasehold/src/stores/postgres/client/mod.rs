@@ -98,6 +98,11 @@ impl Connector {
         self.dialler.health.reachability(self.live().is_some())
     }
 
+    /// See [`Dialler::hurry`].
+    pub(super) fn hurry(&self) {
+        self.dialler.hurry();
+    }
+
     /// The round trip of the shared connection, unless it passes through a pooler.
     pub(super) fn direct_round_trip(&self) -> Option<Duration> {
         self.live().filter(|connection| !connection.is_pooled).map(|connection| connection.round_trip)

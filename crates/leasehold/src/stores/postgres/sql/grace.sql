@@ -43,32 +43,14 @@ BEGIN
   RETURN until - now;
 END $$;
 
--- Restores a hold, whose token is in `victim_token`, and returns the outcome. A TTL of 0 only asks, and
--- changes nothing. The rules are those of `stores::common::engine::grace::reclaim`. The caller has opened the
--- lock and deleted its expired holders.
+-- Returns the outcome of a reclaim, by the rules of `stores::common::engine::grace::reclaim`.
 CREATE OR REPLACE FUNCTION reclaim(r request, now bigint) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-  own_token bigint := r.victim_token + r.tokens - 1;
-  other holder;
-  joins boolean;
+  is_default CONSTANT boolean := false;
+  outcome text;
 BEGIN
-  SELECT * INTO other FROM holder WHERE name = r.name ORDER BY claim LIMIT 1;
-  -- ShedLock observes no grace, and has no token that would show that its hold has ended.
-  IF other.claim = '' THEN RETURN CASE WHEN is_row_locked(r.name) THEN 'row locked' ELSE 'not held' END; END IF;
-  joins := r.mode <> 'x' AND left(r.mode, 1) = left(coalesce(other.mode, r.mode), 1);
-  -- The floor of the tokens does not count, because other locks raise it.
-  IF NOT joins AND (SELECT last_token FROM lock WHERE name = r.name) > own_token THEN RETURN 'not held'; END IF;
-  IF r.ttl = 0 THEN RETURN 'reclaimed'; END IF;
-  IF EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim) THEN RETURN 'not held'; END IF;
-  IF NOT joins THEN DELETE FROM holder WHERE name = r.name AND claim <> r.claim; END IF;
-  -- A stale copy of the database may still show the claim as a waiter, as it was before its hand-off.
-  DELETE FROM waiter WHERE name = r.name AND claim = r.claim;
-  UPDATE lock SET last_token = own_token WHERE name = r.name AND coalesce(last_token, 0) < own_token;
-  INSERT INTO holder AS h
-    VALUES (r.name, r.claim, r.mode, r.victim_token, least(r.victim_token, now), now + r.ttl, r.record)
-    ON CONFLICT (name, claim) DO UPDATE
-      SET mode = excluded.mode, token = excluded.token, expires = greatest(h.expires, excluded.expires);
-  RETURN 'reclaimed';
+{reclaim}
+  RETURN outcome;
 END $$;
 
 -- Serves reclaims, refuses what the grace forbids, and passes the other requests to `submit`.

@@ -1,4 +1,4 @@
-//! Recommends or verifies the option `grace`, without starting one.
+//! Says which grace period protects this client, without starting one.
 
 use std::time::Duration;
 
@@ -8,34 +8,35 @@ use crate::stores::postgres::client::Connection;
 use crate::stores::postgres::config::PostgresConfig;
 use crate::stores::postgres::schema::{self, Functions};
 use crate::stores::postgres::state::grace::{explained, left, outdated, stored_length};
+use crate::stores::postgres::state::shared::{Access, StoreContext};
 use crate::types::{Check, Finding, Result};
 
 const ASK_THE_OWNER: &str = "let the schema's owner run what `leasehold schema` prints for a URL with grace";
 
-pub(super) async fn check(
-    connection: &Connection,
-    config: &PostgresConfig,
-    may_forget: bool,
-) -> Vec<Finding> {
-    let Some(length) = config.grace else {
-        // A role without the option needs no right to the table.
-        let has_table = matches!(schema::grace_functions(connection, config).await, Ok(Some(_)));
-        let stored = if has_table { stored_length(connection, config).await.ok().flatten() } else { None };
-        let left = read_timeline(connection, config).await.map(|()| Duration::ZERO);
-        let is_wanted = may_forget && left.is_ok();
-        let mut finding = without_option(
-            &crate::store::grace::Protection::Off,
-            &Reading { left, stored },
-            may_forget,
-            config.setup.ttl,
-        );
-        if is_wanted && !has_table && needs_owner(connection, config).await.unwrap_or(true) {
-            finding.meaning = format!("{ASK_THE_OWNER}; only then {}", finding.meaning);
-        }
-        return vec![finding];
-    };
+pub(super) async fn check(shared: &StoreContext, connection: &Connection, may_forget: bool) -> Vec<Finding> {
+    let config = &shared.connector.config;
+    let Some(length) = config.grace else { return vec![check_default(shared, connection, may_forget).await] };
     let verified = verify(connection, config, length).await;
     verified.unwrap_or_else(|error| with_option(length, &Reading { left: Err(error), stored: None }))
+}
+
+async fn check_default(shared: &StoreContext, connection: &Connection, may_forget: bool) -> Finding {
+    let config = &shared.connector.config;
+    shared.default_grace.doubt();
+    let protection = match shared.gate(Access::Read).await {
+        Ok(gate) => gate.protection(),
+        Err(error) => return Check("grace").note(error, "the grace period could not be checked"),
+    };
+    // A role without the option needs no right to the table.
+    let has_table = matches!(schema::grace_functions(connection, config).await, Ok(Some(_)));
+    let stored = if has_table { stored_length(connection, config).await.ok().flatten() } else { None };
+    let left = read_timeline(connection, config).await.map(|()| Duration::ZERO);
+    let mut finding = without_option(&protection, &Reading { left, stored }, may_forget, config.setup.ttl);
+    let recommends_option = finding.meaning.contains("add grace=");
+    if recommends_option && !has_table && needs_owner(connection, config).await.unwrap_or(true) {
+        finding.meaning = format!("{}. Before that, {ASK_THE_OWNER}", finding.meaning);
+    }
+    finding
 }
 
 /// Whether the schema exists, and this role may add nothing to it.

@@ -61,7 +61,7 @@ async fn findings(shared: &StoreContext, guarantees: &Guarantees) -> Result<Vec<
     let by_host = if has_several_hosts { primaries(connector.start_times().await?) } else { (None, None) };
     findings.extend(addresses::primaries(connector, by_host).await);
     findings.extend(addresses::server_id(connector, &connection).await);
-    findings.extend(grace::check(&connection, &connector.config, may_forget).await);
+    findings.extend(grace::check(shared, &connection, may_forget).await);
     findings.extend(shedlock::check(&connection, &connector.config).await);
     Ok(findings)
 }
@@ -83,7 +83,7 @@ fn check_server(row: &Row, guarantees: &Guarantees) -> Result<Vec<Finding>> {
             column(row, "standbys")?,
             column(row, "synchronous_standbys")?,
             column(row, "has_synchronous")?,
-            guarantees.grace.is_some(),
+            guarantees,
         ),
         old_snapshots(row)?,
         autovacuum(column(row, "autovacuum")?),
@@ -184,16 +184,21 @@ fn standbys(
     connected: i64,
     synchronous_names: &str,
     has_synchronous: Option<bool>,
-    has_grace: bool,
+    guarantees: &Guarantees,
 ) -> Finding {
     let check = Check("standbys");
     let found = format!("{connected} connected, synchronous_standby_names = '{synchronous_names}'");
     match (connected, synchronous_names, has_synchronous) {
         (0, "", _) => check.note(found, "locks are unavailable while this server is down"),
-        (_, "", _) if has_grace => check.note(
+        (_, "", _) if guarantees.grace.is_some() => check.note(
             found,
             "holders reclaim their locks after a failover, if the old primary has stopped; it can still forget \
              that a --once-per job has run",
+        ),
+        (_, "", _) if guarantees.default_grace => check.warning(
+            found,
+            "replication is asynchronous, so after a failover the lock of a holder that is frozen or cut off can be \
+             granted again: set synchronous_standby_names, or fence your writes",
         ),
         (_, "", _) => check.warning(
             found,
