@@ -25,7 +25,9 @@ from .scenarios import COMMANDS, SCENARIOS
 CLIENTS = list(dict.fromkeys([*LIBRARIES, *COMMANDS]))
 FAILURES = (BenchError, SubprocessError, OSError)
 # The features of the Rust client that a scenario needs.
-FEATURES = {"sqlite": "sqlite", "overload-sqlite": "sqlite", "grace": "postgres"}
+FEATURES = {"sqlite": "sqlite", "overload-sqlite": "sqlite"}
+# These need PostgreSQL, and no other store in the Rust client.
+GRACE = {"grace", "reclaim"}
 # These need `Guard::spawn`, and the Rust client's feature `handlers`.
 HANDLERS = {"sale", "spawn"}
 # These share one build of the Rust client, for all their stores.
@@ -68,6 +70,7 @@ WITHOUT_COMMITS = {
     "modes",
     "holders",
     "peers",
+    "reclaim",
     *FEATURES,
     *POSTGRES,
     *DROPPING,
@@ -160,7 +163,8 @@ def stores(plan: Plan) -> list[str]:
         return install.ALL_STORES
     if OPEN_LOOP & set(plan):
         return install.OPEN_LOOP_FEATURES
-    return install.CONSUL_FEATURES if CONSUL & set(plan) else []
+    postgres = ["postgres"] if GRACE & set(plan) else []
+    return postgres + (install.CONSUL_FEATURES if CONSUL & set(plan) else [])
 
 
 def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Versions:

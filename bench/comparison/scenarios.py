@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from . import aged, consul, distances, durable, handlers, measure, modes, overload, peers, quorum
+from . import aged, consul, distances, durable, grace, handlers, measure, modes, overload, peers, quorum
 from .clients import LIBRARIES, Client, library_of
 from .install import TARGET
 from .processes import TIMEOUT, BenchError, output, wait_until_idle
@@ -223,17 +223,6 @@ def postgres(run: Run, delay: float = 0) -> None:
             raise BenchError(f"found no figures in:\n{printed}")
 
 
-def grace(run: Run) -> None:
-    """The warm-up waits for the grace period of the new servers."""
-    [redis], database, ttl = run.redis(), run.stack.enter_context(Postgres()), 10
-    for store, url in (("Redis", f"{redis.url}?prefix="), ("PostgreSQL", f"{database.url}?lock_schema=")):
-        urls = {"leasehold": f"{url}a&grace={ttl}s", "leasehold, without grace": f"{url}b"}
-        clients = {name: [run.stack.enter_context(Client("leasehold", [urls[name]], ttl))] for name in urls}
-        for count in (1, 64):
-            cycles = {name: partial(measure.free, group, count) for name, group in clients.items()}
-            run.interleave(f"{store}, {count}", cycles)
-
-
 @dataclass(frozen=True)
 class Scenario:
     title: str
@@ -350,7 +339,8 @@ SCENARIOS = {
     "python": Scenario("Python", "case", python, PYTHON, 21, 0.12),
     "command": Scenario("Running `true` under a lock", "Leasehold's store", command, COMMANDS, 15, 0.02),
     "sqlite": Scenario("SQLite", "case", sqlite, OURS, 5, 0.25),
-    "grace": Scenario("Free locks with a grace period", "store, workers", grace, OURS, 21, 0.15),
+    "grace": Scenario("Free locks with a grace period", "store, workers", grace.free, OURS, 21, 0.15),
+    "reclaim": Scenario("Reclaims in the default grace period", "store, locks", grace.reclaim, OURS, 3, 1),
     "postgres": Scenario("PostgreSQL", "tasks", postgres, OURS, 3, 1),
     "durable": Scenario(
         "Free locks with durable commits", "case", durable.free, (*OURS, *durable.PEERS), 5, 0.3

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import secrets
+import shutil
 import signal
 import socket
 import sqlite3
@@ -91,6 +92,12 @@ class Redis(Server):
     def probe(self) -> None:
         self.call("PING")
 
+    def restart(self) -> None:
+        """Kills the server, and starts it without its data."""
+        self.__exit__()
+        Process.__init__(self, self.command)
+        self.__enter__()
+
     def script_calls(self) -> int:
         return sum(map(int, re.findall(r"cmdstat_eval\w*:calls=(\d+)", self.call("INFO", "commandstats"))))
 
@@ -165,6 +172,7 @@ class Postgres(Server):
         if os.geteuid() == 0:
             os.chown(self.data.name, NOBODY, NOBODY)
             user = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
+        self.user = user
         output(*user, self.programs / "initdb", "-U", "bench", "-A", "trust", "-E", "UTF8", self.data.name)
         options = ["-D", self.data.name, "-h", HOST, "-p", port, "-k", ""]
         env = dict(ENVIRONMENT)
@@ -173,6 +181,20 @@ class Postgres(Server):
             output("cc", "-shared", "-fPIC", "-o", env["LD_PRELOAD"], Path(__file__).with_name("slow_sync.c"))
             os.chmod(env["LD_PRELOAD"], 0o755)
         super().__init__([*user, self.programs / "postgres", *options, *settings], env=env)
+
+    def back_up(self) -> None:
+        backup: Command = [self.programs / "pg_basebackup", "-d", self.url, "--checkpoint=fast", "--no-sync"]
+        output(*self.user, *backup, "-D", f"{self.data.name}.backup")
+
+    def promote_backup(self) -> None:
+        """Stops the server, and puts its backup in its place as a standby that has just been promoted."""
+        self.stop()
+        shutil.rmtree(self.data.name)
+        Path(f"{self.data.name}.backup").rename(self.data.name)
+        Path(self.data.name, "standby.signal").touch()
+        Process.__init__(self, self.command)
+        self.__enter__()
+        self.sql("SELECT pg_promote()")
 
     def psql(self, statement: str) -> Command:
         return [self.programs / "psql", "-XAtq", "-d", self.url, "-c", statement]
@@ -216,11 +238,14 @@ class Postgres(Server):
                 self.backends[pid] = cpu_seconds(pid)
         return super().cpu_seconds() + sum(self.backends.values())
 
-    def __exit__(self, *_: object) -> None:
+    def stop(self) -> None:
         # A killed server would leak its shared memory.
         self.child.send_signal(signal.SIGQUIT)
         self.child.wait(TIMEOUT)
         super().__exit__()
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
         self.data.cleanup()
 
 
