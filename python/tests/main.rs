@@ -182,6 +182,13 @@ fn grace() {
 }
 
 #[test]
+fn default_grace() {
+    // The tests start it themselves.
+    leasehold_chaos::tool("redis-server");
+    pytest("default_grace", &[]);
+}
+
+#[test]
 #[ignore = "takes minutes: scripts/test grace"]
 fn recipes_with_a_grace() {
     let (redis, postgres) = (RedisServer::start(), PostgresServer::start());

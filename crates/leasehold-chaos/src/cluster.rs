@@ -54,6 +54,13 @@ impl Cluster {
         Self::build(false, false, arguments, &RedisServer::builder(), false)
     }
 
+    /// Starts three [fresh](Builder::fresh) masters.
+    #[must_use]
+    #[track_caller]
+    pub fn fresh() -> Self {
+        Self::build(false, false, &[], &RedisServer::builder().fresh(), false)
+    }
+
     /// Starts a node on each of three or six hosts, with default settings apart from `arguments`.
     #[must_use]
     #[track_caller]

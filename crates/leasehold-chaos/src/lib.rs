@@ -1,7 +1,8 @@
 //! Real servers, fault-injecting proxies and history checkers for Leasehold's tests.
 //!
 //! - [`site`] starts any store, and [`on_every_store`] makes a test for each.
-//! - Redis: [`servers`], [`rented`], [`sentinel`], [`cluster`], [`sharding`] and [`twemproxy`].
+//! - Redis: [`servers`], [`rented`], [`sentinel`], [`cluster`], [`sharding`] and [`twemproxy`]. A new server is past its
+//!   [`default_grace`] period, unless the test asks for a [fresh](servers::Builder::fresh) one.
 //! - Other servers: [`etcd`], [`consul`], [`kubernetes`] and [`postgres`].
 //! - Faults: [`proxy`] for Redis, PostgreSQL and HTTP, [`grpc`] for etcd, and [`wall_clock`] for clock steps.
 //! - [`network`] gives servers hosts of their own, with partitions, DNS and Services. [`disk`] stalls their writes.
@@ -22,6 +23,7 @@
 pub mod checker;
 pub mod cluster;
 pub mod consul;
+pub mod default_grace;
 pub mod disk;
 pub mod etcd;
 pub mod grpc;

@@ -48,6 +48,7 @@ fn install_hint(program: &str) -> &'static str {
 
 /// Options for a server. By default it has no password or persistence and listens only on a TCP port.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct Builder {
     place: Place,
     program: String,
@@ -56,6 +57,7 @@ pub struct Builder {
     unix_socket: bool,
     tls: bool,
     own_clock: bool,
+    is_fresh: bool,
     /// The first contents of a server's configuration file, if it has one.
     file: Option<String>,
     /// The configuration, if this is a sentinel.
@@ -157,6 +159,13 @@ impl Builder {
         self
     }
 
+    /// Leaves the server's first default grace period due. Otherwise only a restart or a promotion causes one.
+    #[must_use]
+    pub fn fresh(mut self) -> Self {
+        self.is_fresh = true;
+        self
+    }
+
     /// Starts the server and waits until it is ready.
     #[track_caller]
     pub fn start(self) -> RedisServer {
@@ -234,6 +243,7 @@ impl RedisServer {
             unix_socket: false,
             tls: false,
             own_clock: false,
+            is_fresh: false,
             file: None,
             sentinel: None,
             rented: None,
@@ -247,11 +257,19 @@ impl RedisServer {
         Self::builder().start()
     }
 
-    /// Starts a [rented](Builder::rented) server whose restricted user may use any key.
+    /// Starts a [fresh](Builder::fresh) server.
+    #[must_use]
+    #[track_caller]
+    pub fn fresh() -> Self {
+        Self::builder().fresh().start()
+    }
+
+    /// Starts a [rented](Builder::rented) server whose restricted user may use any key. It is
+    /// [fresh](Builder::fresh), like that of someone who tries the manual's examples.
     #[must_use]
     #[track_caller]
     pub fn rented() -> Self {
-        Self::builder().rented("").start()
+        Self::builder().rented("").fresh().start()
     }
 
     /// Starts a cluster of one node, which rejects commands across slots like some managed endpoints.
@@ -287,6 +305,9 @@ impl RedisServer {
             server.tls_port = place.port(6380);
             server.launch()
         });
+        if !server.builder.is_fresh && server.builder.sentinel.is_none() {
+            server.end_default_grace();
+        }
         server
     }
 

@@ -556,6 +556,57 @@ fn share_a_grace(url: &str, forget: impl FnOnce()) {
     }
 }
 
+/// Replaces the hosts one by one and then rolls them back. The server restarts empty at each step, under a job of
+/// each host.
+fn upgrade_and_roll_back(options: &str) {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let mut server = RedisServer::fresh();
+    let env = TestEnv::with_store(server.url() + options);
+    let [old, new] = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
+    let mut last_token = 0;
+    for hosts in [[&old, &old], [&old, &new], [&new, &new], [&new, &old], [&old, &old]] {
+        let jobs = [hosts[0].job("--ttl=10s a"), hosts[1].job("--ttl=10s b")].map(Running::start);
+        hosts[1].exits(124, "run -n --ttl=10s a -- true");
+        hosts[0].exits(124, "run -n --ttl=10s b -- true");
+        server.restart();
+        // The release neither reclaims a lock nor waits for a reclaim without the option.
+        let is_protected = |host: &Host<'_>| !options.is_empty() || host.program == LEASEHOLD;
+        for ((job, name), [host, other]) in
+            jobs.into_iter().zip(["a", "b"]).zip([hosts, [hosts[1], hosts[0]]])
+        {
+            let token = job.first_line.parse().unwrap();
+            assert!(token > last_token);
+            last_token = token;
+            if is_protected(host) {
+                eventually("the lock is reclaimed", || server.cli(&["GET", name]).contains(&job.first_line));
+                other.exits(124, &format!("run -n --ttl=10s {name} -- true"));
+                finish(job);
+            } else {
+                // Waiting would close its input, which ends the job.
+                let mut job = job;
+                eventually("the job is stopped", || job.child.try_wait().unwrap().is_some());
+                job.exits(123);
+            }
+        }
+        for host in hosts {
+            host.exits(0, "doctor");
+        }
+    }
+    assert_eq!(old.exits(0, "ls --json"), "");
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn upgrades_and_rolls_back_through_restarts() {
+    upgrade_and_roll_back("");
+}
+
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn upgrades_and_rolls_back_through_restarts_with_a_grace() {
+    upgrade_and_roll_back("?grace=10s");
+}
+
 #[test]
 #[ignore = "uses the last release: scripts/test compatibility"]
 fn shares_a_grace_on_redis() {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use leasehold::observe::{self, METRICS, Metric};
 use leasehold::stores::memory::{Fault, MemoryStore, Verb};
 use leasehold::{ErrorKind, Fairness, Locks, Loss, Owner, Retry};
+use leasehold_chaos::servers::RedisServer;
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
     SharedString, Unit,
@@ -17,6 +18,9 @@ use metrics::{
 use crate::abandoned::{hand_to, hand_to_dropped_waiter};
 use crate::common::{in_time, isolate, ms, spawn_lock, started, until_true};
 use crate::gated::Gated;
+use crate::support::default_grace::await_refusal;
+use crate::support::faults::{HOUR, connect, lock_soon, unlock};
+use crate::support::log_bridge::log_to;
 
 /// Everything recorded in this process.
 #[derive(Debug, Default)]
@@ -452,5 +456,41 @@ async fn only_wasted_hand_offs_count_as_abandoned() {
     assert_eq!(abandoned(), 1.0);
     hand_to_dropped_waiter(&locks, &mutex).await;
     assert_eq!(abandoned(), 2.0);
+    registry.assert_valid();
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn each_default_grace_period_is_counted_and_logged_once() {
+    isolate!();
+    let (registry, lines) = (install_recorder(), Arc::new(Mutex::new(Vec::new())));
+    let sink = lines.clone();
+    log_to(move |line| sink.lock().unwrap().push(line));
+    let server = RedisServer::fresh();
+    let locks = connect(&server.url());
+    let assert_reported = |periods: u8| {
+        let values = registry.values.lock().unwrap();
+        let counts = values.iter().filter(|(series, _)| series.starts_with(observe::GRACE_PERIODS));
+        assert_eq!(counts.map(|(_, count)| count).sum::<f64>(), f64::from(periods));
+        let lines = lines.lock().unwrap();
+        let warnings: Vec<_> = lines.iter().filter(|line| line.contains("grace period")).collect();
+        assert_eq!(warnings.len(), usize::from(periods), "{lines:#?}");
+        assert!(warnings.iter().all(|it| it.starts_with("WARN") && it.contains("grace=off")), "{lines:#?}");
+    };
+    std::thread::scope(|scope| {
+        for mutex in ["a", "b", "c"].map(|name| locks.mutex(name)) {
+            scope.spawn(move || unlock(lock_soon(&mutex)));
+        }
+    });
+    assert_reported(1);
+
+    // A refusal within a second of a period's end counts as part of that period.
+    pollster::block_on(leasehold::clock::sleep(ms(2_000)));
+    server.begin_default_grace(HOUR);
+    server.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
+    for name in ["a", "b", "c"] {
+        await_refusal(&locks, name);
+    }
+    assert_reported(2);
     registry.assert_valid();
 }

@@ -4,6 +4,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod default_grace;
 mod doctor;
 mod grace;
 mod helpers;

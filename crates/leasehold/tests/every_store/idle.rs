@@ -22,7 +22,7 @@ fn wait_for_idle_timeout(server: &RedisServer) {
 #[test]
 #[ignore = "needs redis, extra-time"]
 fn first_calls_after_the_idle_timeout_of_a_rented_redis_succeed() {
-    let server = RedisServer::rented();
+    let server = RedisServer::builder().rented("").start();
     let url = server.url() + "?timeout=30s";
     let [holder, waiter, unused] = [(); 3].map(|()| connect(&url));
     let guard = lock(&holder.mutex("a").ttl(TTL));

@@ -78,7 +78,9 @@ impl From<Kind> for Proxied {
             Kind::Sentinel | Kind::Ring => Arc::new(Site::start(Kind::Redis)),
             Kind::Cluster => Arc::new(Site::Redis(Kind::Redis, vec![RedisServer::enforcing_slots()])),
             // Requests are recognised by their keys, so these have no prefix.
-            Kind::Rented => shared("any key", || Site::Redis(kind, vec![RedisServer::rented()])),
+            Kind::Rented => {
+                shared("any key", || Site::Redis(kind, vec![RedisServer::builder().rented("").start()]))
+            }
             _ => Site::shared(kind),
         };
         Self::new(kind, site)

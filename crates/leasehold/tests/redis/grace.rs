@@ -8,7 +8,7 @@ use leasehold_chaos::servers::RedisServer;
 use pollster::block_on;
 
 use crate::support::faults::{HOUR, Waiter, connect, in_time, lock_soon, ms, proxied_to, unlock};
-use crate::support::redis::{has_key, serve_in_order};
+use crate::support::redis::{has_key, master_and_replica, serve_in_order};
 use crate::support::requests::redis::renews;
 
 /// A grace that only the test ends.
@@ -281,15 +281,6 @@ fn free_lock_takes_no_further_command() {
             assert_eq!(proxy.count(|command| !renews("x")(command)), 2, "{:?}", proxy.commands());
         }
     }
-}
-
-fn master_and_replica() -> (RedisServer, RedisServer) {
-    let master = RedisServer::start();
-    let replica = RedisServer::builder().replica_of(master.port()).start();
-    eventually("the replica is online", || master.cli(&["INFO", "replication"]).contains("state=online"));
-    master.cli(&["SET", "streamed", ""]);
-    eventually("the replica follows", || has_key(&replica, "streamed"));
-    (master, replica)
 }
 
 #[test]

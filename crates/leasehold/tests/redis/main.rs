@@ -6,6 +6,7 @@ mod support;
 
 mod batching;
 mod capabilities;
+mod default_grace;
 mod demoted;
 mod direct;
 mod dropped;

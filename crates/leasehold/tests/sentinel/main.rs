@@ -5,6 +5,7 @@
 mod support;
 
 mod churn;
+mod default_grace;
 mod disagreement;
 mod failover;
 mod grace;

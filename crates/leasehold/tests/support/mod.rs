@@ -9,6 +9,7 @@
 )]
 
 pub(crate) mod contest;
+pub(crate) mod default_grace;
 pub(crate) mod faults;
 pub(crate) mod fork;
 pub(crate) mod hooked;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use leasehold::store::{Acquired, Claim, Held, Renewal, Store};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold::{FencingToken, Guard};
+use leasehold_chaos::default_grace::RECORD;
 use leasehold_chaos::proxy::{Fault, Injected, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, eventually};
@@ -13,7 +14,7 @@ use tokio::runtime::{Builder, Runtime};
 use crate::support::faults::{Waiter, unlock};
 use crate::support::requests::redis::refreshes;
 
-/// The only key of a single server that never expires.
+/// Apart from the record of the default grace period, the only key of a single server that never expires.
 pub(crate) const CLOCK_KEY: &str = "leasehold:clock";
 
 pub(crate) fn current_thread() -> Runtime {
@@ -81,6 +82,15 @@ pub(crate) fn has_key(server: &RedisServer, key: &str) -> bool {
     server.cli(&["EXISTS", key]) == "1"
 }
 
+pub(crate) fn master_and_replica() -> (RedisServer, RedisServer) {
+    let master = RedisServer::start();
+    let replica = RedisServer::builder().replica_of(master.port()).start();
+    eventually("the replica is online", || master.cli(&["INFO", "replication"]).contains("state=online"));
+    master.cli(&["SET", "streamed", ""]);
+    eventually("the replica follows", || has_key(&replica, "streamed"));
+    (master, replica)
+}
+
 /// How often the server has run `command` since it started.
 pub(crate) fn call_count(server: &RedisServer, command: &str) -> u64 {
     let stats = server.cli(&["INFO", "commandstats"]);
@@ -90,7 +100,7 @@ pub(crate) fn call_count(server: &RedisServer, command: &str) -> u64 {
 
 #[track_caller]
 pub(crate) fn assert_all_keys_expire(server: &RedisServer) {
-    for key in server.cli(&["KEYS", "*"]).lines().filter(|key| *key != CLOCK_KEY) {
+    for key in server.cli(&["KEYS", "*"]).lines().filter(|key| ![CLOCK_KEY, RECORD].contains(key)) {
         // A key that has expired since it was listed gives -2.
         assert_ne!(server.cli(&["PTTL", key]), "-1", "{key} never expires");
     }

@@ -9,11 +9,13 @@ use std::time::Duration;
 use leasehold::clock;
 use leasehold::store::{Acquired, Claim, Grant, Held, Name, Store};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
+use leasehold_chaos::default_grace;
+use leasehold_chaos::resp::Client;
 use leasehold_chaos::servers::{default_program, free_port};
 use pollster::block_on;
 use tempfile::TempDir;
 
-/// A Redis server, killed on drop.
+/// A Redis server, killed on drop. It has a default grace period only after a restart.
 pub struct Server {
     pub port: u16,
     pub folder: Arc<TempDir>,
@@ -36,10 +38,21 @@ impl Server {
         for _ in 0..5 {
             let port = free_port();
             if let Some(child) = start(port, folder.path(), arguments, marker) {
-                return Self { port, folder: folder.clone(), child };
+                let server = Self { port, folder: folder.clone(), child };
+                // Some servers have no plaintext port.
+                let _ = server.end_default_grace(arguments);
+                return server;
             }
         }
         panic!("{} did not start: its log is above", default_program());
+    }
+
+    fn end_default_grace(&self, arguments: &[&str]) -> std::io::Result<()> {
+        let mut client = Client::connect(("127.0.0.1", self.port))?;
+        if let Some(password) = arguments.iter().skip_while(|word| **word != "--requirepass").nth(1) {
+            client.call(&["AUTH", password])?;
+        }
+        default_grace::end(&mut client)
     }
 
     pub fn url(&self) -> String {

@@ -1,5 +1,6 @@
-//! The option `grace`: jobs outlive a store that forgets their locks.
+//! Grace periods: jobs outlive a store that forgets their locks.
 
+mod by_default;
 mod messages;
 mod procedures;
 mod replacement;

@@ -9,6 +9,7 @@ use std::{fs, thread};
 use leasehold::clock;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::postgres::PostgresServer;
+use leasehold_chaos::proxy::Proxy;
 use leasehold_chaos::sentinel::{Deployment, MASTER};
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::{Pid, Signal, kill_process};
@@ -17,6 +18,8 @@ use crate::common::{Running, TestEnv, eventually, read_until, state, text};
 
 const TTL: Duration = Duration::from_secs(20);
 const GRACE: &str = "?grace=20s";
+const DEFAULT: &str = "";
+const OFF: &str = "?grace=off";
 const WAIT: &str = "--wait=150s";
 /// The first job's runner is frozen until a rival has reached the new server. The second one retries freely.
 const NAMES: [&str; 2] = ["frozen", "retrying"];
@@ -51,6 +54,49 @@ impl Forgetful for RedisServer {
         self.kill9();
         stay_down(outage);
         self.restart();
+    }
+}
+
+struct StaleSnapshot(RedisServer);
+
+impl Forgetful for StaleSnapshot {
+    fn prepare(options: &str) -> (Self, String) {
+        let (server, url) = RedisServer::prepare(options);
+        assert_eq!(server.cli(&["SAVE"]), "OK");
+        (Self(server), url)
+    }
+
+    fn crash(&mut self, outage: Duration) {
+        self.0.crash(outage);
+    }
+}
+
+/// An address that moves to a server which was started early: a lagging replica, or an empty one.
+struct MovingAddress<const IS_REPLICA: bool> {
+    old: RedisServer,
+    new: RedisServer,
+    address: Proxy,
+}
+
+impl<const IS_REPLICA: bool> Forgetful for MovingAddress<IS_REPLICA> {
+    fn prepare(options: &str) -> (Self, String) {
+        let (old, new) = (RedisServer::prepare(options).0, RedisServer::fresh());
+        if IS_REPLICA {
+            new.cli(&["REPLICAOF", "127.0.0.1", &old.port().to_string()]);
+            eventually("the record is replicated", || new.cli(&["EXISTS", "leasehold:grace"]) == "1");
+            assert_eq!(new.cli(&["CONFIG", "SET", "masterauth", "prevents-reconnecting"]), "OK");
+            assert_eq!(old.cli(&["CLIENT", "KILL", "TYPE", "replica"]), "1");
+        }
+        let address = Proxy::start(old.port());
+        let url = address.url() + options;
+        (Self { old, new, address }, url)
+    }
+
+    fn crash(&mut self, outage: Duration) {
+        self.old.kill9();
+        stay_down(outage);
+        assert_eq!(self.new.cli(&["REPLICAOF", "NO", "ONE"]), "OK");
+        self.address.set_upstream(self.new.port());
     }
 }
 
@@ -235,23 +281,23 @@ fn round<S: Forgetful>(options: &str, outage: Duration) -> Outcome {
 fn timely_round<S: Forgetful>(options: &str, outage: Duration) -> Outcome {
     (1..=3)
         .map(|attempt| round::<S>(options, outage / attempt))
-        .inspect(|outcome| assert!(options.is_empty() || !outcome.has_overlap, "{outcome:#?}"))
+        .inspect(|outcome| assert!(options == OFF || !outcome.has_overlap, "{outcome:#?}"))
         .find(|outcome| outcome.is_back_in_time)
         .expect("the store is back in time once")
 }
 
-/// The outages range from none to almost half the TTL. A further round without the option must find an overlap.
-fn jobs_survive<S: Forgetful>(rounds: u32) {
+/// The outages range from none to almost half the TTL. A further round with `grace=off` must find an overlap.
+fn jobs_survive<S: Forgetful>(options: &str, rounds: u32) {
     thread::scope(|scope| {
         for first in (0..rounds).take(SIDE_BY_SIDE) {
             scope.spawn(move || {
                 for number in (first..rounds).step_by(SIDE_BY_SIDE) {
-                    let outcome = timely_round::<S>(GRACE, TTL / 2 * number / rounds);
+                    let outcome = timely_round::<S>(options, TTL / 2 * number / rounds);
                     assert!(outcome.casualties.is_empty(), "{outcome:#?}");
                 }
             });
         }
-        let unprotected = timely_round::<S>("", Duration::ZERO);
+        let unprotected = timely_round::<S>(OFF, Duration::ZERO);
         assert!(unprotected.has_overlap && unprotected.casualties.len() == NAMES.len(), "{unprotected:#?}");
     });
 }
@@ -259,41 +305,111 @@ fn jobs_survive<S: Forgetful>(rounds: u32) {
 #[test]
 #[ignore = "needs redis"]
 fn empty_restart() {
-    jobs_survive::<RedisServer>(1);
+    jobs_survive::<RedisServer>(GRACE, 1);
 }
 
 #[test]
 #[ignore = "needs redis"]
 fn sentinel_failover() {
-    jobs_survive::<Deployment>(1);
+    jobs_survive::<Deployment>(GRACE, 1);
 }
 
 #[test]
 #[ignore = "needs postgres"]
 fn promotion_of_a_stale_standby() {
-    jobs_survive::<StaleStandby>(1);
+    jobs_survive::<StaleStandby>(GRACE, 1);
 }
 
 #[test]
 #[ignore = "takes minutes: scripts/test grace"]
 fn fifty_empty_restarts() {
-    jobs_survive::<RedisServer>(50);
+    jobs_survive::<RedisServer>(GRACE, 50);
 }
 
 #[test]
 #[ignore = "takes minutes: scripts/test grace"]
 fn twenty_sentinel_failovers() {
-    jobs_survive::<Deployment>(20);
+    jobs_survive::<Deployment>(GRACE, 20);
 }
 
 #[test]
 #[ignore = "takes minutes: scripts/test grace"]
 fn twenty_promotions_of_a_stale_standby() {
-    jobs_survive::<StaleStandby>(20);
+    jobs_survive::<StaleStandby>(GRACE, 20);
 }
 
 #[test]
 #[ignore = "takes minutes: scripts/test grace"]
 fn twenty_cluster_failovers() {
-    jobs_survive::<Cluster>(20);
+    jobs_survive::<Cluster>(GRACE, 20);
+}
+
+mod by_default {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs redis"]
+    fn empty_restart() {
+        jobs_survive::<RedisServer>(DEFAULT, 1);
+    }
+
+    #[test]
+    #[ignore = "needs redis"]
+    fn restart_from_a_stale_snapshot() {
+        jobs_survive::<StaleSnapshot>(DEFAULT, 1);
+    }
+
+    #[test]
+    #[ignore = "needs redis"]
+    fn move_to_an_empty_server() {
+        jobs_survive::<MovingAddress<false>>(DEFAULT, 1);
+    }
+
+    #[test]
+    #[ignore = "needs redis"]
+    fn move_to_a_lagging_replica() {
+        jobs_survive::<MovingAddress<true>>(DEFAULT, 1);
+    }
+
+    #[test]
+    #[ignore = "needs redis"]
+    fn sentinel_failover() {
+        jobs_survive::<Deployment>(DEFAULT, 1);
+    }
+
+    #[test]
+    #[ignore = "needs postgres"]
+    fn promotion_of_a_stale_standby() {
+        jobs_survive::<StaleStandby>(DEFAULT, 1);
+    }
+
+    #[test]
+    #[ignore = "takes minutes: scripts/test grace"]
+    fn twenty_empty_restarts() {
+        jobs_survive::<RedisServer>(DEFAULT, 20);
+    }
+
+    #[test]
+    #[ignore = "takes minutes: scripts/test grace"]
+    fn ten_moves_to_an_empty_server() {
+        jobs_survive::<MovingAddress<false>>(DEFAULT, 10);
+    }
+
+    #[test]
+    #[ignore = "takes minutes: scripts/test grace"]
+    fn ten_sentinel_failovers() {
+        jobs_survive::<Deployment>(DEFAULT, 10);
+    }
+
+    #[test]
+    #[ignore = "takes minutes: scripts/test grace"]
+    fn ten_cluster_failovers() {
+        jobs_survive::<Cluster>(DEFAULT, 10);
+    }
+
+    #[test]
+    #[ignore = "takes minutes: scripts/test grace"]
+    fn ten_promotions_of_a_stale_standby() {
+        jobs_survive::<StaleStandby>(DEFAULT, 10);
+    }
 }

@@ -204,6 +204,16 @@ mod unsuitable {
 
     #[test]
     #[ignore = "needs unsuitable-server"]
+    fn kvrocks_has_no_default_grace() {
+        let server = RedisServer::builder().program(&program()).fresh().start();
+        let env = TestEnv::with_store(server.url());
+        assert_eq!(env.expect("$L run x -- echo ran", 0, "ran\n"), "");
+        assert_has(&env.expect("$L run --verbose x -- echo ran", 0, "ran\n"), "not protected");
+        assert_has(&finding(&env, 0, "grace")["found"], "none: ");
+    }
+
+    #[test]
+    #[ignore = "needs unsuitable-server"]
     fn redis_without_cjson() {
         is_named(&RedisServer::builder().program(&program()).start(), "use Redis 6.2 or later");
     }

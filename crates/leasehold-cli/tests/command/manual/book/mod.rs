@@ -78,6 +78,9 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
 /// Kinds that are run here or by `docs::snippets`, or plain text.
 const EXEMPT_KINDS: [&str; 3] = ["console", "rust", "text"];
 
+/// Starts the guides' server with its default grace period still due.
+const FRESH: &str = "FRESH=yes rented_redis";
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
@@ -134,7 +137,14 @@ fn run_page(page: &str, text: &str) -> (Vec<String>, String) {
     if consoles.is_empty() {
         return (Vec::new(), text.into());
     }
-    let printed = sandbox::run(page, &consoles);
+    let mut printed = sandbox::run(page, &consoles);
+    if text.contains(FRESH) {
+        // It depends on timing which commands have to wait.
+        let is_notice = |line: &str| line.contains("waiting, because") && line.contains("is new");
+        for lines in &mut printed {
+            lines.retain(|line| !is_notice(line));
+        }
+    }
     let steps: Vec<_> =
         consoles.iter().flat_map(|block| block.steps().into_iter().map(|step| (block.at, step))).collect();
     assert_eq!(steps.len(), printed.len(), "{page}: {printed:#?}");
@@ -204,6 +214,25 @@ fn guides_print_the_same_with_a_grace() {
         assert!(text.contains("6379?grace=30s; "), "{page}");
         assert_eq!(run_page(&page, &text).0, [""; 0]);
     }
+}
+
+fn prints_the_same_on_a_fresh_server(guide: &str) {
+    let page = format!("docs/guides/{guide}.md");
+    let text = read(&page).replace("rented_redis", FRESH);
+    assert!(text.contains(FRESH), "{page}");
+    assert_eq!(run_page(&page, &text).0, [""; 0]);
+}
+
+#[test]
+#[ignore = "needs namespaces, redis"]
+fn first_guide_prints_the_same_on_a_fresh_server() {
+    prints_the_same_on_a_fresh_server("start");
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test grace"]
+fn guides_print_the_same_on_a_fresh_server() {
+    ["cron", "examples", "scripts"].into_iter().for_each(prints_the_same_on_a_fresh_server);
 }
 
 #[test]

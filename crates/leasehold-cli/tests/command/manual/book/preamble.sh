@@ -43,15 +43,26 @@ not_at_three() {
   while [ "$(TZ=CET-1CEST,M3.5.0,M10.5.0/3 date -d '1 minute' +%H%M)" = 0300 ]; do sleep 1; done
 }
 
-# redis_at ADDRESS PORT [OPTION...]: starts a server and waits for it.
+# redis_at ADDRESS PORT [OPTION...]: starts a server and waits for it. Unless FRESH is set, a new server is past its
+# default grace period.
 redis_at() {
   local address=$1 port=$2
-  mkdir -p "$FOLDER/servers/$address-$port"
+  local is_fresh=${FRESH-}
+  mkdir "$FOLDER/servers/$address-$port" 2>/dev/null || is_fresh=1
   (cd "$FOLDER/servers/$address-$port" && exec redis-server --bind "$address" --port "$port" --save '' "${@:3}" >log 2>&1) &
   until redis-cli -h "$address" -p "$port" ping 2>&1 | grep -q 'PONG\|NOAUTH'; do
     kill -0 $! || { cat "$FOLDER/servers/$address-$port/log" >&2; exit 1; }
     sleep 0.05
   done
+  [ -z "$is_fresh" ] || return 0
+  end_default_grace -h "$address" -p "$port"
+}
+
+# end_default_grace OPTION...: records that on the master that redis-cli reaches with these options.
+end_default_grace() {
+  local id
+  id=$(redis-cli "$@" info server | tr -d '\r' | sed -n 's/^run_id://p')
+  redis-cli "$@" set leasehold:restart "$id-0-master" >/dev/null
 }
 
 # Starts the imitation of a rented Redis at 127.0.0.1:6379.
@@ -80,7 +91,7 @@ kubernetes() {
     name=redis-node-$number.redis-headless.default.svc.cluster.local
     replica=()
     [ "$number" = 0 ] || replica=(--replicaof redis-node-0.redis-headless.default.svc.cluster.local 6379)
-    redis_at "127.0.1.$((number + 1))" 6379 --requirepass s3cret --masterauth s3cret --replica-announce-ip "$name" \
+    FRESH=1 redis_at "127.0.1.$((number + 1))" 6379 --requirepass s3cret --masterauth s3cret --replica-announce-ip "$name" \
       --appendonly yes --repl-diskless-sync-delay 0 --repl-ping-replica-period 1 --min-replicas-to-write 1 --min-replicas-max-lag 3 "${replica[@]}"
   done
   for number in 0 1 2; do
@@ -93,6 +104,7 @@ kubernetes() {
     until redis-cli -h "127.0.1.$number" -p 26379 --no-auth-warning -a s3cret sentinel master mymaster |
       tr '\n' ' ' | grep -q 'num-slaves 2 num-other-sentinels 2'; do sleep 0.1; done
   done
+  end_default_grace -h 127.0.1.1 --no-auth-warning -a s3cret
 }
 
 # Freezes the server at 127.0.0.1 until resume_redis.

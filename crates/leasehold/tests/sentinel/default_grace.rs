@@ -1,0 +1,44 @@
+//! The default grace period in a planned failover, whose old master keeps running.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use leasehold::clock;
+use leasehold_chaos::sentinel::Deployment;
+use pollster::block_on;
+
+use crate::support::contest::Contest;
+use crate::support::default_grace::{EVERY_MODE, assert_kept, await_reclaims, hold_all};
+use crate::support::faults::{HOUR, connect, ms};
+
+/// The old master grants locks until its clients hear of the promotion. The new one has none of those.
+#[test]
+fn planned_failover_under_load_keeps_every_holder() {
+    let deployment = Deployment::start().without_failover();
+    let (url, is_over) = (deployment.url(), AtomicBool::new(false));
+    let (locks, old) = (connect(&url), deployment.master());
+    let mut guards = hold_all(&locks, &EVERY_MODE);
+    let contest = Contest::start(&[url.clone(), url.clone(), url.clone()], "contended", ms(30_000));
+    contest.wait_for_grants(10);
+
+    let new = thread::scope(|scope| {
+        let collector = scope.spawn(|| {
+            let mut taken = Vec::new();
+            // The bound ends this thread if the failover panics.
+            for number in (0..10_000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                taken.extend(block_on(locks.mutex(format!("n{number}")).ttl(HOUR).try_lock()).ok().flatten());
+                block_on(clock::sleep(ms(20)));
+            }
+            taken
+        });
+        let new = deployment.fail_over();
+        is_over.store(true, Ordering::Relaxed);
+        guards.extend(collector.join().unwrap());
+        new
+    });
+    assert_ne!(new, old);
+    await_reclaims(&connect(&(deployment.servers[new].url() + "?grace=off")), &guards);
+    assert_kept(&deployment.servers[new].url(), guards);
+    contest.wait_for_grants(10);
+    contest.stop_and_check();
+}

@@ -1,0 +1,70 @@
+//! Helpers for the tests of the default grace period on Redis.
+
+use leasehold::{Error, Guard, Locks, Mode, Status};
+use leasehold_chaos::eventually;
+use pollster::block_on;
+
+use crate::support::faults::{HOUR, connect, in_time, lock_soon, ms, unlock};
+
+pub(crate) const PERMIT: Mode = Mode::Permit { count: 1, of: 2 };
+pub(crate) const EVERY_MODE: [(&str, Mode); 5] =
+    [("x", Mode::Exclusive), ("s", Mode::Shared), ("s", Mode::Shared), ("p", PERMIT), ("p", PERMIT)];
+
+/// No regular renewal falls within a test, so only the default grace period's own rules can restore these.
+pub(crate) fn hold_all(locks: &Locks, holds: &[(&str, Mode)]) -> Vec<Guard> {
+    holds.iter().map(|(name, mode)| lock_soon(&locks.mutex(name).mode(*mode).ttl(HOUR))).collect()
+}
+
+/// Waits until the store has each guard's hold, with its first token. `observer` must have `grace=off`, so that the
+/// holder is the one to begin the period.
+#[track_caller]
+pub(crate) fn await_reclaims(observer: &Locks, guards: &[Guard]) {
+    for guard in guards {
+        eventually("the lock is reclaimed", || {
+            assert_ne!(guard.status(), Status::Lost, "{}", guard.name());
+            let expected = (Some(guard.fencing_token()), guard.mode());
+            block_on(observer.show(guard.name().as_bytes()))
+                .is_ok_and(|view| view.holders().any(|holder| (holder.token, holder.mode) == expected))
+        });
+    }
+}
+
+/// Asserts that a rival finds the locks busy once the period is over, and that their holders can release them.
+#[track_caller]
+pub(crate) fn assert_kept(url: &str, guards: Vec<Guard>) {
+    let rival = connect(url);
+    for guard in &guards {
+        eventually("the rival gets an answer", || {
+            let tried = in_time("the period ends", rival.mutex(guard.name().as_bytes()).try_lock());
+            assert!(!matches!(tried, Ok(Some(_))), "{} has two holders", guard.name());
+            tried.is_ok()
+        });
+    }
+    guards.into_iter().for_each(unlock);
+}
+
+/// Tries a free lock until a grace period refuses it. The client must be active, or it would wait instead.
+#[track_caller]
+pub(crate) fn await_refusal(locks: &Locks, name: &str) -> Error {
+    let mut refusal = None;
+    eventually("a grace period refuses the claim", || {
+        let tried = in_time("the call returns", locks.mutex(name).try_lock());
+        refusal = tried.err().filter(|error| error.grace_left().is_some());
+        refusal.is_some()
+    });
+    refusal.unwrap()
+}
+
+/// Takes locks on every node of a fresh store, with limits that are shorter than its default grace periods.
+pub(crate) fn assert_new_client_gets_its_locks(url: &str) {
+    let locks = connect(url);
+    assert!(locks.guarantees().default_grace, "{url}");
+    for number in 0..12 {
+        let mutex = locks.mutex(format!("n{number}"));
+        let guard = match number % 2 {
+            0 => in_time("the period ends", mutex.try_lock()),
+            _ => in_time("the period ends", mutex.lock_for(ms(900))),
+        };
+        unlock(guard.unwrap().expect("the lock is free"));
+    }
+}

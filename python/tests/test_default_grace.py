@@ -1,0 +1,113 @@
+"""The default grace period. Each test has a Redis of its own that has just started."""
+
+import asyncio
+import logging
+import subprocess
+import sys
+import time
+from contextlib import suppress
+
+import pyleasehold
+import pytest
+import redis
+from support import eventually, run
+from test_examples import blocks
+
+
+class Server:
+    def __init__(self, start, folder):
+        socket = str(folder / "redis")
+        command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", ""]
+        self.launch = lambda: start(*command, cwd=folder, stdout=subprocess.DEVNULL)
+        self.url, self.client = f"redis+unix://{socket}", redis.Redis(unix_socket_path=socket)
+        self.process = self.launch()
+        eventually(self.answers)
+
+    def answers(self):
+        with suppress(redis.ConnectionError):
+            return self.client.ping()
+        return False
+
+    def restart(self):
+        self.process.kill()
+        self.process.wait()
+        self.process = self.launch()
+        eventually(self.answers)
+
+
+@pytest.fixture
+def fresh(start, tmp_path_factory):
+    # The path of a socket must be short.
+    server = Server(start, tmp_path_factory.mktemp("r"))
+    with server.client:
+        yield server
+
+
+def output_of(page, url, then=""):
+    """The lines that a page's examples print. They may log only the grace period."""
+    code = blocks(page).replace('"sqlite:"', repr(url)) + then
+    done = run(sys.executable, "-c", code)
+    assert done.returncode == 0, done
+    assert len(done.stderr.splitlines()) <= 1 and (not done.stderr or "grace period" in done.stderr), done
+    return done.stdout.splitlines()
+
+
+def test_guide_prints_its_usual_lines(fresh):
+    first, *rest = output_of("guides/python.md", fresh.url)
+    assert first.startswith("working with token ") and rest == ["sending invoices", "paying order 7"]
+
+
+def test_readme_gets_its_lock(fresh):
+    assert output_of("../README.md", fresh.url, "print('done')") == ["done"]
+
+
+async def enter(mutex):
+    async with mutex:
+        return True
+
+
+FIRST_CALLS = {
+    "try": lambda locks: locks.mutex("x").try_acquire().release() or True,
+    "short wait": lambda locks: locks.mutex("x", wait=0.9)(lambda: True)(),
+    "skip_if_busy": lambda locks: locks.mutex("x").skip_if_busy(lambda: True)(),
+    "asyncio": lambda locks: asyncio.run(enter(locks.mutex("x", wait=0))),
+    "asyncio, short wait": lambda locks: asyncio.run(enter(locks.semaphore("x", 2, wait=0.9))),
+}
+
+
+@pytest.mark.parametrize("call", FIRST_CALLS)
+def test_first_call_waits_for_the_period_and_logs_it_once(fresh, call, caplog):
+    began = time.monotonic()
+    with pyleasehold.connect(fresh.url) as locks:
+        assert FIRST_CALLS[call](locks)
+    assert time.monotonic() - began > 0.99
+    [warning] = eventually(lambda: [it for it in caplog.records if it.levelno >= logging.WARNING])
+    assert "grace period" in warning.getMessage() and "grace=off" in warning.getMessage()
+
+
+def test_holders_outlast_a_restart(fresh):
+    async def hold(locks):
+        with locks.mutex("sync") as first:
+            async with locks.mutex("async") as second:
+                fresh.restart()
+                eventually(lambda: fresh.client.exists("sync", "async") == 2)
+                with pyleasehold.connect(fresh.url) as rival:
+                    for name, held in ("sync", first), ("async", second):
+                        assert rival.mutex(name).try_acquire() is None
+                        assert [it.fencing_token for it in rival.mutex(name).holders()] == [held.fencing_token]
+
+    with pyleasehold.connect(fresh.url) as locks:
+        asyncio.run(hold(locks))
+
+
+def test_active_client_keeps_its_limits(fresh):
+    with pyleasehold.connect(fresh.url) as locks:
+        locks.mutex("x").acquire().release()
+        incarnation = fresh.client.get("leasehold:restart").split()[0].decode()
+        fresh.client.set("leasehold:restart", f"{incarnation} restarted {time.time() * 1000:.0f} 3600000")
+        fresh.client.client_kill_filter(_type="normal")
+        with pytest.raises(pyleasehold.Unavailable):
+            locks.mutex("x", wait=2).acquire()
+        for call in locks.mutex("x").try_acquire, lambda: asyncio.run(enter(locks.mutex("x", wait=0.2))):
+            with pytest.raises(pyleasehold.Unavailable, match="grace period"):
+                call()
