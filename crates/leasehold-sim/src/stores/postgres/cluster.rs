@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use leasehold::clock::sleep;
 use leasehold::store::{ClaimId, Name};
 use tokio::sync::Notify;
 
@@ -12,7 +13,7 @@ use super::recording;
 use super::rules::claim_id;
 use super::tables::{SECOND, Tables};
 use crate::backend::Hold;
-use crate::checks;
+use crate::checks::{self, Start, Trouble, trouble};
 use crate::machine::{Machine, Role, elapsed};
 use crate::network::{self, Connection};
 use crate::plan::plan;
@@ -73,6 +74,8 @@ pub struct Cluster {
     primary: Cell<usize>,
     /// The number of promotions.
     pub(super) timeline: Cell<u32>,
+    /// The primary's wall clock at its promotion, unless it has restarted since.
+    promoted: Cell<Option<i64>>,
     /// The wall clock at the end of the last restart.
     pub(super) started: Cell<i64>,
     copies: RefCell<Copies>,
@@ -97,6 +100,7 @@ impl Cluster {
             machines: (0..count).map(|_| plan().machine(Role::Server)).collect(),
             primary: Cell::default(),
             timeline: Cell::default(),
+            promoted: Cell::default(),
             started: Cell::default(),
             copies: RefCell::default(),
             is_standby_cut_off: Cell::default(),
@@ -116,6 +120,10 @@ impl Cluster {
     /// The primary's wall clock.
     pub(super) fn micros(&self) -> i64 {
         self.primary().now().wall.as_micros().try_into().expect("a plausible time")
+    }
+
+    pub(super) fn was_standby(&self) -> bool {
+        self.promoted.get().is_some_and(|promoted| self.micros() - promoted < 120 * SECOND)
     }
 
     pub(super) fn tables(&self) -> Rc<Tables> {
@@ -164,6 +172,14 @@ impl Cluster {
         self.replication == Replication::Synchronous && self.is_standby_cut_off.get()
     }
 
+    /// Lets time pass while the standby is cut off. A reclaim waits for a synchronous one.
+    pub(super) async fn go_without_standby(&self, span: Duration) {
+        if self.lacks_required_standby() {
+            trouble(Trouble::Detour, self.primary(), span);
+        }
+        sleep(span).await;
+    }
+
     /// Makes writes fail, or succeed again.
     pub fn set_full(&self, is_full: bool) {
         trace!("the disk is full: {is_full}");
@@ -194,7 +210,9 @@ impl Cluster {
         self.run_wal_writer();
         self.stop(self.primary(), outage);
         self.started.set(self.micros() + i64::try_from(outage.as_micros()).expect("a plausible outage"));
+        self.promoted.set(None);
         checks::may_start_grace();
+        trouble(Trouble::Detour, self.primary(), outage);
         let flushed = self.copies.borrow().flushed.clone();
         self.admitting_returns(UNFLUSHED_LEASE, || self.go_back_to(flushed));
     }
@@ -203,12 +221,25 @@ impl Cluster {
     pub fn fail_over(&self, outage: Duration) {
         self.run_wal_writer();
         self.stop(self.primary(), outage);
+        self.promote(1 - self.primary.get());
+    }
+
+    /// Promotes the standby behind a pooler, which keeps its address and its clients' connections.
+    pub fn fail_over_behind_pooler(&self) {
+        assert!(self.is_pooled, "a direct connection ends with its server");
+        self.run_wal_writer();
+        self.promote(self.primary.get());
+    }
+
+    /// Makes the standby's tables the current ones, and serves them from this machine.
+    fn promote(&self, machine: usize) {
         let (flushed, replicated) = {
             let copies = self.copies.borrow();
             (copies.flushed.clone(), copies.replicated.clone())
         };
         self.timeline.set(self.timeline.get() + 1);
-        let promote = || self.primary.set(1 - self.primary.get());
+        checks::new_incarnation(self.machines[machine], Start::Promotion(self.primary()));
+        let promote = || self.primary.set(machine);
         if self.replication == Replication::Asynchronous && replicated != flushed {
             trace!("the standby lacks commits");
             // A late request takes the lock for a TTL if its tombstone is lost.
@@ -225,6 +256,7 @@ impl Cluster {
             // Only the new primary's clock may cost a holder anything.
             self.admitting_returns(UNFLUSHED_LEASE, || checks::losing_holds(promote));
         }
+        self.promoted.set(Some(self.micros()));
         trace!("{:?} is promoted", self.primary());
         self.cut_off_standby(false);
     }

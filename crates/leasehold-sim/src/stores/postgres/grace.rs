@@ -1,4 +1,4 @@
-//! A model of `sql/grace.sql`, whose decisions are those of the library's pure rules.
+//! A model of `sql/grace.sql` and `sql/reclaim.sql`, whose decisions are those of the library's pure rules.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use leasehold::Mode;
 use leasehold::stores::grace::{Period, Verdict, reclaim};
 use serde_json::Value as Json;
 
-use super::rules::{REPLY, Transaction, bytea, claim_id, claim_of, item_of, number, sorted};
+use super::rules::{REPLY, Transaction, bytea, can_join, claim_id, claim_of, item_of, number, sorted};
 use super::tables::{Claim, Holder, SECOND};
 use super::wire::{Table, blob, int8};
 use crate::report::short;
@@ -15,12 +15,23 @@ use crate::trace;
 pub(super) const SUBMIT_WITH_GRACE: &str = "submit_with_grace($1::json, $2::regclass, ";
 pub(super) const GRACE_LEFT: &str = "grace_left(";
 const CONDITION: &str = " WHERE (SELECT \"leasehold\".grace_left(";
+const TIMELINE_CONDITION: &str = " WHERE (SELECT CASE WHEN pg_is_in_recovery() THEN true \
+    ELSE starts_with(pg_walfile_name(pg_current_wal_lsn()), '";
+
+/// The kind of grace period in which a reclaim arrives.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rules {
+    Option,
+    Default,
+}
 
 /// A statement, taken apart into its function and what it says about the grace.
 pub(super) struct Call<'a> {
     pub(super) function: &'a str,
     pub(super) length: Option<Duration>,
     pub(super) is_skipped_in_grace: bool,
+    /// It is skipped on any other timeline.
+    pub(super) timeline: Option<u32>,
 }
 
 impl<'a> Call<'a> {
@@ -28,12 +39,14 @@ impl<'a> Call<'a> {
         let own =
             [SUBMIT_WITH_GRACE, GRACE_LEFT].into_iter().find_map(|it| Some((it, call.strip_prefix(it)?)));
         let Some((function, rest)) = own.or_else(|| call.split_once(CONDITION)) else {
-            return Self { function: call, length: None, is_skipped_in_grace: false };
+            let (function, timeline) = call.split_once(TIMELINE_CONDITION).unwrap_or((call, ""));
+            let timeline = timeline.strip_suffix("') END)").and_then(|hex| u32::from_str_radix(hex, 16).ok());
+            return Self { function, length: None, is_skipped_in_grace: false, timeline };
         };
         let (length, test) = rest.split_once(')').expect("the end of the arguments");
         assert!(["", ") = 0", ") IS NOT NULL"].contains(&test), "the stand-in does not know {call}");
         let length = Some(Duration::from_micros(length.parse().expect("a length")));
-        Self { function, length, is_skipped_in_grace: test == ") = 0" }
+        Self { function, length, is_skipped_in_grace: test == ") = 0", timeline: None }
     }
 }
 
@@ -89,7 +102,7 @@ impl Transaction<'_> {
     fn intercept(&mut self, request: &Json, is_in_grace: bool) -> Option<&'static str> {
         match (request["verb"].as_str(), is_in_grace && !is_note(request)) {
             (Some("reclaim"), applies) => {
-                Some(if applies && self.reclaim(request) { "reclaimed" } else { "not held" })
+                Some(if applies && self.reclaim(request, Rules::Option) { "reclaimed" } else { "not held" })
             }
             (Some("release"), true) => {
                 self.open(&bytea(&request["name"]));
@@ -100,12 +113,20 @@ impl Transaction<'_> {
         }
     }
 
-    fn reclaim(&mut self, request: &Json) -> bool {
+    pub(super) fn reclaim(&mut self, request: &Json, rules: Rules) -> bool {
         let (name, claim, token) =
             (bytea(&request["name"]), claim_of(request), number(&request["victim_token"]));
         self.open(&name);
         let has_tombstone = self.tables.tombstones.contains_key(&(name, claim.id.clone()));
+        let floor = self.tables.token_floor;
         let (own_token, now, lock) = (token + claim.tokens - 1, self.now, self.lock());
+        if rules == Rules::Default && lock.last_token.unwrap_or(floor) > own_token {
+            let mut others = lock.clone();
+            others.holders.remove(&claim.id);
+            if lock.holders.is_empty() || !can_join(&claim.mode, &others) {
+                return false;
+            }
+        }
         let held = lock.holders.values().next().map(|holder| kind_of(&holder.claim));
         let last_token = lock.last_token.unwrap_or(0);
         match reclaim(kind_of(&claim), own_token.unsigned_abs(), last_token.unsigned_abs(), held) {

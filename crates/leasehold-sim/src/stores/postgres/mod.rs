@@ -3,6 +3,7 @@
 //! A statement takes no time. Row locks matter only while a commit waits for a synchronous standby.
 
 mod cluster;
+mod default_grace;
 mod grace;
 mod list;
 mod recording;
@@ -24,7 +25,7 @@ use tokio::runtime::Handle;
 
 use crate::backend::{Backend, Hold};
 use crate::machine::Machine;
-use crate::plan::plan;
+use crate::plan::{grace_parameter, plan};
 use crate::random::{chance, pick};
 use crate::{checks, network, scheduler, trace};
 pub use cluster::{Cluster, Replication};
@@ -60,11 +61,7 @@ impl Postgres {
                 .to_string()
         };
         let hosts: Vec<String> = cluster.machines.iter().map(listen).collect();
-        let grace = plan().grace.map(|length| format!("&grace={}ms", length.as_millis())).unwrap_or_default();
-        Rc::new(Self {
-            url: format!("postgres://app@{}/locks?sslmode=disable{grace}", hosts.join(",")),
-            cluster,
-        })
+        Rc::new(Self { url: format!("postgres://app@{}/locks?sslmode=disable", hosts.join(",")), cluster })
     }
 }
 
@@ -75,7 +72,11 @@ impl Backend for Postgres {
 
     fn open(&self, runtime: Handle) -> LocalBoxFuture<'_, Result<Arc<dyn Store>>> {
         Box::pin(async move {
-            Ok(PostgresStore::connect(PostgresConfig::from_url(&self.url)?, runtime).await? as _)
+            Ok(PostgresStore::connect(
+                PostgresConfig::from_url(&format!("{}{}", self.url, grace_parameter()))?,
+                runtime,
+            )
+            .await? as _)
         })
     }
 
@@ -99,10 +100,10 @@ impl Backend for Postgres {
             }
             if has_standby && chance(0.6) {
                 cluster.cut_off_standby(true);
-                sleep(plan().long_delay()).await;
+                cluster.go_without_standby(plan().long_delay()).await;
                 if chance(0.5) {
                     cluster.cancel_statements();
-                    sleep(plan().long_delay()).await;
+                    cluster.go_without_standby(plan().long_delay()).await;
                 }
             }
             match fastrand::u8(..5) {

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::fmt::Write as _;
 
+use super::default_grace::Record;
 use super::tables::{Claim, Contact, Holder, Tables, Waiter};
 
 /// One request and all of its effects.
@@ -16,6 +17,8 @@ pub struct Exchange {
     pub now: i64,
     /// The number of promotions so far.
     pub timeline: u32,
+    /// Whether the server was a standby in the last two minutes.
+    pub was_standby: bool,
     /// When the server started, in microseconds.
     pub started: i64,
     /// If commits were lost just before it: the SQL that fills empty tables with what was left.
@@ -93,6 +96,13 @@ fn dump(tables: &Tables) -> String {
     }
     for ((name, id), expires) in &tables.tombstones {
         insert("tombstone", format!("{}, {}, {expires}", literal(name), literal(id)));
+    }
+    if let Some(Record { timeline, ends }) = tables.default_grace {
+        let key = format!(
+            "SELECT convert_to(format('%s %s {timeline:08X} 0', system_identifier, oid), 'UTF8') \
+             FROM pg_control_system(), pg_database WHERE datname = current_database()"
+        );
+        insert("tombstone", format!("'', ({key}), (1::bigint << 62) + {ends}"));
     }
     if let Some(period) = tables.grace {
         let (length, ends) = (period.length.as_micros(), period.ends.unwrap_or_default().as_micros());

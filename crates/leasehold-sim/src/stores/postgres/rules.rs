@@ -90,7 +90,7 @@ fn permits(mode: &str) -> Option<(u64, u64)> {
     count.parse().ok().zip(limit.parse().ok())
 }
 
-fn can_join(mode: &str, lock: &Lock) -> bool {
+pub(super) fn can_join(mode: &str, lock: &Lock) -> bool {
     let modes = || lock.holders.values().map(|holder| holder.claim.mode.as_str());
     let Some(held) = modes().next() else { return true };
     match permits(mode).filter(|_| permits(held).is_some()) {

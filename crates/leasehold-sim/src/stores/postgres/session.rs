@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Buf as _;
 use leasehold::clock::{Instant, now, timeout_at};
@@ -10,10 +11,11 @@ use leasehold::stores::postgres::DEFAULT_TIMEOUT;
 use tokio::io::AsyncReadExt as _;
 
 use super::cluster::{Activity, Cluster, Process, Replication};
+use super::default_grace::{QUESTION, RECLAIMS, statements};
 use super::grace::{Call, GRACE_LEFT, SUBMIT_WITH_GRACE};
 use super::list;
 use super::recording::{self, Exchange};
-use super::rules::{Item, REPLY, Transaction};
+use super::rules::{Item, REPLY, Transaction, sorted};
 use super::tables::Tables;
 use super::wire::Type::{Bool, Int4, Int8, Text};
 use super::wire::{self, Column, Kind, Request, Table, completion, elements, int4, int8, message};
@@ -35,13 +37,23 @@ const PROBE: &str = "SELECT pg_notify($1, $2)::text, $1 IN (SELECT pg_listening_
 const NOTIFY: &str = "SELECT count(pg_notify(channel, message)) FROM unnest($1, $2) n (channel, message)";
 const SETUP: &str = "SELECT pg_is_in_recovery() AS standby,";
 const IDENTITY: &str = "SELECT current_setting('leasehold.identity', true)";
-const SETTINGS: &str = "SELECT split_part(current_setting('server_version'), ' ', 1) AS version,";
+const ASYNCHRONOUS: &str = "SELECT WHERE current_setting('synchronous_commit')";
+const RESULT: &str = "SELECT current_setting('leasehold.result')";
 const SUBMIT: &str = "submit($1::json, $2::regclass)";
 const SHORTCUT: &str = "shortcut($1, $2, $3, $4, $5)";
 const RENEW: &str = "renew($1, $2, $3, $4)";
 const HEARTBEAT: &str = "heartbeat($1, $2, $3, $4, $5)";
 
 const COUNT: &[Column] = &[("count", Int8)];
+const SETUP_COLUMNS: &[Column] = &[
+    ("standby", Bool),
+    ("read_only", Bool),
+    ("direct", Bool),
+    ("plpgsql", Bool),
+    ("version", Text),
+    ("fsync", Bool),
+    ("synchronous", Bool),
+];
 
 /// The server has crashed.
 struct Crashed;
@@ -51,6 +63,8 @@ struct Session {
     pid: u32,
     /// The setting `leasehold.is_direct`.
     is_direct: Cell<bool>,
+    /// The setting `leasehold.result`.
+    result: String,
     /// The transaction's status, as in `ReadyForQuery`.
     status: u8,
     /// The SQL of the prepared statements, by name.
@@ -76,8 +90,14 @@ pub(super) async fn serve(cluster: Rc<Cluster>, mut connection: Connection) -> O
     cluster.processes.borrow_mut().insert(pid, process);
     let key = [pid.to_be_bytes(), [0; 4]].concat();
     connection.send(&[message(b'R', &[0; 4]), message(b'K', &key), message(b'Z', b"I")].concat());
-    let mut session =
-        Session { cluster, pid, is_direct: Cell::new(false), status: b'I', prepared: BTreeMap::new() };
+    let mut session = Session {
+        cluster,
+        pid,
+        is_direct: Cell::new(false),
+        result: String::new(),
+        status: b'I',
+        prepared: BTreeMap::new(),
+    };
     session.serve(&mut connection).await.ok()?;
     session.cluster.processes.borrow_mut().remove(&pid).map(drop)
 }
@@ -176,7 +196,9 @@ impl Session {
 
     async fn answer(&mut self, request: &Request<'_>, sql: &str) -> Result<Vec<u8>, Crashed> {
         let (reply, executes) = self.begin(request);
-        if let Some(call) = sql.strip_prefix(CALL).filter(|_| executes)
+        // Reclaims need rows and space, like `submit`.
+        let call = sql.strip_prefix(CALL).or_else(|| sql.contains(RECLAIMS).then_some(SUBMIT));
+        if let Some(call) = call.filter(|_| executes)
             && let Some(error) = self.refusal(call).await?
         {
             self.status = if self.status == b'T' { b'E' } else { b'I' };
@@ -187,7 +209,8 @@ impl Session {
         exchange.open_sessions = self.cluster.processes.borrow().keys().copied().collect();
         exchange.timeline = self.cluster.timeline.get();
         exchange.started = self.cluster.started.get();
-        for sql in sql.split("; ").filter(|_| executes) {
+        exchange.was_standby = self.cluster.was_standby();
+        for sql in statements(sql).into_iter().filter(|_| executes) {
             let reply = self.execute(sql, request, &mut exchange)?;
             exchange.reply.extend(reply);
         }
@@ -222,6 +245,9 @@ impl Session {
             "COMMIT" if std::mem::replace(&mut self.status, b'I') == b'E' => {
                 return Ok(completion("ROLLBACK"));
             }
+            "DO" if sql.starts_with(QUESTION) || sql.starts_with(RECLAIMS) => {
+                self.result = self.run_block(sql, exchange);
+            }
             "COMMIT" | "SET" | "DO" => {}
             "LISTEN" | "UNLISTEN" => self.process(|process| process.channel = channel)?,
             _ => return Ok(self.select(sql, &request.parameters, exchange).encode(request.kind)),
@@ -229,10 +255,59 @@ impl Session {
         Ok(completion(verb))
     }
 
+    fn client(&self) -> Machine {
+        self.cluster.processes.borrow()[&self.pid].connection.client()
+    }
+
+    /// Runs a function of the schema, and tells the checks if it grants a lock.
+    fn call_and_report(&self, call: &str, parameters: &[Option<&[u8]>], exchange: &mut Exchange) -> Table {
+        let holders = || -> Vec<_> {
+            checks::names().iter().flat_map(|name| self.cluster.holds(name)).map(|hold| hold.id).collect()
+        };
+        let (before, mut run) = (holders(), || self.call(call, parameters, exchange));
+        let has_reclaims = call.starts_with(SUBMIT_WITH_GRACE)
+            && sorted(parameters[0].expect("requests")).iter().any(|request| request["verb"] == "reclaim");
+        let table = if has_reclaims && plan().grace.is_none() {
+            checks::reclaiming(self.client(), run)
+        } else {
+            run()
+        };
+        if holders().iter().any(|id| !before.contains(id)) {
+            checks::claim_arrives(Machine::current(), self.client());
+        }
+        table
+    }
+
+    fn run_block(&self, block: &str, exchange: &mut Exchange) -> String {
+        assert_eq!(Machine::current(), self.cluster.primary(), "a standby is asked about its grace period");
+        let run = |tables: &mut Tables| {
+            let mut transaction = Transaction::new(tables, exchange.now, None, &[], exchange.started);
+            let result = if block.starts_with(QUESTION) {
+                transaction.default_grace(block, exchange.timeline, exchange.was_standby)
+            } else {
+                transaction.default_reclaim(block)
+            };
+            exchange.needs_flush = transaction.needs_flush;
+            result
+        };
+        let result = checks::reclaiming(self.client(), || self.cluster.commit(run));
+        trace!("   {result}");
+        if let ["recorded", _, ends, _] = result.split(' ').collect::<Vec<_>>()[..] {
+            let left = ends.parse::<i64>().expect("a time") - exchange.now;
+            checks::period_reported(Machine::current(), Duration::from_micros(left.try_into().unwrap_or(0)));
+        }
+        if exchange.needs_flush {
+            self.cluster.flush();
+        }
+        result
+    }
+
     fn select(&self, sql: &str, parameters: &[Option<&[u8]>], exchange: &mut Exchange) -> Table {
         let (cluster, parameter) = (&self.cluster, |at: usize| parameters[at].expect("a value"));
         match sql {
             "SELECT" => Table::of_row(&[], &[]),
+            _ if sql.starts_with(ASYNCHRONOUS) => Table { columns: &[], rows: Vec::new() },
+            RESULT => Table::of_row(&[("current_setting", Text)], &[self.result.as_bytes()]),
             _ if sql.starts_with(STATE) => Table::of_row(
                 &[
                     ("version", Int4),
@@ -249,9 +324,10 @@ impl Session {
                 Table::of_row(&[("may_upgrade", Bool), ("is_outdated", Bool)], &[&[1], &[0]])
             }
             // It follows `grace_left`, and all clients have one length.
-            GRACE_LENGTH => {
-                Table::of_row(&[("span", Int8)], &[&int8(plan().grace.expect("a grace").as_micros())])
-            }
+            GRACE_LENGTH => Table::of_row(
+                &[("span", Int8)],
+                &[&int8(plan().longest_grace().expect("a grace").as_micros())],
+            ),
             PROBE => {
                 self.notify(parameter(0), parameter(1), exchange);
                 Table::of_row(&[("pg_notify", Text), ("is_listening", Bool)], &[b"", &[0]])
@@ -263,24 +339,29 @@ impl Session {
                 }
                 Table::of_row(COUNT, &[&int8(channels.len())])
             }
-            _ if sql.starts_with(SETUP) => {
-                let is_standby = Machine::current() != cluster.primary();
-                let role = Some(vec![if is_standby { b't' } else { b'f' }]);
-                self.is_direct.set(!cluster.is_pooled && sql.contains("'leasehold.is_direct', 'on'"));
-                let direct = (!cluster.is_pooled).then(|| vec![b't']);
-                let columns = &[("standby", Bool), ("read_only", Bool), ("direct", Bool), ("plpgsql", Bool)];
-                Table { columns, rows: vec![vec![role.clone(), role, direct, Some(vec![b't'])]] }
-            }
+            _ if sql.starts_with(SETUP) => self.set_up(sql),
             _ if sql.starts_with(IDENTITY) => {
                 let identity = format!("1/{:08X}", cluster.timeline.get());
                 Table::of_row(&[("current_setting", Text)], &[identity.as_bytes()])
             }
-            _ if sql.starts_with(SETTINGS) => Table::of_row(
-                &[("version", Text), ("fsync", Bool), ("is_asynchronous", Bool)],
-                &[b"15.0", &[1], &[u8::from(cluster.replication != Replication::Synchronous)]],
-            ),
-            _ => self.call(sql.strip_prefix(CALL).unwrap_or(sql), parameters, exchange),
+            _ => self.call_and_report(sql.strip_prefix(CALL).unwrap_or(sql), parameters, exchange),
         }
+    }
+
+    fn set_up(&self, sql: &str) -> Table {
+        let (cluster, flag) = (&self.cluster, |is_on: bool| Some(vec![if is_on { b't' } else { b'f' }]));
+        self.is_direct.set(!cluster.is_pooled && sql.contains("'leasehold.is_direct', 'on'"));
+        let is_standby = Machine::current() != cluster.primary();
+        let row = vec![
+            flag(is_standby),
+            flag(is_standby),
+            flag(true).filter(|_| !cluster.is_pooled),
+            flag(true),
+            Some(b"15.0".to_vec()),
+            flag(true),
+            flag(cluster.replication == Replication::Synchronous),
+        ];
+        Table { columns: SETUP_COLUMNS, rows: vec![row] }
     }
 
     fn call(&self, call: &str, parameters: &[Option<&[u8]>], exchange: &mut Exchange) -> Table {
@@ -309,7 +390,10 @@ impl Session {
             };
             (0..ids.len()).map(|at| item(at).expect("an item")).collect()
         };
-        let Call { function: call, length, is_skipped_in_grace } = Call::parse(call);
+        let Call { function: call, length, is_skipped_in_grace, timeline } = Call::parse(call);
+        if timeline.is_some_and(|timeline| timeline != exchange.timeline) {
+            return Table { columns: REPLY, rows: Vec::new() };
+        }
         let table = self.cluster.commit(|tables| {
             let session = self.is_direct.get().then_some(self.pid);
             let mut transaction =

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use leasehold::stores::grace::Period;
 
+use super::default_grace::Record;
 use super::wire::Bytes;
 
 pub(super) const SECOND: i64 = 1_000_000;
@@ -88,6 +89,7 @@ pub(super) struct Tables {
     pub(super) token_floor: i64,
     /// Its incarnation is the timeline and the server's start.
     pub(super) grace: Option<Period<(u32, i64)>>,
+    pub(super) default_grace: Option<Record>,
 }
 
 impl Tables {

@@ -12,7 +12,7 @@ use leasehold_sim::stores::STORES;
 use leasehold_sim::stores::postgres::{Exchange, message, next_message, next_text, record};
 
 /// The replay ends when it has seen all of these in requests or replies, and at least `EXCHANGES`.
-const VARIETY: [&str; 21] = [
+const VARIETY: [&str; 24] = [
     "granted",
     "queued",
     "busy",
@@ -34,6 +34,9 @@ const VARIETY: [&str; 21] = [
     "grace_left(",
     "in grace",
     "reclaimed",
+    "recorded 00000001 ",
+    "DO $default_reclaim$",
+    "starts_with(",
 ];
 const EXCHANGES: usize = 2_000;
 
@@ -45,6 +48,15 @@ const CONTROLS: &str = "
     CREATE SEQUENCE timeline MINVALUE 0; CREATE SEQUENCE started MINVALUE 0;
     CREATE OR REPLACE FUNCTION incarnation(writer text) RETURNS text LANGUAGE sql
       AS $$ SELECT t.last_value || '/' || s.last_value FROM leasehold.timeline t, leasehold.started s $$;
+    CREATE SEQUENCE was_standby MINVALUE 0;
+    ALTER FUNCTION pg_walfile_name RENAME TO real_walfile_name;
+    ALTER FUNCTION pg_last_wal_receive_lsn RENAME TO real_receive_lsn;
+    ALTER FUNCTION pg_last_xact_replay_timestamp RENAME TO real_replay_timestamp;
+    CREATE FUNCTION pg_catalog.pg_walfile_name(pg_lsn) RETURNS text LANGUAGE sql
+      AS $$ SELECT lpad(upper(to_hex(last_value)), 8, '0') FROM leasehold.timeline $$;
+    CREATE FUNCTION pg_catalog.pg_last_wal_receive_lsn() RETURNS pg_lsn LANGUAGE sql
+      AS $$ SELECT '0/1'::pg_lsn FROM leasehold.was_standby WHERE last_value = 1 $$;
+    CREATE FUNCTION pg_catalog.pg_last_xact_replay_timestamp() RETURNS timestamptz LANGUAGE sql AS 'SELECT now()';
     CREATE OR REPLACE FUNCTION require_flush() RETURNS text LANGUAGE sql
       AS $$ SELECT nextval('leasehold.flushes')::text $$;
     DO $$ BEGIN EXECUTE replace(pg_get_functiondef('submit'::regproc),
@@ -95,9 +107,12 @@ fn messages(mut bytes: &[u8]) -> Vec<Message> {
 
 /// Leaves out what the request does not determine.
 fn normalized(mut reply: Vec<Message>, request: &[u8]) -> Vec<Message> {
-    reply.retain(|(kind, _)| {
-        *kind != 'D' || !(contains(request, "server_version") || contains(request, "AS identity"))
-    });
+    reply.retain(|(kind, _)| *kind != 'D' || !contains(request, "AS identity"));
+    if contains(request, "server_version") {
+        // The version and the settings follow four flags.
+        let flags = r"\x00\x07".len() + 4 * r"\x00\x00\x00\x01t".len();
+        reply.iter_mut().filter(|(kind, _)| *kind == 'D').for_each(|(_, row)| row.truncate(flags));
+    }
     if contains(request, "renew(") || contains(request, "heartbeat(") {
         // Their rows come from joins.
         reply.sort();
@@ -206,11 +221,11 @@ impl Replayer {
         if let Some(survivors) = &exchange.survivors {
             self.control.sql(&format!("{RESET}; {survivors}"));
         }
-        let (Exchange { session, now, timeline, started, .. }, cleans_up) =
-            (exchange, u8::from(exchange.cleans_up));
+        let Exchange { session, now, timeline, started, .. } = exchange;
+        let [cleans_up, was_standby] = [exchange.cleans_up, exchange.was_standby].map(u8::from);
         self.control.sql(&format!(
             "SELECT setval('now', {now}), setval('timeline', {timeline}), setval('started', {started}), \
-             setval('cleans_up', {cleans_up}), setval('pid', {session})"
+             setval('cleans_up', {cleans_up}), setval('was_standby', {was_standby}), setval('pid', {session})"
         ));
         let connect = || self.idle.pop().unwrap_or_else(|| Backend::connect(self.server.port()));
         let reply = self.sessions.entry(exchange.session).or_insert_with(connect).call(&adapted(exchange));

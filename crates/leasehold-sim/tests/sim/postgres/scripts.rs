@@ -39,6 +39,11 @@ async fn release(process: &Rc<Process>, held: Held) {
     process.run(async move |process| process.store.release(&held).await).await.unwrap();
 }
 
+async fn outlast_the_default_grace(process: &Rc<Process>) {
+    sleep(ms(100)).await;
+    sleep(acquire(process, &claim(secs(60))).await.unwrap_err().grace_left().unwrap() + ms(100)).await;
+}
+
 fn first_connection(process: &Process) -> Gate {
     connections(process.machine)[0]
 }
@@ -123,7 +128,7 @@ fn grant_that_the_synchronous_standby_lacks_is_not_reported() {
         postgres.cluster.cancel_statements();
         assert_eq!(reply.await.unwrap_err().kind(), ErrorKind::Unknown);
         postgres.cluster.fail_over(secs(10));
-        sleep(ms(100)).await;
+        outlast_the_default_grace(&other).await;
         take(&other, &claim(secs(60))).await;
     });
     assert_eq!(report.branches[&Branch::UnreplicatedCommit], 1);
@@ -171,7 +176,7 @@ fn claim_whose_release_was_undone_gets_its_former_token() {
         let held = take(&process, &claim).await;
         release(&process, held.clone()).await;
         postgres.cluster.fail_over(secs(10));
-        sleep(ms(100)).await;
+        outlast_the_default_grace(&process).await;
         assert_eq!(take(&process, &claim).await.token, held.token);
     });
 }
