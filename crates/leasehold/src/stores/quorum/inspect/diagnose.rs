@@ -104,13 +104,19 @@ impl Quorum {
                 ),
             ));
         }
-        if self.guarantees().grace.is_some() {
-            return findings;
+        let (check, guarantees) = (Check("restart"), self.guarantees());
+        if guarantees.default_grace {
+            findings.push(check.note(
+                "a node that lost its data grants nothing for a few seconds, while running holders reclaim their locks",
+                "a frozen or cut-off holder's lock can still be granted again: follow each node's advice on grace, \
+                 delay the node's start by the longest TTL, or persist every write",
+            ));
+        } else if guarantees.grace.is_none() {
+            findings.push(check.note(
+                "a node that lost its data must stay offline for the longest TTL in use",
+                "otherwise a held lock can be granted again; follow each node's advice on grace, delay the node's start, or persist every write",
+            ));
         }
-        findings.push(Check("restart").note(
-            "a node that lost its data must stay offline for the longest TTL in use",
-            "otherwise a held lock can be granted again; follow each node's advice on grace, delay the node's start, or persist every write",
-        ));
         findings
     }
 }

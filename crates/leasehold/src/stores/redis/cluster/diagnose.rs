@@ -8,6 +8,9 @@ use super::ClusterStore;
 use super::nodes::Node;
 use super::seeds;
 use crate::clock;
+use crate::clock::task::join_all;
+use crate::store::grace::Protection;
+use crate::store::grace::default::Obstacle;
 use crate::stores::common::round_trip;
 use crate::stores::redis::client::connection::subscription::PushSupport;
 use crate::stores::redis::client::error::Rejection;
@@ -25,15 +28,22 @@ impl ClusterStore {
         }
         let masters = self.nodes.masters();
         let mut findings = vec![self.state(&masters).await, self.slots(masters.len())];
-        findings.extend(grace::judge(&self.nodes.config.node, self.read_grace(false).await, true));
-        findings.extend(self.node_timeout(&masters).await);
+        let timeout = self.node_timeout(&masters).await;
         // With a hash tag in the prefix, the other masters have no locks, and would redirect every probe.
         let probed = match self.keyspace.only_slot() {
             Some(slot) => self.nodes.owner(slot).map(|node| (node, slot)).into_iter().collect(),
             None => masters,
         };
+        let protection = weakest_protection(&probed).await;
+        findings.extend(grace::judge(
+            &self.nodes.config.node,
+            self.read_grace(false).await,
+            &protection,
+            true,
+        ));
+        findings.extend(timeout);
         for (node, slot) in &probed {
-            match self.node(node, *slot).await {
+            match self.node(node, *slot, &protection).await {
                 Ok(found) => findings.extend(found),
                 Err(error) => findings.push(Check(&format!("node {}", node.endpoint)).failure(
                     error,
@@ -104,11 +114,11 @@ impl ClusterStore {
         }
     }
 
-    async fn node(&self, node: &Node, slot: u16) -> Result<Vec<Finding>> {
+    async fn node(&self, node: &Node, slot: u16, protection: &Protection) -> Result<Vec<Finding>> {
         let info = ServerInfo::fetch(&node.store.client.connector).await?;
         let mut findings = vec![role(&info)];
         findings.extend(Some(diagnose::version(&info)).filter(|found| found.severity != Severity::Good));
-        findings.extend(diagnose::storage(&info, &self.nodes.config.node));
+        findings.extend(diagnose::storage(&info, &self.nodes.config.node, protection));
         // Use one of the node's slots, or the probes would be redirected.
         let (tag, id) = (slot_tag(slot), clock::claim_id());
         let name = Name::new(format!("leasehold-probe-{{{tag}}}-{id}"))?;
@@ -175,12 +185,25 @@ impl ClusterStore {
     }
 }
 
+/// The least settled protection of any master that answers.
+async fn weakest_protection(masters: &[(Node, u16)]) -> Protection {
+    let looks = masters.iter().map(|(node, _)| node.store.client.connector.protection());
+    let rank = |protection: &Protection| match protection {
+        Protection::Off | Protection::Lacking(_) => 0,
+        Protection::Running(_) => 1,
+        Protection::Due(_) => 2,
+        Protection::Ready => 3,
+    };
+    let weakest = join_all(looks.collect()).await.into_iter().flatten().min_by_key(rank);
+    weakest.unwrap_or_else(|| Protection::Lacking(Obstacle::Server("no master responds".into())))
+}
+
 fn role(info: &ServerInfo) -> Finding {
     let check = Check("role");
     match (info.is_replica(), info.replicas()) {
         (true, _) => check.warning("demoted to replica", "the cluster has just changed: check again in a moment"),
         (false, Some(0)) => check.warning("master without replicas", "if it fails, locks in its slots are unavailable; all locks are, unless cluster-require-full-coverage is no"),
-        (false, Some(replicas)) => check.note(format!("master, replicas: {replicas}"), "replication is asynchronous: a failover can lose the last grants; let the resource check tokens"),
+        (false, Some(replicas)) => check.note(format!("master, replicas: {replicas}"), diagnose::ASYNCHRONOUS),
         (false, None) => check.note("not reported by the node (INFO)", "grant INFO to see its replicas"),
     }
 }

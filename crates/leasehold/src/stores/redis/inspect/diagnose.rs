@@ -6,6 +6,8 @@ use redis::{Cmd, Pipeline, Value};
 
 use super::masters;
 use crate::clock;
+use crate::store::grace::Protection;
+use crate::store::grace::default::Obstacle;
 use crate::stores::common::round_trip;
 use crate::stores::redis::client::Client;
 use crate::stores::redis::client::connection::Connection;
@@ -16,13 +18,15 @@ use crate::stores::redis::config::RedisConfig;
 use crate::stores::redis::format::keys::{SLOTS, slot_tag};
 use crate::stores::redis::format::reply::{self, server_time};
 use crate::stores::redis::grace;
-use crate::types::{Check, Escaped, Finding, Name, Persistence, Result, Severity};
+use crate::types::{Check, Error, Escaped, Finding, Name, Persistence, Result, Severity};
 
 const SAMPLED_SLOTS: usize = 256;
 /// The largest `maxmemory` for which `keep_tokens` is suggested.
 const SMALL_MEMORY: u64 = 256 << 20;
 /// What one new name a second takes by default: the bytes of a last token, for 80 minutes.
 const BYTES_PER_NAME_RATE: u64 = 184 * 80 * 60;
+pub(crate) const ASYNCHRONOUS: &str = "replication is asynchronous: a failover can lose the last grants, unless their \
+    holders reclaim them in a grace period; let the resource check tokens";
 const SET_LOCK: &str = "SET on the lock's key";
 const SET_SIDE: &str = "SET on the keys leasehold:*";
 const PUBLISH: &str = "PUBLISH on the channels leasehold:*";
@@ -55,8 +59,10 @@ async fn check_server(client: &Client) -> Result<(Vec<Finding>, Arc<Connection>,
     findings.push(login(client, &connection).await?);
     let info = ServerInfo::fetch(&client.connector).await?;
     findings.extend([version(&info), role(&info)]);
-    findings.extend(storage(&info, &client.context.config));
-    findings.extend(grace::findings(client, &info).await);
+    let unread = |error: Error| Protection::Lacking(Obstacle::Server(error.brief()));
+    let protection = client.connector.protection().await.unwrap_or_else(unread);
+    findings.extend(storage(&info, &client.context.config, &protection));
+    findings.extend(grace::findings(client, &info, &protection).await);
     findings.extend(slots(client, &connection, &info).await?);
     findings.extend(proxy(&info));
     findings.push(clock_skew(client, &connection).await?);
@@ -351,12 +357,13 @@ pub(crate) fn version(info: &ServerInfo) -> Finding {
 }
 
 /// Whether the server can lose locks in a restart, or when it is full.
-pub(crate) fn storage(info: &ServerInfo, config: &RedisConfig) -> Vec<Finding> {
+pub(crate) fn storage(info: &ServerInfo, config: &RedisConfig, protection: &Protection) -> Vec<Finding> {
     if info.is_kvrocks() {
         let meaning = "a crash of the machine can lose recent locks unless rocksdb.write_options.sync is yes";
         return vec![Check("persistence").note("RocksDB, which evicts nothing", meaning)];
     }
-    let mut findings = vec![persistence(info, config.grace.is_some()), eviction(info), memory(info)];
+    let mut findings =
+        vec![persistence(info, lost_at_restart(config, protection)), eviction(info), memory(info)];
     findings.extend(released_names(info, config));
     let unknown = info.unknown_settings();
     if !unknown.is_empty() {
@@ -374,7 +381,7 @@ fn role(info: &ServerInfo) -> Finding {
         ),
         (Some("master"), Some(replicas)) => check.note(
             format!("master with {replicas} replicas"),
-            "replication is asynchronous: a failover can lose the last grants; let the resource check tokens",
+            ASYNCHRONOUS,
         ),
         (Some(role), _) if role != "master" => check.failure(
             format!("a replica ({role})"),
@@ -382,18 +389,23 @@ fn role(info: &ServerInfo) -> Finding {
         ),
         _ => check.note(
             "not reported by the server (INFO)",
-            "grant INFO to see whether a failover can lose a lock, and to let holders reconnect while DNS is down",
+            "grant INFO for the grace period, to see whether a failover can lose a lock, and to let holders reconnect while DNS is down",
         ),
     }
 }
 
-fn persistence(info: &ServerInfo, has_grace: bool) -> Finding {
+fn lost_at_restart(config: &RedisConfig, protection: &Protection) -> &'static str {
+    match protection {
+        _ if config.grace.is_some() => "pauses and finished runs of jobs, which a grace does not protect",
+        Protection::Off | Protection::Lacking(_) => {
+            "locks, so two jobs can run at once, and also pauses and finished runs"
+        }
+        _ => "locks that no running holder reclaims, and also pauses and finished runs of jobs",
+    }
+}
+
+fn persistence(info: &ServerInfo, lost: &str) -> Finding {
     let check = Check("persistence");
-    let lost = if has_grace {
-        "pauses and finished runs of jobs, which a grace does not protect"
-    } else {
-        "locks, so two jobs can run at once, and also pauses and finished runs"
-    };
     let mut finding = match info.persistence() {
         Persistence::Durable => check.good("append-only file, fsync always", "locks survive a restart"),
         Persistence::Log => check

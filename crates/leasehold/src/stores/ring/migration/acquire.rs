@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::ballots::too_many_claims;
-use super::holder::true_holder;
+use super::holder::{holder_given, read, true_holder};
 use super::renew::merge_renewals;
 use super::{Migrations, Pair, RETENTION, Side, Waits};
 use crate::clock::host::{self, Branch};
@@ -222,7 +222,14 @@ impl Migrations {
         }
         match reply {
             Ok(Acquired::Busy(holder)) => {
-                Ok(Acquired::Busy(true_holder(pair.new, &claim.name, holder).await))
+                // The same goes for a default grace period. A waiter meets that itself once it has the old node.
+                let view = read(pair.new, &claim.name, &holder).await;
+                if view.as_ref().is_some_and(|view| view.grace_left.is_some())
+                    && let Some(refusal) = Box::pin(default_refusal(pair.new, claim)).await
+                {
+                    return Err(self.withdraw(pair, claim, refusal).await?);
+                }
+                Ok(Acquired::Busy(holder_given(view, holder)))
             }
             // A quorum counts this reply as a vote, so it needs the true holder. Other waiters skip the extra
             // read.
@@ -352,6 +359,15 @@ async fn grace_left(node: &dyn Store, claim: &Claim) -> Option<Duration> {
     // A grace concerns all names, and a free one is the cheapest to read.
     let page = node.inspect(&Query::One(Name::new("grace probe").ok()?)).await.ok()?;
     page.items.first()?.grace_left
+}
+
+/// The error that the node would give the claim during a default grace period. Only that says whether the caller must
+/// wait as a newcomer.
+async fn default_refusal(node: &dyn Store, claim: &Claim) -> Option<Error> {
+    // Revoking a hold that does not exist changes nothing, and is refused like a claim.
+    let stranger = || Claim::new(claim.name.clone(), clock::claim_id(), claim.ttl);
+    let reply = node.revoke(&Held::unanswered(&stranger()), &stranger()).await;
+    reply.err().filter(|error| error.default_grace().is_some())
 }
 
 /// The smallest ballot that exceeds every token that either node has reserved for the claim.

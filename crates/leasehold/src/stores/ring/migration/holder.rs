@@ -4,8 +4,13 @@ use crate::store::Store;
 use crate::types::{Holder, LockView, Name, Query};
 
 /// Who has the lock, given who has its old node. That claim may only be waiting at the `new` one.
-pub(crate) async fn true_holder(new: &dyn Store, name: &Name, mut at_old: Holder) -> Holder {
-    let Some(view) = read(new, name, &at_old).await else { return at_old };
+pub(crate) async fn true_holder(new: &dyn Store, name: &Name, at_old: Holder) -> Holder {
+    holder_given(read(new, name, &at_old).await, at_old)
+}
+
+/// The same, given what [`read`] has found on the new node.
+pub(super) fn holder_given(view: Option<LockView>, mut at_old: Holder) -> Holder {
+    let Some(view) = view else { return at_old };
     let is_waiting = view.queue.iter().any(|waiter| Some(waiter.id) == at_old.id);
     if is_waiting && let Some(at_new) = view.holders().next() {
         return at_new.clone();
@@ -23,7 +28,7 @@ pub(crate) async fn correct_token(nodes: &[&dyn Store], name: &Name, holder: &mu
     }
 }
 
-async fn read(node: &dyn Store, name: &Name, holder: &Holder) -> Option<LockView> {
+pub(super) async fn read(node: &dyn Store, name: &Name, holder: &Holder) -> Option<LockView> {
     if !holder.mode.is_exclusive() {
         // Reading a whole group would make each `Busy` cost time in proportion to its size.
         return None;

@@ -1,0 +1,91 @@
+-- Reads the default grace period, and starts it if told to. A client calls this once for each connection.
+--
+-- The record is `<incarnation> <cause> <start ms> <length ms>`, and later only `<incarnation>`.
+--
+-- KEYS: the record.
+-- ARGV: 'look', 'ask' or 'start'; the last record that the client knows of this server, if any; 'local' or 'remote' for
+-- the server's address; and the record's TTL in ms, or 0.
+--
+-- Returns an error, or one of these:
+--
+--   {'over', record}                 the record says that this incarnation has had its period
+--   {'restored', record}             it has had one, although the record did not say so
+--   {'due', incarnation, cause}      unless the verb is 'start'
+--   {cause, record, start ms, length ms, ms since the start}
+local Reply = require 'server.reply'
+local Time = require 'server.time'
+
+-- A restart closes the holders' connections, and they dial up to four times a second. A replaced master may only fall
+-- silent, which takes them up to 5 s to notice. An empty server on this machine is most often a new one, for a test.
+local FIRST_LOCAL_MS = 1000
+local RESTART_MS = 3000
+local PROMOTION_MS = 6000
+
+local key, verb, known, is_local, ttl = KEYS[1], ARGV[1], ARGV[2], ARGV[3] == 'local', ARGV[4]
+
+-- Returns the text, or nil and the reason.
+local function info(section)
+  local _, reply = pcall(redis.pcall, 'INFO', section)
+  if type(reply) == 'string' then return reply end
+  return nil, type(reply) == 'table' and reply.err
+end
+
+local function write(record)
+  if verb == 'look' then return nil end
+  if ttl == '0' then return redis.pcall('SET', key, record) end
+  return redis.pcall('SET', key, record, 'PX', ttl)
+end
+
+local server, refusal = info('server')
+if not server then return redis.error_reply('NOINFO ' .. (refusal or 'no reply')) end
+local replication = info('replication') or ''
+-- The first changes with each restart, and the second with each promotion. Neither does with a backup.
+local run_id = string.match(server, 'run_id:(%x+)') or string.match(replication, 'master_replid:(%x+)')
+local former_id = string.match(replication, 'master_replid2:0*([1-9a-f]%x*)')
+if not run_id then return redis.error_reply('NOINFO no run_id') end
+-- A replica must not use up the period of its promotion. It tries a write, and so reports READONLY.
+local role = string.find(replication, 'role:slave', 1, true) and 'replica' or 'master'
+local incarnation = run_id .. '-' .. (former_id or '0') .. '-' .. role
+
+-- A master forgets its former id after `repl-backlog-ttl` without replicas, which is no new incarnation.
+local function is_current(record)
+  local its_run_id, its_former_id, its_role = string.match(record, '^(%x+)%-(%x+)%-(%a+)')
+  return its_run_id == run_id and its_role == role and (its_former_id == former_id or not former_id)
+end
+
+local stored = redis.pcall('GET', key)
+if Reply.is_error(stored) then return stored end
+if stored == incarnation then return {'over', stored} end
+
+-- The client's copy stands in for a record that was flushed or evicted, or whose slot has moved.
+local record = stored and is_current(stored) and stored or is_current(known) and known
+local cause, start, length = string.match(record or '', ' (%a+) (%d+) (%d+)$')
+local now = Time.read_ms()
+if cause then
+  -- However far the clock has gone back, at most one length is left.
+  start, length = math.min(start, now), tonumber(length)
+elseif record then
+  write(incarnation)
+  return {'restored', incarnation}
+elseif former_id then
+  cause, start, length = 'promoted', now, PROMOTION_MS
+elseif stored then
+  cause, start, length = 'restarted', now, RESTART_MS
+else
+  cause, start, length = 'empty', now, FIRST_LOCAL_MS
+end
+if not record and verb ~= 'start' then return {'due', incarnation, cause} end
+
+local elapsed = now - start
+local is_running = elapsed < length
+-- A client that knows an earlier incarnation proves that the server is not new.
+local may_have_lost_locks = not is_local or known ~= '' and not is_current(known)
+if is_running and may_have_lost_locks and verb ~= 'look' then length = math.max(length, RESTART_MS) end
+
+-- The times outlast the period, because clients resume in the order of their arrival.
+local updated = string.format('%s %s %.0f %.0f', incarnation, cause, start, length)
+if elapsed >= 2 * length then updated = incarnation end
+local set = updated ~= stored and write(updated)
+-- A period whose start is not recorded would never end.
+if is_running and Reply.is_error(set) then return set end
+return {cause, updated, start, length, elapsed}
