@@ -28,7 +28,7 @@ pub(crate) struct RenewArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
     pub(crate) ttl: Duration,
 
-    /// Allow a --ttl above the store's grace. After a restart or failover, the lock can then get a second holder
+    /// Allow a --ttl above the grace in the store's URL. After a restart or failover, the lock can then get a second holder
     #[arg(long)]
     beyond_grace: bool,
 

@@ -131,7 +131,7 @@ macro_rules! option_methods {
 
         /// Sets whether a TTL or an extension may be longer than the store's
         /// [grace period](crate::store::Guarantees::grace). **Such a lease is not protected**: after a restart or
-        /// failover, a second holder can get the lock. Without a grace period, this has no effect.
+        /// failover, a second holder can get the lock. Without a length in the URL's `grace`, this has no effect.
         ///
         /// # Default
         /// False: a longer lease is `Invalid`.
@@ -142,7 +142,8 @@ macro_rules! option_methods {
 
         /// Sets whether the lock is renewed in the background while its guard lives. Without renewal it
         /// expires after one TTL, and its guard may not notice if the store
-        /// [loses the lock](crate#what-a-lock-cannot-promise) before that.
+        /// [loses the lock](crate#what-a-lock-cannot-promise) before that. If it does notice during a grace period,
+        /// it reclaims the lock for the time that it has left.
         ///
         /// After a wait, both the lease and [`max_hold`](Self::max_hold) count from the waiter's last request. If
         /// that costs more than a tenth of the TTL, the lease is extended once in the background, up to `max_hold`.
