@@ -38,54 +38,67 @@ end
 
 local server, refusal = info('server')
 if not server then return redis.error_reply('NOINFO ' .. (refusal or 'no reply')) end
-local replication = info('replication') or ''
--- The first changes with each restart, and the second with each promotion. Neither does with a backup.
-local run_id = string.match(server, 'run_id:(%x+)') or string.match(replication, 'master_replid:(%x+)')
-local former_id = string.match(replication, 'master_replid2:0*([1-9a-f]%x*)')
+
+-- The first id changes with each restart, and the second with each promotion. Neither does with a backup.
+local function identify(replication)
+  return string.match(server, 'run_id:(%x+)') or string.match(replication, 'master_replid:(%x+)'),
+    string.match(replication, 'master_replid2:0*([1-9a-f]%x*)'),
+    -- A replica must not use up the period of its promotion. It tries a write, and so reports READONLY.
+    string.find(replication, 'role:slave', 1, true) and 'replica' or 'master'
+end
+
+local run_id, former_id, role = identify(info('replication') or '')
 if not run_id then return redis.error_reply('NOINFO no run_id') end
--- A replica must not use up the period of its promotion. It tries a write, and so reports READONLY.
-local role = string.find(replication, 'role:slave', 1, true) and 'replica' or 'master'
 local incarnation = run_id .. '-' .. (former_id or '0') .. '-' .. role
 
 -- A master forgets its former id after `repl-backlog-ttl` without replicas, which is no new incarnation.
 local function is_current(record)
-  local its_run_id, its_former_id, its_role = string.match(record, '^(%x+)%-(%x+)%-(%a+)')
+  local its_run_id, its_former_id, its_role = string.match(record or '', '^(%x+)%-(%x+)%-(%a+)')
   return its_run_id == run_id and its_role == role and (its_former_id == former_id or not former_id)
+end
+
+-- Returns the cause and the length of a period that is due.
+local function due(stored)
+  if former_id then return 'promoted', PROMOTION_MS end
+  if stored then return 'restarted', RESTART_MS end
+  return 'empty', FIRST_LOCAL_MS
+end
+
+-- Brings the record up to date, and returns the reply. Without a `start`, the period begins now.
+local function advance(stored, cause, length, start)
+  local now = Time.read_ms()
+  -- However far the clock has gone back, at most one length is left.
+  start = math.min(start or now, now)
+  local elapsed = now - start
+  local is_running = elapsed < length
+  -- A client that knows an earlier incarnation proves that the server is not new.
+  local may_have_lost_locks = not is_local or known ~= '' and not is_current(known)
+  if is_running and may_have_lost_locks and verb ~= 'look' then length = math.max(length, RESTART_MS) end
+
+  -- The times outlast the period, because clients resume in the order of their arrival.
+  local updated = string.format('%s %s %.0f %.0f', incarnation, cause, start, length)
+  if elapsed >= 2 * length then updated = incarnation end
+  local set = updated ~= stored and write(updated)
+  -- A period whose start is not recorded would never end.
+  if is_running and Reply.is_error(set) then return set end
+  return {cause, updated, start, length, elapsed}
+end
+
+-- Continues from a record of this incarnation.
+local function resume(stored, record)
+  local cause, start, length = string.match(record, ' (%a+) (%d+) (%d+)$')
+  if cause then return advance(stored, cause, tonumber(length), start) end
+  write(incarnation)
+  return {'restored', incarnation}
 end
 
 local stored = redis.pcall('GET', key)
 if Reply.is_error(stored) then return stored end
 if stored == incarnation then return {'over', stored} end
-
+if is_current(stored) then return resume(stored, stored) end
 -- The client's copy stands in for a record that was flushed or evicted, or whose slot has moved.
-local record = stored and is_current(stored) and stored or is_current(known) and known
-local cause, start, length = string.match(record or '', ' (%a+) (%d+) (%d+)$')
-local now = Time.read_ms()
-if cause then
-  -- However far the clock has gone back, at most one length is left.
-  start, length = math.min(start, now), tonumber(length)
-elseif record then
-  write(incarnation)
-  return {'restored', incarnation}
-elseif former_id then
-  cause, start, length = 'promoted', now, PROMOTION_MS
-elseif stored then
-  cause, start, length = 'restarted', now, RESTART_MS
-else
-  cause, start, length = 'empty', now, FIRST_LOCAL_MS
-end
-if not record and verb ~= 'start' then return {'due', incarnation, cause} end
+if is_current(known) then return resume(stored, known) end
 
-local elapsed = now - start
-local is_running = elapsed < length
--- A client that knows an earlier incarnation proves that the server is not new.
-local may_have_lost_locks = not is_local or known ~= '' and not is_current(known)
-if is_running and may_have_lost_locks and verb ~= 'look' then length = math.max(length, RESTART_MS) end
-
--- The times outlast the period, because clients resume in the order of their arrival.
-local updated = string.format('%s %s %.0f %.0f', incarnation, cause, start, length)
-if elapsed >= 2 * length then updated = incarnation end
-local set = updated ~= stored and write(updated)
--- A period whose start is not recorded would never end.
-if is_running and Reply.is_error(set) then return set end
-return {cause, updated, start, length, elapsed}
+local cause, length = due(stored)
+if verb ~= 'start' then return {'due', incarnation, cause} end
+return advance(stored, cause, length)
