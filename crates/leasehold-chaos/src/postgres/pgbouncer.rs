@@ -30,13 +30,25 @@ impl PgBouncer {
     #[must_use]
     #[track_caller]
     pub fn with_pool(server: &PostgresServer, mode: &str, size: u32) -> Self {
+        Self::launch(server, server.port(), mode, size)
+    }
+
+    /// Like [`start`](Self::start), but reaches `server` through a proxy on `port`, which may later lead to another.
+    #[must_use]
+    #[track_caller]
+    pub fn through(server: &PostgresServer, port: u16) -> Self {
+        Self::launch(server, port, "transaction", 4)
+    }
+
+    #[track_caller]
+    fn launch(server: &PostgresServer, upstream: u16, mode: &str, size: u32) -> Self {
         let folder = process::temp_dir("pgbouncer");
         let write = |file: &str, text: String| {
             fs::write(folder.path().join(file), text + "\n").expect("the temporary directory is writable");
         };
         write("users", server.sql(r#"SELECT format('"%s" ""', rolname) FROM pg_roles WHERE rolcanlogin"#));
         let (port, process) = process::retry_port_conflicts("pgbouncer", || {
-            let (port, upstream) = (free_port(), server.port());
+            let port = free_port();
             let config = format!(
                 "[databases]\n* = host=127.0.0.1 port={upstream}\n\
                  [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\

@@ -6,7 +6,7 @@ use leasehold_chaos::postgres::{PgBouncer, PostgresServer};
 use pollster::block_on;
 
 use super::helpers::{TTL, client, cycle, hand_off, hold, holders_token, impatient_client, loss, mutex};
-use crate::support::faults::{Waiter, lock, unlock};
+use crate::support::faults::{Waiter, connect, lock, unlock};
 
 /// A primary, its standby, and a URL with both.
 fn pair() -> (PostgresServer, PostgresServer, String) {
@@ -54,8 +54,9 @@ fn permits_and_their_waiter_survive_the_promotion_of_a_synchronous_standby() {
 }
 
 #[test]
-fn grant_that_the_promoted_standby_missed_is_reported_lost() {
+fn grant_that_the_promoted_standby_missed_is_reported_lost_with_grace_off() {
     let (mut primary, mut standby, url) = pair();
+    let client = |url| connect(&format!("{url}?timeout=20s&grace=off"));
     let locks = client(&url);
     assert!(locks.guarantees().lost_at_failover);
     cycle(&locks, "a");

@@ -243,7 +243,7 @@ fn only_the_option_extends_a_schema_and_its_users_need_no_new_grant() {
     server.sql(&schema_sql(&PostgresConfig::from_url(&plain_url).unwrap()));
     let (plain, url) = (client(&plain_url), with_grace(&plain_url));
     let guard = hold(&plain, "a");
-    assert!(expect(&plain, "grace", Severity::Note).meaning.contains("only then add grace="));
+    assert!(expect(&plain, "grace", Severity::Good).meaning.contains("Before that, let the schema's owner"));
     expect(&deferred(&url), "grace", Severity::Failure);
     expect(&deferred(&with_grace(&server.url())), Finding::SCHEMA_ABSENT, Severity::Note);
     let error = connect_error(&url);
@@ -308,8 +308,11 @@ fn doctor_does_not_advise_an_option_that_the_server_refuses() {
     let server = PostgresServer::start();
     let locks = client(&add_app_role(&server));
     server.sql("REVOKE EXECUTE ON FUNCTION pg_walfile_name FROM PUBLIC");
-    let finding = expect(&locks, "grace", Severity::Note);
-    assert!(finding.found.contains("timeline") && !finding.meaning.contains("add grace"), "{finding:?}");
+    let finding = expect(&locks, "grace", Severity::Warning);
+    assert!(
+        finding.found.contains("pg_walfile_name") && !finding.meaning.contains("add grace"),
+        "{finding:?}"
+    );
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Faults of real servers, of the network, and of other clients.
 
 mod clients;
+mod default_grace;
 mod failover;
 mod grace;
 pub(crate) mod helpers;

@@ -10,7 +10,7 @@ use crate::support::store_calls::{hold, queued, release, renew};
 
 const HOUR: i64 = 3_600_000_000;
 const COUNTS: &str = "SET search_path = leasehold; SELECT (SELECT count(*) FROM lock), \
-    (SELECT count(*) FROM holder), (SELECT count(*) FROM waiter), (SELECT count(*) FROM tombstone)";
+    (SELECT count(*) FROM holder), (SELECT count(*) FROM waiter), (SELECT count(*) FROM tombstone WHERE name <> '')";
 
 fn clean_up(server: &PostgresServer) {
     // The first step may start in the middle.

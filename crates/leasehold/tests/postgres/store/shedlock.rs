@@ -166,7 +166,7 @@ async fn frozen_java_process_affects_only_its_own_lock() {
     for error in [blocked, &revoked, &store.release(&suspect).await.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     }
-    assert_eq!(server.sql("SELECT count(*) FROM leasehold.tombstone"), "1");
+    assert_eq!(server.sql("SELECT count(*) FROM leasehold.tombstone WHERE name <> ''"), "1");
     let leaving = waiter("job");
     assert!(queued(&store, &leaving).await.holder().unwrap().foreign.is_some(), "so that it polls");
     store.release(&Held::queued(&leaving, 0)).await.unwrap();

@@ -3,7 +3,7 @@ DO $default_reclaim$
 DECLARE
   is_default CONSTANT boolean := true;
   ends CONSTANT bigint := {ends};
-  mirror CONSTANT regclass := {mirror};
+  mirror CONSTANT regclass := {mirror}::regclass;
   requests CONSTANT json := {requests};
   r request;
   l lock;
