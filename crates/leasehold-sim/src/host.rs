@@ -14,7 +14,7 @@ use leasehold::store::ClaimId;
 use tokio::runtime::Handle;
 
 use crate::machine::Machine;
-use crate::plan::plan;
+use crate::plan::{Setting, plan, setting_of};
 use crate::scheduler::{self, Executor};
 use crate::stores::{consul, kubernetes};
 use crate::{checks, network, report, trace};
@@ -116,6 +116,9 @@ impl Host for Simulator {
         plan().reached(branch);
         if branch == Branch::HeldBack {
             checks::holding_back();
+        }
+        if branch == Branch::Reclaim && setting_of(Machine::current()) == Setting::Default {
+            report::update(|report| report.default_reclaims += 1);
         }
         report::update(|report| *report.branches.entry(branch).or_default() += 1);
     }

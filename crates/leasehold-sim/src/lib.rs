@@ -24,4 +24,4 @@ pub use host::{origin, with_equal_ids};
 pub use jobs::{raise_stored_tokens, simulate_cron, simulate_job};
 pub use ordinary::simulate_ordinary;
 pub use overload::simulate_overload;
-pub use run::{plan_of, scripted, scripted_with_grace, scripted_with_preemption, simulate};
+pub use run::{plan_of, scripted, scripted_by, scripted_with_grace, scripted_with_preemption, simulate};

@@ -10,8 +10,8 @@ use leasehold::store::Store;
 use crate::backend::Layout;
 use crate::checks::Watched;
 use crate::machine::{Machine, Role};
-use crate::plan::{Feature, plan};
-use crate::random::ms;
+use crate::plan::{Feature, Setting, configure, plan};
+use crate::random::{ms, pick};
 use crate::scheduler::{Executor, start};
 
 /// A process that is connected to the store.
@@ -30,7 +30,14 @@ pub struct Process {
 impl Process {
     /// Starts a process. It retries until it is connected.
     pub async fn start(layout: Layout) -> Rc<Self> {
+        let setting = if let [only] = plan().settings { *only } else { pick(plan().settings) };
+        Self::start_with(layout, setting).await
+    }
+
+    /// The same with this setting, unless the plan gives all clients the option `grace`.
+    pub async fn start_with(layout: Layout, setting: Setting) -> Rc<Self> {
         let machine = plan().machine(Role::Client);
+        configure(machine, setting);
         let runtime = if plan().has(Feature::Pool) { Executor::Pool } else { Executor::Keeper }.runtime();
         let connect = async move {
             loop {

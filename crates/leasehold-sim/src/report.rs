@@ -17,6 +17,8 @@ pub enum Violation {
     TwoHolders,
     /// A caller relies on a lock for longer than the servers keep it.
     Unbacked,
+    /// A default client claims a lock before the server's default grace period is over.
+    EarlyClaim,
     /// A token is not larger than that of an earlier, incompatible grant.
     TokenOrder,
     /// A guard was not told of its loss in time.
@@ -66,6 +68,8 @@ pub struct Report {
     pub grants: u64,
     /// The grants that followed a refusal in a grace period.
     pub grants_after_grace: u64,
+    /// The holds that were reclaimed in a default grace period.
+    pub default_reclaims: u64,
     /// How often each rare branch was taken.
     pub branches: BTreeMap<Branch, u64>,
     /// When servers lost data.

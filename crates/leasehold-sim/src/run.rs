@@ -37,8 +37,10 @@ pub fn plan_of(store: &StoreKind, seed: u64) -> Plan {
     let plan = Plan::choose(store.short_ttl);
     let mut options = fastrand::Rng::with_seed(seed);
     if options.f64() < store.grace_share {
-        plan.with_grace()
-    } else if options.f64() < store.keep_tokens_share {
+        return plan.with_grace();
+    }
+    let plan = if store.grace_share > 0.0 { plan.with_default_grace() } else { plan };
+    if options.f64() < store.keep_tokens_share && plan.longest_grace().is_none() {
         Plan { keep_tokens: pick(&[0.5, 0.5, 1.0]), ..plan }
     } else {
         plan
@@ -68,6 +70,11 @@ pub fn scripted(script: impl Future<Output = ()> + 'static) -> Report {
 /// Like [`scripted`], and all clients have the option `grace`.
 pub fn scripted_with_grace(length: Duration, script: impl Future<Output = ()> + 'static) -> Report {
     follow(Plan { grace: Some(length), ttl: length, ..Plan::faultless() }, script)
+}
+
+/// Like [`scripted`], with a plan of the test's own.
+pub fn scripted_by(plan: Plan, script: impl Future<Output = ()> + 'static) -> Report {
+    follow(plan, script)
 }
 
 /// Like [`scripted`], and a client's thread is preempted at every other mutex, on average.
@@ -236,7 +243,7 @@ pub(crate) async fn disturb_servers() {
             return;
         }
         // With a grace, any number of nodes may restart together.
-        let is_general = plan.grace.is_some() && chance(0.3);
+        let is_general = plan.has_room_for_graces() && chance(0.3);
         let all = backends();
         let victims: Vec<_> =
             if is_general { (0..all.len()).collect() } else { vec![fastrand::usize(..all.len())] };
@@ -256,7 +263,8 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
     let lease = operator.store.guarantees().free_after(plan.ttl * 2);
     // A server may stay down for a TTL before its grace. A changing ring meets those of its nodes in turn.
     let graces = if matches!(operator.layout, Layout::Ring(..)) { 2 } else { 1 };
-    let refusals = plan.grace.map_or(Duration::ZERO, |grace| plan.ttl + grace * graces);
+    let grace = plan.longest_grace().or(plan.has(Feature::Periods).then_some(secs(8)));
+    let refusals = grace.map_or(Duration::ZERO, |grace| plan.ttl + grace * graces);
     // A lease that nothing renews can end during a long hold, and Consul then blocks its lock for the lock-delay.
     let may_expire = plan.has(Feature::Unrenewed) && plan.has(Feature::LongHolds);
     let lock_delay =
@@ -284,7 +292,7 @@ async fn inspect(crowd: &Crowd, operator: &Rc<Process>) {
         sleep(lease / 8).await;
     }
     let (name, limit) = (pick(plan.names), RECOVERY + lease * 8);
-    let ttl = plan.grace.unwrap_or(leasehold::admin::DEFAULT_TTL);
+    let ttl = plan.longest_grace().unwrap_or(leasehold::admin::DEFAULT_TTL);
     let last_call = pick(&crowd.processes()).run(async move |process| {
         // A TTL that a grace keeps short leaves one request too little time to find its connection silent.
         let mutex = process.locks.mutex(name).ttl(ttl).wait_for_store(ttl < secs(10));

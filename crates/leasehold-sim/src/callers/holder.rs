@@ -57,6 +57,7 @@ fn choose_length() -> Duration {
         _ if plan.grace.is_some() && plan.has(Feature::LongHolds) && chance(0.2) => {
             span(plan.ttl, plan.ttl * 4)
         }
+        _ if plan.has(Feature::Periods) && chance(0.6) => span(secs(2), secs(20)),
         _ if plan.has(Feature::LongHolds) && chance(0.3) => span((plan.ttl / 10).min(secs(1)), plan.ttl * 3),
         _ => Duration::ZERO,
     };
@@ -122,6 +123,9 @@ impl Holding<'_> {
         self.extend_at_random().await;
         while self.guard.status() != Status::Lost {
             if let Either::Left(_) = select(done.as_mut(), pin!(self.guard.changed())).await {
+                if self.guard.status() == Status::Held && matches!(layout, Layout::Node(_)) {
+                    checks::check_notice(tenancy.id);
+                }
                 return;
             }
             self.look().await;
@@ -146,6 +150,8 @@ pub(super) async fn hold_until(
     // If the other process died, the lock would rightly remain.
     if plan.has(Feature::Handles) && !plan.has(Feature::Crashes) && chance(0.6) {
         let term = (elapsed(), Machine::current().true_time(guard.valid_until()));
+        // A handle cannot reclaim.
+        checks::expose(belief.id);
         if let Ok(handle) = guard.hand_over().await {
             let alike: Vec<_> =
                 crowd.processes().into_iter().filter(|it| it.layout == process.layout).collect();

@@ -13,7 +13,7 @@ use super::holder::hold;
 use super::order::Place;
 use crate::backend::Layout;
 use crate::checks::{
-    check_busy, check_claim_error, check_limited_claim_error, check_waited, was_undisturbed,
+    Expectation, check_busy, check_claim_error, check_limited_claim_error, check_waited, was_undisturbed,
 };
 use crate::machine::elapsed;
 use crate::plan::{Feature, Weather, plan};
@@ -68,7 +68,10 @@ fn like_the_command(
     style: Style,
     process: &Process,
 ) -> (LockOptions, Option<GraceWait>) {
-    if plan().grace.is_none() || !matches!(style, Style::Try | Style::Limited | Style::Set) || chance(0.7) {
+    if !plan().has_room_for_graces()
+        || !matches!(style, Style::Try | Style::Limited | Style::Set)
+        || chance(0.7)
+    {
         return (options, None);
     }
     let wait = GraceWait::new(process.locks.clock());
@@ -88,6 +91,7 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         Style::Limited => plan.long_delay(),
         _ => Duration::MAX,
     };
+    let expectation = Expectation::new();
     let outcome = match style {
         Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.map(one)),
         Style::Limited => cancellable(mutex.lock_for(limit)).await.map(|it| it.map(one)),
@@ -109,6 +113,12 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
             return false;
         }
     };
+    if matches!(&outcome, Some(Err(error)) if error.grace_left().is_some()) {
+        expectation.check_refusal();
+    }
+    if grace_wait.is_none() && matches!(style, Style::Try | Style::Limited) {
+        expectation.check_limit(if style == Style::Try { Duration::ZERO } else { limit }, &process.layout);
+    }
     match outcome {
         Some(Ok(guards)) if !guards.is_empty() => {
             return !join_all(guards.into_iter().map(|it| hold(crowd, process, it))).await.contains(&false);

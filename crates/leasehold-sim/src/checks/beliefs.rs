@@ -12,7 +12,7 @@ use leasehold::store::{ClaimId, Name};
 use leasehold::{FencingToken, Guard, Mode};
 
 use super::claims::stem;
-use super::{forgotten, ghosts, tokens};
+use super::{forgotten, ghosts, reclaims, tokens};
 use crate::backend::{Hold, Layout, backends};
 use crate::machine::{Machine, elapsed};
 use crate::plan::plan;
@@ -60,6 +60,7 @@ pub(super) fn reset() {
 pub fn servers_changed() {
     ghosts::expect_breaks();
     ghosts::expect_usurpers();
+    reclaims::look_for_rivals();
     live_beliefs().iter().for_each(Reliance::check_backing);
 }
 
@@ -103,6 +104,19 @@ impl Reliance {
         })
     }
 
+    /// Whether it is sound apart from losses against which the default grace period protects it.
+    fn is_protected(&self) -> bool {
+        let id = self.belief.id;
+        !reclaims::is_exposed(id)
+            && self.belief.layout.is_held(&|node| {
+                if self.has_ghost(node) {
+                    reclaims::is_protected(node, id)
+                } else {
+                    self.has_hold(node, |hold| !hold.is_stale)
+                }
+            })
+    }
+
     fn check_backing(&self) {
         let Belief { layout, name, id, .. } = &self.belief;
         let backs = |node| self.has_hold(node, |_| true) || self.is_forgotten(node) || self.has_ghost(node);
@@ -115,10 +129,13 @@ impl Reliance {
         }
     }
 
-    fn check_rivals(&self) {
+    /// Fails if it `counts`, and does not fit beside the others that do.
+    fn check_rivals(&self, counts: fn(&Self) -> bool) {
         let Belief { name, id, mode, .. } = &self.belief;
-        let others =
-            live_beliefs().into_iter().filter(|other| other.belief.name == *name && other.is_sound());
+        if !counts(self) {
+            return;
+        }
+        let others = live_beliefs().into_iter().filter(|other| other.belief.name == *name && counts(other));
         let others: Vec<Belief> = others.map(|other| other.belief).collect();
         if !mode.can_join(others.iter().map(|other| other.mode)) {
             fail(Violation::TwoHolders, format!("{} and {} hold {name}", short(*id), short(others[0].id)));
@@ -130,6 +147,7 @@ impl Belief {
     /// What a guard promises now.
     pub fn of(guard: &Guard, layout: &Layout) -> Self {
         let (name, id) = (guard.name().clone(), guard.claim_id());
+        reclaims::guarding(id);
         let (mode, token) = (guard.mode(), guard.fencing_token());
         Self { layout: layout.clone(), name, id, mode, token, until: valid_until(guard) }
     }
@@ -151,8 +169,9 @@ impl Belief {
         super::count_grant();
         let reliance = Reliance { belief: self, machine };
         let is_sound = reliance.is_live() && reliance.is_sound();
-        if is_sound {
-            reliance.check_rivals();
+        if reliance.is_live() {
+            reliance.check_rivals(Reliance::is_sound);
+            reliance.check_rivals(Reliance::is_protected);
         }
         if former != Some(reliance.belief.token) {
             let is_known = !(0..backends().len()).any(|node| reliance.is_forgotten(node));
@@ -200,8 +219,8 @@ impl Believed {
         if reliance.is_live() {
             reliance.check_backing();
             // A server that backs this belief may have forgotten a rival.
-            if plan().grace.is_some() && reliance.is_sound() {
-                reliance.check_rivals();
+            if plan().grace.is_some() {
+                reliance.check_rivals(Reliance::is_sound);
             }
         }
         STATE.with_borrow_mut(|state| state.beliefs.insert(self.0, reliance));

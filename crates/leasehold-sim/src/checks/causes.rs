@@ -8,7 +8,7 @@ use leasehold::store::ClaimId;
 use leasehold::{Error, ErrorKind, Loss};
 
 use super::claims::{Stem, stem, submission};
-use super::{forgotten, ghosts, grace, handles, tokens};
+use super::{forgotten, ghosts, grace, handles, reclaims, tokens};
 use crate::backend::{Layout, backends};
 use crate::machine::{Machine, Role, elapsed};
 use crate::plan::plan;
@@ -40,6 +40,8 @@ pub(crate) enum Trouble {
     Silence,
     /// The store is full.
     Rejection,
+    /// Clients cannot find or reach a new master yet. The failover itself explains their errors.
+    Detour,
 }
 
 /// The faults that can keep a request from being answered.
@@ -132,6 +134,34 @@ fn episodes(
     })
 }
 
+/// When the faults were that could keep a process from a running server of a node, in the order of their starts. A
+/// restart or a failover is none of them.
+pub(super) fn hindrances(
+    process: Machine,
+    node: usize,
+    from: Duration,
+    to: Duration,
+) -> Vec<(Duration, Duration)> {
+    let servers = backends()[node].servers();
+    periods_of(from, to, |it| {
+        it.machine == process || it.machine == Machine::HARNESS || servers.contains(&it.machine)
+    })
+}
+
+/// The same for the faults that could keep a process from noticing that a server is gone.
+pub(super) fn client_hindrances(process: Machine, from: Duration, to: Duration) -> Vec<(Duration, Duration)> {
+    periods_of(from, to, |it| {
+        it.machine == process || it.machine.role() != Role::Client && it.kind == Trouble::Outage
+    })
+}
+
+fn periods_of(from: Duration, to: Duration, counts: impl Fn(&Episode) -> bool) -> Vec<(Duration, Duration)> {
+    EPISODES.with_borrow(|all| {
+        let during = all.iter().filter(|it| it.nodes.is_empty() && it.to >= from && it.from <= to);
+        during.filter(|it| counts(it)).map(|it| (it.from, it.to)).collect()
+    })
+}
+
 /// When the last fault ended, or will end.
 pub(super) fn calm_since() -> Duration {
     EPISODES.with_borrow(|episodes| episodes.iter().map(|it| it.to).max().unwrap_or_default())
@@ -188,6 +218,9 @@ pub(crate) fn check_limited_claim_error(error: &Error, began: Duration, limit: D
 /// Fails unless a fault explains why a claim has lost its lock. Its last lease was from `renewed` to `ended`.
 pub(crate) fn check_loss(guard: Tenancy<'_>, loss: Loss, renewed: Duration, ended: Duration) {
     let id = guard.id;
+    if loss == Loss::Removed {
+        reclaims::check_removal(id);
+    }
     // A hold that only a replaced master still has gets no ghost when it is broken there.
     let is_broken_unseen = ghosts::is_broken(id) && forgotten::since(id, renewed);
     if ghosts::explains_loss(id) || forgotten::explains_loss(id) || is_broken_unseen {

@@ -60,6 +60,7 @@ pub(super) fn has_lapsed(node: usize, id: ClaimId) -> bool {
 
 /// Admits that this guard loses its lock if servers forget it.
 pub(crate) fn cannot_reclaim(id: ClaimId) {
+    super::expose(id);
     STATE.with_borrow_mut(|state| state.without_reclaims.insert(stem(id)));
 }
 

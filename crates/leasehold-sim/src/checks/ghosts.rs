@@ -11,10 +11,11 @@ use leasehold::FencingToken;
 use leasehold::store::{ClaimId, Held, Name};
 
 use super::claims::{Stem, stem};
-use super::{forgotten, handles, names};
+use super::{forgotten, handles, names, reclaims};
 use crate::backend::{Hold, backends};
-use crate::machine::elapsed;
-use crate::plan::plan;
+use crate::host::origin;
+use crate::machine::{Machine, elapsed};
+use crate::plan::{Setting, plan, setting_of};
 
 #[derive(Clone, Copy, Default)]
 struct Ghost {
@@ -85,12 +86,13 @@ pub fn losing_holds(change: impl FnOnce()) {
     super::may_start_grace();
     let (before, has_grace) = (all_holds(), plan().grace.is_some());
     change();
-    for (node, _, hold) in lost_of(before) {
+    for (node, name, hold) in lost_of(before) {
         handles::lost(node, hold.id);
         if has_grace && !hold.is_stale {
             forgotten::add(node, &hold);
         } else {
             remember(node, hold.id, hold.until);
+            reclaims::lost(node, &name, &hold);
         }
     }
     if has_grace {
@@ -112,18 +114,29 @@ fn add_usurper(node: usize, hold: &Hold) {
     remember(node, hold.id, hold.until);
 }
 
-/// Runs a request that reclaims the hold of `id`. If that had ended, the holds that it replaces become ghosts.
-pub fn reclaiming<T>(id: ClaimId, request: impl FnOnce() -> T) -> T {
+/// Runs a request in which a process reclaims holds. If one had ended, the holds that it replaces become ghosts.
+pub fn reclaiming<T>(process: Machine, request: impl FnOnce() -> T) -> T {
     let (before, output) = (all_holds(), request());
-    if is_usurper(id) {
-        for (node, _, hold) in lost_of(before) {
-            add_usurper(node, &hold);
-        }
-        return output;
-    }
-    for (node, _, hold) in all_holds() {
-        if hold.id == id && !before.iter().any(|it| (it.0, it.2.id) == (node, id)) {
-            forgotten::restored(node, id);
+    let mut reclaimed = all_holds();
+    reclaimed.retain(|it| origin(it.2.id) == process && !before.contains(it));
+    for (node, name, hold) in reclaimed {
+        let replaced = lost_of(before.clone()).into_iter().filter(|it| (it.0, &it.1) == (node, &name));
+        let is_new = !before.iter().any(|it| (it.0, it.2.id) == (node, hold.id));
+        if plan().grace.is_none() {
+            for (_, _, victim) in
+                replaced.filter(|it| [hold.id, it.2.id].into_iter().any(reclaims::is_exposed))
+            {
+                remember(node, victim.id, victim.until);
+                reclaims::expose(victim.id);
+            }
+            // With the option, a permit joins a group that others have filled meanwhile.
+            if is_new && setting_of(origin(hold.id)) == Setting::Option {
+                add_usurper(node, &hold);
+            }
+        } else if is_usurper(hold.id) {
+            replaced.for_each(|(_, _, victim)| add_usurper(node, &victim));
+        } else if is_new {
+            forgotten::restored(node, hold.id);
         }
     }
     output
@@ -132,9 +145,10 @@ pub fn reclaiming<T>(id: ClaimId, request: impl FnOnce() -> T) -> T {
 /// Gives a ghost to each hold that a replaced master has confirmed, or that may undo a break. That ends once no
 /// other claim has had its lock for a grace, so that every rival's lease is over.
 pub(super) fn expect_usurpers() {
-    let Some(grace) = plan().grace else { return };
+    let Some(grace) = plan().longest_grace() else { return };
     let holds = all_holds();
-    for (node, name, hold) in holds.iter().filter(|(_, _, hold)| hold.is_stale || is_usurper(hold.id)) {
+    let counts = |hold: &Hold| hold.is_stale && plan().grace.is_some() || is_usurper(hold.id);
+    for (node, name, hold) in holds.iter().filter(|(_, _, hold)| counts(hold)) {
         let own = stem(hold.id);
         if hold.is_stale || holds.iter().any(|other| other.1 == *name && stem(other.2.id) != own) {
             add_usurper(*node, hold);
@@ -229,6 +243,7 @@ pub(super) fn renewed(id: ClaimId, sent: Duration, lease: Duration) {
             stem(*other) != stem(id) || ghost.since >= sent || ghost.until > sent + lease.mul_f64(0.98)
         });
     });
+    reclaims::renewed(id);
 }
 
 /// Extends the ghost of a holder that a restore has put back into the queue, where its key is still renewed.

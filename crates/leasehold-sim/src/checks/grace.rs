@@ -8,7 +8,7 @@ use leasehold::store::Name;
 
 use super::tokens::has_lost_data_since;
 use crate::machine::{Machine, elapsed};
-use crate::plan::plan;
+use crate::plan::{Setting, plan, setting_of};
 use crate::report::{self, Violation, fail};
 use crate::scheduler::current_task;
 
@@ -47,14 +47,22 @@ pub fn may_start_grace() {
 
 /// Checks a node's answer to a claim that was sent at this time. If it was served, no grace is `left`.
 pub(super) fn answered(node: usize, name: &Name, sent: Duration, left: Duration) {
-    let (length, drift) = (plan().grace.unwrap_or_default(), left / 100 + Duration::from_millis(1));
+    let (length, drift) = (plan().longest_grace().unwrap_or_default(), left / 100 + Duration::from_millis(1));
     let end = elapsed() + left + drift;
-    let latest = STATE.with_borrow_mut(|state| {
-        if !left.is_zero() {
+    if !left.is_zero() {
+        STATE.with_borrow_mut(|state| {
             let refusal = state.refusals.entry(Machine::current()).or_default();
             *refusal = (elapsed(), end.max(refusal.1));
             state.certain_ends.insert(Machine::current(), (sent + left).saturating_sub(drift));
-        }
+        });
+    }
+    match setting_of(Machine::current()) {
+        Setting::Option => {}
+        _ if left.is_zero() => return,
+        Setting::Default => return super::periods::refused(node, sent, left),
+        Setting::Off => return fail(Violation::NeedlessError, "a grace despite grace=off".to_owned()),
+    }
+    let latest = STATE.with_borrow_mut(|state| {
         let is_current = sent > state.cause && !has_lost_data_since(name, sent);
         if is_current { *state.ends.entry(node).or_insert(end) } else { end }
     });
@@ -115,6 +123,16 @@ pub(crate) fn count_grant() {
 /// Whether the current process knows of a grace that lasted until this time.
 pub(super) fn lasted_until(time: Duration) -> bool {
     STATE.with_borrow(|state| state.refusals.get(&Machine::current()).is_some_and(|it| it.1 >= time))
+}
+
+/// Whether a grace has refused the current process since this time, and no server has forgotten or failed since.
+pub(super) fn has_met_only_a_grace(since: Duration) -> bool {
+    STATE.with_borrow(|state| {
+        let process = Machine::current();
+        state.cause < since
+            && state.refusals.get(&process).is_some_and(|it| it.0 >= since)
+            && !state.obstacles.iter().any(|((by, _), at)| *by == process && *at >= since)
+    })
 }
 
 /// Notes that the call of the current task is held back.

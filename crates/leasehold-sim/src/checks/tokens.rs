@@ -71,6 +71,14 @@ pub(super) fn has_lost_data_since(name: &Name, time: Duration) -> bool {
     with_lock(name, |lock| lock.last_loss >= Some(time))
 }
 
+/// Whether another claim had been submitted by this time, and has got a larger token than the claim `id`.
+pub(super) fn is_overtaken(name: &Name, id: ClaimId, by: Duration) -> bool {
+    with_lock(name, |lock| {
+        let own = lock.grants.iter().rfind(|it| it.id == id).map(|it| it.token);
+        lock.grants.iter().any(|it| it.id != id && it.submitted <= by && Some(it.token) > own)
+    })
+}
+
 pub(super) fn may_resume(id: ClaimId) {
     STATE.with_borrow_mut(|state| state.resumable.insert(id));
 }

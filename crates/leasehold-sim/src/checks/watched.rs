@@ -13,10 +13,9 @@ use leasehold::store::{
 use leasehold::{Error, FencingToken, Released, Result};
 
 use super::tokens::has_lost_data_since;
-use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks};
+use super::{beliefs, claims, forgotten, ghosts, grace, handles, leaks, periods};
 use crate::backend::Layout;
 use crate::machine::elapsed;
-use crate::plan::plan;
 
 /// The place of a store in its process.
 #[derive(Debug)]
@@ -58,8 +57,11 @@ impl Watched {
             (Level::Process(_), _) => grace::relayed_use(&claim.name, sent),
         }
         // Notes are exempt from the grace.
-        if plan().grace.is_none() || !super::names().contains(&claim.name) {
+        if !super::names().contains(&claim.name) {
             return;
+        }
+        if let Level::Process(_) = self.level {
+            periods::record_activity();
         }
         match (&self.level, reply) {
             (Level::Node(node), Acquired::Granted(_)) => {

@@ -130,7 +130,7 @@ pub(super) fn reset() {
 pub fn listen(server: Machine, accept: impl Fn(Connection) + 'static) -> SocketAddr {
     LISTENERS.with_borrow_mut(|listeners| {
         let port = 1 + u16::try_from(listeners.len()).expect("a port");
-        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        let address = SocketAddr::from((if plan().is_local { [127, 0, 0, 1] } else { [192, 0, 2, 1] }, port));
         listeners.insert(address, (server, Rc::new(accept)));
         address
     })

@@ -54,14 +54,17 @@ fn settling_time() -> Duration {
 /// Runs one seed without faults on a store.
 pub fn simulate_ordinary(store: &StoreKind, seed: u64) -> Report {
     use Feature::{LocalFirst, LongHolds, Modes, Owners, Pool, Semaphore, Sets};
+    let stormy = plan_of(store, seed);
     let Plan { processes, latency, cancel, extend, preempt, epoch, skew, drift, oldest_first, grace, .. } =
-        plan_of(store, seed);
+        stormy;
     let ttl = pick(&[store.short_ttl * 3, leasehold::admin::DEFAULT_TTL, LONG_TTL]);
     let mut plan = Plan {
         processes,
         names: &NAMES,
         ttl,
         grace: grace.and(Some(ttl)),
+        has_new_servers: stormy.has_new_servers,
+        is_local: stormy.is_local,
         latency,
         // Threads are preempted only in a storm. This one has nothing else.
         storm: secs(24 * 3600),
@@ -88,6 +91,16 @@ async fn live(layout: Layout) {
         processes[0].run(async |it| drop(it.locks.mutex(NAMES[0]).ttl(plan().ttl).lock().await)).await;
         sleep(grace).await;
     }
+    if plan().has_new_servers {
+        // Connecting has started the period, which each process's first call waits for.
+        join_all(
+            processes
+                .iter()
+                .zip(NAMES)
+                .map(|(process, name)| process.run(async move |it| try_first(&it, name).await)),
+        )
+        .await;
+    }
     sleep(STORM_START).await;
     let (lateness, occupied_until) = (pick(&[0.0, 0.05, 0.4]), Cell::new(elapsed()));
     let day = Rc::new(Day { processes, lateness, wants: Wants::default(), occupied_until });
@@ -104,6 +117,14 @@ async fn live(layout: Layout) {
         }
     }
     rest(&day).await;
+}
+
+async fn try_first(process: &Process, name: &str) {
+    match process.locks.mutex(name).ttl(plan().ttl).try_lock().await {
+        Ok(Some(_)) => {}
+        Ok(None) => fail(Violation::FalseBusy, format!("{name} has never been locked")),
+        Err(error) => fail(Violation::NeedlessError, format!("the first call: {error:?}")),
+    }
 }
 
 async fn watch_for_standstill(day: Rc<Day>) {

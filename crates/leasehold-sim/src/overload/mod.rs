@@ -113,10 +113,12 @@ pub fn simulate_overload(store: &StoreKind, seed: u64) -> Report {
     if shares_claims(store) && chance(0.5) {
         return simulate_storm(*store, seed, stormy.rush());
     }
-    let Plan { preempt, epoch, skew, oldest_first, grace, .. } = stormy;
+    let Plan { preempt, epoch, skew, oldest_first, grace, has_new_servers, is_local, .. } = stormy;
     let mut plan = Plan {
         latency: pick(&[ms(1), ms(2), ms(4)]),
         grace: grace.and(Some(LONG_TTL)),
+        has_new_servers,
+        is_local,
         // Threads are preempted only in a storm. This one has nothing else.
         storm: secs(24 * 3600),
         preempt,

@@ -6,12 +6,13 @@ use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name, Revoked, Woken};
 use leasehold::{ErrorKind, Guard, Mode, Released, Status};
-use leasehold_sim::backend::{Backend, add};
+use leasehold_sim::backend::{Backend, Layout, add};
 use leasehold_sim::machine::Machine;
 use leasehold_sim::network::Direction::Down;
+use leasehold_sim::plan::Setting;
 use leasehold_sim::process::Process;
 use leasehold_sim::random::{ms, secs};
-use leasehold_sim::stores::redis::{Cluster, Sentinel, Shard, slot_of};
+use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, Shard, slot_of};
 use leasehold_sim::{network, scripted};
 
 use crate::setup::{enqueue, holders};
@@ -32,6 +33,11 @@ async fn take(process: &Rc<Process>, claim: Claim) -> Held {
     process.run(submit).await
 }
 
+/// Starts a process whose claims reach a new master at once, before it has repeated its releases there.
+async fn without_grace(layout: Layout) -> Rc<Process> {
+    Process::start_with(layout, Setting::Off).await
+}
+
 /// Takes a lock, which is replicated, and releases it, which is not.
 async fn release_unreplicated(process: &Rc<Process>, shard: &Shard) -> Claim {
     let claim = Claim::new(name(), claim_id(), secs(60));
@@ -46,10 +52,11 @@ async fn release_unreplicated(process: &Rc<Process>, shard: &Shard) -> Claim {
 async fn is_granted(process: &Rc<Process>, claim: Claim) -> bool {
     let submit = async move |process: Rc<Process>| {
         for _ in 0..5 {
-            if let Ok(Acquired::Granted(_)) = process.store.acquire(&claim).await {
-                return true;
-            }
-            sleep(ms(100)).await;
+            let grace = match process.store.acquire(&claim).await {
+                Ok(Acquired::Granted(_)) => return true,
+                other => other.err().and_then(|error| error.grace_left()),
+            };
+            sleep(grace.unwrap_or_default() + ms(100)).await;
         }
         false
     };
@@ -128,7 +135,7 @@ fn tombstone_that_a_failover_loses_is_written_again() {
 fn reused_claim_does_not_get_its_released_grant_back_from_a_new_master() {
     let report = scripted(async {
         let sentinel = Sentinel::start();
-        let process = Process::start(add(sentinel.clone())).await;
+        let process = without_grace(add(sentinel.clone())).await;
         let claim = release_unreplicated(&process, &sentinel.shard).await;
         sentinel.promote(1);
         sentinel.demote();
@@ -143,7 +150,7 @@ fn reused_claim_does_not_get_back_a_grant_that_it_never_heard_of() {
     scripted(async {
         let sentinel = Sentinel::start();
         let layout = add(sentinel.clone());
-        let (process, other) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        let (process, other) = (without_grace(layout.clone()).await, Process::start(layout).await);
         let claim = Claim::new(name(), claim_id(), secs(60));
         let held = take(&process, claim.clone()).await;
         let release = async move |process: Rc<Process>| process.store.release(&held).await.map(drop).unwrap();
@@ -167,7 +174,7 @@ fn reused_claim_does_not_get_back_a_grant_that_it_never_heard_of() {
 fn reused_claim_does_not_get_its_released_grant_back_in_a_cluster() {
     let report = scripted(async {
         let cluster = Cluster::start();
-        let (process, number) = (Process::start(add(cluster.clone())).await, cluster.shard_of(slot_of(b"a")));
+        let (process, number) = (without_grace(add(cluster.clone())).await, cluster.shard_of(slot_of(b"a")));
         let claim = release_unreplicated(&process, &cluster.shards[number]).await;
         cluster.promote(number);
         cluster.demote(number);
@@ -401,7 +408,7 @@ fn release_that_a_replaced_master_answers_still_frees_the_lock() {
         scripted(async move {
             let cluster = Cluster::start();
             let (process, number) =
-                (Process::start(add(cluster.clone())).await, cluster.shard_of(slot_of(b"a")));
+                (without_grace(add(cluster.clone())).await, cluster.shard_of(slot_of(b"a")));
             cluster.promote(number);
             isolate(&cluster, cluster.shards[number].master().machine);
             sleep(ms(500)).await;
@@ -431,6 +438,7 @@ fn release_is_not_repeated_on_a_replaced_master() {
         let (process, number) = (Process::start(add(cluster.clone())).await, cluster.shard_of(slot_of(b"a")));
         cluster.shards[number].stall_replication();
         let held = take(&process, Claim::new(name(), claim_id(), secs(60))).await;
+        let old = Redis(cluster.shards[number].master().clone());
         cluster.promote(number);
         cluster.announce(number).await;
         isolate(&cluster, cluster.shards[number].master().machine);
@@ -438,8 +446,7 @@ fn release_is_not_repeated_on_a_replaced_master() {
         let released = process.run(async move |it| it.store.release(&held).await.unwrap()).await;
         assert_eq!(released, Released::NotHeld);
         sleep(secs(10)).await;
-        let stale: Vec<_> = cluster.holds(&name()).iter().map(|hold| hold.is_stale).collect();
-        assert_eq!(stale, [true], "the old master would hand the lock on");
+        assert_eq!(old.holds(&name()).len(), 1, "the old master would hand the lock on");
     });
 }
 
@@ -607,7 +614,7 @@ fn waiter_at_a_demoted_master_hears_of_no_grant_that_was_taken_back() {
         for server in &sentinel.shard.servers {
             server.forbids_pubsub.set(true);
         }
-        let (stale, fresh) = (Process::start(layout.clone()).await, Process::start(layout).await);
+        let (stale, fresh) = (Process::start(layout.clone()).await, without_grace(layout).await);
         let claim = || Claim::new(name(), claim_id(), secs(60)).with_queue(true);
         let (first, mine) = (take(&fresh, claim()).await, claim());
         let ticket = stale.run(async move |it| enqueue(&*it.store, &mine).await).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use leasehold::Mode;
 use leasehold::admin::Query;
-use leasehold::clock::{claim_id, now, timeout_at};
+use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name, Store as _};
 use leasehold::stores::redis::{RedisConfig, RedisStore};
 use leasehold_chaos::resp::{Client, Reply, parse_reply};
@@ -15,9 +15,11 @@ use leasehold_sim::process::Process;
 use leasehold_sim::random::secs;
 use leasehold_sim::scheduler::Executor;
 use leasehold_sim::stores::redis::recording::{Call, Key, record};
-use leasehold_sim::stores::redis::{Cluster, Redis};
+use leasehold_sim::stores::redis::{Cluster, Redis, Snapshot};
 use leasehold_sim::stores::{STORES, StoreKind};
 use leasehold_sim::{plan_of, scripted, scripted_with_grace, simulate};
+
+use crate::default_grace::on_redis;
 
 /// Gives a script the recorded time, subscribers and `INFO`. That time is decades ahead, so no key expires.
 const PREFIX: &str = "
@@ -205,6 +207,58 @@ fn tour_of_a_grace() {
     });
 }
 
+fn tour_of_the_default_grace() {
+    on_redis(async |redis, process| {
+        let mut guards = Vec::new();
+        let permit = Mode::Permit { count: 1, of: 2 };
+        for (name, mode) in [("a", Mode::Exclusive), ("b", permit), ("b", permit)] {
+            guards.push(process.locks.mutex(name).mode(mode).lock().await.unwrap());
+        }
+        for snapshot in [redis.snapshot(), Snapshot::default()] {
+            redis.restart_from(snapshot, secs(1));
+            sleep(secs(2)).await;
+            assert!(process.locks.mutex("a").lock_for(secs(8)).await.unwrap().is_none());
+        }
+    });
+}
+
+/// Whether `run_id` and `master_replid2` differ from those in the earlier text of `INFO`, and whether the latter is set.
+fn changes(before: &str, after: &str) -> [bool; 3] {
+    let field = |info: &'_ str, name| info.lines().find_map(|it| it.strip_prefix(name)).unwrap().to_owned();
+    let differs = |name| field(before, name) != field(after, name);
+    [differs("run_id:"), differs("master_replid2:"), field(after, "master_replid2:").contains(|it| it != '0')]
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn stand_in_names_its_history_like_a_real_server() {
+    let mut server = RedisServer::start();
+    let ask = |server: &RedisServer, command: &[&str]| server.connect().call(command).unwrap().to_string();
+    let (first, marker) = (ask(&server, &["INFO"]), ask(&server, &["SCRIPT", "LOAD", "return 1"]));
+    let is_cached = |server: &RedisServer| !ask(server, &["EVALSHA", &marker, "0"]).contains("NOSCRIPT");
+    ask(&server, &["FLUSHALL"]);
+    let (flushed, mut real) = (ask(&server, &["INFO"]), Vec::new());
+    real.push((changes(&first, &flushed), is_cached(&server)));
+    let master = RedisServer::start();
+    ask(&server, &["REPLICAOF", "127.0.0.1", &master.port().to_string()]);
+    ask(&server, &["REPLICAOF", "NO", "ONE"]);
+    let promoted = ask(&server, &["INFO"]);
+    real.push((changes(&flushed, &promoted), is_cached(&server)));
+    server.restart();
+    real.push((changes(&promoted, &ask(&server, &["INFO"])), is_cached(&server)));
+    scripted(async move {
+        let (redis, mut ours) = (Redis::start(), Vec::new());
+        let events: [fn(&Redis); 3] =
+            [Redis::flush, |it| it.0.stop_following(), |it| it.restart_from(Snapshot::default(), secs(1))];
+        for event in events {
+            let before = redis.0.info(b"default");
+            event(&redis);
+            ours.push((changes(&before, &redis.0.info(b"default")), redis.0.has_scripts()));
+        }
+        assert_eq!(ours, real);
+    });
+}
+
 fn seeds(store: &str, count: u64) {
     let store = STORES.iter().find(|it| it.name == store).unwrap();
     // Seeds with a grace are several times as long.
@@ -219,14 +273,27 @@ fn stand_in_runs_every_script_like_a_real_server() {
     let calls = record(|| {
         tour();
         tour_of_a_grace();
+        tour_of_the_default_grace();
         seeds("redis", 12);
         seeds("redis-quorum", 2);
         seeds("cluster", 3);
     });
     let names: BTreeSet<_> = calls.iter().map(|call| call.name).collect();
     let all = [
-        "acquire", "announce", "grace", "index", "inspect", "reclaim", "refresh", "release", "renew",
-        "reserve", "revoke", "withdraw",
+        "acquire",
+        "announce",
+        "default_grace",
+        "grace",
+        "index",
+        "inspect",
+        "marker",
+        "reclaim",
+        "refresh",
+        "release",
+        "renew",
+        "reserve",
+        "revoke",
+        "withdraw",
     ];
     assert_eq!(names, BTreeSet::from(all));
     let mut replayer = Replayer::new(&server);

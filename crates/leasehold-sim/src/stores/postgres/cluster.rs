@@ -214,6 +214,9 @@ impl Cluster {
         checks::may_start_grace();
         trouble(Trouble::Detour, self.primary(), outage);
         let flushed = self.copies.borrow().flushed.clone();
+        if flushed.default_grace != self.tables().default_grace {
+            checks::losing_record(self.primary());
+        }
         self.admitting_returns(UNFLUSHED_LEASE, || self.go_back_to(flushed));
     }
 

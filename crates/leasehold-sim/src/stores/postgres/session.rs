@@ -20,9 +20,10 @@ use super::tables::Tables;
 use super::wire::Type::{Bool, Int4, Int8, Text};
 use super::wire::{self, Column, Kind, Request, Table, completion, elements, int4, int8, message};
 use crate::checks;
+use crate::host::origin;
 use crate::machine::Machine;
 use crate::network::Connection;
-use crate::plan::plan;
+use crate::plan::{Setting, plan, setting_of};
 use crate::random::chance;
 use crate::trace;
 
@@ -259,7 +260,7 @@ impl Session {
         self.cluster.processes.borrow()[&self.pid].connection.client()
     }
 
-    /// Runs a function of the schema, and tells the checks if it grants a lock.
+    /// Runs a function of the schema, and tells the checks if it grants a lock to a default client.
     fn call_and_report(&self, call: &str, parameters: &[Option<&[u8]>], exchange: &mut Exchange) -> Table {
         let holders = || -> Vec<_> {
             checks::names().iter().flat_map(|name| self.cluster.holds(name)).map(|hold| hold.id).collect()
@@ -272,7 +273,7 @@ impl Session {
         } else {
             run()
         };
-        if holders().iter().any(|id| !before.contains(id)) {
+        if holders().iter().any(|id| !before.contains(id) && setting_of(origin(*id)) == Setting::Default) {
             checks::claim_arrives(Machine::current(), self.client());
         }
         table

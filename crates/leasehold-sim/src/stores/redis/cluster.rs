@@ -13,6 +13,7 @@ use leasehold::store::{ClaimId, Name, Store};
 use leasehold::stores::redis::{ClusterConfig, ClusterStore};
 use tokio::runtime::Handle;
 
+use super::default_grace::is_record;
 use super::reply::lossy;
 use super::server::{Duty, Server};
 use super::shard::{Shard, favour_failovers};
@@ -54,7 +55,7 @@ impl Cluster {
     /// Starts it.
     pub fn start() -> Rc<Self> {
         favour_failovers();
-        if plan().grace.is_some() {
+        if plan().longest_grace().is_some() {
             let mut plan = (*plan()).clone();
             plan.hash_tag = "{a}";
             plan.install();
@@ -100,6 +101,8 @@ impl Cluster {
         change_view(target, |view| view.transfer = Some(Transfer::Importing(slot)));
         change_view(source, |view| view.transfer = Some(Transfer::To(slot, target.address)));
         migrating_until(slot, Duration::MAX);
+        // The period belongs to a master, and the target may have none.
+        checks::exposing_holds_of(source.machine);
         Migration { slot, from, to }
     }
 
@@ -113,6 +116,9 @@ impl Cluster {
         let ahead = target.micros() / 1000 - source.micros() / 1000;
         for key in moving {
             trace!("moves {}", lossy(&key));
+            if is_record(&key) {
+                checks::losing_record(source.machine);
+            }
             let transfer = || {
                 let entry = source.keyspace.borrow_mut().put(&key, None);
                 let entry = entry.map(|(data, end)| (data, end.map(|end| end + ahead)));
@@ -299,12 +305,16 @@ impl Backend for Cluster {
         all.filter(|id| !self.shards.iter().any(|shard| shard.is_stale_waiter(*id))).collect()
     }
 
+    fn has_shards(&self) -> bool {
+        true
+    }
+
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
         let busy = self.shard_of(slot_of(&locks::key(pick(plan().names))));
         let number = if chance(0.85) { busy } else { fastrand::usize(..3) };
         Box::pin(async move {
             match plan().server_fault(10) {
-                0 | 1 if plan().grace.is_some() && chance(0.7) => {
+                0 | 1 if plan().has_room_for_graces() && chance(0.7) => {
                     Redis(self.shards[number].master().clone()).forget(plan().long_delay()).await;
                     self.shards[number].synchronise();
                 }

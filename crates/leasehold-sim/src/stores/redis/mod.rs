@@ -1,6 +1,7 @@
 //! A stand-in for Redis that runs the library's real Lua scripts, behind simulated TCP.
 
 mod cluster;
+mod default_grace;
 mod history;
 mod keyspace;
 mod locks;
@@ -69,12 +70,14 @@ impl Redis {
 
     /// Kills the server, which is back after `outage` with these keys.
     pub fn restart_from(&self, snapshot: Snapshot, outage: Duration) {
-        self.0.restart(outage);
+        self.0.restart_with(&snapshot.0, outage);
         self.go_back_to(snapshot);
     }
 
     /// `FLUSHALL`.
     pub fn flush(&self) {
+        checks::exposing_holds_of(self.0.machine);
+        checks::losing_record(self.0.machine);
         self.go_back_to(Snapshot::default());
     }
 
@@ -100,7 +103,12 @@ impl Redis {
         // On a quorum, a holder can outlive its lease on this node.
         let outage = pick(&[Duration::ZERO, Duration::ZERO, outage, plan().ttl]);
         match plan().server_fault(3) {
-            0 => return self.flush(),
+            0 => {
+                if chance(0.2) {
+                    self.0.flush_scripts();
+                }
+                return self.flush();
+            }
             1 => self.restart_from(Snapshot::default(), outage),
             _ => {
                 let snapshot = self.snapshot();
@@ -132,18 +140,17 @@ impl Backend for Redis {
 
     fn disturb(&self) -> LocalBoxFuture<'_, ()> {
         let (server, outage) = (&self.0, plan().long_delay());
-        if plan().grace.is_some() && chance(0.8) {
+        if plan().has_room_for_graces() && chance(0.8) {
             return Box::pin(self.forget(outage));
         }
         if chance(0.3) {
             trace!("{:?} is full for {outage:?}", server.machine);
             checks::rejecting(outage);
             server.is_full.set(true);
+        } else if chance(0.5) {
+            self.restart_from(Snapshot::default(), outage);
         } else {
             server.restart(outage);
-            if chance(0.5) {
-                self.go_back_to(Snapshot::default());
-            }
         }
         Box::pin(async move {
             sleep(outage).await;

@@ -98,6 +98,8 @@ fn name_of(text: &[u8]) -> &'static str {
     ];
     match String::from_utf8_lossy(text).lines().find_map(|line| line.strip_prefix("-- leasehold: ")) {
         Some("start_grace" | "read_grace") => "grace",
+        Some("default_grace") => "default_grace",
+        _ if text.starts_with(b"return 1 -- leasehold") => "marker",
         own => NAMES.into_iter().find(|name| own == Some(name)).unwrap_or("script"),
     }
 }

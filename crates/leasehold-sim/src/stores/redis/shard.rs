@@ -7,11 +7,13 @@ use std::time::Duration;
 use leasehold::clock::sleep;
 use leasehold::store::{ClaimId, Name};
 
+use super::default_grace::Past;
 use super::locks;
 use super::server::{Duty, Server};
 use super::slots::{View, slot_of};
 use crate::backend::Hold;
-use crate::checks;
+use crate::checks::{self, Start};
+use crate::machine::elapsed;
 use crate::plan::{Feature, Weather, plan};
 use crate::random::{chance, secs};
 use crate::{network, trace};
@@ -23,7 +25,7 @@ const FOR_GOOD: Duration = secs(100_000);
 #[derive(Debug)]
 struct Deposed {
     server: Rc<Server>,
-    /// The holds and their expiries that its successor has got, or that a grace protects. They are no excuse.
+    /// The holds and their expiries that it had then. Those that its successor lacks count as lost, and not as stale.
     replicated: Vec<(ClaimId, i64)>,
     /// The waiters that its successor has got.
     queued: Vec<ClaimId>,
@@ -107,8 +109,7 @@ impl Shard {
         let missed = new.inbox.take().len();
         trace!("{:?} replaces {:?}, and misses {missed} writes", new.machine, old.machine);
         let has_grace = plan().grace.is_some();
-        let source = if has_grace { old } else { new };
-        let leases = names.iter().flat_map(|name| locks::leases(source, &[source], name));
+        let leases = names.iter().flat_map(|name| locks::leases(old, &[old], name));
         let deposed = Deposed {
             server: old.clone(),
             replicated: leases.map(|(hold, end)| (hold.id, end)).collect(),
@@ -116,6 +117,9 @@ impl Shard {
             writes: old.writes.borrow().len() - missed,
             has_followers: has_grace && fastrand::bool(),
         };
+        old.past.borrow_mut().is_deposed = true;
+        new.past.borrow_mut().owes_record = false;
+        checks::new_incarnation(new.machine, Start::Promotion(old.machine));
         // A replicated hold becomes a ghost only if the new master's clock is ahead.
         checks::losing_holds(|| {
             new.duty.set(Duty::Master);
@@ -152,6 +156,7 @@ impl Shard {
         checks::losing_holds(|| deposed = self.deposed.take());
         let Deposed { server, queued, writes, .. } = deposed.expect("a failover");
         trace!("{:?} becomes a replica", server.machine);
+        server.past.replace(Past { demoted: Some(elapsed()), ..Past::default() });
         let still: Vec<_> = checks::names().iter().flat_map(|name| locks::waiters(&server, name)).collect();
         self.stale_waiters.borrow_mut().extend(queued.into_iter().filter(|id| !still.contains(id)));
         self.names().for_each(|name| self.lose_tokens(&name));

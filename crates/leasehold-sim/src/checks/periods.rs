@@ -1,0 +1,221 @@
+//! The default grace period of each server: it needs a cause, lets no claim of a default client through, and ends in time.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::causes::hindrances;
+use super::{grace, reclaims};
+use crate::backend::{Layout, backends};
+use crate::machine::{Machine, elapsed};
+use crate::network;
+use crate::plan::{Setting, plan, setting_of};
+use crate::random::{ms, secs};
+use crate::report::{Violation, fail};
+
+const AFTER_PROMOTION: Duration = secs(6);
+const AFTER_RESTART: Duration = secs(3);
+const ON_LOOPBACK: Duration = secs(1);
+
+/// Why a server owes a period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// It is new or has restarted, and has no record.
+    Empty,
+    /// It has restarted with the record of an earlier process.
+    Restart,
+    /// It has restarted from a file that names its earlier history, and so looks promoted.
+    RestartOfReplicated,
+    /// It has replaced this server.
+    Promotion(Machine),
+}
+
+/// The time from a server's start or promotion to the next.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Incarnation {
+    pub(super) server: Machine,
+    pub(super) start: Start,
+    pub(super) began: Duration,
+    /// Whether its predecessor has closed its connections.
+    pub(super) was_announced: bool,
+    /// From the first report of a running period, to the latest end that was reported.
+    pub(super) period: Option<(Duration, Duration)>,
+    /// Whether it may have lost its record before it could remember that its period is over.
+    may_lack_record: bool,
+    has_served: bool,
+}
+
+impl Incarnation {
+    /// The least and the greatest length of its period.
+    fn lengths(&self) -> (Duration, Duration) {
+        match self.start {
+            Start::Empty if plan().is_local => (ON_LOOPBACK, AFTER_RESTART),
+            Start::Empty | Start::Restart => (AFTER_RESTART, AFTER_RESTART),
+            Start::RestartOfReplicated | Start::Promotion(_) => (AFTER_PROMOTION, AFTER_PROMOTION),
+        }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.period.is_some_and(|(_, end)| end <= elapsed())
+    }
+}
+
+#[derive(Default)]
+struct State {
+    /// A server without an entry has had its period before the run.
+    current: BTreeMap<Machine, Incarnation>,
+    /// By server: until when clients may be waiting for any of its periods.
+    waits_end: BTreeMap<Machine, Duration>,
+    /// By process: when its store last answered a claim or was asked for a renewal.
+    activity: BTreeMap<Machine, Duration>,
+}
+
+thread_local! {
+    static STATE: RefCell<State> = RefCell::default();
+}
+
+pub(super) fn reset() {
+    STATE.take();
+}
+
+/// Allows for rounding and for the drift of clocks.
+fn margin(span: Duration) -> Duration {
+    span / 100 + ms(2)
+}
+
+/// Announces that a server owes a period. If it loses holds in the same instant, their guards must get them back.
+pub fn new_incarnation(server: Machine, start: Start) {
+    let (former, was_announced) =
+        if let Start::Promotion(old) = start { (old, network::is_down(old)) } else { (server, true) };
+    let new = Incarnation {
+        server,
+        start,
+        began: elapsed(),
+        was_announced,
+        period: None,
+        may_lack_record: false,
+        has_served: false,
+    };
+    STATE.with_borrow_mut(|state| state.current.insert(server, new));
+    reclaims::succeed(former, new);
+}
+
+fn update<T>(server: Machine, change: impl FnOnce(&mut Incarnation) -> T) -> Option<T> {
+    STATE.with_borrow_mut(|state| state.current.get_mut(&server).map(change))
+}
+
+/// Admits that a flush, a crash or a migration has taken a server's record. Until the server has served a claim, that may end
+/// its period early, or start it again.
+pub(crate) fn losing_record(server: Machine) {
+    update(server, |it| it.may_lack_record |= !it.has_served);
+}
+
+/// Admits another period, because a server has lost its scripts as well as its record.
+pub(crate) fn losing_all_traces(server: Machine, start: Start) {
+    new_incarnation(server, start);
+    losing_record(server);
+}
+
+/// Checks a server's answer that its period has `left` to go.
+pub(crate) fn period_reported(server: Machine, left: Duration) {
+    if left.is_zero() {
+        return;
+    }
+    let end = server.after(left);
+    let reported = update(server, |it| {
+        let (first, latest) = it.period.unwrap_or((elapsed(), end));
+        it.period = Some((first, latest.max(end)));
+        *it
+    });
+    let Some(incarnation @ Incarnation { period: Some((first, _)), .. }) = reported else {
+        return fail(Violation::NeedlessError, format!("{server:?} has a grace period without a cause"));
+    };
+    let (_, most) = incarnation.lengths();
+    let first = if incarnation.may_lack_record { elapsed() } else { first };
+    if end > first + most + margin(most) {
+        fail(
+            Violation::NeedlessError,
+            format!("the grace period of {server:?} lasts from {first:?} to {end:?}"),
+        );
+    }
+    // Clients that arrive late resume late, by up to a third of the length.
+    STATE.with_borrow_mut(|state| state.waits_end.insert(server, end + most / 3 + margin(most)));
+    reclaims::period_runs(incarnation);
+}
+
+/// Checks a request of `client` that lets a server grant a lock.
+pub(crate) fn claim_arrives(server: Machine, client: Machine) {
+    if setting_of(client) != Setting::Default {
+        return;
+    }
+    let incarnation = update(server, |it| {
+        it.has_served = true;
+        *it
+    });
+    let Some(incarnation) = incarnation.filter(|it| !it.may_lack_record) else { return };
+    let (least, _) = incarnation.lengths();
+    if incarnation.period.is_none_or(|(first, _)| elapsed() + margin(least) < first + least) {
+        fail(Violation::EarlyClaim, format!("{client:?} claims a lock of {incarnation:?}"));
+    }
+}
+
+/// Checks that a node has refused a claim, which was sent at this time, only for a period that one of its servers has.
+pub(super) fn refused(node: usize, sent: Duration, left: Duration) {
+    let servers = backends()[node].servers();
+    let end =
+        STATE.with_borrow(|state| servers.iter().filter_map(|it| state.waits_end.get(it).copied()).max());
+    // A client counts the rest from when it reads the answer. An answer just after the end still delays it.
+    let is_in_time = |end| sent + left <= end + plan().latency * 3 || !is_unhindered(node, sent);
+    if left > AFTER_PROMOTION * 4 / 3 + ms(1) || !end.is_some_and(is_in_time) {
+        fail(Violation::NeedlessError, format!("node {node} has {left:?} of a period that ends by {end:?}"));
+    }
+}
+
+/// Whether nothing but the period has delayed the current process, from the start of any period that it can know of.
+fn is_unhindered(node: usize, since: Duration) -> bool {
+    hindrances(Machine::current(), node, since.saturating_sub(AFTER_PROMOTION * 2), elapsed()).is_empty()
+}
+
+pub(super) fn record_activity() {
+    STATE.with_borrow_mut(|state| state.activity.insert(Machine::current(), elapsed()));
+}
+
+/// What a call can expect of a period.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Expectation {
+    began: Duration,
+    is_active: bool,
+}
+
+impl Expectation {
+    /// For a call that begins now.
+    pub(crate) fn new() -> Self {
+        let last = STATE.with_borrow(|state| state.activity.get(&Machine::current()).copied());
+        Self { began: elapsed(), is_active: last.is_some_and(|at| elapsed() < at + secs(30)) }
+    }
+
+    /// Whether the call has met a default grace period, and no fault besides.
+    fn has_met_only_a_period(self) -> bool {
+        setting_of(Machine::current()) == Setting::Default
+            && grace::has_met_only_a_grace(self.began)
+            && (0..backends().len()).all(|node| is_unhindered(node, self.began))
+    }
+
+    /// Fails if a period has failed the call of a process that has never been served.
+    pub(crate) fn check_refusal(self) {
+        let is_new = STATE.with_borrow(|state| !state.activity.contains_key(&Machine::current()));
+        if is_new && self.has_met_only_a_period() {
+            fail(Violation::NeedlessError, "a new client did not wait for the grace period".to_owned());
+        }
+    }
+
+    /// Fails if a period has kept an active process beyond the limit of its call. Any node of a larger store may be new
+    /// to it.
+    pub(crate) fn check_limit(self, limit: Duration, layout: &Layout) {
+        let is_known = matches!(layout, Layout::Node(_)) && !backends()[0].has_shards();
+        let is_late = elapsed() > self.began + limit + margin(limit) + plan().latency * 40 + ms(150);
+        if self.is_active && is_known && is_late && self.has_met_only_a_period() {
+            fail(Violation::WrongTimeout, format!("a grace period has prolonged a wait of {limit:?}"));
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! What a server tells the checks about its default grace period, and the traces of a period before the run.
+
+use std::time::Duration;
+
+use super::keyspace::Data;
+use super::reply::{Bytes, Reply};
+use super::server::{Duty, Server};
+use super::{locks, scripts};
+use crate::checks::{self, Start};
+use crate::machine::Machine;
+
+/// The scripts that can grant a lock to their caller.
+const CLAIMS: [&str; 4] = ["acquire", "refresh", "withdraw", "revoke"];
+
+/// What a server knows beyond its keys.
+#[derive(Debug, Default)]
+pub(super) struct Past {
+    /// Whether it has had a period before the run, whose record it has yet to be given.
+    pub(super) owes_record: bool,
+    /// Whether it is a master that has been replaced.
+    pub(super) is_deposed: bool,
+    /// Whether its users lack the permission for `INFO`.
+    pub(super) forbids_info: bool,
+    /// When it last stopped being a master.
+    pub(super) demoted: Option<Duration>,
+}
+
+impl Server {
+    /// Takes the permission for `INFO` from its users, who then have no default grace period.
+    pub fn forbid_info(&self) {
+        self.past.borrow_mut().forbids_info = true;
+    }
+
+    /// `SCRIPT FLUSH`, which costs another period if the record is gone too.
+    pub fn flush_scripts(&self) {
+        self.cached.take();
+        let start =
+            if self.history.borrow().is_continued() { Start::RestartOfReplicated } else { Start::Empty };
+        checks::losing_all_traces(self.machine, start);
+    }
+
+    /// Whether any script is in its cache.
+    pub fn has_scripts(&self) -> bool {
+        !self.cached.borrow().is_empty()
+    }
+
+    /// Caches what a client leaves behind after a period.
+    pub(super) fn cache_marker(&self) {
+        let incarnation = self.history.borrow().first_incarnation();
+        let marker = format!("return 1 -- leasehold: database 0 of {incarnation} has had its grace period");
+        self.cached.borrow_mut().insert(scripts::load(marker.as_bytes()));
+    }
+
+    /// Writes the record of a period before the run. On a cluster, only a client knows its key.
+    pub(super) fn supply_record(&self, script: &str, keys: &[Bytes]) {
+        let is_due = script == "default_grace" && self.duty.get() == Duty::Master;
+        if is_due && std::mem::take(&mut self.past.borrow_mut().owes_record) {
+            let record = Data::Text(self.history.borrow().first_incarnation().into());
+            self.keyspace.borrow_mut().put(&keys[0], Some((record, None)));
+        }
+    }
+
+    /// Reports a script's call to the checks. Its connection was `opened` at this true time.
+    pub(super) fn report_call(
+        &self,
+        client: Machine,
+        opened: Duration,
+        script: &str,
+        keys: &[Bytes],
+        reply: &Reply,
+    ) {
+        let past = self.past.borrow();
+        if self.duty.get() != Duty::Master || past.forbids_info {
+            return;
+        }
+        if past.is_deposed {
+            checks::misleading(client);
+        }
+        if let ("default_grace", Reply::Array(items)) = (script, reply)
+            && let [.., Reply::Int(length), Reply::Int(passed)] = items[..]
+        {
+            checks::period_reported(
+                self.machine,
+                Duration::from_millis((length - passed).try_into().unwrap_or(0)),
+            );
+        }
+        if CLAIMS.contains(&script) && checks::names().iter().any(|name| keys.contains(&locks::key(name))) {
+            // A connection need not notice that its server has been a replica.
+            if past.demoted >= Some(opened) {
+                checks::exposing_holds_of(self.machine);
+            } else {
+                checks::claim_arrives(self.machine, client);
+            }
+        }
+    }
+}
+
+pub(super) fn is_record(key: &[u8]) -> bool {
+    key.starts_with(b"leasehold:") && key.ends_with(b":restart")
+}
