@@ -623,3 +623,36 @@ fn shares_a_grace_on_postgres() {
         server.restart();
     });
 }
+
+/// The release has created the schema, and goes on using it beside the record of the default grace period.
+#[test]
+#[ignore = "uses the last release: scripts/test compatibility"]
+fn upgrades_and_rolls_back_through_a_promotion() {
+    let released = std::env::var("LEASEHOLD_TEST_RELEASED_COMMAND").expect("run scripts/test compatibility");
+    let mut primary = PostgresServer::start();
+    let mut standby = primary.standby();
+    let env = TestEnv::with_store(format!(
+        "postgres://tester@{},{}/postgres",
+        primary.address(),
+        standby.address()
+    ));
+    let [old, new] = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
+    old.exits(0, "run -n a -- true");
+    let functions = "SELECT xmin FROM pg_proc WHERE pronamespace = 'leasehold'::regnamespace ORDER BY oid";
+    let installed = primary.sql(functions);
+    lock_passes_on(&new, &old);
+    standby.catch_up_with(&primary);
+    standby.stop();
+    let job = Running::start(new.job("a"));
+    primary.kill9();
+    standby.restart();
+    standby.promote();
+    eventually("the lock is reclaimed", || old.exits(0, "show --json a").contains(&job.first_line));
+    old.exits(124, "run -n a -- true");
+    old.exits(0, "run -n b -- true");
+    finish(job);
+    old.exits(0, "run -n a -- true");
+    old.exits(0, "doctor");
+    assert_eq!(old.exits(0, "ls --json"), "");
+    assert_eq!(standby.sql(functions), installed);
+}
