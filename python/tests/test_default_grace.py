@@ -94,7 +94,9 @@ def test_holders_outlast_a_restart(fresh):
                 with pyleasehold.connect(fresh.url) as rival:
                     for name, held in ("sync", first), ("async", second):
                         assert rival.mutex(name).try_acquire() is None
-                        assert [it.fencing_token for it in rival.mutex(name).holders()] == [held.fencing_token]
+                        assert [it.fencing_token for it in rival.mutex(name).holders()] == [
+                            held.fencing_token
+                        ]
 
     with pyleasehold.connect(fresh.url) as locks:
         asyncio.run(hold(locks))

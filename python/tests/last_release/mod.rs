@@ -18,7 +18,11 @@ fn its_tests_pass() {
     let (postgres, etcd, consul) = (PostgresServer::start(), EtcdServer::start(), ConsulAgent::start());
     files.retain(|file| {
         // Those tests expect the notice about a Redis that evicts.
-        let redis = if file == "test_scripts.py" { RedisServer::rented() } else { RedisServer::start() };
+        let redis = if file == "test_scripts.py" {
+            RedisServer::builder().rented("").start()
+        } else {
+            RedisServer::start()
+        };
         let urls = [redis.url(), postgres.url(), etcd.url(), consul.url()].join(" ");
         let stores = format!("memory: sqlite:locks.db {urls}");
         let servers = [

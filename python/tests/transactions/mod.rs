@@ -8,7 +8,7 @@ use leasehold_chaos::servers::RedisServer;
 
 /// Runs the races whose names match `filter`, with the Python of `target/test-tools/{tools}`.
 fn races(tools: &str, filter: &str) {
-    let (redis, postgres) = (RedisServer::rented(), PostgresServer::start());
+    let (redis, postgres) = (RedisServer::builder().rented("").start(), PostgresServer::start());
     let file = crate::package().join("tests/transactions/races.py");
     let program = std::env::current_exe().unwrap().display().to_string();
     let arguments =

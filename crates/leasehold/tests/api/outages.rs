@@ -186,10 +186,11 @@ fn lazy_locks_can_be_created_before_the_server_starts() {
     let guard = waiting.join().unwrap();
     assert!(locks.guarantees().fifo, "the server's guarantees are known now");
     assert!(block_on(locks.mutex("a").try_lock()).unwrap().is_none());
-    // Revalidation is forwarded: a removed lock is noticed long before its next renewal.
+    // Revalidation is forwarded: a forgotten lock is reclaimed long before its next renewal.
     let long = block_on(locks.mutex("long").ttl(secs(3_600)).lock()).unwrap();
     server.restart();
-    eventually("the loss is noticed", || long.status() == Status::Lost);
+    eventually("the lock is reclaimed", || server.cli(&["EXISTS", "long"]) == "1");
+    assert_ne!(long.status(), Status::Lost);
     drop(guard);
     assert_eq!(block_on(strict.mutex("a").lock()).unwrap_err().kind(), ErrorKind::Unsupported);
     assert!(Connector::new("gopher:").connect_lazy().is_err());

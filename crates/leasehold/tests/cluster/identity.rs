@@ -11,7 +11,7 @@ use crate::support::faults::{connect, lock, unlock};
 fn stranger_at_a_masters_address_grants_nothing() {
     let cluster = Cluster::behind_proxies().without_failover();
     let (proxy, mutex) = (&cluster.proxies[1], connect(&cluster.url()).mutex(cluster.name_at(1, "a")));
-    for stranger in [RedisServer::enforcing_slots(), RedisServer::start()] {
+    for stranger in [RedisServer::enforcing_slots(), RedisServer::fresh()] {
         proxy.set_upstream(stranger.port());
         proxy.cut_all();
         eventually("the stranger is refused", || {

@@ -171,7 +171,7 @@ fn replicated_lock_survives_failover() {
 fn unreplicated_lock_is_reported_lost_after_failover() {
     let mut cluster = Cluster::start();
     let name = cluster.name_at(0, "lost-");
-    let locks = connect(&cluster.url());
+    let locks = connect(&(cluster.url() + "?grace=off"));
     // A wrong password stops replication.
     cluster.nodes[3].cli(&["CONFIG", "SET", "masterauth", "nonsense"]);
     cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "replica"]);

@@ -200,7 +200,7 @@ async fn revocation_is_idempotent_after_a_lost_reply() {
     cut.wait();
     let (before, last) = (server.cli(&["GET", "a"]), server.cli(&["GET", &fence("a")]));
     assert!(revoke(&*operator, &held, &by).await <= REVOKER_TTL);
-    assert_eq!(proxy.count(Command::is_script), 2, "one command each");
+    assert_eq!(proxy.count(|it| it.is_script() && it.mentions("a")), 2, "one command each");
     assert_eq!((server.cli(&["GET", "a"]), server.cli(&["GET", &fence("a")])), (before, last));
     assert_eq!(operator.release(&by_id(&by)).await.unwrap(), Released::Released);
     assert_eq!(operator.revoke(&held, &by).await.unwrap(), Revoked::NotHeld);

@@ -50,11 +50,13 @@ fn lock_with_a_queue_is_shown_but_not_reported_as_busy() {
 }
 
 #[test]
-fn guard_still_learns_of_its_loss() {
-    let server = RedisServer::start();
-    let guard = lock(&connect(&server.url()).mutex("a").ttl(ms(600_000)).renew(false));
-    server.cli(&["FLUSHALL"]);
-    demote(&server);
-    assert_eq!(block_on(guard.extend(ms(600_000))).unwrap_err().kind(), ErrorKind::Lost);
-    server.cli(&["REPLICAOF", "NO", "ONE"]);
+fn guard_learns_of_its_loss_unless_the_next_master_could_restore_it() {
+    for (options, expected) in [("?grace=off", ErrorKind::Lost), ("", ErrorKind::Unavailable)] {
+        let server = RedisServer::start();
+        let guard = lock(&connect(&(server.url() + options)).mutex("a").ttl(ms(600_000)).renew(false));
+        server.cli(&["FLUSHALL"]);
+        demote(&server);
+        assert_eq!(block_on(guard.extend(ms(600_000))).unwrap_err().kind(), expected);
+        server.cli(&["REPLICAOF", "NO", "ONE"]);
+    }
 }

@@ -289,7 +289,7 @@ fn nested_executor_without_a_budget_does_not_hang() {
 
 #[test]
 fn socket_that_reaches_another_server_is_not_used() {
-    let ((_server, proxy, locks), other, runtime) = (proxied(), RedisServer::start(), multi_thread(1));
+    let ((_server, proxy, locks), other, runtime) = (proxied(), RedisServer::fresh(), multi_thread(1));
     proxy.set_upstream(other.port());
     eventually("two sockets were opened and rejected", || {
         runtime.block_on(cycle(&locks, "a"));

@@ -63,7 +63,8 @@ fn diagnosing_a_healthy_server_gives_no_warnings_and_leaves_no_keys() {
             found(&findings, check);
         }
         assert!(worst(&findings) <= Severity::Note, "{findings:#?}");
-        assert_eq!(cmd::<i64>(&mut server.raw(), "DBSIZE"), 0);
+        let keys: Vec<String> = redis::cmd("KEYS").arg("*").query(&mut server.raw()).unwrap();
+        assert_eq!(keys, [leasehold_chaos::default_grace::RECORD]);
     });
 }
 

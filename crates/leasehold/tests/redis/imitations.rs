@@ -157,6 +157,8 @@ fn user_of_a_single_server_waits_in_order_without_counting_subscribers() {
 #[test]
 fn probe_for_counting_adds_no_round_trip_to_connecting() {
     for (server, probes) in [(RedisServer::start(), 0), (RedisServer::enforcing_slots(), 2)] {
+        // The first connection loads a script.
+        connect(&server.url());
         let proxy = Proxy::start(server.port());
         let _locks = connect(&proxy.url());
         assert_eq!(proxy.count(|command| command.contains("NUMSUB")), probes);

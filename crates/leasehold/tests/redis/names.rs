@@ -17,6 +17,8 @@ fn host_name_costs_one_command_to_connect_and_needs_no_permission() {
         assert_eq!(proxy.count(|command| !command.is_script()), 0);
         to_connect
     };
+    // The first connection loads a script.
+    connect(&server.url());
     let by_address = commands("127.0.0.1");
     assert_eq!([commands("localhost"), commands("app:secret@localhost")], [by_address + 1; 2]);
 }

@@ -21,7 +21,7 @@ fn durable_server() -> RedisServer {
 #[test]
 fn restart_without_persistence_loses_the_lock_and_tokens_still_grow() {
     let mut server = RedisServer::start();
-    let locks = connect(&server.url());
+    let locks = connect(&(server.url() + "?grace=off"));
     let guard = lock(&locks.mutex("a"));
     server.restart();
     assert_eq!(block_on(guard.lost()), Loss::Removed);
@@ -33,7 +33,7 @@ fn restart_without_persistence_loses_the_lock_and_tokens_still_grow() {
 
 #[test]
 fn reconnect_revalidates_locks_immediately() {
-    let (mut server, proxy, locks) = proxied();
+    let (mut server, proxy, locks) = proxied_to(RedisServer::start(), "?grace=off");
     // After the first renewal, the next is due in six minutes.
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
     proxy.wait_for(1, renews("a"));

@@ -253,7 +253,8 @@ fn keep_tokens_or_twice_the_ttl_is_the_lifetime_of_a_released_names_only_key() {
         assert_kept(&server, name, *minutes);
     }
     assert!(has_key(&server, CLOCK_KEY));
-    assert_eq!(server.cli(&["DBSIZE"]), (expected.len() + 1).to_string());
+    // The other key is the record of the default grace period.
+    assert_eq!(server.cli(&["DBSIZE"]), (expected.len() + 2).to_string());
 }
 
 #[test]

@@ -57,7 +57,7 @@ fn frozen_master_is_abandoned_without_permission_to_read_epochs() {
     eventually("the new master confirms the lock", || {
         guard.valid_until() > before && guard.status() == Status::Held
     });
-    assert!(locks_at(&locks, &deployment.servers[new]));
+    eventually("it grants locks", || locks_at(&locks, &deployment.servers[new]));
     deployment.servers[old].resume();
     block_on(guard.unlock()).unwrap();
 }
@@ -106,7 +106,8 @@ fn clients_leave_the_minority_side_of_a_partition() {
     let guard = long_hold(&locks, "a");
     assert!(has_key(&smaller, "a"));
     larger.sentinels.iter().for_each(RedisServer::resume);
-    eventually("the holder is notified", || guard.status() == Status::Lost);
+    eventually("the holder reclaims its lock there", || has_key(&larger.servers[larger.master()], "a"));
+    assert_ne!(guard.status(), Status::Lost);
     eventually("locks are taken on the larger side", || locks_at(&locks, &larger.servers[larger.master()]));
 }
 

@@ -80,7 +80,7 @@ fn replicated_lock_survives_a_master_crash() {
 #[test]
 fn unreplicated_lock_is_reported_lost_after_the_promotion() {
     let mut deployment = Deployment::start();
-    let (locks, others) = (connect(&deployment.url()), connect(&deployment.url()));
+    let [locks, others] = [(); 2].map(|()| connect(&(deployment.url() + "?grace=off")));
     // Renewals are six minutes apart, so only the failover can reveal the loss.
     let guard = lock(&locks.mutex("a").ttl(ms(3_600_000)));
     let first_renewal = guard.changed();
@@ -116,16 +116,12 @@ fn waiters_get_the_lock_from_the_new_master() {
         deployment.servers[old].kill9();
         let before = guard.valid_until();
         let (new, promoted) = deployment.promoted(old);
-        if behind {
-            eventually("the loss is reported", || guard.status() == Status::Lost);
-            assert_eq!(block_on(guard.lost()), Loss::Removed);
-        } else {
-            wait_until_confirmed(&guard, before, promoted);
-            assert!(waiters.iter().all(|waiter| !waiter.has_ended()), "the lock is still held");
-        }
+        wait_until_confirmed(&guard, before, promoted);
+        // Once this is granted, the grace period is over.
+        cycle(&others, "b");
+        assert!(waiters.iter().all(|waiter| !waiter.has_ended()), "the lock is still held");
         let token = guard.fencing_token();
-        let released = block_on(guard.unlock()).unwrap();
-        assert_eq!(released == Released::Released, !behind, "{released:?}");
+        unlock(guard);
         serve_in_any_order(token, waiters);
         assert_no_queue(&deployment.servers[new], "a");
     }

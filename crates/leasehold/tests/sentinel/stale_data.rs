@@ -141,8 +141,17 @@ fn refresh_finds_a_grant_to_a_released_claim() {
 
 #[test]
 fn stale_queue_of_released_claims_does_not_block_waiters() {
+    serve_behind_a_stale_queue("");
+}
+
+#[test]
+fn stale_queue_does_not_block_waiters_with_grace_off() {
+    serve_behind_a_stale_queue("?grace=off");
+}
+
+fn serve_behind_a_stale_queue(options: &str) {
     let mut deployment = Deployment::start();
-    let all = [(); 4].map(|()| connect(&deployment.url()));
+    let all = [(); 4].map(|()| connect(&(deployment.url() + options)));
     let take = |number: usize| lock(&all[number].mutex("a").ttl(ms(TTL)));
     let wait = |number: usize| Waiter::start(&all[number].mutex("a").ttl(ms(TTL)));
     let first = take(0);
@@ -160,8 +169,15 @@ fn stale_queue_of_released_claims_does_not_block_waiters() {
     snapshot.restore_on_replicas(&deployment, "a");
     let (new, _) = promoted(&mut deployment);
     let expiries = Expiries::watch(&deployment.servers[new], "a");
-    eventually("the holder is notified", || holder.status() == Status::Lost);
-    serve_in_any_order(holder.fencing_token(), waiters);
+    let token = holder.fencing_token();
+    if options.is_empty() {
+        let stored = || deployment.servers[new].cli(&["GET", "a"]);
+        eventually("the holder has reclaimed its lock", || stored().contains(&token.to_string()));
+        unlock(holder);
+    } else {
+        eventually("the holder is notified", || holder.status() == Status::Lost);
+    }
+    serve_in_any_order(token, waiters);
     assert_eq!(expiries.count(), 0, "a released claim kept the lock for a lease");
     assert_no_queue(&deployment.servers[new], "a");
 }
@@ -169,7 +185,8 @@ fn stale_queue_of_released_claims_does_not_block_waiters() {
 #[test]
 fn stale_group_keeps_replicated_permits_and_drops_released_ones() {
     let mut deployment = Deployment::start();
-    let permit = connect(&deployment.url()).mutex("a").mode(ONE_OF_TWO).ttl(ms(LONG));
+    // Otherwise it would depend on timing whether the released permit has made room for a reclaim.
+    let permit = connect(&(deployment.url() + "?grace=off")).mutex("a").mode(ONE_OF_TWO).ttl(ms(LONG));
     let (kept, released) = (lock(&permit), lock(&permit));
     let snapshot = Snapshot::take(&deployment.servers[deployment.master()], "a");
     unlock(released);

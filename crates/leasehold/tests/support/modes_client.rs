@@ -87,7 +87,9 @@ impl Client {
 pub(crate) fn assert_nothing_left(server: &RedisServer) {
     for key in server.cli(&["KEYS", "*"]).lines() {
         assert!(
-            [":fence:", ":heard:", ":index:", ":gone:", ":clock"].iter().any(|kind| key.contains(kind)),
+            [":fence:", ":heard:", ":index:", ":gone:", ":clock", ":restart"]
+                .iter()
+                .any(|kind| key.contains(kind)),
             "{key}"
         );
     }

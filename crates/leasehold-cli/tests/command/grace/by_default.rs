@@ -39,7 +39,7 @@ fn first_commands_on_a_new_server_end_as_on_an_old_one() {
         ("$L run --wait 900ms x -- echo ran", "ran\n"),
         ("$L run --ttl 10m x y -- echo ran", "ran\n"),
         ("$L run -n --permits 2 --numbered x -- echo ran", "ran\n"),
-        ("for _ in 1 2; do $L run --once-per 1h --slot a x -- echo ran; done", "ran\n"),
+        ("for q in '' -q; do $L run $q --once-per 1h --slot a x -- echo ran; done", "ran\n"),
         (r#"h=$($L acquire -n x --ttl 10m) && $L release "$h""#, ""),
     ] {
         let errors = env_of(&RedisServer::fresh()).expect(script, 0, printed);
@@ -86,7 +86,7 @@ fn user_without_info_is_warned_once() {
 fn inspection_and_doctor_leave_the_period_of_a_new_server_unused() {
     let server = RedisServer::fresh();
     let env = env_of(&server);
-    assert_eq!(env.exits(0, ["ls"]).status.code(), Some(0));
+    env.exits(0, ["ls"]);
     assert!(env.is_free() && env.show().get("grace_left_ms").is_none());
     assert_has(&finding(&env, 0, "probe lock"), "was acquired, renewed");
     assert_has(&finding(&env, 0, "grace")["found"], "default, and due");

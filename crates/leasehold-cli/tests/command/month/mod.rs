@@ -123,7 +123,7 @@ fn look_during_any_grace(reader: &TestEnv) {
     let jobs = json_lines(&reader.exits(0, ["jobs", "ls", "--json"]).stdout);
     let crashed = jobs.iter().find(|job| job["name"] == "crashed").unwrap();
     if crashed["state"] != "failed" {
-        assert_has(&reader.url(), "grace");
+        assert!(reader.url().contains("grace") || reader.url().contains("redis"), "{crashed}");
         assert_has(&crashed["incomplete"], "grace period");
     }
 }
@@ -200,6 +200,8 @@ fn month<S: Installation>(mut site: S) {
     site.restart();
     look_during_any_grace(&reader);
     site.end_grace();
+    // This waits for a default grace period.
+    second.env.exits(0, ["run", "--wait=1m", "test", "--", "true"]);
     look(&reader);
     nothing_runs_again(&second);
     second.stop("export", export);

@@ -62,7 +62,10 @@ impl Installation for Servers {
     }
 
     fn end_grace(&self) {
-        self.nodes.iter().for_each(|node| node.end_grace(GRACE));
+        for node in &self.nodes {
+            node.end_grace(GRACE);
+            node.end_default_grace();
+        }
     }
 }
 

@@ -79,6 +79,17 @@ fn restart_without_data(kind: Kind) -> Incident {
     }
 }
 
+#[test]
+#[ignore = "needs redis"]
+fn reclaim_after_a_restart_without_data() {
+    play(Kind::Redis, |_| Incident {
+        start: plain,
+        ttl: LONG,
+        happen: restart,
+        expected: vec![DOWN, BACK, "INFO lock reclaimed"],
+    });
+}
+
 fn black_hole(_: Kind) -> Incident {
     Incident { start: plain, ttl: SHORT, happen: silence, expected: vec![DOWN, BACK, LOST, FAILED] }
 }
@@ -157,6 +168,11 @@ fn backed_up(kind: Kind) -> (Site, String) {
     match &site {
         Site::Postgres(server) => server.back_up(),
         Site::Kubernetes(server) => server.back_up(),
+        // Otherwise the holder would reclaim its lock.
+        _ if !site.redis_servers().is_empty() => {
+            let url = site.url_with("timeout=2s&grace=off");
+            return (site, url);
+        }
         _ => {}
     }
     (site, url)

@@ -172,8 +172,8 @@ fn lock_that_is_removed_after_the_period_does_not_come_back() {
             disconnect_clients(server);
         },
         |server, guard| {
-            let broken =
-                block_on(connect(&server.url()).break_lock("x", guard.fencing_token(), "hangs", ms(0)));
+            let operator = connect(&server.url());
+            let broken = block_on(operator.break_lock("x", guard.fencing_token(), "hangs", ms(0)));
             let Ok(Broken::Broken(broken)) = broken else { panic!("{broken:?}") };
             let _ = block_on(broken.pass_on()).unwrap();
         },
@@ -188,9 +188,10 @@ fn lock_that_is_removed_after_the_period_does_not_come_back() {
     let server = RedisServer::fresh();
     let locks = connect(&server.url());
     for remove in removals {
-        let guard = lock_soon(&locks.mutex("x").ttl(HOUR).wait_for_store(true));
+        let guard = lock_soon(&locks.mutex("x").ttl(HOUR));
         remove(&server, &guard);
         assert_lost(&guard);
+        eventually("the client is connected again", || block_on(locks.show("x")).is_ok());
         assert!(!has_key(&server, "x"));
     }
 }

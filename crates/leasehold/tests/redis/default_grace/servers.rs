@@ -24,7 +24,7 @@ fn refusal(url: &str) -> Option<Error> {
 #[track_caller]
 fn assert_period(url: &str, cause: &str, length: &str) {
     let text = refusal(url).expect("a period is due").to_string();
-    assert!(text.contains(cause) && text.contains(&format!("grace period of {length},")), "{text}");
+    assert!(text.contains(cause) && text.contains(&format!("grace period of {length}")), "{text}");
 }
 
 fn await_end(url: &str) {

@@ -153,7 +153,10 @@ fn waiters_rejoin_after_a_restart_without_persistence() {
     let (holder, first, second) = holder_and_two_waiters(&server);
     let token = holder.fencing_token();
     server.restart();
-    assert_eq!(block_on(holder.lost()), Loss::Removed);
+    eventually("the holder has reclaimed its lock, and both wait again", || {
+        server.cli(&["GET", "a"]).contains(&token.to_string()) && queue_len(&server, "a") == 2
+    });
+    unlock(holder);
     serve_in_any_order(token, vec![first, second]);
     assert_no_queue(&server, "a");
 }

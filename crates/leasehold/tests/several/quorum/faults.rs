@@ -338,6 +338,7 @@ fn handle_on_two_of_three() -> (Nodes, Locks, Handle) {
     let locks = nodes.connect();
     let handle = block_on(lock(&locks.mutex("a").label("nightly").ttl(ms(60_000))).hand_over()).unwrap();
     nodes.servers[2].restart();
+    nodes.servers[2].end_default_grace();
     nodes.wait_for_holders("a", 2);
     (nodes, locks, handle)
 }

@@ -115,7 +115,8 @@ pub(super) fn leftovers(server: &RedisServer) -> Vec<String> {
     let (keys, channels) = (server.cli(&["KEYS", "*"]), server.cli(&["PUBSUB", "CHANNELS", "leasehold*"]));
     let may_stay = |key: &str| {
         key.ends_with(":clock")
-            || [":fence:", ":gone:", ":index:"].iter().any(|kind| key.contains(kind))
+            || key == leasehold_chaos::default_grace::RECORD
+            || [":fence:", ":gone:", ":index:", ":restart"].iter().any(|kind| key.contains(kind))
                 && server.cli(&["PTTL", key]) != "-1"
     };
     keys.lines().filter(|key| !may_stay(key)).chain(channels.lines()).map(String::from).collect()
