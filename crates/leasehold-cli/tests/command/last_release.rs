@@ -563,7 +563,7 @@ fn upgrade_and_roll_back(options: &str) {
     let mut server = RedisServer::fresh();
     let env = TestEnv::with_store(server.url() + options);
     let [old, new] = [released.as_str(), LEASEHOLD].map(|program| Host { program, env: &env });
-    let mut last_token = 0;
+    let mut last_token = 0_u64;
     for hosts in [[&old, &old], [&old, &new], [&new, &new], [&new, &old], [&old, &old]] {
         let jobs = [hosts[0].job("--ttl=10s a"), hosts[1].job("--ttl=10s b")].map(Running::start);
         hosts[1].exits(124, "run -n --ttl=10s a -- true");
