@@ -31,6 +31,22 @@ async fn start_if_due(locks: &Locks, view: &LockView, first: Duration, wait: &Gr
     Ok(())
 }
 
+/// Reads the lock. A view shows a default grace period only once it has started, so this starts any that is due before
+/// it lets a free lock meet the condition. Otherwise a poll could overtake a holder that is reconnecting.
+async fn look(locks: &Locks, name: &Name, is_met: impl Fn(&LockView) -> bool) -> Result<LockView> {
+    let view = locks.show(name.as_bytes()).await?;
+    if view.holder.is_some()
+        || view.grace_left.is_some()
+        || !is_met(&view)
+        || !locks.guarantees().default_grace
+    {
+        return Ok(view);
+    }
+    // A user that may only read cannot start one.
+    let _ = locks.start_grace(name).await;
+    locks.show(name.as_bytes()).await
+}
+
 fn may_be_held(name: &Name, left: Duration) -> String {
     format!("{name} may be held: the store is in its grace period for another {}", text::brief(left))
 }
@@ -51,7 +67,7 @@ pub(crate) async fn poll_until(
     is_met: impl Fn(&LockView) -> bool,
 ) -> Result<(LockView, bool)> {
     let mut asked = clock::now();
-    let mut view = locks.show(name.as_bytes()).await?;
+    let mut view = look(locks, name, &is_met).await?;
     let (mut pause, mut outage, mut first_left) = (MIN_INTERVAL, None, None);
     let wait = GraceWait::new(locks.clock());
     while !is_met(&view) {
@@ -79,7 +95,7 @@ pub(crate) async fn poll_until(
         let again = clock::now().plus((pause / 2 + clock::jitter(pause / 2)).min(ends.max(MIN_INTERVAL)));
         clock::sleep_until(again.min(deadline)).await;
         (pause, asked) = ((pause * 2).min(MAX_INTERVAL), clock::now());
-        match locks.show(name.as_bytes()).await {
+        match look(locks, name, &is_met).await {
             Ok(now) => (view, outage) = (now, None),
             // Tolerate outages until the deadline.
             Err(error) if error.is_transient() => {

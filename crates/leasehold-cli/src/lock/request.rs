@@ -188,6 +188,8 @@ pub(crate) struct LockRequest {
     pub(crate) ignores_signals: bool,
     /// Whether it waits as the standby of a service, as with `--campaign`.
     pub(crate) is_candidate: bool,
+    /// Whether it is a call of `leasehold cron`, which has warned about the store itself.
+    pub(crate) is_tick: bool,
     /// The runs that wait for this process.
     pub(crate) enclosing: Enclosing,
     /// What the record says about this process, as far as it has room.
@@ -248,6 +250,7 @@ impl LockRequest {
             ttl: args.ttl,
             note_retention: Duration::ZERO,
             is_numbered: false,
+            is_tick: false,
             ignores_signals: false,
             is_candidate: false,
             enclosing,

@@ -78,6 +78,7 @@ pub(crate) fn run_tick(
     let mut plan = RunPlan::check(args).map_err(Failure::Flags)?;
     plan.once = plan.once.map(|schedule| schedule.for_tick(tick)).transpose()?;
     plan.call = Some(call);
+    plan.lock.is_tick = true;
     let mut reporter = Reporter::new(&plan.lock, false);
     reporter.copy_events_to(events)?;
     Ok(block_on(runner::run_reporting(store, &plan, context, &reporter))?)

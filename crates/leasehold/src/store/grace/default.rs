@@ -76,8 +76,8 @@ impl Running {
     /// The error for a request that could grant a lock.
     pub(crate) fn refusal(&self) -> Error {
         let what = format!(
-            "the store {}, and grants no locks for a grace period of {:?}, in which holders reclaim theirs; \
-             grace=off in the URL turns that off",
+            "the store {}, and grants no locks for a grace period of {:?} (holders reclaim theirs in it; \
+             grace=off in the URL gives up that protection)",
             self.period.cause.describe(),
             self.period.length
         );
@@ -149,7 +149,14 @@ impl Acquaintance {
 /// The holds whose next renewal is far off. While there are any, their store keeps asking the server about its grace
 /// period. Otherwise a holder would notice a silent or replaced server only after its successor's period.
 #[derive(Debug, Default)]
-pub(crate) struct Watched(Mutex<BTreeMap<ClaimId, Weak<Tenure>>>);
+pub(crate) struct Watched(Mutex<BTreeMap<ClaimId, WatchedHold>>);
+
+#[derive(Debug)]
+struct WatchedHold {
+    tenure: Weak<Tenure>,
+    /// When its lease has ended at the latest. A program may keep the guard for longer.
+    ends: Instant,
+}
 
 impl Watched {
     /// Takes the holds of a renewal. Returns true if the store must now start a loop over [`next`](Self::next).
@@ -157,7 +164,11 @@ impl Watched {
         let mut far_off = renewed
             .into_iter()
             .filter(|held| held.extend.is_none_or(|ttl| ttl > DEFAULT_TTL) && !held.name.is_note())
-            .filter_map(|held| Some((held.id, Arc::downgrade(held.tenure.as_ref()?))))
+            .filter_map(|held| {
+                let tenure = held.tenure.as_ref()?;
+                let ends = clock::now().plus(held.extend.unwrap_or_else(|| tenure.rest()));
+                Some((held.id, WatchedHold { tenure: Arc::downgrade(tenure), ends }))
+            })
             .peekable();
         if far_off.peek().is_none() {
             return false;
@@ -171,8 +182,10 @@ impl Watched {
     /// Sleeps until the next question is due. Returns false, which ends the loop, if no hold needs it.
     pub(crate) async fn next(&self) -> bool {
         clock::sleep(WATCH_INTERVAL).await;
+        let now = clock::now();
         let mut watched = locked(&self.0);
-        watched.retain(|_, tenure| tenure.upgrade().is_some_and(|tenure| tenure.is(Stage::Held)));
+        watched
+            .retain(|_, hold| now < hold.ends && hold.tenure.upgrade().is_some_and(|it| it.is(Stage::Held)));
         !watched.is_empty()
     }
 }

@@ -74,7 +74,7 @@ impl Connector {
         }
         let (events, receiver) = unbounded_channel();
         Ok(Arc::new(Self {
-            dialler: Dialler::new(config.location(), config.timeout, config.connect_timeout),
+            dialler: Dialler::new(config.location(), config.timeout, config.connect_timeout).sparing(),
             config,
             runtime,
             location,

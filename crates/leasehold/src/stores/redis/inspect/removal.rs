@@ -24,7 +24,7 @@ fn compare(first: &FirstSeen, info: &ServerInfo, ttl: Duration) -> Option<String
     // The lock was renewed within its TTL, so an earlier restart is not to blame. The uptime is rounded.
     if !is_same_server && uptime <= ttl.as_secs() + 1 {
         found.push(format!(
-            "the server restarted or was replaced: it has been up for {uptime}s (was the lock older? see `grace`)"
+            "the server restarted or was replaced: it has been up for {uptime}s (if the lock was older, see \"The grace period\" in the manual)"
         ));
     }
     let (before, since) =
