@@ -30,6 +30,19 @@ pub enum Start {
     Promotion(Machine),
 }
 
+/// What a server can tell its next client about its period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Record {
+    /// All, as long as it keeps its keys.
+    Kept,
+    /// Perhaps nothing, so the period may start again.
+    Lost,
+    /// That it is over, even without its keys. It has served a default client.
+    Settled,
+    /// Nothing, although some clients know that it is over.
+    Erased,
+}
+
 /// The time from a server's start or promotion to the next.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Incarnation {
@@ -40,9 +53,7 @@ pub(super) struct Incarnation {
     pub(super) was_announced: bool,
     /// From the first report of a running period, to the latest end that was reported.
     pub(super) period: Option<(Duration, Duration)>,
-    /// Whether it may have lost its record before it could remember that its period is over.
-    may_lack_record: bool,
-    has_served: bool,
+    record: Record,
 }
 
 impl Incarnation {
@@ -87,15 +98,8 @@ fn margin(span: Duration) -> Duration {
 pub fn new_incarnation(server: Machine, start: Start) {
     let (former, was_announced) =
         if let Start::Promotion(old) = start { (old, network::is_down(old)) } else { (server, true) };
-    let new = Incarnation {
-        server,
-        start,
-        began: elapsed(),
-        was_announced,
-        period: None,
-        may_lack_record: false,
-        has_served: false,
-    };
+    let new =
+        Incarnation { server, start, began: elapsed(), was_announced, period: None, record: Record::Kept };
     STATE.with_borrow_mut(|state| state.current.insert(server, new));
     reclaims::succeed(former, new);
 }
@@ -104,16 +108,20 @@ fn update<T>(server: Machine, change: impl FnOnce(&mut Incarnation) -> T) -> Opt
     STATE.with_borrow_mut(|state| state.current.get_mut(&server).map(change))
 }
 
-/// Admits that a flush, a crash or a migration has taken a server's record. Until the server has served a claim, that may end
-/// its period early, or start it again.
+/// Admits that a flush, a crash or a migration has taken a server's record. Until the server has served a claim, that may
+/// start its period again.
 pub(crate) fn losing_record(server: Machine) {
-    update(server, |it| it.may_lack_record |= !it.has_served);
+    update(server, |it| {
+        if it.record == Record::Kept {
+            it.record = Record::Lost;
+        }
+    });
 }
 
 /// Admits another period, because a server has lost its scripts as well as its record.
 pub(crate) fn losing_all_traces(server: Machine, start: Start) {
     new_incarnation(server, start);
-    losing_record(server);
+    update(server, |it| it.record = Record::Erased);
 }
 
 /// Checks a server's answer that its period has `left` to go.
@@ -131,7 +139,7 @@ pub(crate) fn period_reported(server: Machine, left: Duration) {
         return fail(Violation::NeedlessError, format!("{server:?} has a grace period without a cause"));
     };
     let (_, most) = incarnation.lengths();
-    let first = if incarnation.may_lack_record { elapsed() } else { first };
+    let first = if matches!(incarnation.record, Record::Lost | Record::Erased) { elapsed() } else { first };
     if end > first + most + margin(most) {
         fail(
             Violation::NeedlessError,
@@ -139,7 +147,10 @@ pub(crate) fn period_reported(server: Machine, left: Duration) {
         );
     }
     // Clients that arrive late resume late, by up to a third of the length.
-    STATE.with_borrow_mut(|state| state.waits_end.insert(server, end + most / 3 + margin(most)));
+    STATE.with_borrow_mut(|state| {
+        let waits_end = state.waits_end.entry(server).or_default();
+        *waits_end = (end + most / 3 + margin(most)).max(*waits_end);
+    });
     reclaims::period_runs(incarnation);
 }
 
@@ -149,10 +160,12 @@ pub(crate) fn claim_arrives(server: Machine, client: Machine) {
         return;
     }
     let incarnation = update(server, |it| {
-        it.has_served = true;
+        if it.record == Record::Kept {
+            it.record = Record::Settled;
+        }
         *it
     });
-    let Some(incarnation) = incarnation.filter(|it| !it.may_lack_record) else { return };
+    let Some(incarnation) = incarnation.filter(|it| it.record != Record::Erased) else { return };
     let (least, _) = incarnation.lengths();
     if incarnation.period.is_none_or(|(first, _)| elapsed() + margin(least) < first + least) {
         fail(Violation::EarlyClaim, format!("{client:?} claims a lock of {incarnation:?}"));

@@ -3,8 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use leasehold::clock::host::Branch;
-use leasehold::clock::{claim_id, sleep};
+use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name};
 use leasehold::{Guard, Loss, Mode, Status};
 use leasehold_sim::backend::{Backend, Layout, add};
@@ -148,7 +149,7 @@ fn waiter_is_neither_refreshed_nor_withdrawn_during_the_period() {
         let ticket = enqueue(&*process.store, &waiter).await;
         redis.restart_from(redis.snapshot(), Duration::ZERO);
         let waiting = process.store.wait_for_grant(&ticket);
-        leasehold::clock::timeout_at(leasehold::clock::now().plus(PERIOD / 2), waiting).await;
+        timeout_at(now().plus(PERIOD / 2), waiting).await;
         let error = process.store.withdraw(&Held::queued(&waiter, ticket.session)).await.unwrap_err();
         assert!(error.grace_left().is_some(), "{error}");
     });
@@ -298,6 +299,26 @@ fn guard_without_renewal_reclaims_only_the_rest_of_its_lease() {
         assert_eq!((guard.status(), holders(&*redis, &name())), (Status::Held, vec![guard.claim_id()]));
         assert!(redis.holds(&name())[0].until.abs_diff(end) < ms(200));
     });
+}
+
+#[test]
+fn grant_that_is_accepted_after_a_restart_is_reclaimed_at_once() {
+    for is_renewed in [true, false] {
+        on_redis(async move |redis, process| {
+            let mut call = Box::pin(process.locks.mutex("a").ttl(secs(9)).renew(is_renewed).lock());
+            // The last poll comes before the reply.
+            while redis.holds(&name()).is_empty() {
+                assert!((&mut call).now_or_never().is_none());
+                sleep(Duration::from_micros(50)).await;
+            }
+            sleep(ms(10)).await;
+            restart_empty(&redis).await;
+            sleep(ms(200)).await;
+            let _guard = call.await.unwrap();
+            let took = time_to_return(&*redis).await;
+            assert!(took < ms(100), "{took:?}");
+        });
+    }
 }
 
 #[test]

@@ -100,7 +100,9 @@ impl Backend for Postgres {
             }
             if has_standby && chance(0.6) {
                 cluster.cut_off_standby(true);
-                cluster.go_without_standby(plan().long_delay()).await;
+                let is_awaited = cluster.replication == Replication::Synchronous;
+                let lag = if is_awaited { plan().long_delay() } else { plan().replication_lag() };
+                cluster.go_without_standby(lag).await;
                 if chance(0.5) {
                     cluster.cancel_statements();
                     cluster.go_without_standby(plan().long_delay()).await;

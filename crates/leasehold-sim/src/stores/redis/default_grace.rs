@@ -21,6 +21,8 @@ pub(super) struct Past {
     pub(super) is_deposed: bool,
     /// Whether its users lack the permission for `INFO`.
     pub(super) forbids_info: bool,
+    /// The key in which a client has last looked for its record.
+    pub(super) key: Option<Bytes>,
     /// When it last stopped being a master.
     pub(super) demoted: Option<Duration>,
 }
@@ -69,12 +71,16 @@ impl Server {
         keys: &[Bytes],
         reply: &Reply,
     ) {
-        let past = self.past.borrow();
+        let mut past = self.past.borrow_mut();
         if self.duty.get() != Duty::Master || past.forbids_info {
             return;
         }
         if past.is_deposed {
             checks::misleading(client);
+        }
+        // On a cluster, clients whose maps differ use different keys.
+        if script == "default_grace" && past.key.replace(keys[0].clone()).is_some_and(|key| key != keys[0]) {
+            checks::losing_record(self.machine);
         }
         if let ("default_grace", Reply::Array(items)) = (script, reply)
             && let [.., Reply::Int(length), Reply::Int(passed)] = items[..]

@@ -196,7 +196,7 @@ impl Shard {
         let (plan, master) = (plan(), self.master());
         if chance(0.6) {
             self.stall_replication();
-            sleep(plan.long_delay()).await;
+            sleep(plan.replication_lag()).await;
         }
         let (detection, absence) = (plan.long_delay(), plan.long_delay());
         match fastrand::u8(..3) {
