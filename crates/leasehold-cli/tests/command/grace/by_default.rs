@@ -116,6 +116,14 @@ fn doctor_and_show_report_the_state_of_the_period() {
 
 #[test]
 #[ignore = "needs redis"]
+fn wait_calls_a_lock_free_only_after_a_period_that_was_due() {
+    let (server, began) = (RedisServer::fresh(), clock::now());
+    env_of(&server).exits(0, ["wait", "x", "--free", "--wait=1m"]);
+    assert!(server.has_begun_default_grace() && clock::now().since(began) >= Duration::from_millis(990));
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn later_command_does_not_overtake_the_first() {
     let server = RedisServer::start();
     let env = env_of(&server);
