@@ -10,6 +10,10 @@ pub(super) const RECLAIMS: &str = "DO $default_reclaim$";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) timeline: u32,
+    /// The largest token at the start of its period.
+    pub(super) floor: i64,
+    /// The time of its creation, instead of a random number.
+    pub(super) id: i64,
     /// The end of its period. It is negative once a client has found it past, and 0 if there was no period.
     pub(super) ends: i64,
 }
@@ -46,7 +50,11 @@ impl Transaction<'_> {
         let (length, now): (i64, _) = (declared(block, "length").parse().expect("a length"), self.now);
         let stored = self.tables.default_grace;
         let is_due = was_standby || stored.is_some();
-        let ends = match stored.filter(|record| record.timeline == timeline) {
+        let current = stored.filter(|record| record.timeline == timeline);
+        let tokens = self.tables.locks.values().filter_map(|lock| lock.last_token);
+        let largest = if is_due { tokens.fold(self.tables.token_floor, i64::max) } else { 0 };
+        let (floor, id) = current.map_or((largest, now), |record| (record.floor, record.id));
+        let ends = match current {
             Some(Record { ends, .. }) if ends > now => ends.min(now + length),
             Some(Record { ends, .. }) => -ends.abs(),
             None if !may_write => return if is_due { "due" } else { "unrecorded" }.to_owned(),
@@ -59,12 +67,12 @@ impl Transaction<'_> {
             None => 0,
         };
         if may_write {
-            self.tables.default_grace = Some(Record { timeline, ends });
+            self.tables.default_grace = Some(Record { timeline, floor, id, ends });
         }
         if ends > 0 || (1..=now).contains(&-ends) {
-            format!("recorded {timeline:08X} {} {now}", ends.abs())
+            format!("recorded {timeline:08X} {floor} {id} {} {now}", ends.abs())
         } else {
-            format!("recorded {timeline:08X}")
+            format!("recorded {timeline:08X} {floor} {id}")
         }
     }
 
@@ -72,11 +80,12 @@ impl Transaction<'_> {
     pub(super) fn default_reclaim(&mut self, block: &str) -> String {
         self.needs_flush = true;
         let is_in_time = self.now < declared(block, "ends").parse().expect("a time");
+        let rules = Rules::Default { first_floor: declared(block, "first_floor").parse().expect("a token") };
         let requests = sorted(&unescaped(declared(block, "requests")));
         let mut outcomes = vec!["not held"; requests.len()];
         for request in &requests {
             self.open(&bytea(&request["name"]));
-            if is_in_time && self.reclaim(request, Rules::Default) {
+            if is_in_time && self.reclaim(request, rules) {
                 outcomes[item_of(request)] = "reclaimed";
             }
         }

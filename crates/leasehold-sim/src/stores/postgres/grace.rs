@@ -22,7 +22,7 @@ const TIMELINE_CONDITION: &str = " WHERE (SELECT CASE WHEN pg_is_in_recovery() T
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rules {
     Option,
-    Default,
+    Default { first_floor: i64 },
 }
 
 /// A statement, taken apart into its function and what it says about the grace.
@@ -30,8 +30,8 @@ pub(super) struct Call<'a> {
     pub(super) function: &'a str,
     pub(super) length: Option<Duration>,
     pub(super) is_skipped_in_grace: bool,
-    /// It is skipped on any other timeline.
-    pub(super) timeline: Option<u32>,
+    /// It is skipped on any other timeline, and without the record that has this id.
+    pub(super) server: Option<(u32, i64)>,
 }
 
 impl<'a> Call<'a> {
@@ -39,14 +39,17 @@ impl<'a> Call<'a> {
         let own =
             [SUBMIT_WITH_GRACE, GRACE_LEFT].into_iter().find_map(|it| Some((it, call.strip_prefix(it)?)));
         let Some((function, rest)) = own.or_else(|| call.split_once(CONDITION)) else {
-            let (function, timeline) = call.split_once(TIMELINE_CONDITION).unwrap_or((call, ""));
-            let timeline = timeline.strip_suffix("') END)").and_then(|hex| u32::from_str_radix(hex, 16).ok());
-            return Self { function, length: None, is_skipped_in_grace: false, timeline };
+            let (function, rest) = call.split_once(TIMELINE_CONDITION).unwrap_or((call, ""));
+            let server = rest.strip_suffix("') END)").map(|rest| {
+                let (_, id) = rest.rsplit_once('\'').expect("a record");
+                (u32::from_str_radix(&rest[..8], 16).expect("a timeline"), id.parse().expect("an id"))
+            });
+            return Self { function, length: None, is_skipped_in_grace: false, server };
         };
         let (length, test) = rest.split_once(')').expect("the end of the arguments");
         assert!(["", ") = 0", ") IS NOT NULL"].contains(&test), "the stand-in does not know {call}");
         let length = Some(Duration::from_micros(length.parse().expect("a length")));
-        Self { function, length, is_skipped_in_grace: test == ") = 0", timeline: None }
+        Self { function, length, is_skipped_in_grace: test == ") = 0", server: None }
     }
 }
 
@@ -120,7 +123,9 @@ impl Transaction<'_> {
         let has_tombstone = self.tables.tombstones.contains_key(&(name, claim.id.clone()));
         let floor = self.tables.token_floor;
         let (own_token, now, lock) = (token + claim.tokens - 1, self.now, self.lock());
-        if rules == Rules::Default && lock.last_token.unwrap_or(floor) > own_token {
+        if let Rules::Default { first_floor } = rules
+            && lock.last_token.unwrap_or(floor.min(first_floor)) > own_token
+        {
             let mut others = lock.clone();
             others.holders.remove(&claim.id);
             if lock.holders.is_empty() || !can_join(&claim.mode, &others) {
@@ -131,7 +136,9 @@ impl Transaction<'_> {
         let last_token = lock.last_token.unwrap_or(0);
         match reclaim(kind_of(&claim), own_token.unsigned_abs(), last_token.unsigned_abs(), held) {
             Verdict::Refuse => return false,
-            _ if claim.ttl == 0 => return true,
+            _ if claim.ttl == 0 => {
+                return !has_tombstone || rules == Rules::Option || request["is_suspect"] == true;
+            }
             _ if has_tombstone => return false,
             Verdict::Replace => lock.holders.retain(|id, _| *id == claim.id),
             Verdict::Join => {}

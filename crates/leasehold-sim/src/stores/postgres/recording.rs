@@ -97,9 +97,9 @@ fn dump(tables: &Tables) -> String {
     for ((name, id), expires) in &tables.tombstones {
         insert("tombstone", format!("{}, {}, {expires}", literal(name), literal(id)));
     }
-    if let Some(Record { timeline, ends }) = tables.default_grace {
+    if let Some(Record { timeline, floor, id, ends }) = tables.default_grace {
         let key = format!(
-            "SELECT convert_to(format('%s %s {timeline:08X} 0', system_identifier, oid), 'UTF8') \
+            "SELECT convert_to(format('%s %s {timeline:08X} {floor} {id}', system_identifier, oid), 'UTF8') \
              FROM pg_control_system(), pg_database WHERE datname = current_database()"
         );
         insert("tombstone", format!("'', ({key}), (1::bigint << 62) + {ends}"));

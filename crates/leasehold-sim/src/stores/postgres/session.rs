@@ -293,7 +293,7 @@ impl Session {
         };
         let result = checks::reclaiming(self.client(), || self.cluster.commit(run));
         trace!("   {result}");
-        if let ["recorded", _, ends, _] = result.split(' ').collect::<Vec<_>>()[..] {
+        if let ["recorded", _, _, _, ends, _] = result.split(' ').collect::<Vec<_>>()[..] {
             let left = ends.parse::<i64>().expect("a time") - exchange.now;
             checks::period_reported(Machine::current(), Duration::from_micros(left.try_into().unwrap_or(0)));
         }
@@ -391,8 +391,10 @@ impl Session {
             };
             (0..ids.len()).map(|at| item(at).expect("an item")).collect()
         };
-        let Call { function: call, length, is_skipped_in_grace, timeline } = Call::parse(call);
-        if timeline.is_some_and(|timeline| timeline != exchange.timeline) {
+        let Call { function: call, length, is_skipped_in_grace, server } = Call::parse(call);
+        if server.is_some()
+            && server != self.cluster.tables().default_grace.map(|it| (exchange.timeline, it.id))
+        {
             return Table { columns: REPLY, rows: Vec::new() };
         }
         let table = self.cluster.commit(|tables| {

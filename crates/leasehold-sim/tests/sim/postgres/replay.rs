@@ -158,6 +158,7 @@ fn adapted(exchange: &Exchange) -> Vec<u8> {
         return message(b'Q', b"ROLLBACK\0");
     }
     let sql = String::from_utf8_lossy(sql).replace("_timeout = ", "_timeout = 9999").replace("'1800'", "'0'");
+    let sql = sql.replace("(random() * 1e15)::bigint", "now");
     message(b'Q', sql.replace(&format!("pg_backend_pid() = {} ", exchange.session), "true ").as_bytes())
 }
 

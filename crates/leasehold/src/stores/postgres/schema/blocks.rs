@@ -37,16 +37,19 @@ pub(crate) async fn default_grace(
     run(connection, config, &block).await
 }
 
-/// Returns the outcomes of `sql/default_reclaim.sql`, for a period that `ends` at this time of the server.
+/// Returns the outcomes of `sql/default_reclaim.sql`, for a period that `ends` at this time of the server, and whose
+/// record has this `floor`.
 pub(crate) async fn default_reclaim(
     connection: &Connection,
     config: &PostgresConfig,
     ends: Duration,
+    floor: u64,
     requests: &[Request],
 ) -> Result<String> {
     let json = serde_json::to_string(requests).map_err(|error| Error::invalid(error.to_string()))?;
     let block = compact(&include_str!("../sql/default_reclaim.sql").replace("{reclaim}", RECLAIM))
         .replace("{ends}", &micros(ends).to_string())
+        .replace("{floor}", &floor.to_string())
         .replace("{mirror}", &mirror(connection, config).await?)
         .replace("{requests}", &literal(&json));
     run(connection, config, &block).await

@@ -2,8 +2,8 @@
 -- so that it works with every revision, whoever owns the schema. `Answer::parse` lists its results.
 --
 -- The record is a tombstone with the empty name, which no lock has. Its claim names the database and the timeline, so
--- a copy means nothing elsewhere. It expires at `never` plus the end of the period. That end is negated once a client
--- has found it past, and is 0 if the timeline has had no period.
+-- a copy means nothing elsewhere. The largest token at the start of the period and a random id follow. It expires at
+-- `never` plus the end of the period. That end is negated once a client has found it past, and is 0 if there was none.
 DO $default_grace$
 DECLARE
   may_write boolean := {may_write};
@@ -22,10 +22,10 @@ DECLARE
 BEGIN
   -- On a standby, fail like any other write.
   IF pg_is_in_recovery() THEN PERFORM txid_current(); END IF;
-  -- Some servers, such as Aurora, refuse these two functions. The record still reveals a promotion there.
+  -- Some servers, such as Aurora, refuse the functions of a standby. The record still reveals a promotion there.
   BEGIN
     was_standby := pg_last_wal_receive_lsn() IS NOT NULL
-      AND pg_last_xact_replay_timestamp() > clock_timestamp() - interval '2 minutes';
+      AND coalesce(pg_last_xact_replay_timestamp(), pg_postmaster_start_time()) > clock_timestamp() - interval '2 minutes';
   EXCEPTION WHEN OTHERS THEN NULL;
   END;
   BEGIN
@@ -53,8 +53,10 @@ BEGIN
     IF key IS NULL AND may_write THEN
       DELETE FROM tombstone WHERE name = '';
       -- A subscriber that is a clone of its publisher can reach the same prefix, and would stop at a duplicate key.
-      INSERT INTO tombstone
-        VALUES ('', prefix || convert_to(' ' || random(), 'UTF8'), never + CASE WHEN is_due THEN now + length ELSE 0 END)
+      key := prefix || convert_to(format(' %s %s',
+        CASE WHEN is_due THEN greatest(0, (SELECT token_floor FROM cleanup), (SELECT max(last_token) FROM lock)) ELSE 0 END,
+        (random() * 1e15)::bigint), 'UTF8');
+      INSERT INTO tombstone VALUES ('', key, never + CASE WHEN is_due THEN now + length ELSE 0 END)
         RETURNING expires - never INTO ends;
       -- No release may hand a lock on. A waiter keeps its place if the lock is still held when it returns.
       UPDATE waiter SET alive_until = now WHERE ctid = ANY (ARRAY(
@@ -66,11 +68,12 @@ BEGIN
         UPDATE tombstone SET expires = never + ends WHERE name = '' AND claim = key AND expires > never + ends;
       END IF;
     END IF;
+    answer := 'recorded ' || encode(substr(key, octet_length(home) + 1), 'escape');
     answer := CASE
       WHEN lacks IS NOT NULL AND (ends > 0) IS NOT TRUE THEN 'forbidden the role needs ' || lacks
       WHEN ends IS NULL THEN CASE WHEN is_due THEN 'due' ELSE 'unrecorded' END
-      WHEN ends > 0 OR -ends BETWEEN 1 AND now THEN concat_ws(' ', 'recorded', timeline, abs(ends), now)
-      ELSE 'recorded ' || timeline
+      WHEN ends > 0 OR -ends BETWEEN 1 AND now THEN concat_ws(' ', answer, abs(ends), now)
+      ELSE answer
     END;
   EXCEPTION
     WHEN invalid_schema_name OR undefined_table THEN answer := CASE WHEN was_standby THEN 'due' ELSE 'unrecorded' END;

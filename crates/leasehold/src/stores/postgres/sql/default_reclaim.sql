@@ -2,6 +2,7 @@
 DO $default_reclaim$
 DECLARE
   is_default CONSTANT boolean := true;
+  first_floor CONSTANT bigint := {floor};
   ends CONSTANT bigint := {ends};
   mirror CONSTANT regclass := {mirror}::regclass;
   requests CONSTANT json := {requests};

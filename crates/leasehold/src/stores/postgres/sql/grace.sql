@@ -47,6 +47,7 @@ END $$;
 CREATE OR REPLACE FUNCTION reclaim(r request, now bigint) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   is_default CONSTANT boolean := false;
+  first_floor bigint;
   outcome text;
 BEGIN
 {reclaim}

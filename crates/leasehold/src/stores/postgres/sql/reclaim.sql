@@ -1,5 +1,6 @@
   -- Restores the hold of the request `r`, whose token is in `victim_token`, and sets `outcome`. A TTL of 0 only asks,
   -- and changes nothing. The enclosing code has opened the lock, deleted its expired holders, and set `is_default`.
+  -- For the default, `first_floor` is the largest token that the database had when the period began.
   <<rules>>
   DECLARE
     own_token bigint := r.victim_token + r.tokens - 1;
@@ -19,15 +20,18 @@
     ignores_tokens := joins;
     -- A default grace period is shorter than a lease, so this hold may have had a successor. It must find room
     -- beside any later holder. If the cleanup has deleted the lock's row, only the floor shows that there was one.
+    -- Locks that were reclaimed and released in this period raise the floor too, but that must not count.
     IF is_default THEN
-      IF last IS NULL THEN last := (SELECT token_floor FROM cleanup); END IF;
+      IF last IS NULL THEN last := least(first_floor, (SELECT token_floor FROM cleanup)); END IF;
       IF joins AND last > own_token THEN
         ignores_tokens := other.mode IS NOT NULL AND can_join(r.mode, other.mode,
           (SELECT coalesce(sum(permits(mode)), 0)::bigint FROM holder WHERE name = r.name AND claim <> r.claim));
       END IF;
     END IF;
     EXIT rules WHEN last > own_token AND NOT ignores_tokens;
-    EXIT rules WHEN r.ttl > 0 AND EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim);
+    -- A question follows a release, which may have left the tombstone. Otherwise that is from a revocation.
+    EXIT rules WHEN (r.ttl > 0 OR is_default AND NOT r.is_suspect)
+      AND EXISTS (SELECT FROM tombstone WHERE name = r.name AND claim = r.claim);
     outcome := 'reclaimed';
     EXIT rules WHEN r.ttl = 0;
     IF NOT joins THEN DELETE FROM holder WHERE name = r.name AND claim <> r.claim; END IF;

@@ -44,7 +44,7 @@ impl Pair {
         self.standby.stop();
     }
 
-    /// Follows [`lag`](Self::lag). The standby restarts, so only the record reveals its promotion.
+    /// Follows [`lag`](Self::lag).
     fn fail_over(&mut self) {
         self.primary.kill9();
         self.promote();

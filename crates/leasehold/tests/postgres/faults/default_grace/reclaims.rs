@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use leasehold::admin::Broken;
 use leasehold::store::{Acquired, Renewal};
-use leasehold::{Guard, Locks, Mode};
+use leasehold::{Guard, Locks, Mode, Released};
 use leasehold_chaos::eventually;
+use leasehold_chaos::postgres::PgBouncer;
+use leasehold_chaos::proxy::Proxy;
 use pollster::block_on;
 
 use super::{Pair, advance_clock, await_hold, claim, refusal, unprotected};
@@ -136,4 +138,55 @@ fn promotion_revives_no_lease_and_prolongs_none() {
     eventually("the lost release blocks no longer than its lease", || {
         matches!(claim(&client(&pair.standby.url()), "released"), Ok(Acquired::Granted(_)))
     });
+}
+
+#[test]
+fn cleanup_during_the_period_neither_refuses_a_reclaim_nor_hides_a_successor() {
+    let mut pair = Pair::start();
+    let (slow, quick) = (client(&pair.front.url()), client(&pair.primary.url()));
+    let overtaken = hold(&slow, "overtaken");
+    pair.front.refuse(true);
+    pair.front.cut_all();
+    pair.primary.sql("DELETE FROM leasehold.holder");
+    cycle(&quick, "overtaken");
+    advance_clock(&pair.primary, 20);
+    pair.lag();
+    let other_front = Proxy::start_postgres(pair.primary.port());
+    let live = hold(&client(&other_front.url()), "live");
+    other_front.refuse(true);
+    pair.fail_over();
+    advance_clock(&pair.standby, 20);
+    refusal(&client(&pair.standby.url()), "a");
+    // A later grant has been reclaimed and released.
+    let later = live.fencing_token().get() + 1;
+    pair.standby.sql(&format!("INSERT INTO leasehold.lock VALUES ('finished', {later})"));
+    pair.standby.sql("SELECT leasehold.clean_up(128); SELECT leasehold.clean_up(128)");
+    assert_eq!(pair.standby.sql("SELECT count(*) FROM leasehold.lock"), "0");
+    other_front.set_upstream(pair.standby.port());
+    other_front.refuse(false);
+    pair.front.refuse(false);
+    await_hold(&pair.standby, &live);
+    loss(&overtaken);
+}
+
+#[test]
+fn unlock_of_a_broken_reader_fails_during_the_period() {
+    let mut pair = Pair::start();
+    // The pooler hides the promotion. A guard with this TTL and no renewal never asks by itself.
+    let pooler = PgBouncer::through(&pair.primary, pair.front.port());
+    let (locks, operator) = (client(&pooler.url()), client(&pair.primary.url()));
+    let read = |locks: &Locks| {
+        lock_soon(&mutex(locks, "a").mode(Mode::Shared).ttl(Duration::from_secs(10)).renew(false))
+    };
+    let (victim, _other) = (read(&locks), hold_as(&operator, "a", Mode::Shared));
+    let breaking = operator.break_lock("a", victim.fencing_token(), "hangs", Duration::ZERO);
+    let Ok(Broken::Broken(broken)) = block_on(breaking) else { panic!("not broken") };
+    let _ = block_on(broken.pass_on()).unwrap();
+    pair.standby.catch_up_with(&pair.primary);
+    pair.standby.promote();
+    pair.front.set_upstream(pair.standby.port());
+    pair.primary.kill9();
+    eventually("the pooler has moved", || pair.front.open_connections() == 0);
+    refusal(&locks, "b");
+    assert!(!matches!(block_on(victim.unlock()), Ok(Released::Released)));
 }

@@ -44,6 +44,8 @@ fn only_a_promotion_causes_a_period() {
     let mut pair = Pair::of(primary);
     pair.lag();
     pair.fail_over();
+    // The server forgets that it has been a standby, so only a record can reveal the promotion.
+    pair.standby.restart();
     // This copies the record of the earlier timeline into another database, as a dump does.
     pair.standby.sql("CREATE DATABASE copy TEMPLATE one");
     pair.standby.sql("CREATE DATABASE empty");
@@ -64,6 +66,37 @@ fn recent_standby_has_a_period_even_without_a_record() {
     primary.kill9();
     standby.promote();
     refusal(&client(&standby.url()), "a");
+}
+
+#[test]
+fn new_standby_that_has_replayed_no_commit_has_a_period() {
+    let mut primary = PostgresServer::builder().setting("autovacuum", "off").start();
+    unprotected(&primary.url());
+    let standby = primary.standby();
+    assert_eq!(standby.sql("SELECT pg_last_xact_replay_timestamp() IS NULL"), "t");
+    primary.kill9();
+    standby.promote();
+    advance_clock(&standby, 0);
+    refusal(&client(&standby.url()), "a");
+}
+
+#[test]
+fn pooled_client_notices_a_second_promotion_to_the_same_timeline() {
+    let mut pair = Pair::start();
+    let second = pair.primary.standby();
+    let pooler = PgBouncer::through(&pair.primary, pair.front.port());
+    pair.lag();
+    pair.fail_over();
+    client(&pair.standby.url());
+    advance_clock(&pair.standby, 20);
+    let locks = client(&pooler.url());
+    cycle(&locks, "a");
+    second.promote();
+    // No request is in flight, so the client keeps its connection to the pooler.
+    pair.front.set_upstream(second.port());
+    pair.standby.kill9();
+    eventually("the pooler has moved", || pair.front.open_connections() == 0);
+    refusal(&locks, "a");
 }
 
 #[test]
