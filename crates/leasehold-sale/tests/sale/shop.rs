@@ -35,7 +35,7 @@ pub(crate) struct PendingInsert {
 
 impl Shop {
     pub(crate) fn open(example: &str) -> Self {
-        let redis = RedisServer::rented();
+        let redis = RedisServer::builder().rented("").start();
         let database = PostgresServer::start();
         database.sql(SCHEMA);
         let [first, second] = [(); 2].map(|()| Replica::start(example, &redis.url(), &database.url()));
