@@ -10,7 +10,7 @@ use std::time::Duration;
 use leasehold::FencingToken;
 use leasehold::store::{ClaimId, Held, Name};
 
-use super::claims::{Stem, stem};
+use super::claims::{Stem, claims_on, stem};
 use super::{forgotten, handles, names, reclaims};
 use crate::backend::{Hold, backends};
 use crate::host::origin;
@@ -122,6 +122,7 @@ pub fn reclaiming<T>(process: Machine, request: impl FnOnce() -> T) -> T {
     for (node, name, hold) in reclaimed {
         let replaced = lost_of(before.clone()).into_iter().filter(|it| (it.0, &it.1) == (node, &name));
         let is_new = !before.iter().any(|it| (it.0, it.2.id) == (node, hold.id));
+        excuse_batch_mates(node, &name, hold.id);
         if plan().grace.is_none() {
             for (_, _, victim) in
                 replaced.filter(|it| [hold.id, it.2.id].into_iter().any(reclaims::is_exposed))
@@ -140,6 +141,21 @@ pub fn reclaiming<T>(process: Machine, request: impl FnOnce() -> T) -> T {
         }
     }
     output
+}
+
+/// One request may restore a hold, and then replace it by another of the same process, which no look at the server shows.
+fn excuse_batch_mates(node: usize, name: &Name, winner: ClaimId) {
+    let is_doubtful = |id| if plan().grace.is_some() { is_usurper(id) } else { reclaims::is_exposed(id) };
+    let holds = backends()[node].holds(name);
+    for id in claims_on(name).into_iter().filter(|id| origin(*id) == origin(winner)) {
+        let is_missing = (is_at(node, id) || forgotten::lasts(node, id, elapsed()))
+            && !holds.iter().any(|hold| stem(hold.id) == stem(id));
+        if is_missing && (is_doubtful(id) || is_doubtful(winner)) {
+            let lease = STATE.with_borrow(|state| state.extensions.get(&id).copied()).unwrap_or(plan().ttl);
+            remember(node, id, elapsed() + lease);
+            reclaims::expose(id);
+        }
+    }
 }
 
 /// Gives a ghost to each hold that a replaced master has confirmed, or that may undo a break. That ends once no

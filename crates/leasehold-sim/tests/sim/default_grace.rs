@@ -407,7 +407,7 @@ fn refusal_names_the_reason_the_length_and_the_switch() {
         redis.restart_from(redis.snapshot(), Duration::ZERO);
         sleep(ms(5)).await;
         let text = process.locks.mutex("a").try_lock().await.unwrap_err().to_string();
-        assert!(["restarted", "3s", "grace=off"].iter().all(|it| text.contains(it)), "{text}");
+        assert!(["store has restarted", "3s", "grace=off"].iter().all(|it| text.contains(it)), "{text}");
     });
 }
 

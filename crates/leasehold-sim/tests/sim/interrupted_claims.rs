@@ -27,7 +27,7 @@ use leasehold_sim::{report, scripted, scripted_with_preemption};
 use crate::claims::{claim, nodes, on, quorum, take};
 use crate::etcd::{name, step};
 use crate::hooked::{Hooked, Hooks};
-use crate::setup::{enqueue, holders, on_memory, on_one};
+use crate::setup::{enqueue, holders, on_memory, on_one, on_one_without_grace};
 use crate::timed_calls::{Fleet, holding_back, served_and_busy};
 
 const TTL: Duration = secs(10);
@@ -60,7 +60,7 @@ fn withdrawal_that_a_release_overlaps_grants_nothing() {
 /// Another claim has had the lock in between, with a larger token.
 #[test]
 fn withdrawal_does_not_grant_a_released_hold_that_a_failover_brings_back() {
-    on_one(Sentinel::start, async |sentinel, process| {
+    on_one_without_grace(Sentinel::start, async |sentinel, process| {
         let other = Process::start(process.layout.clone()).await;
         let mine = claim("a", TTL).with_queue(true);
         let first = take(&*process.store, &mine).await;

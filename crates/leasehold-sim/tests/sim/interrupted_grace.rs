@@ -39,7 +39,7 @@ fn after_grace<B: Backend + 'static>(
 }
 
 #[test]
-fn unrenewed_guard_keeps_its_lease_through_a_restart_but_is_not_restored() {
+fn unrenewed_guard_keeps_its_lease_through_a_restart_and_is_restored_for_no_longer() {
     after_grace(Redis::start, async |redis, process| {
         let mutex = process.locks.mutex("a").ttl(GRACE).renew(false);
         let guard = mutex.lock().await.unwrap();
@@ -49,10 +49,12 @@ fn unrenewed_guard_keeps_its_lease_through_a_restart_but_is_not_restored() {
         assert!(mutex.try_lock().await.unwrap_err().grace_left().is_some());
         sleep(GRACE / 2).await;
         assert_ne!(guard.status(), Status::Lost);
-        assert_eq!(guard.valid_until(), end);
-        assert_eq!(holders(&*redis, &name()), []);
+        // Each confirmation takes another margin for the drift of clocks.
+        let earliest = end.minus(GRACE / 20);
+        assert!((earliest..=end).contains(&guard.valid_until()));
+        assert_eq!(holders(&*redis, &name()), [guard.claim_id()]);
         assert_eq!(guard.lost().await, Loss::Expired);
-        assert!(now() >= end);
+        assert!(now() >= earliest);
         assert!(mutex.try_lock().await.unwrap_err().grace_left().is_some(), "the grace outlasts the lease");
     });
 }

@@ -17,6 +17,8 @@ use leasehold_sim::stores::etcd::Etcd;
 use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, slot_of};
 use leasehold_sim::{network, scripted};
 
+use crate::setup::scripted_without_grace;
+
 const TTL: Duration = Duration::from_secs(9);
 /// Several round trips.
 const AT_ONCE: Duration = Duration::from_millis(100);
@@ -212,7 +214,7 @@ fn broken_connections_delay_a_waiter_in_a_cluster_by_at_most_one_refresh() {
 
 #[test]
 fn announced_failover_reveals_a_loss_at_once_although_the_old_master_is_silent() {
-    scripted(async {
+    scripted_without_grace(async {
         let sentinel = Sentinel::start();
         let process = Process::start(add(sentinel.clone())).await;
         sentinel.shard.stall_replication();
@@ -232,7 +234,7 @@ fn announced_failover_reveals_a_loss_at_once_although_the_old_master_is_silent()
 
 #[test]
 fn waiter_is_served_at_once_by_a_promoted_replica() {
-    scripted(async {
+    scripted_without_grace(async {
         let sentinel = Sentinel::start();
         let layout = add(sentinel.clone());
         let release = holder(&layout).await;

@@ -226,6 +226,9 @@ fn first_call_of_an_idle_client_follows_a_managed_failover() {
             point_at([servers.shard.master()]);
         };
         move_to(1).await;
+        // Only the new master can say how long its grace period lasts.
+        let refusal = store.acquire(&claim("a", secs(30))).await.unwrap_err();
+        sleep(refusal.grace_left().unwrap() + ms(10)).await;
         let held = take(&*store, &claim("a", secs(30))).await;
         move_to(2).await;
         assert!(matches!(store.renew(std::slice::from_ref(&held)).await[..], [Ok(Renewal::Renewed(_))]));

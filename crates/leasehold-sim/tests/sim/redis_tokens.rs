@@ -14,6 +14,7 @@ use leasehold_sim::scripted;
 use leasehold_sim::stores::redis::{Cluster, Redis, Sentinel, Server, slot_of};
 
 use crate::claims::{claim, take};
+use crate::setup::scripted_without_grace;
 
 /// An exclusive claim takes the shortcut, and a reader goes by the rules.
 const MODES: [Mode; 2] = [Mode::Exclusive, Mode::Shared];
@@ -111,7 +112,7 @@ fn tokens_grow_for_a_client_without_the_option_that_inherits_the_expiry() {
 
 #[test]
 fn tokens_grow_when_sentinel_promotes_a_replica_whose_clock_is_behind() {
-    scripted(async {
+    scripted_without_grace(async {
         let sentinel = Sentinel::start();
         let (brief, _) = processes(add(sentinel.clone())).await;
         sentinel.shard.master().machine.set_skew(secs(600));
@@ -129,7 +130,7 @@ fn tokens_grow_when_sentinel_promotes_a_replica_whose_clock_is_behind() {
 
 #[test]
 fn tokens_grow_when_a_cluster_promotes_a_replica_whose_clock_is_behind() {
-    scripted(async {
+    scripted_without_grace(async {
         let cluster = Cluster::start();
         let (brief, usual) = processes(add(cluster.clone())).await;
         let number = cluster.shard_of(slot_of(b"a"));

@@ -4,9 +4,10 @@ use std::rc::Rc;
 
 use leasehold::store::{Acquired, Claim, ClaimId, Name, Store, Ticket};
 use leasehold_sim::backend::{Backend, add};
+use leasehold_sim::plan::{Plan, Setting};
 use leasehold_sim::process::Process;
-use leasehold_sim::scripted;
 use leasehold_sim::stores::memory::Memory;
+use leasehold_sim::{scripted, scripted_by};
 
 use crate::claims::on;
 
@@ -16,6 +17,22 @@ pub(crate) fn on_one<B: Backend + 'static>(
     script: impl AsyncFnOnce(Rc<B>, Rc<Process>) + 'static,
 ) {
     scripted(async move {
+        let backend = start();
+        on(add(backend.clone()), async move |process| script(backend, process).await).await;
+    });
+}
+
+/// Runs a script whose clients have `grace=off`, and so use a new master at once.
+pub(crate) fn scripted_without_grace(script: impl Future<Output = ()> + 'static) {
+    scripted_by(Plan { settings: &[Setting::Off], ..Plan::faultless() }, script);
+}
+
+/// Like [`on_one`], with such clients.
+pub(crate) fn on_one_without_grace<B: Backend + 'static>(
+    start: fn() -> Rc<B>,
+    script: impl AsyncFnOnce(Rc<B>, Rc<Process>) + 'static,
+) {
+    scripted_without_grace(async move {
         let backend = start();
         on(add(backend.clone()), async move |process| script(backend, process).await).await;
     });
