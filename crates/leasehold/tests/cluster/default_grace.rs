@@ -106,3 +106,14 @@ fn operator_can_drain_and_remove_a_node() {
     assert_eq!(cluster.nodes[2].cli(&["DBSIZE"]), "0");
     unlock(lock_soon(&locks.mutex(&name).wait_for_store(true)));
 }
+
+/// No client has cached the script there that would stand in for it.
+#[test]
+fn record_of_an_unused_master_does_not_expire() {
+    let cluster = Cluster::fresh().without_failover();
+    let locks = connect(&cluster.url());
+    unlock(lock_soon(&locks.mutex(&cluster.name_at(0, "x"))));
+    let record = || cluster.nodes[1].cli(&["KEYS", "leasehold:*:restart"]);
+    eventually("the period has begun there too", || record().contains("restart"));
+    assert_eq!(cluster.nodes[1].cli(&["PTTL", &record()]), "-1");
+}

@@ -6,14 +6,15 @@ use futures_util::future::join_all;
 use leasehold::admin::{Query, Severity};
 use leasehold::store::{Acquired, Claim, Held, Renewal, Store};
 use leasehold::{ErrorKind, Mode, Released};
+use leasehold_chaos::default_grace::RECORD;
 use leasehold_chaos::eventually;
 use leasehold_chaos::proxy::{Command, Proxy};
 use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::sharding::{Options, ShardingProxy};
 use pollster::block_on;
 
-use crate::support::faults::{HOUR, connect};
-use crate::support::redis::{acquire_free, current_thread, store_on};
+use crate::support::faults::{HOUR, connect, lock_soon, unlock};
+use crate::support::redis::{acquire_free, current_thread, has_key, store_on};
 use crate::support::redis_server::claim;
 
 const LOCKS: usize = 60;
@@ -157,5 +158,32 @@ fn plain_server_keeps_its_batches_with_or_without_info() {
             assert!(proxy.commands().len() < LOCKS / 3 && proxy.commands().iter().all(Command::is_script));
             assert!(store.diagnose().await.iter().all(|finding| finding.check != "proxy"));
         });
+    }
+}
+
+#[test]
+fn failure_of_the_shard_with_the_grace_record_spares_the_others() {
+    let failures: [&[&str]; 2] =
+        [&["CONFIG", "SET", "maxmemory", "1"], &["CLIENT", "PAUSE", "3600000", "WRITE"]];
+    for failure in failures {
+        let proxy = ShardingProxy::over(vec![RedisServer::fresh(), RedisServer::fresh()], Options::ENVOY);
+        let locks = connect(&proxy.url());
+        let at = usize::from(!has_key(&proxy.shards[0], RECORD));
+        let (failing, healthy) = (&proxy.shards[at], &proxy.shards[1 - at]);
+        let is_on_healthy = |name: &String| {
+            let guard = lock_soon(&locks.mutex(name));
+            let is_there = has_key(healthy, name);
+            unlock(guard);
+            is_there
+        };
+        let name = (0..LOCKS).map(|number| format!("n{number}")).find(is_on_healthy).unwrap();
+        // A promotion makes a period due, which the shard then cannot record.
+        assert_eq!(failing.cli(&["REPLICAOF", "127.0.0.1", &failing.port().to_string()]), "OK");
+        assert_eq!(failing.cli(&["REPLICAOF", "NO", "ONE"]), "OK");
+        assert_eq!(failing.cli(failure), "OK");
+        // The proxy then closes the client's connection, and the next one asks again.
+        healthy.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
+        let _guard = lock_soon(&locks.mutex(&name));
+        assert!(has_key(healthy, &name), "{failure:?}");
     }
 }

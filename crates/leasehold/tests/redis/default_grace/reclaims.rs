@@ -229,3 +229,14 @@ fn late_holder_is_told_of_its_rival() {
         }
     }
 }
+
+#[test]
+fn release_of_a_broken_reader_is_no_success_in_a_period() {
+    let server = RedisServer::start();
+    let guard = lock_soon(&connect(&server.url()).mutex("x").mode(Mode::Shared).ttl(HOUR));
+    let broken = block_on(observer(&server).break_lock("x", guard.fencing_token(), "hangs", HOUR));
+    assert!(matches!(broken, Ok(Broken::Broken(_))), "{broken:?}");
+    server.begin_default_grace(HOUR);
+    let released = block_on(guard.unlock());
+    assert_ne!(released.unwrap(), leasehold::Released::Released);
+}

@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use redis::{Cmd, RedisWrite as _, Value};
 
-use super::millis;
 use crate::store::grace::Reclaim;
 use crate::stores::redis::client::Client;
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::error;
 use crate::stores::redis::format::keys::{Keys, batches_by_slot, value_prefix};
+use crate::stores::redis::format::reply::remaining;
 use crate::stores::redis::format::script::{self, ScriptRef};
-use crate::stores::redis::lock::renew::RENEW_BATCH;
 use crate::types::{Error, Result};
+
+/// Holds in one command.
+const BATCH: usize = 100;
 
 /// The rest of the grace period, or `None` if the hold is not restored.
 type Reply = Result<Option<Duration>>;
@@ -67,7 +69,7 @@ async fn try_send(client: &Client, reclaims: &[&Reclaim], asking: bool) -> Resul
         },
     };
     // Only the keeper sends this many. Another caller could stop polling, and keep its turn.
-    let _turn = if items.len() > RENEW_BATCH { connection.reclaims.turns.acquire().await.ok() } else { None };
+    let _turn = if items.len() > BATCH { connection.reclaims.turns.acquire().await.ok() } else { None };
     if !connection.is_open() {
         return Err(Error::unavailable("the connection closed before the lock could be reclaimed"));
     }
@@ -90,7 +92,7 @@ struct Sender<'a> {
 impl Sender<'_> {
     /// Sends items that are sorted by slot, in one pipeline.
     async fn send_all(&self, items: &[Item<'_>]) -> Result<Vec<Reply>> {
-        let size = if self.connection.can_batch { RENEW_BATCH } else { 1 };
+        let size = if self.connection.can_batch { BATCH } else { 1 };
         let batches = batches_by_slot(items, size, |item| item.slot);
         let mut replies = Vec::with_capacity(items.len());
         for (batch, reply) in batches.iter().zip(self.eval(&batches).await?) {
@@ -127,13 +129,18 @@ impl Sender<'_> {
         for item in batch {
             item.keys.add_lock_and_fence(&mut call);
         }
-        for Item { reclaim: Reclaim { claim, token }, .. } in batch {
+        for Item { reclaim: Reclaim { claim, token, has_own_tombstone }, .. } in batch {
             call.write_arg(&value_prefix(claim.id));
             call.write_arg_fmt(token);
             call.write_arg_fmt(claim.tokens);
             call.write_arg(claim.mode.encode().as_bytes());
             call.write_arg(self.client.record(claim).as_bytes());
-            call.write_arg_fmt(claim.ttl.as_millis());
+            if claim.ttl.is_zero() && !has_own_tombstone && matches!(self.window, Window::Default(_)) {
+                // A question that a revocation's tombstone refuses.
+                call.write_arg(b"-1");
+            } else {
+                call.write_arg_fmt(claim.ttl.as_millis());
+            }
         }
         match self.window {
             Window::Option(length) => self.client.keyspace.with_grace(length).add_to(&mut call),
@@ -144,10 +151,13 @@ impl Sender<'_> {
 
     fn parse(&self, count: usize, reply: Value) -> Result<Vec<Option<Duration>>> {
         match self.client.check_reply(reply)? {
-            Value::Array(replies) if replies.len() == count => {
-                replies.iter().map(|reply| Ok(Some(millis(reply)?).filter(|left| !left.is_zero()))).collect()
-            }
+            Value::Array(replies) if replies.len() == count => replies.iter().map(grace_left).collect(),
             other => Err(error::unexpected(&other)),
         }
     }
+}
+
+fn grace_left(reply: &Value) -> Reply {
+    let Value::Int(ms) = reply else { return Err(error::unexpected(reply)) };
+    Ok(remaining(*ms).filter(|left| !left.is_zero()))
 }

@@ -4,7 +4,7 @@
 --
 -- KEYS: the record.
 -- ARGV: 'look', 'ask' or 'start'; the last record that the client knows of this server, if any; 'local' or 'remote' for
--- the server's address; and the record's TTL in ms, or 0.
+-- the server's address; and the TTL of a finished period's record in ms, or 0.
 --
 -- Returns an error, or one of these:
 --
@@ -32,7 +32,8 @@ end
 
 local function write(record)
   if verb == 'look' then return nil end
-  if ttl == '0' then return redis.pcall('SET', key, record) end
+  -- Whoever writes a bare incarnation also caches the script that outlasts it. Until then, the record must not expire.
+  if ttl == '0' or string.find(record, ' ', 1, true) then return redis.pcall('SET', key, record) end
   return redis.pcall('SET', key, record, 'PX', ttl)
 end
 

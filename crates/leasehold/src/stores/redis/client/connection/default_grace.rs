@@ -6,7 +6,7 @@
 //! period is due.
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,9 +14,10 @@ use redis::{RedisWrite as _, Value};
 
 use super::Connection;
 use super::connector::Connector;
+use super::gate::Answer;
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
-use crate::store::connect::flight::{Flight, SingleFlight};
+use crate::store::connect::flight::Flight;
 use crate::store::grace::Protection;
 use crate::store::grace::default::{Cause, Obstacle, Period, Running, Watched};
 use crate::stores::redis::client::error::Rejection;
@@ -25,27 +26,10 @@ use crate::stores::redis::format::keys::slot_tag;
 use crate::stores::redis::format::{reply, script};
 use crate::types::{Held, Result};
 
-/// Resharding leaves records behind.
+/// Resharding leaves records behind. Only those of a finished period expire.
 const RECORD_TTL_IN_CLUSTER_MS: u64 = 24 * 3600 * 1000;
-
-/// What one connection knows of its server's period.
-#[derive(Debug, Default)]
-pub(super) struct Gate {
-    /// How often the server may have changed its incarnation while this connection was open.
-    doubts: AtomicU64,
-    /// One more than `doubts` was before the question that let claims pass, or zero.
-    passed: AtomicU64,
-    question: SingleFlight<Answer>,
-    watched: Arc<Watched>,
-}
-
-#[derive(Clone, Debug)]
-struct Answer {
-    running: Option<Running>,
-    is_protected: bool,
-    /// [`Gate::doubts`] before the question.
-    doubts: u64,
-}
+/// For how long claims go without the question, after a sharding proxy has left it unanswered.
+const SILENT_SHARD_RETRY: Duration = Duration::from_secs(30);
 
 /// What the server says about its current incarnation.
 #[derive(Debug)]
@@ -112,6 +96,19 @@ impl Connection {
     /// Whether claims may be sent without asking first.
     pub(crate) fn is_past_default_grace(&self) -> bool {
         self.gate.passed.load(Ordering::Acquire) > self.doubts() || !self.context.config.has_default_grace()
+    }
+
+    /// Whether the record may be on another server than a lock, so that its failure says nothing about that lock.
+    fn may_be_sharded(&self) -> bool {
+        self.may_be_proxy() && !self.context.can_fail_over() && self.context.first_seen.get().is_none()
+    }
+
+    /// Whether the record's shard has lately been silent. A proxy replies in order, so the question would hold up the
+    /// locks of all other shards.
+    pub(crate) fn has_silent_shard(&self) -> bool {
+        self.may_be_sharded()
+            && locked(&self.context.question_timed_out)
+                .is_some_and(|at| clock::now().since(at) < SILENT_SHARD_RETRY)
     }
 
     /// Makes the next claim ask again, because the server may have been a replica while this connection was open.
@@ -197,7 +194,11 @@ impl Connection {
             call.write_arg_fmt(ttl);
             call
         };
-        match self.eval(false, self.context.deadline(), call).await? {
+        let deadline = self.context.deadline();
+        let reply = self.eval(false, deadline, call).await;
+        let now = clock::now();
+        *locked(&self.context.question_timed_out) = (reply.is_err() && now >= deadline).then_some(now);
+        match reply? {
             Value::ServerError(error) => self.explain_refusal(place, Rejection::of(&error)),
             reply => Ok(Report::parse(&reply).unwrap_or_else(|| {
                 Report::Lacking(Obstacle::Server("the server's reply about it is not understood".into()))
@@ -209,6 +210,10 @@ impl Connection {
     fn explain_refusal(&self, place: &Place, rejection: Rejection) -> Result<Report> {
         let error = rejection.clone().into_error(self.context.user().as_deref());
         let (code, key) = (rejection.code.as_str(), &place.key);
+        // A shard that is loading has just restarted, and its period is about to begin.
+        if self.may_be_sharded() && code != "LOADING" && (error.is_transient() || error.has_passing_cause()) {
+            return Ok(Report::Unreachable);
+        }
         // Sending the claim anyway could hit the moment at which the cause ends. After `MOVED`, the router corrects
         // its map and tries again.
         if error.is_transient() || error.has_passing_cause() || code == "MOVED" && place.is_on_map {
@@ -287,7 +292,8 @@ impl Connector {
     pub(crate) async fn greet_default_grace(&self, connection: &Arc<Connection>) -> Result<bool> {
         let is_deferred = self.context.config.setup.is_deferred;
         if !is_deferred && !self.context.shared.is_cluster {
-            return Ok(self.question(connection, 0).outcome().await?.is_protected);
+            // Not as a task, which could start too late to share a round trip.
+            return Ok(connection.clone().ask_about_grace(self.place(0)).await?.is_protected);
         }
         let (place, doubts) = (self.place(0), connection.doubts());
         Ok(match connection.report(&place, Verb::Look).await? {
@@ -321,7 +327,7 @@ impl Connector {
     /// Returns the rest of a running period, and starts none.
     pub(crate) async fn default_grace_left(self: &Arc<Self>, is_read_only: bool) -> Result<Duration> {
         let connection = self.connection(clock::now().plus(self.timeout())).await?;
-        if connection.is_past_default_grace() {
+        if connection.is_past_default_grace() || connection.has_silent_shard() {
             return Ok(Duration::ZERO);
         }
         let known = locked(&self.context.grace_record).clone();
@@ -354,6 +360,9 @@ async fn watch(connector: Weak<Connector>, connection: Weak<Connection>, watched
     while watched.next().await {
         let open = connection.upgrade().filter(|connection| connection.is_open());
         let Some((connector, connection)) = connector.upgrade().zip(open) else { return };
+        if connection.has_silent_shard() {
+            continue;
+        }
         let context = &connector.context;
         context.hurry_dials();
         let answer = connector.default_grace(&connection, slot, Instant::FAR).await;

@@ -13,7 +13,7 @@ end
 
 -- Restores a hold of such a batch. Returns false and changes nothing if it is unusual, or an earlier one has its lock.
 function Forgotten.restore(lock_key, fence_key, prefix, token, tokens, mode, record, ttl)
-  if mode ~= Mode.EXCLUSIVE or tokens ~= '1' or ttl == '0' then return false end
+  if mode ~= Mode.EXCLUSIVE or tokens ~= '1' or ttl == '0' or ttl == '-1' then return false end
   local value = prefix .. token .. Value.BEFORE_RECORD .. record
   if not redis.call('SET', lock_key, value, 'NX', 'PX', ttl) then return false end
   redis.call('SET', fence_key, token, 'PX', Lifetime.LONG_FENCE)

@@ -1,0 +1,26 @@
+//! A connection's state for the default grace period.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use crate::store::connect::flight::SingleFlight;
+use crate::store::grace::default::{Running, Watched};
+
+/// What one connection knows of its server's period.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    /// How often the server may have changed its incarnation while this connection was open.
+    pub(super) doubts: AtomicU64,
+    /// One more than `doubts` was before the question that let claims pass, or zero.
+    pub(super) passed: AtomicU64,
+    pub(super) question: SingleFlight<Answer>,
+    pub(super) watched: Arc<Watched>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Answer {
+    pub(super) running: Option<Running>,
+    pub(super) is_protected: bool,
+    /// [`Gate::doubts`] before the question.
+    pub(super) doubts: u64,
+}
