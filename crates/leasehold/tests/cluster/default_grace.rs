@@ -93,8 +93,10 @@ fn operator_can_drain_and_remove_a_node() {
     };
     eventually("the nodes agree", || redis_cli(&format!("check {address}")));
     cluster.wait_until_ok();
-    let name =
-        (0..).map(|number| format!("x{number}")).find(|it| cluster.slot(it.as_bytes()) > 16379).unwrap();
+    let name = (0..100_000)
+        .map(|number| format!("x{number}"))
+        .find(|it| cluster.slot(it.as_bytes()) > 16379)
+        .unwrap();
     let locks = connect(&cluster.url());
     unlock(lock_soon(&locks.mutex(&name)));
     assert!(cluster.nodes[2].cli(&["KEYS", "*"]).contains(":restart"));
@@ -112,7 +114,7 @@ fn operator_can_drain_and_remove_a_node() {
 fn record_of_an_unused_master_does_not_expire() {
     let cluster = Cluster::fresh().without_failover();
     let locks = connect(&cluster.url());
-    unlock(lock_soon(&locks.mutex(&cluster.name_at(0, "x"))));
+    unlock(lock_soon(&locks.mutex(cluster.name_at(0, "x"))));
     let record = || cluster.nodes[1].cli(&["KEYS", "leasehold:*:restart"]);
     eventually("the period has begun there too", || record().contains("restart"));
     assert_eq!(cluster.nodes[1].cli(&["PTTL", &record()]), "-1");

@@ -160,7 +160,8 @@ fn probe_for_counting_adds_no_round_trip_to_connecting() {
         // The first connection loads a script.
         connect(&server.url());
         let proxy = Proxy::start(server.port());
-        let _locks = connect(&proxy.url());
+        // The question about the default grace period is a concurrent write, which would blur the count.
+        let _locks = connect(&(proxy.url() + "?grace=off"));
         assert_eq!(proxy.count(|command| command.contains("NUMSUB")), probes);
         assert_eq!(proxy.round_trips(), 4, "{:?}", proxy.commands());
     }

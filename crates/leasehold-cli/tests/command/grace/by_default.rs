@@ -187,7 +187,9 @@ fn waiters_outlast_restarts(restarts: usize) {
     let outputs: Vec<_> = commands.into_iter().map(|command| command.wait_with_output().unwrap()).collect();
     assert!(early.is_empty() && !waiting.contains(&false), "{early:?} {outputs:#?}");
     assert!(outputs.iter().all(|output| output.status.success()), "{outputs:#?}");
-    callers.into_iter().for_each(|caller| caller.join().unwrap().unwrap());
+    for caller in callers {
+        caller.join().unwrap().unwrap();
+    }
 }
 
 #[test]

@@ -93,6 +93,8 @@ fn active_client_keeps_its_limits() {
     let locks = active_client(&server);
     server.begin_default_grace(HOUR);
     disconnect_clients(&server);
+    // The first refusal is `Unknown` if its call has also sent a claim on the closed connection.
+    await_refusal(&locks, "x");
     let refusal = await_refusal(&locks, "x");
     assert!(
         refusal.kind() == ErrorKind::Unavailable && refusal.to_string().contains("grace=off"),

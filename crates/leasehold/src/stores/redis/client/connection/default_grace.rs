@@ -199,7 +199,7 @@ impl Connection {
         let now = clock::now();
         *locked(&self.context.question_timed_out) = (reply.is_err() && now >= deadline).then_some(now);
         match reply? {
-            Value::ServerError(error) => self.explain_refusal(place, Rejection::of(&error)),
+            Value::ServerError(error) => self.explain_refusal(place, &Rejection::of(&error)),
             reply => Ok(Report::parse(&reply).unwrap_or_else(|| {
                 Report::Lacking(Obstacle::Server("the server's reply about it is not understood".into()))
             })),
@@ -207,7 +207,7 @@ impl Connection {
     }
 
     /// Fails only where a claim would. Whatever works without the period must keep working.
-    fn explain_refusal(&self, place: &Place, rejection: Rejection) -> Result<Report> {
+    fn explain_refusal(&self, place: &Place, rejection: &Rejection) -> Result<Report> {
         let error = rejection.clone().into_error(self.context.user().as_deref());
         let (code, key) = (rejection.code.as_str(), &place.key);
         // A shard that is loading has just restarted, and its period is about to begin.
