@@ -86,12 +86,7 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
     let mutex = process.locks.mutex(name).mode(mode).options(options.clone());
     trace!("locks {name}: {style:?}, {mode:?}");
     let (one, began) = (|guard: Option<Guard>| Vec::from_iter(guard), elapsed());
-    let limit = match style {
-        Style::Limited if plan.has(Feature::Rush) => plan.rush_limit(),
-        Style::Limited => plan.long_delay(),
-        _ => Duration::MAX,
-    };
-    let expectation = Expectation::new();
+    let (limit, expectation) = (choose_limit(style), Expectation::new());
     let outcome = match style {
         Style::Try => cancellable(mutex.try_lock()).await.map(|it| it.map(one)),
         Style::Limited => cancellable(mutex.lock_for(limit)).await.map(|it| it.map(one)),
@@ -155,6 +150,14 @@ pub(super) async fn call(crowd: &Rc<Crowd>, process: &Rc<Process>, is_free: bool
         None => {}
     }
     false
+}
+
+fn choose_limit(style: Style) -> Duration {
+    match style {
+        Style::Limited if plan().has(Feature::Rush) => plan().rush_limit(),
+        Style::Limited => plan().long_delay(),
+        _ => Duration::MAX,
+    }
 }
 
 async fn in_order(process: &Process, mutex: Mutex, name: &'static str, mode: Mode) -> Result<Guard> {

@@ -131,7 +131,7 @@ pub(super) fn lost(node: usize, name: &Name, hold: &Hold) {
 /// Ends the losses of a claim whose ghosts have ended.
 pub(super) fn renewed(id: ClaimId) {
     STATE.with_borrow_mut(|state| {
-        state.losses.retain(|(own, node), _| *own != stem(id) || ghosts::is_at(*node, id))
+        state.losses.retain(|(own, node), _| *own != stem(id) || ghosts::is_at(*node, id));
     });
 }
 

@@ -96,7 +96,7 @@ fn guard_with_a_long_ttl_notices_that_its_pooler_has_moved() {
 #[test]
 fn guard_with_a_long_ttl_notices_a_silent_primary() {
     holder_survives(DIRECT, secs(3600), |postgres, holder| {
-        silence(holder.machine, postgres.cluster.primary())
+        silence(holder.machine, postgres.cluster.primary());
     });
 }
 
