@@ -16,7 +16,7 @@ use crate::checks::{
     Expectation, check_busy, check_claim_error, check_limited_claim_error, check_waited, was_undisturbed,
 };
 use crate::machine::elapsed;
-use crate::plan::{Feature, Weather, plan};
+use crate::plan::{Feature, Setting, Weather, plan};
 use crate::process::Process;
 use crate::random::{chance, ms, pick, secs};
 use crate::report::{Violation, fail};
@@ -163,7 +163,9 @@ fn choose_limit(style: Style) -> Duration {
 async fn in_order(process: &Process, mutex: Mutex, name: &'static str, mode: Mode) -> Result<Guard> {
     let is_fifo = process.store.guarantees().fifo && !plan().has(Feature::LocalFirst);
     let is_single = process.layout == Layout::Node(0) && crate::backend::backends().len() == 1;
-    if !(is_fifo && is_single && plan().weather == Weather::Calm) {
+    // A release during the grace of a client with the option empties the queue of the others.
+    let is_mixed = plan().settings.contains(&Setting::Option);
+    if !(is_fifo && is_single && plan().weather == Weather::Calm) || is_mixed {
         return mutex.lock().await;
     }
     let place = Place::new(name, mode);

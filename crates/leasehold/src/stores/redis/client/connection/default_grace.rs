@@ -24,7 +24,7 @@ use crate::stores::redis::client::error::Rejection;
 use crate::stores::redis::config::address::Address;
 use crate::stores::redis::format::keys::slot_tag;
 use crate::stores::redis::format::{reply, script};
-use crate::types::{Held, Result};
+use crate::types::{Error, Held, Result};
 
 /// Resharding leaves records behind. Only those of a finished period expire.
 const RECORD_TTL_IN_CLUSTER_MS: u64 = 24 * 3600 * 1000;
@@ -49,6 +49,8 @@ enum Report {
     Lacking(Obstacle),
     /// The record cannot be reached just now, although locks may be.
     Unreachable,
+    /// The same, because a cluster node does not have the slot of the lock. It may be importing it.
+    Moved(Error),
 }
 
 impl Report {
@@ -78,6 +80,12 @@ struct Place {
     key: String,
     /// Whether the slot map gives the key to this node.
     is_on_map: bool,
+}
+
+impl Place {
+    fn in_slot(slot: u16, is_on_map: bool) -> Self {
+        Self { key: format!("leasehold:{{{}}}:restart", slot_tag(slot)), is_on_map }
+    }
 }
 
 /// The calls of the script.
@@ -121,15 +129,20 @@ impl Connection {
     }
 
     /// Starts a period that is due, and lets claims pass if none is running.
-    async fn ask_about_grace(self: Arc<Self>, place: Place) -> Result<Answer> {
+    async fn ask_about_grace(self: Arc<Self>, mut place: Place, slot: u16) -> Result<Answer> {
         let doubts = self.doubts();
-        let report = self.report(&place, Verb::Ask).await?;
+        let mut report = self.report(&place, Verb::Ask).await?;
+        if place.is_on_map && matches!(report, Report::Unreachable) {
+            // The record's slot is migrating, which must not unprotect the node's other slots.
+            place = Place::in_slot(slot, false);
+            report = self.report(&place, Verb::Ask).await?;
+        }
         self.conclude(&place, report, doubts).await
     }
 
     async fn conclude(self: &Arc<Self>, place: &Place, report: Report, doubts: u64) -> Result<Answer> {
         let context = &self.context;
-        let answer = |running, is_protected| Ok(Answer { running, is_protected, doubts });
+        let answer = |running, is_protected| Ok(Answer { running, is_protected, moved: None, doubts });
         let (record, period, needs_marker) = match report {
             Report::Over { record, is_restored } => (record, None, is_restored),
             Report::Started { record, period } => (record, Some(period), true),
@@ -140,6 +153,9 @@ impl Connection {
             }
             // The next claim asks again.
             Report::Unreachable | Report::Due { .. } => return answer(None, false),
+            Report::Moved(error) => {
+                return Ok(Answer { running: None, is_protected: false, moved: Some(error), doubts });
+            }
         };
         locked(&context.grace_record).clone_from(&record);
         if let Some(running) = context.acquaintance.meet(period) {
@@ -219,7 +235,10 @@ impl Connection {
         if error.is_transient() || error.has_passing_cause() || code == "MOVED" && place.is_on_map {
             return Err(error.on_store(&self.context.location));
         }
-        let is_redirect = self.context.shared.is_cluster && matches!(code, "MOVED" | "ASK");
+        if self.context.shared.is_cluster && code == "MOVED" {
+            return Ok(Report::Moved(error.on_store(&self.context.location)));
+        }
+        let is_redirect = self.context.shared.is_cluster && code == "ASK";
         // A proxy reports the failure of a shard in its own words, without an error code.
         let is_from_proxy = code.starts_with(char::is_lowercase);
         if is_redirect || is_from_proxy {
@@ -238,17 +257,15 @@ impl Connection {
     }
 }
 
-/// In these functions, `slot` is that of any lock on this cluster node. It matters only if the map gives the node none.
+/// In these functions, `slot` is that of any lock on this cluster node. It matters only if the map gives the node none,
+/// or that one is migrating.
 impl Connector {
     fn place(&self, slot: u16) -> Place {
         if !self.context.shared.is_cluster {
             return Place { key: "leasehold:restart".into(), is_on_map: false };
         }
         let own = self.channel_slot();
-        Place {
-            key: format!("leasehold:{{{}}}:restart", slot_tag(own.unwrap_or(slot))),
-            is_on_map: own.is_some(),
-        }
+        Place::in_slot(own.unwrap_or(slot), own.is_some())
     }
 
     /// Joins the question that is under way, or the answer that a period is still running. Otherwise asks.
@@ -258,7 +275,12 @@ impl Connector {
         };
         connection.gate.question.join(
             |outcome| outcome.as_ref().is_ok_and(is_current),
-            || Flight::start(&self.context.runtime, connection.clone().ask_about_grace(self.place(slot))),
+            || {
+                Flight::start(
+                    &self.context.runtime,
+                    connection.clone().ask_about_grace(self.place(slot), slot),
+                )
+            },
         )
     }
 
@@ -276,13 +298,33 @@ impl Connector {
         slot: u16,
         deadline: Instant,
     ) -> Result<Option<Running>> {
+        Ok(self.answer(connection, slot, deadline).await?.running)
+    }
+
+    /// Fails unless a claim may be sent now. `asking` if it is to follow `ASKING`.
+    pub(crate) async fn admit_claim(
+        &self,
+        connection: &Arc<Connection>,
+        slot: u16,
+        asking: bool,
+        deadline: Instant,
+    ) -> Result<()> {
+        match self.answer(connection, slot, deadline).await? {
+            Answer { running: Some(running), .. } => Err(running.refusal().on_store(&self.context.location)),
+            // The claim would get the same redirect, unless this replica were promoted just before it arrives.
+            Answer { moved: Some(error), .. } if !asking => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    async fn answer(&self, connection: &Arc<Connection>, slot: u16, deadline: Instant) -> Result<Answer> {
         let doubts = connection.doubts();
         loop {
             let answer = clock::timeout_at(deadline, self.question(connection, slot).outcome()).await;
             let answer = answer.ok_or_else(|| connection.no_reply(None))??;
             // A question that was already under way may have been answered by the previous incarnation.
             if answer.doubts >= doubts {
-                return Ok(answer.running);
+                return Ok(answer);
             }
         }
     }
@@ -293,16 +335,17 @@ impl Connector {
         let is_deferred = self.context.config.setup.is_deferred;
         if !is_deferred && !self.context.shared.is_cluster {
             // Not as a task, which could start too late to share a round trip.
-            return Ok(connection.clone().ask_about_grace(self.place(0)).await?.is_protected);
+            return Ok(connection.clone().ask_about_grace(self.place(0), 0).await?.is_protected);
         }
         let (place, doubts) = (self.place(0), connection.doubts());
         Ok(match connection.report(&place, Verb::Look).await? {
             // A program that only looks needs no warning.
             Report::Lacking(_) if is_deferred => false,
             // These write nothing, and spare the first claim its question.
-            report @ (Report::Over { is_restored: false, .. } | Report::Lacking(_) | Report::Unreachable) => {
-                connection.conclude(&place, report, doubts).await?.is_protected
-            }
+            report @ (Report::Over { is_restored: false, .. }
+            | Report::Lacking(_)
+            | Report::Unreachable
+            | Report::Moved(_)) => connection.conclude(&place, report, doubts).await?.is_protected,
             Report::Over { .. } | Report::Due { .. } | Report::Started { .. } => true,
         })
     }
@@ -318,7 +361,7 @@ impl Connector {
             Report::Over { .. } | Report::Started { .. } => Protection::Ready,
             Report::Due { cause, .. } => Protection::Due(cause),
             Report::Lacking(obstacle) => Protection::Lacking(obstacle),
-            Report::Unreachable => {
+            Report::Unreachable | Report::Moved(_) => {
                 Protection::Lacking(Obstacle::Server("its record cannot be reached just now".into()))
             }
         })

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use crate::store::connect::flight::SingleFlight;
 use crate::store::grace::default::{Running, Watched};
+use crate::types::Error;
 
 /// What one connection knows of its server's period.
 #[derive(Debug, Default)]
@@ -21,6 +22,8 @@ pub(super) struct Gate {
 pub(super) struct Answer {
     pub(super) running: Option<Running>,
     pub(super) is_protected: bool,
+    /// The redirect of a cluster node that does not have the slot in question.
+    pub(super) moved: Option<Error>,
     /// [`Gate::doubts`] before the question.
     pub(super) doubts: u64,
 }
