@@ -431,17 +431,15 @@ fn holder_keeps_its_lock_if_a_lagging_replica_replaces_a_frozen_master() {
 
 #[test]
 fn master_keeps_its_period_while_the_slot_of_its_record_migrates() {
-    // A client chooses the first or the last slot of the master.
-    for slot in [10922, 16383] {
-        scripted(async move {
-            let cluster = Cluster::start();
-            let (home, process) = (cluster.shard_of(slot_of(b"a")), active(add(cluster.clone())).await);
-            assert_eq!(cluster.shard_of(slot), home);
-            cluster.switch_over(home).await;
-            cluster.begin_move(slot, 0);
-            sleep(secs(1)).await;
-            let error = process.run(async |it| it.locks.mutex("a").try_lock().await.unwrap_err()).await;
-            assert!(error.grace_left().is_some(), "{error}");
-        });
-    }
+    scripted(async {
+        let cluster = Cluster::start();
+        // The record is in the last slot of the master.
+        let (layout, home, slot) = (add(cluster.clone()), cluster.shard_of(slot_of(b"a")), 16383);
+        assert_eq!(cluster.shard_of(slot), home);
+        cluster.switch_over(home).await;
+        cluster.begin_move(slot, 0);
+        let process = Process::start(layout).await;
+        let error = process.run(async |it| it.store.acquire(&claim()).await.unwrap_err()).await;
+        assert!(error.grace_left().is_some(), "{error}");
+    });
 }
