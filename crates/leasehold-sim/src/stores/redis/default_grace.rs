@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::keyspace::Data;
 use super::reply::{Bytes, Reply};
 use super::server::{Duty, Server};
+use super::slots::{Transfer, slot_of};
 use super::{locks, scripts};
 use crate::checks::{self, Start};
 use crate::machine::Machine;
@@ -62,15 +63,14 @@ impl Server {
         }
     }
 
-    /// Reports a script's call to the checks. Its connection was `opened` at this true time.
-    pub(super) fn report_call(
-        &self,
-        client: Machine,
-        opened: Duration,
-        script: &str,
-        keys: &[Bytes],
-        reply: &Reply,
-    ) {
+    /// Whether a key's slot is on its way from or to this node, whose period then need not cover it.
+    fn is_transferring(&self, key: &[u8]) -> bool {
+        let transfer = self.view.borrow().as_ref().and_then(|view| view.transfer);
+        matches!(transfer, Some(Transfer::Importing(slot) | Transfer::To(slot, _)) if slot == slot_of(key))
+    }
+
+    /// Reports a script's call to the checks.
+    pub(super) fn report_call(&self, client: Machine, script: &str, keys: &[Bytes], reply: &Reply) {
         let mut past = self.past.borrow_mut();
         if self.duty.get() != Duty::Master || past.forbids_info {
             return;
@@ -91,10 +91,11 @@ impl Server {
             );
         }
         if CLAIMS.contains(&script) && checks::names().iter().any(|name| keys.contains(&locks::key(name))) {
-            // A connection need not notice that its server has been a replica.
-            if past.demoted >= Some(opened) {
+            // A connection need not notice that its server has been a replica, and it vouches for its direct sockets.
+            let connections = self.connections.borrow();
+            if connections.iter().any(|(by, opened)| *by == client && past.demoted >= Some(*opened)) {
                 checks::exposing_holds_of(self.machine);
-            } else {
+            } else if !self.is_transferring(&keys[0]) {
                 checks::claim_arrives(self.machine, client);
             }
         }
