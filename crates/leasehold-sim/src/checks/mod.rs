@@ -37,7 +37,9 @@ pub(crate) use leaks::{
     excuse_after_failover, has_leftovers, migrating_until, nothing_released_is_back, remaining_hold,
 };
 pub use leaks::{excuse_leftover, nothing_is_left};
-pub(crate) use periods::{Expectation, claim_arrives, losing_all_traces, losing_record, period_reported};
+pub(crate) use periods::{
+    Expectation, claim_arrives, losing_all_traces, losing_record, marker_cached, period_reported,
+};
 pub use periods::{Start, new_incarnation};
 pub(crate) use reclaims::{check_notice, expose, exposing_holds_of, misleading};
 pub use tokens::{losing_tokens, splitting};

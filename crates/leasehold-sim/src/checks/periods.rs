@@ -37,7 +37,7 @@ enum Record {
     Kept,
     /// Perhaps nothing, so the period may start again.
     Lost,
-    /// That it is over, even without its keys. It has served a default client.
+    /// That it is over, even without its keys. A client has cached its marker.
     Settled,
     /// Nothing, although some clients know that it is over.
     Erased,
@@ -108,12 +108,21 @@ fn update<T>(server: Machine, change: impl FnOnce(&mut Incarnation) -> T) -> Opt
     STATE.with_borrow_mut(|state| state.current.get_mut(&server).map(change))
 }
 
-/// Admits that a flush, a crash or a migration has taken a server's record. Until the server has served a claim, that may
+/// Admits that a flush, a crash or a migration has taken a server's record. Until a client has cached its marker, that may
 /// start its period again.
 pub(crate) fn losing_record(server: Machine) {
     update(server, |it| {
         if it.record == Record::Kept {
             it.record = Record::Lost;
+        }
+    });
+}
+
+/// Notes that a server has the marker, which a client caches after the period unless its connection breaks.
+pub(crate) fn marker_cached(server: Machine) {
+    update(server, |it| {
+        if it.record == Record::Kept {
+            it.record = Record::Settled;
         }
     });
 }
@@ -159,12 +168,7 @@ pub(crate) fn claim_arrives(server: Machine, client: Machine) {
     if setting_of(client) != Setting::Default {
         return;
     }
-    let incarnation = update(server, |it| {
-        if it.record == Record::Kept {
-            it.record = Record::Settled;
-        }
-        *it
-    });
+    let incarnation = update(server, |it| *it);
     let Some(incarnation) = incarnation.filter(|it| it.record != Record::Erased) else { return };
     let (least, _) = incarnation.lengths();
     if incarnation.period.is_none_or(|(first, _)| elapsed() + margin(least) < first + least) {

@@ -78,6 +78,9 @@ impl Server {
         if past.is_deposed {
             checks::misleading(client);
         }
+        if script == "marker" {
+            checks::marker_cached(self.machine);
+        }
         // On a cluster, clients whose maps differ use different keys.
         if script == "default_grace" && past.key.replace(keys[0].clone()).is_some_and(|key| key != keys[0]) {
             checks::losing_record(self.machine);
