@@ -330,9 +330,9 @@ fn batch_of_reclaims_skips_a_lock_that_was_handed_over_meanwhile() {
             let handed = process.locks.mutex("a").lock().await.unwrap();
             let kept = process.locks.mutex("b").lock().await.unwrap();
             sleep(ms(20)).await;
-            restart_empty(&nodes[0]).await;
             // The renewal that finds both locks missing is answered after the hand-over.
             network::set_distance(process.machine, nodes[0].0.machine, ms(40));
+            restart_empty(&nodes[0]).await;
             sleep(ms(50)).await;
             handed.hand_over().await.unwrap();
             sleep(secs(2)).await;

@@ -117,7 +117,9 @@ fn caller_with_a_longer_limit_or_none_joins_the_queue_itself() {
             })
         };
         let calls = join_all([ms(LIMIT * 9 / 8), ms(LIMIT * 5 / 4), std::time::Duration::MAX].map(cancelled));
-        assert_eq!(join(calls, fleet.queued_at(SETTLED + 90)).await.1, SHARED + 2);
+        // A shared claim leaves the queue for a moment when it is replaced.
+        let queued = join_all([75, 85, 95].map(|after| fleet.queued_at(SETTLED + after)));
+        assert_eq!(join(calls, queued).await.1.into_iter().max(), Some(SHARED + 2));
     });
 }
 
@@ -596,8 +598,8 @@ fn lone_held_back_caller_takes_a_hand_off_that_crosses_its_withdrawal() {
         let fleet = Fleet::start("redis", 1, 20, 1).await;
         let held = fleet.hold().await;
         let earlier = join_all((0..9).map(|n| fleet.call(0, 40 * n.min(1), 400, 0)));
-        let (_, last, ()) = join3(earlier, fleet.call(0, 423, 400, 0), fleet.release_at(825, held)).await;
-        assert!(last.token().is_some() && last.answered > 823, "{last:?}");
+        let (_, last, ()) = join3(earlier, fleet.call(0, 430, 400, 0), fleet.release_at(832, held)).await;
+        assert!(last.token().is_some() && last.answered > 830, "{last:?}");
     });
     assert_eq!(report.branches.get(&Branch::HeldBack), Some(&1));
 }
