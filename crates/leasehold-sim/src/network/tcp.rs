@@ -91,6 +91,8 @@ struct Wire {
     server: Machine,
     pipes: [Pipe; 2],
     is_silent: bool,
+    /// Whether the client has closed it after it went silent, so that the server never learns of that.
+    is_abandoned: bool,
 }
 
 impl Wire {
@@ -99,6 +101,8 @@ impl Wire {
             self.pipes[direction as usize].push(delay + added_delay(self.client, self.server), segment);
         } else if direction == Direction::Up && matches!(segment, Segment::Data(_)) {
             lost_in_silence(self.client);
+        } else if direction == Direction::Up && matches!(segment, Segment::Close) {
+            self.is_abandoned = true;
         }
     }
 
@@ -165,7 +169,7 @@ pub async fn dial(address: SocketAddr) -> io::Result<Connection> {
         return Err(refused());
     }
     let wire = WIRES.with_borrow_mut(|wires| {
-        wires.push(Wire { client, server, pipes: Default::default(), is_silent: false });
+        wires.push(Wire { client, server, pipes: Default::default(), is_silent: false, is_abandoned: false });
         wires.len() - 1
     });
     trace!("opens c{wire} to {server:?}");
@@ -251,6 +255,10 @@ impl Connection {
     /// The machine that opened it.
     pub fn client(&self) -> Machine {
         self.0.with(|wire| wire.client).unwrap_or(Machine::HARNESS)
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.0.with(|wire| wire.is_abandoned).unwrap_or(true)
     }
 
     /// Closes it for all clones.

@@ -96,7 +96,8 @@ impl Server {
         if CLAIMS.contains(&script) && checks::names().iter().any(|name| keys.contains(&locks::key(name))) {
             // A connection need not notice that its server has been a replica, and it vouches for its direct sockets.
             let connections = self.connections.borrow();
-            if connections.iter().any(|(by, opened)| *by == client && past.demoted >= Some(*opened)) {
+            let mut in_use = connections.iter().filter(|(it, _)| it.client() == client && !it.is_abandoned());
+            if in_use.any(|(_, opened)| past.demoted >= Some(*opened)) {
                 checks::exposing_holds_of(self.machine);
             } else if !self.is_transferring(&keys[0]) {
                 checks::claim_arrives(self.machine, client);
