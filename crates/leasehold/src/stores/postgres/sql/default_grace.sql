@@ -56,6 +56,8 @@ BEGIN
       key := prefix || convert_to(format(' %s %s',
         CASE WHEN is_due THEN greatest(0, (SELECT token_floor FROM cleanup), (SELECT max(last_token) FROM lock)) ELSE 0 END,
         (random() * 1e15)::bigint), 'UTF8');
+      -- Reading a large table must not shorten the period.
+      now := clock();
       INSERT INTO tombstone VALUES ('', key, never + CASE WHEN is_due THEN now + length ELSE 0 END)
         RETURNING expires - never INTO ends;
       -- No release may hand a lock on. A waiter keeps its place if the lock is still held when it returns.
