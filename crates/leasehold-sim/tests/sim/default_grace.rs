@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::join;
 use leasehold::clock::host::Branch;
 use leasehold::clock::{claim_id, now, sleep, timeout_at};
 use leasehold::store::{Acquired, Claim, Held, Name};
@@ -289,6 +290,31 @@ fn holder_with_a_long_ttl_notices_a_silent_server() {
 }
 
 #[test]
+fn holder_notices_a_silent_server_however_it_extends_its_lock() {
+    let cases = [
+        // Whether it is renewed, its TTL, its extension, and the seconds before each of those.
+        (false, secs(30), secs(30), &[20, 20][..]),
+        (false, secs(30), secs(30), &[0]),
+        (false, secs(3600), secs(5), &[0]),
+        (true, secs(3600), secs(31), &[2]),
+    ];
+    for (is_renewed, ttl, extension, pauses) in cases {
+        on_redis(async move |redis, process| {
+            let guard = process.locks.mutex("a").ttl(ttl).renew(is_renewed).lock().await.unwrap();
+            for pause in pauses {
+                sleep(secs(*pause)).await;
+                guard.extend(extension).await.unwrap();
+            }
+            sleep(if is_renewed { secs(40) } else { secs(15) }).await;
+            network::silence(process.machine, redis.0.machine);
+            restart_empty(&redis).await;
+            let took = time_to_return(&*redis).await;
+            assert!(took < ms(5500), "{took:?} with a TTL of {ttl:?}, extended after {pauses:?}");
+        });
+    }
+}
+
+#[test]
 fn guard_without_renewal_reclaims_only_the_rest_of_its_lease() {
     on_redis(async |redis, process| {
         let guard = process.locks.mutex("a").ttl(secs(9)).renew(false).lock().await.unwrap();
@@ -442,4 +468,27 @@ fn master_keeps_its_period_while_the_slot_of_its_record_migrates() {
         let error = process.run(async |it| it.store.acquire(&claim()).await.unwrap_err()).await;
         assert!(error.grace_left().is_some(), "{error}");
     });
+}
+
+#[test]
+fn replica_that_is_promoted_right_after_its_redirect_grants_nothing() {
+    const DISTANCE: Duration = ms(50);
+    for step in 0..20 {
+        scripted(async move {
+            let cluster = Cluster::start();
+            let (process, home) = (active(add(cluster.clone())).await, cluster.shard_of(slot_of(b"a")));
+            let first = cluster.shards[home].master().machine;
+            cluster.switch_over(home).await;
+            // The new slot map arrives while the claim still waits for a connection to the old master.
+            network::set_distance(process.machine, first, DISTANCE);
+            network::take_down(first, Duration::ZERO);
+            let claiming = process.run(async |it| it.store.acquire(&claim()).await);
+            let failback = async {
+                sleep(DISTANCE * step + DISTANCE / 2).await;
+                cluster.switch_over(home).await;
+            };
+            let (reply, ()) = join(claiming, failback).await;
+            assert!(reply.is_err(), "step {step}: {reply:?}");
+        });
+    }
 }

@@ -101,6 +101,13 @@ impl Upkeep {
         }
     }
 
+    /// Tells the store until when a rarely renewed lock is held. A program may keep its guard for longer.
+    fn note_watch(&self, held: &Held) {
+        if let Some(tenure) = held.tenure.as_ref().filter(|_| self.lease.is_rarely_renewed()) {
+            tenure.watch_until(self.lease.valid_until().after_boot());
+        }
+    }
+
     /// How long to postpone a due renewal, if another is in flight or a hand-off has not been accepted. The
     /// waiter's future may have been leaked, so such a lock is left to expire.
     pub(crate) fn renewal_delay(&self, now: Instant) -> Option<Duration> {
@@ -139,6 +146,7 @@ impl HeldLock {
             telemetry: None,
             is_loss_reported: false,
         };
+        state.note_watch(&held);
         Self { clock, held, state: Mutex::new(state), changed: Notify::new() }
     }
 
@@ -365,6 +373,7 @@ impl HeldLock {
         let outcome = reply.as_ref().ok().copied();
         let (was_lost, margin) = (state.lease.loss(now.boot).is_some(), state.lease.margin(now.boot));
         let next = state.lease.after_renewal(sent, outcome, now, offset);
+        state.note_watch(&self.held);
         state.version += 1;
         let loss = state.lease.loss(now.boot).and_then(|_| state.take_unreported_loss());
         let should_report = state.phase == Phase::Held && !was_lost;

@@ -210,6 +210,11 @@ impl Lease {
         self.renewing
     }
 
+    /// Whether renewals are too rare to reveal a silent server within a default grace period.
+    pub(crate) fn is_rarely_renewed(&self) -> bool {
+        !self.renewing || self.ttl > DEFAULT_TTL
+    }
+
     /// Why the lock is lost, if it is. The first call after expiry makes the loss final.
     pub(crate) fn loss(&mut self, now: Instant) -> Option<Loss> {
         if self.lost.is_none() && now >= self.valid_until {

@@ -12,7 +12,7 @@ use crate::clock::task::{catch_panic, locked};
 use crate::clock::{self, Instant};
 use crate::store::connect::setup::Setup;
 use crate::store::lease::{DEFAULT_TTL, RENEWALS_PER_TTL};
-use crate::types::{Check, ClaimId, Error, Finding, Held, Stage, Tenure};
+use crate::types::{Check, ClaimId, Error, Finding, Held, Tenure};
 
 /// After the period, callers resume in the order of their arrival, at this many times the pace.
 pub(super) const CATCH_UP: u32 = 4;
@@ -149,25 +149,17 @@ impl Acquaintance {
 /// The holds whose next renewal is far off. While there are any, their store keeps asking the server about its grace
 /// period. Otherwise a holder would notice a silent or replaced server only after its successor's period.
 #[derive(Debug, Default)]
-pub(crate) struct Watched(Mutex<BTreeMap<ClaimId, WatchedHold>>);
-
-#[derive(Debug)]
-struct WatchedHold {
-    tenure: Weak<Tenure>,
-    /// When its lease has ended at the latest. A program may keep the guard for longer.
-    ends: Instant,
-}
+pub(crate) struct Watched(Mutex<BTreeMap<ClaimId, Weak<Tenure>>>);
 
 impl Watched {
     /// Takes the holds of a renewal. Returns true if the store must now start a loop over [`next`](Self::next).
     pub(crate) fn add<'a>(&self, renewed: impl IntoIterator<Item = &'a Held>) -> bool {
+        let now = clock::now().after_boot();
         let mut far_off = renewed
             .into_iter()
-            .filter(|held| held.extend.is_none_or(|ttl| ttl > DEFAULT_TTL) && !held.name.is_note())
             .filter_map(|held| {
-                let tenure = held.tenure.as_ref()?;
-                let ends = clock::now().plus(held.extend.unwrap_or_else(|| tenure.rest()));
-                Some((held.id, WatchedHold { tenure: Arc::downgrade(tenure), ends }))
+                let tenure = held.tenure.as_ref().filter(|it| it.needs_watch(now) && !held.name.is_note())?;
+                Some((held.id, Arc::downgrade(tenure)))
             })
             .peekable();
         if far_off.peek().is_none() {
@@ -182,10 +174,9 @@ impl Watched {
     /// Sleeps until the next question is due. Returns false, which ends the loop, if no hold needs it.
     pub(crate) async fn next(&self) -> bool {
         clock::sleep(WATCH_INTERVAL).await;
-        let now = clock::now();
+        let now = clock::now().after_boot();
         let mut watched = locked(&self.0);
-        watched
-            .retain(|_, hold| now < hold.ends && hold.tenure.upgrade().is_some_and(|it| it.is(Stage::Held)));
+        watched.retain(|_, tenure| tenure.upgrade().is_some_and(|it| it.needs_watch(now)));
         !watched.is_empty()
     }
 }
