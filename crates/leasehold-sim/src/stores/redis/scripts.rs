@@ -24,7 +24,14 @@ function redis.acl_check_cmd() return true end";
 
 thread_local! {
     static LUA: Lua = start().expect("Lua");
-    static SCRIPTS: RefCell<BTreeMap<Bytes, (Function, &'static str, Bytes)>> = RefCell::default();
+    static SCRIPTS: RefCell<BTreeMap<Bytes, Script>> = RefCell::default();
+}
+
+struct Script {
+    name: &'static str,
+    text: Bytes,
+    /// A marker has none. Each incarnation has a marker of its own, and Lua can keep only a few thousand functions.
+    compiled: Option<Function>,
 }
 
 fn sha1(bytes: &[u8]) -> String {
@@ -104,28 +111,28 @@ fn name_of(text: &[u8]) -> &'static str {
     }
 }
 
+fn compile(name: &str, text: &[u8]) -> Function {
+    LUA.with(|lua| lua.load(text).set_name(name).into_function()).expect("a script")
+}
+
 /// Compiles a script once for all runs, and returns its digest.
 pub(super) fn load(text: &[u8]) -> Bytes {
     let digest = sha1(text).into_bytes();
     SCRIPTS.with_borrow_mut(|scripts| {
         scripts.entry(digest.clone()).or_insert_with(|| {
             let name = name_of(text);
-            (
-                LUA.with(|lua| lua.load(text).set_name(name).into_function()).expect("a script"),
-                name,
-                text.into(),
-            )
+            Script { name, text: text.into(), compiled: (name != "marker").then(|| compile(name, text)) }
         });
     });
     digest
 }
 
 pub(super) fn name(digest: &[u8]) -> &'static str {
-    SCRIPTS.with_borrow(|scripts| scripts[digest].1)
+    SCRIPTS.with_borrow(|scripts| scripts[digest].name)
 }
 
 pub(super) fn source(digest: &[u8]) -> Bytes {
-    SCRIPTS.with_borrow(|scripts| scripts[digest].2.clone())
+    SCRIPTS.with_borrow(|scripts| scripts[digest].text.clone())
 }
 
 /// Whether the running script's commands reach the replicas. The stand-in applies that only to messages.
@@ -149,7 +156,10 @@ pub(super) fn run(
     arguments: &[Bytes],
     call: &mut dyn FnMut(&[Bytes]) -> Reply,
 ) -> Reply {
-    let script = SCRIPTS.with_borrow(|scripts| scripts[digest].0.clone());
+    let script = SCRIPTS.with_borrow(|scripts| {
+        let Script { name, text, compiled } = &scripts[digest];
+        compiled.clone().unwrap_or_else(|| compile(name, text))
+    });
     let reply = LUA.with(|lua| {
         for (name, words) in [("KEYS", keys), ("ARGV", arguments)] {
             lua.globals().set(name, to_lua(lua, Reply::Array(words.iter().map(Reply::text).collect()))?)?;
