@@ -183,7 +183,8 @@ fn failure_of_the_shard_with_the_grace_record_spares_the_others() {
         assert_eq!(failing.cli(failure), "OK");
         // The proxy then closes the client's connection, and the next one asks again.
         healthy.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
-        let _guard = lock_soon(&locks.mutex(&name));
+        // The claim that meets the closed connection can fail, and so does the one whose question gets no reply.
+        let _guard = lock_soon(&locks.mutex(&name).wait_for_store(true));
         assert!(has_key(healthy, &name), "{failure:?}");
     }
 }
