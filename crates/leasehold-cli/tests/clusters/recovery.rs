@@ -84,7 +84,7 @@ fn measure(
 #[ignore = "takes minutes: scripts/test clusters"]
 fn redis_is_replaced_at_a_new_address() {
     let Some(net) = Network::isolated() else { return };
-    let [old, new] = ["db", "next"].map(|name| RedisServer::builder().on(&net.host(name)).start());
+    let [old, new] = ["db", "next"].map(|name| RedisServer::builder().fresh().on(&net.host(name)).start());
     let mut others = vec![("plain client", "redis-cli -e -h db set $0 1".to_owned())];
     if std::env::var_os("BENCH_GO_CLIENT").is_some() {
         let line = r#"printf 'lock %s\nrelease 0\n' $0 | "$BENCH_GO_CLIENT" redislock 30 redis://db"#;
