@@ -10,7 +10,7 @@
 #
 # and write ENTRYPOINT ["leasehold", "run", "NAME", "--"] there. Without that variable, a container that lacks
 # LEASEHOLD_STORE would lock a private file, and exclude nobody.
-FROM rust:1.89-bookworm AS build
+FROM rust:1.100-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates musl-tools && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .

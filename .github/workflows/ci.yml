@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 180
     # The tests fetch servers from Debian's archive, and create namespaces and mounts.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v7
@@ -36,7 +36,10 @@ jobs:
       # Debian's is too old for the browser test.
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.15"
       - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
@@ -53,7 +56,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        rust: ["1.89", stable]
+        rust: ["1.100", stable]
     env:
       CARGO_TARGET_DIR: ${{ github.workspace }}/the target
       CARGO_BUILD_BUILD_DIR: ${{ github.workspace }}/the build
@@ -61,6 +64,9 @@ jobs:
       - uses: actions/checkout@v7
         with:
           path: the checkout
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.15"
       - run: rustup toolchain install ${{ matrix.rust }} --profile minimal
       - run: cargo +${{ matrix.rust }} test --locked --no-fail-fast
         working-directory: the checkout
@@ -81,6 +87,9 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.15"
       - run: rustup update stable
       - run: bash scripts/test --list newest | xargs -L 1 env
         shell: bash
@@ -112,7 +121,7 @@ jobs:
       matrix:
         command: ${{ fromJSON(needs.plan.outputs.commands) }}
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v7
@@ -124,7 +133,10 @@ jobs:
           cache: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.15"
       - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update && apt-get install -y valgrind
@@ -141,6 +153,10 @@ jobs:
         os: [ubuntu-24.04, macos-15, windows-2025]
     steps:
       - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.15"
+      - run: rustup update stable
       - if: runner.os != 'Windows'
         run: cargo test --locked --no-fail-fast
       - if: runner.os == 'Windows'
@@ -199,7 +215,7 @@ jobs:
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install -y redis-server
       - run: scripts/test release

@@ -58,7 +58,7 @@ class _OwningExit:
     """Gives a statement an exit that owns its entry, and anyone else the plain method. See src/exit.rs."""
 
     def __init__(self, plain: Any, is_async: bool) -> None:
-        # From Python 3.13 on, `unittest.mock` follows `__wrapped__` to learn whether a method is async.
+        # `unittest.mock` follows `__wrapped__` to learn whether a method is async.
         self.__wrapped__, self._is_async = plain, is_async
 
     def __get__(self, lock: Block | None, kind: type | None = None) -> object:

@@ -2,7 +2,7 @@
 
 import functools
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from types import CodeType, FunctionType, MethodType
 from typing import Any
@@ -15,7 +15,7 @@ from ._template import Template
 
 
 def _unannotated(function: Any) -> Any:
-    """Returns a callable with the same parameters, and without the deferred annotations of Python 3.14.
+    """Returns a callable with the same parameters, and without its deferred annotations.
 
     `inspect.signature` runs those in every `annotation_format`. They may name what is not defined yet, or start a
     lazy import.
@@ -42,12 +42,8 @@ def _unannotated(function: Any) -> Any:
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        # The format is for unusual callables that keep their annotations, such as a `partialmethod`.
-        return inspect.signature(_unannotated(function), annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    # The format is for unusual callables that keep their annotations, such as a `partialmethod`.
+    return inspect.signature(_unannotated(function), annotation_format=Format.FORWARDREF)
 
 
 def _scopes(function: Callable[..., Any], scope: Scope, changes: dict[str, Any]) -> Callable[..., Scope]:

@@ -86,7 +86,7 @@ def _report_unfinished(tokens: list[int]) -> None:
 
 def deliver_logs() -> None:
     failure = None
-    # Unlike a call, `iter` gives Python 3.11 no chance to switch threads between the last, empty batch and the end of
+    # Unlike a call, `iter` gives Python no chance to switch threads between the last, empty batch and the end of
     # this thread. An exit that has waited for that batch would see another thread, and release nothing.
     for events in iter(_native.take_logs, []):
         # Before any handler runs, because one that is slow would let the work move on.

@@ -142,7 +142,7 @@ class _Call:
     def _cuts_off(self, error: BaseException, task: asyncio.Task[Any]) -> bool:
         """Whether `error` has ended the work from outside, and a lock is left that a late write would need."""
         if isinstance(error, Exception) and not (self._caller and self._caller.cancelling()):
-            # The work's own timeout. Before Python 3.13, a failed `TaskGroup` leaves its task's `cancelling()` at 1.
+            # The work's own timeout.
             return False
         if isinstance(error, Exception | asyncio.CancelledError):
             is_all_lost = self._is_stopped and len(self._held._keys) == 1 and bool(self._hold.loss())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import gc
 import os
 import sys
 from weakref import ref
@@ -82,16 +81,7 @@ def prepare() -> None:
 
 def _is_only_thread() -> bool:
     """Whether no other thread can be using a lock, including those that `threading` does not know."""
-    if sys.version_info >= (3, 12):
-        return sum(it.f_code is not deliver_logs.__code__ for it in sys._current_frames().values()) == 1
-    # Python 3.11 deadlocks if the garbage collector runs while it lists its threads (CPython issue 106883).
-    was_collecting = gc.isenabled()
-    gc.disable()
-    try:
-        return len(sys._current_exceptions()) == 1
-    finally:
-        if was_collecting:
-            gc.enable()
+    return sum(it.f_code is not deliver_logs.__code__ for it in sys._current_frames().values()) == 1
 
 
 def _at_exit() -> None:
@@ -129,23 +119,8 @@ def _withdraw_last() -> None:
     Any earlier, the child could join a thread whose wait will never end. Even a daemon thread is joined if it
     belongs to a pool.
     """
-    import threading
-
-    if not threading.main_thread().is_alive():
-        # Since Python 3.13, the threads are joined first, and `atexit` runs the finalizers among its handlers.
-        atexit.register(_ExitHandler(called_in=os.getpid()))
-        return
-
-    # Older versions join the threads after the finalizers, and have no hook between that and `os._exit`.
-    join_threads = vars(threading)["_shutdown"]
-
-    def shutdown() -> None:
-        try:
-            join_threads()
-        finally:
-            _withdraw_waits()
-
-    vars(threading)["_shutdown"] = shutdown
+    # The threads have been joined, and `atexit` is running the finalizers among its handlers.
+    atexit.register(_ExitHandler(called_in=os.getpid()))
 
 
 class _ExitHandler:

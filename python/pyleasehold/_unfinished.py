@@ -40,9 +40,8 @@ def report(tokens: Iterable[int]) -> None:
         if not lost:
             return
         # Without the GIL, it is not safe to follow the frames of another thread.
-        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-        # In Python 3.11, this call can deadlock with the garbage collector (CPython issue 106883).
-        threads = sys._current_frames() if has_gil and sys.version_info >= (3, 12) else {}
+        has_gil = sys._is_gil_enabled()
+        threads = sys._current_frames() if has_gil else {}
         for entry in lost:
             place = _describe(entry, _frames(entry, threads.get(entry.thread)) if has_gil else [])
             # A loop and the logging thread race for this. The loop cancels only afterwards, so the winner has read

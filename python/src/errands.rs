@@ -61,7 +61,7 @@ impl Errand {
 
     fn start(self, py: Python<'_>) -> PyResult<()> {
         let (work, arguments) = self.prepared(py)?;
-        // Python 3.12 starts no thread once the main one has ended, although others may still hold locks.
+        // Python starts no thread while it exits, although others may still hold locks.
         function(py, "start_thread")?.call1((&work, &arguments)).or_else(|_| work.call1(arguments)).map(drop)
     }
 }

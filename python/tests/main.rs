@@ -52,14 +52,10 @@ fn python(tools: &str, arguments: &[&str], servers: &[(&str, String)]) {
 
 /// Runs `test_{name}.py`. Only `scripts/test python` includes the tests that are marked as long.
 fn pytest(name: &str, servers: &[(&str, String)]) {
-    pytest_with(&main_tools(), name, servers);
-}
-
-fn pytest_with(tools: &str, name: &str, servers: &[(&str, String)]) {
     let file = package().join(format!("tests/test_{name}.py"));
     let marks = if std::env::var_os("LEASEHOLD_TEST_PYTHON_LONG").is_some() { "" } else { "not long" };
     let arguments = ["-m", "pytest", "-q", "--basetemp=tmp", "-m", marks, file.to_str().unwrap()];
-    python(tools, &arguments, servers);
+    python(&main_tools(), &arguments, servers);
 }
 
 fn on_redis(name: &str) {
@@ -70,20 +66,6 @@ fn on_redis(name: &str) {
 fn on_rented_redis(name: &str) {
     let site = Site::start(Kind::Rented);
     pytest(name, &[("REDIS", site.url())]);
-}
-
-/// The package reads its caller's bytecode and frames, which differ between versions.
-#[test]
-fn sample_on_the_oldest_python() {
-    let redis = RedisServer::start();
-    pytest_with("pyleasehold-oldest", "nesting", &[("REDIS", redis.url())]);
-}
-
-/// Python 3.11 cannot safely list the frames of other threads.
-#[test]
-fn sample_on_the_oldest_python_with_lost_locks() {
-    let redis = RedisServer::start();
-    pytest_with("pyleasehold-oldest", "unfinished", &[("REDIS", redis.url())]);
 }
 
 #[test]

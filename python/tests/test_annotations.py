@@ -1,12 +1,9 @@
-"""From Python 3.14 on, an annotation may name what is not defined, as long as nobody evaluates it."""
+"""An annotation may name what is not defined, as long as nobody evaluates it."""
 
 import asyncio
-import sys
 
 import pyleasehold
 import pytest
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at the `def`")
 
 DECORATORS = [
     'locks.mutex("order:{order_id}")',

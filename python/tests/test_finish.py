@@ -26,8 +26,6 @@ spared = weakref.WeakSet()
 
 
 def eager_loop():
-    if not hasattr(asyncio, "eager_task_factory"):
-        pytest.skip("eager tasks need Python 3.12")
     loop = asyncio.new_event_loop()
     loop.set_task_factory(asyncio.eager_task_factory)
     return loop
@@ -199,13 +197,11 @@ def test_cancellations_wait_for_the_work(run, lock_world, caplog, monkeypatch, f
             request.cancel()
             await lock_world.advance_async(40)
             assert await is_held()
-        # In Python 3.11, the second cancellation ends `wait_for`.
-        leaves_early = form is under_wait_for and sys.version_info < (3, 12)
-        assert request.done() == leaves_early
+        assert not request.done()
         work.end.set()
         assert not await is_held()
         assert request.cancelled() and work.events == ["committed"]
-        assert request.cancelling() == (2 if leaves_early else 3)
+        assert request.cancelling() == 3
 
     assert not caplog.records
 
@@ -619,7 +615,6 @@ def test_lock_is_released_if_the_work_cancels_or_times_out_by_itself(run):
             await asyncio.Future()
 
     async def fails_in_a_group():
-        # Before Python 3.13, this leaves the task's `cancelling()` at 1.
         async with asyncio.TaskGroup() as group:
             group.create_task(times_out())
 

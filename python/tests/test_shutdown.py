@@ -169,13 +169,10 @@ def test_child_withdraws_a_wait_that_began_after_its_target_returned(
         assert waiters(url, name) == 0
 
 
-@pytest.mark.parametrize(
-    "method", ["spawn", "loky", *(["fork", "forkserver"] * (sys.version_info >= (3, 13)))]
-)
+@pytest.mark.parametrize("method", ["spawn", "loky", "fork", "forkserver"])
 def test_exit_handler_of_a_child_can_join_a_thread_that_locks(
     url: str, name: str, start: Start, tmp_path: Path, method: str
 ) -> None:
-    """Before Python 3.13, a forked child runs no exit handlers."""
     code = """
         def main():
             exiting = threading.Event()

@@ -17,10 +17,7 @@ from support import TIMEOUT, command, eventually, line, program, run
 
 EVENT = "work had not finished when its lock was lost"
 needs_gil = pytest.mark.skipif(
-    not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="without the GIL, only the `with` is reported"
-)
-needs_threads = pytest.mark.skipif(
-    sys.version_info < (3, 12), reason="Python 3.11 reports only a thread's `with`"
+    not sys._is_gil_enabled(), reason="without the GIL, only the `with` is reported"
 )
 
 
@@ -76,7 +73,6 @@ def hanging(work, *arguments):
 
 
 @needs_gil
-@needs_threads
 def test_thread_is_reported_without_paths_or_arguments(locks, name, lose, places, caplog):
     # The log escapes this name, and a loader has named the module after its file.
     name += "\x1b é"
@@ -99,7 +95,6 @@ def test_thread_is_reported_without_paths_or_arguments(locks, name, lose, places
 
 
 @needs_gil
-@needs_threads
 def test_each_block_of_the_lost_hold_gets_one_line_and_other_holds_none(locks, name, lose, places):
     def broken(hang):
         with locks.rw_lock(name, ttl=10).read as held:
@@ -126,7 +121,6 @@ def test_each_block_of_the_lost_hold_gets_one_line_and_other_holds_none(locks, n
 
 
 @needs_gil
-@needs_threads
 def test_set_is_reported_once_and_a_deep_stack_is_shortened(locks, name, lose, places):
     def descend(hang, depth):
         return descend(hang, depth - 1) if depth else hang()
@@ -138,33 +132,6 @@ def test_set_is_reported_once_and_a_deep_stack_is_shortened(locks, name, lose, p
     with hanging(work):
         lose(name + "b")
         assert places() == [["work", *["descend"] * 10, "hang"]]
-
-
-def test_python_3_11_never_lists_the_frames_of_threads(redis_url, name, lose, start):
-    """Other versions show that this test sees the call."""
-    before = """if True:
-        import gc, os, sys
-        def audit(event, _):
-            if event == "sys._current_frames" or (event == "sys._current_exceptions" and gc.isenabled()):
-                os.write(1, b"may deadlock\\n")
-        sys.addaudithook(audit)"""
-    code = """
-        try:
-            with locks.mutex(name, ttl=10):
-                print(sys._getframe().f_lineno - 1)
-                input()
-        except pyleasehold.LockLost:
-            pass
-    """
-    process = start(*program(redis_url, name, code, before), stderr=subprocess.STDOUT)
-    number, lines = int(line(process)), []
-    lose(name)
-    eventually(lambda: lines.append(line(process)) or EVENT in lines[-1])
-    calls = "".join([*lines, process.communicate(b"\n", timeout=TIMEOUT)[0].decode()]).count("may deadlock")
-    if sys.version_info < (3, 12):
-        assert calls == 0 and lines[-1].endswith(f"at=__main__.<module>:{number}")
-    else:
-        assert calls > 0
 
 
 @pytest.mark.parametrize("way", ["with", "exit stack", "one hold"])
@@ -266,7 +233,6 @@ def test_task_is_reported_before_its_cancellation_unwinds_it(locks, name, lose, 
 
 
 @needs_gil
-@needs_threads
 @pytest.mark.parametrize("work", [plainly, finishing])
 def test_task_that_blocks_its_loop_is_reported(locks, name, lose, places, work):
     with hanging(lambda hang: asyncio.run(work(locks.mutex(name, ttl=10), hang))):

@@ -1,6 +1,6 @@
 module leasehold.test/recipe
 
-go 1.22
+go 1.27
 
 require github.com/go-co-op/gocron/v2 v2.23.2
 

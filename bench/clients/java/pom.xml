@@ -5,6 +5,9 @@
   <groupId>leasehold</groupId>
   <artifactId>bench-client</artifactId>
   <version>0</version>
+  <properties>
+    <maven.compiler.release>25</maven.compiler.release>
+  </properties>
   <dependencies>
     <dependency>
       <groupId>org.redisson</groupId>

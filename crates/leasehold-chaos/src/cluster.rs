@@ -106,7 +106,7 @@ impl Cluster {
     /// The TLS URL, including the CA certificate.
     pub fn tls_url(&self) -> String {
         let hosts: Vec<_> = self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.tls_port())).collect();
-        let ca = self.authority.as_ref().map(RedisServer::ca_certificate).unwrap_or_default();
+        let ca = self.authority.as_ref().map_or_default(RedisServer::ca_certificate);
         format!("rediss+cluster://{}?ca={}", hosts.join(","), ca.display())
     }
 

@@ -95,7 +95,7 @@ fn is_store_url(word: &str) -> bool {
 }
 
 fn tip(error: &Error) -> Option<&'static str> {
-    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let context = |kind| error.get(kind).map_or_default(ToString::to_string);
     let find = |guesses: &[Guess], kind| {
         let word = context(kind);
         guesses.iter().find(|(words, _)| words.contains(&word.as_str())).map(|(_, tip)| *tip)

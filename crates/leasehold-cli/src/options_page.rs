@@ -31,7 +31,7 @@ fn markdown(help: &str) -> String {
 }
 
 fn spelling(option: &Arg) -> String {
-    let short = option.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+    let short = option.get_short().map_or_default(|short| format!("-{short}, "));
     markdown(&format!("`{short}{option}`")).replace(['<', '>'], "")
 }
 
@@ -63,7 +63,7 @@ fn write_sections(
     run: &Command,
 ) -> fmt::Result {
     let name = command.get_bin_name().unwrap_or(command.get_name());
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     writeln!(page, "\n## {name}\n\n{}.", markdown(&about))?;
     let is_listed = |option: &&Arg| {
         let mut above = parent.into_iter().flat_map(Command::get_arguments);

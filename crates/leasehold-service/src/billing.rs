@@ -16,7 +16,7 @@ pub(crate) const SCHEMA: &str = "
 /// Begins a transaction, unless a later holder of the lock has committed one.
 async fn begin_fenced(pool: &PgPool, guard: &Guard) -> sqlx::Result<Transaction<'static, Postgres>> {
     let mut transaction = pool.begin().await?;
-    sqlx::query(PostgresFence::default().statement())
+    sqlx::query(sqlx::AssertSqlSafe(PostgresFence::default().statement()))
         .bind(guard.name().as_bytes())
         .bind(i64::from(guard.fencing_token()))
         .execute(&mut *transaction)

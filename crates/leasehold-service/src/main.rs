@@ -77,7 +77,7 @@ async fn open_pool(url: &str, ttl: Duration) -> sqlx::Result<PgPool> {
     let limit = format!("SET idle_in_transaction_session_timeout = {}", ttl.as_millis());
     let options = PgPoolOptions::new().after_connect(move |connection, _| {
         let limit = limit.clone();
-        Box::pin(async move { connection.execute(limit.as_str()).await.map(drop) })
+        Box::pin(async move { connection.execute(sqlx::AssertSqlSafe(limit)).await.map(drop) })
     });
     options.connect(url).await
 }

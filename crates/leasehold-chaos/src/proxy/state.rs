@@ -28,7 +28,7 @@ impl std::fmt::Debug for Command {
 impl Command {
     /// The name in upper case.
     pub fn name(&self) -> String {
-        self.args.first().map(|name| String::from_utf8_lossy(name).to_uppercase()).unwrap_or_default()
+        self.args.first().map_or_default(|name| String::from_utf8_lossy(name).to_uppercase())
     }
 
     /// Whether it runs a script.

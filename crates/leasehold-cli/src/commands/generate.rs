@@ -34,11 +34,7 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
 
 /// A manual page. The paragraphs that `--help` prints after the options become sections, by their headings.
 fn page(command: &Command) -> io::Result<Vec<u8>> {
-    let help = command
-        .get_after_long_help()
-        .or(command.get_after_help())
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let help = command.get_after_long_help().or(command.get_after_help()).map_or_default(ToString::to_string);
     let (mut roff, mut current) = (Roff::new(), "");
     for paragraph in help.split_terminator("\n\n") {
         let (section, body) = match paragraph.split_once(":\n") {

@@ -116,7 +116,7 @@ impl Printer {
     /// Prints the events of one poll in a single write. `back` is the length of the outage that just ended,
     /// if any.
     fn write(&self, back: Option<Duration>, events: &[Event]) -> std::io::Result<()> {
-        let back = back.map(|outage| self.back(outage)).unwrap_or_default();
+        let back = back.map_or_default(|outage| self.back(outage));
         let lines = events.iter().map(|event| self.line(event));
         print(&lines.fold(back, |text, line| text + &line))
     }

@@ -56,7 +56,7 @@ pub(crate) fn renewal_change(guard: &GuardSet, names: &[Name], is_unsure: &mut b
             // A missing reply explains nothing, unless the store suspects a cause.
             let mut errors = guard.guards().iter().filter_map(Guard::renewal_error);
             let error = errors.find(|error| error.kind() != ErrorKind::Unknown || error.advice().is_some());
-            let cause = error.map(|error| format!(": {}", text::cause(&error))).unwrap_or_default();
+            let cause = error.map_or_default(|error| format!(": {}", text::cause(&error)));
             format!(
                 "the lock {name} could not be renewed, retrying; it expires in {left} unless that \
                  succeeds{cause}"

@@ -117,7 +117,7 @@ impl OnceArgs {
 
     /// That of `--cron` or `--once-per`. The error is a usage message.
     pub(crate) fn schedule(&self) -> Result<Schedule, String> {
-        let per = self.once_per.map(|per| per.length).unwrap_or_default();
+        let per = self.once_per.map_or_default(|per| per.length);
         if per > MAX_TTL {
             return Err("--once-per is more than 366 days".into());
         }

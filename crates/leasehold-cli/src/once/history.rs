@@ -46,7 +46,7 @@ pub(crate) fn outcome(run: &Entry) -> String {
 
 fn exit(run: &Entry) -> String {
     let code = || run.code.filter(|code| *code != 0).map(|code| format!("exit {code}"));
-    run.cause.as_deref().map(escaped).or_else(code).map(|why| format!(" ({why})")).unwrap_or_default()
+    run.cause.as_deref().map(escaped).or_else(code).map_or_default(|why| format!(" ({why})"))
 }
 
 pub(crate) fn ago(history: &History, time: SystemTime) -> String {

@@ -48,7 +48,7 @@ pub(crate) fn needs_attention(past: &PastRun) -> bool {
 
 /// The command that lets a job run again. Without `--slot`, it would clear the job's other slots too.
 pub(crate) fn clear_command(name: &Name, slot: Option<&str>) -> String {
-    let slot = slot.map(|key| format!("--slot={} ", quoted(key.as_bytes()))).unwrap_or_default();
+    let slot = slot.map_or_default(|key| format!("--slot={} ", quoted(key.as_bytes())));
     format!("leasehold jobs clear {slot}{}", argument(name))
 }
 

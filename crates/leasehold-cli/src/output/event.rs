@@ -29,8 +29,8 @@ pub(crate) fn word(kind: EventKind) -> &'static str {
 }
 
 pub(crate) fn details(event: &Event) -> String {
-    let before = event.before.as_ref().map(describe_holder).unwrap_or_default();
-    let holder = event.holder.as_ref().map(describe_holder).unwrap_or_default();
+    let before = event.before.as_ref().map_or_default(describe_holder);
+    let holder = event.holder.as_ref().map_or_default(describe_holder);
     let mut text = match event.kind {
         EventKind::Held | EventKind::Acquired | EventKind::Joined => format!("by {holder}"),
         EventKind::PassedOn | EventKind::TakenOver => format!("from {before} to {holder}"),

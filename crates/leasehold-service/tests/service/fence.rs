@@ -62,9 +62,10 @@ async fn with_sqlx(url: String, token: FencingToken) -> Outcome {
     let mut connection = Box::pin(PgConnection::connect(&url)).await.unwrap();
     let mut transaction = connection.begin().await.unwrap();
     let fence = PostgresFence::default();
-    let raise = sqlx::query(fence.statement()).bind("bill".as_bytes()).bind(i64::from(token));
+    let raise =
+        sqlx::query(sqlx::AssertSqlSafe(fence.statement())).bind("bill".as_bytes()).bind(i64::from(token));
     let raised = transaction.execute(raise).await;
-    let _ = transaction.execute(add_invoice(token).as_str()).await;
+    let _ = transaction.execute(sqlx::AssertSqlSafe(add_invoice(token))).await;
     transaction.commit().await.unwrap();
     raised.err().map(|error| error.as_database_error().unwrap().code().unwrap().into_owned())
 }

@@ -31,7 +31,7 @@ async fn both_clients_raise_the_fence() -> Result<(), Box<dyn Error>> {
     let guard = locks.mutex("billing").lock().await?;
     let pool = sqlx::PgPool::connect(&server.url()).await?;
     let mut transaction = pool.begin().await?;
-    sqlx::query(fence.statement()) // SELECT "leasehold".raise_fence($1, $2)
+    sqlx::query(sqlx::AssertSqlSafe(fence.statement())) // SELECT "leasehold".raise_fence($1, $2)
         .bind(guard.name().as_bytes())
         .bind(i64::from(guard.fencing_token()))
         .execute(&mut *transaction)

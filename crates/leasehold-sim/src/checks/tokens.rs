@@ -86,7 +86,7 @@ pub(super) fn may_resume(id: ClaimId) {
 /// Checks the token of a grant that a caller has just received.
 pub(super) fn check(belief: &Belief, is_sound: bool) {
     let Belief { layout, name, id, token, mode, .. } = belief.clone();
-    let (submitted, clock) = submission(id).map(|it| (it.time, it.clock)).unwrap_or_default();
+    let (submitted, clock) = submission(id).map_or_default(|it| (it.time, it.clock));
     // Other nodes can make up for a lost hold, which then looks sound although a rival came in between.
     // So can an earlier hold with the same id, if its release was lost.
     let is_reused = with_lock(&name, |lock| lock.grants.iter().any(|it| it.id == id && it.token != token));

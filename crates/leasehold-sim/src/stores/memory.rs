@@ -53,7 +53,7 @@ pub fn describe(reply: &Result<Acquired>) -> String {
     match reply {
         Ok(Acquired::Granted(grant)) => format!("Granted({}, {:?})", grant.token, grant.ttl),
         Ok(Acquired::Queued(ticket)) => format!("Queued({:?})", ticket.ahead()),
-        Ok(Acquired::Busy(holder)) => format!("Busy({})", holder.id.map(short).unwrap_or_default()),
+        Ok(Acquired::Busy(holder)) => format!("Busy({})", holder.id.map_or_default(short)),
         Err(error) => format!("{error:?}"),
     }
 }

@@ -183,7 +183,7 @@ fn release_in_an_overloaded_queue_reports_whether_the_member_held_the_lock() {
                 if holds { Released::Released } else { Released::HeldByOther }
             );
         }
-        assert!(etcd.keys(&first.name).is_empty());
+        assert_eq!(etcd.keys(&first.name), [] as [std::vec::Vec<u8>; 0]);
     });
 }
 

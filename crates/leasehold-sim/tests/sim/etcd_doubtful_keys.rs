@@ -36,7 +36,7 @@ fn claim_that_another_process_has_released_is_stopped_by_its_tombstone() {
         let mine = claim("a");
         other.store.release(&Held::unanswered(&mine)).await.unwrap();
         assert!(process.store.acquire(&mine).await.unwrap_err().needs_new_claim());
-        assert!(etcd.keys(&name()).is_empty());
+        assert_eq!(etcd.keys(&name()), [] as [std::vec::Vec<u8>; 0]);
     });
 }
 
@@ -100,6 +100,6 @@ fn unanswered_reader_whose_slot_is_taken_needs_a_new_id() {
         assert_eq!(holders(etcd, &name()), [rival.id]);
         other.store.release(&rival).await.unwrap();
         deliver(late).await;
-        assert!(etcd.keys(&name()).is_empty());
+        assert_eq!(etcd.keys(&name()), [] as [std::vec::Vec<u8>; 0]);
     });
 }

@@ -46,7 +46,7 @@ impl Pair {
         }
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let json = [("Content-Type", "application/json")];
-        let query = request.query.get("limit").map(|limit| format!("?limit={limit}")).unwrap_or_default();
+        let query = request.query.get("limit").map_or_default(|limit| format!("?limit={limit}"));
         let path = request.path.clone() + &query;
         let reply = http::request(self.port, &request.method, &path, &json, &body).unwrap();
         (reply.status, serde_json::from_str(&reply.body).unwrap())

@@ -30,7 +30,7 @@ pub(crate) fn assert_valid_holder(holder: &Holder) {
 
 /// The stored form of a record, or text that is none.
 pub(crate) fn encoded(record: Option<&Record>) -> String {
-    record.map(Record::encode).unwrap_or_default()
+    record.map_or_default(Record::encode)
 }
 
 /// Runs `check` on every line of `fuzz/seeds/TARGET`.

@@ -75,7 +75,7 @@ pub(crate) async fn read(store: &dyn Store, kind: &str, lock: &Name) -> Result<O
 /// Like [`read`], with all that the store has told.
 pub(crate) async fn look(store: &dyn Store, kind: &str, lock: &Name) -> Result<Reading> {
     let page = store.inspect(&Query::One(Name::of_note(kind, lock)?)).await?;
-    Ok(page.items.into_iter().next().map(Reading::of).unwrap_or_default())
+    Ok(page.items.into_iter().next().map_or_default(Reading::of))
 }
 
 /// All notes of a store, each with its lock and kind.

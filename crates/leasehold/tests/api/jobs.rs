@@ -122,7 +122,10 @@ async fn silent_job_becomes_overdue_and_stays_in_the_list_until_it_is_forgotten(
         );
         assert_eq!(week.job(DAY * 40).await.schedule, Some(schedule.to_string()));
         assert!(week.locks.forget_job("x").await.unwrap());
-        assert!(week.locks.notes().await.unwrap().is_empty());
+        assert_eq!(
+            week.locks.notes().await.unwrap(),
+            [] as [(leasehold::store::Name, std::string::String, leasehold::admin::Note); 0]
+        );
     }
 }
 

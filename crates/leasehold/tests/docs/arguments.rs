@@ -69,7 +69,7 @@ fn rules(page: &str) -> Vec<String> {
 fn labelled(text: &str) -> Vec<(Kind, &str)> {
     let parts: Vec<_> = text.split('`').collect();
     let (mut kind, mut found) = (None, Vec::new());
-    for pair in parts.chunks_exact(2) {
+    for pair in parts.as_chunks::<2>().0 {
         let before = pair[0].trim();
         kind = match before.rsplit(char::is_whitespace).next().unwrap() {
             "Code:" => Some(Kind::Code),

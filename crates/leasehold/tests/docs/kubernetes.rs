@@ -7,7 +7,7 @@ fn every_container_is_restricted() {
     let page = read("docs/reference/stores/redis-helm.md");
     let containers: Vec<_> =
         page.split(" image: ").skip(1).filter_map(|rest| rest.split("```").next()).collect();
-    assert!(!containers.is_empty());
+    assert_ne!(containers, [] as [&str; 0]);
     for container in containers {
         for setting in [
             "runAsNonRoot: true",

@@ -201,7 +201,7 @@ fn transaction_also_runs_on_a_real_database() {
 #[test]
 fn changed_hidden_and_skipped_code_is_detected() {
     let test = "fn test() {\n    one();\n    two(); // why\n    // three();\n}\n";
-    assert!(untested_blocks("```rust\none();\ntwo(); // why\n```\n", test).is_empty());
+    assert_eq!(untested_blocks("```rust\none();\ntwo(); // why\n```\n", test), [] as [&str; 0]);
     for block in ["\ntwo();\n", "\nthree();\n", "\n# one();\ntwo(); // why\n", ",no_run\none();\n"] {
         assert_eq!(untested_blocks(&format!("```rust{block}```\n"), test), [block]);
     }

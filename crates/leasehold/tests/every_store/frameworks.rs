@@ -214,7 +214,7 @@ fn what_cannot_be_honoured_is_refused_with_advice() {
 
 /// The error of connecting, or nothing.
 fn failure(url: &str) -> String {
-    block_on(leasehold::connect(url)).err().map(|error| error.to_string()).unwrap_or_default()
+    block_on(leasehold::connect(url)).err().map_or_default(|error| error.to_string())
 }
 
 #[track_caller]

@@ -123,7 +123,10 @@ fn proxies_can_be_the_nodes_of_a_quorum_or_ring() {
 fn scan_of_several_shards_is_refused_and_doctor_warns() {
     let single = ShardingProxy::start(1, Options::ENVOY);
     check_proxy(&single, "lock:");
-    assert!(block_on(connect(&single.url()).notes()).unwrap().is_empty());
+    assert_eq!(
+        block_on(connect(&single.url()).notes()).unwrap(),
+        [] as [(leasehold::store::Name, std::string::String, leasehold::admin::Note); 0]
+    );
 
     let proxy = ShardingProxy::start(3, Options::ENVOY);
     let locks = connect(&proxy.url());

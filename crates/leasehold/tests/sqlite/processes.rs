@@ -264,7 +264,7 @@ fn containers_with_their_own_clock_agree_on_the_time_left() {
         assert!(left <= LONG && left + Duration::from_secs(60) > LONG, "{left:?}");
         holder.kill();
         let grant = attempt_until_granted(&store);
-        assert!(grant.ttl == LONG);
+        assert_eq!(grant.ttl, LONG);
         drop(store);
     }
 }

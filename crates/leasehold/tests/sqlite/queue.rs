@@ -531,7 +531,7 @@ fn rows_and_pipe_of_a_killed_waiter_are_removed() {
     waiter.kill();
     assert_eq!(show(&store).waiters, 0, "the dead are not shown");
     let _third = open(&path);
-    assert!(wake_pipes(&path).is_empty());
+    assert_eq!(wake_pipes(&path), [] as [std::path::PathBuf; 0]);
     assert_eq!(count(&path, "SELECT (SELECT count(*) FROM queue) + (SELECT count(*) FROM waiting)"), 0);
     release(&store, &held);
     assert!(take(&store).token > held.token);

@@ -44,18 +44,18 @@ async fn pay_unless_paid(database: &mut PgConnection, order_id: i32) -> sqlx::Re
         "SELECT paid, balance, (SELECT count(*) FROM coupons WHERE order_id = $1) FROM orders WHERE id = $1";
     let (is_paid, balance, coupons): (bool, i32, i64) =
         sqlx::query_as(read).bind(order_id).fetch_one(&mut *database).await?;
-    let insert = |table| format!("INSERT INTO {table} VALUES ({order_id})");
+    let insert = |table| sqlx::AssertSqlSafe(format!("INSERT INTO {table} VALUES ({order_id})"));
     let update = format!("UPDATE orders SET paid = true, balance = {} WHERE id = {order_id}", balance - 1);
     database.execute("SELECT 'has read'").await?;
-    database.execute(update.as_str()).await?;
-    database.execute(insert("debits").as_str()).await?;
+    database.execute(sqlx::AssertSqlSafe(update)).await?;
+    database.execute(insert("debits")).await?;
     database.execute("SELECT 'halfway'").await?;
-    database.execute(insert("credits").as_str()).await?;
+    database.execute(insert("credits")).await?;
     if !is_paid {
-        database.execute(insert("payments").as_str()).await?;
+        database.execute(insert("payments")).await?;
     }
     if coupons < 10 {
-        database.execute(insert("coupons").as_str()).await?;
+        database.execute(insert("coupons")).await?;
     }
     Ok(())
 }

@@ -84,7 +84,7 @@ impl Graph {
                 let (id, who, record) = holder_node(&view.name, holder, holders.len());
                 let node = graph.node(&mut known, id, who, record.clone());
                 graph.nodes[node].holds.push((at, holders.len()));
-                let (mode, token) = holder.map(|holder| (holder.mode, holder.token)).unwrap_or_default();
+                let (mode, token) = holder.map_or_default(|holder| (holder.mode, holder.token));
                 holders.push(Hold { node, record, mode, token });
             }
             let queue = view.queue.iter().map(|waiter| {
@@ -309,7 +309,7 @@ impl Drawing<'_> {
                     (false, false) => String::new(),
                 };
                 let title = self.graph.title(wait.node);
-                let detail = wait.waiter.record.as_ref().map(detail).unwrap_or_default();
+                let detail = wait.waiter.record.as_ref().map_or_default(detail);
                 let mode = text::mode_suffix(wait.waiter.mode);
                 let _ = writeln!(self.text, "{branch}{position}. {title}{detail}{mode}{since}{remark}");
                 if !seen {

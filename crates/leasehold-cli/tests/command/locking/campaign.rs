@@ -42,12 +42,12 @@ fn campaign_outlasts_an_outage_and_rejections() {
     server.kill9();
     read_until(&mut leader.child, "campaigning");
     server.restart();
-    assert!(!next_line(&mut leader).is_empty());
+    assert_ne!(next_line(&mut leader), "");
     server.command(&["CONFIG", "SET", "maxmemory", "1"]);
     server.command(&["DEL", "x"]);
     read_until(&mut leader.child, "memory");
     server.command(&["CONFIG", "SET", "maxmemory", "0"]);
-    assert!(!next_line(&mut leader).is_empty());
+    assert_ne!(next_line(&mut leader), "");
     assert_eq!(leader.terminate().0, Some(143));
 }
 
@@ -85,7 +85,7 @@ fn campaign_goes_on_after_a_reload() {
     leader.signal(Signal::HUP);
     assert_eq!(next_line(&mut leader), "reloading");
     env.break_now(&leader.first_line, "test");
-    assert!(!next_line(&mut leader).is_empty());
+    assert_ne!(next_line(&mut leader), "");
     leader.terminate();
 }
 

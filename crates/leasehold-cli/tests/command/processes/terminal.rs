@@ -251,7 +251,7 @@ fn guardian_keeps_the_standard_input_until_the_command_starts() {
     eventually("the launcher has stopped", || {
         let holder = &env.show()["holder"]["pid"];
         let runner = holder.as_i64().filter(|_| *holder != before);
-        family = runner.map(|runner| descendants(i32::try_from(runner).unwrap())).unwrap_or_default();
+        family = runner.map_or_default(|runner| descendants(i32::try_from(runner).unwrap()));
         family.len() == 2 && state(family[0]) == Some('S') && state(family[1]) == Some('T')
     });
     let has_input = || {

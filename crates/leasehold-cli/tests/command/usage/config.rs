@@ -136,7 +136,7 @@ fn configured_store_is_used_and_shown_without_its_password() {
             let output = command.output().unwrap();
             assert_eq!(output.status.code(), Some(0), "{output:?}");
             assert!(text(&output.stdout).contains("redis://db.example:6379/1"), "{output:?}");
-            assert!(how.is_empty() != text(&output.stdout).lines().any(|line| line.starts_with('{')));
+            assert_ne!(how.is_empty(), text(&output.stdout).lines().any(|line| line.starts_with('{')));
             assert!(
                 !how.is_empty() || text(&output.stdout).lines().nth(1).unwrap().ends_with(from),
                 "{output:?}"

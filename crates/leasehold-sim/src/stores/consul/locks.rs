@@ -34,7 +34,7 @@ pub(super) fn hold(model: &Model, key: &str, entry: &Entry) -> Option<(ClaimId, 
     let (id, extra) = suffix.strip_prefix("-member-").and_then(|_| claim_of(entry))?;
     // A member counts only while the document that it joined lists all its sessions.
     let document = model.keys.get(key).filter(|document| document.create_index <= entry.create_index);
-    let document = document.map(|document| text(document, usize::MAX)).unwrap_or_default();
+    let document = document.map_or_default(|document| text(document, usize::MAX));
     let promised = |session: &String| {
         let is_listed = document.contains(&format!("\"{session}\""));
         model.promised(session, &format!("{key}-session-{session}")).filter(|_| is_listed)

@@ -25,7 +25,7 @@ pub(super) fn request(request: &Request) -> String {
     }
     list(&serde_json::from_str(&request.body).unwrap_or_default(), |op| {
         let op = &op["KV"];
-        let argument = op.get("Session").or(op.get("Index")).map(Value::to_string).unwrap_or_default();
+        let argument = op.get("Session").or(op.get("Index")).map_or_default(Value::to_string);
         format!("{} {} {argument}", op["Verb"], key(&op["Key"])).replace('"', "").trim_end().to_owned()
     })
 }

@@ -44,7 +44,7 @@ thread_local! {
 pub fn record(origin: Origin, run: impl FnOnce()) -> Vec<Step> {
     RECORDING.set(Some((origin, Vec::new())));
     run();
-    RECORDING.take().map(|(_, steps)| steps).unwrap_or_default()
+    RECORDING.take().map_or_default(|(_, steps)| steps)
 }
 
 pub(super) fn origin() -> Option<Origin> {

@@ -159,7 +159,7 @@ impl Kubernetes {
         trace!("a backup is restored");
         checks::losing_holds(|| {
             for (name, claims) in self.claims.borrow_mut().iter_mut() {
-                *claims = backup.get(name).map(Claims::of).unwrap_or_default();
+                *claims = backup.get(name).map_or_default(Claims::of);
             }
         });
         self.leaders.borrow_mut().clear();
@@ -183,7 +183,7 @@ impl Kubernetes {
 
     /// The `spec` of a Lease, or `Null`.
     pub fn spec(&self, name: &str) -> Value {
-        self.model.borrow().get(name).map(|lease| lease["spec"].clone()).unwrap_or_default()
+        self.model.borrow().get(name).map_or_default(|lease| lease["spec"].clone())
     }
 
     /// Another program's write, which leaves the claims as they are.

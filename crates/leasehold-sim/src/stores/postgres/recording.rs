@@ -88,7 +88,7 @@ fn dump(tables: &Tables) -> String {
         for Waiter { claim: Claim { id, mode, ttl, tokens, record }, place, since, contact } in &lock.waiters
         {
             let Contact { alive_until, channel, attempt, session } = contact;
-            let session = session.map(|pid| format!(" {pid}")).unwrap_or_default();
+            let session = session.map_or_default(|pid| format!(" {pid}"));
             let claim = format!("{}, '{mode}', {ttl}, {tokens}", literal(id));
             let contact = format!("{alive_until}, '{}{session}', {attempt}", channel.escape_ascii());
             insert("waiter", format!("{name}, {place}, {claim}, {since}, {contact}, {}", literal(record)));

@@ -174,7 +174,7 @@ impl Session {
 
     /// The messages that precede the execution, and whether there is one.
     fn begin(&mut self, request: &Request<'_>) -> (Vec<u8>, bool) {
-        let [parsed, bound, closed] = [b'1', b'2', b'3'].map(|kind| message(kind, b""));
+        let [parsed, bound, closed] = b"123".map(|kind| message(kind, b""));
         let signature = message(b't', request.signature);
         match request.kind {
             Kind::Simple => (Vec::new(), true),

@@ -1,7 +1,7 @@
 //! Changes of one cluster node that leave its clients connected.
 
 use super::server::Server;
-use super::slots::View;
+use super::slots::{Health, View};
 
 impl Server {
     /// `CLUSTER RESET`, and then `CLUSTER MEET` with a node of another cluster. It has no slots there.
@@ -12,6 +12,6 @@ impl Server {
 
     /// Makes it report its cluster as down, or as healthy.
     pub fn set_cluster_down(&self, is_down: bool) {
-        self.view.borrow_mut().as_mut().expect("a node of a cluster").is_down = is_down;
+        self.set_health(if is_down { Health::Down } else { Health::Up });
     }
 }

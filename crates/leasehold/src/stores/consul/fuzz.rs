@@ -62,7 +62,7 @@ pub fn replies(bytes: &[u8]) {
         check_entries(entries);
     }
     let parts: Vec<_> = text.split('|').collect();
-    let entries = parts.chunks_exact(3).zip(1..).map(|(parts, index)| {
+    let entries = parts.as_chunks::<3>().0.iter().zip(1..).map(|(parts, index)| {
         let flags = if parts[2].starts_with('{') { SEMAPHORE_FLAGS } else { LOCK_FLAGS };
         entry(&format!("{KEY}{}", parts[0]), flags, parts[1], parts[2].as_bytes(), index)
     });

@@ -559,7 +559,7 @@ fn manifests_pass_a_dry_run_under_restricted_pod_security() {
     let guide = read("docs/reference/stores/redis-helm.md");
     let blocks = guide.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
     let blocks: Vec<_> = blocks.filter(|block| block.contains("apiVersion")).collect();
-    assert!(!blocks.is_empty());
+    assert_ne!(blocks, [] as [&str; 0]);
     for manifest in files.iter().map(String::as_str).chain(blocks) {
         dry_run(manifest).unwrap_or_else(|errors| panic!("{manifest}\n{errors}"));
     }

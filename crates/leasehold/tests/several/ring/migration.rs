@@ -123,8 +123,8 @@ async fn waiter_at_the_new_node_keeps_the_old_one() {
         Some(guard.fencing_token())
     );
     assert_eq!(guard.unlock().await.unwrap(), Released::Released);
-    for phase in 0..3 {
-        let view = migration.phases[phase].show(name).await.unwrap();
+    for phase in &migration.phases {
+        let view = phase.show(name).await.unwrap();
         assert!(view.holder.is_none() && view.waiters == 0, "{view:?}");
     }
 }

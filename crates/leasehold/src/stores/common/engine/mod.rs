@@ -131,7 +131,7 @@ impl<H: Holders, Q: Queue> LockSnapshot<H, Q> {
                 let ticket = Ticket::new(claim).with_ahead(draft.enqueue(claim)? as u64);
                 Acquired::Queued(ticket.with_holder(draft.holder.as_ref().map(Hold::view)))
             }
-            None => Acquired::Busy(draft.holder.as_ref().map(Hold::view).unwrap_or_default()),
+            None => Acquired::Busy(draft.holder.as_ref().map_or_default(Hold::view)),
         };
         Ok((reply, draft.changes))
     }

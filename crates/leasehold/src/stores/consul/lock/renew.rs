@@ -93,7 +93,7 @@ impl ConsulStore {
         let known = self.claims.view(&held.name, held.id);
         let ours = match (Occupant::of(entry.as_ref()), &entry) {
             (Occupant::Claim { value, token }, _) if value.id == held.id => {
-                let record = value.record.map(|record| record.encode()).unwrap_or_default();
+                let record = value.record.map_or_default(|record| record.encode());
                 Some((token, value.ttl, value.is_shared, record))
             }
             // The value was overwritten, but the session still identifies the holder.

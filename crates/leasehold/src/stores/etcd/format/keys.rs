@@ -177,7 +177,7 @@ pub(crate) struct Wait {
 
 impl Wait {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let holder = self.holder.map(Position::encode).unwrap_or_default();
+        let holder = self.holder.map_or_default(Position::encode);
         [self.position.encode().as_bytes(), b" ", holder.as_bytes(), b" ", self.name.as_bytes()].concat()
     }
 

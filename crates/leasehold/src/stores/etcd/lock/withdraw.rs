@@ -170,7 +170,7 @@ impl Departure<'_> {
             let found = queue.before(own.created);
             let unread = unread.filter(|_| is_confirmed || found.len() < MAX_KEYS);
             is_complete = unread.is_some();
-            older = unread.map(|unread| [found, unread].concat()).unwrap_or_default();
+            older = unread.map_or_default(|unread| [found, unread].concat());
         }
     }
 

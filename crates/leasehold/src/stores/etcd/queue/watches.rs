@@ -110,7 +110,7 @@ impl Watch {
 
     /// The keys in the range that were deleted since the last call.
     pub(crate) fn take_deletions(&self) -> Vec<KeyValue> {
-        self.signal.deletions.as_ref().map(|keys| std::mem::take(&mut *locked(keys))).unwrap_or_default()
+        self.signal.deletions.as_ref().map_or_default(|keys| std::mem::take(&mut *locked(keys)))
     }
 
     /// The revision of the delete event, if one has arrived.

@@ -401,7 +401,7 @@ impl Client {
     async fn transmit(&self, request: &Request, token: Option<&HeaderValue>) -> Result<Response> {
         const HEADERS: [&str; 2] = ["date", "retry-after"];
         let (url, unanswered) = (format!("{}{}", self.base, request.path), request.unanswered());
-        let body = request.body.as_ref().map(Json::to_string).unwrap_or_default();
+        let body = request.body.as_ref().map_or_default(Json::to_string);
         let sent = clock::now();
         let Connections { client, since, .. } =
             request.via.clone().unwrap_or_else(|| self.pool.connections());

@@ -249,7 +249,7 @@ impl Lease {
     /// `leaseDurationSeconds` must not be before the end of any hold.
     fn publish(&mut self, now: Bounds) {
         let (holds, spec) = (&self.state.holds, object_at(&mut self.object, "spec"));
-        let identity = holds.first().map(|first| identity(first, holds.len() - 1)).unwrap_or_default();
+        let identity = holds.first().map_or_default(|first| identity(first, holds.len() - 1));
         if let Some(until) = holds.iter().map(|hold| hold.until).max() {
             let seconds = ((until + MAX_SKEW).as_secs() + 1).saturating_sub(now.earliest.as_secs());
             spec["leaseDurationSeconds"] = i32::try_from(seconds.max(1)).unwrap_or(i32::MAX).into();

@@ -93,7 +93,7 @@ impl Edit {
             self.record_sighting();
             holder
         } else if is_reserved && !is_holder {
-            self.lease.holds(self.now).first().map(Hold::view).unwrap_or_default()
+            self.lease.holds(self.now).first().map_or_default(Hold::view)
         } else {
             let unqueued = claim.clone().with_queue(false);
             match self.snapshot().acquire(&unqueued)? {

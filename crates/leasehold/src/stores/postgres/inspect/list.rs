@@ -56,7 +56,7 @@ async fn held(
     after: Option<&Name>,
     limit: usize,
 ) -> Result<Page<LockView>> {
-    let after = after.map(Name::as_bytes).unwrap_or_default();
+    let after = after.map_or_default(Name::as_bytes);
     // One more shows whether another page follows.
     let count = i64::try_from(limit.saturating_add(1)).unwrap_or(i64::MAX);
     let params = [(&prefix as _, Type::BYTEA), (&after as _, Type::BYTEA), (&count as _, Type::INT8)];

@@ -77,7 +77,7 @@ async fn evaluate(connection: &Connection, config: &PostgresConfig, span: &str) 
 
 /// Says so if the incarnation could not be read.
 pub(crate) fn explained(error: Error) -> Error {
-    let cause = error.cause().map(ToString::to_string).unwrap_or_default();
+    let cause = error.cause().map_or_default(ToString::to_string);
     if !["pg_walfile_name", "pg_current_wal_lsn", "wal_level"].iter().any(|word| cause.contains(word)) {
         return error;
     }

@@ -77,7 +77,7 @@ impl Ballots {
     pub(super) fn next(&self) -> FencingToken {
         let wall = u64::try_from(clock::wall().as_micros()).unwrap_or(0);
         let larger = |seen: u64| (seen + 1).max(wall).min(FencingToken::MAX);
-        let seen = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, |seen| Some(larger(seen)));
+        let seen = self.0.try_update(Ordering::AcqRel, Ordering::Acquire, |seen| Some(larger(seen)));
         FencingToken::new(seen.map_or(wall, larger))
     }
 

@@ -12,7 +12,7 @@ pub(in crate::stores::redis) fn check_routing(reply: &Value) {
     let asked = Endpoint { host: "asked".into(), port: 1 };
     if let Some(map) = SlotMap::parse(reply, &asked) {
         for (master, first) in map.masters() {
-            assert!(!master.host.is_empty());
+            assert_ne!(master.host, "");
             assert_eq!(map.owner(first), Some(&master));
             assert_eq!(map.channel_slot(&master, Some(first)), Some(first));
         }
@@ -26,7 +26,7 @@ pub(in crate::stores::redis) fn check_routing(reply: &Value) {
                 map.assign(slot, to.clone());
                 assert_eq!(map.owner(slot), Some(&to));
             }
-            Some(Redirect::Ask(to)) => assert!(!to.host.is_empty()),
+            Some(Redirect::Ask(to)) => assert_ne!(to.host, ""),
             Some(Redirect::TryAgain | Redirect::Down) | None => {}
         }
     }

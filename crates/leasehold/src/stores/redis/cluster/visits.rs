@@ -101,7 +101,7 @@ impl Visits {
     fn owed(&self, id: ClaimId) -> Vec<Endpoint> {
         let entries = self.entries();
         let entry = entries.by_claim.get(&id).filter(|it| it.is_released && it.until > clock::now());
-        entry.map(|entry| entry.nodes.clone()).unwrap_or_default()
+        entry.map_or_default(|entry| entry.nodes.clone())
     }
 
     async fn follow_up(self: Arc<Self>, nodes: Weak<Nodes>, slot: u16, held: Held) {

@@ -314,7 +314,7 @@ impl Keys<'_> {
 pub(crate) fn value_prefix(id: ClaimId) -> [u8; VALUE_PREFIX_BYTES] {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = *b"lh1:00000000000000000000000000000000:";
-    for (pair, byte) in text[4..].chunks_exact_mut(2).zip(id.as_bytes()) {
+    for (pair, byte) in text[4..].as_chunks_mut::<2>().0.iter_mut().zip(id.as_bytes()) {
         pair[0] = DIGITS[usize::from(byte >> 4)];
         pair[1] = DIGITS[usize::from(byte & 15)];
     }

@@ -41,7 +41,9 @@ pub(crate) fn text(value: &Value) -> Option<String> {
 pub(crate) fn fields(reply: &Value) -> HashMap<String, String> {
     let pair = |key, value| Some((text(key)?, text(value)?));
     match reply {
-        Value::Array(parts) => parts.chunks_exact(2).filter_map(|parts| pair(&parts[0], &parts[1])).collect(),
+        Value::Array(parts) => {
+            parts.as_chunks::<2>().0.iter().filter_map(|parts| pair(&parts[0], &parts[1])).collect()
+        }
         Value::Map(pairs) => pairs.iter().filter_map(|(key, value)| pair(key, value)).collect(),
         _ => HashMap::default(),
     }

@@ -135,7 +135,7 @@ pub(crate) fn parse_waiter(entry: &Value) -> Option<Waiter> {
         return None;
     }
     let (id, since) = (ClaimId::parse(text(0)?)?, text(3)?.parse().ok());
-    let (mode, record) = parts.next().map(parse_record).unwrap_or_default();
+    let (mode, record) = parts.next().map_or_default(parse_record);
     Some(Waiter::new(id, since, record).with_mode(mode))
 }
 

@@ -292,7 +292,11 @@ fn parse_views(batch: &[Inspected<'_>], reply: &Value) -> Option<Vec<ParsedView>
     if rest.len() != 5 * batch.len() {
         return None;
     }
-    batch.iter().zip(rest.chunks_exact(5)).map(|(lock, parts)| parse_view(lock.name, parts, *now)).collect()
+    batch
+        .iter()
+        .zip(rest.as_chunks::<5>().0)
+        .map(|(lock, parts)| parse_view(lock.name, parts, *now))
+        .collect()
 }
 
 pub(crate) fn parse_view(name: &Name, parts: &[Value], now: i64) -> Option<ParsedView> {

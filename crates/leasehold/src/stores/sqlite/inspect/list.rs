@@ -82,7 +82,7 @@ impl Reader<'_> {
     }
 
     fn list(&self, prefix: &[u8], after: Option<&Name>, limit: usize) -> Result<Page<LockView>> {
-        let mut after = after.map(|name| name.as_bytes().to_vec()).unwrap_or_default();
+        let mut after = after.map_or_default(|name| name.as_bytes().to_vec());
         let limit = limit.max(1);
         let mut items: Vec<LockView> = Vec::new();
         loop {
