@@ -8,6 +8,7 @@ mod history;
 mod jobs;
 mod machine;
 mod network;
+mod partitions;
 mod postgres_failover;
 mod reach;
 mod recovery;

@@ -110,7 +110,7 @@ pub(super) const RESULTS: [&str; 12] = [
 pub(super) const RENEWAL_RESULTS: [&str; 3] = ["renewed", "lost", "failed"];
 pub(super) const RELEASE_RESULTS: [&str; 4] = ["released", "not_held", "held_by_other", "failed"];
 pub(super) const REASON: &str = "reason";
-pub(super) const REASONS: [&str; 3] = ["expired", "removed", "max_hold"];
+pub(super) const REASONS: [&str; 4] = ["expired", "removed", "max_hold", "cut_off"];
 pub(super) const BY: &str = "by";
 pub(super) const HAND_OFF_KINDS: [&str; 2] = ["store", "process"];
 

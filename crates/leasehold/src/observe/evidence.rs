@@ -132,7 +132,7 @@ impl RenewalHistory {
     ) -> Option<Evidence> {
         let failing = self.failing_since.map(|since| now.since(since));
         match loss {
-            Loss::MaxHold => return None,
+            Loss::MaxHold | Loss::CutOff => return None,
             // A single failure may be a harmless reconnection.
             Loss::Removed => return failing.filter(|_| self.failures > 1).map(Evidence::MissingAfter),
             Loss::Expired if !lease.is_renewing() => return Some(self.explain_fixed_lease(lease, now)),

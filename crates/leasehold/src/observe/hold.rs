@@ -191,6 +191,7 @@ impl HoldReporter<'_> {
             Loss::Expired => 0,
             Loss::Removed => 1,
             Loss::MaxHold => 2,
+            Loss::CutOff => 3,
         };
         observer.with_keys(keys, |keys| count(&keys.lost[index]));
         // Fields are evaluated only if the event is logged. `tracing::enabled!` would overlook the crate `log`.

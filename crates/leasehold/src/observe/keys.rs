@@ -53,7 +53,7 @@ pub(crate) struct Keys {
     pub(super) hold: Key,
     pub(super) renewals: [Key; 3],
     pub(super) margin: Key,
-    pub(super) lost: [Key; 3],
+    pub(super) lost: [Key; 4],
     pub(super) reclaims: Key,
     pub(super) grace_periods: Key,
     pub(super) releases: [Key; 4],

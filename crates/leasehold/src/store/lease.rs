@@ -94,6 +94,8 @@ pub enum Loss {
     Removed,
     /// The maximum hold was reached.
     MaxHold,
+    /// A partition has cut the lock's Redis master off, and its successor may grant the lock to someone else.
+    CutOff,
 }
 
 impl std::fmt::Display for Loss {
@@ -102,6 +104,7 @@ impl std::fmt::Display for Loss {
             Self::Expired => "its lease ended before a renewal was confirmed",
             Self::Removed => "the store no longer has it under this claim",
             Self::MaxHold => "its maximum hold was reached",
+            Self::CutOff => "its master is cut off, and may have been replaced",
         })
     }
 }
@@ -285,6 +288,11 @@ impl Lease {
     pub(crate) fn end_hold(&mut self, now: Instant) {
         self.lost = self.loss(now).or(Some(Loss::MaxHold));
         self.valid_until = self.valid_until.min(now);
+    }
+
+    /// Loses the lock because its master is cut off, unless it is lost already.
+    pub(crate) fn cut_off(&mut self, now: Instant) {
+        self.lost = self.loss(now).or(Some(Loss::CutOff));
     }
 
     /// The time between renewals.

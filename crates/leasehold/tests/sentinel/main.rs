@@ -10,5 +10,6 @@ mod disagreement;
 mod failover;
 mod grace;
 mod helpers;
+mod missing_members;
 mod reused_claims;
 mod stale_data;

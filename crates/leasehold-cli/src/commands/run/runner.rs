@@ -423,8 +423,8 @@ impl<'a> Run<'a> {
         if let Some(call) = &self.plan.call
             && record == Record::Failed
             && self.terminated.is_none()
-            // A lock that was removed may have had another holder while the command ran.
-            && clock::timeout_at(clock::now(), first.lost()).await != Some(Loss::Removed)
+            // A lock that was removed or cut off may have had another holder while the command ran.
+            && !matches!(clock::timeout_at(clock::now(), first.lost()).await, Some(Loss::Removed | Loss::CutOff))
         {
             self.record_late(guard, &mut outcome, own_code, call).await;
             return exit_status::decide(&outcome, Record::Late, None);

@@ -108,7 +108,6 @@ fn on_consul_with_durable_sessions() {
 
 const REDIS: &[(Fault, Duration)] =
     &[(Blackout, BRIEF), (Restart, BRIEF), (Split, LONG), (Freeze, LONG), (Deafen, LONG), (Vanish, LONG)];
-/// A grace period does not cover a master that is replaced while it runs.
 const REDIS_WITH_GRACE: &[(Fault, Duration)] = &[(Restart, BRIEF), (Crash, LONG), (Vanish, LONG)];
 
 #[test]

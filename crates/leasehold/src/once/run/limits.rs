@@ -30,7 +30,7 @@ impl Mutex {
         let suspects: &[Limit] = match guard.lost().now_or_never() {
             Some(Loss::MaxHold) => &[Limit::MaxHold],
             Some(Loss::Expired) => &[Limit::Renew],
-            Some(Loss::Removed) | None => &[],
+            Some(Loss::Removed | Loss::CutOff) | None => &[],
         };
         if let Some(limit) = self.options.default_limits.report(suspects) {
             tracing::warn!(target: LOG_TARGET, lock = %guard.name(),

@@ -18,10 +18,14 @@ fn write_to(host: impl std::fmt::Display) -> String {
     format!(r#"[ "$(redis-cli -h {host} SET 'plain{{locks}}' 1)" = OK ]"#)
 }
 
-/// Without a grace period, any fault of a master can lose locks.
 fn exception(grace: Grace, fault: Fault) -> Option<Exception> {
-    let spares_master = matches!(fault, Fault::Blackout | Fault::LosePackets);
-    (grace == Grace::Off && !spares_master).then_some(Exception::TwoHolders)
+    match fault {
+        // One client is cut off during a restart, and so misses the default grace period.
+        Fault::Restart if grace == Grace::Off => Some(Exception::TwoHolders),
+        // Its plain client can still write to the old master.
+        Fault::Split => Some(Exception::FirstClientLoses),
+        _ => None,
+    }
 }
 
 pub(crate) struct Sentinel(Deployment, Grace);
@@ -109,7 +113,8 @@ impl Topology for Shards {
     }
 
     fn exception(&self, fault: Fault) -> Option<Exception> {
-        exception(self.1, fault)
+        // A master that resumes serves its slots until it hears of its successor.
+        if matches!(fault, Fault::Freeze) { Some(Exception::TwoHolders) } else { exception(self.1, fault) }
     }
 }
 

@@ -217,6 +217,10 @@ impl Waiters {
         }
     }
 
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.book.lock().table.waiters().len() > 0
+    }
+
     /// The number of entries kept for current and past waiters.
     pub(crate) fn remembered(&self) -> usize {
         let book = self.book.lock();

@@ -1,0 +1,122 @@
+//! Keeps a Sentinel master confirmed, in the background.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::replicas::{Answer, ask, ask_for_replicas};
+use super::standing::Verdict;
+use super::{CUT_OFF, RECHECK, REMEDY};
+use crate::clock;
+use crate::clock::host::{self, Branch};
+use crate::clock::task::{Task, catch_panic, spawn_boxed};
+use crate::stores::redis::client::connection::Connection;
+use crate::stores::redis::client::connection::connector::Connector;
+use crate::stores::redis::client::sentinel::support::{self, Search};
+
+const CHECKS_PER_WINDOW: u32 = 5;
+/// The pause between checks of a master that is cut off, or of which no sentinel has told yet.
+const SLOW_RECHECK: Duration = Duration::from_secs(1);
+
+/// Starts the task that checks the master until the connector is dropped.
+pub(in crate::stores::redis) fn spawn_checks(connector: &Arc<Connector>) {
+    if !connector.context.config.is_grace_off {
+        spawn_boxed(&connector.context.runtime, keep_checking(Arc::downgrade(connector)));
+    }
+}
+
+async fn keep_checking(connector: Weak<Connector>) {
+    let mut is_urgent = false;
+    while let Some(strong) = connector.upgrade() {
+        let (context, started) = (strong.context.clone(), clock::now());
+        let partition = &context.partition;
+        let was_cut_off = partition.verdict() == Verdict::CutOff;
+        let Some(has_answered) = check(&strong, is_urgent).await else { continue };
+        partition.standing().conclude(has_answered, started, clock::now());
+        let is_cut_off = partition.verdict() == Verdict::CutOff;
+        if is_cut_off && !was_cut_off {
+            host::reached(Branch::MasterCutOff);
+            context.shared.request_revalidation();
+            catch_panic(|| tracing::warn!(store = %context.location, advice = REMEDY, "{CUT_OFF}"));
+        }
+        partition.checked.send_replace(Some(started));
+        is_urgent = is_cut_off || has_answered && partition.standing().lacks_a_replica();
+        let pause = match partition.standing().deployment {
+            Some(_) if is_urgent && !is_cut_off => RECHECK,
+            Some(deployment) if !is_urgent => deployment.window / CHECKS_PER_WINDOW,
+            _ => SLOW_RECHECK,
+        };
+        let wanted = partition.wanted.clone();
+        drop((strong, context));
+        clock::timeout_at(clock::now().plus(pause), wanted.notified()).await;
+    }
+}
+
+/// The connection to check, unless the master is trusted anyway or nothing depends on it.
+fn subject(connector: &Connector) -> Option<Arc<Connection>> {
+    let (connection, is_waiting) = (connector.current()?, connector.context.waiting.has_waiters());
+    let (mut standing, now) = (connector.context.partition.standing(), clock::now());
+    standing.withheld_on.take_if(|generation| *generation != connection.generation);
+    if is_waiting {
+        standing.record_use(now);
+    }
+    (standing.deployment.is_some() && standing.withheld_on.is_none() && !standing.rest(now))
+        .then_some(connection)
+}
+
+/// Asks the master for its replicas, and the sentinels only if some are missing. Returns whether the master has
+/// answered, or `None` if this process was too slow to tell.
+async fn check(connector: &Arc<Connector>, is_urgent: bool) -> Option<bool> {
+    let (context, partition) = (&connector.context, &connector.context.partition);
+    let Some(connection) = subject(connector) else { return Some(false) };
+    if !is_urgent {
+        settle(connector, &connection).await;
+    }
+    let sent = clock::now();
+    let has_answered = match ask_for_replicas(&connection, sent.plus(context.timeout() / 2)).await {
+        Answer::Told(replicas) => {
+            partition.standing().record_replicas(&replicas, sent);
+            true
+        }
+        Answer::Withheld => {
+            partition.standing().withheld_on = Some(connection.generation);
+            return Some(false);
+        }
+        Answer::Silent => false,
+    };
+    if !has_answered || partition.standing().lacks_a_replica() {
+        let deadline = context.dial_deadline(context.timeout() / 2);
+        let search = if is_urgent { Search::Redial } else { Search::Greetings };
+        let heard = clock::timeout_at(deadline, hear(connector, &connection, search)).await;
+        if heard.is_none() && clock::now() > deadline.plus(RECHECK) {
+            return None;
+        }
+    }
+    Some(has_answered && connection.is_open())
+}
+
+/// After a confirmation has run out, gives the servers a moment, unless the sentinels answer directly. A server that
+/// resumes takes the old reports in its sockets for new ones, until it has read what follows them.
+async fn settle(connector: &Arc<Connector>, connection: &Arc<Connection>) {
+    let has_lapsed = || connector.context.partition.standing().has_lapsed(clock::now());
+    if !has_lapsed() {
+        return;
+    }
+    let answers = hear(connector, connection, Search::Answers);
+    ask(connection, &["PING"], connector.context.deadline()).await;
+    let settled = clock::now().plus(RECHECK);
+    clock::timeout_at(settled, answers).await;
+    if has_lapsed() {
+        clock::sleep_until(settled).await;
+    }
+}
+
+/// Asks the sentinels in a task of its own, so that an answer still counts after its check has ended.
+fn hear(connector: &Arc<Connector>, connection: &Arc<Connection>, search: Search) -> Task {
+    let (this, connection) = (connector.clone(), connection.clone());
+    spawn_boxed(&connector.context.runtime, async move {
+        // News of a failover closes the connection.
+        if let Some(heard_at) = support::heard_at(&this, search).await.filter(|_| connection.is_open()) {
+            this.context.partition.standing().record_sentinels(heard_at);
+        }
+    })
+}
