@@ -11,6 +11,7 @@ pub mod machine;
 pub mod network;
 mod ordinary;
 pub mod overload;
+pub mod partitions;
 pub mod plan;
 pub mod process;
 pub mod random;

@@ -32,6 +32,7 @@ struct State {
     /// The clocks' speed, in millionths of the true one.
     rate: u32,
     skew: Duration,
+    paused_since: Option<Duration>,
     paused_until: Duration,
 }
 
@@ -67,7 +68,7 @@ impl Machine {
     pub(crate) fn new(role: Role, drift: i32, skew: Duration) -> Self {
         let rate = 1_000_000_u32.saturating_add_signed(drift);
         MACHINES.with_borrow_mut(|machines| {
-            machines.push(State { role, rate, skew, paused_until: Duration::ZERO });
+            machines.push(State { role, rate, skew, paused_since: None, paused_until: Duration::ZERO });
             Self(u8::try_from(machines.len() - 1).expect("fewer than 256 machines"))
         })
     }
@@ -124,7 +125,14 @@ impl Machine {
     /// Runs none of its tasks for `span`. Its clocks keep going.
     pub fn pause(self, span: Duration) {
         let until = elapsed().saturating_add(span).max(self.paused_until());
-        MACHINES.with_borrow_mut(|machines| machines[usize::from(self.0)].paused_until = until);
+        let since = self.pause_span().filter(|(_, until)| *until > elapsed()).map_or_else(elapsed, |it| it.0);
+        let state = State { paused_since: Some(since), paused_until: until, ..self.state() };
+        MACHINES.with_borrow_mut(|machines| machines[usize::from(self.0)] = state);
+    }
+
+    /// The start and the end of its last pause.
+    pub(crate) fn pause_span(self) -> Option<(Duration, Duration)> {
+        Some((self.state().paused_since?, self.paused_until()))
     }
 
     pub(crate) fn paused_until(self) -> Duration {

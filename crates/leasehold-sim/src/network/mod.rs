@@ -9,8 +9,8 @@ pub(crate) use exchange::takes_a_silent_connection;
 pub use exchange::{exchange, script};
 pub(crate) use names::resolve;
 pub use names::{Lookup, set_name};
-pub(crate) use routes::added_delay;
 pub use routes::{Fate, cut, cut_for, is_down, set_distance};
+pub(crate) use routes::{added_delay, cut_since, down_since, is_partitioned, up_since};
 pub use tcp::{Connection, Direction, Gate, connections, dial, fail_dials, listen, swap_addresses};
 
 use std::time::Duration;

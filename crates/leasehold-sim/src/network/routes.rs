@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::checks::{Trouble, trouble};
@@ -49,25 +50,40 @@ impl Fate {
 }
 
 thread_local! {
-    static CUT_UNTIL: RefCell<BTreeMap<(Machine, Machine), Duration>> = RefCell::default();
+    static CUTS: RefCell<BTreeMap<(Machine, Machine), Range<Duration>>> = RefCell::default();
     static DISTANCES: RefCell<BTreeMap<(Machine, Machine), Duration>> = RefCell::default();
-    static DOWN_UNTIL: RefCell<BTreeMap<Machine, Duration>> = RefCell::default();
+    static OUTAGES: RefCell<BTreeMap<Machine, Range<Duration>>> = RefCell::default();
 }
 
 pub(super) fn reset() {
-    drop((CUT_UNTIL.take(), DISTANCES.take(), DOWN_UNTIL.take()));
+    drop((CUTS.take(), DISTANCES.take(), OUTAGES.take()));
 }
 
 /// Keeps two machines from reaching each other for `span`, which replaces an earlier partition.
 pub fn cut(one: Machine, other: Machine, span: Duration) {
     trace!("{one:?} is cut off from {other:?} for {span:?}");
-    CUT_UNTIL.with_borrow_mut(|until| until.insert((one.min(other), one.max(other)), elapsed() + span));
+    let since = cut_since(one, other).unwrap_or_else(elapsed);
+    CUTS.with_borrow_mut(|cuts| cuts.insert((one.min(other), one.max(other)), since..elapsed() + span));
+}
+
+fn current_cut(one: Machine, other: Machine) -> Option<Range<Duration>> {
+    let cut = CUTS.with_borrow(|cuts| cuts.get(&(one.min(other), one.max(other))).cloned());
+    cut.filter(|cut| cut.end > elapsed())
+}
+
+/// Since when two machines cannot reach each other.
+pub(crate) fn cut_since(one: Machine, other: Machine) -> Option<Duration> {
+    current_cut(one, other).map(|cut| cut.start)
+}
+
+/// Whether a machine is cut off from any other.
+pub(crate) fn is_partitioned(machine: Machine) -> bool {
+    Machine::all().into_iter().any(|other| current_cut(machine, other).is_some())
 }
 
 /// How much longer two machines cannot reach each other.
 pub fn cut_for(one: Machine, other: Machine) -> Duration {
-    let until = CUT_UNTIL.with_borrow(|until| until.get(&(one.min(other), one.max(other))).copied());
-    until.unwrap_or_default().saturating_sub(elapsed())
+    current_cut(one, other).map_or(Duration::ZERO, |cut| cut.end.saturating_sub(elapsed()))
 }
 
 /// Makes every message between two machines take this much longer than the plan says.
@@ -88,10 +104,21 @@ pub(super) fn lost_in_silence(client: Machine) {
 
 pub(super) fn mark_down(server: Machine, span: Duration) {
     trace!("{server:?} is down for {span:?}");
-    DOWN_UNTIL.with_borrow_mut(|until| until.insert(server, elapsed() + span));
+    let since = down_since(server).unwrap_or_else(elapsed);
+    OUTAGES.with_borrow_mut(|outages| outages.insert(server, since..elapsed() + span));
 }
 
 /// Whether a server refuses requests.
 pub fn is_down(server: Machine) -> bool {
-    DOWN_UNTIL.with_borrow(|until| until.get(&server).is_some_and(|until| *until > elapsed()))
+    down_since(server).is_some()
+}
+
+/// Since when it does.
+pub(crate) fn down_since(server: Machine) -> Option<Duration> {
+    OUTAGES.with_borrow(|outages| outages.get(&server).filter(|it| it.end > elapsed()).map(|it| it.start))
+}
+
+/// The end of a server's last outage, or zero.
+pub(crate) fn up_since(server: Machine) -> Duration {
+    OUTAGES.with_borrow(|outages| outages.get(&server).map_or(Duration::ZERO, |it| it.end))
 }

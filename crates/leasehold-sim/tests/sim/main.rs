@@ -49,6 +49,7 @@ mod ordinary_programs;
 mod outage_table;
 mod outages;
 mod overload;
+mod partitions;
 mod pauses;
 mod postgres;
 mod postponed_waits;

@@ -17,7 +17,7 @@ use super::default_grace::is_record;
 use super::reply::lossy;
 use super::server::{Duty, Server};
 use super::shard::{Shard, favour_failovers};
-use super::slots::{BOUNDS, Transfer, View, slot_of};
+use super::slots::{BOUNDS, Health, Transfer, View, slot_of};
 use super::{Redis, locks, url};
 use crate::backend::{Backend, Hold};
 use crate::checks;
@@ -45,6 +45,14 @@ fn change_view<T>(node: &Server, change: impl FnOnce(&mut View) -> T) -> T {
     change(node.view.borrow_mut().as_mut().expect("a node of a cluster"))
 }
 
+impl Server {
+    /// Changes what a node thinks of its cluster.
+    pub(crate) fn set_health(&self, health: Health) {
+        trace!("{:?} finds its cluster {health:?}", self.machine);
+        change_view(self, |view| view.health = health);
+    }
+}
+
 fn migrating_until(slot: u16, time: Duration) {
     for name in checks::names().into_iter().filter(|name| slot_of(&locks::key(name)) == slot) {
         checks::migrating_until(name, time);
@@ -70,7 +78,7 @@ impl Cluster {
                 moved: BTreeMap::new(),
                 epoch,
                 transfer: None,
-                is_down: false,
+                health: Health::Up,
             }));
             node.peers.replace(cluster.nodes().map(Rc::downgrade).collect());
         }
@@ -172,7 +180,7 @@ impl Cluster {
     /// The same, but the master of the shard `absent` is cut off from the others, and learns of it only after `span`.
     pub async fn reshard_without(&self, absent: usize, slot: u16, to: usize, span: Duration) {
         let node = self.shards[absent].master();
-        let outdated = change_view(node, |view| View { is_down: true, ..view.clone() });
+        let outdated = change_view(node, |view| View { health: Health::InMinority, ..view.clone() });
         self.reshard(slot, to).await;
         let current = node.view.replace(Some(outdated));
         sleep(span).await;
@@ -221,7 +229,7 @@ impl Cluster {
         trace!("{:?} learns that {master} is a master", node.machine);
         change_view(node, |view| {
             view.shards[number].sort_by_key(|address| *address != master);
-            view.is_down = false;
+            view.health = Health::Up;
             node.subscribers.borrow_mut().evict(|channel| view.shard_of(slot_of(channel)) == number);
         });
     }
@@ -256,7 +264,7 @@ impl Cluster {
         // The others miss a master until the election is over.
         if fastrand::bool() {
             for node in self.nodes().filter(|node| node.address != old.address) {
-                change_view(node, |view| view.is_down = true);
+                node.set_health(Health::Down);
             }
             sleep(plan.long_delay()).await;
         }
@@ -264,8 +272,7 @@ impl Cluster {
         self.announce(number).await;
         sleep(absence + if fastrand::bool() { plan.long_delay() } else { plan.delay() }).await;
         if chance(0.3) {
-            trace!("{:?} notices that it is cut off", old.machine);
-            change_view(old, |view| view.is_down = true);
+            old.set_health(Health::InMinority);
             sleep(plan.long_delay()).await;
         }
         self.demote(number);

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod default_grace;
+mod heartbeats;
 mod history;
 mod keyspace;
 mod locks;
@@ -37,7 +38,7 @@ pub use cluster::{Cluster, Migration};
 pub use sentinel::Sentinel;
 pub use server::Server;
 pub use shard::Shard;
-pub use slots::slot_of;
+pub use slots::{Health, slot_of};
 
 /// The keys of a server at one time. The default has none.
 #[derive(Debug, Default)]

@@ -104,18 +104,22 @@ impl Shard {
 
     /// Makes the server with this number the master. The old one goes on until [`demote`](Self::demote).
     pub fn promote(&self, number: usize) {
+        self.replace_master(number, plan().grace.is_some() && fastrand::bool());
+    }
+
+    /// The same. If the old master `has_followers`, the other replicas stay with it.
+    pub(super) fn replace_master(&self, number: usize, has_followers: bool) {
         let (old, new, names) = (self.master(), &self.servers[number], checks::names());
         new.catch_up();
         let missed = new.inbox.take().len();
         trace!("{:?} replaces {:?}, and misses {missed} writes", new.machine, old.machine);
-        let has_grace = plan().grace.is_some();
         let leases = names.iter().flat_map(|name| locks::leases(old, &[old], name));
         let deposed = Deposed {
             server: old.clone(),
             replicated: leases.map(|(hold, end)| (hold.id, end)).collect(),
             queued: names.iter().flat_map(|name| locks::waiters(new, name)).collect(),
             writes: old.writes.borrow().len() - missed,
-            has_followers: has_grace && fastrand::bool(),
+            has_followers,
         };
         old.past.borrow_mut().is_deposed = true;
         new.past.borrow_mut().owes_record = false;

@@ -63,8 +63,18 @@ pub(super) struct View {
     /// `cluster_my_epoch`.
     pub(super) epoch: u64,
     pub(super) transfer: Option<Transfer>,
-    /// Whether it misses a master, or is cut off from the majority.
-    pub(super) is_down: bool,
+    pub(super) health: Health,
+}
+
+/// What a node thinks of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// It serves its slots.
+    Up,
+    /// A master has been declared failed.
+    Down,
+    /// It misses most masters, and so cannot declare them failed.
+    InMinority,
 }
 
 impl View {
@@ -83,7 +93,7 @@ impl View {
         if keys[1..].iter().any(|key| slot_of(key) != slot) {
             return Err(Refusal::CrossSlot);
         }
-        if self.is_down {
+        if self.health != Health::Up {
             return Err(Refusal::Down);
         }
         let master = self.shards[self.shard_of(slot)][0];
@@ -110,8 +120,16 @@ impl View {
     /// The reply to `CLUSTER SLOTS` or `CLUSTER INFO`.
     pub(super) fn describe(&self, subject: &[u8]) -> Reply {
         if subject == b"INFO" {
-            let state = if self.is_down { "fail" } else { "ok" };
-            return Reply::text(format!("cluster_state:{state}\r\ncluster_my_epoch:{}\r\n", self.epoch));
+            let (state, suspected, failed) = match self.health {
+                Health::Up => ("ok", 0, 0),
+                Health::Down => ("fail", 0, BOUNDS[1]),
+                Health::InMinority => ("fail", BOUNDS[2], 0),
+            };
+            return Reply::text(format!(
+                "cluster_state:{state}\r\ncluster_slots_pfail:{suspected}\r\ncluster_slots_fail:{failed}\r\n\
+                 cluster_my_epoch:{}\r\n",
+                self.epoch
+            ));
         }
         assert_eq!(subject, b"SLOTS");
         let cuts: BTreeSet<u16> =
