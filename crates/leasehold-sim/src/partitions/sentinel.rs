@@ -53,7 +53,7 @@ async fn partition(site: &Sentinel, fault: Fault, sides: &Sides) -> Option<Durat
         [master, sentinel].into_iter().chain(keeps_replica.then(|| site.shard.servers[1].machine)).collect();
     let (healed, election) = (elapsed() + sides.length, plan().down_after + span(ms(100), secs(2)));
     if fault == Fault::Freeze {
-        let pause = (election + span(secs(1), secs(20))).min(sides.length);
+        let pause = (election + span(secs(4), secs(25))).min(sides.length);
         // The clients may be on the same host.
         let clients = if chance(0.5) { &sides.near[..] } else { &[] };
         near.iter().chain(clients).for_each(|machine| machine.pause(pause));

@@ -46,7 +46,7 @@ fn master_that_keeps_a_replica_leaves_one_holder() {
 
 #[test]
 fn master_that_resumes_leaves_one_holder() {
-    assert!(passes("sentinel", scenario(Freeze), 4, Branch::MasterCutOff) > 0);
+    assert!(passes("sentinel", scenario(Freeze), 8, Branch::MasterCutOff) > 0);
 }
 
 #[test]
