@@ -69,7 +69,7 @@ tests:
           - exp_labels: { severity: critical, job: app, store: redis, lock: a, reason: removed }
             exp_annotations:
               summary: "A lock on redis was lost while it was held (removed)"
-              description: "Work under the lock a may have overlapped with the next holder, unless the resource checks the fencing token. expired: the store did not answer renewals in time; removed: it was broken, or the store lost its data; max_hold: the program exceeded its own time limit. Start with `lock lost` in its log."
+              description: "Work under the lock a may have overlapped with the next holder, unless the resource checks the fencing token. expired: the store did not answer renewals in time; removed: it was broken, or the store lost its data; max_hold: the program exceeded its own time limit; cut_off: a partition cut its Redis master off. Start with `lock lost` in its log."
       - eval_time: 7m
         alertname: LeaseholdReleasedLate
         exp_alerts:

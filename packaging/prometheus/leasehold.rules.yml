@@ -14,7 +14,7 @@ groups:
           description: >-
             Work under the lock {{ $labels.lock }} may have overlapped with the next holder, unless the resource checks the
             fencing token. expired: the store did not answer renewals in time; removed: it was broken, or the store lost its data;
-            max_hold: the program exceeded its own time limit. Start with `lock lost` in its log.
+            max_hold: the program exceeded its own time limit; cut_off: a partition cut its Redis master off. Start with `lock lost` in its log.
       - alert: LeaseholdReleasedLate
         expr: sum by (job, store, lock) (increase(leasehold_releases_total{result=~"not_held|held_by_other"}[10m])) > 0
         labels:

@@ -5,7 +5,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use leasehold::clock::{now, sleep, timeout_at};
-use leasehold::{Guard, Loss, Status};
+use leasehold::{Guard, Loss, Released, Status};
 
 use crate::machine::{Machine, elapsed};
 use crate::process::Process;
@@ -13,10 +13,12 @@ use crate::random::{chance, ms, secs, span};
 use crate::report::{self, Violation, fail};
 use crate::trace;
 
-/// A client beside the master holds this lock from the start. All three names are in one slot.
+/// A client beside the master holds this lock from the start. All names are in one slot.
 pub(super) const LONG_HELD: &str = "a";
 /// Clients on both sides take turns with this one.
 pub(super) const SHARED: &str = "{a}b";
+/// The clients beside the master ask for this one when the fault has begun, and the others a little later.
+pub(super) const NEWER: &str = "{a}d";
 /// Only one client of the majority uses this one.
 pub(super) const OWN: &str = "{a}c";
 
@@ -71,6 +73,31 @@ impl Callers {
                     this.work(&guard, if is_long { secs(60) } else { span(ms(10), secs(1)) }).await;
                 }
                 sleep(span(ms(100), secs(2))).await;
+            }
+        })
+    }
+
+    /// After a `delay`, tries to get [`NEWER`] several times a second, and keeps it until it is lost.
+    pub(super) fn seize(
+        self: &Rc<Self>,
+        process: &Rc<Process>,
+        delay: Duration,
+    ) -> impl Future<Output = ()> + use<> {
+        let this = self.clone();
+        process.run(async move |process| {
+            sleep(delay).await;
+            while !this.is_stopped.get() {
+                if let Some(guard) = this.lock(&process, NEWER, secs(2)).await {
+                    this.work(&guard, Duration::MAX).await;
+                    // Only the old master says that it has released this lock.
+                    if timeout_at(now(), guard.lost()).await == Some(Loss::CutOff) {
+                        let guard = Rc::into_inner(guard).expect("the only owner");
+                        if let Ok(Released::Released) = guard.unlock().await {
+                            fail(Violation::LateLoss, "an unlock hides that the lock was lost".into());
+                        }
+                    }
+                }
+                sleep(ms(200)).await;
             }
         })
     }

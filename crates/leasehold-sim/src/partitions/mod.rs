@@ -24,7 +24,7 @@ use crate::run::run;
 use crate::stores::StoreKind;
 use crate::stores::redis::{Cluster, Sentinel};
 use crate::{network, trace};
-use callers::{Callers, LONG_HELD, OWN, SHARED};
+use callers::{Callers, LONG_HELD, NEWER, OWN, SHARED};
 
 /// How long a client may take to find a new master, once the grace period is over.
 const TIME_TO_FOLLOW: Duration = secs(8);
@@ -101,6 +101,8 @@ pub struct Scenario {
     pub detection: Duration,
     /// Whether the clients have the option `grace`, with the manual's length.
     pub has_grace: bool,
+    /// With that and Sentinel: their option `replicas`, or 0.
+    pub awaited_replicas: u8,
 }
 
 /// Generates a scenario from the seed, and runs it.
@@ -111,7 +113,8 @@ pub fn simulate_partition(store: &StoreKind, seed: u64) -> Report {
     let has_grace = chance(store.grace_share);
     let ttl = pick(&[secs(3), secs(10), secs(30), secs(30), secs(if has_grace { 30 } else { 300 })]);
     let length = if chance(0.25) { span(secs(1), secs(10)) } else { detection + span(secs(10), secs(50)) };
-    Scenario { fault, length, ttl, detection, has_grace }.run(store.name, seed)
+    let awaited_replicas = u8::from(has_grace && fault == Fault::IsolationWithReplica && chance(0.5));
+    Scenario { fault, length, ttl, detection, has_grace, awaited_replicas }.run(store.name, seed)
 }
 
 /// Servers that suffer a [`Fault`].
@@ -125,7 +128,7 @@ impl Scenario {
     pub fn run(self, store: &'static str, seed: u64) -> Report {
         fastrand::seed(seed);
         let plan = Plan {
-            names: &[LONG_HELD, SHARED, OWN],
+            names: &[LONG_HELD, SHARED, NEWER, OWN],
             ttl: self.ttl,
             grace: self.has_grace.then_some(self.ttl + secs(5)),
             down_after: self.detection,
@@ -140,6 +143,7 @@ impl Scenario {
             if store == "sentinel" {
                 let sentinel = Sentinel::start();
                 sentinel.awaits_replicas.set(false);
+                sentinel.awaited_replicas.set(self.awaited_replicas);
                 self.live(add(sentinel.clone()), Site::Sentinel(sentinel)).await;
             } else {
                 let cluster = Cluster::start();
@@ -163,6 +167,7 @@ impl Scenario {
         for client in &processes {
             trouble(Trouble::Outage, client.machine, self.length + secs(20));
         }
+        let late = [callers.seize(&near[1], span(ms(10), secs(1))), callers.seize(&far[0], secs(2))];
         let began = elapsed();
         let replaced = match &site {
             Site::Sentinel(sentinel) => sentinel::strike(sentinel, self.fault, sides).await,
@@ -173,6 +178,7 @@ impl Scenario {
         callers.stop();
         let (loss, progress) = (holder.await, steady.await);
         join_all(rivals.into_iter().chain([worker])).await;
+        join_all(late).await;
         let outage = match replaced {
             _ if self.fault.is_harmless() => Duration::ZERO,
             Some(promoted) => promoted.saturating_sub(began) + grace + TIME_TO_FOLLOW,

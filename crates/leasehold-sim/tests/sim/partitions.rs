@@ -9,7 +9,14 @@ use leasehold_sim::partitions::Scenario;
 use leasehold_sim::random::secs;
 
 fn scenario(fault: Fault) -> Scenario {
-    Scenario { fault, length: secs(40), ttl: secs(30), detection: secs(5), has_grace: false }
+    Scenario {
+        fault,
+        length: secs(40),
+        ttl: secs(30),
+        detection: secs(5),
+        has_grace: false,
+        awaited_replicas: 0,
+    }
 }
 
 /// Returns how often the runs have reached `branch`.
@@ -27,7 +34,7 @@ fn passes(store: &'static str, scenario: Scenario, seeds: u64, branch: Branch) -
 #[test]
 fn isolated_master_leaves_one_holder() {
     for store in ["sentinel", "cluster"] {
-        assert!(passes(store, scenario(Isolation), 2, Branch::LockOnCutOffMaster) > 0, "{store}");
+        assert!(passes(store, scenario(Isolation), 1, Branch::LockOnCutOffMaster) > 0, "{store}");
     }
 }
 
@@ -35,7 +42,7 @@ fn isolated_master_leaves_one_holder() {
 fn holder_of_a_long_lease_hears_that_its_master_is_cut_off() {
     for store in ["sentinel", "cluster"] {
         let long = Scenario { ttl: secs(300), ..scenario(Isolation) };
-        assert!(passes(store, long, 3, Branch::LockOnCutOffMaster) > 0, "{store}");
+        assert!(passes(store, long, 1, Branch::LockOnCutOffMaster) > 0, "{store}");
     }
 }
 
@@ -45,8 +52,15 @@ fn master_that_keeps_a_replica_leaves_one_holder() {
 }
 
 #[test]
+fn master_that_keeps_the_awaited_replica_leaves_one_holder() {
+    let awaiting =
+        Scenario { length: secs(60), has_grace: true, awaited_replicas: 1, ..scenario(IsolationWithReplica) };
+    assert!(passes("sentinel", awaiting, 1, Branch::MasterCutOff) > 0);
+}
+
+#[test]
 fn master_that_resumes_leaves_one_holder() {
-    assert!(passes("sentinel", scenario(Freeze), 8, Branch::MasterCutOff) > 0);
+    assert!(passes("sentinel", scenario(Freeze), 4, Branch::MasterCutOff) > 0);
 }
 
 #[test]

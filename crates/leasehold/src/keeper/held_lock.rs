@@ -372,7 +372,8 @@ impl HeldLock {
         state.renewal_error = reply.as_ref().err().cloned();
         let outcome = reply.as_ref().ok().copied();
         let (was_lost, margin) = (state.lease.loss(now.boot).is_some(), state.lease.margin(now.boot));
-        if self.held.tenure_in(Stage::CutOff).is_some() {
+        // A quorum can do without the node that is cut off.
+        if outcome == Some(Renewal::Lost) && self.held.tenure_in(Stage::CutOff).is_some() {
             state.lease.cut_off(now.boot);
         }
         let next = state.lease.after_renewal(sent, outcome, now, offset);

@@ -119,6 +119,7 @@ fn failure_table_gives_a_linked_verdict_for_every_store() {
                 [
                     "[safe",
                     "[safe if reclaimed",
+                    "[safe if noticed",
                     "[**two holders** without `durable_sessions`",
                     "[**two holders**"
                 ]

@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::replicas::{Answer, ask, ask_for_replicas};
-use super::standing::Verdict;
 use super::{CUT_OFF, RECHECK, REMEDY};
 use crate::clock;
 use crate::clock::host::{self, Branch};
@@ -12,6 +11,7 @@ use crate::clock::task::{Task, catch_panic, spawn_boxed};
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::connection::connector::Connector;
 use crate::stores::redis::client::sentinel::support::{self, Search};
+use crate::stores::redis::state::standing::Verdict;
 
 const CHECKS_PER_WINDOW: u32 = 5;
 /// The pause between checks of a master that is cut off, or of which no sentinel has told yet.
@@ -53,10 +53,12 @@ async fn keep_checking(connector: Weak<Connector>) {
 
 /// The connection to check, unless the master is trusted anyway or nothing depends on it.
 fn subject(connector: &Connector) -> Option<Arc<Connection>> {
-    let (connection, is_waiting) = (connector.current()?, connector.context.waiting.has_waiters());
+    let (connection, is_waiting) = (connector.in_use()?, connector.context.waiting.has_waiters());
     let (mut standing, now) = (connector.context.partition.standing(), clock::now());
     standing.withheld_on.take_if(|generation| *generation != connection.generation);
-    if is_waiting {
+    // Without enough sentinels to ask directly, each grant after a rest would wait in `settle`.
+    let listed = connector.context.sentinels()?.hosts.len();
+    if is_waiting || standing.deployment.is_some_and(|it| listed < it.half(listed)) {
         standing.record_use(now);
     }
     (standing.deployment.is_some() && standing.withheld_on.is_none() && !standing.rest(now))
@@ -91,7 +93,7 @@ async fn check(connector: &Arc<Connector>, is_urgent: bool) -> Option<bool> {
             return None;
         }
     }
-    Some(has_answered && connection.is_open())
+    Some(has_answered && connector.uses(&connection))
 }
 
 /// After a confirmation has run out, gives the servers a moment, unless the sentinels answer directly. A server that
@@ -114,8 +116,8 @@ async fn settle(connector: &Arc<Connector>, connection: &Arc<Connection>) {
 fn hear(connector: &Arc<Connector>, connection: &Arc<Connection>, search: Search) -> Task {
     let (this, connection) = (connector.clone(), connection.clone());
     spawn_boxed(&connector.context.runtime, async move {
-        // News of a failover closes the connection.
-        if let Some(heard_at) = support::heard_at(&this, search).await.filter(|_| connection.is_open()) {
+        // News of a failover takes the connection out of use.
+        if let Some(heard_at) = support::heard_at(&this, search).await.filter(|_| this.uses(&connection)) {
             this.context.partition.standing().record_sentinels(heard_at);
         }
     })

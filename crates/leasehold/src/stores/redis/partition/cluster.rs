@@ -5,37 +5,16 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::replicas::{Answer, Replicas, ask, ask_for_replicas};
+use super::replicas::{Answer, ask, ask_for_replicas};
 use crate::clock::task::{locked, spawn_boxed};
 use crate::clock::{self, Instant};
 use crate::stores::redis::client::connection::connector::Connector;
 use crate::stores::redis::format::reply;
+use crate::stores::redis::state::replicas::Replicas;
 
 /// A lag is in whole seconds, and can be 1 on a healthy network. So a report is known to follow a renewal only 2 s
 /// after it.
 const READ_AFTER: Duration = Duration::from_millis(2500);
-
-/// What a master has said about its replicas. It forgets one whose connection closes, so this is read in advance.
-#[derive(Debug, Default)]
-pub(super) struct Reports {
-    /// When one replica, two replicas and so on had last reported.
-    times: Vec<Option<Instant>>,
-    /// Whether a task is reading them.
-    is_reading: bool,
-    /// Whether a renewal has come since that task last began to wait.
-    is_outdated: bool,
-    /// The generation of the connection on which the master has withheld its replicas.
-    withheld_on: Option<u64>,
-}
-
-impl Reports {
-    fn record(&mut self, replicas: &Replicas, sent: Instant) {
-        self.times.resize(self.times.len().max(replicas.0.len()), None);
-        for (count, at) in (1..).zip(&mut self.times) {
-            *at = (*at).max(replicas.reported_at(count, sent));
-        }
-    }
-}
 
 /// Has the master's replicas read a little later, when they have had a renewal that it has just made.
 pub(super) fn follow_renewal(connector: &Arc<Connector>) {
@@ -61,7 +40,7 @@ async fn keep_reading(connector: Weak<Connector>) {
 }
 
 async fn read_replicas(connector: &Connector, deadline: Instant) -> Option<Replicas> {
-    let (connection, sent) = (connector.current()?, clock::now());
+    let (connection, sent) = (connector.in_use()?, clock::now());
     let reports = || locked(&connector.context.partition.reports);
     if reports().withheld_on == Some(connection.generation) {
         return None;
@@ -84,7 +63,7 @@ pub(super) struct Isolated {
 }
 
 pub(super) async fn find_isolation(connector: &Connector, deadline: Instant) -> Option<Isolated> {
-    let connection = connector.current()?;
+    let connection = connector.in_use()?;
     if !is_in_minority(&reply::text(&ask(&connection, &["CLUSTER", "INFO"], deadline).await?)?) {
         return None;
     }

@@ -1,24 +1,19 @@
 //! Stops using a master that a partition has cut off, before its successor can grant the same locks.
 //!
-//! With Sentinel, [`checks`] gathers the evidence that [`standing`] judges. A cluster's master stops granting by
+//! With Sentinel, [`checks`] gathers the evidence that `state::standing` judges. A cluster's master stops granting by
 //! itself, so there only [`renewals`] applies.
 
 mod checks;
 mod cluster;
 mod renewals;
 mod replicas;
-pub(super) mod standing;
 
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
-
-use crate::clock::task::locked;
-use crate::clock::{self, Instant};
+use crate::clock;
 use crate::stores::redis::client::Client;
-use crate::types::{Error, ErrorKind, Name, Result};
-use standing::{Standing, Verdict};
+use crate::stores::redis::state::standing::Verdict;
+use crate::types::{Claim, Error, ErrorKind, Name, Result};
 
 pub(super) use checks::spawn_checks;
 pub(super) use renewals::limit_renewals;
@@ -30,51 +25,24 @@ const CUT_OFF: &str =
 const REMEDY: &str = "if they are gone for good, run `SENTINEL RESET *` on the remaining sentinels; \
                       grace=off in the URL trusts this master, at the risk of two holders";
 
-/// What is known of a partition around one master.
-#[derive(Debug, Default)]
-pub(crate) struct Partition {
-    standing: Mutex<Standing>,
-    /// Asks for a check at once.
-    wanted: Arc<Notify>,
-    /// When the last finished check began.
-    checked: watch::Sender<Option<Instant>>,
-    reports: Mutex<cluster::Reports>,
-}
-
-impl Partition {
-    pub(super) fn standing(&self) -> MutexGuard<'_, Standing> {
-        locked(&self.standing)
-    }
-
-    fn verdict(&self) -> Verdict {
-        self.standing().verdict(clock::now())
-    }
-
-    /// The same for a claim or a renewal, which keeps the checks going.
-    fn verdict_for_use(&self) -> Verdict {
-        let (mut standing, now) = (self.standing(), clock::now());
-        standing.record_use(now);
-        standing.verdict(now)
-    }
-}
-
 fn cut_off(kind: ErrorKind) -> Error {
     Error::new(kind, CUT_OFF).advise(REMEDY)
 }
 
-fn verdict(client: &Client) -> Verdict {
-    client.context.sentinels().map_or(Verdict::Confirmed, |_| client.context.partition.verdict_for_use())
+fn verdict(client: &Client, lease: Duration) -> Verdict {
+    client.context.sentinels().map_or(Verdict::Confirmed, |_| client.context.partition.verdict_for_use(lease))
 }
 
 /// Whether a grant that has just arrived counts without [`vouch`].
 pub(super) fn is_confirmed(client: &Client) -> bool {
-    verdict(client) == Verdict::Confirmed
+    verdict(client, Duration::ZERO) == Verdict::Confirmed
 }
 
 /// Fails a claim before it is sent.
-pub(super) fn refuse_if_cut_off(client: &Client, name: &Name) -> Result<()> {
-    match verdict(client) {
-        Verdict::CutOff => client.annotate(name, Err(cut_off(ErrorKind::Unavailable))),
+pub(super) fn refuse_if_cut_off(client: &Client, claim: &Claim) -> Result<()> {
+    // Nobody holds a note, which can last for months.
+    match verdict(client, if claim.name.is_note() { Duration::ZERO } else { claim.ttl }) {
+        Verdict::CutOff => client.annotate(&claim.name, Err(cut_off(ErrorKind::Unavailable))),
         Verdict::Confirmed | Verdict::Unconfirmed => Ok(()),
     }
 }
@@ -85,8 +53,7 @@ pub(super) async fn vouch<T>(client: &Client, name: &Name, grant: T) -> Result<T
 }
 
 async fn confirm(client: &Client) -> Result<()> {
-    let (partition, asked, connection) =
-        (&client.context.partition, clock::now(), client.connector.current());
+    let (partition, asked, connection) = (&client.context.partition, clock::now(), client.connector.in_use());
     let mut checked = partition.checked.subscribe();
     partition.wanted.notify_one();
     let is_decided = async {
@@ -97,7 +64,7 @@ async fn confirm(client: &Client) -> Result<()> {
         }
     };
     clock::timeout_at(client.deadline(None).plus(RECHECK), is_decided).await;
-    match (connection.is_some_and(|connection| connection.is_open()), is_confirmed(client)) {
+    match (connection.is_some_and(|connection| client.connector.uses(&connection)), is_confirmed(client)) {
         (true, true) => Ok(()),
         (true, false) if partition.standing().lacks_a_replica() => Err(cut_off(ErrorKind::Unknown)),
         _ => Err(Error::unknown("the master has answered, but may have been replaced since")),

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::standing::Verdict;
 use super::{cluster, confirm, cut_off};
 use crate::clock::host::{self, Branch};
 use crate::clock::{self, Instant};
 use crate::stores::redis::client::Client;
 use crate::stores::redis::client::error::is_rejection;
+use crate::stores::redis::state::standing::Verdict;
 use crate::types::{Error, ErrorKind, Held, Renewal, Result, Stage, Tenure};
 
 /// A lock is given up when this part of its TTL is left on the replicas, which leaves a command its time between
@@ -74,8 +74,10 @@ fn is_renewed(result: &Result<Renewal>) -> bool {
 
 async fn on_sentinel(client: &Client, held: &[Held], results: &mut [Result<Renewal>]) -> Option<Isolation> {
     let partition = &client.context.partition;
+    let locks = held.iter().filter(|held| !held.name.is_note());
+    let longest = locks.filter_map(|held| held.extend).max().unwrap_or_default();
     // A process that has just started or resumed knows nothing yet.
-    if partition.verdict_for_use() == Verdict::Unconfirmed
+    if partition.verdict_for_use(longest) == Verdict::Unconfirmed
         && results.iter().any(is_renewed)
         && let Err(error) = confirm(client).await
     {

@@ -1,6 +1,4 @@
-//! What a master says about its replicas.
-
-use std::time::Duration;
+//! Asks a master for its replicas.
 
 use redis::Value;
 
@@ -8,32 +6,7 @@ use crate::clock::{self, Instant};
 use crate::stores::redis::client::connection::Connection;
 use crate::stores::redis::client::error::Rejection;
 use crate::stores::redis::format::reply;
-
-/// The lag of each replica that is online, in whole seconds. The least comes first.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Replicas(pub(super) Vec<u64>);
-
-impl Replicas {
-    /// Reads a reply to `INFO replication`.
-    fn parse(info: &str) -> Option<Self> {
-        let lag = |line: &str| line.split(',').find_map(|part| part.strip_prefix("lag="))?.parse().ok();
-        let online = info.lines().filter(|line| line.contains("state=online"));
-        let mut lags = online.map(lag).collect::<Option<Vec<_>>>()?;
-        lags.sort_unstable();
-        info.contains("connected_slaves:").then_some(Self(lags))
-    }
-
-    /// How many are up to date. A replica reports every second.
-    pub(super) fn following(&self) -> usize {
-        self.0.iter().filter(|lag| **lag <= 1).count()
-    }
-
-    /// A time after which `count` replicas have reported, if the question was `sent` then.
-    pub(super) fn reported_at(&self, count: usize, sent: Instant) -> Option<Instant> {
-        let Some(last) = count.checked_sub(1) else { return Some(sent) };
-        Some(sent.minus(Duration::from_secs(self.0.get(last)?.saturating_add(1))))
-    }
-}
+use crate::stores::redis::state::replicas::Replicas;
 
 /// A master's answer to [`ask_for_replicas`].
 #[derive(Debug, PartialEq, Eq)]
@@ -41,7 +14,7 @@ pub(super) enum Answer {
     Told(Replicas),
     /// The user may not ask, or the server does not report its replicas as Redis does.
     Withheld,
-    /// No reply in time, or an error such as `BUSY`.
+    /// No reply in time, an error such as `BUSY`, or the reply of a server that is no longer a master.
     Silent,
 }
 
@@ -49,6 +22,7 @@ impl Answer {
     fn of(reply: &Value) -> Self {
         let is_refusal = |error: &Rejection| error.is_missing_permission() || error.is_unknown_command();
         match reply::text(reply) {
+            Some(info) if info.lines().any(|line| line == "role:slave") => Self::Silent,
             Some(info) => Replicas::parse(&info).map_or(Self::Withheld, Self::Told),
             None if Rejection::matches(reply, is_refusal) => Self::Withheld,
             None => Self::Silent,
@@ -87,10 +61,13 @@ mod tests {
                     slave2:ip=10.0.0.4,port=6379,state=online,offset=98,lag=1,type=replica\r\n";
         assert_eq!(info(text), Answer::Told(Replicas(vec![1, 4])));
         assert_eq!(info("role:master\r\nconnected_slaves:0\r\n"), Answer::Told(Replicas(vec![])));
+        let after_a_clock_step = "connected_slaves:1\r\nslave0:state=online,lag=-3\r\n";
+        assert_eq!(info(after_a_clock_step), Answer::Told(Replicas(vec![0])));
     }
 
     #[test]
-    fn busy_master_is_silent_and_a_forbidding_one_is_not() {
+    fn busy_or_demoted_master_is_silent_and_a_forbidding_one_is_not() {
+        assert_eq!(info("role:slave\r\nconnected_slaves:0\r\n"), Answer::Silent);
         assert_eq!(answer("-BUSY Redis is busy running a script\r\n"), Answer::Silent);
         assert_eq!(
             answer("-NOPERM this user has no permissions to run the 'info' command\r\n"),
