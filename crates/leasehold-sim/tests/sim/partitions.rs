@@ -41,7 +41,7 @@ fn isolated_master_leaves_one_holder() {
 #[test]
 fn holder_of_a_long_lease_hears_that_its_master_is_cut_off() {
     for store in ["sentinel", "cluster"] {
-        let long = Scenario { ttl: secs(300), ..scenario(Isolation) };
+        let long = Scenario { ttl: secs(3600), ..scenario(Isolation) };
         assert!(passes(store, long, 1, Branch::LockOnCutOffMaster) > 0, "{store}");
     }
 }
@@ -70,7 +70,7 @@ fn restarting_sentinel_vouches_for_no_master() {
 
 #[test]
 fn replicated_lock_survives_a_short_partition() {
-    for ttl in [30, 300].map(secs) {
+    for ttl in [30, 3600].map(secs) {
         let short = Scenario { length: secs(10), ttl, ..scenario(Isolation) };
         assert!(passes("sentinel", short, 1, Branch::MasterCutOff) > 0);
         passes("cluster", short, 1, Branch::LockOnCutOffMaster);
