@@ -111,7 +111,8 @@ pub fn simulate_partition(store: &StoreKind, seed: u64) -> Report {
     let (fault, detection) =
         (pick(Fault::all_of(store.name)), pick(&[secs(2), secs(5), secs(5), secs(15), secs(30)]));
     let has_grace = chance(store.grace_share);
-    let ttl = pick(&[secs(3), secs(10), secs(30), secs(30), secs(if has_grace { 30 } else { pick(&[300, 3600]) })]);
+    let ttl =
+        pick(&[secs(3), secs(10), secs(30), secs(30), secs(if has_grace { 30 } else { pick(&[300, 3600]) })]);
     let length = if chance(0.25) { span(secs(1), secs(10)) } else { detection + span(secs(10), secs(50)) };
     let awaited_replicas = u8::from(has_grace && fault == Fault::IsolationWithReplica && chance(0.5));
     Scenario { fault, length, ttl, detection, has_grace, awaited_replicas }.run(store.name, seed)

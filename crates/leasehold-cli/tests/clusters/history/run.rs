@@ -127,7 +127,8 @@ impl Run {
             let until = boot_nanos() + nanos(self.ttl);
             (0..LOCKS).for_each(|lock| self.log.record_at(from, Kind::Void(lock, until)));
         }
-        for holder in Role::Holder.callers().filter(|it| exception == Exception::TwoHolders || it.client == 0)
+        for holder in
+            Role::Holder.callers().filter(|it| exception != Exception::FirstClientLoses || it.client == 0)
         {
             self.log.record_at(from, Kind::MayLose(holder));
         }

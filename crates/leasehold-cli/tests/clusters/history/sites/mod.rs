@@ -36,6 +36,8 @@ pub(crate) enum Exception {
     TwoHolders,
     /// The first client may lose its locks, but nobody else may get them within their leases.
     FirstClientLoses,
+    /// The same for every client.
+    AllLose,
 }
 
 pub(crate) trait Topology {

@@ -113,8 +113,13 @@ impl Topology for Shards {
     }
 
     fn exception(&self, fault: Fault) -> Option<Exception> {
-        // A master that resumes serves its slots until it hears of its successor.
-        if matches!(fault, Fault::Freeze) { Some(Exception::TwoHolders) } else { exception(self.1, fault) }
+        match fault {
+            // A master that resumes serves its slots until it hears of its successor.
+            Fault::Freeze => Some(Exception::TwoHolders),
+            // With the default timeout, it stops only when the replica's leases are nearly over.
+            Fault::Deafen => Some(Exception::AllLose),
+            _ => exception(self.1, fault),
+        }
     }
 }
 

@@ -67,9 +67,13 @@ pub(super) async fn find_isolation(connector: &Connector, deadline: Instant) -> 
     if !is_in_minority(&reply::text(&ask(&connection, &["CLUSTER", "INFO"], deadline).await?)?) {
         return None;
     }
-    let following = read_replicas(connector, deadline).await?.following();
+    let replicas = read_replicas(connector, deadline).await?;
     let map = ask(&connection, &["CLUSTER", "SLOTS"], deadline).await?;
-    let listed = replicas_of(&map, connector.channel_slot()?).filter(|listed| following < *listed)?;
+    // The map also omits a new replica, until that has told the cluster of its first write.
+    let listed = replicas_of(&map, connector.channel_slot()?)?.max(replicas.0.len());
+    if replicas.following() >= listed {
+        return None;
+    }
     let copied_at = locked(&connector.context.partition.reports).times.get(listed - 1).copied().flatten();
     Some(Isolated { copied_at })
 }
@@ -80,7 +84,7 @@ fn is_in_minority(info: &str) -> bool {
     has("cluster_state:fail") && has("cluster_slots_fail:0") && !has("cluster_slots_pfail:0")
 }
 
-/// How many replicas a reply to `CLUSTER SLOTS` lists. It omits one only once most masters have declared it failed.
+/// How many replicas a reply to `CLUSTER SLOTS` lists. It omits one once most masters have declared it failed.
 fn replicas_of(map: &Value, slot: u16) -> Option<usize> {
     map.as_sequence()?.iter().find_map(|range| match range.as_sequence()? {
         [Value::Int(first), Value::Int(last), _master, replicas @ ..] => {
