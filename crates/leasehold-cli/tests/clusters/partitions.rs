@@ -153,10 +153,10 @@ fn isolated_cluster_master_leaves_one_holder_of_a_long_lease() {
     lab.split(1, "10m", || ());
 }
 
-/// The long lease has never been renewed when the partition begins.
+/// The long lease is not due for a renewal during the partition.
 fn heals_after_ten_seconds(lab: &Lab) {
     let jobs = [lab.hold(OLDER, "30s"), lab.hold(NEWER, "10m")];
-    work_for(&jobs[1], secs(4));
+    work_for(&jobs[1], secs(8));
     let partition = lab.cut(1);
     work_for(&jobs[0], secs(10));
     partition.heal();

@@ -163,7 +163,8 @@ impl Scenario {
         let worker = callers.take_turns(&near[1], SHARED);
         let rivals = [callers.take_turns(&far[0], LONG_HELD), callers.take_turns(&far[0], SHARED)];
         let steady = callers.keep_locking(&far[1]);
-        sleep(span(secs(4), secs(12))).await;
+        // A client learns within a fifth of `down-after` that the replicas have its lock.
+        sleep(self.detection / 5 + span(secs(3), secs(10))).await;
         let sides = Sides { near: machines(near), far: machines(far), length: self.length };
         for client in &processes {
             trouble(Trouble::Outage, client.machine, self.length + secs(20));
@@ -189,6 +190,9 @@ impl Scenario {
         };
         if progress > outage + secs(2) {
             fail(Violation::Stall, format!("{self:?} stops the majority's client for {progress:?}"));
+        }
+        if replaced.is_some() && self.length > self.detection + self.ttl + secs(10) && loss.is_none() {
+            fail(Violation::LateLoss, format!("{self:?} lets a replaced master keep renewing"));
         }
         self.check_losses(loss, &callers);
     }

@@ -480,8 +480,9 @@ fn replica_that_is_promoted_right_after_its_redirect_grants_nothing() {
             let first = cluster.shards[home].master().machine;
             cluster.switch_over(home).await;
             // The new slot map arrives while the claim still waits for a connection to the old master.
-            network::set_distance(process.machine, first, DISTANCE);
             network::take_down(first, Duration::ZERO);
+            network::set_distance(process.machine, first, DISTANCE);
+            sleep(ms(2)).await;
             let claiming = process.run(async |it| it.store.acquire(&claim()).await);
             let failback = async {
                 sleep(DISTANCE * step + DISTANCE / 2).await;
