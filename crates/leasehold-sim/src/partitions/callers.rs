@@ -49,12 +49,15 @@ impl Callers {
         self.first_error.borrow().clone()
     }
 
-    /// Holds [`LONG_HELD`] until the end, and returns its loss.
-    pub(super) fn hold(self: &Rc<Self>, process: &Rc<Process>) -> impl Future<Output = Option<Loss>> + use<> {
+    /// Holds [`LONG_HELD`] until the end, and returns its loss, and when it stopped.
+    pub(super) fn hold(
+        self: &Rc<Self>,
+        process: &Rc<Process>,
+    ) -> impl Future<Output = (Option<Loss>, Duration)> + use<> {
         let this = self.clone();
         process.run(async move |process| {
             let guard = this.lock(&process, LONG_HELD, secs(60)).await.expect("a free lock");
-            this.work(&guard, Duration::MAX).await
+            (this.work(&guard, Duration::MAX).await, elapsed())
         })
     }
 

@@ -178,7 +178,7 @@ impl Scenario {
         let (healed, grace) = (elapsed(), plan().grace.unwrap_or(secs(8)));
         sleep(grace + TIME_TO_FOLLOW + secs(2)).await;
         callers.stop();
-        let (loss, progress) = (holder.await, steady.await);
+        let ((loss, stopped), progress) = (holder.await, steady.await);
         join_all(rivals.into_iter().chain([worker])).await;
         join_all(late).await;
         let outage = match replaced {
@@ -191,7 +191,8 @@ impl Scenario {
         if progress > outage + secs(2) {
             fail(Violation::Stall, format!("{self:?} stops the majority's client for {progress:?}"));
         }
-        if replaced.is_some() && self.length > self.detection + self.ttl + secs(10) && loss.is_none() {
+        let latest = self.detection + self.ttl + secs(10);
+        if replaced.is_some() && self.length > latest && stopped > began + latest {
             fail(Violation::LateLoss, format!("{self:?} lets a replaced master keep renewing"));
         }
         self.check_losses(loss, &callers);

@@ -481,7 +481,13 @@ fn replica_that_is_promoted_right_after_its_redirect_grants_nothing() {
             cluster.switch_over(home).await;
             // The new slot map arrives while the claim still waits for a connection to the old master.
             network::take_down(first, Duration::ZERO);
-            network::set_distance(process.machine, first, DISTANCE);
+            for node in cluster.shards.iter().flat_map(|shard| &shard.servers).map(|it| it.machine) {
+                network::set_distance(
+                    process.machine,
+                    node,
+                    if node == first { DISTANCE } else { DISTANCE / 5 },
+                );
+            }
             sleep(ms(2)).await;
             let claiming = process.run(async |it| it.store.acquire(&claim()).await);
             let failback = async {
