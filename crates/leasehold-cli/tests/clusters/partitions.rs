@@ -5,6 +5,7 @@ use std::time::Duration;
 use leasehold_chaos::cluster::Cluster;
 use leasehold_chaos::network::{Fault, Host, Network};
 use leasehold_chaos::sentinel::{Deployment, Layout};
+use leasehold_chaos::servers::RedisServer;
 use leasehold_chaos::{WAIT_TIMEOUT, within};
 
 use crate::jobs::{Job, leasehold, overlap};
@@ -192,7 +193,7 @@ fn locks_work_while_a_host_with_a_replica_and_a_sentinel_is_off() {
 fn locks_work_without_any_replica() {
     let Some((lab, mut deployment)) = Lab::sentinel(3) else { return };
     let job = lab.hold(OLDER, "30s");
-    deployment.servers[1..].iter_mut().for_each(|replica| replica.kill9());
+    deployment.servers[1..].iter_mut().for_each(RedisServer::kill9);
     lab.assert_works(&job, secs(35));
 }
 
@@ -203,7 +204,7 @@ fn holder_goes_on_when_a_replica_and_then_all_sentinels_stop() {
     let job = lab.hold(OLDER, "30s");
     deployment.servers[2].kill9();
     work_for(&job, secs(10));
-    deployment.sentinels.iter_mut().for_each(|sentinel| sentinel.kill9());
+    deployment.sentinels.iter_mut().for_each(RedisServer::kill9);
     work_for(&job, secs(35));
 }
 

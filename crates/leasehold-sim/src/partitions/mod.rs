@@ -191,7 +191,9 @@ impl Scenario {
         if progress > outage + secs(2) {
             fail(Violation::Stall, format!("{self:?} stops the majority's client for {progress:?}"));
         }
-        let latest = self.detection + self.ttl + secs(10);
+        // A holder that is frozen stops only when it resumes.
+        let latest =
+            (self.detection + self.ttl).max(near[0].machine.paused_until().saturating_sub(began)) + secs(10);
         if replaced.is_some() && self.length > latest && stopped > began + latest {
             fail(Violation::LateLoss, format!("{self:?} lets a replaced master keep renewing"));
         }
