@@ -35,7 +35,7 @@ class LockLost(LeaseholdError):
     # The `id` of the hold that was lost. The hold itself could not be pickled.
     _hold_id: int | None = None
 
-    def _of(self, hold: object) -> "LockLost":
+    def _of(self, hold: object) -> LockLost:
         self._hold_id = id(hold)
         return self
 

@@ -101,7 +101,7 @@ class _Call:
                 if self._is_in_block:
                     self._entered(caller)
                 return await self._await_work(task), None
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 - the caller raises or logs it
             return None, error

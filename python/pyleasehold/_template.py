@@ -119,7 +119,7 @@ class Template:
             # A mere description must not fail the call.
             try:
                 changes[key] = text.format_map(values) or None
-            except (AttributeError, LookupError, TypeError, ValueError):
+            except AttributeError, LookupError, TypeError, ValueError:
                 changes[key] = text if key == "label" else None
         return changes
 

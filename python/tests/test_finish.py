@@ -5,7 +5,6 @@ import gc
 import inspect
 import signal
 import subprocess
-import sys
 import threading
 import weakref
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

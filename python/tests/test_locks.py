@@ -267,7 +267,7 @@ def test_odd_arguments_work_or_raise_type_or_value_errors(kind, good, keys):
             try:
                 with getattr(locks, kind)(**{"name": f"{key}{number}", **good, key: value}):
                     pass
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 pass
             except LockLost:
                 assert key == "max_hold"

@@ -56,7 +56,7 @@ class Database:
             self.ledger.pay()
 
     @contextmanager
-    def atomic(self, durable: bool = False) -> Iterator["Database"]:
+    def atomic(self, durable: bool = False) -> Iterator[Database]:
         try:
             yield self
             self.commit()
@@ -80,7 +80,7 @@ class AsyncDatabase(Database):
         pass
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncIterator["AsyncDatabase"]:
+    async def transaction(self) -> AsyncIterator[AsyncDatabase]:
         try:
             yield self
             await self.commit()
@@ -89,7 +89,7 @@ class AsyncDatabase(Database):
 
     begin = transaction
 
-    def acquire(self) -> nullcontext["AsyncDatabase"]:
+    def acquire(self) -> nullcontext[AsyncDatabase]:
         return nullcontext(self)
 
 
@@ -232,7 +232,7 @@ def charge_in_locked_session(source: Source, ledger: Ledger) -> Program:
 
 def locked_async_session(source: Source, ledger: Ledger) -> Program:
     module = with_session(source, AsyncDatabase(ledger))
-    locked_session = module["LockedSession"]
+    locked_session = module["LockedSession"]  # noqa: F841 - FastAPI evaluates the annotation below
 
     @module["app"].post("/{account_id}")
     async def pay(session: locked_session) -> None:
