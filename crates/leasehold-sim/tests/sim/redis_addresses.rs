@@ -311,6 +311,42 @@ fn error_says_why_a_master_of_an_earlier_epoch_is_not_dialled() {
 }
 
 #[test]
+fn check_of_a_frozen_master_delays_no_grant_on_its_successor() {
+    on_client(async {
+        let servers = Sentinel::start();
+        let url = format!("redis+sentinel://{}/mymaster?timeout=10m", hosts(&servers.sentinels));
+        let (locks, _guard) = holding(&url).await;
+        servers.shard.master().machine.pause(secs(600));
+        sleep(secs(6)).await;
+        servers.promote(1);
+        servers.announce();
+        sleep(secs(8)).await;
+        let asked = now();
+        assert!(locks.mutex("b").try_lock().await.unwrap().is_some());
+        assert!(now().since(asked) < secs(1));
+    });
+}
+
+#[test]
+fn long_timeout_does_not_delay_the_loss_on_an_isolated_master() {
+    on_client(async {
+        let servers = Sentinel::start();
+        let url = format!("redis+sentinel://{}/mymaster?timeout=10m", hosts(&servers.sentinels));
+        let (locks, _older) = holding(&url).await;
+        let near = [Machine::current(), servers.shard.master().machine, servers.sentinels[0].machine];
+        for far in servers.shard.servers[1..].iter().chain(&servers.sentinels[1..]) {
+            for one in near {
+                cut(one, far.machine, secs(600));
+            }
+        }
+        let newer = locks.mutex("b").lock().await.unwrap();
+        // A successor grants it after `down-after` and its grace period.
+        sleep(secs(10)).await;
+        assert_eq!(newer.status(), Status::Lost);
+    });
+}
+
+#[test]
 fn one_lagging_sentinel_behind_a_service_does_not_lead_back_to_the_old_master() {
     on_client(async {
         let servers = Sentinel::start();

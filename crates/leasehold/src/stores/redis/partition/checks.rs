@@ -1,7 +1,10 @@
 //! Keeps a Sentinel master confirmed, in the background.
 
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use futures_util::future::{Either, select};
 
 use super::replicas::{Answer, ask, ask_for_replicas};
 use super::{CUT_OFF, RECHECK, REMEDY};
@@ -16,6 +19,8 @@ use crate::stores::redis::state::standing::Verdict;
 const CHECKS_PER_WINDOW: u32 = 5;
 /// The pause between checks of a master that is cut off, or of which no sentinel has told yet.
 const SLOW_RECHECK: Duration = Duration::from_secs(1);
+/// The longest that a check waits for the sentinels. Two checks must fit into the successor's grace period.
+const SENTINEL_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Starts the task that checks the master until the connector is dropped.
 pub(in crate::stores::redis) fn spawn_checks(connector: &Arc<Connector>) {
@@ -30,7 +35,7 @@ async fn keep_checking(connector: Weak<Connector>) {
         let (context, started) = (strong.context.clone(), clock::now());
         let partition = &context.partition;
         let was_cut_off = partition.verdict() == Verdict::CutOff;
-        let Some(has_answered) = check(&strong, is_urgent).await else { continue };
+        let Some(has_answered) = check_in_term(&strong, is_urgent).await else { continue };
         partition.standing().conclude(has_answered, started, clock::now());
         let is_cut_off = partition.verdict() == Verdict::CutOff;
         if is_cut_off && !was_cut_off {
@@ -48,6 +53,16 @@ async fn keep_checking(connector: Weak<Connector>) {
         let wanted = partition.wanted.clone();
         drop((strong, context));
         clock::timeout_at(clock::now().plus(pause), wanted.notified()).await;
+    }
+}
+
+/// Gives a check up when the master changes. The old one may stay silent for as long as the URL's `timeout`.
+async fn check_in_term(connector: &Arc<Connector>, is_urgent: bool) -> Option<bool> {
+    let (mut terms, term) = (connector.terms(), connector.term());
+    let has_ended = async move { terms.wait_for(|now| *now != term).await.is_ok() };
+    match select(pin!(check(connector, is_urgent)), pin!(has_ended)).await {
+        Either::Left((has_answered, _)) => has_answered,
+        Either::Right(_) => None,
     }
 }
 
@@ -86,7 +101,7 @@ async fn check(connector: &Arc<Connector>, is_urgent: bool) -> Option<bool> {
         Answer::Silent => false,
     };
     if !has_answered || partition.standing().lacks_a_replica() {
-        let deadline = context.dial_deadline(context.timeout() / 2);
+        let deadline = context.dial_deadline((context.timeout() / 2).min(SENTINEL_PATIENCE));
         let search = if is_urgent { Search::Redial } else { Search::Greetings };
         let heard = clock::timeout_at(deadline, hear(connector, &connection, search)).await;
         if heard.is_none() && clock::now() > deadline.plus(RECHECK) {
