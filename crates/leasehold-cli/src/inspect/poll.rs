@@ -48,7 +48,8 @@ async fn look(locks: &Locks, name: &Name, is_met: impl Fn(&LockView) -> bool) ->
 }
 
 fn may_be_held(name: &Name, left: Duration) -> String {
-    format!("{name} may be held: the store is in its grace period for another {}", text::brief(left))
+    let left = text::brief(left.max(Duration::from_secs(1)));
+    format!("{name} may be held: the store is in its grace period for another {left}")
 }
 
 /// Reads a lock that is expected to be held. During a grace period, waits for its holder to reclaim it.

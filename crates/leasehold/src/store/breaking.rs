@@ -324,7 +324,15 @@ pub(crate) fn handle_of(store: &dyn Store, name: &Name, holder: &Holder) -> Opti
 }
 
 pub(crate) async fn holders_of(store: &dyn Store, name: &Name) -> Result<Vec<Holder>> {
-    Ok(views_of(store, name).await?.iter().flat_map(LockView::holders).cloned().collect())
+    let mut views = views_of(store, name).await?;
+    // A view shows a default grace period only once it has started. A user that may only read cannot start one.
+    if views.iter().all(|view| view.holder.is_none())
+        && store.guarantees().default_grace
+        && grace::start(store, name).await.is_ok()
+    {
+        views = views_of(store, name).await?;
+    }
+    Ok(views.iter().flat_map(LockView::holders).cloned().collect())
 }
 
 /// The hold of one claim, or `None` if it certainly has none.
