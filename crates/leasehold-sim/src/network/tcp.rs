@@ -209,6 +209,13 @@ pub fn connections(client: Machine) -> Vec<Gate> {
 }
 
 impl Gate {
+    /// Whether the client still has this socket.
+    pub fn is_open(self) -> bool {
+        WIRES.with_borrow(|wires| {
+            !wires[self.0].is_abandoned && !wires[self.0].pipes[Direction::Up as usize].is_ended()
+        })
+    }
+
     /// Delivers nothing in this direction until [`open`](Self::open).
     pub fn hold(self, direction: Direction) {
         WIRES.with_borrow_mut(|wires| wires[self.0].pipes[direction as usize].is_held = true);

@@ -17,7 +17,7 @@ use crate::stores::redis::{Cluster, Health, slot_of};
 /// Returns when the fault is over, with the time at which the master was replaced.
 pub(super) async fn strike(site: &Cluster, fault: Fault, sides: Sides) -> Option<Duration> {
     let number = site.shard_of(slot_of(LONG_HELD.as_bytes()));
-    if matches!(fault, Fault::Isolation | Fault::IsolatedShard) {
+    if fault.may_replace_master() || fault == Fault::IsolatedShard {
         return partition(site, number, fault, &sides).await;
     }
     let shard = &site.shards[number];
@@ -33,14 +33,17 @@ pub(super) async fn strike(site: &Cluster, fault: Fault, sides: Sides) -> Option
 async fn partition(site: &Cluster, number: usize, fault: Fault, sides: &Sides) -> Option<Duration> {
     let (shard, timeout) = (&site.shards[number], plan().down_after);
     let (master, healed) = (shard.master(), elapsed() + sides.length);
-    let near = if fault == Fault::IsolatedShard { &shard.servers[..] } else { &shard.servers[..1] };
+    if fault == Fault::IsolationWithReads {
+        master.allow_reads_when_down();
+    }
+    let near = &shard.servers[..shard.servers.len() - usize::from(fault != Fault::IsolatedShard)];
     sides.cut(&near.iter().map(|it| it.machine).collect::<Vec<_>>(), &site.servers());
     // A node suspects another after the timeout, counted from its next ping. An election follows half a second later.
     let [notice, election] = [timeout + span(ms(10), secs(1)), timeout + ms(500) + span(ms(10), secs(2))];
     let stop = async {
         sleep(notice.min(sides.length)).await;
         if notice < sides.length {
-            master.set_health(Health::InMinority);
+            near.iter().for_each(|node| node.set_health(Health::InMinority));
         }
     };
     let failover = async {
@@ -48,7 +51,7 @@ async fn partition(site: &Cluster, number: usize, fault: Fault, sides: &Sides) -
         if fault == Fault::IsolatedShard || election >= sides.length {
             return None;
         }
-        site.promote(number);
+        site.promote_apart(number);
         let promoted = elapsed();
         site.announce(number).await;
         Some(promoted)
@@ -57,7 +60,7 @@ async fn partition(site: &Cluster, number: usize, fault: Fault, sides: &Sides) -
     sleep_until(healed + span(ms(10), secs(1))).await;
     match promoted {
         Some(_) => site.demote(number),
-        None => master.set_health(Health::Up),
+        None => near.iter().for_each(|node| node.set_health(Health::Up)),
     }
     promoted
 }

@@ -36,6 +36,8 @@ pub enum Fault {
     Isolation,
     /// The same, and it keeps one of its two replicas.
     IsolationWithReplica,
+    /// A cluster's master is isolated, and has `cluster-allow-reads-when-down`.
+    IsolationWithReads,
     /// The master and its sentinel freeze, and resume in such a partition after the failover.
     Freeze,
     /// The isolated sentinel keeps restarting.
@@ -58,8 +60,9 @@ impl Fault {
     /// The faults of the store with this name, which is empty if it has no master to cut off.
     pub fn all_of(store: &str) -> &'static [Self] {
         use Fault::{
-            Freeze, IsolatedShard, Isolation, IsolationWithReplica, Maintenance, MaintenanceWithOneSentinel,
-            MaintenanceWithoutSentinels, NoSentinels, OtherShard, RestartingSentinel,
+            Freeze, IsolatedShard, Isolation, IsolationWithReads, IsolationWithReplica, Maintenance,
+            MaintenanceWithOneSentinel, MaintenanceWithoutSentinels, NoSentinels, OtherShard,
+            RestartingSentinel,
         };
         match store {
             "sentinel" => &[
@@ -72,14 +75,23 @@ impl Fault {
                 MaintenanceWithOneSentinel,
                 NoSentinels,
             ],
-            "cluster" => &[Isolation, Isolation, Isolation, Maintenance, OtherShard, IsolatedShard],
+            "cluster" => {
+                &[Isolation, IsolationWithReplica, IsolationWithReads, Maintenance, OtherShard, IsolatedShard]
+            }
             _ => &[],
         }
     }
 
     /// Whether a replica can be promoted.
     fn may_replace_master(self) -> bool {
-        matches!(self, Self::Isolation | Self::IsolationWithReplica | Self::Freeze | Self::RestartingSentinel)
+        matches!(
+            self,
+            Self::Isolation
+                | Self::IsolationWithReplica
+                | Self::IsolationWithReads
+                | Self::Freeze
+                | Self::RestartingSentinel
+        )
     }
 
     /// Whether no call may notice it.
@@ -114,7 +126,8 @@ pub fn simulate_partition(store: &StoreKind, seed: u64) -> Report {
     let ttl =
         pick(&[secs(3), secs(10), secs(30), secs(30), secs(if has_grace { 30 } else { pick(&[300, 3600]) })]);
     let length = if chance(0.25) { span(secs(1), secs(10)) } else { detection + span(secs(10), secs(50)) };
-    let awaited_replicas = u8::from(has_grace && fault == Fault::IsolationWithReplica && chance(0.5));
+    let may_await = has_grace && store.name == "sentinel" && fault == Fault::IsolationWithReplica;
+    let awaited_replicas = u8::from(may_await && chance(0.5));
     Scenario { fault, length, ttl, detection, has_grace, awaited_replicas }.run(store.name, seed)
 }
 
@@ -147,7 +160,8 @@ impl Scenario {
                 sentinel.awaited_replicas.set(self.awaited_replicas);
                 self.live(add(sentinel.clone()), Site::Sentinel(sentinel)).await;
             } else {
-                let cluster = Cluster::start();
+                let cluster =
+                    Cluster::with_replicas(if self.fault == Fault::IsolationWithReplica { 2 } else { 1 });
                 self.live(add(cluster.clone()), Site::Cluster(cluster)).await;
             }
         })

@@ -169,6 +169,18 @@ fn lock_is_not_revoked_during_the_period() {
 }
 
 #[test]
+fn lock_that_is_yet_to_be_reclaimed_is_not_called_free() {
+    on_redis(async |redis, operator| {
+        let holder = Process::start(operator.layout.clone()).await;
+        let token = std::mem::ManuallyDrop::new(hold(&holder, Mode::Exclusive).await).fencing_token();
+        holder.machine.pause(secs(2));
+        restart_empty(&redis).await;
+        let error = operator.locks.break_lock("a", token, "hangs", Duration::ZERO).await.unwrap_err();
+        assert!(error.grace_left().is_some(), "{error}");
+    });
+}
+
+#[test]
 fn connection_asks_only_once() {
     on_redis(async |redis, process| {
         restart_empty(&redis).await;
@@ -453,6 +465,29 @@ fn holder_keeps_its_lock_if_a_lagging_replica_replaces_a_frozen_master() {
         assert!(rival.run(async |it| it.locks.mutex("a").try_lock().await.unwrap().is_none()).await);
         assert!(holder.run(async move |_| guard.status() == Status::Held).await);
     });
+}
+
+#[test]
+fn holder_with_a_long_ttl_follows_its_slot_before_the_new_master_fails() {
+    for step in 0..5 {
+        scripted(async move {
+            let cluster = Cluster::start();
+            let (slot, layout) = (slot_of(b"a"), add(cluster.clone()));
+            let holder = active(layout.clone()).await;
+            let guard = holder.run(async |it| it.locks.mutex("a").ttl(secs(600)).lock().await.unwrap()).await;
+            sleep(secs(3) + ms(700) * step).await;
+            cluster.shards[0].stall_replication();
+            cluster.reshard(slot, 0).await;
+            sleep(secs(1)).await;
+            cluster.shards[0].master().machine.pause(FOREVER);
+            sleep(secs(2)).await;
+            cluster.promote(0);
+            cluster.announce(0).await;
+            let rival = Process::start(layout).await;
+            assert!(rival.run(async |it| it.locks.mutex("a").try_lock().await.unwrap().is_none()).await);
+            assert!(holder.run(async move |_| guard.status() == Status::Held).await);
+        });
+    }
 }
 
 #[test]

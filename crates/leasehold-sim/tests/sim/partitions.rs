@@ -2,8 +2,8 @@
 
 use leasehold::clock::host::Branch;
 use leasehold_sim::partitions::Fault::{
-    self, Freeze, IsolatedShard, Isolation, IsolationWithReplica, Maintenance, MaintenanceWithOneSentinel,
-    MaintenanceWithoutSentinels, NoSentinels, OtherShard, RestartingSentinel,
+    self, Freeze, IsolatedShard, Isolation, IsolationWithReads, IsolationWithReplica, Maintenance,
+    MaintenanceWithOneSentinel, MaintenanceWithoutSentinels, NoSentinels, OtherShard, RestartingSentinel,
 };
 use leasehold_sim::partitions::Scenario;
 use leasehold_sim::random::secs;
@@ -47,7 +47,14 @@ fn holder_of_a_long_lease_hears_that_its_master_is_cut_off() {
 }
 
 #[test]
+fn holder_of_a_long_lease_hears_of_a_minority_that_still_serves_reads() {
+    let long = Scenario { ttl: secs(3600), ..scenario(IsolationWithReads) };
+    assert!(passes("cluster", long, 1, Branch::LockOnCutOffMaster) > 0);
+}
+
+#[test]
 fn master_that_keeps_a_replica_leaves_one_holder() {
+    assert!(passes("cluster", scenario(IsolationWithReplica), 1, Branch::LockOnCutOffMaster) > 0);
     assert!(passes("sentinel", scenario(IsolationWithReplica), 1, Branch::MasterCutOff) > 0);
 }
 

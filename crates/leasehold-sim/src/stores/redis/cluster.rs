@@ -51,6 +51,11 @@ impl Server {
         trace!("{:?} finds its cluster {health:?}", self.machine);
         change_view(self, |view| view.health = health);
     }
+
+    /// Sets `cluster-allow-reads-when-down`.
+    pub(crate) fn allow_reads_when_down(&self) {
+        change_view(self, |view| view.reads_when_down = true);
+    }
 }
 
 fn migrating_until(slot: u16, time: Duration) {
@@ -62,13 +67,18 @@ fn migrating_until(slot: u16, time: Duration) {
 impl Cluster {
     /// Starts it.
     pub fn start() -> Rc<Self> {
+        Self::with_replicas(1)
+    }
+
+    /// Starts it with this many replicas of each master.
+    pub(crate) fn with_replicas(count: usize) -> Rc<Self> {
         favour_failovers();
         if plan().longest_grace().is_some() {
             let mut plan = (*plan()).clone();
             plan.hash_tag = "{a}";
             plan.install();
         }
-        let cluster = Self { shards: [(); 3].map(|()| Shard::start(1)) };
+        let cluster = Self { shards: [(); 3].map(|()| Shard::start(count)) };
         let addresses = |shard: &Shard| shard.servers.iter().map(|server| server.address).collect();
         for (epoch, node) in (1..).zip(cluster.nodes()) {
             let (own, shards) = (node.address, cluster.shards.iter().map(addresses).collect());
@@ -79,6 +89,7 @@ impl Cluster {
                 epoch,
                 transfer: None,
                 health: Health::Up,
+                reads_when_down: false,
             }));
             node.peers.replace(cluster.nodes().map(Rc::downgrade).collect());
         }
@@ -238,6 +249,18 @@ impl Cluster {
     pub fn promote(&self, number: usize) {
         let shard = &self.shards[number];
         shard.promote(shard.successor());
+        self.take_over(number);
+    }
+
+    /// The same with the shard's last server. The others stay with the old master.
+    pub(crate) fn promote_apart(&self, number: usize) {
+        let shard = &self.shards[number];
+        shard.replace_master(shard.servers.len() - 1, true);
+        self.take_over(number);
+    }
+
+    fn take_over(&self, number: usize) {
+        let shard = &self.shards[number];
         self.raise_epoch(shard.master());
         self.inform(shard.master(), number);
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::keyspace::Data;
+use super::locks;
 use super::reply::{Bytes, Reply};
 use super::server::{Duty, Server};
 use super::slots::{Transfer, slot_of};
-use super::{locks, scripts};
 use crate::checks::{self, Start};
 use crate::machine::Machine;
 
@@ -51,7 +51,7 @@ impl Server {
     pub(super) fn cache_marker(&self) {
         let incarnation = self.history.borrow().first_incarnation();
         let marker = format!("return 1 -- leasehold: database 0 of {incarnation} has had its grace period");
-        self.cached.borrow_mut().insert(scripts::load(marker.as_bytes()));
+        self.load(marker.as_bytes());
     }
 
     /// Writes the record of a period before the run. On a cluster, only a client knows its key.

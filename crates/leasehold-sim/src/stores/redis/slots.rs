@@ -64,6 +64,8 @@ pub(super) struct View {
     pub(super) epoch: u64,
     pub(super) transfer: Option<Transfer>,
     pub(super) health: Health,
+    /// `cluster-allow-reads-when-down`.
+    pub(super) reads_when_down: bool,
 }
 
 /// What a node thinks of its cluster.
@@ -93,7 +95,7 @@ impl View {
         if keys[1..].iter().any(|key| slot_of(key) != slot) {
             return Err(Refusal::CrossSlot);
         }
-        if self.health != Health::Up {
+        if self.health != Health::Up && !self.reads_when_down {
             return Err(Refusal::Down);
         }
         let master = self.shards[self.shard_of(slot)][0];

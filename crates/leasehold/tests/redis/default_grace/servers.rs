@@ -184,5 +184,6 @@ fn evicted_scripts_cause_no_period() {
         }
         assert!(!server.cli(&["INFO", "stats"]).contains("evicted_scripts:0"));
         assert!(refusal(&without_info).is_none() && refusal(&server.url()).is_none());
+        server.cli(&["FLUSHALL"]);
     }
 }

@@ -21,6 +21,8 @@ pub(crate) struct StoreContext {
     revalidate: Notify,
     /// Signalled when the slot map may be stale: in the same cases, and after a node's errors.
     pub(crate) map_stale: Notify,
+    /// Signalled while a lock is too far from its next renewal to notice in time that its slot has moved.
+    pub(crate) map_watched: Notify,
     pub(crate) is_cluster: bool,
     /// Those in the current slot map.
     pub(crate) node_ids: Mutex<NodeIds>,

@@ -30,6 +30,8 @@ use crate::types::{Error, Held, Result};
 const RECORD_TTL_IN_CLUSTER_MS: u64 = 24 * 3600 * 1000;
 /// For how long claims go without the question, after a sharding proxy has left it unanswered.
 const SILENT_SHARD_RETRY: Duration = Duration::from_secs(30);
+/// Unlike a refused `SCRIPT LOAD`, this leaves nothing in the server's `ACL LOG`.
+const MAY_LOAD: &str = "return redis.acl_check_cmd and redis.acl_check_cmd('SCRIPT', 'LOAD', '') and 1";
 
 /// What the server says about its current incarnation.
 #[derive(Debug)]
@@ -163,8 +165,7 @@ impl Connection {
             return answer(Some(running), true);
         }
         if needs_marker {
-            let marker = self.marker(record.split(' ').next().unwrap_or_default());
-            self.send(redis::cmd("EVAL").arg(marker).arg(1).arg(&place.key), context.deadline()).await?;
+            self.cache_marker(place, record.split(' ').next().unwrap_or_default()).await?;
         }
         self.gate.passed.store(doubts + 1, Ordering::Release);
         answer(None, true)
@@ -192,6 +193,17 @@ impl Connection {
     fn marker(&self, incarnation: &str) -> String {
         let database = self.context.config.database;
         format!("return 1 -- leasehold: database {database} of {incarnation} has had its grace period")
+    }
+
+    /// Redis 7.4 and Valkey 8 evict the scripts of `EVAL`, but keep those that were loaded first.
+    async fn cache_marker(self: &Arc<Self>, place: &Place, incarnation: &str) -> Result<()> {
+        let (marker, deadline) = (self.marker(incarnation), self.context.deadline());
+        let eval = |text: &str| redis::cmd("EVAL").arg(text).arg(1).arg(&place.key).to_owned();
+        // A proxy may close the connection at a command that it does not know.
+        if !self.may_be_proxy() && self.send(&eval(MAY_LOAD), deadline).await? == Value::Int(1) {
+            self.send(redis::cmd("SCRIPT").arg("LOAD").arg(&marker), deadline).await?;
+        }
+        self.send(&eval(&marker), deadline).await.map(drop)
     }
 
     async fn run_grace_script(self: &Arc<Self>, place: &Place, verb: Verb, known: &str) -> Result<Report> {
@@ -408,14 +420,24 @@ async fn watch(connector: Weak<Connector>, connection: Weak<Connection>, watched
         }
         let context = &connector.context;
         context.hurry_dials();
+        // A lock whose slot has moved depends on another master, which nobody is watching.
+        context.shared.map_watched.notify_one();
         let answer = connector.default_grace(&connection, slot, Instant::FAR).await;
         if answer.is_err() {
             context.shared.map_stale.notify_one();
         }
-        if !matches!(answer, Ok(None)) {
+        if !matches!(answer, Ok(None)) || context.shared.is_cluster && is_cluster_down(&connection).await {
             context.shared.request_revalidation();
         }
     }
+}
+
+/// With `cluster-allow-reads-when-down`, a master in a minority still answers the question about its period.
+async fn is_cluster_down(connection: &Connection) -> bool {
+    let question = redis::pipe().cmd("CLUSTER").arg("INFO").to_owned();
+    let replies = clock::timeout_at(connection.context.deadline(), connection.ask(&question)).await;
+    let info = replies.and_then(|replies| reply::text(replies.ok()?.first()?));
+    info.is_some_and(|info| info.contains("cluster_state:fail"))
 }
 
 fn is_local(address: &Address) -> bool {
