@@ -49,6 +49,7 @@ mod ordinary_programs;
 mod outage_table;
 mod outages;
 mod overload;
+mod partition_checks;
 mod partitions;
 mod pauses;
 mod postgres;

@@ -26,7 +26,7 @@ pub(crate) fn on_client(script: impl Future<Output = ()> + 'static) {
     scripted(async { start(plan().machine(Role::Client), script).await });
 }
 
-async fn open(url: &str) -> Result<Arc<dyn Store>> {
+pub(crate) async fn open(url: &str) -> Result<Arc<dyn Store>> {
     let runtime = Executor::Keeper.runtime();
     if url.starts_with("redis+cluster") {
         return Ok(ClusterStore::connect(ClusterConfig::from_url(url)?, runtime).await?);
@@ -35,7 +35,7 @@ async fn open(url: &str) -> Result<Arc<dyn Store>> {
 }
 
 /// Connects, and takes the lock `a`.
-async fn holding(url: &str) -> (Locks, Guard) {
+pub(crate) async fn holding(url: &str) -> (Locks, Guard) {
     let locks = Locks::over(open(url).await.unwrap()).unwrap();
     let guard = locks.mutex("a").lock().await.unwrap();
     sleep(secs(2)).await;
@@ -257,7 +257,7 @@ fn refusal_does_not_settle_an_earlier_unknown_outcome() {
     });
 }
 
-fn hosts<'a>(servers: impl IntoIterator<Item = &'a Rc<Server>>) -> String {
+pub(crate) fn hosts<'a>(servers: impl IntoIterator<Item = &'a Rc<Server>>) -> String {
     servers.into_iter().map(|server| server.address.to_string()).collect::<Vec<_>>().join(",")
 }
 
@@ -308,42 +308,6 @@ fn error_says_why_a_master_of_an_earlier_epoch_is_not_dialled() {
             assert_eq!(guard.status(), Status::Held);
         });
     }
-}
-
-#[test]
-fn check_of_a_frozen_master_delays_no_grant_on_its_successor() {
-    on_client(async {
-        let servers = Sentinel::start();
-        let url = format!("redis+sentinel://{}/mymaster?timeout=10m", hosts(&servers.sentinels));
-        let (locks, _guard) = holding(&url).await;
-        servers.shard.master().machine.pause(secs(600));
-        sleep(secs(6)).await;
-        servers.promote(1);
-        servers.announce();
-        sleep(secs(8)).await;
-        let asked = now();
-        assert!(locks.mutex("b").try_lock().await.unwrap().is_some());
-        assert!(now().since(asked) < secs(1));
-    });
-}
-
-#[test]
-fn long_timeout_does_not_delay_the_loss_on_an_isolated_master() {
-    on_client(async {
-        let servers = Sentinel::start();
-        let url = format!("redis+sentinel://{}/mymaster?timeout=10m", hosts(&servers.sentinels));
-        let (locks, _older) = holding(&url).await;
-        let near = [Machine::current(), servers.shard.master().machine, servers.sentinels[0].machine];
-        for far in servers.shard.servers[1..].iter().chain(&servers.sentinels[1..]) {
-            for one in near {
-                cut(one, far.machine, secs(600));
-            }
-        }
-        let newer = locks.mutex("b").lock().await.unwrap();
-        // A successor grants it after `down-after` and its grace period.
-        sleep(secs(10)).await;
-        assert_eq!(newer.status(), Status::Lost);
-    });
 }
 
 #[test]

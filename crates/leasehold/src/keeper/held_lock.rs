@@ -372,9 +372,13 @@ impl HeldLock {
         state.renewal_error = reply.as_ref().err().cloned();
         let outcome = reply.as_ref().ok().copied();
         let (was_lost, margin) = (state.lease.loss(now.boot).is_some(), state.lease.margin(now.boot));
-        // A quorum can do without the node that is cut off.
-        if outcome == Some(Renewal::Lost) && self.held.tenure_in(Stage::CutOff).is_some() {
-            state.lease.cut_off(now.boot);
+        match (outcome, self.held.tenure_in(Stage::CutOff)) {
+            (Some(Renewal::Lost), Some(_)) => state.lease.cut_off(now.boot),
+            // A quorum can do without the node that is cut off, and may have to reclaim the lock on another.
+            (Some(Renewal::Renewed(_)), Some(tenure)) if state.phase == Phase::Held && !was_lost => {
+                tenure.enter(Stage::Held);
+            }
+            _ => {}
         }
         let next = state.lease.after_renewal(sent, outcome, now, offset);
         state.note_watch(&self.held);

@@ -101,7 +101,10 @@ async fn check(connector: &Arc<Connector>, is_urgent: bool) -> Option<bool> {
         Answer::Silent => false,
     };
     if !has_answered || partition.standing().lacks_a_replica() {
-        let deadline = context.dial_deadline((context.timeout() / 2).min(SENTINEL_PATIENCE));
+        let patience = (context.timeout() / 2).min(SENTINEL_PATIENCE);
+        // Only a client that cannot hold a lock yet has time for slow dials.
+        let may_hold = partition.standing().was_ever_confirmed();
+        let deadline = if may_hold { clock::now().plus(patience) } else { context.dial_deadline(patience) };
         let search = if is_urgent { Search::Redial } else { Search::Greetings };
         let heard = clock::timeout_at(deadline, hear(connector, &connection, search)).await;
         if heard.is_none() && clock::now() > deadline.plus(RECHECK) {
@@ -129,11 +132,14 @@ async fn settle(connector: &Arc<Connector>, connection: &Arc<Connection>) {
 
 /// Asks the sentinels in a task of its own, so that an answer still counts after its check has ended.
 fn hear(connector: &Arc<Connector>, connection: &Arc<Connection>, search: Search) -> Task {
-    let (this, connection) = (connector.clone(), connection.clone());
+    // While sentinels are silent these tasks overlap, so a strong reference would keep a dropped store alive.
+    let (this, context, connection) =
+        (Arc::downgrade(connector), connector.context.clone(), connection.clone());
     spawn_boxed(&connector.context.runtime, async move {
+        let heard_at = support::heard_at(&context, &this, search).await;
         // News of a failover takes the connection out of use.
-        if let Some(heard_at) = support::heard_at(&this, search).await.filter(|_| this.uses(&connection)) {
-            this.context.partition.standing().record_sentinels(heard_at);
+        if let Some(heard_at) = heard_at.filter(|_| this.upgrade().is_some_and(|it| it.uses(&connection))) {
+            context.partition.standing().record_sentinels(heard_at);
         }
     })
 }
