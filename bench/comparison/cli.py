@@ -27,7 +27,7 @@ FAILURES = (BenchError, SubprocessError, OSError)
 # The features of the Rust client that a scenario needs.
 FEATURES = {"sqlite": "sqlite", "overload-sqlite": "sqlite"}
 # These need PostgreSQL, and no other store in the Rust client.
-GRACE = {"grace", "reclaim"}
+GRACE = {"grace", "one-shot", "reclaim"}
 # These need `Guard::spawn`, and the Rust client's feature `handlers`.
 HANDLERS = {"sale", "spawn"}
 # These share one build of the Rust client, for all their stores.
@@ -177,7 +177,7 @@ def prepare(plan: Plan, build_command: bool, wheel: Path | None) -> install.Vers
         if name not in ("command", *POSTGRES)
         for client in plan[name]
     }
-    needed.update(plan.get("command", []))
+    needed.update(plan.get("command", []), plan.get("one-shot", []))
     if any("etcd" in name or name in ("overload-distant", "peers", "stuck") for name in plan):
         needed.add("etcdctl")
     features = [FEATURES[name] for name in plan if name in FEATURES] + stores(plan)
@@ -227,6 +227,8 @@ def run_all(options: argparse.Namespace, plan: Plan) -> Results:
     # These builds replace the programs in target/release, so today's build must come last.
     for commit in options.commits:
         install.earlier(commit, ",".join(stores(plan)))
+        if "one-shot" in plan:
+            install.earlier_command(commit)
     results = Results(describe(prepare(plan, build_command=not options.leasehold, wheel=options.wheel)))
     leasehold = (options.leasehold or install.TARGET / "release/leasehold").resolve()
     for name, clients in plan.items():

@@ -1,4 +1,4 @@
-"""The grace period: what it costs a free lock, and how many locks one process reclaims in it."""
+"""What the grace period and the check for a cut-off master cost, and how many locks one process reclaims."""
 
 import time
 from collections.abc import Callable
@@ -6,27 +6,65 @@ from functools import partial
 
 from . import measure
 from .clients import Client
+from .install import command_of
 from .results import Metrics
 from .run import Run
-from .servers import Postgres, Redis
+from .servers import Delay, Postgres, Redis, cluster, sentinels
 
 # The longest default grace period, and a little more.
 LIMIT_SECONDS = 8
+# Seconds that make a further round trip stand out.
+DELAY = 0.02
+
+
+def free_locks(client: Client, workers: int, masters: list[Redis], seconds: float) -> Metrics:
+    metrics = measure.free([client], workers, seconds)
+    if masters and workers == 1:
+        client.ask("cycle", "counted", 1, LIMIT_SECONDS, 1)
+        before = sum(master.commands() for master in masters)
+        cycles = client.ask("cycle", "counted", 1, LIMIT_SECONDS, 1000)["cycles"]
+        metrics["commands for each lock"] = (sum(master.commands() for master in masters) - before) / cycles
+    return metrics
 
 
 def free(run: Run) -> None:
     """The warm-up waits for the grace period of the new servers."""
     [redis], database, ttl = run.redis(), run.stack.enter_context(Postgres()), 10
-    for store, url in (("Redis", f"{redis.url}?prefix="), ("PostgreSQL", f"{database.url}?lock_schema=")):
+    stores: dict[str, tuple[list[Redis], str]] = {
+        "Redis": ([redis], redis.url),
+        "Sentinel": sentinels(run.folder, run.stack),
+        "Cluster": cluster(run.folder, run.stack),
+        "PostgreSQL": ([], database.url),
+    }
+    for store, (masters, address) in stores.items():
+        url = f"{address}?{'prefix' if masters else 'lock_schema'}="
         urls = {name: f"{url}a{number}" for number, name in enumerate(run.names)}
-        urls |= {"leasehold, off": f"{url}b&grace=off", f"leasehold, {ttl}s": f"{url}c&grace={ttl}s"}
+        urls["leasehold, off"] = f"{url}b&grace=off"
+        if store != "Cluster":
+            urls[f"leasehold, {ttl}s"] = f"{url}c&grace={ttl}s"
         clients = {
-            name: [run.stack.enter_context(Client(name.partition(",")[0], [urls[name]], ttl))]
-            for name in urls
+            name: run.stack.enter_context(Client(name.partition(",")[0], [urls[name]], ttl)) for name in urls
         }
         for count in (1, 64):
-            cycles = {name: partial(measure.free, group, count) for name, group in clients.items()}
+            cycles = {name: partial(free_locks, client, count, masters) for name, client in clients.items()}
             run.interleave(f"{store}, {count}", cycles)
+
+
+def one_shot(run: Run) -> None:
+    [redis], database = run.redis(), run.stack.enter_context(Postgres())
+    urls = {
+        "Redis": redis.url,
+        "Sentinel": sentinels(run.folder, run.stack)[1],
+        "Cluster": cluster(run.folder, run.stack)[1],
+        "PostgreSQL": database.url,
+    }
+    for store, server in (("Redis", redis), ("PostgreSQL", database)):
+        urls[f"{store}, {DELAY * 1e3:.0f} ms away"] = run.stack.enter_context(Delay(server, DELAY)).url
+    commits = {name: name.partition("@")[2] for name in run.names}
+    programs = {name: command_of(commit) if commit else run.leasehold for name, commit in commits.items()}
+    for store, url in urls.items():
+        words = ["--store", url, "run", "-q", "ours", "--", "true"]
+        run.interleave(store, {name: partial(measure.command, [it, *words]) for name, it in programs.items()})
 
 
 def reclaimed(client: Client, locks: int, fault: Callable[[], None], stored: Callable[[], int]) -> Metrics:

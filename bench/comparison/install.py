@@ -9,6 +9,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from .processes import Command, output
@@ -63,6 +65,10 @@ def client_of(commit: str) -> Path:
     return HOME / "commits" / commit
 
 
+def command_of(commit: str) -> Path:
+    return client_of(commit).with_suffix(".command")
+
+
 def earlier(commit: str, features: str) -> None:
     """Builds the Rust client of another commit, once. With features, builds today's client with that library."""
     sources, stamp = SOURCES / "rust/src", client_of(commit).with_suffix(".sources")
@@ -70,29 +76,42 @@ def earlier(commit: str, features: str) -> None:
     is_current = stamp.exists() and stamp.read_text() == text
     if client_of(commit).exists() and (is_current or not features):
         return
+    with checkout(commit) as folder:
+        if features:
+            run("cp", "--recursive", sources, folder / sources.parent.relative_to(ROOT))
+        build_in(folder, "--profile", "bench", "-p", "leasehold-bench-client", "--features", features)
+    keep("leasehold-bench-client", client_of(commit))
+    stamp.write_text(text if features else "")
+
+
+def earlier_command(commit: str) -> None:
+    if not command_of(commit).exists():
+        with checkout(commit) as folder:
+            build_in(folder, "--release", "-p", "leasehold-cli")
+        keep("leasehold", command_of(commit))
+
+
+@contextmanager
+def checkout(commit: str) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir=HOME) as name:
         folder = Path(name)
         run("git", "archive", "--output", folder / "tree.tar", commit)
+        # Cargo tells checkouts apart only by the times of their files, so each commit must be newer than the last.
         run("tar", "--extract", "--touch", "--file", "tree.tar", cwd=folder)
-        if features:
-            run("cp", "--recursive", sources, folder / sources.parent.relative_to(ROOT))
-        # Cargo tells checkouts apart only by the times of their files, so `--touch` makes each commit newer than
-        # the last. With a wrapper, Cargo caches the commit's crates apart from today's, but shares dependencies.
-        cargo = [
-            "env",
-            "RUSTC_WORKSPACE_WRAPPER=env",
-            "cargo",
-            "build",
-            "--locked",
-            "--target-dir",
-            str(TARGET),
-        ]
-        run(*cargo, "--profile", "bench", "-p", "leasehold-bench-client", "--features", features, cwd=folder)
-    built = TARGET / "release/leasehold-bench-client"
-    client_of(commit).parent.mkdir(exist_ok=True)
-    shutil.copy(built, client_of(commit))
+        yield folder
+
+
+def build_in(folder: Path, *options: str) -> None:
+    """With a wrapper, Cargo caches the checkout's crates apart from today's, but shares dependencies."""
+    cargo = ["env", "RUSTC_WORKSPACE_WRAPPER=env", "cargo", "build", "--locked"]
+    run(*cargo, "--target-dir", TARGET, *options, cwd=folder)
+
+
+def keep(program: str, path: Path) -> None:
+    built = TARGET / "release" / program
+    path.parent.mkdir(exist_ok=True)
+    shutil.copy(built, path)
     built.unlink()
-    stamp.write_text(text if features else "")
 
 
 def go() -> Versions:

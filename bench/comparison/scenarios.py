@@ -340,6 +340,7 @@ SCENARIOS = {
     "command": Scenario("Running `true` under a lock", "Leasehold's store", command, COMMANDS, 15, 0.02),
     "sqlite": Scenario("SQLite", "case", sqlite, OURS, 5, 0.25),
     "grace": Scenario("Free locks with a grace period", "store, workers", grace.free, OURS, 21, 0.15),
+    "one-shot": Scenario("Running `true` beside earlier commits", "store", grace.one_shot, OURS, 101, 0.02),
     "reclaim": Scenario("Reclaims in the default grace period", "store, locks", grace.reclaim, OURS, 3, 1),
     "postgres": Scenario("PostgreSQL", "tasks", postgres, OURS, 3, 1),
     "durable": Scenario(

@@ -78,10 +78,10 @@ class Server(Process):
 
 
 class Redis(Server):
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *settings: str) -> None:
         self.port = str(free_ports(1)[0])
         self.url = f"redis://{HOST}:{self.port}"
-        super().__init__(self.program(folder))
+        super().__init__([*self.program(folder), *settings])
 
     def program(self, folder: Path) -> Command:
         return ["redis-server", "--bind", HOST, "--port", self.port, "--save", "", "--dir", folder]
@@ -92,6 +92,13 @@ class Redis(Server):
     def probe(self) -> None:
         self.call("PING")
 
+    def wait_for(self, text: str, count: int, *question: str) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        while self.call(*question).count(text) < count:
+            if time.monotonic() > deadline:
+                raise self.error(f"never had {text}")
+            time.sleep(0.05)
+
     def restart(self) -> None:
         """Kills the server, and starts it without its data."""
         self.__exit__()
@@ -100,6 +107,10 @@ class Redis(Server):
 
     def script_calls(self) -> int:
         return sum(map(int, re.findall(r"cmdstat_eval\w*:calls=(\d+)", self.call("INFO", "commandstats"))))
+
+    def commands(self) -> int:
+        """Includes those in scripts."""
+        return int(re.findall(r"total_commands_processed:(\d+)", self.call("INFO", "stats"))[0])
 
     def requests(self) -> float:
         # Redis counts the commands in scripts too. Only a client that reads no TIME sends SET by itself.
@@ -130,6 +141,51 @@ class Redis(Server):
         )
         ttls = [ttl for ttl in map(int, self.call("EVAL", sample, "0").split()) if ttl >= 0]
         return sum(ttls) / max(1, len(ttls))
+
+
+class Sentinel(Redis):
+    def __init__(self, folder: Path, master: Redis) -> None:
+        self.master = master
+        super().__init__(folder)
+
+    def program(self, folder: Path) -> Command:
+        config = folder / f"sentinel-{self.port}.conf"
+        config.write_text(
+            f"sentinel monitor main {HOST} {self.master.port} 2\nsentinel down-after-milliseconds main 5000\n"
+        )
+        return ["redis-server", config, "--sentinel", "--bind", HOST, "--port", self.port, "--dir", folder]
+
+
+def with_own_folder(folder: Path, stack: ExitStack, *settings: str) -> Redis:
+    """For a server that writes files, as it does to synchronise a replica."""
+    own = Path(tempfile.mkdtemp(dir=folder))
+    return stack.enter_context(Redis(own, "--repl-diskless-sync-delay", "0", *settings))
+
+
+def sentinels(folder: Path, stack: ExitStack) -> tuple[list[Redis], str]:
+    """Starts a master with two replicas and three sentinels. Returns the master and the URL."""
+    master = with_own_folder(folder, stack)
+    for _ in range(2):
+        with_own_folder(folder, stack, "--replicaof", HOST, master.port)
+    master.wait_for("state=online", 2, "INFO")
+    three = [stack.enter_context(Sentinel(folder, master)) for _ in range(3)]
+    for sentinel in three:
+        sentinel.wait_for("slaves=2,sentinels=3", 1, "INFO")
+    return [master], f"redis+sentinel://{','.join(f'{HOST}:{it.port}' for it in three)}/main"
+
+
+def cluster(folder: Path, stack: ExitStack) -> tuple[list[Redis], str]:
+    """Starts three masters with a replica each. Returns the masters and the URL."""
+    settings = ["--cluster-enabled", "yes", "--cluster-port"]
+    nodes = [with_own_folder(folder, stack, *settings, str(free_ports(1)[0])) for _ in range(6)]
+    hosts = [f"{HOST}:{node.port}" for node in nodes]
+    output("redis-cli", "--cluster", "create", *hosts, "--cluster-replicas", "1", "--cluster-yes")
+    for node in nodes:
+        node.wait_for("cluster_state:ok", 1, "CLUSTER", "INFO")
+    masters = [node for node in nodes if node.call("ROLE").startswith("master")]
+    for master in masters:
+        master.wait_for("state=online", 1, "INFO")
+    return masters, f"redis+cluster://{','.join(hosts[:3])}"
 
 
 class DelayedRedis(Redis):
