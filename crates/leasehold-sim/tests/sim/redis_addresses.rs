@@ -311,6 +311,27 @@ fn error_says_why_a_master_of_an_earlier_epoch_is_not_dialled() {
 }
 
 #[test]
+fn holder_follows_the_manuals_promotion_by_hand_in_time() {
+    for step in 0..4 {
+        on_client(async move {
+            let (servers, locks, _older) = after_a_failover().await;
+            sleep(secs(10) + ms(800) * step).await;
+            servers.shard.stall_replication();
+            let guard = locks.mutex("b").ttl(secs(60)).lock().await.unwrap();
+            take_down(servers.shard.master().machine, secs(600));
+            let replica = &servers.shard.servers[2];
+            (0..3).for_each(|number| servers.monitor(number, replica, replica.address));
+            sleep(secs(15)).await;
+            servers.shard.promote(2);
+            let url = format!("redis+sentinel://{}/mymaster", hosts(&servers.sentinels));
+            let rival = Locks::over(open(&url).await.unwrap()).unwrap();
+            assert!(rival.mutex("b").try_lock().await.unwrap().is_none());
+            assert_eq!(guard.status(), Status::Held);
+        });
+    }
+}
+
+#[test]
 fn one_lagging_sentinel_behind_a_service_does_not_lead_back_to_the_old_master() {
     on_client(async {
         let servers = Sentinel::start();

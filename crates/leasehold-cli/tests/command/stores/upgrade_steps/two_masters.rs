@@ -35,9 +35,10 @@ const REPAIR: Procedure = &[
 
 const PROMOTION: Procedure = &[
     ("stop-old", &["Stop", "master"]),
+    ("repoint", &["`SENTINEL REMOVE ", "`SENTINEL MONITOR ", "auth-pass"]),
+    ("wait", &["15 seconds"]),
     ("promote", &["`REPLICAOF NO ONE`", "`CONFIG REWRITE`"]),
     ("follow", &["every other replica", "`REPLICAOF HOST PORT`", "`CONFIG REWRITE`"]),
-    ("repoint", &["`SENTINEL REMOVE ", "`SENTINEL MONITOR ", "auth-pass"]),
     ("start-old", &["`replicaof HOST PORT`", "before"]),
 ];
 
@@ -192,6 +193,8 @@ fn sentinels_can_fail_over_after_a_promotion_by_hand() {
         let Deployment { servers, sentinels } = &mut site;
         match name {
             "stop-old" => servers[0].stop(),
+            // This test has no client to wait for. `sim::redis_addresses` shows that the time suffices.
+            "wait" => {}
             "promote" => run_step(&step, &servers[1..2], &servers[1]),
             "follow" => run_step(&step, &servers[2..], &servers[1]),
             "repoint" => {

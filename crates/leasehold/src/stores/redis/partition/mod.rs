@@ -23,8 +23,8 @@ const RECHECK: Duration = Duration::from_millis(250);
 const CUT_OFF: &str =
     "the master lacks a replica and most sentinels are out of reach, so it may have been replaced";
 const REMEDY: &str = "`leasehold doctor` names the missing servers or permission: restore them, or if they are gone \
-                      for good, run `SENTINEL RESET *` on each sentinel; grace=off in the URL trusts this master, at the \
-                      risk of two holders";
+                      for good, run `SENTINEL RESET *` on each sentinel; grace=off, in place of any other grace in the \
+                      URL, trusts this master, at the risk of two holders";
 
 fn cut_off(kind: ErrorKind) -> Error {
     Error::new(kind, CUT_OFF).advise(REMEDY)
