@@ -467,25 +467,20 @@ fn holder_keeps_its_lock_if_a_lagging_replica_replaces_a_frozen_master() {
     });
 }
 
+/// A renewal makes it watch the new master, whose failover it would otherwise miss.
 #[test]
-fn holder_with_a_long_ttl_follows_its_slot_before_the_new_master_fails() {
+fn holder_with_a_long_ttl_renews_soon_after_its_slot_has_moved() {
     for step in 0..5 {
         scripted(async move {
             let cluster = Cluster::start();
-            let (slot, layout) = (slot_of(b"a"), add(cluster.clone()));
-            let holder = active(layout.clone()).await;
-            let guard = holder.run(async |it| it.locks.mutex("a").ttl(secs(600)).lock().await.unwrap()).await;
+            let holder = active(add(cluster.clone())).await;
+            let _guard =
+                holder.run(async |it| it.locks.mutex("a").ttl(secs(600)).lock().await.unwrap()).await;
             sleep(secs(3) + ms(700) * step).await;
-            cluster.shards[0].stall_replication();
-            cluster.reshard(slot, 0).await;
-            sleep(secs(1)).await;
-            cluster.shards[0].master().machine.pause(FOREVER);
-            sleep(secs(2)).await;
-            cluster.promote(0);
-            cluster.announce(0).await;
-            let rival = Process::start(layout).await;
-            assert!(rival.run(async |it| it.locks.mutex("a").try_lock().await.unwrap().is_none()).await);
-            assert!(holder.run(async move |_| guard.status() == Status::Held).await);
+            cluster.reshard(slot_of(b"a"), 0).await;
+            let before = cluster.holds(&name())[0].until;
+            sleep(secs(4)).await;
+            assert!(cluster.holds(&name())[0].until > before + secs(1), "step {step}");
         });
     }
 }

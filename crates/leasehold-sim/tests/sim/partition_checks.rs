@@ -1,4 +1,4 @@
-//! The checks of a Sentinel master, for clients with unusual settings or histories.
+//! The checks for a master that is cut off, in clients with unusual settings or histories.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use leasehold_sim::backend::{Backend as _, Layout, add};
 use leasehold_sim::machine::Machine;
 use leasehold_sim::network::{connections, cut, take_down};
 use leasehold_sim::random::{ms, secs};
-use leasehold_sim::stores::redis::{Redis, Sentinel};
+use leasehold_sim::stores::redis::{Cluster, Health, Redis, Sentinel, slot_of};
 
 use crate::default_grace::{active, remotely, restart_empty};
 use crate::redis_addresses::{holding, hosts, on_client, open};
@@ -84,6 +84,25 @@ fn slow_connect_does_not_delay_the_loss() {
 }
 
 #[test]
+fn master_that_resumes_at_any_moment_of_a_check_grants_nothing() {
+    for step in 0..25 {
+        on_client(async move {
+            let site = Sentinel::start();
+            // A renewal that timed out would replace the connection.
+            let (locks, older) = holding(&url(&site, "")).await;
+            older.unlock().await.unwrap();
+            let (master, pause) = (site.shard.master().machine, secs(10) + ms(250) * step);
+            [master, site.sentinels[0].machine].into_iter().for_each(|it| it.pause(pause));
+            isolate(&site, 1, FOREVER);
+            sleep(secs(6)).await;
+            site.promote(2);
+            sleep(pause.saturating_sub(secs(6)) + ms(20)).await;
+            assert!(locks.mutex("b").try_lock().await.is_err(), "step {step}");
+        });
+    }
+}
+
+#[test]
 fn new_client_gets_no_lock_from_an_isolated_master_that_has_the_awaited_replica() {
     on_client(async {
         let site = Sentinel::start();
@@ -133,6 +152,25 @@ fn user_without_info_needs_no_sentinel_to_go_on() {
         site.sentinels.iter().for_each(|it| take_down(it.machine, FOREVER));
         sleep(secs(60)).await;
         assert!(guard.status() == Status::Held && locks.mutex("b").try_lock().await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn holder_of_a_long_lease_hears_of_a_minority_that_still_serves_reads() {
+    remotely(async {
+        let cluster = Cluster::start();
+        let process = active(add(cluster.clone())).await;
+        let script = process.run(async move |process| {
+            let shard = &cluster.shards[cluster.shard_of(slot_of(b"a"))];
+            shard.master().allow_reads_when_down();
+            shard.stall_replication();
+            let guard = process.locks.mutex("a").ttl(secs(3600)).lock().await.unwrap();
+            sleep(secs(5)).await;
+            shard.master().set_health(Health::InMinority);
+            sleep(secs(4)).await;
+            assert_eq!(guard.status(), Status::Lost);
+        });
+        script.await;
     });
 }
 

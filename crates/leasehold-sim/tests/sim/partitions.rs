@@ -2,8 +2,8 @@
 
 use leasehold::clock::host::Branch;
 use leasehold_sim::partitions::Fault::{
-    self, Freeze, IsolatedShard, Isolation, IsolationWithReads, IsolationWithReplica, Maintenance,
-    MaintenanceWithOneSentinel, MaintenanceWithoutSentinels, NoSentinels, OtherShard, RestartingSentinel,
+    self, Freeze, IsolatedShard, Isolation, IsolationWithReplica, Maintenance, MaintenanceWithOneSentinel,
+    MaintenanceWithoutSentinels, NoSentinels, OtherShard, RestartingSentinel,
 };
 use leasehold_sim::partitions::Scenario;
 use leasehold_sim::random::secs;
@@ -44,12 +44,6 @@ fn holder_of_a_long_lease_hears_that_its_master_is_cut_off() {
         let long = Scenario { ttl: secs(3600), ..scenario(Isolation) };
         assert!(passes(store, long, 1, Branch::LockOnCutOffMaster) > 0, "{store}");
     }
-}
-
-#[test]
-fn holder_of_a_long_lease_hears_of_a_minority_that_still_serves_reads() {
-    let long = Scenario { ttl: secs(3600), ..scenario(IsolationWithReads) };
-    assert!(passes("cluster", long, 1, Branch::LockOnCutOffMaster) > 0);
 }
 
 #[test]

@@ -47,13 +47,13 @@ fn change_view<T>(node: &Server, change: impl FnOnce(&mut View) -> T) -> T {
 
 impl Server {
     /// Changes what a node thinks of its cluster.
-    pub(crate) fn set_health(&self, health: Health) {
+    pub fn set_health(&self, health: Health) {
         trace!("{:?} finds its cluster {health:?}", self.machine);
         change_view(self, |view| view.health = health);
     }
 
     /// Sets `cluster-allow-reads-when-down`.
-    pub(crate) fn allow_reads_when_down(&self) {
+    pub fn allow_reads_when_down(&self) {
         change_view(self, |view| view.reads_when_down = true);
     }
 }

@@ -81,15 +81,15 @@ fn subject(connector: &Connector) -> Option<Arc<Connection>> {
 }
 
 /// Asks the master for its replicas, and the sentinels only if some are missing. Returns whether the master has
-/// answered, or `None` if this process was too slow to tell.
+/// answered, or `None` if a pause of this process or of the master makes it necessary to check again.
 async fn check(connector: &Arc<Connector>, is_urgent: bool) -> Option<bool> {
     let (context, partition) = (&connector.context, &connector.context.partition);
     let Some(connection) = subject(connector) else { return Some(false) };
-    if !is_urgent {
-        settle(connector, &connection).await;
-    }
+    let is_settled = is_urgent || settle(connector, &connection).await;
     let sent = clock::now();
     let has_answered = match ask_for_replicas(&connection, sent.plus(context.timeout() / 2)).await {
+        // The master may have resumed only just before this answer.
+        Answer::Told(_) if !is_settled && partition.standing().has_lapsed(clock::now()) => return None,
         Answer::Told(replicas) => {
             partition.standing().record_replicas(&replicas, sent);
             true
@@ -105,7 +105,12 @@ async fn check(connector: &Arc<Connector>, is_urgent: bool) -> Option<bool> {
         // Only a client that cannot hold a lock yet has time for slow dials.
         let may_hold = partition.standing().was_ever_confirmed();
         let deadline = if may_hold { clock::now().plus(patience) } else { context.dial_deadline(patience) };
-        let search = if is_urgent { Search::Redial } else { Search::Greetings };
+        let search = match (has_answered, is_urgent) {
+            // A sentinel on the master's host may be about to resume too.
+            (false, _) => Search::Answers,
+            (true, false) => Search::Greetings,
+            (true, true) => Search::Redial,
+        };
         let heard = clock::timeout_at(deadline, hear(connector, &connection, search)).await;
         if heard.is_none() && clock::now() > deadline.plus(RECHECK) {
             return None;
@@ -116,18 +121,21 @@ async fn check(connector: &Arc<Connector>, is_urgent: bool) -> Option<bool> {
 
 /// After a confirmation has run out, gives the servers a moment, unless the sentinels answer directly. A server that
 /// resumes takes the old reports in its sockets for new ones, until it has read what follows them.
-async fn settle(connector: &Arc<Connector>, connection: &Arc<Connection>) {
+///
+/// Returns whether the master was running during that moment.
+async fn settle(connector: &Arc<Connector>, connection: &Arc<Connection>) -> bool {
     let has_lapsed = || connector.context.partition.standing().has_lapsed(clock::now());
     if !has_lapsed() {
-        return;
+        return false;
     }
     let answers = hear(connector, connection, Search::Answers);
-    ask(connection, &["PING"], connector.context.deadline()).await;
+    let is_running = ask(connection, &["PING"], connector.context.deadline()).await.is_some();
     let settled = clock::now().plus(RECHECK);
     clock::timeout_at(settled, answers).await;
     if has_lapsed() {
         clock::sleep_until(settled).await;
     }
+    is_running
 }
 
 /// Asks the sentinels in a task of its own, so that an answer still counts after its check has ended.
