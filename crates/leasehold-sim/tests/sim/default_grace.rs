@@ -381,6 +381,28 @@ fn batch_of_reclaims_skips_a_lock_that_was_handed_over_meanwhile() {
     });
 }
 
+#[test]
+fn holder_that_needs_a_node_of_a_quorum_does_not_wait_for_its_probe() {
+    for outage in (0..6).map(|step| secs(2) + ms(170) * step) {
+        remotely(async move {
+            let nodes = [(); 3].map(|()| Redis::start());
+            let process = active(Layout::Quorum(nodes.iter().map(|node| add(node.clone())).collect())).await;
+            let script = process.run(async move |process| {
+                // The last node is in service, but has another holder.
+                let other = Process::start(add(nodes[2].clone())).await;
+                let _other = hold(&other, Mode::Exclusive).await;
+                let _guard = hold(&process, Mode::Exclusive).await;
+                sleep(secs(2)).await;
+                nodes[0].restart_from(Snapshot::default(), outage);
+                sleep(outage).await;
+                let took = time_to_return(&*nodes[0]).await;
+                assert!(took < ms(400), "{took:?}");
+            });
+            script.await;
+        });
+    }
+}
+
 /// Restarts a server under a holder. Before that holder is back, clients with `grace=off` take `rivals` holds in the
 /// same mode, and keep `kept` of them. Returns whether it has lost its lock.
 fn is_refused(mode: Mode, rivals: usize, kept: usize) -> bool {

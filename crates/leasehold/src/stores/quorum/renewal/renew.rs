@@ -118,6 +118,12 @@ impl Lock {
     }
 }
 
+/// The locks of a batch that have no result yet.
+fn undecided(items: &[RenewalTally], held: &[Held]) -> impl Iterator<Item = Lock> {
+    let open = items.iter().zip(held).enumerate().filter(|(_, (item, _))| item.reply.is_none());
+    open.map(|(at, (item, held))| Lock { at, attempt: item.attempt.clone(), held: held.clone() })
+}
+
 /// Renews the locks on one node, and returns each reply with its lock's position in the batch.
 async fn renew_at(node: Arc<Node>, locks: Vec<Lock>) -> Vec<(usize, Result<Renewal>)> {
     let requests: Vec<_> = locks.iter().map(|lock| lock.request(node.index)).collect();
@@ -169,12 +175,10 @@ impl Quorum {
         let mut items: Vec<RenewalTally> = held.iter().map(|held| self.renewal(held)).collect();
         let asked = self.targets();
         let mut calls = Vec::new();
-        for index in asked {
-            let open = items.iter().zip(held).enumerate().filter(|(_, (item, _))| item.reply.is_none());
-            let locks =
-                open.map(|(at, (item, held))| Lock { at, attempt: item.attempt.clone(), held: held.clone() });
+        for &index in &asked {
             // A lock is granted before its slowest nodes have replied, and a majority may need them now.
-            let (late, ready): (Vec<_>, Vec<_>) = locks.partition(|lock| lock.is_in_flight(index));
+            let (late, ready): (Vec<_>, Vec<_>) =
+                undecided(&items, held).partition(|lock| lock.is_in_flight(index));
             let ready: Vec<_> = ready.into_iter().filter_map(|lock| lock.for_node(index)).collect();
             if !ready.is_empty() {
                 calls.push(Call::with(&self.nodes[index], |node| renew_at(node, ready)));
@@ -204,6 +208,7 @@ impl Quorum {
             }
         }
         drop(race);
+        self.renew_on_skipped_nodes(&items, held, &asked);
         let lacking = items.iter().zip(held).filter_map(|(item, held)| item.to_top_up(held, started));
         self.top_up(lacking.collect()).await;
         let late = clock::now().since(decided_at);
@@ -216,6 +221,19 @@ impl Quorum {
         let replies =
             items.into_iter().zip(held).map(|(item, held)| self.settle_renewal(item, held, started));
         replies.collect()
+    }
+
+    /// A guard that has no majority without the nodes that are set aside cannot wait for their probes, because it may
+    /// have to reclaim its lock there. The replies are not awaited, which would delay the other locks of the batch.
+    fn renew_on_skipped_nodes(self: &Arc<Self>, items: &[RenewalTally], held: &[Held], asked: &[usize]) {
+        for node in self.nodes.iter().filter(|node| !asked.contains(&node.index)) {
+            let guards =
+                undecided(items, held).filter(|it| it.attempt.is_some() && !it.is_in_flight(node.index));
+            let locks: Vec<_> = guards.filter_map(|lock| lock.for_node(node.index)).collect();
+            if !locks.is_empty() {
+                drop(self.race(vec![Call::with(node, |node| renew_at(node, locks))]));
+            }
+        }
     }
 
     /// The state of a renewal before any request is sent.
