@@ -2,13 +2,15 @@
 
 import itertools
 import math
-import os
 import random
 import select
 import statistics
 import subprocess
+import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from .clients import Client
 from .processes import ENVIRONMENT, TIMEOUT, BenchError, Command, wait_until_idle
@@ -183,20 +185,28 @@ def recovery(holder: Client, waiter: Client) -> Metrics:
     return {RECOVERY: (granted - killed) * 1e3, "ms between the two grants": (granted - acquired) * 1e3}
 
 
+@contextmanager
+def time_limit(child: subprocess.Popen[bytes]) -> Iterator[None]:
+    """`wait` with a timeout polls, which would round a measured time up."""
+    limit = threading.Timer(TIMEOUT, child.kill)
+    limit.start()
+    try:
+        yield
+    finally:
+        limit.cancel()
+        child.kill()
+
+
 def hold(words: Command, _: float) -> Metrics:
     """From the start of a `hold --stdin` to its exit. Its input is closed as soon as it has the lock."""
     start, pipe = time.monotonic(), subprocess.PIPE
     with subprocess.Popen(words, stdin=pipe, stdout=pipe, env=ENVIRONMENT, start_new_session=True) as child:
         assert child.stdin is not None and child.stdout is not None
-        exited = os.pidfd_open(child.pid)
-        try:
+        with time_limit(child):
             select.select([child.stdout], [], [], TIMEOUT)
             child.stdin.close()
-            select.select([exited], [], [], TIMEOUT)
+            child.wait()
             took = time.monotonic() - start
-        finally:
-            os.close(exited)
-            child.kill()
     if child.returncode:
         raise BenchError(f"{' '.join(map(str, words))} exited with {child.returncode}")
     return {P50: took * 1e3}
@@ -207,17 +217,10 @@ def command(words: Command, seconds: float) -> Metrics:
     times: list[float] = []
     while not times or time.monotonic() < end:
         start, null = time.monotonic(), subprocess.DEVNULL
-        with subprocess.Popen(
-            words, stdin=null, stdout=null, env=ENVIRONMENT, start_new_session=True
-        ) as child:
-            # `wait` with a timeout polls, which would round the time up.
-            exited = os.pidfd_open(child.pid)
-            try:
-                select.select([exited], [], [], TIMEOUT)
-                times.append((time.monotonic() - start) * 1e3)
-            finally:
-                os.close(exited)
-                child.kill()
+        child = subprocess.Popen(words, stdin=null, stdout=null, env=ENVIRONMENT, start_new_session=True)
+        with child, time_limit(child):
+            child.wait()
+            times.append((time.monotonic() - start) * 1e3)
         if child.returncode:
             raise BenchError(f"{' '.join(map(str, words))} exited with {child.returncode}")
     return {P50: statistics.median(times)}
