@@ -43,7 +43,9 @@ async fn partition(site: &Cluster, number: usize, fault: Fault, sides: &Sides) -
     let stop = async {
         sleep(notice.min(sides.length)).await;
         if notice < sides.length {
-            near.iter().for_each(|node| node.set_health(Health::InMinority));
+            for node in near {
+                node.set_health(Health::InMinority);
+            }
         }
     };
     let failover = async {

@@ -92,7 +92,8 @@ fn master_that_resumes_at_any_moment_of_a_check_grants_nothing() {
             let (locks, older) = holding(&url(&site, "")).await;
             older.unlock().await.unwrap();
             let (master, pause) = (site.shard.master().machine, secs(10) + ms(250) * step);
-            [master, site.sentinels[0].machine].into_iter().for_each(|it| it.pause(pause));
+            master.pause(pause);
+            site.sentinels[0].machine.pause(pause);
             isolate(&site, 1, FOREVER);
             sleep(secs(6)).await;
             site.promote(2);
