@@ -273,8 +273,10 @@ pub(crate) fn check_lost_handle(
         began + plan().latency * 20 >= ends || elapsed() >= ends && has_cause(DELAYS, began, elapsed(), None);
     // A take-over also fails if the claim that continues the hold loses it.
     let claims: Vec<_> = [id].into_iter().chain(ghosts::revokers_of(id)).collect();
+    // A replaced master may have made the handle, of a hold that its successor had already forgotten.
+    let since = if tokens::has_lost_data_since(handle.name(), began) { Duration::ZERO } else { made };
     let has_lost =
-        |node| claims.iter().any(|id| ghosts::is_at(node, *id) || forgotten::at_node_since(node, *id, made));
+        |node| claims.iter().any(|id| ghosts::is_at(node, *id) || forgotten::at_node_since(node, *id, since));
     // A node that got the lock late may have another token, and then never counted for the handle.
     let still_counts = |node| !has_lost(node) && handles::has_token(node, id, handle.fencing_token());
     let lacks_majority = (0..backends().len()).any(has_lost) && !layout.is_held(&still_counts);

@@ -33,6 +33,8 @@ struct Lock {
     grants: Vec<Granted>,
     /// When a server last lost data of it. While it has two masters, this is in the future.
     last_loss: Option<Duration>,
+    /// The last token that each such loss has left on the server.
+    kept: Vec<(Duration, u64)>,
 }
 
 #[derive(Default)]
@@ -57,6 +59,7 @@ fn with_lock<T>(name: &Name, work: impl FnOnce(&mut Lock) -> T) -> T {
 pub fn losing_tokens(name: &Name, kept: u64) {
     with_lock(name, |lock| {
         lock.last_loss = Some(elapsed());
+        lock.kept.push((elapsed(), kept));
         lock.grants.iter_mut().for_each(|grant| grant.is_forgotten |= grant.token.get() > kept);
     });
 }
@@ -74,8 +77,14 @@ pub(super) fn has_lost_data_since(name: &Name, time: Duration) -> bool {
 /// Whether another claim had been submitted by this time, and has got a larger token than the claim `id`.
 pub(super) fn is_overtaken(name: &Name, id: ClaimId, by: Duration) -> bool {
     with_lock(name, |lock| {
-        let own = lock.grants.iter().rfind(|it| it.id == id).map(|it| it.token);
-        lock.grants.iter().any(|it| it.id != id && it.submitted <= by && Some(it.token) > own)
+        let own = lock.grants.iter().rfind(|it| it.id == id);
+        // No caller has seen the token of a fellow member that was cancelled during its hand-off.
+        let is_behind_the_server = |own: &Granted| {
+            !own.is_exclusive && lock.kept.iter().any(|(at, kept)| *at == by && *kept > own.token.get())
+        };
+        let token = own.map(|it| it.token);
+        own.is_some_and(is_behind_the_server)
+            || lock.grants.iter().any(|it| it.id != id && it.submitted <= by && Some(it.token) > token)
     })
 }
 
