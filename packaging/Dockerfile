@@ -9,7 +9,7 @@
 #   ENV LEASEHOLD_LOCAL_STORE=deny
 #
 # and write ENTRYPOINT ["leasehold", "run", "NAME", "--"] there. Without that variable, a container that lacks
-# LEASEHOLD_STORE would lock a private file, and exclude nobody.
+# LEASEHOLD_STORE would lock a private file under `docker run --init`, and exclude nobody.
 FROM rust:1.100-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates musl-tools && rm -rf /var/lib/apt/lists/*
 WORKDIR /src

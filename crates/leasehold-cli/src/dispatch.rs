@@ -6,17 +6,14 @@ use std::io::{self, Write as _};
 use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
 
 use crate::child::{self, Role, RunnerContext};
-use crate::cli::{Cli, Command, LocalStore};
+use crate::cli::{Cli, Command};
 use crate::config::settings::Settings;
 use crate::config::{self, ParseError};
+use crate::default_store::{self, DEFAULT_STORE};
 use crate::exit::{self, ExitStatus, Failure};
-use crate::output::text::escaped;
 use crate::output::{finish, log, password, print};
 use crate::runtime::block_on;
 use crate::{commands, habits, hints, separator};
-
-/// The user's embedded store.
-const DEFAULT_STORE: &str = "sqlite:";
 
 pub(crate) fn main(arguments: Vec<OsString>) -> ExitStatus {
     let (argv, context, starter) = match child::role(arguments) {
@@ -53,21 +50,9 @@ fn dispatch(
     starter: Option<i32>,
 ) -> Result<ExitStatus, Failure> {
     let store = cli.store.as_deref().unwrap_or(DEFAULT_STORE);
-    let uses_store = cli.command.uses_store();
-    if cli.local_store == LocalStore::Deny
-        && let Some(why) = local_store_error(cli.store.as_deref())
-    {
-        if uses_store {
-            return Err(Failure::Flags(why));
-        }
-        if matches!(cli.command, Command::Cron(_)) {
-            log(&format!("warning: the cron runner will not start: {why}"));
-        }
-    }
-    if uses_store && context.is_none() && starter.is_none() {
-        let missing = cli.store.is_none().then(|| config::missing_store_warning(cli.config.as_deref()));
-        let ignored = leasehold::Connector::new(store).environment_warnings().unwrap_or_default();
-        for warning in missing.flatten().into_iter().chain(ignored) {
+    check_store(&cli)?;
+    if cli.command.uses_store() && context.is_none() && starter.is_none() {
+        for warning in leasehold::Connector::new(store).environment_warnings().unwrap_or_default() {
             log(&format!("warning: {warning}"));
         }
     }
@@ -118,6 +103,24 @@ fn dispatch(
         Command::Completions { shell } => finish(commands::generate::completions(shell), 0),
         Command::Man { directory } => finish(commands::generate::man(directory.as_deref()), 0),
     }
+}
+
+/// Refuses a store that would not exclude those whom the command is meant to exclude. A dry run only warns.
+fn check_store(cli: &Cli) -> Result<(), Failure> {
+    if let Some(why) = default_store::denial(cli) {
+        if cli.command.uses_store() {
+            return Err(Failure::Flags(why));
+        }
+        if matches!(cli.command, Command::Cron(_)) {
+            log(&format!("warning: the cron runner will not start: {why}"));
+        }
+    }
+    match (default_store::refusal(cli), &cli.command) {
+        (Some(why), Command::Run(args)) if args.explain => log(&format!("warning: this will not run: {why}")),
+        (Some(why), _) => return Err(Failure::usage(why)),
+        (None, _) => {}
+    }
+    Ok(())
 }
 
 /// Runs a subcommand that returns its output and exit code.
@@ -175,21 +178,6 @@ fn print_usage_error(error: &clap::Error) {
     let text = error.to_string();
     let safe = password::hidden(&text);
     let _ = if safe == text { error.print() } else { io::stderr().write_all(safe.as_bytes()) };
-}
-
-/// Why `--local-store deny` rejects this store, if it does.
-fn local_store_error(store: Option<&str>) -> Option<String> {
-    let Some(store) = store else {
-        return Some(
-            "no store is set, and --local-store deny forbids the local file: set LEASEHOLD_STORE or --store"
-                .into(),
-        );
-    };
-    let connector = leasehold::Connector::new(store);
-    let location = connector.location().ok()?;
-    connector.is_embedded().ok()?.then(|| {
-        format!("--local-store deny forbids {}: other hosts do not see its locks", escaped(&location))
-    })
 }
 
 /// Whether `run` was given lock names but no command.

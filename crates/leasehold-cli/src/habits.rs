@@ -21,30 +21,37 @@ pub(crate) fn count_after_nonblock(argv: &[OsString], names: &[OsString]) -> Opt
     })
 }
 
-/// A warning for a name like the file of `flock`, which excludes all users, whereas the default store has one.
+/// The refusal of a name like the file of `flock`, which excludes all users, whereas the default store has one.
+pub(crate) fn shared_lock_file(lock: &LockArgs) -> Option<String> {
+    names(lock)
+        .find(|name| name.starts_with(b"/var/lock/") || name.starts_with(b"/run/lock/"))
+        .map(only_a_name)
+}
+
+/// A warning for other names that look like a file, which may well be private.
 pub(crate) fn lock_file(lock: &LockArgs) -> Option<String> {
-    let is_file = |name: &&[u8]| {
-        if lock.quiet {
-            // Cron mails any output, so only the directories that users share are worth a warning.
-            name.starts_with(b"/var/lock/") || name.starts_with(b"/run/lock/")
-        } else {
-            name.starts_with(b"/") || name.ends_with(b".lock")
-        }
-    };
-    let name = lock.names.iter().chain(&lock.and).map(|name| name.as_encoded_bytes()).find(is_file)?;
-    Some(format!(
-        "warning: {} is only a name in this user's own store, so it excludes no other user, and not flock\n  \
+    let name = names(lock).find(|name| name.starts_with(b"/") || name.ends_with(b".lock"))?;
+    // Cron mails any output.
+    (!lock.quiet).then(|| format!("warning: {}", only_a_name(name)))
+}
+
+fn names(lock: &LockArgs) -> impl Iterator<Item = &[u8]> {
+    lock.names.iter().chain(&lock.and).map(|name| name.as_encoded_bytes())
+}
+
+fn only_a_name(name: &[u8]) -> String {
+    format!(
+        "{} is only a name in this user's own store, so it excludes no other user, and not flock\n  \
          to share locks among users: install -d -g GROUP -m 2770 /var/lib/leasehold, and give all of them \
          --store sqlite:/var/lib/leasehold/locks.db\n  \
-         to keep them private without this warning: --store sqlite:",
+         to keep them private: --store sqlite:",
         Escaped(name)
-    ))
+    )
 }
 
 /// A warning for a name like `./import`, as from a script that locks `$0`. To `flock`, all its paths are one file.
 pub(crate) fn relative_path(lock: &LockArgs) -> Option<String> {
-    let mut names = lock.names.iter().chain(&lock.and).map(|name| name.as_encoded_bytes());
-    let name = names.find(|name| name.starts_with(b"./") || name.starts_with(b"../"))?;
+    let name = names(lock).find(|name| name.starts_with(b"./") || name.starts_with(b"../"))?;
     (!lock.quiet).then(|| {
         format!(
             "warning: {} is a name, not a file, so another path to the same file is a different lock; use a fixed \

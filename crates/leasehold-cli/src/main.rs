@@ -8,6 +8,7 @@ mod child;
 mod cli;
 mod commands;
 mod config;
+mod default_store;
 mod dispatch;
 mod exit;
 mod habits;

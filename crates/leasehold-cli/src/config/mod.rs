@@ -8,7 +8,6 @@ pub(crate) mod sources;
 mod validate;
 
 use std::ffi::OsString;
-use std::path::Path;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, FromArgMatches as _};
@@ -63,18 +62,6 @@ fn fit_default_ttl(cli: &mut Cli) {
     {
         lock.ttl = lock.ttl.min(grace);
     }
-}
-
-/// A warning for a command without a store, if the user named a file and probably expects it to have one.
-pub(crate) fn missing_store_warning(flag: Option<&Path>) -> Option<String> {
-    let sources = Sources::for_flag(flag).ok().filter(|sources| sources.named)?;
-    // `/dev/null` turns the configuration off on purpose.
-    let path = sources.files.first().filter(|path| path.is_file())?;
-    Some(format!(
-        "{} sets no store, so the locks are in this user's local file, which other hosts do not see; add \
-         store = \"URL\", or store = \"sqlite:\" if that is intended",
-        escaped(&path.to_string_lossy())
-    ))
 }
 
 /// Recreates the error from escaped arguments, because it quotes them and they may be untrusted.

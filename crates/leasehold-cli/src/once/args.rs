@@ -110,6 +110,10 @@ impl OnceArgs {
         Ok(Some(schedule))
     }
 
+    pub(crate) fn has_cron(&self) -> bool {
+        self.cron.is_some()
+    }
+
     pub(crate) fn warning(&self) -> Option<&'static str> {
         let is_ambiguous = self.once_per.is_some_and(|per| per.is_ambiguous);
         is_ambiguous.then_some("warning: M in --once-per means months; write 5min or 5months")

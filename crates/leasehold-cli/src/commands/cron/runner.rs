@@ -116,15 +116,8 @@ async fn serve(
 }
 
 fn announce(url: &str, source: &Source, jobs: usize, log: &Log) -> leasehold::Result<()> {
-    let connector = Connector::new(url);
     let location = escaped(&leasehold::internal::describe_url(url)?);
     log.line(&format!("running {} from {}, with the store {location}", count(jobs), source.name()));
-    if connector.is_embedded()? {
-        log.line(
-            "warning: other hosts cannot see this store, so each would run every job; start `leasehold cron` with \
-             a shared store in --store or LEASEHOLD_STORE",
-        );
-    }
     Ok(())
 }
 

@@ -44,7 +44,7 @@ pub(crate) struct HoldArgs {
     stdin: bool,
 
     #[command(flatten)]
-    once: OnceArgs,
+    pub(crate) once: OnceArgs,
 
     /// How to respond to `leasehold ask`
     #[arg(long, value_name = "ACTION", default_value = "tell")]

@@ -18,7 +18,7 @@ pub(super) struct DeclareArgs {
     name: OsString,
 
     #[command(flatten)]
-    once: OnceArgs,
+    pub(super) once: OnceArgs,
 }
 
 pub(super) const HELP: &str = "\

@@ -30,6 +30,12 @@ pub(crate) struct JobsArgs {
     json: bool,
 }
 
+impl JobsArgs {
+    pub(crate) fn declares_cron(&self) -> bool {
+        matches!(&self.command, Some(JobsCommand::Declare(args)) if args.once.has_cron())
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum JobsCommand {
     /// Lists the jobs and their states, failed and overdue ones first. This is the default

@@ -498,14 +498,14 @@ fn store_that_is_down_is_waited_for_and_one_that_refuses_the_password_is_not() {
 }
 
 #[test]
-fn store_that_other_hosts_cannot_see_gets_a_warning() {
+fn embedded_store_that_was_chosen_is_used_unless_it_is_denied() {
     let env = TestEnv::new();
     write_crontab(&env, "# leasehold: a\n@yearly sh job");
     let mut runner = Runner::start(&env, 0);
     runner.awaits("a begins on");
     runner.signal(Signal::INT);
     runner.exits(0);
-    assert!(runner.log().contains("locks.db\nleasehold: warning: other hosts cannot see this store"));
+    assert!(runner.log().contains("locks.db\n") && !runner.log().contains("warning"));
     env.exits(64, ["--local-store", "deny", "cron", "crontab"]);
 }
 

@@ -43,21 +43,6 @@ fn local_store_takes_any_case_and_lists_its_values() {
 }
 
 #[test]
-fn named_file_without_a_store_gets_a_warning() {
-    let env = TestEnv::new();
-    let with = |rest| {
-        format!("unset LEASEHOLD_STORE XDG_STATE_HOME; export HOME=$PWD; : >c; {rest} run x -- echo ran")
-    };
-    for named in ["$L --config c", "LEASEHOLD_CONFIG=c $L"] {
-        let errors = env.expect(&with(named), 0, "ran\n");
-        assert!(errors.contains("warning: c sets no store") && errors.contains("store = "), "{errors}");
-    }
-    for intended in ["$L --config /dev/null", "$L --config c --store sqlite:"] {
-        assert_eq!(env.expect(&with(intended), 0, "ran\n"), "");
-    }
-}
-
-#[test]
 fn connection_strings_of_other_clients_are_named_without_their_password() {
     let env = TestEnv::new();
     for (store, remedy) in [
@@ -197,12 +182,7 @@ fn ssh_that_is_left_running_gets_advice_on_shared_connections() {
 fn lock_file_gets_a_warning_on_the_default_store() {
     let env = TestEnv::new();
     let with = |rest| format!("unset LEASEHOLD_STORE; export HOME=$PWD; $L {rest} >/dev/null");
-    for line in [
-        "run -q /var/lock/job -- true",
-        "run -q /run/lock/job -- true",
-        "run a --and job.lock -- true",
-        "acquire /var/lock/a.lock",
-    ] {
+    for line in ["run /srv/job -- true", "run a --and job.lock -- true", "acquire --ttl 1m a.lock"] {
         let errors = env.expect(&with(line), 0, "");
         assert!(
             errors.contains("excludes no other user") && errors.contains("--store sqlite:/var/lib/"),

@@ -1,0 +1,78 @@
+//! Commands that are meant for several hosts or users need a chosen store. The others keep the user's own.
+
+use crate::common::TestEnv;
+
+/// A fresh machine, with an empty config file and a crontab.
+const FRESH: &str = r"unset LEASEHOLD_STORE LEASEHOLD_CONFIG XDG_CONFIG_HOME; export HOME=$PWD; : >c;
+    printf '# leasehold: a\n@yearly true\n' >crontab;";
+const AS_PID_1: &str = "unshare --map-root-user --pid --fork --mount-proc";
+
+/// Checks that `line` is refused with the `advice`, before it has touched any store.
+#[track_caller]
+fn assert_refused(line: &str, advice: &str) {
+    let env = TestEnv::new();
+    let errors = env.expect(&format!("{FRESH} {line}"), 64, "");
+    assert!(errors.contains(advice), "{line}: {errors}");
+    assert!(!env.path(".local").exists(), "{line}");
+}
+
+#[test]
+fn work_for_several_hosts_needs_a_chosen_store() {
+    for line in [
+        "$L cron crontab",
+        "$L run --cron @yearly x -- echo ran",
+        "$L hold --stdin --cron @yearly x",
+        "$L jobs declare --cron @yearly x",
+        "$L run --campaign x -- echo ran",
+    ] {
+        assert_refused(line, "LEASEHOLD_STORE=sqlite:");
+    }
+    for flags in ["--cron @yearly", "--campaign"] {
+        let line = format!("{FRESH} LEASEHOLD_STORE=sqlite: $L run {flags} x -- echo ran");
+        assert_eq!(TestEnv::new().expect(&line, 0, "ran\n"), "");
+    }
+}
+
+#[test]
+fn named_config_file_needs_a_store() {
+    for line in ["$L --config c run x -- echo ran", "LEASEHOLD_CONFIG=c $L ls"] {
+        assert_refused(line, "c sets no store: add store = \"URL\"");
+    }
+}
+
+#[test]
+fn shared_lock_file_needs_a_chosen_store() {
+    for line in
+        ["run -q /var/lock/job -- echo ran", "hold a --and /run/lock/job", "acquire --ttl 1m /var/lock/a"]
+    {
+        assert_refused(&format!("$L {line}"), "--store sqlite:/var/lib/leasehold/locks.db");
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn entry_point_of_a_container_needs_a_chosen_store_but_its_shell_does_not() {
+    for line in ["run x -- echo ran", "hold x"] {
+        assert_refused(&format!("{AS_PID_1} $L {line}"), "LEASEHOLD_STORE=sqlite:");
+    }
+    for line in ["$L --store sqlite: run x -- echo ran", "sh -c '$L run x -- echo ran; exit'"] {
+        assert_eq!(TestEnv::new().expect(&format!("{FRESH} {AS_PID_1} {line}"), 0, "ran\n"), "");
+    }
+}
+
+#[test]
+fn everything_else_keeps_the_default_store() {
+    for line in [
+        "KUBERNETES_SERVICE_HOST=127.0.0.1 $L run x -- echo ran",
+        "$L run --once-per 1year x -- echo ran",
+        "$L run --record x -- echo ran",
+        "$L --config /dev/null run x -- echo ran",
+        "$L --config c --store sqlite: run /var/lock/x -- echo ran",
+        "$L --config c config show >/dev/null && echo ran",
+        "$L cron --check crontab >/dev/null && echo ran",
+    ] {
+        assert_eq!(TestEnv::new().expect(&format!("{FRESH} {line}"), 0, "ran\n"), "", "{line}");
+    }
+    let line = format!("{FRESH} $L run --explain --cron @yearly x -- true | grep -c 'next tick'");
+    assert!(TestEnv::new().expect(&line, 0, "5\n").contains("this will not run: no store is set"));
+}
