@@ -46,18 +46,6 @@ groups:
         annotations:
           summary: "The job {{ $labels.lock }} is called off schedule"
           description: "Calls that match no scheduled time are skipped. Start with `leasehold jobs`, which shows the stored schedule. Make --cron and --time-zone match your scheduler, then declare the job again with `leasehold jobs declare`."
-      - alert: LeaseholdJobBackgroundKilled
-        expr: >-
-          max without (instance) (leasehold_job_background_killed) > 0
-          or on (job, store, lock, lock_hex) max without (alertstate) (ALERTS{alertname="LeaseholdJobBackgroundKilled", alertstate="firing"})
-            and on (job, store) max_over_time(leasehold_store_up[1h]) == 1
-            unless on (job, store) leasehold_store_up == 1
-        # No delay, because a job that runs every minute may start background work only now and then.
-        labels:
-          severity: info
-        annotations:
-          summary: "Background processes of the job {{ $labels.lock }} were killed"
-          description: "Start with `leasehold jobs history NAME`, which shows the host. Add --wait-for-children to let them finish under the lock, or --leave-running for a service."
       - alert: LeaseholdJobDamaged
         expr: >-
           max without (instance, state) (leasehold_job_state{state="damaged"})

@@ -79,6 +79,7 @@ pub(crate) enum LocalStore {
 const HELP: &str = "\
 Exit codes:
   64    invalid arguments
+  121   the command left work in the background, which was stopped
   122   the command was stopped at its --max-time
   123   the lock was lost
   124   the lock was not acquired in time

@@ -4,6 +4,8 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+/// The command succeeded, but work that it had left in the background was stopped.
+pub(crate) const WORK_STOPPED: u8 = 121;
 /// The command was stopped at its `--max-time`.
 pub(crate) const TIMED_OUT: u8 = 122;
 /// The lock was lost while the command ran, or cannot be shown to have been held.

@@ -17,6 +17,14 @@ pub(crate) fn wait_limit(text: &str) -> Result<Duration, String> {
     if text == "forever" { Ok(Duration::MAX) } else { duration(text) }
 }
 
+pub(crate) fn boolean(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Ok(true),
+        "false" | "no" | "off" | "0" => Ok(false),
+        _ => Err("expected true or false".into()),
+    }
+}
+
 pub(crate) fn reason(text: &str) -> Result<String, String> {
     if text.trim().is_empty() { Err("give a reason; the holder will see it".into()) } else { Ok(text.into()) }
 }

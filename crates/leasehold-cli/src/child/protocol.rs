@@ -87,6 +87,7 @@ impl Hook {
 
 /// How the command and its descendants finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(crate) struct Report {
     /// The command's status, or the launcher's if the command was never executed. `None` if the system withheld it.
     pub(crate) status: Option<ExitStatus>,
@@ -97,6 +98,8 @@ pub(crate) struct Report {
     pub(crate) timed_out: bool,
     /// How many processes outlived the command and had to be stopped.
     pub(crate) leftovers: u32,
+    /// Whether any of them was unfinished work: it was no daemon, and nobody had told the job to stop.
+    pub(crate) has_stopped_work: bool,
     /// When the last process was reaped.
     #[serde(with = "BootTime")]
     pub(crate) reaped_at: Instant,

@@ -47,6 +47,7 @@ Each setting comes from the command line, the environment, the user's file or th
   ttl = \"30s\"                       LEASEHOLD_TTL
   wait = \"10s\"                      LEASEHOLD_WAIT
   kill-after = \"5s\"                 LEASEHOLD_KILL_AFTER
+  kill-leftovers = true             LEASEHOLD_KILL_LEFTOVERS
   hold-at-least = \"1s\"              LEASEHOLD_HOLD_AT_LEAST
   on-lost = \"term\"                  LEASEHOLD_ON_LOST
   label = \"nightly jobs\"            LEASEHOLD_LABEL
@@ -112,6 +113,7 @@ fn object((setting, values, origin): Row) -> Value {
         (ValueKind::Pairs, values) => values.iter().filter_map(|pair| pair.split_once('=')).collect(),
         (_, []) => Value::Null,
         (ValueKind::Number, [number, ..]) => number.parse::<u8>().ok().into(),
+        (ValueKind::Boolean, [text, ..]) => crate::parse::boolean(text).ok().into(),
         (ValueKind::Text, [text, ..]) => text.as_str().into(),
     };
     let (from, file, line) = match &origin {

@@ -112,6 +112,7 @@ fn values(setting: &Setting, value: &DeValue<'_>) -> Option<Vec<String>> {
             let number = i64::from_str_radix(number.as_str(), number.radix()).ok()?;
             Some(vec![number.to_string()])
         }
+        (ValueKind::Boolean, DeValue::Boolean(value)) => Some(vec![value.to_string()]),
         (ValueKind::Pairs, DeValue::Table(pairs)) => pairs
             .iter()
             .map(|(key, value)| match value.get_ref() {

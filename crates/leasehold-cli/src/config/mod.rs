@@ -104,7 +104,7 @@ fn from_environment(setting: &'static Setting) -> Result<Option<Configured>, Str
     }
     let values = match setting.kind {
         ValueKind::Pairs => value.lines().map(str::to_owned).collect(),
-        ValueKind::Text | ValueKind::Number => vec![value],
+        ValueKind::Text | ValueKind::Number | ValueKind::Boolean => vec![value],
     };
     validate(setting, &values).map_err(|why| format!("{name}: {why}"))?;
     Ok(Some(Configured { setting, values, origin: Origin::Variable(name) }))

@@ -41,6 +41,7 @@ impl Setting {
 pub(crate) enum ValueKind {
     Text,
     Number,
+    Boolean,
     /// Any number of key-value pairs.
     Pairs,
 }
@@ -90,6 +91,12 @@ pub(crate) const SETTINGS: &[Setting] = &[
         built_in: "",
     },
     Setting { key: BUSY_CODE, kind: ValueKind::Number, example: "conflict-exit-code = 124", built_in: "124" },
+    Setting {
+        key: "run.kill-leftovers",
+        kind: ValueKind::Boolean,
+        example: "kill-leftovers = true",
+        built_in: "false",
+    },
     Setting {
         key: "local-store",
         kind: ValueKind::Text,

@@ -52,6 +52,7 @@ pub(crate) fn main(arguments: &[OsString]) -> io::Result<()> {
     guardian.serve()
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Guardian {
     control: OwnedFd,
     runner_is_gone: bool,
@@ -72,6 +73,9 @@ struct Guardian {
     signal_to: SignalTarget,
     /// How many processes the command left running, once counted.
     leftovers: Option<u32>,
+    has_stopped_work: bool,
+    /// Whether a termination signal has been forwarded.
+    was_interrupted: bool,
     /// Queued hooks, which run one at a time.
     hooks: VecDeque<Hook>,
     hook: Option<i32>,
@@ -130,6 +134,8 @@ impl Guardian {
             leaves_running: config.leaves_running,
             signal_to: config.signal_to,
             leftovers: None,
+            has_stopped_work: false,
+            was_interrupted: false,
             hooks: VecDeque::new(),
             hook: None,
             user_mask,
@@ -255,11 +261,7 @@ impl Guardian {
         if self.schedule.cut_short() {
             self.notify_lost();
         } else if self.leftovers.is_none() && !self.schedule.timed_out() {
-            let left = self.tree.leftovers(self.hook);
-            self.leftovers = Some(u32::try_from(left.len()).unwrap_or(u32::MAX));
-            for (pid, name) in left.into_iter().take(Message::MAX_LEFTOVERS) {
-                socket::send(&self.control, &Message::Leftover { pid, name });
-            }
+            self.report_leftovers();
         }
         let kill_at = self.schedule.next(clock::now());
         let signal = match action {
@@ -274,6 +276,19 @@ impl Guardian {
         }
     }
 
+    fn report_leftovers(&mut self) {
+        let mut left = self.tree.leftovers(self.hook);
+        // Work comes first, because only a few processes are named.
+        left.sort_by_cached_key(|&(pid, _)| !self.tree.is_work(pid));
+        let has_work =
+            left.first().map_or_else(|| self.tree.has_unlisted_work(), |&(pid, _)| self.tree.is_work(pid));
+        self.has_stopped_work = has_work && !self.was_interrupted && pending_terminations().next().is_none();
+        self.leftovers = Some(u32::try_from(left.len()).unwrap_or(u32::MAX));
+        for (pid, name) in left.into_iter().take(Message::MAX_LEFTOVERS) {
+            socket::send(&self.control, &Message::Leftover { pid, name });
+        }
+    }
+
     fn notify_lost(&mut self) {
         if let Some(pipe) = self.lost.take() {
             let _ = rustix::io::write(&pipe, b"lost\n");
@@ -284,6 +299,7 @@ impl Guardian {
         let Some(signal) = Signal::from_named_raw(number) else { return };
         let is_fatal = is_termination(number);
         self.leaves_running &= !is_fatal;
+        self.was_interrupted |= is_fatal;
         if is_fatal {
             self.schedule.interrupt(number, clock::now());
         }
@@ -364,6 +380,7 @@ impl Guardian {
             cut_short: self.schedule.cut_short(),
             timed_out: self.schedule.timed_out(),
             leftovers: self.leftovers.unwrap_or(0),
+            has_stopped_work: self.has_stopped_work,
             reaped_at: clock::now(),
         };
         socket::send(&self.control, &Message::Done(report));

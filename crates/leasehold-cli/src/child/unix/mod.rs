@@ -20,6 +20,7 @@ mod linux;
 )]
 mod posix;
 mod program;
+mod session;
 mod signals;
 mod socket;
 mod system;

@@ -279,5 +279,15 @@ impl<'a> Guardian<'a> {
 fn report(schedule: &StopSchedule, status: ExitStatus, leftovers: u32) -> Report {
     let (cut_short, timed_out) = (schedule.cut_short(), schedule.timed_out());
     let status = Some(schedule.result(status));
-    Report { status, executed: true, cut_short, timed_out, leftovers, reaped_at: clock::now() }
+    // Windows has no sessions, so work cannot be told from a daemon.
+    let has_stopped_work = false;
+    Report {
+        status,
+        executed: true,
+        cut_short,
+        timed_out,
+        leftovers,
+        has_stopped_work,
+        reaped_at: clock::now(),
+    }
 }

@@ -16,7 +16,7 @@ use crate::parse;
 
 const MARK: &str = "leasehold:";
 const OPTIONS: &str = "--max-time, --kill-after, --ttl, --label, --retry-failed, --overdue-after, --allow-eviction, \
-                       --wait-for-children, --leave-running and --start-within";
+                       --wait-for-children, --leave-running, --kill-leftovers and --start-within";
 /// Leaves room in the lock's record for the rest.
 const MAX_LABEL_BYTES: usize = MAX_RECORD_BYTES / 4;
 
@@ -43,6 +43,8 @@ pub(super) struct Comment {
     wait_for_children: bool,
     #[arg(short = 'o', long)]
     leave_running: bool,
+    #[arg(long, conflicts_with_all = ["leave_running", "wait_for_children"])]
+    kill_leftovers: bool,
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     start_within: Option<Duration>,
 }
@@ -84,9 +86,9 @@ impl Comment {
         Ok(self.start_within)
     }
 
-    /// Whether background processes may outlive the shell.
+    /// Whether it says what becomes of background processes that outlive the shell.
     pub(super) fn allows_background(&self) -> bool {
-        self.wait_for_children || self.leave_running
+        self.wait_for_children || self.leave_running || self.kill_leftovers
     }
 
     /// The schedule with the options that the runner itself needs.
@@ -129,6 +131,8 @@ impl Comment {
         flags.extend(self.allow_eviction.then(|| "--allow-eviction".into()));
         flags.extend(self.wait_for_children.then(|| "--wait-for-children".into()));
         flags.extend(self.leave_running.then(|| "--leave-running".into()));
+        let kills_leftovers = self.kill_leftovers || defaults.kill_leftovers && !self.allows_background();
+        flags.extend(kills_leftovers.then(|| "--kill-leftovers".into()));
         Ok(flags)
     }
 }

@@ -53,6 +53,7 @@ impl Job {
 pub(super) struct Defaults {
     pub(super) ttl: Duration,
     pub(super) kill_after: Option<Duration>,
+    pub(super) kill_leftovers: bool,
     pub(super) label: Option<String>,
     /// The settings that no comment can replace, as flags.
     pub(super) flags: Vec<String>,
@@ -76,6 +77,7 @@ impl Defaults {
         Self {
             ttl: span("run.ttl").unwrap_or(DEFAULT_TTL.min(grace.unwrap_or(DEFAULT_TTL))),
             kill_after: span("run.kill-after"),
+            kill_leftovers: values("run.kill-leftovers").any(|text| parse::boolean(text) == Ok(true)),
             label: values("run.label").next().cloned(),
             flags: metadata.chain(metrics).collect(),
             grace,

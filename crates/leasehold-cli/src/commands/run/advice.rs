@@ -11,17 +11,23 @@ use crate::output::shell::quoted;
 pub(super) fn name_leftovers(known: &[(i32, String)], count: u32) -> String {
     let names = known.iter().map(|(pid, name)| describe_process(*pid, name)).collect::<Vec<_>>().join(", ");
     match (count as usize).saturating_sub(known.len()) {
+        0 if known.is_empty() => "a process".into(),
         0 => names,
         more => format!("{names} and {more} more"),
     }
 }
 
-/// The end of the message about background processes that were stopped.
-pub(super) fn for_leftovers(plan: &RunPlan, known: &[(i32, String)], was_told_to_stop: bool) -> String {
+/// The end of the message about background processes that were stopped. `has_failed` if they fail the run.
+pub(super) fn for_leftovers(
+    plan: &RunPlan,
+    known: &[(i32, String)],
+    was_told_to_stop: bool,
+    has_failed: bool,
+) -> String {
     if was_told_to_stop {
         return "; if a program needs more time to stop, start it with `exec` or raise --kill-after".into();
     }
-    if plan.args.leave_running || plan.args.wait_for_children {
+    if plan.args.leave_running || plan.args.wait_for_children || plan.args.kill_leftovers {
         return String::new();
     }
     let place = match plan.call {
@@ -34,9 +40,15 @@ pub(super) fn for_leftovers(plan: &RunPlan, known: &[(i32, String)], was_told_to
     } else {
         ""
     };
-    format!(
-        "; {place}add --wait-for-children to let background work finish under the lock, or --leave-running for a service{ssh}"
-    )
+    let wait = "--wait-for-children to let background work finish under the lock";
+    if has_failed {
+        format!(
+            ", so the run has failed; {place}add {wait}, --leave-running for a service, or --kill-leftovers for a \
+             helper that may be stopped{ssh}"
+        )
+    } else {
+        format!("; {place}add {wait}, or --leave-running for a service{ssh}")
+    }
 }
 
 /// The warning for a job that exited 0 after a termination signal.

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args};
+use clap::{ArgAction, ArgGroup, Args};
 
 use crate::child::{self, Hook, OnLost, SignalTarget};
 use crate::lock::request::LockArgs;
@@ -35,7 +35,7 @@ pub(crate) struct RunArgs {
     pub(crate) max_time: Option<Duration>,
 
     /// When the command exits, release the lock and let its background processes keep running without the lock, like
-    /// flock -o. By default they are stopped
+    /// flock -o. By default they are stopped, and the run fails with 121 unless all of them were daemons
     #[arg(short = 'o', long, alias = "close")]
     pub(crate) leave_running: bool,
 
@@ -43,6 +43,13 @@ pub(crate) struct RunArgs {
     /// ignored. On macOS, this covers only the command's process group
     #[arg(long, conflicts_with_all = ["leave_running", "reentrant"])]
     pub(crate) wait_for_children: bool,
+
+    /// Stop the command's background processes without failing the run, because they are only helpers
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_value = "false", hide_default_value = true, default_missing_value = "true")]
+    #[arg(action = ArgAction::Set, value_parser = parse::boolean)]
+    #[arg(conflicts_with_all = ["leave_running", "wait_for_children"])]
+    pub(crate) kill_leftovers: bool,
 
     /// If enclosing runs already hold all the locks, exclusively or in the same mode, run the command under
     /// them. They must use this version of Leasehold, without --leave-running
@@ -110,6 +117,7 @@ Exit codes:
   (with --cron or --once-per: the code of the earlier run, or 0 if the job is paused)
   0     it succeeded, and the lock was held throughout
   64    invalid arguments
+  121   it exited 0, but left work in the background, which was stopped
   122   the command was stopped at its --max-time
   123   the lock was lost while it ran
   124   the lock was not acquired in time (see -E)

@@ -57,6 +57,7 @@ pub(crate) fn run(store: &str, plan: &RunPlan) -> Result<String> {
     );
     rows.extend(args.leave_running.then(|| ("services", "left running when the command exits".into())));
     rows.extend(args.wait_for_children.then(|| ("children", "the lock is held until they exit".into())));
+    rows.extend(args.kill_leftovers.then(|| ("leftovers", "stopping them does not fail the run".into())));
     rows.extend(args.reentrant.then(|| ("nested", "runs under the locks of an enclosing run".into())));
     rows.extend(args.numbered.then(|| ("numbers", "one for each permit, in LEASEHOLD_PERMIT_NUMBER".into())));
     rows.extend(
@@ -130,6 +131,7 @@ fn as_json(store: &str, plan: &RunPlan, command: &[String]) -> String {
         "max_time_ms": args.max_time.map(millis),
         "leave_running": args.leave_running,
         "wait_for_children": args.wait_for_children,
+        "kill_leftovers": args.kill_leftovers,
         "reentrant": args.reentrant,
         "numbered": args.numbered,
         "campaign": args.campaign,

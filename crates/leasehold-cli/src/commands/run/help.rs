@@ -37,6 +37,7 @@ const GROUPS: &[Group] = &[
             ("campaign", "Elect a leader: after a loss, wait again and restart it"),
             ("leave-running", "Let its background processes run on, without the lock"),
             ("wait-for-children", "Hold the lock until its background processes exit"),
+            ("kill-leftovers", "Stop its background processes without failing the run"),
         ],
         &["signal-to", "on-ask"],
     ),

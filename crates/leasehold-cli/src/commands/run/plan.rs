@@ -38,6 +38,8 @@ impl RunPlan {
     /// The error is a usage message.
     pub(crate) fn check(mut args: RunArgs) -> Result<Self, String> {
         args.max_time.take_if(|limit| limit.is_zero());
+        // A configured default yields to these flags.
+        args.kill_leftovers &= !args.leave_running && !args.wait_for_children;
         let program = args.command.first().map_or("sh -c".into(), |program| program.to_string_lossy());
         let mut info = ProcessInfo::this_process(&program, args.on_ask.is_some());
         // An inner run could outlive such a hold, so it must not re-enter it.

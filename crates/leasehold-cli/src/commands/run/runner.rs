@@ -301,7 +301,7 @@ impl<'a> Run<'a> {
                     let status = guardian.destroy(|survivors| self.report_survivors(survivors));
                     let fate = self.fate("the command was killed");
                     self.reporter.note(&format!("the guardian did not stop the command in time; {fate}"));
-                    return Ok(JobEnd { status, executed: true, lost: true, timed_out: false });
+                    return Ok(JobEnd { executed: true, ..JobEnd::killed(status, true) });
                 },
             }
         }
@@ -345,7 +345,7 @@ impl<'a> Run<'a> {
         let status = guardian.destroy(|survivors| self.report_survivors(survivors));
         self.reporter
             .note(&format!("the guardian of the command died; {}", self.fate("the command was killed")));
-        JobEnd { status, executed: false, lost: lost || clock::now() > guard.valid_until(), timed_out: false }
+        JobEnd::killed(status, lost || clock::now() > guard.valid_until())
     }
 
     fn forward(&mut self, guardian: &GuardianHandle, event: SignalEvent, started: bool) {
@@ -396,9 +396,12 @@ impl<'a> Run<'a> {
             let message = format!("{stopped} the command after {} (--max-time)", text::duration(span));
             self.reporter.event("timed-out", json!({ "max_time_ms": millis(span) }), Some(message));
         }
-        if report.leftovers > 0 {
+        let has_succeeded = report.status == Some(ExitStatus::Code(0));
+        let is_incomplete = has_succeeded && report.has_stopped_work && !self.plan.args.kill_leftovers;
+        if report.leftovers > 0 || is_incomplete {
             let processes = advice::name_leftovers(&self.leftovers, report.leftovers);
-            let advice = advice::for_leftovers(self.plan, &self.leftovers, self.was_told_to_stop);
+            let advice =
+                advice::for_leftovers(self.plan, &self.leftovers, self.was_told_to_stop, is_incomplete);
             self.reporter.note(&format!("{stopped} {processes}, left running by the command{advice}"));
         }
         let outlived = report.reaped_at > guard.valid_until();
@@ -407,7 +410,7 @@ impl<'a> Run<'a> {
             self.reporter.note("the system did not report the exit status of the command");
             exit::FAILURE.into()
         });
-        JobEnd { status, executed: report.executed, lost, timed_out: report.timed_out }
+        JobEnd { status, executed: report.executed, lost, timed_out: report.timed_out, is_incomplete }
     }
 
     /// Records the run, waits for `--hold-at-least`, and releases the locks.

@@ -155,6 +155,15 @@ LEASEHOLD_TICK=never
 
 #[test]
 #[ignore = "needs redis"]
+fn job_may_leave_a_helper_if_its_comment_says_so() {
+    let calendar = owing(&["a"], "# leasehold: --kill-leftovers a\n@hourly sleep 600 & true");
+    let mut runner = Runner::start(&calendar.env, 0);
+    runner.awaits("a has succeeded");
+    runner.stop();
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn helpers_do_not_get_the_variables_and_a_job_with_leftovers_is_told_to_wait() {
     let crontab = r"
 TZ=Asia/Tokyo
@@ -165,7 +174,7 @@ TZ=Asia/Tokyo
     runner.awaits("comment of a, add --wait-for-children");
     runner.stop();
     let history = calendar.env.exits(0, ["jobs", "history", "a"]).stdout;
-    assert!(text(&history).contains("succeeded (its background processes were stopped)"));
+    assert!(text(&history).contains("failed (its background processes were stopped)"));
     let [own, guardian] =
         ["own", "guardian"].map(|file| fs::read_to_string(calendar.env.path(file)).unwrap());
     assert_eq!(own.lines().filter(|line| line.contains("Asia/Tokyo")).collect::<Vec<_>>(), ["TZ=Asia/Tokyo"]);

@@ -99,16 +99,16 @@ fn call_off_schedule_alerts() {
 
 #[test]
 #[ignore = "needs promtool"]
-fn killed_background_work_alerts_until_a_run_leaves_none() {
+fn killed_background_work_alerts_as_a_failure_until_a_run_leaves_none() {
     let env = TestEnv::new();
     let dashboard = Dashboard::start(&env);
     let scrape =
         |value| dashboard.awaits("/metrics", &[&format!(r#"killed{{store="sqlite",lock="x"}} {value}"#)]);
-    env.expect("$L run --record x -c 'sleep 120 &'", 0, "");
+    env.expect("$L run --record x -c 'sleep 120 &'", 121, "");
     let killed = scrape(1);
-    assert_firing(&[(&killed, 1)], &["JobBackgroundKilled x"]);
+    assert_firing(&[(&killed, 3)], &["JobFailed x"]);
     env.expect("$L run --record --wait-for-children x -c 'true &'", 0, "");
-    assert_firing(&[(&killed, 1), (&scrape(0), 1)], &[]);
+    assert_firing(&[(&killed, 3), (&scrape(0), 1)], &[]);
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn alerts_of_jobs_outlast_an_outage_but_not_a_recovery() {
     let run = |job: &str, code| env.expect(&format!("$L run {job}"), code, "");
     calendar.go_to(1);
     run("--record failed -- false", 1);
-    run("--record killed -c 'sleep 120 &'", 0);
+    run("--record --kill-leftovers killed -c 'sleep 120 &'", 0);
     run("--record damaged -- true", 0);
     run("--time-zone UTC --cron '*/5 * * * *' late -- true", 0);
     run("--time-zone UTC --cron @hourly off -- true", 0);
@@ -194,7 +194,7 @@ fn alerts_of_jobs_outlast_an_outage_but_not_a_recovery() {
     calendar.server.stop();
     let down = dashboard.awaits("/metrics", &[r#"up{store="redis"} 0"#]);
 
-    let rest = ["JobBackgroundKilled killed", "JobOffSchedule off", "JobDamaged damaged", "JobsIncomplete"];
+    let rest = ["JobOffSchedule off", "JobDamaged damaged", "JobsIncomplete"];
     let all = [&rest[..], &["JobFailed failed", "JobOverdue late"]].concat();
     // A read fails, or a scrape does.
     for gap in [&*down, ""] {
@@ -203,7 +203,7 @@ fn alerts_of_jobs_outlast_an_outage_but_not_a_recovery() {
         assert_firing(&[(&bad, 3), (gap, 2), (&better, 1)], &rest);
         // An outage neither brings back an alert that has ended, nor starts one.
         assert_firing(&[(&bad, 3), (&better, 1), (gap, 2)], &rest);
-        assert_firing(&[(&bad, 1), (gap, 2)], &["JobBackgroundKilled killed"]);
+        assert_firing(&[(&bad, 1), (gap, 2)], &[]);
         assert_firing(&[(&bad, 1), (&empty, 3), (gap, 2)], &["JobsVanished"]);
     }
     // After a restart of Prometheus, the old series stay visible for a while beside the failed read.

@@ -5,6 +5,7 @@ mod faults;
 mod guardian;
 mod hidepid;
 pub(super) mod inherited;
+mod leftovers;
 mod nested;
 mod pipes;
 mod proc_mounts;

@@ -159,7 +159,7 @@ fn group_is_killed_before_any_process_is_looked_up() {
 fn group_of_a_reaped_command_is_not_killed_because_its_id_can_be_reused() {
     let env = TestEnv::new();
     let run = start_traced(&env, r#"--kill-after 100ms x -c 'trap "" TERM; sleep 100 & echo $$ $PPID'"#);
-    let (_, calls) = finish_traced(&env, run, 0);
+    let (_, calls) = finish_traced(&env, run, 121);
     assert!(calls.contains("SIGKILL") && !calls.contains("kill(-"), "{calls}");
 }
 

@@ -169,7 +169,7 @@ fn ssh_that_is_left_running_gets_advice_on_shared_connections() {
     let env = TestEnv::new();
     let leave = |program| {
         let script = format!("./{program} 120 & until grep -qx {program} /proc/$!/comm; do sleep 0.01; done");
-        env.expect(&format!("ln -s /bin/sleep {program}; $L run x -c '{script}'"), 0, "")
+        env.expect(&format!("ln -s /bin/sleep {program}; $L run x -c '{script}'"), 121, "")
     };
     let errors = leave("ssh");
     assert!(errors.contains("stopped \"ssh\" (pid "), "{errors}");

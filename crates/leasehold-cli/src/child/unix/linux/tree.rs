@@ -27,6 +27,7 @@ use super::procfs::{Stat, children_of, is_dead, is_foreign, name, own_pid, proce
 use crate::child::policy::StopPolicy;
 use crate::child::protocol::SignalTarget;
 use crate::child::survivors::{KillTimer, Survivors};
+use crate::child::unix::session::belongs_to_command;
 use crate::child::unix::wait::NoChildren;
 
 /// The descendants of this process, except for children that it inherited.
@@ -107,6 +108,16 @@ impl ProcessTree {
     /// The pids and names of the members, without the subtree rooted at `hook`.
     pub(crate) fn leftovers(&self, hook: Option<i32>) -> Vec<(i32, String)> {
         self.members_except(hook).into_iter().map(|pid| (pid, name(pid))).collect()
+    }
+
+    /// Whether a member is still doing the command's work.
+    pub(crate) fn is_work(&self, pid: i32) -> bool {
+        belongs_to_command(pid, &self.started.borrow()) && !is_dead(pid)
+    }
+
+    /// Whether the command's group has members that `/proc` cannot show.
+    pub(crate) fn has_unlisted_work(&self) -> bool {
+        is_foreign() && self.started.borrow().first().is_some_and(|&command| has_child_in(command))
     }
 
     /// The pids and names of the members that have not exited.
@@ -192,7 +203,7 @@ impl ProcessTree {
         for &pid in self.started.borrow().iter() {
             let Some(number) = Pid::from_raw(pid) else { continue };
             // Even without its leader, a group keeps its id while an unreaped child is in it.
-            if peek(Id::PGid(unistd::Pid::from_raw(pid))).is_ok() && is_chosen(pid, pid) {
+            if has_child_in(pid) && is_chosen(pid, pid) {
                 let _ = kill_process_group(number, signal);
             }
             if is_child(pid) && group_of(pid).is_some_and(|group| group != pid && is_chosen(pid, group)) {
@@ -345,6 +356,11 @@ fn may_have_children() -> bool {
 /// True if the kernel confirms that the process is an unreaped child of this one.
 fn is_child(pid: i32) -> bool {
     peek(Id::Pid(unistd::Pid::from_raw(pid))).is_ok()
+}
+
+/// True if the kernel confirms that an unreaped child of this process is in the group.
+fn has_child_in(group: i32) -> bool {
+    peek(Id::PGid(unistd::Pid::from_raw(group))).is_ok()
 }
 
 /// Succeeds if an unreaped child matches. Reaps nothing.

@@ -18,6 +18,7 @@ use super::listing::{Entry, processes};
 use crate::child::policy::StopPolicy;
 use crate::child::protocol::Message;
 use crate::child::survivors::{KillTimer, Survivors};
+use crate::child::unix::session::belongs_to_command;
 use crate::child::unix::socket;
 use crate::child::unix::wait::NoChildren;
 
@@ -28,6 +29,8 @@ const MAX_SEARCHES: usize = 4;
 pub(crate) struct ProcessTree {
     /// An empty group is forgotten promptly, because its id can be reused.
     groups: RefCell<BTreeSet<i32>>,
+    /// The command, and then the hooks.
+    started: RefCell<Vec<i32>>,
     foreground: OnceCell<Option<RefCell<Foreground>>>,
     /// Whether every group has been killed, so that no new one can appear.
     is_killed: Cell<bool>,
@@ -70,6 +73,7 @@ impl ProcessTree {
 
     /// Adds the group that a child leads. The first child is the command.
     pub(crate) fn adopt(&self, child: i32) {
+        self.started.borrow_mut().push(child);
         self.change(|groups| groups.extend([child]));
         self.foreground.get_or_init(|| Pid::from_raw(child).and_then(Foreground::new).map(RefCell::new));
     }
@@ -113,6 +117,16 @@ impl ProcessTree {
     pub(crate) fn leftovers(&self, hook: Option<i32>) -> Vec<(i32, String)> {
         let members = self.freeze(Instant::FAR).into_iter().filter(|member| Some(member.group) != hook);
         members.map(|member| (member.pid, member.name)).collect()
+    }
+
+    /// Whether a member is still doing the command's work.
+    pub(crate) fn is_work(&self, pid: i32) -> bool {
+        belongs_to_command(pid, &self.started.borrow())
+    }
+
+    /// Whether the command's group has members, although `ps` has shown none.
+    pub(crate) fn has_unlisted_work(&self) -> bool {
+        self.started.borrow().first().is_some_and(|&command| group_exists(command))
     }
 
     /// The pids and names of all members, unless finding them takes until `until`.
@@ -203,8 +217,7 @@ impl ProcessTree {
     }
 
     fn has_members(&self) -> bool {
-        let exists = |group| test_kill_process_group(group) != Err(Errno::SRCH);
-        self.change(|groups| groups.retain(|&group| Pid::from_raw(group).is_some_and(exists)));
+        self.change(|groups| groups.retain(|&group| group_exists(group)));
         !self.groups.borrow().is_empty()
     }
 
@@ -223,6 +236,10 @@ impl ProcessTree {
         }
         None
     }
+}
+
+fn group_exists(group: i32) -> bool {
+    Pid::from_raw(group).is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH))
 }
 
 /// Adds the groups of the members' descendants.

@@ -1,4 +1,4 @@
-//! Refuses a command whose shell would exit 0 without having done the work.
+//! Refuses a command whose shell would exit before the work is done.
 //!
 //! Cron lets what a line starts in the background finish. Here the lock ends with the shell, so that work is stopped.
 
@@ -9,7 +9,7 @@ const FIX: &str = "add --wait-for-children to the job's \"# leasehold:\" comment
                    needs no lock";
 
 /// Returns a warning if the shell waits for only some of the work. `shell` is the value of `SHELL`, if the file has set
-/// it. `is_allowed` is whether the job's options let background processes outlive the shell.
+/// it. `is_allowed` is whether the job's options say what becomes of background processes.
 pub(super) fn check(command: &str, shell: Option<&str>, is_allowed: bool) -> Result<Option<String>, String> {
     let Some(bare) = unquoted(command) else {
         return Err(

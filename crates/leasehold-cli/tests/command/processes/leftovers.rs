@@ -1,0 +1,66 @@
+//! What a command leaves running by default: stopped work fails the run, and a daemon does not.
+
+use rustix::process::Signal;
+
+use crate::common::{TestEnv, json_lines};
+
+/// Exits only once the daemon has its session.
+const DAEMON: &str =
+    "setsid sh -c \": >up; exec sleep 120\" >/dev/null 2>&1 & until [ -e up ]; do sleep 0.01; done";
+
+#[test]
+fn stopped_work_is_a_failure_that_can_be_retried() {
+    for work in ["sleep 120 &", "echo | tee >(sleep 120) >/dev/null", "timeout 200 sleep 120 &"] {
+        // macOS loses sight of a group whose parent has exited.
+        if cfg!(leasehold_posix) && work.starts_with("timeout") {
+            continue;
+        }
+        let env = TestEnv::new();
+        let job = "$L run --once-per 1year --slot a";
+        let errors = env.expect(&format!("{job} x -- bash -c '{work}'"), 121, "");
+        for part in ["\"sleep\" (pid ", "--wait-for-children", "--leave-running", "--kill-leftovers"] {
+            assert!(errors.contains(part), "{work}: {errors}");
+        }
+        let run = &json_lines(&env.exits(0, ["jobs", "history", "--json", "x"]).stdout)[0];
+        assert!(run["state"] == "failed" && run["code"] == 121, "{run}");
+        env.expect(&format!("{job} x -- echo ran"), 121, "");
+        env.expect(&format!("{job} --retry-failed x -- echo ran"), 0, "ran\n");
+    }
+}
+
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+fn daemon_does_not_fail_the_run_and_does_not_hide_work() {
+    let errors = TestEnv::new().expect(&format!("$L run x -c '{DAEMON}'"), 0, "");
+    assert!(errors.contains("left running") && !errors.contains("failed"), "{errors}");
+    let daemons = format!("for n in 1 2 3 4 5 6; do rm -f up; {DAEMON}; done");
+    let script = format!("ln -s /bin/sleep work; $L run x -c '{daemons}; ./work 120 & {daemons}'");
+    assert!(TestEnv::new().expect(&script, 121, "").contains("stopped \"work\""));
+}
+
+#[test]
+fn own_failure_and_a_signal_keep_their_exit_codes() {
+    let env = TestEnv::new();
+    env.expect("$L run x -c 'sleep 120 & exit 3'", 3, "");
+    let run = env.start(&[], "trap 'sleep 120 & exit 0' TERM; echo; while sleep 0.05; do :; done");
+    run.signal(Signal::TERM);
+    run.exits(0);
+}
+
+#[test]
+fn kill_leftovers_is_a_flag_a_variable_and_a_setting() {
+    let env = TestEnv::new();
+    std::fs::write(env.path("config"), "[run]\nkill-leftovers = true\n").unwrap();
+    for (start, code) in [
+        ("$L run --kill-leftovers", 0),
+        ("LEASEHOLD_KILL_LEFTOVERS=1 $L run", 0),
+        ("$L --config config run", 0),
+        ("$L --config config run --kill-leftovers=no", 121),
+    ] {
+        let errors = env.expect(&format!("{start} x -c 'sleep 120 &'"), code, "");
+        assert!(errors.contains("stopped \""), "{start}: {errors}");
+    }
+    env.expect("$L --config config run --wait-for-children x -c '(sleep 2; echo done) &'", 0, "done\n");
+    env.expect("LEASEHOLD_KILL_LEFTOVERS=perhaps $L run x -- echo ran", 64, "");
+    env.expect("$L run --kill-leftovers --leave-running x -- echo ran", 64, "");
+}
