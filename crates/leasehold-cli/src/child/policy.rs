@@ -36,6 +36,9 @@ pub(crate) struct StopPolicy {
     /// Whether the descendants count as the command's work instead, and may take as long as they need.
     #[serde(default)]
     pub(crate) waits_for_children: bool,
+    /// Whether descendants that were forwarded a SIGTERM may take as long as they need to exit, as the command may.
+    #[serde(default)]
+    pub(crate) waits_for_shutdown: bool,
 }
 
 impl StopPolicy {
@@ -53,6 +56,7 @@ impl StopPolicy {
                 text::duration(ttl)
             ));
         }
+        let waits_for_shutdown = kill_after.is_none();
         let kill_after = kill_after.unwrap_or_else(|| (ttl / 6).min(Duration::from_secs(5)).min(max));
         if kill_after > max {
             return Err(format!(
@@ -64,6 +68,6 @@ impl StopPolicy {
             ));
         }
         let linger = kill_after.min(Duration::from_secs(1));
-        Ok(Self { on_lost, kill_after, margin, linger, waits_for_children: false })
+        Ok(Self { on_lost, kill_after, margin, linger, waits_for_children: false, waits_for_shutdown })
     }
 }

@@ -17,6 +17,8 @@ pub(crate) enum Action {
     Signal(i32),
     /// Send SIGTERM to the processes that have not had one. Many programs abort their cleanup at the second.
     CleanUp,
+    /// Kill the processes that are not [shutting down](Phase::ShuttingDown).
+    KillOthers,
     /// Kill every process. Repeated until none remain.
     Kill,
 }
@@ -29,6 +31,12 @@ enum Phase {
     /// The command has exited, and its descendants have until then to follow.
     Lingering {
         until: Instant,
+    },
+    /// The command has exited, and descendants that were forwarded a SIGTERM stand in for it, together with their
+    /// children. Any others are signalled and killed at these times, each of which is `None` once that is done.
+    ShuttingDown {
+        clean_up_at: Option<Instant>,
+        kill_at: Option<Instant>,
     },
     /// The processes have been signalled.
     Stopping {
@@ -75,7 +83,28 @@ impl StopSchedule {
 
     /// Whether the command, or the descendants that are waited for, may keep working.
     pub(crate) fn is_working(&self) -> bool {
-        matches!(self.phase, Phase::Running | Phase::AwaitingChildren)
+        matches!(self.phase, Phase::Running | Phase::AwaitingChildren | Phase::ShuttingDown { .. })
+    }
+
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        matches!(self.phase, Phase::ShuttingDown { .. })
+    }
+
+    /// Begins or ends the wait for the descendants that were forwarded a SIGTERM. `any_remain` looks for them.
+    #[cfg_attr(windows, allow(dead_code, reason = "SIGTERM ends the whole job at once"))]
+    pub(crate) fn follow_shutdown(&mut self, any_remain: impl Fn() -> bool, now: Instant) {
+        self.phase = match self.phase {
+            Phase::Lingering { until } if self.policy.waits_for_shutdown && any_remain() => {
+                Phase::ShuttingDown { clean_up_at: Some(until), kill_at: None }
+            }
+            Phase::ShuttingDown { clean_up_at, kill_at } if !any_remain() => match (clean_up_at, kill_at) {
+                (Some(until), _) => Phase::Lingering { until },
+                (None, Some(kill_at)) => Phase::Stopping { kill_at: kill_at.min(self.kill_time()) },
+                // They may have left processes of their own.
+                (None, None) => Phase::Lingering { until: now.plus(self.policy.linger) },
+            },
+            other => other,
+        };
     }
 
     /// The status to report. The command's success does not count if the wait for its descendants was cut short.
@@ -147,7 +176,7 @@ impl StopSchedule {
         self.end_wait(match action {
             Action::Signal(number) => number,
             Action::CleanUp => OnLost::TERM,
-            Action::Kill => OnLost::KILL,
+            Action::Kill | Action::KillOthers => OnLost::KILL,
         });
         let kill_at = now.plus(self.policy.kill_after).min(self.kill_time());
         let too_late = action == Action::Kill || kill_at <= now;
@@ -166,7 +195,10 @@ impl StopSchedule {
 
     /// When to report the descendants that are still awaited.
     pub(crate) fn reminder_time(&self) -> Instant {
-        if self.phase == Phase::AwaitingChildren { self.remind_at } else { Instant::FAR }
+        match self.phase {
+            Phase::AwaitingChildren | Phase::ShuttingDown { .. } => self.remind_at,
+            _ => Instant::FAR,
+        }
     }
 
     /// Whether to report them now. True at most once.
@@ -181,8 +213,15 @@ impl StopSchedule {
     /// Advances to `now` and returns the action that is due.
     pub(crate) fn due(&mut self, now: Instant) -> Option<Action> {
         match self.phase {
-            Phase::Running | Phase::AwaitingChildren | Phase::Lingering { .. } if now >= self.stop_time() => {
-                self.stop(now)
+            _ if !self.is_stopping() && now >= self.stop_time() => self.stop(now),
+            Phase::ShuttingDown { clean_up_at: Some(at), .. } if now >= at => {
+                let kill_at = Some(now.plus(self.policy.kill_after));
+                self.phase = Phase::ShuttingDown { clean_up_at: None, kill_at };
+                Some(Action::CleanUp)
+            }
+            Phase::ShuttingDown { kill_at: Some(at), .. } if now >= at => {
+                self.phase = Phase::ShuttingDown { clean_up_at: None, kill_at: None };
+                Some(Action::KillOthers)
             }
             Phase::Lingering { until } if now >= until => {
                 self.begin_stop(now);
@@ -202,6 +241,9 @@ impl StopSchedule {
         match self.phase {
             Phase::Running | Phase::AwaitingChildren => self.stop_time(),
             Phase::Lingering { until } => until.min(self.stop_time()),
+            Phase::ShuttingDown { clean_up_at, kill_at } => {
+                clean_up_at.or(kill_at).unwrap_or(Instant::FAR).min(self.stop_time())
+            }
             Phase::Stopping { kill_at } => kill_at,
             Phase::Killing => now.plus(StopPolicy::KILL_INTERVAL),
         }
@@ -246,6 +288,7 @@ mod tests {
             margin: Duration::from_secs(1),
             linger: Duration::from_secs(2),
             waits_for_children: false,
+            waits_for_shutdown: true,
         };
         StopSchedule::new(policy, at(130))
     }
@@ -320,6 +363,45 @@ mod tests {
             assert_eq!(schedule.next(at(100)), at(124), "a forwarded signal starts no timer");
             schedule.command_ended(at(ended));
             assert!((ended..130).any(|now| schedule.due(at(now)) == Some(Action::Kill)), "{ended}");
+        }
+    }
+
+    /// The command has exited at 100, and a descendant is still handling its SIGTERM.
+    fn shutting_down() -> StopSchedule {
+        let mut schedule = schedule(TERM);
+        schedule.interrupt(OnLost::TERM, at(99));
+        schedule.command_ended(at(100));
+        schedule.follow_shutdown(|| true, at(100));
+        schedule
+    }
+
+    fn actions(schedule: &mut StopSchedule, seconds: std::ops::Range<u64>) -> Vec<(u64, Action)> {
+        seconds.filter_map(|now| Some((now, schedule.due(at(now))?))).collect()
+    }
+
+    #[test]
+    fn shutdown_lasts_while_the_lease_does_and_other_leftovers_are_stopped_as_usual() {
+        let mut schedule = shutting_down();
+        schedule.renewed(at(1000));
+        let others = [(102, Action::CleanUp), (107, Action::KillOthers)];
+        let all = [(994, Action::Signal(15)), (999, Action::Kill)];
+        assert_eq!(actions(&mut schedule, 100..1000), [others, all].concat());
+        assert!(schedule.cut_short());
+
+        let mut schedule = shutting_down();
+        assert_eq!(schedule.time_up(at(101)), Some(Action::Signal(15)));
+        schedule.follow_shutdown(|| true, at(101));
+        assert_eq!(actions(&mut schedule, 101..107), [(106, Action::Kill)]);
+    }
+
+    #[test]
+    fn what_a_shutdown_leaves_is_killed_before_the_lease_expires() {
+        for ended in 101..129 {
+            let mut schedule = shutting_down();
+            actions(&mut schedule, 100..ended);
+            schedule.follow_shutdown(|| false, at(ended));
+            let kills = actions(&mut schedule, ended..130).into_iter().filter(|it| it.1 == Action::Kill);
+            assert!(kills.map(|it| it.0).min().is_some_and(|killed| killed <= ended + 7), "{ended}");
         }
     }
 

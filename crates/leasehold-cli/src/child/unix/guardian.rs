@@ -154,6 +154,7 @@ impl Guardian {
                 self.report();
                 return Ok(());
             }
+            self.schedule.follow_shutdown(|| self.tree.is_shutting_down(), clock::now());
             if let Some(action) = self.schedule.due(clock::now()) {
                 self.act(action);
             }
@@ -230,7 +231,7 @@ impl Guardian {
     /// Starts the next hook, unless one is running or the command is finishing. A hook that fails to start is
     /// skipped.
     fn run_next_hook(&mut self) {
-        if self.hook.is_some() || !self.schedule.is_working() {
+        if self.hook.is_some() || !self.schedule.is_working() || self.schedule.is_shutting_down() {
             return;
         }
         let Some(Hook { script, variables }) = self.hooks.pop_front() else { return };
@@ -265,7 +266,11 @@ impl Guardian {
         }
         let kill_at = self.schedule.next(clock::now());
         let signal = match action {
+            Action::CleanUp if self.schedule.is_shutting_down() => {
+                return self.tree.signal_others(Signal::TERM);
+            }
             Action::CleanUp => return self.tree.clean_up(kill_at),
+            Action::KillOthers => return self.tree.signal_others(Signal::KILL),
             Action::Signal(number) => Signal::from_named_raw(number).unwrap_or(Signal::TERM),
             Action::Kill => Signal::KILL,
         };
@@ -278,6 +283,13 @@ impl Guardian {
 
     fn report_leftovers(&mut self) {
         let mut left = self.tree.leftovers(self.hook);
+        if self.schedule.is_shutting_down() {
+            let spared = self.tree.shutting_down();
+            left.retain(|(pid, _)| !spared.contains(pid));
+            if left.is_empty() {
+                return;
+            }
+        }
         // Work comes first, because only a few processes are named.
         left.sort_by_cached_key(|&(pid, _)| !self.tree.is_work(pid));
         let has_work =

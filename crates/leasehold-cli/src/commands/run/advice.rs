@@ -25,7 +25,7 @@ pub(super) fn for_leftovers(
     has_failed: bool,
 ) -> String {
     if was_told_to_stop {
-        return "; if a program needs more time to stop, start it with `exec` or raise --kill-after".into();
+        return "; if a program needs more time to stop, raise --kill-after".into();
     }
     if plan.args.leave_running || plan.args.wait_for_children || plan.args.kill_leftovers {
         return String::new();
@@ -49,6 +49,16 @@ pub(super) fn for_leftovers(
     } else {
         format!("; {place}add {wait}, or --leave-running for a service{ssh}")
     }
+}
+
+/// The reminder of a process that keeps the lock held after the command has exited.
+pub(super) fn for_awaited(pid: i32, name: &str, was_told_to_stop: bool) -> String {
+    let why = if was_told_to_stop {
+        "which has not exited after SIGTERM (--kill-after limits this wait)"
+    } else {
+        "left running by the command (--wait-for-children)"
+    };
+    format!("still waiting for {}, {why}", describe_process(pid, name))
 }
 
 /// The warning for a job that exited 0 after a termination signal.

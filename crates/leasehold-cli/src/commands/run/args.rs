@@ -25,7 +25,8 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) lock: LockArgs,
 
-    /// The time between signalling the command and killing it [default: 5s, or a sixth of the TTL if
+    /// The time between signalling the command and killing it. If set, it also limits the wait for processes that outlive
+    /// the command after a forwarded SIGTERM [default: 5s, or a sixth of the TTL if
     /// that is shorter]
     #[arg(short, long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) kill_after: Option<Duration>,

@@ -21,7 +21,7 @@ use super::plan::{Call, RunPlan};
 use super::{advice, loss, unstartable};
 use crate::child::{
     self, Descriptor, GuardianConfig, GuardianHandle, Hook, Message, OnLost, Report, RunnerContext,
-    SignalEvent, Signals, Survivors, describe_process,
+    SignalEvent, Signals, Survivors,
 };
 use crate::exit::{self, ExitStatus, Failure};
 use crate::lock::acquire::{acquire_again, acquire_locks, register, termination_status, unless_terminated};
@@ -310,10 +310,7 @@ impl<'a> Run<'a> {
     /// Only on a terminal: under cron, any output becomes a mail.
     fn report_awaited(&self, pid: i32, name: &str) {
         if io::stderr().is_terminal() {
-            self.reporter.still_waiting(&format!(
-                "still waiting for {}, left running by the command (--wait-for-children)",
-                describe_process(pid, name)
-            ));
+            self.reporter.still_waiting(&advice::for_awaited(pid, name, self.was_told_to_stop));
         }
     }
 

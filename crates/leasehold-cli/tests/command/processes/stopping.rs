@@ -55,6 +55,41 @@ fn wrapped_program_gets_one_term_and_is_killed_if_it_stays() {
     }
 }
 
+/// With this TTL, leftovers are killed two seconds after the command has exited.
+const BRISK: [&str; 2] = ["--ttl", "6s"];
+
+#[test]
+fn wrapped_program_may_take_its_time_after_term_and_keeps_the_lock() {
+    let helper = r#"sh -c 'trap "bash program helper; exit 1" TERM; echo $$ > terms.pid; sleep 120 & wait'; echo next"#;
+    let runs = [("bash program terms; echo next", "terms"), (helper, "helper")];
+    let runs = runs.map(|(script, saver)| (start(&BRISK, script), saver));
+    for ((env, run, _), saver) in runs {
+        run.signal(Signal::TERM);
+        eventually("the shell is reaped", || state(parse_pid(&run.first_line)).is_none());
+        let pid = parse_pid(&env.await_file(&format!("{saver}.pid")));
+        env.await_renewals(6);
+        assert!(is_alive(pid) && !env.is_free(), "{saver}");
+        fs::write(env.path("done"), "").unwrap();
+        assert_eq!(run.finish(), (Some(143), "saved\n".into(), String::new()));
+        assert_eq!([lines(&env, "terms"), lines(&env, "helper")], [usize::from(saver == "terms"), 0]);
+    }
+}
+
+#[test]
+#[cfg_attr(leasehold_posix, ignore = "needs Linux")]
+fn daemon_is_killed_during_that_time_and_a_loss_ends_it() {
+    let (env, run, pid) = start(&BRISK, "setsid bash program daemon & bash program terms; echo next");
+    let daemon = parse_pid(&env.await_file("daemon.pid"));
+    send_term(&env, &run);
+    eventually("the daemon is killed", || !is_alive(daemon));
+    env.await_renewals(2);
+    assert!(is_alive(pid));
+    assert_eq!(lines(&env, "terms"), 1);
+    env.remove_lock();
+    run.exits(123);
+    assert!(!is_alive(pid));
+}
+
 #[test]
 #[cfg_attr(leasehold_posix, ignore = "needs Linux")]
 fn cleanup_reaches_a_daemon_but_not_the_command_of_an_inner_run() {

@@ -8,7 +8,7 @@
 //!   Such a process is signalled once it is our own child, which it becomes when its ancestors have been killed.
 //! - If it belongs to another pid namespace, only the command, the hooks and their groups are signalled.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, LazyCell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -259,16 +259,55 @@ impl ProcessTree {
 
     /// Like `terminate` with SIGTERM, but spares the members that have had one.
     pub(crate) fn clean_up(&self, _kill_at: Instant) {
+        let had_term = self.recipients_of_term();
+        self.signal_chosen(Signal::TERM, |pid, group| !had_term(pid, group));
+        self.signal(Signal::CONT, None);
+    }
+
+    /// Whether a member that was forwarded a SIGTERM has yet to exit.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        let is_unlisted = is_foreign() && self.group_had_term.get().is_some_and(has_child_in);
+        is_unlisted || !self.shutting_down().is_empty()
+    }
+
+    /// Those members, and their descendants, on which they may depend to save their work.
+    pub(crate) fn shutting_down(&self) -> HashSet<i32> {
+        let mut found = HashSet::new();
+        if self.had_term.borrow().is_empty() && self.group_had_term.get().is_none() {
+            return found;
+        }
+        let had_term = self.recipients_of_term();
+        for pid in self.members() {
+            if !found.contains(&pid)
+                && group_of(pid).is_some_and(|group| had_term(pid, group))
+                && !is_dead(pid)
+            {
+                found.extend(self.members_from(vec![pid], None));
+            }
+        }
+        found
+    }
+
+    /// Like `terminate`, but spares the members that are shutting down.
+    pub(crate) fn signal_others(&self, signal: Signal) {
+        let had_term = self.recipients_of_term();
+        // The list of members comes first, or a child that starts after this search would not be spared.
+        let spared = LazyCell::new(|| self.shutting_down());
+        self.signal_chosen(signal, |pid, group| !spared.contains(&pid) && !had_term(pid, group));
+        self.signal(Signal::CONT, None);
+    }
+
+    /// Tells by a member's pid and group whether it was forwarded a SIGTERM.
+    fn recipients_of_term(&self) -> impl Fn(i32, i32) -> bool {
         // A process may have become hidden or visible since then.
         let is_same =
             |pid, then: Option<u64>| then.zip(start_time(pid)).is_none_or(|(then, now)| then == now);
-        let is_noted = |pid, group| {
+        let is_noted = move |pid, group| {
             self.group_had_term.get() == Some(group)
                 || self.had_term.borrow().get(&pid).is_some_and(|&then| is_same(pid, then))
         };
         let inner = if self.has_met_hidden.get() { self.inner_targets(is_noted) } else { Targets::default() };
-        self.signal_chosen(Signal::TERM, |pid, group| !is_noted(pid, group) && !inner.contains(pid, group));
-        self.signal(Signal::CONT, None);
+        move |pid, group| is_noted(pid, group) || inner.contains(pid, group)
     }
 
     /// Where inner runs have forwarded a SIGTERM, given the pids and groups that have had one. Hidden processes can

@@ -159,6 +159,31 @@ impl ProcessTree {
         self.terminate_except(self.had_term.get(), Signal::TERM, kill_at);
     }
 
+    /// Whether that group still has members.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.had_term.get().is_some_and(|group| self.groups.borrow().contains(&group))
+    }
+
+    /// Those members.
+    pub(crate) fn shutting_down(&self) -> BTreeSet<i32> {
+        let members = processes(Instant::FAR).into_iter().filter(|it| Some(it.group) == self.had_term.get());
+        members.map(|member| member.pid).collect()
+    }
+
+    /// Like `terminate`, but spares the group that is shutting down.
+    pub(crate) fn signal_others(&self, signal: Signal) {
+        self.freeze(Instant::FAR);
+        self.signal_except(self.had_term.get(), signal);
+    }
+
+    /// Signals all groups but one, and resumes them all.
+    fn signal_except(&self, spared: Option<i32>, signal: Signal) {
+        for &group in self.groups.borrow().iter().filter(|&&group| Some(group) != spared) {
+            self.signal(signal, Some(group));
+        }
+        self.signal(Signal::CONT, None);
+    }
+
     fn terminate_except(&self, spared: Option<i32>, signal: Signal, kill_at: Instant) {
         self.note_termination();
         if !self.is_killed.get() {
@@ -168,10 +193,7 @@ impl ProcessTree {
             self.signal(Signal::KILL, None);
             self.is_killed.set(true);
         } else {
-            for &group in self.groups.borrow().iter().filter(|&&group| Some(group) != spared) {
-                self.signal(signal, Some(group));
-            }
-            self.signal(Signal::CONT, None);
+            self.signal_except(spared, signal);
         }
     }
 
