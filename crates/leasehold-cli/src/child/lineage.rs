@@ -29,12 +29,16 @@ pub(crate) fn name_runner(guardian: &mut Command) {
 /// an ancestor counts. `parents` gives the parent of each process.
 pub(super) fn enclosing_runners(parents: impl FnOnce() -> HashMap<u32, u32>) -> Vec<String> {
     let Ok(runners) = std::env::var(RUNNERS) else { return Vec::new() };
-    let parents = parents();
-    // Reused pids can form a loop.
-    let line = std::iter::successors(Some(std::process::id()), |pid| parents.get(pid).copied());
-    let ancestors: Vec<String> = line.skip(1).take(parents.len()).map(|pid| format!("{pid}:")).collect();
+    let ancestors: Vec<String> = ancestors(&parents()).map(|pid| format!("{pid}:")).collect();
     let is_ancestor = |runner: &&str| ancestors.iter().any(|pid| runner.starts_with(pid));
     runners.split(' ').filter(is_ancestor).map(str::to_owned).collect()
+}
+
+/// The ancestors of this process, given the parent of each.
+pub(super) fn ancestors(parents: &HashMap<u32, u32>) -> impl Iterator<Item = u32> {
+    let line = std::iter::successors(Some(std::process::id()), |pid| parents.get(pid).copied());
+    // Reused pids can form a loop.
+    line.skip(1).take(parents.len())
 }
 
 /// No runner is known to do nothing but wait for this process.

@@ -19,6 +19,10 @@ impl Process {
         Ok(Self(receiver))
     }
 
+    pub(crate) fn has_exited(&self) -> bool {
+        *self.0.borrow()
+    }
+
     pub(crate) async fn exited(&self) {
         let _ = self.0.clone().wait_for(|has_exited| *has_exited).await;
     }

@@ -7,6 +7,7 @@ use std::io::{self, Read as _, Write as _};
 use std::process::Stdio;
 
 use rustix::fs::{FileType, fstat};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::helper::{self, HOLDER};
 use super::system::inherited_descriptors;
@@ -48,4 +49,9 @@ pub(crate) fn close_output() -> io::Result<()> {
         rustix::stdio::dup2_stderr(&null)?;
     }
     Ok(rustix::stdio::dup2_stdout(&null)?)
+}
+
+/// Sends SIGTERM to the script for which the holder has held the lock.
+pub(crate) fn terminate(pid: i32) -> io::Result<()> {
+    Ok(kill_process(Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?, Signal::TERM)?)
 }

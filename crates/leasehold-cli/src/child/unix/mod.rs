@@ -37,7 +37,7 @@ use crate::output::log;
 
 pub(crate) use self::{
     cron::{CallHandle, Requests, capture_output, has_writer, reap_children},
-    detach::{close_output, start_holder},
+    detach::{close_output, start_holder, terminate},
     files::{is_world_readable, is_world_writable, make_world_readable, release_stdio},
     guardian_handle::{GuardianHandle, start_error},
     program::{command_for, exec, find as find_program, os_string, shell},
@@ -46,8 +46,8 @@ pub(crate) use self::{
         number as signal_number, survive_file_size_limit, suspend_job,
     },
     system::{
-        check_system_calls, enclosing_runners, identity, open_descriptor, own_identity, relation_to,
-        run_front, waiting_runners, watch_process,
+        check_system_calls, enclosing_runners, identity, is_ancestor, open_descriptor, own_identity,
+        relation_to, run_front, waiting_runners, watch_process,
     },
     terminal::TerminalSettings,
     user::{home, is_user, user_name},

@@ -145,3 +145,12 @@ pub(crate) fn start_holder(_: &[OsString]) -> io::Result<u8> {
 pub(crate) fn close_output() -> io::Result<()> {
     Err(cannot_detach())
 }
+
+/// Only a detached hold asks, and there is none.
+pub(crate) fn is_ancestor(_: i32) -> bool {
+    false
+}
+
+pub(crate) fn terminate(_: i32) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}

@@ -35,7 +35,8 @@ pub(crate) struct HoldArgs {
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
     pub(crate) parent: Option<i32>,
 
-    /// Return once the lock is held, and keep it in the background until the --parent exits
+    /// Return once the lock is held, and keep it in the background until the --parent exits. If the lock is lost,
+    /// send SIGTERM to that process, provided that it is an ancestor of this one
     #[arg(long, requires = "parent")]
     pub(crate) detach: bool,
 
@@ -68,7 +69,8 @@ pub(crate) enum HoldOnAsk {
 
 const HOLD_HELP: &str = "\
 Prints the name and the fencing token of each lock, separated by a tab. Releases on INT, TERM, HUP or QUIT, \
-or when the parent exits. Unlike `leasehold run`, it stops nothing if the lock is lost.
+or when the parent exits. If the lock is lost, only --detach stops anything: it sends SIGTERM to the calling script, \
+but not to the program that the script is running.
 
 With --stdin, start the work after the line with the token, and close the input once the work has ended. Any \
 further output, or its end, means that the lock is lost. --cron, --once-per and --record need --stdin: write the work's \
@@ -122,7 +124,9 @@ pub(crate) async fn run(store: &str, args: &HoldArgs, starter: Option<i32>) -> R
         Ok(starter) => starter,
         Err(error) => return Ok(reporter.failed(&format!("--detach: {error}"), exit::FAILURE)),
     };
-    let caller = Caller { parent, starter, input: args.stdin.then(Input::watch).transpose()? };
+    // Only now: once the starter has exited, this process has other ancestors.
+    let script = args.parent.filter(|&pid| args.detach && child::is_ancestor(pid));
+    let caller = Caller { parent, script, starter, input: args.stdin.then(Input::watch).transpose()? };
     let work = acquire_and_hold(store, &lock, &caller, recording, args.on_ask, &reporter);
     Ok(instrumented("hold", &args.metrics, &lock.names, &reporter, Box::pin(work)).await)
 }
@@ -184,11 +188,26 @@ async fn exited(process: Option<&Process>) {
 /// Whom the lock is held for.
 struct Caller {
     parent: Option<Process>,
+    /// The parent's pid, if it has started this detached hold, and so has no other way to learn of a loss.
+    script: Option<i32>,
     starter: Option<Process>,
     input: Option<Input>,
 }
 
 impl Caller {
+    /// Sends SIGTERM to the script, if there is one. Returns what to add to the message about the loss.
+    fn stop_script(&self) -> String {
+        // After its exit, the pid may be another process's.
+        let is_running = self.parent.as_ref().is_some_and(|parent| !parent.has_exited());
+        let Some(pid) = self.script.filter(|_| is_running) else { return String::new() };
+        match child::terminate(pid) {
+            Ok(()) => format!("; sent SIGTERM to the script (pid {pid})"),
+            Err(error) => {
+                format!("; the script (pid {pid}) goes on, because it cannot be signalled ({error})")
+            }
+        }
+    }
+
     /// Resolves to the reason once the lock is no longer needed. Cancel safe.
     async fn gone(&self) -> &'static str {
         if let Some(input) = &self.input {
@@ -243,8 +262,9 @@ impl Holding<'_> {
                         // First, because the report can wait for the store.
                         self.reporter.output("lost\n".into());
                     }
+                    let stopped = self.caller.stop_script();
                     let evidence = evidence(&self.locks, guard, Some(&name));
-                    let message = format!("the lock {name} is lost: {why}{evidence}");
+                    let message = format!("the lock {name} is lost: {why}{stopped}{evidence}");
                     self.reporter.event("lost", json!({ "reason": why.to_string() }), Some(message));
                     self.report_break(guard, &name, why).await;
                     break true;

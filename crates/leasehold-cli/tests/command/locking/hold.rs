@@ -1,12 +1,13 @@
 //! `hold`: until a signal, the end of another process or of its input, or the loss of the lock.
 
 use std::io::{BufRead as _, Write as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, Command, Stdio};
 
 use leasehold_chaos::servers::RedisServer;
 use rustix::process::Signal;
 
-use crate::common::{Running, TestEnv, expect_line, send, text};
+use crate::common::{Running, TestEnv, eventually, expect_line, send, text};
 
 fn sleeper() -> Child {
     Command::new("sleep").arg("1000").spawn().unwrap()
@@ -199,4 +200,35 @@ fn stopped_job_is_freed_when_it_has_written_its_code() {
     close_with(holding, "1").exits(123);
     assert!(stop.wait().unwrap().success() && env.is_free());
     assert!(text(&env.exits(0, ["jobs", "history", "x", "--json"]).stdout).contains(r#""code":1,"#));
+}
+
+#[test]
+fn lost_lock_sends_term_to_the_script_that_has_detached_it() {
+    let steps = "hold x --ttl 6s --parent $$ --detach 2>log || exit; until [ -e stop ]; do sleep 0.05; done";
+    for (trap, signal, code) in [("", Some(15), None), ("trap ': >stop' TERM;", None, Some(0))] {
+        let env = TestEnv::new();
+        let mut script = Running::start(env.script("sh", &format!("{trap} \"$0\" {steps}")));
+        env.remove_lock();
+        eventually("the script ends", || script.child.try_wait().unwrap().is_some());
+        let status = script.child.wait().unwrap();
+        assert_eq!((status.signal(), status.code()), (signal, code));
+        assert!(
+            env.await_file("log").contains(&format!("sent SIGTERM to the script (pid {})", script.pid()))
+        );
+    }
+}
+
+#[test]
+fn lost_lock_sends_nothing_to_a_stranger_or_without_detach() {
+    for hold in ["--parent $other --detach", "--parent $$"] {
+        let env = TestEnv::new();
+        let script = format!(
+            "sleep 100 >/dev/null 2>&1 & other=$!; $L hold x --ttl 6s {hold} 2>log
+             until grep -q 'is lost' log; do sleep 0.05; done; kill -KILL $other; wait $other; echo $?"
+        );
+        let script = Running::start(env.shell(&script));
+        env.remove_lock();
+        let (code, printed, _) = script.finish();
+        assert_eq!((code, printed.as_str()), (Some(0), "137\n"), "{hold}");
+    }
 }

@@ -28,6 +28,10 @@ pub(crate) fn enclosing_runners() -> Vec<String> {
     ancestors.filter(|&pid| is_helper(pid, GUARDIAN)).filter_map(parent).filter_map(identity).collect()
 }
 
+pub(crate) fn is_ancestor(pid: i32) -> bool {
+    std::iter::successors(parent(own_pid()), |&pid| parent(pid)).any(|ancestor| ancestor == pid)
+}
+
 /// The enclosing runners whose commands do nothing but wait for this process.
 pub(crate) fn waiting_runners() -> Vec<String> {
     let (mut runners, mut child) = (Vec::new(), own_pid());

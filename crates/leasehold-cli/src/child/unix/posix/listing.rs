@@ -1,5 +1,6 @@
 //! Other processes. POSIX has no call that lists them, only the utility `ps`.
 
+use std::collections::HashMap;
 use std::io::{self, Read as _};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
@@ -86,8 +87,16 @@ fn parse(mut line: &str) -> Option<Entry> {
 
 /// The identities of the runners whose guardians would stop this process.
 pub(crate) fn enclosing_runners() -> Vec<String> {
+    lineage::enclosing_runners(parents)
+}
+
+pub(crate) fn is_ancestor(pid: i32) -> bool {
+    lineage::ancestors(&parents()).any(|ancestor| ancestor.cast_signed() == pid)
+}
+
+fn parents() -> HashMap<u32, u32> {
     let link = |entry: Entry| (entry.pid.cast_unsigned(), entry.parent.cast_unsigned());
-    lineage::enclosing_runners(|| processes(Instant::FAR).into_iter().map(link).collect())
+    processes(Instant::FAR).into_iter().map(link).collect()
 }
 
 /// Starts watching a process, which exists until its parent has reaped it. Fails if it does not exist.

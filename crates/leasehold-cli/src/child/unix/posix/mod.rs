@@ -13,7 +13,7 @@ pub(crate) use self::{
     descriptors::{inherited_descriptors, note_inherited_descriptors, open_descriptor},
     dispositions::{die_with_parent, forbid_core_dump, ignored_among, is_pending},
     foreground::run_front,
-    listing::{check_system_calls, enclosing_runners, watch_process},
+    listing::{check_system_calls, enclosing_runners, is_ancestor, watch_process},
     packets::{RECEIVE_FLAGS, SEND_FLAGS, close_on_exec, receive_packet, send_packet, socket_pair},
     tree::ProcessTree,
     wakeups::Wakeups,
