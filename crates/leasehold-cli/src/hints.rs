@@ -19,7 +19,7 @@ const BREAK: &str = "`leasehold show NAME` prints the holder's token; then: leas
 const SUBCOMMANDS: &[Guess] = &[
     (
         &["lock", "trylock", "try-lock", "mutex", "take"],
-        "`leasehold run NAME -- COMMAND` locks for a command, and `leasehold acquire NAME` until `release`",
+        "`leasehold run NAME -- COMMAND` locks for a command, and `leasehold acquire NAME --ttl 30m` until `release`",
     ),
     (&["exec", "with"], RUN),
     (

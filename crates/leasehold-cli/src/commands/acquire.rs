@@ -23,7 +23,7 @@ use crate::output::{log, print, text};
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
-#[command(after_help = ACQUIRE_HELP)]
+#[command(after_help = ACQUIRE_HELP, mut_arg("ttl", |ttl| ttl.help(TTL_HELP).hide_default_value(true)))]
 pub(crate) struct AcquireArgs {
     #[command(flatten)]
     pub(crate) lock: LockArgs,
@@ -32,6 +32,9 @@ pub(crate) struct AcquireArgs {
     #[arg(long)]
     pub(crate) json: bool,
 }
+
+const TTL_HELP: &str = "How long the lock stays held, unless it is renewed or released. Required, here or in the \
+                        configuration";
 
 const ACQUIRE_HELP: &str = "\
 Prints one line per lock with three tab-separated columns: name, fencing token and handle. Any process can \
@@ -46,11 +49,16 @@ Exit codes:
 
 Examples:
   handle=$(leasehold acquire deploy --ttl 10m --beyond-grace | cut -f3)
-  leasehold renew --ttl 10m --beyond-grace \"$handle\" && make deploy; leasehold release \"$handle\"";
+  leasehold renew \"$handle\" && make deploy; leasehold release \"$handle\"";
 
 pub(crate) async fn run(store: &str, args: &AcquireArgs) -> Result<ExitStatus, Failure> {
-    let info = ProcessInfo::this_process(ACQUIRE, false);
+    let info = ProcessInfo { ttl: Some(args.lock.ttl), ..ProcessInfo::this_process(ACQUIRE, false) };
     let lock = LockRequest::check(&args.lock, info).map_err(Failure::Flags)?;
+    if !args.lock.is_ttl_given {
+        return Err(Failure::usage(
+            "nothing renews a lock from `acquire`, so it needs a TTL that outlasts the work: add one, such as --ttl 30m",
+        ));
+    }
     Ok(acquire_and_print(store, &lock, args.json).await.err().unwrap_or(ExitStatus::Code(0)))
 }
 

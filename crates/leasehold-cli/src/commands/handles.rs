@@ -7,11 +7,12 @@ use std::time::Duration;
 use clap::Args;
 use leasehold::admin::Handle;
 use leasehold::store::{Name, Renewal};
-use leasehold::{Connector, Error, ErrorKind, Result, clock};
+use leasehold::{Connector, Error, ErrorKind, Locks, Result, clock};
 use serde_json::json;
 
 use crate::lock::acquire::long_ttl_warning;
 use crate::lock::connect::connect;
+use crate::lock::process_info::ProcessInfo;
 use crate::lock::release::{RETRY_LIMIT, describe_release, release_handle};
 use crate::output::json::{self, millis};
 use crate::output::{log, text};
@@ -24,9 +25,9 @@ pub(crate) struct RenewArgs {
     #[arg(required = true, value_name = "HANDLE")]
     pub(crate) handles: Vec<OsString>,
 
-    /// The new TTL, counted from now; a lease is never shortened
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
-    pub(crate) ttl: Duration,
+    /// The new TTL, counted from now; a lease is never shortened [default: the TTL that `acquire` was given]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    pub(crate) ttl: Option<Duration>,
 
     /// Allow a --ttl above the grace in the store's URL. After a restart or failover, the lock can then get a second holder
     #[arg(long)]
@@ -85,22 +86,27 @@ struct HandleResult {
 pub(crate) async fn renew(store: &str, args: &RenewArgs) -> Result<(String, u8)> {
     let handles = handles(&args.handles)?;
     let locks = crate::inspect::connect(store).await?;
-    if let Some(warning) = long_ttl_warning(&locks, args.ttl) {
+    let mut ttls = Vec::new();
+    for handle in &handles {
+        ttls.push(match args.ttl {
+            Some(ttl) => Ok(Some(ttl)),
+            None => unless_invalid(original_ttl(&locks, handle).await)?,
+        });
+    }
+    let longest = ttls.iter().flatten().flatten().max();
+    if let Some(warning) = longest.and_then(|ttl| long_ttl_warning(&locks, *ttl)) {
         log(&warning);
     }
+    // `acquire` has already accepted the lock's own TTL.
+    let is_beyond_grace = args.beyond_grace || args.ttl.is_none();
     let mut outcomes = Vec::new();
-    for handle in &handles {
-        let result = if args.beyond_grace {
-            locks.renew_beyond_grace(handle, args.ttl).await
-        } else {
-            locks.renew(handle, args.ttl).await
-        };
-        // This error would repeat for every handle.
-        if let Err(error) = &result
-            && error.kind() == ErrorKind::Invalid
-        {
-            return Err(error.clone());
-        }
+    for (handle, ttl) in handles.iter().zip(ttls) {
+        let result = unless_invalid(match ttl {
+            Ok(Some(ttl)) if is_beyond_grace => locks.renew_beyond_grace(handle, ttl).await,
+            Ok(Some(ttl)) => locks.renew(handle, ttl).await,
+            Ok(None) => Ok(Renewal::Lost),
+            Err(error) => Err(error),
+        })?;
         let name = handle.name();
         outcomes.push(match result {
             Ok(Renewal::Renewed(left)) => HandleResult {
@@ -113,6 +119,31 @@ pub(crate) async fn renew(store: &str, args: &RenewArgs) -> Result<(String, u8)>
         });
     }
     Ok(summarise(&handles, outcomes, args.json))
+}
+
+/// The TTL that `acquire` has left in the lock's record, or `None` if the lock is lost.
+async fn original_ttl(locks: &Locks, handle: &Handle) -> Result<Option<Duration>> {
+    let view = locks.show(handle.name().as_bytes()).await?;
+    match view.holders().find(|holder| holder.has_claim(handle.claim_id())).map(ProcessInfo::holder) {
+        Some(ProcessInfo { ttl: Some(ttl), .. }) => return Ok(Some(ttl)),
+        Some(_) => {}
+        // A view can miss a holder, as on a quorum with nodes down. Only a renewal can tell that it is lost.
+        None => {
+            if locks.renew(handle, locks.guarantees().least_ttl).await? == Renewal::Lost {
+                return Ok(None);
+            }
+        }
+    }
+    let unknown = Error::invalid("the lock's record does not show a TTL from `leasehold acquire`");
+    Err(unknown.for_name(handle.name()).advise("say how long to renew it for, such as --ttl 30m"))
+}
+
+/// An invalid argument ends the command, whereas any other error concerns only one handle.
+fn unless_invalid<T>(result: Result<T>) -> Result<Result<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::Invalid => Err(error),
+        other => Ok(other),
+    }
 }
 
 pub(crate) async fn release(store: &str, args: &ReleaseArgs) -> Result<(String, u8)> {

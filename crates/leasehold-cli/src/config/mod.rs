@@ -46,22 +46,19 @@ pub(crate) fn parse(argv: &[OsString]) -> Result<(Cli, Settings), ParseError> {
         with_defaults(&settings, Cli::parser()).try_get_matches_from(argv)?
     };
     let mut cli = Cli::from_arg_matches(&matches)?;
-    if !is_on_command_line(&matches, "ttl") && settings.found.iter().all(|found| found.setting.id() != "ttl")
-    {
-        fit_default_ttl(&mut cli);
+    let is_ttl_given =
+        is_on_command_line(&matches, "ttl") || settings.found.iter().any(|found| found.setting.id() == "ttl");
+    if let Some(lock) = cli.command.lock_args() {
+        lock.is_ttl_given = is_ttl_given;
+        // A job's deadlines are set before it connects, so the default is cut to the store's grace here.
+        if !is_ttl_given
+            && let Some(grace) =
+                cli.store.as_ref().and_then(|url| leasehold::Connector::new(url).shortest_grace())
+        {
+            lock.ttl = lock.ttl.min(grace);
+        }
     }
     Ok((cli, settings))
-}
-
-/// Cuts the TTL to the store's grace, if the subcommand renews it. A job's deadlines are set before it connects.
-fn fit_default_ttl(cli: &mut Cli) {
-    if !matches!(cli.command, crate::cli::Command::Acquire(_))
-        && let Some(lock) = cli.command.lock_args()
-        && let Some(grace) =
-            cli.store.as_ref().and_then(|url| leasehold::Connector::new(url).shortest_grace())
-    {
-        lock.ttl = lock.ttl.min(grace);
-    }
 }
 
 /// Recreates the error from escaped arguments, because it quotes them and they may be untrusted.

@@ -64,9 +64,13 @@ pub(crate) struct LockArgs {
     verbose: bool,
 
     /// The length of the lease, and so the longest that others wait after a crash. The lease is renewed ten
-    /// times per TTL. For run and hold, the default is at most the grace in the store's URL
+    /// times per TTL. The default is at most the grace in the store's URL
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse::duration)]
     pub(crate) ttl: Duration,
+
+    /// Whether that is from the command line or the configuration.
+    #[arg(skip)]
+    pub(crate) is_ttl_given: bool,
 
     /// Allow a --ttl above the grace in the store's URL. After a restart or failover, the lock can then get a second holder
     #[arg(long)]

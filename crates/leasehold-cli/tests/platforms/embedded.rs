@@ -34,9 +34,9 @@ fn lease_runs_down_while_no_process_is_alive() {
     let left = Duration::from_millis(machine.show()["holder"]["remaining_ms"].as_u64().unwrap());
     let used = Duration::from_secs(600).saturating_sub(left);
     assert!(used >= Duration::from_secs(2) && used <= clock::now().since(before), "{used:?}");
-    machine.exits(124, &["acquire", "x", "-n"]);
+    machine.exits(124, &["acquire", "--ttl=30s", "x", "-n"]);
     machine.exits(0, &["release", line.trim().rsplit('\t').next().unwrap()]);
-    machine.exits(0, &["acquire", "x", "-n"]);
+    machine.exits(0, &["acquire", "--ttl=30s", "x", "-n"]);
 }
 
 /// Each machine adds to a number in a file several times, under the lock `x`.
@@ -67,7 +67,7 @@ fn absolute_path_works_in_every_spelling() {
     let path = machine.path("locks.db").display().to_string();
     let slashes = path.replace('\\', "/");
     for store in [format!("sqlite:{path}"), format!("sqlite:///{}", slashes.trim_start_matches('/'))] {
-        Machine::native().with_store(&store).exits(124, &["acquire", "x", "-n"]);
+        Machine::native().with_store(&store).exits(124, &["acquire", "--ttl=30s", "x", "-n"]);
     }
 }
 

@@ -56,7 +56,7 @@ fn windows_and_linux_exclude_each_other_on_redis() {
     let [linux, windows] = [Machine::native(), windows()].map(|machine| machine.with_store(&redis.url()));
     for (holder, other) in [(&linux, &windows), (&windows, &linux)] {
         let line = holder.exits(0, &["acquire", "x", "--ttl", "10m"]);
-        other.exits(124, &["acquire", "x", "-n"]);
+        other.exits(124, &["acquire", "--ttl=30s", "x", "-n"]);
         other.exits(0, &["release", line.trim().rsplit('\t').next().unwrap()]);
     }
     count_together(&[&linux, &windows]);

@@ -33,7 +33,7 @@ fn defaults_fit_the_recommended_grace() {
         assert_eq!(env.expect(&format!("$L run {flags} x -- echo ran"), 0, "ran\n"), "");
     }
     env.expect("$L run --once-per 1d --slot a x -- echo ran", 0, "");
-    env.expect(r#"h=$($L acquire x) && $L renew "$h" >/dev/null && $L release "$h""#, 0, "");
+    env.expect(r#"h=$($L acquire --ttl=30s x) && $L renew "$h" >/dev/null && $L release "$h""#, 0, "");
 
     let holder = env.hold(&["x"]);
     let token = holder.first_line.split('\t').nth(1).unwrap();
@@ -129,8 +129,8 @@ fn first_command_starts_a_grace_and_outlasts_it() {
         server.cli(&["FLUSHALL"]);
         assert_has(&env.expect(script, 0, printed), "grace period");
     }
-    // Nothing renews the first, and the second was chosen.
-    for script in ["$L acquire x", "LEASEHOLD_TTL=30s $L run x -- true"] {
+    // A TTL that was chosen is not cut.
+    for script in ["$L acquire --ttl=30s x", "LEASEHOLD_TTL=30s $L run x -- true"] {
         assert_has(&env.expect(script, 64, ""), "--beyond-grace");
     }
 }

@@ -35,8 +35,8 @@ fn other_processes_renew_and_release_by_handle(env: &TestEnv) {
     assert_eq!((name.as_str(), token), ("x", &holder["token"].to_string()));
     assert_eq!((&holder["label"], &holder["owner"]), (&"freeze".into(), &"unit 7".into()));
     env.exits(124, ["run", "-n", "x", "--", "true"]);
-    env.exits(9, ["acquire", "-n", "-E", "9", "x"]);
-    assert_eq!(env.run(["acquire", "-n", "--quiet-if-busy", "x"]).stdout, b"");
+    env.exits(9, ["acquire", "--ttl=30s", "-n", "-E", "9", "x"]);
+    assert_eq!(env.run(["acquire", "--ttl=30s", "-n", "--quiet-if-busy", "x"]).stdout, b"");
 
     let renewed = env.run(["renew", "--ttl", "5m", handle]);
     assert_eq!((renewed.status.code(), text(&renewed.stdout)), (Some(0), "x\t5m\n"), "{renewed:?}");
@@ -65,6 +65,49 @@ fn other_processes_renew_and_release_by_handle(env: &TestEnv) {
     assert_eq!(other.terminate().0, Some(143));
 }
 
+on_every_store!(renewal_defaults_to_the_ttl_of_acquire; via with_env; gate redis);
+
+fn renewal_defaults_to_the_ttl_of_acquire(env: &TestEnv) {
+    let handles = ["10m", "20m"].map(|ttl| lines(&env.run(["acquire", ttl, "--ttl", ttl]))[0][2].clone());
+    // The second round shows that a renewal keeps the record.
+    for _ in 0..2 {
+        let renewed = env.exits(0, ["renew", "--json", &handles[0], &handles[1]]);
+        let minutes = json_lines(&renewed.stdout)
+            .into_iter()
+            .map(|it| it["remaining_ms"].as_u64().unwrap().div_ceil(60_000));
+        assert_eq!(minutes.collect::<Vec<_>>(), [10, 20]);
+    }
+    assert!(!text(&env.run(["show", "10m"]).stdout).contains("ttl-ms"));
+    env.exits(0, ["release", &handles[0]]);
+    env.exits(123, ["renew", &handles[0]]);
+}
+
+#[test]
+fn bare_renewal_restores_the_whole_ttl() {
+    let env = TestEnv::new();
+    let handle = lines(&env.run(["acquire", "x", "--ttl", "1h"]))[0][2].clone();
+    let expiry = || {
+        let database = rusqlite::Connection::open(env.path("locks.db")).unwrap();
+        database.query_row("SELECT max(expires) FROM locks", [], |row| row.get::<_, i64>(0)).unwrap()
+    };
+    let before = expiry();
+    env.exits(0, ["renew", &handle]);
+    assert!(expiry() > before);
+}
+
+#[test]
+fn ttl_that_is_not_known_is_asked_for() {
+    let env = TestEnv::new();
+    assert!(env.expect("$L acquire x", 64, "").contains("--ttl 30m"));
+    assert!(env.is_free());
+    let handle = pollster::block_on(async {
+        let locks = leasehold::connect(&env.url()).await.unwrap();
+        locks.mutex("x").lock().await.unwrap().hand_over().await.unwrap()
+    });
+    assert!(env.expect(&format!("$L renew {handle}"), 64, "").contains("--ttl 30m"));
+    env.expect(&format!("$L renew --ttl 1h {handle}"), 0, "x\t1h\n");
+}
+
 on_every_store! {
     unrenewed_handle_expires; via with_env; gate redis;
     except consul: "its shortest TTL is 10 s";
@@ -84,13 +127,13 @@ on_every_store! {
 }
 
 fn several_locks_are_acquired_atomically_and_released_from_stdin(env: &TestEnv) {
-    let busy = lines(&env.run(["acquire", "b"]))[0].clone();
-    let none = env.run(["acquire", "-w", "50ms", "c", "b", "a"]);
+    let busy = lines(&env.run(["acquire", "--ttl=30s", "b"]))[0].clone();
+    let none = env.run(["acquire", "--ttl=30s", "-w", "50ms", "c", "b", "a"]);
     assert_eq!((none.status.code(), text(&none.stdout)), (Some(124), ""));
     assert!(is_free(env, "a") && is_free(env, "c"));
     env.exits(0, ["release", &busy[2]]);
 
-    let all = env.run(["acquire", "c", "b", "a", "c", "--json"]);
+    let all = env.run(["acquire", "--ttl=30s", "c", "b", "a", "c", "--json"]);
     let objects = json_lines(&all.stdout);
     assert_eq!(
         objects.iter().map(|object| object["name"].as_str().unwrap()).collect::<Vec<_>>(),
@@ -120,7 +163,7 @@ fn several_locks_are_acquired_atomically_and_released_from_stdin(env: &TestEnv) 
 #[test]
 fn corrupted_handle_is_rejected_before_connecting() {
     let env = TestEnv::new();
-    let taken = lines(&env.run(["acquire", "x y"]))[0].clone();
+    let taken = lines(&env.run(["acquire", "--ttl=30s", "x y"]))[0].clone();
     let handle = &taken[2];
     assert!(handle.contains("x%20y"), "{handle}");
     let nowhere = ["--store", &format!("redis://127.0.0.1:{}", closed_port())];
@@ -135,8 +178,8 @@ fn corrupted_handle_is_rejected_before_connecting() {
     env.exits(125, [&nowhere[..], &["renew", handle]].concat());
     for invalid in [
         &["acquire"][..],
-        &["acquire", ""],
-        &["acquire", "leasehold:x"],
+        &["acquire", "--ttl=30s", ""],
+        &["acquire", "--ttl=30s", "leasehold:x"],
         &["acquire", "x", "--ttl", "2years"],
         &["renew"],
         &["release"],
@@ -167,7 +210,7 @@ fn failed_detach_releases_all_locks() {
     let direct = TestEnv::with_store(server.url());
     let env = TestEnv::with_store(proxy.url());
     // Load the scripts into the server.
-    let warm = lines(&env.run(["acquire", "x", "y"]));
+    let warm = lines(&env.run(["acquire", "--ttl=30s", "x", "y"]));
     env.exits(0, ["release", &warm[0][2], &warm[1][2]]);
     // The first command for the lock acquires it and the second detaches it.
     let cut =
@@ -188,7 +231,7 @@ fn lock_is_not_reported_free_if_detach_and_release_fail() {
     let direct = TestEnv::with_store(server.url());
     let env = TestEnv::with_store(format!("{}?timeout=4s", proxy.url()));
     // Load the scripts into the server.
-    let warm = lines(&direct.run(["acquire", "x"]));
+    let warm = lines(&direct.run(["acquire", "--ttl=30s", "x"]));
     direct.exits(0, ["release", &warm[0][2]]);
     // The first command for the lock acquires it and the second detaches it.
     let handed =
@@ -211,7 +254,7 @@ fn detached_lock_is_not_reported_free_if_its_release_fails() {
     let direct = TestEnv::with_store(server.url());
     let env = TestEnv::with_store(proxy.url());
     // Load the scripts into the server.
-    let warm = lines(&direct.run(["acquire", "x", "y"]));
+    let warm = lines(&direct.run(["acquire", "--ttl=30s", "x", "y"]));
     direct.exits(0, ["release", &warm[0][2], &warm[1][2]]);
     let is_of_y = |command: &leasehold_chaos::proxy::Command| command.is_script() && command.mentions("y");
     let taken = proxy.inject(Fault::HoldReply, is_of_y);
@@ -237,7 +280,7 @@ fn detached_lock_is_not_reported_free_if_its_release_fails() {
 fn interrupted_acquire_leaves_the_queue() {
     let env = TestEnv::new();
     let holder = env.start(&[], "echo; exec sleep 100");
-    let mut waiter = env.spawn(["acquire", "x"]);
+    let mut waiter = env.spawn(["acquire", "--ttl=30s", "x"]);
     env.await_waiters(1);
     send(waiter.id().cast_signed(), Signal::INT);
     assert_eq!(waiter.wait().unwrap().signal(), Some(2));

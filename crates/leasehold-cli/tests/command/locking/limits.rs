@@ -48,7 +48,7 @@ fn local_store_can_be_forbidden() {
     assert!(!env.path(".local").exists());
     env.expect(&format!("{cron} --store {} run x -- echo ran", server.url()), 0, "ran\n");
     env.expect(&format!("{cron} run --local-store allow x -- echo ran"), 0, "ran\n");
-    env.expect("LEASEHOLD_LOCAL_STORE=deny $L acquire x", 64, "");
+    env.expect("LEASEHOLD_LOCAL_STORE=deny $L acquire --ttl=30s x", 64, "");
     assert!(text(&env.run(["--local-store", "deny", "ls"]).stderr).contains("forbids sqlite:/"));
     let ring = format!("ring:?node={}&node=memory:", server.url());
     assert!(
@@ -101,7 +101,7 @@ fn huge_duration_works_or_is_a_usage_error() {
 
 #[test]
 fn too_many_names_cause_a_failed_event() {
-    for (verb, command) in [("run", "-- true"), ("hold", ""), ("acquire", "")] {
+    for (verb, command) in [("run", "-- true"), ("hold", ""), ("acquire", "--ttl=30s")] {
         let errors = TestEnv::new().expect(&format!("$L {verb} --json $(seq 65537) {command}"), 64, "");
         let last = json_lines(errors.as_bytes()).pop().unwrap();
         assert!(last["event"] == "failed" && last["code"] == 64, "{verb}");

@@ -18,7 +18,7 @@ fn full_queue_is_busy() {
         let output = refused(124, line);
         assert!(text(&output.stderr).contains("its queue is full"), "{output:?}");
     }
-    env.exits(124, ["acquire", "--max-queue", "0", "x"]);
+    env.exits(124, ["acquire", "--ttl=30s", "--max-queue", "0", "x"]);
     refused(9, "run -E 9 x -- false");
     assert_eq!(text(&refused(0, "run --quiet-if-busy x -- false").stderr), "");
     let events = json_lines(&refused(124, "run --json x -- false").stderr);

@@ -400,8 +400,8 @@ fn hold_takes_a_permit_of_each_name() {
     let env = TestEnv::new();
     let parent = std::process::id().to_string();
     let holds = [(); 2].map(|()| env.launch(["hold", "--permits", "2", "-n", "x", "y", "--parent", &parent]));
-    env.exits(124, ["acquire", "--permits", "2", "-n", "y"]);
-    env.exits(124, ["acquire", "--shared", "-n", "x"]);
+    env.exits(124, ["acquire", "--ttl=30s", "--permits", "2", "-n", "y"]);
+    env.exits(124, ["acquire", "--ttl=30s", "--shared", "-n", "x"]);
     for hold in holds {
         assert_eq!(hold.terminate().0, Some(0));
     }

@@ -14,7 +14,7 @@ on_every_store! {
 }
 
 fn take_gets_all_of_its_permits_or_none(env: &TestEnv) {
-    env.exits(0, ["acquire", "--permits", "6", "--take", "2", "x"]);
+    env.exits(0, ["acquire", "--ttl=30s", "--permits", "6", "--take", "2", "x"]);
     let holding = env.hold(&["--permits", "6", "--take", "2", "x"]);
     env.expect("$L run -n --permits 6 --take 3 x -- true", 124, "");
     env.expect("$L run -n --permits 6 --take 2 x -- $L run -n --permits 6 x -- true", 124, "");
@@ -75,7 +75,11 @@ fn command_is_stopped_when_its_number_is_lost() {
     let run = env.start(&["--permits", "2", "--numbered", "--ttl", "5s", "--owner", "job"], NUMBER);
     env.expect("$L break x:permit:0 --expect-owner job --reason test --delay 0 >/dev/null", 0, "");
     assert!(run.exits(123).contains("x:permit:0 is lost"));
-    env.expect("$L acquire x:permit:0 >/dev/null; $L run -n --permits 1 --numbered x -- true", 124, "");
+    env.expect(
+        "$L acquire --ttl=30s x:permit:0 >/dev/null; $L run -n --permits 1 --numbered x -- true",
+        124,
+        "",
+    );
     assert!(env.is_free());
 }
 

@@ -10,7 +10,7 @@ fn explicit_wait_covers_a_store_that_is_down_at_the_start() {
     let (env, mut server) = (TestEnv::new(), RedisServer::start());
     let store = server.url();
     server.kill9();
-    for command in [&["run", "x", "--", "true"][..], &["acquire", "x"], &["hold", "x"]] {
+    for command in [&["run", "x", "--", "true"][..], &["acquire", "--ttl=30s", "x"], &["hold", "x"]] {
         let output = env.exits(125, [&["--store", &store], command].concat());
         assert!(!text(&output.stderr).contains("waiting"), "{output:?}");
         let wait = [&["--store", &store, command[0], "-w", "300ms"], &command[1..]].concat();
@@ -71,7 +71,7 @@ fn waiters_print_a_line_every_minute_unless_they_are_quiet() {
     let mut loud = [
         env.spawn(["run", "-w", "150s", "x", "--", "true"]),
         env.spawn(["run", "--json", "-w", "150s", "x", "--", "true"]),
-        env.spawn(["--store", &down, "acquire", "-w", "150s", "x"]),
+        env.spawn(["--store", &down, "acquire", "--ttl=30s", "-w", "150s", "x"]),
         env.spawn(["wait", "x", "--free", "-w", "150s"]),
         env.spawn(["ask", "x", "--why", "a test", "-w", "150s"]),
     ];

@@ -40,7 +40,7 @@ fn patterns_work_in_ls_show_and_ask_and_a_literal_name_wins() {
 #[ignore = "needs script"]
 fn ls_fits_eighty_columns_and_the_long_form_cuts_nothing() {
     let (env, name, wide) = (TestEnv::new(), "n".repeat(200) + ":7", "漢".repeat(30));
-    env.exits(0, ["acquire", &name, "--owner", &"o".repeat(60), "--label", &wide]);
+    env.exits(0, ["acquire", "--ttl=30s", &name, "--owner", &"o".repeat(60), "--label", &wide]);
     assert!(text(&env.run(["ls"]).stdout).contains(&name), "names are not truncated in a pipe");
     let short = env.shell("NO_COLOR=1 script -qec 'stty cols 80; $L ls' /dev/null").output().unwrap().stdout;
     let columns = text(&short).lines().map(|line| line.chars().count() + line.matches('漢').count());

@@ -95,7 +95,7 @@ fn name_with_a_stray_character_gets_one_warning_and_stays_a_different_lock() {
         (0, &["run", "-nq", "x\r", " y", "--", "true"][..]),
         (0, &["run", "--explain", "x\r", "--", "true"]),
         (124, &["hold", "-n", "x\r", "x"]),
-        (124, &["acquire", "-n", "x\r", "x"]),
+        (124, &["acquire", "--ttl=30s", "-n", "x\r", "x"]),
         (0, &["show", "x\r"]),
         (0, &["wait", "--free", "x\r"]),
         (1, &["check", "--token", "1", "x\r"]),

@@ -46,7 +46,7 @@ fn nested_run_of_the_same_lock_fails_at_once() {
     for inner in [
         &["run", "-w", "5s", "x", "--", "true"][..],
         &["hold", "-w", "5s", "x"],
-        &["acquire", "-w", "5s", "x"],
+        &["acquire", "--ttl=30s", "-w", "5s", "x"],
     ] {
         let output = env.exits(125, [&["run", "x", "--", LEASEHOLD], inner].concat());
         let message = text(&output.stderr);
@@ -80,7 +80,7 @@ fn waiting_for_the_scripts_own_hold_fails_at_once(env: &TestEnv) {
     for (at, inner) in [
         "$L run $x -- true; exit",
         "exec $L run --shared $x -- true",
-        "$L run other$x -- sh -c \"$L acquire $x\"; exit",
+        "$L run other$x -- sh -c \"$L acquire --ttl=30s $x\"; exit",
         "$L hold $x --parent $$ --detach; exit",
     ]
     .iter()

@@ -51,7 +51,7 @@ fn observe(writer: &TestEnv, reader: &TestEnv, meanwhile: impl FnOnce()) {
 
 /// Anybody who can read a lock sees the handle of its break, but only a writer can use it.
 pub(super) fn reader_cannot_end_a_break(writer: &TestEnv, reader: &TestEnv) {
-    writer.exits(0, ["acquire", "--owner", "stuck", "repair"]);
+    writer.exits(0, ["acquire", "--ttl=30s", "--owner", "stuck", "repair"]);
     writer
         .launch(["break", "repair", "--expect-owner", "stuck", "--reason", "why", "--delay", "10m"])
         .terminate();

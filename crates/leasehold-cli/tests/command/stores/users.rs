@@ -190,7 +190,7 @@ fn inherited_home_that_is_closed_is_passed_over_only_if_the_store_is_set() {
 fn database_works_under_a_umask_that_restricts_its_owner() {
     let script = r"for mask in 177 277 777; do
         install -d -o 41001 $mask; export HOME=$PWD/$mask L
-        as 41001 41001 bash -c 'umask $0; $L acquire x > /dev/null; $L run -w 1 x -- true; echo $?; $L run y -c umask' $mask
+        as 41001 41001 bash -c 'umask $0; $L acquire --ttl=30s x > /dev/null; $L run -w 1 x -- true; echo $?; $L run y -c umask' $mask
     done";
     as_root(script, "124\n0177\n124\n0277\n124\n0777\n");
 }

@@ -422,5 +422,5 @@ fn run_defaults_apply_to_acquire_but_not_to_renew() {
     let handle = taken[0]["handle"].as_str().unwrap();
     let renewed = json_of(&leasehold(&env, file, &[], &["renew", handle, "--json"]).output().unwrap());
     let left = renewed[0]["remaining_ms"].as_u64().unwrap();
-    assert!(left <= 30_000, "{renewed:?}");
+    assert!(left <= 5_000, "{renewed:?}");
 }

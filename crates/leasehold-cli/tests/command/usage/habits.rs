@@ -5,7 +5,7 @@ use crate::common::{TestEnv, json_lines, text};
 #[test]
 fn options_of_flock_work() {
     let env = TestEnv::new();
-    env.exits(0, ["acquire", "-s", "x"]);
+    env.exits(0, ["acquire", "--ttl=30s", "-s", "x"]);
     for (flags, code) in [
         ("-sn", 0),
         ("-x -s --nb", 0),
@@ -16,7 +16,7 @@ fn options_of_flock_work() {
         env.expect(&format!("$L run {flags} x --command true"), code, "");
     }
     env.exits(124, ["hold", "-x", "--verbose", "--timeout", "0", "x"]);
-    let acquired = env.exits(0, ["acquire", "-x", "--verbose", "y"]);
+    let acquired = env.exits(0, ["acquire", "--ttl=30s", "-x", "--verbose", "y"]);
     assert!(text(&acquired.stderr).starts_with("leasehold: acquired y after "));
     assert!(env.expect("$L run --verbose z -- true", 0, "").contains("acquired z"));
     assert!(env.expect("$L run -u x -- true", 64, "").contains("leasehold release"));
@@ -28,7 +28,9 @@ fn number_after_nonblock_gets_a_warning_and_is_still_locked() {
     let env = TestEnv::new();
     let errors = env.expect("$L run -n 3 job -- printenv LEASEHOLD_NAMES", 0, "3\njob\n");
     assert!(errors.contains("warning: ") && errors.contains("--permits 3"), "{errors}");
-    assert!(env.expect("$L acquire --json a -n 4 >/dev/null", 0, "").starts_with("{\"event\":\"note\""));
+    assert!(
+        env.expect("$L acquire --ttl=30s --json a -n 4 >/dev/null", 0, "").starts_with("{\"event\":\"note\"")
+    );
     for intended in ["-n 3 -- true", "-n 3 17 -- true", "--nonblock 3 job -- true", "job -- true -n 3"] {
         assert_eq!(env.expect(&format!("$L run {intended}"), 0, ""), "", "{intended}");
     }
@@ -113,9 +115,10 @@ fn warning_of_a_program_comes_on_every_path() {
     let events = json_lines(&env.exits(0, ["run", "--json", "job", "sh", "--", "true"]).stderr);
     assert!(events[0]["message"].as_str().unwrap().contains("job -- sh ..."), "{events:?}");
     assert!(
-        env.expect("$L acquire a -- true >/dev/null", 0, "").contains("only `leasehold run` takes a command")
+        env.expect("$L acquire --ttl=30s a -- true >/dev/null", 0, "")
+            .contains("only `leasehold run` takes a command")
     );
-    assert_eq!(env.expect("$L acquire -- sh >/dev/null", 0, ""), "");
+    assert_eq!(env.expect("$L acquire --ttl=30s -- sh >/dev/null", 0, ""), "");
 }
 
 #[test]
@@ -147,7 +150,7 @@ fn no_corrected_line_hands_the_choice_of_locks_to_the_command() {
 fn and_adds_a_lock() {
     let env = TestEnv::new();
     env.expect("$L run a --and sh --and b --and a -- printenv LEASEHOLD_NAMES", 0, "a\nsh\nb\n");
-    let handles = env.exits(0, ["acquire", "a", "--and", "b"]);
+    let handles = env.exits(0, ["acquire", "--ttl=30s", "a", "--and", "b"]);
     assert_eq!(text(&handles.stdout).lines().count(), 2);
     env.exits(124, ["hold", "-n", "c", "--and", "b"]);
 }
@@ -155,7 +158,9 @@ fn and_adds_a_lock() {
 #[test]
 fn relative_path_as_a_name_gets_a_warning() {
     let env = TestEnv::new();
-    for line in ["run ./import -- true", "run a --and ../import -- true", "acquire ./other >/dev/null"] {
+    for line in
+        ["run ./import -- true", "run a --and ../import -- true", "acquire --ttl=30s ./other >/dev/null"]
+    {
         let errors = env.expect(&format!("$L {line}"), 0, "");
         assert!(errors.contains("warning: .") && errors.contains("use a fixed name"), "{line}: {errors}");
     }
