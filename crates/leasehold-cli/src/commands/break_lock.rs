@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use leasehold::admin::{Break, Broken, Handle, Holder, LockView, RENEWALS_PER_TTL};
+use leasehold::admin::{Break, Broken, Handle, Holder, LockView};
 use leasehold::store::Name;
-use leasehold::{FencingToken, Locks, Result, internal};
+use leasehold::{Error, FencingToken, Locks, Result, internal};
 use serde_json::{Value, json};
 
 use crate::inspect::pattern::Pattern;
@@ -36,8 +36,8 @@ pub(crate) struct BreakArgs {
     #[arg(long, value_name = "TEXT", value_parser = parse::reason)]
     pub(crate) reason: String,
 
-    /// How long the holder has to stop before the lock passes on [default: the rest of its lease, at least
-    /// 15s; less for leases over a minute]
+    /// How long the holder has to stop before the lock passes on [default: the rest of its lease, or on Consul
+    /// its TTL; at least 15s]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) delay: Option<Duration>,
 
@@ -51,9 +51,8 @@ Use this only for a stuck holder; try `leasehold ask` first. The holder notices 
 `leasehold run` then stops its command. `break` waits for the delay and passes the lock on. If interrupted, \
 the lock passes on two seconds after the delay (later on Consul).
 
-A holder that is frozen or cut off stops only when its lease expires. If that is more than a minute away, \
-pass it as --delay. Consul does not report when a lease expires, so the default there is 1m. If the TTL is \
-longer, pass the TTL, even for a healthy holder.
+The default delay also covers a holder that is frozen or cut off, which stops only when its lease expires. Pass a \
+shorter one only if you know that the holder has stopped.
 
 To repair before the queue goes on, pass a long --delay, and interrupt `break`. It prints a handle, except on \
 a quorum: `leasehold renew` extends the delay, and `leasehold release` ends it. Release it only once the \
@@ -73,10 +72,6 @@ Examples:
 
 /// The lower bound of the default `--delay`.
 const MIN_DELAY: Duration = Duration::from_secs(15);
-/// Leases up to this length are waited out in full, so that even a frozen or partitioned holder has stopped.
-const MAX_FULL_WAIT: Duration = Duration::from_secs(60);
-/// How long a notified holder needs to stop: the default `--kill-after`, plus slack for a slow machine.
-const STOP_TIME: Duration = Duration::from_secs(7);
 
 /// Prints the result right away, then waits out the delay.
 pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Result<()>, u8)> {
@@ -89,11 +84,21 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
         return Ok((print_ambiguity(args, &name, &matches), exit::MISMATCH));
     }
     let expected = matches.first().copied();
-    // The store compares the token again, so a lock that changes hands in between is left alone.
-    let token = args.expect_token.map(FencingToken::new).or_else(|| expected?.token);
+    // The store compares the token again, so a lock that changes hands in between is left alone. A holder that the view
+    // lacks has an unknown lease, and needs --delay.
+    let given = args.expect_token.filter(|_| args.delay.is_some()).map(FencingToken::new);
+    let token = given.or_else(|| expected?.token);
     let holder = expected.or(view.holder.as_ref()).cloned();
-    let remaining = holder.as_ref().and_then(|holder| holder.remaining);
-    let delay = args.delay.unwrap_or_else(|| safe_delay(remaining).max(MIN_DELAY));
+    let lease = expected.and_then(internal::longest_lease_left);
+    let delay = match (args.delay, lease) {
+        (Some(delay), _) => delay,
+        (None, Some(lease)) => lease.max(MIN_DELAY),
+        (None, None) if expected.is_some() => {
+            let unknown = Error::invalid("nothing was done, because the store does not report when this lease ends");
+            return Err(unknown.for_name(&name).advise("pass the holder's TTL as the delay, such as --delay 30s"));
+        }
+        (None, None) => MIN_DELAY,
+    };
     let reply = match (token, holder) {
         (Some(token), _) => {
             let user = operator();
@@ -105,7 +110,7 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
     };
     let (other, refusal) = match reply {
         Broken::Broken(broken) => {
-            let warning = (delay < safe_delay(remaining)).then(|| short_delay_warning(delay, remaining));
+            let warning = short_delay_warning(delay, lease);
             return Ok((finish(args, &view, broken, warning).await, 0));
         }
         Broken::NotHeld => (None, format!("nobody holds {name}")),
@@ -230,32 +235,14 @@ fn print_ambiguity(args: &BreakArgs, name: &Name, matches: &[&Holder]) -> std::i
     print_result(args, name, matches.first().copied(), &text, json!({ "tokens": tokens }))
 }
 
-/// How long a holder with `remaining` left on its lease (`None` if unknown) may need to notice a break and
-/// stop.
-fn safe_delay(remaining: Option<Duration>) -> Duration {
-    remaining.map_or(MAX_FULL_WAIT, |remaining| {
-        remaining.min(MAX_FULL_WAIT.max(time_to_notice(remaining).saturating_add(STOP_TIME)))
-    })
-}
-
-/// An upper bound on the time until a connected holder next renews. That is at most 1.1 intervals, and a lease
-/// renewed this often has nearly its full TTL left. Counting 70 % of the renewals adds about a third as slack.
-fn time_to_notice(remaining: Duration) -> Duration {
-    remaining / (RENEWALS_PER_TTL * 7 / 10)
-}
-
-fn short_delay_warning(delay: Duration, remaining: Option<Duration>) -> String {
-    let lease = remaining.map_or_else(
-        || "this store does not report when its lease expires".to_owned(),
-        |remaining| {
-            format!(
-                "it notices within {}, or within {} if it is cut off; consider a longer --delay",
-                text::duration(time_to_notice(remaining)),
-                text::duration(remaining)
-            )
-        },
-    );
-    format!("{} from now the holder may not have stopped: {lease}", text::duration(delay))
+/// A warning if the holder may trust its `lease` for longer than the delay.
+fn short_delay_warning(delay: Duration, lease: Option<Duration>) -> Option<String> {
+    let why = match lease {
+        Some(lease) if delay >= lease => return None,
+        Some(lease) => format!("its lease can last another {}", text::duration(lease)),
+        None => "this store does not report when its lease expires".to_owned(),
+    };
+    Some(format!("{} from now the holder may not have stopped: {why}", text::duration(delay)))
 }
 
 fn print_result(
@@ -274,31 +261,4 @@ fn print_result(
         format!("{text}\n")
     };
     print(&line)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn safe_delay_covers_a_short_lease_or_the_time_to_notice_and_stop() {
-        let seconds = Duration::from_secs;
-        for (remaining, delay) in
-            [(0, 0), (20, 20), (60, 60), (61, 60), (120, 60), (371, 60), (700, 107), (3600, 514 + 7 + 1)]
-        {
-            let safe = safe_delay(Some(seconds(remaining)));
-            assert!(safe <= seconds(delay) && safe + seconds(1) > seconds(delay), "{remaining}: {safe:?}");
-            // The longest renewal interval of a lease with that much left.
-            assert!(
-                time_to_notice(seconds(remaining)) >= seconds(remaining) / (RENEWALS_PER_TTL - 1) * 11 / 10,
-                "{remaining}"
-            );
-        }
-        assert_eq!(safe_delay(None), seconds(60));
-        assert_eq!(safe_delay(Some(Duration::MAX)), Duration::MAX / 7 + STOP_TIME);
-        assert!(
-            short_delay_warning(Duration::ZERO, None)
-                .starts_with("0s from now the holder may not have stopped: ")
-        );
-    }
 }

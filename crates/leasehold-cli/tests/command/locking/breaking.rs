@@ -163,17 +163,24 @@ fn announced_delay(env: &TestEnv, ttl: &str, flags: &[&str]) -> (u64, String) {
 
 #[test]
 fn default_delay_lasts_until_the_holder_must_have_stopped() {
-    // The delay is the remaining lease up to a minute. For longer leases it is a minute, or the time until
-    // the next renewal and the kill if that is longer. A slow machine reports slightly less.
-    for (ttl, min, max) in [
-        ("6s", 10_000, 15_000),
-        ("30s", 20_000, 30_000),
-        ("2m", 50_000, 60_000),
-        ("20m", 1_200_000 * 11 / 100 + 6_000, 1_200_000 / 7 + 7_000),
-    ] {
+    // A slow machine reports slightly less.
+    for (ttl, min, max) in [("6s", 10_000, 15_000), ("30s", 20_000, 30_000), ("20m", 1_100_000, 1_200_000)] {
         let (free_in, message) = announced_delay(&TestEnv::new(), ttl, &[]);
         assert!((min..=max).contains(&free_in), "--ttl {ttl}: {free_in} ms, {message}");
         assert!(!message.contains("may not have stopped"), "{message}");
+    }
+}
+
+on_every_store!(default_delay_covers_a_long_lease; via with_env; gate redis consul);
+
+fn default_delay_covers_a_long_lease(env: &TestEnv) {
+    for (name, mode) in [("alone", "-x"), ("reader", "-s")] {
+        let taken = env.exits(0, ["acquire", name, mode, "--ttl", "1m", "--owner", "ci"]);
+        env.exits(0, ["renew", "--ttl", "30m", text(&taken.stdout)]);
+        let breaker = env.launch(["break", name, "--expect-owner", "ci", "--reason", "why", "--json"]);
+        let free_in = parse_json(breaker.first_line.as_bytes())["free_in_ms"].as_u64().unwrap();
+        breaker.terminate();
+        assert!((1_600_000..=1_801_000).contains(&free_in), "{name}: {free_in} ms");
     }
 }
 

@@ -206,6 +206,9 @@ pub struct Holder {
     /// Whether its client has the option `grace`.
     #[serde(skip)]
     pub(crate) has_grace: bool,
+    /// The TTL of its lease, on a store that cannot tell how much of that is `remaining`.
+    #[serde(skip)]
+    pub(crate) ttl: Option<Duration>,
     /// For a note on Consul: whether it ends with a session of the agent that wrote it.
     #[serde(skip)]
     pub(crate) ends_with_session: Option<bool>,

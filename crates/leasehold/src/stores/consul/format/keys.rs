@@ -375,6 +375,7 @@ impl Occupant {
                 mode: value.mode,
                 token: Some(token),
                 remaining,
+                ttl: Some(value.ttl),
                 record: value.record,
                 ..Holder::default()
             }),
