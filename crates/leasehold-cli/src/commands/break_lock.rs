@@ -94,8 +94,11 @@ pub(crate) async fn run(store: &str, args: &BreakArgs) -> Result<(std::io::Resul
         (Some(delay), _) => delay,
         (None, Some(lease)) => lease.max(MIN_DELAY),
         (None, None) if expected.is_some() => {
-            let unknown = Error::invalid("nothing was done, because the store does not report when this lease ends");
-            return Err(unknown.for_name(&name).advise("pass the holder's TTL as the delay, such as --delay 30s"));
+            let unknown =
+                Error::invalid("nothing was done, because the store does not report when this lease ends");
+            return Err(unknown
+                .for_name(&name)
+                .advise("pass the holder's TTL as the delay, such as --delay 30s"));
         }
         (None, None) => MIN_DELAY,
     };

@@ -3,6 +3,8 @@
 
 pub(crate) mod exposure;
 pub(crate) mod file;
+pub(crate) mod password;
+mod password_lookup;
 pub(crate) mod settings;
 pub(crate) mod sources;
 mod validate;
@@ -12,7 +14,7 @@ use std::ffi::OsString;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, FromArgMatches as _};
 
-use self::settings::{Configured, Origin, SETTINGS, Setting, Settings, ValueKind};
+use self::settings::{Configured, Origin, SETTINGS, STORE, Setting, Settings, ValueKind};
 use self::sources::Sources;
 use self::validate::validate;
 use crate::cli::Cli;
@@ -39,13 +41,21 @@ pub(crate) fn parse(argv: &[OsString]) -> Result<(Cli, Settings), ParseError> {
         return Ok((Cli::from_arg_matches(&matches)?, Settings::default()));
     }
     let sources = Sources::of(&matches).map_err(ParseError::Configuration)?;
-    let settings = read(&matches, &sources).map_err(ParseError::Configuration)?;
+    let mut settings = read(&matches, &sources).map_err(ParseError::Configuration)?;
     let matches = if settings.found.is_empty() {
         matches
     } else {
         with_defaults(&settings, Cli::parser()).try_get_matches_from(argv)?
     };
     let mut cli = Cli::from_arg_matches(&matches)?;
+    if let Some(Configured { origin: Origin::File(path, _), .. }) = settings.get(STORE) {
+        settings.store_file = Some(path.clone());
+    } else if let Some((url, path)) =
+        cli.store.as_ref().and_then(|url| password_lookup::find(url, &settings.in_files))
+    {
+        cli.store = Some(url);
+        settings.store_file = Some(path);
+    }
     let is_ttl_given =
         is_on_command_line(&matches, "ttl") || settings.found.iter().any(|found| found.setting.id() == "ttl");
     if let Some(lock) = cli.command.lock_args() {
@@ -138,7 +148,7 @@ fn read(matches: &ArgMatches, sources: &Sources) -> Result<Settings, String> {
             escaped(&path.to_string_lossy())
         ));
     }
-    Ok(Settings { found, flags, files: sources.files.clone() })
+    Ok(Settings { found, flags, files: sources.files.clone(), in_files: files.concat(), store_file: None })
 }
 
 /// Installs the settings as defaults. Those under `[run]` apply to the subcommands that acquire locks, and
@@ -175,7 +185,6 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::config::settings::STORE;
 
     fn settings(line: &[&str], files: Vec<PathBuf>) -> Result<Settings, String> {
         let matches = Cli::parser().try_get_matches_from(line).unwrap();

@@ -143,6 +143,10 @@ pub(crate) struct Settings {
     pub(crate) flags: Vec<Configured>,
     /// The configuration files, including default ones that do not exist.
     pub(crate) files: Vec<PathBuf>,
+    /// All that they set, even where that is overridden.
+    pub(super) in_files: Vec<Configured>,
+    /// The file that has supplied the store's URL, or its password.
+    pub(crate) store_file: Option<PathBuf>,
 }
 
 impl Settings {

@@ -38,22 +38,21 @@ pub(super) struct Order {
 }
 
 impl Order {
-    /// The job gets `inner_store` as `LEASEHOLD_STORE`, unless the file sets that.
+    /// The job gets the `inherited` variables, unless the file sets them.
     pub(super) fn new(
         store: &str,
-        inner_store: &str,
+        inherited: &[(String, String)],
         job: &Job,
         tick: SystemTime,
         passthrough_logs: bool,
     ) -> Self {
-        let inherited = [("LEASEHOLD_STORE".into(), inner_store.into())];
         Self {
             store: store.into(),
             name: String::from_utf8_lossy(job.name.as_bytes()).into(),
             tick,
             flags: job.flags.clone(),
             command: job.command.clone(),
-            variables: [&inherited, job.variables()].concat(),
+            variables: [inherited, job.variables()].concat(),
             passthrough_logs,
         }
     }

@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
-use leasehold::Connector;
 use leasehold::clock::{self, Instant};
 use leasehold::store::Name;
 use tokio::sync::broadcast;
@@ -28,10 +27,12 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(20);
 /// Of more signals at once, the jobs miss the oldest.
 const MAX_PENDING_SIGNALS: usize = 16;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct Options {
     pub(super) catch_up: Duration,
     pub(super) passthrough_logs: bool,
+    /// For every job, unless the file sets them.
+    pub(super) variables: Vec<(String, String)>,
 }
 
 /// Returns when it has been told to stop, and no job is running.
@@ -82,7 +83,7 @@ async fn serve(
     let (sender, mut replies) = unbounded_channel();
     let mut runner = Runner {
         url: url.into(),
-        inner_url: inner_url(url)?,
+        variables: options.variables,
         source,
         passthrough_logs: options.passthrough_logs,
         agenda: Agenda::new(options.catch_up),
@@ -121,12 +122,6 @@ fn announce(url: &str, source: &Source, jobs: usize, log: &Log) -> leasehold::Re
     Ok(())
 }
 
-/// The same store, whatever a job's folder and `HOME` are.
-fn inner_url(url: &str) -> leasehold::Result<String> {
-    let location = Connector::new(url).location()?;
-    Ok(if location.starts_with("sqlite:") { &*location } else { url }.into())
-}
-
 /// `None` if the file is wrong.
 fn reload(source: &Source, log: &Log) -> Option<Vec<Arc<Job>>> {
     match source.read_again() {
@@ -154,8 +149,7 @@ fn count(jobs: usize) -> String {
 
 struct Runner {
     url: String,
-    /// For a `leasehold` inside a job.
-    inner_url: String,
+    variables: Vec<(String, String)>,
     source: Source,
     passthrough_logs: bool,
     agenda: Agenda,
@@ -211,7 +205,7 @@ impl Runner {
                 reply(Reply::Looked(Box::pin(store.look(&job, tick)).await.map_err(cause)));
             }),
             Step::Call(tick) => {
-                let order = Order::new(&self.url, &self.inner_url, &job, tick, self.passthrough_logs);
+                let order = Order::new(&self.url, &self.variables, &job, tick, self.passthrough_logs);
                 let (signals, log) = (self.signals.subscribe(), self.log.clone());
                 spawn(async move {
                     let ending = call::attend(order, signals, &log, || reply(Reply::Started)).await;
@@ -258,16 +252,4 @@ impl Runner {
 
 fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn job_gets_the_whole_url_of_a_server_and_the_absolute_path_of_a_file() {
-        assert_eq!(inner_url("redis://:secret@db?grace=9s").unwrap(), "redis://:secret@db?grace=9s");
-        let path = std::path::absolute("locks.db").unwrap();
-        assert_eq!(inner_url("sqlite:locks.db").unwrap(), format!("sqlite:{}", path.display()));
-    }
 }

@@ -137,7 +137,8 @@ Environment:
   LEASEHOLD_TICK           with --cron or --once-per: the tick or period start, in RFC 3339
   LEASEHOLD_PERMIT_NUMBER  with --numbered: the number; with --take, several with commas
   LEASEHOLD_LOST_FD        a descriptor that becomes readable when the lock is lost; not on Windows
-  LEASEHOLD_STORE          under `leasehold cron`: the store's URL; otherwise only inherited
+  LEASEHOLD_STORE          under `leasehold cron`: the store's URL, without a config file's password; otherwise only inherited
+  LEASEHOLD_CRON_CONFIG    under `leasehold cron`: that config file, from which nested commands read the password
   LEASEHOLD_ASK_BY         in the script of --on-ask exec: who asked for the lock
   LEASEHOLD_ASK_WHY        in the script of --on-ask exec: the reason
   LEASEHOLD_ENCLOSING      for nested runs: the owner and the locks of the outer runs

@@ -4,6 +4,7 @@ mod examples;
 mod fleet;
 mod hosts;
 mod migration;
+mod passwords;
 mod repeats;
 mod rules;
 
