@@ -287,7 +287,12 @@ fn already_ran(past: PastRun, schedule: &leasehold::once::Schedule) -> Reply {
     };
     let run = past.run;
     Box::new(move |py| {
-        let (host, failed) = (run.host().escape_debug(), if run.code() == 0 { "" } else { " and failed" });
+        let host = run.host().escape_debug();
+        let failed = match run.code() {
+            0 => "",
+            _ if run.was_stopped() => " and failed, because it was stopped; clear() lets it run again",
+            _ => " and failed; retry_failed=True runs it again",
+        };
         let error =
             exception(py, "AlreadyRan", format!("{} already ran {when} on {host}{failed}", run.name()));
         let started = run.started().and_then(|started| started.duration_since(UNIX_EPOCH).ok());

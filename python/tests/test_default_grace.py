@@ -11,7 +11,7 @@ import pyleasehold
 import pytest
 import redis
 from support import eventually, run
-from test_examples import blocks
+from test_examples import scheduled
 
 
 class Server:
@@ -45,7 +45,7 @@ def fresh(start, tmp_path_factory):
 
 def output_of(page, url, then=""):
     """The lines that a page's examples print. They may log only the grace period."""
-    code = blocks(page).replace('"sqlite:"', repr(url)) + then
+    code = scheduled(page).replace('"sqlite:"', repr(url)) + then
     done = run(sys.executable, "-c", code)
     assert done.returncode == 0, done
     assert len(done.stderr.splitlines()) <= 1 and (not done.stderr or "grace period" in done.stderr), done
@@ -54,7 +54,7 @@ def output_of(page, url, then=""):
 
 def test_guide_prints_its_usual_lines(fresh):
     first, *rest = output_of("guides/python.md", fresh.url)
-    assert first.startswith("working with token ") and rest == ["sending invoices", "paying order 7"]
+    assert first.startswith("working with token ") and rest == ["paying order 7", "sending invoices"]
 
 
 def test_readme_gets_its_lock(fresh):

@@ -29,13 +29,18 @@ def url(request, redis_url, tmp_path):
     return redis_url if request.param == "redis" else f"sqlite:{tmp_path}/locks.db"
 
 
+def scheduled(page):
+    """The code of a page, and the call that the guide leaves to a scheduler."""
+    return blocks(page) + ("\nevery_hour()\n" if page == "guides/python.md" else "")
+
+
 def run_page(page, url):
-    return printed(sys.executable, "-c", blocks(page).replace('"sqlite:"', repr(url)))
+    return printed(sys.executable, "-c", scheduled(page).replace('"sqlite:"', repr(url)))
 
 
 def test_guide_and_reference_run(url):
     first, *rest = run_page("guides/python.md", url)
-    assert first.startswith("working with token ") and rest == ["sending invoices", "paying order 7"]
+    assert first.startswith("working with token ") and rest == ["paying order 7", "sending invoices"]
     [token] = run_page("reference/python.md", url)
     assert token.isdigit()
 

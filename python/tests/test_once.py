@@ -126,13 +126,13 @@ def test_records_are_shared_with_the_command(locks, redis_url, name):
     assert locks.once(name, **DAILY, retry_failed=True)(lambda: "ran")() is None
 
 
-def test_skip_after_a_failure_warns_or_raises(locks, name, caplog):
+def test_skip_after_a_failure_raises_or_warns(locks, name, caplog):
     with pytest.raises(KeyError), locks.once(name, **DAILY):
         raise KeyError
-    assert locks.once(name, **DAILY)(lambda: "ran")() is None
+    assert locks.once(name, **DAILY, raise_failed=False)(lambda: "ran")() is None
     assert any(it.levelname == "WARNING" and "and failed" in it.getMessage() for it in caplog.records)
-    raising = locks.once(name, **DAILY, raise_failed=True)(lambda: "ran")
-    with pytest.raises(AlreadyRan, match="and failed"):
+    raising = locks.once(name, **DAILY)(lambda: "ran")
+    with pytest.raises(AlreadyRan, match="and failed; retry_failed=True"):
         raising()
     assert locks.once(name, **DAILY, retry_failed=True)(lambda: "ran")() == "ran" and raising() is None
 

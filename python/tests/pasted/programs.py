@@ -141,7 +141,8 @@ def script(work: str, lock: str, source: Source, ledger: Ledger) -> Program:
             elif text.startswith("answer "):
                 answers.append(int(text.split()[1]))
 
-        run(source.code, print=record)
+        # The Python guide leaves that call to a scheduler.
+        run(source.code, print=record).get("every_hour", lambda: None)()
         return answers[0] if answers else None
 
     return on_thread(lock, call)

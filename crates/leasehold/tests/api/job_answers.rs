@@ -98,7 +98,7 @@ async fn failed_job_is_in_trouble_until_a_success_or_a_pause() {
 }
 
 #[test]
-fn failed_slot_is_an_error_and_a_failed_tick_a_warning() {
+fn failed_slot_or_tick_is_an_error() {
     isolate!();
     let (warned, locks) = (warnings(), leasehold::blocking::connect("memory:").unwrap());
     let start = |schedule: &Schedule, result: Result<(), Error>| {
@@ -114,8 +114,9 @@ fn failed_slot_is_an_error_and_a_failed_tick_a_warning() {
     // Its tick is half a day away.
     let line = cron(&format!("0 {} * * *", (leasehold::clock::wall().as_secs() / 3600 + 12) % 24));
     assert_eq!(start(&line, failure()), Err(ErrorKind::Invalid));
-    assert_eq!(start(&line, Ok(())), Ok(None));
-    assert_one_line(&warned(), &["failed with code 1", "retry_failed"]);
+    assert_eq!(start(&line, Ok(())), Err(ErrorKind::RunFailed));
+    assert_eq!(start(&line.clone().retry_failed(true), Ok(())), Ok(Some(())));
+    assert_eq!((start(&line, failure()), warned().len()), (Ok(None), 0));
 }
 
 #[test]

@@ -35,8 +35,7 @@ impl PastRun {
         Self { run, period: schedule.period_at(now).filter(|_| schedule.key.is_none()) }
     }
 
-    /// For a caller that goes on as if the work were done: fails for a slot whose run did not succeed, and logs what
-    /// else it should know.
+    /// For a caller that goes on as if the work were done: fails if the run did not succeed, and logs a pause.
     pub(crate) fn accept(&self) -> Result<()> {
         let run = &self.run;
         if let Some(pause) = self.pause() {
@@ -51,11 +50,8 @@ impl PastRun {
             (format!("failed with code {}", run.code()), "retry_failed runs it again")
         };
         let host = run.host().escape_debug();
-        let Some(key) = run.slot() else {
-            tracing::warn!(target: LOG_TARGET, lock = %run.name(), "the job is skipped: its run on {host} {end}; {advice}");
-            return Ok(());
-        };
-        let what = format!("the slot {key:?} is not done: its run on {host} {end}");
+        let work = run.slot().map_or("the job".into(), |key| format!("the slot {key:?}"));
+        let what = format!("{work} is not done: its run on {host} {end}");
         Err(Error::new(ErrorKind::RunFailed, what).for_name(run.name()).advise(advice))
     }
 

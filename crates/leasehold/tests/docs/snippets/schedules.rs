@@ -9,7 +9,7 @@ async fn job_runs_and_is_recorded() -> anyhow::Result<()> {
 
     let daily = Schedule::cron("0 3 * * *")?.time_zone("Europe/Berlin")?;
     let outcome = locks.mutex("nightly").run_once(&daily, async |_held| send_report().await).await?;
-    let sent = outcome.into_result()?; // the job's error, or None if it had run already
+    let sent = outcome.into_result()?; // None if it had succeeded already, and an error if it had failed
 
     assert_eq!(sent, Some(17));
     assert_eq!(locks.recorded_runs().await?.len(), 1);
