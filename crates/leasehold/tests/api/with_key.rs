@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use leasehold::keyed::{KeyedFuture, KeyedLocks, KeyedMutex, with_key};
 use leasehold::testing::World;
-use leasehold::{Error, ErrorKind, FencingToken, Locks, Released, clock};
+use leasehold::{ErrorKind, FencingToken, Locks, Released, clock};
 use leasehold_chaos::servers::RedisServer;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
@@ -136,7 +136,7 @@ async fn panic_of_both_the_work_and_the_release_does_not_abort() {
 #[tokio::test]
 async fn work_that_outlasts_its_lock_fails_and_leaves_the_next_holder_alone() {
     let world = World::new();
-    let keys = Arc::new(KeyedLocks::new(&world.locks()));
+    let keys = Arc::new(KeyedLocks::new(&world.locks()).renew_for(secs(60)));
     let late = with_key(&keys, "a", async |token| {
         world.advance(secs(61)).await;
         assert!(keys.acquire("a").await.unwrap() > token);
@@ -145,19 +145,44 @@ async fn work_that_outlasts_its_lock_fails_and_leaves_the_next_holder_alone() {
     assert_eq!((error.kind(), error.name().unwrap().as_bytes()), (ErrorKind::Lost, &b"a"[..]));
     assert!(error.to_string().starts_with("the work finished"), "{error}");
     assert_eq!(keys.release("a").await.unwrap(), Released::Released);
-
-    let renewed = Arc::new(KeyedLocks::new(&world.locks()).renew_for(secs(90)));
-    with_key(&renewed, "a", async |_| world.advance(secs(61)).await).await.unwrap();
 }
 
 #[tokio::test]
-async fn failed_release_does_not_look_like_a_call_without_effect() {
+async fn key_is_renewed_while_the_work_runs_but_not_after_a_bare_acquire() {
+    let world = World::new();
+    let is_held = async |name| world.locks().mutex(name).try_lock().await.unwrap().is_none();
+    let plain = KeyedLocks::new(&world.locks());
+    let all: [Arc<dyn KeyedMutex>; 2] = [Arc::new(plain.clone()), Arc::new(Slow(plain.clone(), || ()))];
+    for keys in all {
+        let work = with_key(&keys, "a", async |_| {
+            plain.acquire("bare").await.unwrap();
+            world.advance(secs(600)).await;
+            Err::<(), _>([is_held("a").await, is_held("bare").await])
+        });
+        assert_eq!(work.await.unwrap(), Err([true, false]));
+        assert!(!is_held("a").await);
+    }
+}
+
+#[tokio::test]
+async fn key_that_a_wrapper_fails_to_release_expires() {
+    isolate!();
+    let world = World::new();
+    let keys = Arc::new(Slow(KeyedLocks::new(&world.locks()), || inject_panic()));
+    assert!(tokio::spawn(with_key(&keys, "a", async |_| ())).await.unwrap_err().is_panic());
+    world.advance(secs(121)).await;
+    assert!(world.locks().mutex("a").try_lock().await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn failed_release_keeps_the_result_of_the_work() {
     let world = World::new();
     let keys = Arc::new(KeyedLocks::new(&world.locks()));
-    let error = with_key(&keys, "a", async |_| world.unavailable(true)).await.unwrap_err();
-    let cause: &Error = error.cause().unwrap().downcast_ref().unwrap();
-    assert_eq!((error.kind(), cause.kind()), (ErrorKind::Unknown, ErrorKind::Unavailable));
-    assert!(error.to_string().starts_with("the work finished"), "{error}");
+    let work = with_key(&keys, "a", async |_| {
+        world.unavailable(true);
+        "its own error".parse::<u8>()
+    });
+    assert!(work.await.unwrap().is_err());
     world.unavailable(false);
     world.advance(secs(10)).await;
     assert!(world.locks().mutex("a").try_lock().await.unwrap().is_some());

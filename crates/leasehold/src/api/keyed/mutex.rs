@@ -40,8 +40,8 @@ pub type KeyedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a
 /// # Ok(()) }
 /// ```
 pub trait KeyedMutex: fmt::Debug + Send + Sync {
-    /// Waits for the key's lock and returns its fencing token. The lock expires after its TTL, unless you
-    /// [`extend`](Self::extend) it or set [`KeyedLocks::renew_for`](super::KeyedLocks::renew_for).
+    /// Waits for the key's lock and returns its fencing token. Outside [`with_key`](super::with_key), the lock
+    /// expires after its TTL, unless you [`extend`](Self::extend) it or set [`KeyedLocks::renew_for`](super::KeyedLocks::renew_for).
     ///
     /// # Errors
     /// `Busy` after the last attempt, with the number of attempts. `Invalid` for an invalid key, `Deadlock`

@@ -10,6 +10,8 @@ use tokio::task::unconstrained;
 
 use super::key::Key;
 use super::mutex::{KeyedFuture, KeyedMutex};
+use super::renewals::Renewals;
+use crate::api::run::shows_loss;
 use crate::clock::task::{catch_panic, spawn_boxed};
 use crate::observe::{check_keyed_result, dropped_keyed_work};
 use crate::types::{Error, ErrorKind, FencingToken, Released, Result};
@@ -17,15 +19,14 @@ use crate::types::{Error, ErrorKind, FencingToken, Released, Result};
 /// Acquires `key`, runs `work` with its fencing token, and releases the key, even after an early return, a panic or a
 /// cancellation. It releases [by token](KeyedMutex::release_only), so it never frees another task's lock.
 ///
-/// **`work` is not cancelled when its lock ends**, because a [`KeyedMutex`] does not report that. If the work can
-/// outlast the TTL, set [`renew_for`](super::KeyedLocks::renew_for), or use [`Mutex::run`](crate::Mutex::run).
+/// [`KeyedLocks`](super::KeyedLocks) renews the key meanwhile, even through a wrapper, unless that acquires in another
+/// task. So work that hangs keeps its key; [`renew_for`](super::KeyedLocks::renew_for) sets a limit. **`work` is not
+/// cancelled if its lock is lost**, because a [`KeyedMutex`] does not report that. [`Mutex::run`](crate::Mutex::run) does.
 ///
 /// # Errors
-/// As [`KeyedMutex::acquire`], in which case `work` has not run. Two further errors say that `work` has finished. Its
-/// result is then discarded, and a retry would run it again:
-///
-/// - [`ErrorKind::Lost`] if the lock had ended before the release.
-/// - [`ErrorKind::Unknown`] if the release failed, with that error as its [cause](Error::cause).
+/// As [`KeyedMutex::acquire`], in which case `work` has not run. As with [`Mutex::run`](crate::Mutex::run),
+/// [`ErrorKind::Lost`] replaces the work's result if the release finds that the lock had ended. A release that fails is no
+/// error: [`KeyedLocks`](super::KeyedLocks) logs and retries it.
 ///
 /// # Cancel safety
 /// Dropping the future drops `work`, logs a warning, and starts the release. What `work` has started elsewhere goes on
@@ -86,9 +87,11 @@ impl HeldKey {
         Box::pin(async move {
             let key = Key::new(format_args!("{text}"));
             let acquiring = K::acquire(&keys, format_args!("{text}"));
-            let token = acquiring.await?;
+            let renewals = Arc::new(Renewals::default());
+            let token = renewals.request(acquiring).await?;
             // Unconstrained, so that one poll starts the release even if the task has spent its budget.
             let release = Box::pin(unconstrained(async move {
+                let _until_released = renewals;
                 let releasing = K::release_only(&keys, format_args!("{text}"), token);
                 releasing.await
             }));
@@ -101,16 +104,11 @@ impl HeldKey {
         self.has_work_finished = true;
         let reply = self.release.as_mut().expect("only this function completes the release").await;
         self.release = None;
-        let error = match reply {
-            Ok(Released::Released) => return Ok(()),
-            Ok(Released::NotHeld | Released::HeldByOther) => {
-                Error::new(ErrorKind::Lost, "the work finished, but its lock had ended before the release")
-                    .advise("if the work can outlast the TTL, see KeyedLocks::renew_for")
-            }
-            Err(cause) => {
-                Error::unknown("the work finished, but the release of its lock failed").caused_by(cause)
-            }
-        };
+        if !shows_loss(&reply) {
+            return Ok(());
+        }
+        let error =
+            Error::new(ErrorKind::Lost, "the work finished, but its lock had ended before the release");
         Err(self.key.name.iter().fold(error, Error::for_name))
     }
 }

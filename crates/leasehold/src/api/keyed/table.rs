@@ -141,6 +141,16 @@ impl Table {
         keys.held.get(name).filter(matches)?;
         keys.remove(name).map(|entry| entry.guard)
     }
+
+    /// Leaves the key to expire, if it is still held with `token`.
+    pub(super) fn stop_renewing(&self, name: &Name, token: FencingToken) {
+        let keys = self.keys();
+        if let Some(Entry { guard, .. }) = keys.held.get(name).filter(|it| it.guard.fencing_token() == token)
+        {
+            let lease = &mut guard.held_lock().state().lease;
+            lease.begin_hold(self.clock.now(), Some(lease.ttl()));
+        }
+    }
 }
 
 impl Drop for Table {

@@ -263,11 +263,10 @@ async fn change_by_key(locks: Locks, settings: Settings, tenant: u32) -> anyhow:
 
     let keyed: Arc<dyn KeyedMutex> = Arc::new(KeyedLocks::new(&locks));
     let key = format!("lock:tenant:{tenant}:settings");
-    // Holds the key for up to 60 s, and fails with Busy after waiting for about 5 s.
+    // Holds the key until the work ends, and fails with Busy after waiting for about 5 s.
     let change = with_key(&keyed, key, async move |_token| settings.change(tenant).await);
     // If the client hangs up, the task keeps the key, or goes on waiting for it.
     // A shutdown drops the task in the middle of its work, so await it before you exit.
-    // If the release fails, you get an error although the work is done.
     tokio::spawn(change).await???;
     Ok(())
 }
