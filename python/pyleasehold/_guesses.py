@@ -22,7 +22,7 @@ def warn_once(key: object, message: str, fields: Mapping[str, object]) -> None:
 
 
 def _wrong_arguments(is_async: bool) -> TypeError:
-    # `blocking` must stay an error: `if lock.acquire(blocking=False):` would drop the hold, and end its renewals.
+    # `blocking` must stay an error: `if lock.acquire(blocking=False):` would drop the hold, and so never release it.
     lock, suffix = ("await lock", "_async") if is_async else ("lock", "")
     return TypeError(
         f"acquire{suffix}() takes only the keyword argument `wait`. To wait up to 5 s and then raise Busy, write "

@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 from contextvars import ContextVar
 
-from . import _native
+from . import _native, _process
 from ._block import Block
+from ._errands import queue_warning
 from ._errors import LeaseholdError, LockLost
 from ._waiting import block, bridge
 
@@ -39,9 +40,10 @@ def current() -> Held:
 class Held(Block):
     """A held lock, renewed in the background until it is released. Any thread or task can use it.
 
-    `with held:` and `async with held:` release it at their end. If it is garbage-collected first, it is renewed
-    one last time, even with `renew=False`, and expires after its TTL. In a forked child it counts as lost, and
-    releasing it does nothing.
+    `with held:` and `async with held:` release it at their end. If you test it for truth and then drop it, as in
+    `if not lock.try_acquire():`, it stays held until the exit or `max_hold`. Any other hold that is garbage-collected,
+    and any with `renew=False`, is renewed one last time, and expires after its TTL. In a forked child it counts as
+    lost, and releasing it does nothing.
 
     If the lease runs out, the hold counts as lost before the store can grant the lock again. If the store loses the
     lock, as in a flush of Redis, the next renewal finds out, and another holder may have started by then. See
@@ -251,14 +253,30 @@ class Held(Block):
 class Acquired(Held):
     """A hold that no `with` statement keeps alive."""
 
-    __slots__ = ()
+    __slots__ = ("_is_renewed", "_was_tested")
+
+    def __init__(
+        self, hold: _native.Hold, names: tuple[str | bytes, ...], keys: list[bytes], store_id: object
+    ) -> None:
+        self._is_renewed, self._was_tested = True, False
+        super().__init__(hold, names, keys, store_id)
+
+    def __bool__(self) -> bool:
+        self._was_tested = True
+        return True
 
     def __del__(self) -> None:
-        if self._hold.is_held and not self._hold.depth and not sys.is_finalizing():
+        if not self._hold.is_held or self._hold.depth or sys.is_finalizing():
+            return
+        name = self._hold.shown_name
+        advice = "write `if held := lock.try_acquire():` and then `with held:`"
+        # A program that has tested the result relies on the lock. Any other may never have seen it.
+        if self._was_tested and self._is_renewed:
+            _process.keep(self._hold)
+            message = f"the lock stays held until this process exits, because its hold was dropped; {advice}"
+            queue_warning(message, "dropped hold", name)
+        else:
             import warnings
 
-            message = (
-                f"the lock {self._hold.shown_name} is no longer renewed, because the result of acquiring it was "
-                "dropped; write `if held := lock.try_acquire():` and then `with held:`"
-            )
+            message = f"the lock {name} is no longer renewed, because the result of acquiring it was dropped; {advice}"
             warnings.warn(message, RuntimeWarning, stacklevel=2)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 # The holds from `acquire`. Each reference removes itself, and without Python code; src/errands.rs says why.
 holds: set[ref[_native.Hold]] = set()
 stores: set[ref[_native.Store]] = set()
-# The holds from a call of `__enter__`, which are renewed even if the program has no reference to them.
+# The holds that are renewed although the program has no reference to them, such as those from a call of `__enter__`.
 _kept: set[_native.Hold] = set()
 # The size at which the ended ones are next removed.
 _kept_limit = 0

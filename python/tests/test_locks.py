@@ -131,11 +131,23 @@ def test_exit_stacks_release_their_own_holds(locks, name):
 
 @pytest.mark.filterwarnings("ignore:the lock .* is no longer renewed")
 def test_forgotten_hold_is_neither_released_nor_renewed(locks, name, caplog):
-    assert locks.mutex(name).try_acquire()
+    locks.mutex(name).try_acquire()
     eventually(lambda: "garbage-collected" in caplog.text)
     assert locks.mutex(name).try_acquire() is None
     locks.mutex(f"{name}-short", ttl=0.5).acquire()
     locks.mutex(f"{name}-short", wait=TIMEOUT).acquire().release()
+
+
+@pytest.mark.filterwarnings("ignore:the lock .* is no longer renewed")
+def test_dropped_hold_that_was_tested_stays_held_within_its_limits(lock_world, caplog):
+    locks = pyleasehold.connect("memory:")
+    for name, options in {"kept": {}, "limited": {"max_hold": 100}, "unrenewed": {"renew": False}}.items():
+        assert locks.mutex(name, **options).try_acquire()
+    eventually(lambda: "stays held until this process exits" in caplog.text)
+    lock_world.advance(90)
+    assert [bool(locks.mutex(name).holders()) for name in ("kept", "limited", "unrenewed")] == [True, True, False]
+    lock_world.advance(600)
+    assert [bool(locks.mutex(name).holders()) for name in ("kept", "limited")] == [True, False]
 
 
 def test_decorator_fills_its_template(locks, name):

@@ -401,16 +401,19 @@ impl Guard {
     /// or not this process is alive. Some stores [take longer](crate::store::Guarantees::free_after) to free it.
     ///
     /// # Errors
-    /// As [`extend`](Self::extend); the lock is then released.
+    /// As [`extend`](Self::extend). The lock is not released even then, but expires at the end of its current lease.
     ///
     /// # Cancel safety
-    /// Dropping the future releases the lock.
+    /// Dropping the future has the same effect as an error.
     ///
     /// # Round trips
     /// As [`extend`](Self::extend).
-    pub async fn leak(mut self) -> Result<FencingToken> {
-        self.leave().await?;
-        Ok(self.fencing_token())
+    pub fn leak(self) -> impl Future<Output = Result<FencingToken>> + Send {
+        let mut expiring = Expiring(self);
+        async move {
+            expiring.0.leave().await?;
+            Ok(expiring.0.fencing_token())
+        }
     }
 
     /// Like [`leak`](Self::leak), but returns a handle that another process can pass to
@@ -418,7 +421,7 @@ impl Guard {
     /// [`Locks::release`](crate::Locks::release).
     ///
     /// # Errors
-    /// As [`leak`](Self::leak).
+    /// As [`extend`](Self::extend); the lock is then released, because nobody has a handle for it.
     ///
     /// # Cancel safety
     /// Dropping the future releases the lock.
@@ -462,15 +465,6 @@ pub fn record_cancelled_work(guard: &Guard) {
     // Cancelling its work is how a leader resigns.
     if let Some(awaited) = guard.awaited.as_ref().filter(|_| guard.term.is_none()) {
         awaited.abandon();
-    }
-}
-
-/// Like [`Guard::leak`], for a lock under which a write may still be on its way. The lock is never released:
-/// if the last renewal fails, or the future is dropped, it expires at the end of its current lease.
-pub fn leave_to_expire(guard: Guard) -> impl Future<Output = ()> + Send {
-    let mut expiring = Expiring(guard);
-    async move {
-        let _renewed = expiring.0.leave().await;
     }
 }
 
