@@ -76,7 +76,7 @@ def decorate(
         return type(function)(decorate(function.__func__, scope, changes, skipping))
     _work.check_not_task(function)
     _work.check_callable(function)
-    _work.warn_if_route(function)
+    _work.check_not_route(function)
     scope_for = _scopes(function, scope, changes)
 
     @functools.wraps(function)

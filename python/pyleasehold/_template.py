@@ -8,7 +8,6 @@ from enum import Enum
 from typing import Any
 
 from ._errors import InvalidArgument
-from ._guesses import warn_once
 from ._recipe import Recipe
 
 # These decide who excludes whom, so every process must arrive at the same text.
@@ -26,25 +25,28 @@ class _Formatter(string.Formatter):
                 f"{{{field_name}}} is a {type(value).__name__}, whose {'address' if has_address else 'order'} "
                 "differs between processes; use a part of it, such as {user.id} or {options[kind]}"
             )
-        if isinstance(value, Enum):
-            _warn_if_unlike_its_value(field_name, value)
         return value, key
 
 
-def _warn_if_unlike_its_value(field: str, member: Enum) -> None:
-    """Only warns, because a corrected name would not exclude processes with an earlier release."""
-    if not isinstance(member, str | int | float) or format(member) == format(member.value):
-        return
-    kind = f"{type(member).__module__}.{type(member).__qualname__}"
-    message = (
-        f"{{{field}}} is filled in as {format(member)!r} for this member of {kind}, but as {format(member.value)!r} "
-        "for the equal plain value, so such calls do not exclude each other; pass the member's .value, or use "
-        "enum.StrEnum or IntEnum, in all processes at once (logged once for each enum)"
-    )
-    warn_once(kind, message, {"event": "enum in a template"})
-
-
 _FORMATTER = _Formatter()
+
+
+def _check_enums(text: str, values: Mapping[str, Any]) -> None:
+    """Refuses a member that names another lock than its equal value. Correcting it would rename the lock silently."""
+    for _, field, _, conversion in _FORMATTER.parse(text):
+        if not field or conversion:
+            continue
+        member, _ = _FORMATTER.get_field(field, (), values)
+        if not isinstance(member, Enum) or not isinstance(member, str | int | float):
+            continue
+        own, plain = format(member), format(member.value)
+        if own != plain:
+            keep = f"write {{{field}!s}}" if str(member) == own else "pass format(member)"
+            raise TypeError(
+                f"{{{field}}} would be {own!r} for this member of {type(member).__qualname__}, but {plain!r} for "
+                f"its equal value, so such calls would not exclude each other; to keep {own!r}, {keep}; to lock "
+                f"{plain!r}, pass the member's .value or use enum.StrEnum or IntEnum, in all processes at once"
+            )
 
 
 def _has_fields(template: str, known: Collection[str], source: str) -> bool:
@@ -67,6 +69,7 @@ def _filled(text: object, values: Mapping[str, Any]) -> object:
         # The built-in formatter is several times as fast, and these values need no check.
         if "." not in text and "[" not in text and {str, int}.issuperset(map(type, values.values())):
             return text.format_map(values)
+        _check_enums(text, values)
         return _FORMATTER.vformat(text, (), values)
     if isinstance(text, tuple):
         return [_filled(it, values) for it in text]

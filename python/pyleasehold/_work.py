@@ -68,17 +68,15 @@ def _callers_variables() -> list[object]:
     return list(frame.f_locals.values())
 
 
-def warn_if_route(function: object) -> None:
+def check_not_route(function: object) -> None:
     """A route's decorator returns its function unchanged, so only the application knows of it."""
     if inspect.isfunction(function) and ("starlette" in sys.modules or "flask" in sys.modules):
         values = list(function.__globals__.values()) + _callers_variables()
         if any(endpoint is function for value in values for endpoint in _endpoints(value)):
-            message = (
-                f"requests run {function.__name__} without the lock; put the lock below the route's decorator, "
-                f"{_TRANSACTION_ADVICE}"
+            raise TypeError(
+                f"requests would run {function.__name__} without the lock; put the lock below the route's "
+                f"decorator, {_TRANSACTION_ADVICE}"
             )
-            code = function.__code__
-            warnings.warn_explicit(message, RuntimeWarning, code.co_filename, code.co_firstlineno)
 
 
 @functools.lru_cache(256)

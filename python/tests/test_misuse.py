@@ -103,7 +103,7 @@ def test_term_may_return_a_generator_expression(locks, name):
         assert list(locks.election(name).run(lambda _: (row for row in [1]))) == [1]
 
 
-def test_lock_above_a_route_is_warned_of(locks, name, monkeypatch):
+def test_lock_above_a_route_is_refused(locks, name, monkeypatch):
     import fastapi
     import flask
 
@@ -115,14 +115,14 @@ def test_lock_above_a_route_is_warned_of(locks, name, monkeypatch):
         @locks.mutex(name)
         def right(): ...
 
-        with pytest.warns(RuntimeWarning, match="requests run wrong without the lock"):
+        with pytest.raises(TypeError, match="requests would run wrong without the lock"):
 
             @locks.mutex(name)
             @app.get("/wrong")
             def wrong(): ...
 
 
-def test_lock_above_a_route_in_a_factory_is_warned_of(locks: pyleasehold.Locks, name: str) -> None:
+def test_lock_above_a_route_in_a_factory_is_refused(locks: pyleasehold.Locks, name: str) -> None:
     import fastapi
     import flask
 
@@ -135,7 +135,7 @@ def test_lock_above_a_route_in_a_factory_is_warned_of(locks: pyleasehold.Locks, 
             @lock
             def right() -> None: ...
 
-            with pytest.warns(RuntimeWarning, match="requests run wrong without the lock.*transaction"):
+            with pytest.raises(TypeError, match="requests would run wrong without the lock.*transaction"):
 
                 @lock
                 @app.get("/wrong")
@@ -398,8 +398,8 @@ def test_client_in_place_of_a_url_gets_the_right_call(server):
 
 @pytest.mark.parametrize(("base", "value"), [(str, "bank"), (int, 7)])
 @pytest.mark.parametrize("use", ["decorator", "format", "all", "slot"])
-def test_enum_that_names_another_lock_than_its_value_is_warned_of_once(
-    locks: pyleasehold.Locks, name: str, caplog: pytest.LogCaptureFixture, base: type, value: object, use: str
+def test_enum_that_names_another_lock_than_its_value_is_refused(
+    locks: pyleasehold.Locks, name: str, base: type, value: object, use: str
 ) -> None:
     member = enum.Enum(f"{use}_{base.__name__}", {"BANK": value}, type=base).BANK
     template = name + ":{key}"
@@ -408,15 +408,12 @@ def test_enum_that_names_another_lock_than_its_value_is_warned_of_once(
         "slot": locks.once(name, per="1day", slot="{key}"),
     }.get(use, locks.mutex(template))
     call = (lambda key: lock.format(key=key).name) if use == "format" else lock(lambda key: current().name)
-    assert call(member) == (name if use == "slot" else f"{name}:{use}_{base.__name__}.BANK")
-    call(member)
-    [record] = [it for it in caplog.records if getattr(it, "event", None) == "enum in a template"]
-    assert record.levelname == "WARNING" and f"{use}_{base.__name__}.BANK" in record.getMessage()
+    with pytest.raises(TypeError, match=rf"keep '{use}_{base.__name__}.BANK', write {{key!s}}; to lock '{value}'"):
+        call(member)
+    assert call(member.value) == (name if use == "slot" else f"{name}:{value}")
 
 
-def test_values_that_name_one_lock_are_not_warned_of(
-    locks: pyleasehold.Locks, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_values_that_name_one_lock_are_accepted(locks: pyleasehold.Locks) -> None:
     mixed = enum.Enum("Mixed", {"BANK": "bank"}, type=str).BANK
     order = dataclasses.make_dataclass("Order", ["id", "status"])(7, "new")
     for template, key, filled in [
@@ -424,10 +421,10 @@ def test_values_that_name_one_lock_are_not_warned_of(
         ("{key}", enum.IntEnum("Number", {"BANK": 7}).BANK, "7"),
         ("{key}", enum.Enum("Plain", {"BANK": "bank"}).BANK, "Plain.BANK"),
         ("{key.value}", mixed, "bank"),
+        ("{key!s}", mixed, "Mixed.BANK"),
         ("{key}", order, "Order(id=7, status='new')"),
     ]:
         assert locks.mutex(template, label="{key}").format(key=key).name == filled
-    assert "enum" not in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -56,21 +56,25 @@ fn dispatch(
             log(&format!("warning: {warning}"));
         }
     }
+    let is_run = matches!(cli.command, Command::Run(_));
     if let Some(lock) = cli.command.lock_args() {
+        let misplaced = if is_run {
+            separator::refusal(argv, lock)
+        } else {
+            habits::command_without_run(argv, &lock.names)
+        };
+        if let Some(why) = misplaced {
+            return Err(Failure::usage(why));
+        }
         lock.warnings.extend(habits::count_after_nonblock(argv, &lock.names));
         lock.warnings.extend(hints::store_as_name(argv, &lock.names));
         if cli.store.is_none() {
             lock.warnings.extend(habits::lock_file(lock));
         }
-    }
-    if let Command::Run(args) = &mut cli.command {
-        separator::check(argv, args);
-    } else if let Some(lock) = cli.command.lock_args() {
-        lock.warnings.extend(habits::command_without_run(argv, &lock.names));
-    }
-    // The warnings above are more specific, for example if the path was meant as the command.
-    if let Some(lock) = cli.command.lock_args().filter(|lock| lock.warnings.is_empty()) {
-        lock.warnings.extend(habits::relative_path(lock));
+        // The warnings above are more specific.
+        if lock.warnings.is_empty() {
+            lock.warnings.extend(habits::relative_path(lock));
+        }
     }
     if !cli.command.handles_signals() {
         child::exit_on_signal_as_init()?;

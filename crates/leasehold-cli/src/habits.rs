@@ -7,6 +7,7 @@ use leasehold::store::Escaped;
 
 use crate::child;
 use crate::lock::request::LockArgs;
+use crate::output::shell::quoted;
 
 /// A warning for `-n 3 job`, which also locks the name `3`.
 pub(crate) fn count_after_nonblock(argv: &[OsString], names: &[OsString]) -> Option<String> {
@@ -61,14 +62,14 @@ pub(crate) fn relative_path(lock: &LockArgs) -> Option<String> {
     })
 }
 
-/// A warning for `hold job -- COMMAND` and `acquire job -- COMMAND`, which lock every word.
+/// The refusal of `hold job -- COMMAND` and `acquire job -- COMMAND`, which would lock every word.
 pub(crate) fn command_without_run(argv: &[OsString], names: &[OsString]) -> Option<String> {
     let after = argv.splitn(2, |word| word == "--").nth(1)?;
     let program =
         after.first().filter(|word| after.len() < names.len() && child::find_program(word).is_ok())?;
+    let program = quoted(program.as_encoded_bytes());
     Some(format!(
-        "warning: {} is locked as a name and does not run; only `leasehold run` takes a command",
-        Escaped(program.as_encoded_bytes())
+        "{program} would be locked as a name, and not run: write `leasehold run` to run it, or --and {program} to lock it"
     ))
 }
 

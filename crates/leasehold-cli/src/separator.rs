@@ -2,42 +2,34 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal as _};
-use std::time::Duration;
 
 use leasehold::internal::MAX_NAMES;
 
 use crate::child;
 use crate::cli::Cli;
-use crate::commands::run::args::RunArgs;
+use crate::lock::request::LockArgs;
 use crate::output::password;
 use crate::output::shell::quoted;
 
-/// How long a person has to interrupt.
-const PAUSE: Duration = Duration::from_secs(5);
 /// Stands for words that may contain a password.
 const HIDDEN: &str = "...";
 /// How many places are tried for the `--`. Each costs a parse of the whole line.
 const MAX_PLACES: usize = 32;
 
-/// Adds a warning if a name after the first is a program. On a terminal, the run then pauses before it locks.
-pub(crate) fn check(argv: &[OsString], args: &mut RunArgs) {
-    // Searching the PATH for each name would delay the refusal by seconds.
-    if args.lock.names.len() + args.lock.and.len() > MAX_NAMES {
-        return;
+/// The refusal of a name after the first that is a program. Otherwise a command meant for it would run here.
+pub(crate) fn refusal(argv: &[OsString], lock: &LockArgs) -> Option<String> {
+    // Searching the PATH for each name would delay the refusal of so many by seconds.
+    if lock.names.len() + lock.and.len() > MAX_NAMES {
+        return None;
     }
-    let Some(program) = args.lock.names.iter().skip(1).find(|name| is_program(name)) else { return };
-    let program = quoted(program.as_encoded_bytes());
+    let program = quoted(lock.names.iter().skip(1).find(|name| is_program(name))?.as_encoded_bytes());
     let mut lines =
-        vec![format!("warning: {program} is a program, but it is locked as a name and does not run")];
+        vec![format!("{program} is a program, but it would be locked as a name, so nothing was run")];
     if let Some(line) = corrected(argv) {
         lines.push(format!("to run it: {line}"));
     }
-    lines.push(format!("to lock that name without this warning, write --and {program}"));
-    if io::stderr().is_terminal() && !args.explain {
-        args.lock.pause = PAUSE;
-        lines.push(format!("going on in {PAUSE:?}; Ctrl-C cancels"));
-    }
-    args.lock.warnings.push(lines.join("\n  "));
+    lines.push(format!("to lock that name, write --and {program}"));
+    Some(lines.join("\n  "))
 }
 
 /// The line with `--` before its first program, if that makes it a valid `run`.

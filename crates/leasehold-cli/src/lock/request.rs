@@ -19,7 +19,7 @@ use crate::{exit, parse};
 #[derive(Args, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct LockArgs {
-    /// The lock name: 1 to 512 bytes, compared exactly. Further names are like --and
+    /// The lock name: 1 to 512 bytes, compared exactly. Further names are like --and, but must not name a program
     #[arg(required = true, value_name = "NAME")]
     pub(crate) names: Vec<OsString>,
 
@@ -92,10 +92,6 @@ pub(crate) struct LockArgs {
     /// Probable mistakes that only the whole command line shows.
     #[arg(skip)]
     pub(crate) warnings: Vec<String>,
-
-    /// The time for a person to read them and interrupt.
-    #[arg(skip)]
-    pub(crate) pause: Duration,
 }
 
 #[derive(Args, Debug)]
@@ -202,8 +198,6 @@ pub(crate) struct LockRequest {
     pub(crate) owner: Option<Owner>,
     /// Probable mistakes in the arguments.
     pub(crate) warnings: Vec<String>,
-    /// The time for a person to read them and interrupt, before anything is locked.
-    pub(crate) pause: Duration,
 }
 
 impl LockRequest {
@@ -240,7 +234,6 @@ impl LockRequest {
         let metadata = metadata(args, owner.as_ref(), info);
         Ok(Self {
             warnings: stray::warning(&names).into_iter().chain(args.warnings.clone()).collect(),
-            pause: args.pause,
             names,
             mode: args.mode.mode()?,
             wait_limit,

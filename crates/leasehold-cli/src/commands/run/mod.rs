@@ -16,8 +16,6 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::time::SystemTime;
 
-use leasehold::clock;
-
 use self::args::RunArgs;
 pub(crate) use self::plan::Call;
 use self::plan::RunPlan;
@@ -49,9 +47,6 @@ pub(crate) fn run(
         && let Some(variables) = block_on(reenter(store, &plan.lock))??
     {
         Reporter::new(&plan.lock, plan.args.json).warn_about(&plan.lock);
-        if !plan.lock.pause.is_zero() {
-            pollster::block_on(clock::sleep(plan.lock.pause));
-        }
         let mut command = child::command_for(&plan.command);
         child::set_variables(&variables, &mut command);
         return Ok(child::exec(&mut command).into());

@@ -644,29 +644,6 @@ fn posix_script_is_interrupted_by_the_terminal_but_not_by_a_signal_to_the_runner
 }
 
 #[test]
-fn program_among_the_names_leaves_five_seconds_for_an_interrupt() {
-    let env = TestEnv::new();
-    let mut terminal = Terminal::new(&env);
-    let began = Instant::now();
-    terminal.type_text("$L run -q x sh -c 'echo r\"\"an'; echo code $?\n");
-    terminal.wait_for("Ctrl-C cancels");
-    assert!(!terminal.wait_for("ran\r\n").contains("warning"));
-    assert!(began.elapsed().as_secs() >= 5);
-    terminal.wait_for("code 0");
-
-    // The lock is held, so that an interrupt which a slow machine delays still comes before the command.
-    let holding = env.hold(&["x"]);
-    terminal.type_text("$L run -q x sh -c 'touch ran'\n");
-    terminal.wait_for("Ctrl-C cancels");
-    terminal.type_text("\x03");
-    terminal.wait_for_prompt();
-    terminal.type_text("echo code $?\n");
-    terminal.wait_for("code 130");
-    holding.terminate();
-    assert!(!env.path("ran").exists());
-}
-
-#[test]
 fn corrected_line_on_a_terminal_is_whole_and_can_be_pasted() {
     let env = TestEnv::new();
     let mut terminal = Terminal::new(&env);

@@ -1,6 +1,6 @@
 //! Arguments and settings as users of other tools write them.
 
-use crate::common::{TestEnv, json_lines, text};
+use crate::common::{TestEnv, text};
 
 #[test]
 fn options_of_flock_work() {
@@ -66,31 +66,28 @@ fn connection_strings_of_other_clients_are_named_without_their_password() {
 const WITH_SSH: &str = r#"printf '#!/bin/sh\necho "remote: $*"\n' >ssh; chmod +x ssh; PATH=$PWD:$PATH;"#;
 
 #[test]
-fn program_among_the_names_gets_a_warning_with_a_line_that_runs_it() {
+fn program_among_the_names_is_refused_with_a_line_that_runs_it() {
     let env = TestEnv::new();
-    for (line, here, corrected, there) in [
+    for (line, corrected, there) in [
         (
             "-q job ssh web1 -- echo \"it's\"",
-            "it's\n",
             r"-q job -- ssh web1 -- echo 'it'\''s'",
             "remote: web1 -- echo it's\n",
         ),
-        ("job sh -c 'echo $0'", "/bin/sh\n", "job -- sh -c 'echo $0'", "sh\n"),
+        ("job sh -c 'echo $0'", "job -- sh -c 'echo $0'", "sh\n"),
         (
             "--label ssh ssh ./ssh -n a -- true",
-            "",
             "--label ssh ssh -- ./ssh -n a -- true",
             "remote: -n a -- true\n",
         ),
-        ("a --and b ssh -- true", "", "a --and b -- ssh -- true", "remote: -- true\n"),
+        ("a --and b ssh -- true", "a --and b -- ssh -- true", "remote: -- true\n"),
     ] {
-        let errors = env.expect(&format!("{WITH_SSH} $L run {line}"), 0, here);
+        let errors = env.expect(&format!("{WITH_SSH} $L run {line}"), 64, "");
         let corrected = format!("leasehold run {corrected}");
         let (ours, command) = corrected.split_once(" -- ").unwrap();
         let program = command.split(' ').next().unwrap();
         assert!(errors.contains(&format!("to run it: {ours} -- {program} ...\n")), "{errors}");
-        assert_eq!(errors.matches("warning: ").count(), 1, "{errors}");
-        assert!(errors.contains("write --and ") && !errors.contains("Ctrl-C"), "{errors}");
+        assert!(errors.contains("write --and "), "{errors}");
         assert_eq!(env.expect(&format!("{WITH_SSH} {corrected}"), 0, there), "");
     }
     for intended in
@@ -101,33 +98,29 @@ fn program_among_the_names_gets_a_warning_with_a_line_that_runs_it() {
 }
 
 #[test]
-fn warning_of_a_program_comes_on_every_path() {
+fn program_among_the_names_is_refused_on_every_path_before_anything_is_locked() {
     let env = TestEnv::new();
-    for (line, code) in [
-        ("run job sh -- no-such-program", 127),
-        ("run --explain job sh -- true >/dev/null", 0),
-        ("run job --and sh -- $L run --reentrant job sh -- true", 0),
-        ("run -c true job sh", 0),
+    for (line, advice) in [
+        ("run job sh -- no-such-program", "--and sh"),
+        ("run --explain job sh -- true", "--and sh"),
+        ("run --reentrant job sh -- echo ran", "--and sh"),
+        ("run -q -c 'echo ran' job sh", "--and sh"),
+        ("acquire --ttl 1m job -- true", "`leasehold run`"),
+        ("hold job -- true", "`leasehold run`"),
     ] {
-        let errors = env.expect(&format!("$L {line}"), code, "");
-        assert_eq!(errors.matches("warning: sh is a program").count(), 1, "{line}: {errors}");
+        let errors = env.expect(&format!("$L {line}"), 64, "");
+        assert!(errors.contains(advice) && !env.path("locks.db").exists(), "{line}: {errors}");
     }
-    let events = json_lines(&env.exits(0, ["run", "--json", "job", "sh", "--", "true"]).stderr);
-    assert!(events[0]["message"].as_str().unwrap().contains("job -- sh ..."), "{events:?}");
-    assert!(
-        env.expect("$L acquire --ttl=30s a -- true >/dev/null", 0, "")
-            .contains("only `leasehold run` takes a command")
-    );
-    assert_eq!(env.expect("$L acquire --ttl=30s -- sh >/dev/null", 0, ""), "");
+    assert_eq!(env.expect("$L acquire --ttl 1m -- sh >/dev/null", 0, ""), "");
 }
 
 #[test]
 fn corrected_line_in_a_log_has_no_password() {
     let env = TestEnv::new();
     for (line, code, corrected) in [
-        ("--store sqlite:s3cret.db run job sh -- true", 0, "--store ... run job -- sh ...\n"),
-        ("--store=sqlite:s3cret.db run job sh -- true", 0, "--store=... run job -- sh ...\n"),
-        ("run -q job sh -- true -ps3cret -u bob:s3cret MYSQL_PWD=s3cret", 0, "run -q job -- sh ...\n"),
+        ("--store sqlite:s3cret.db run job sh -- true", 64, "--store ... run job -- sh ...\n"),
+        ("--store=sqlite:s3cret.db run job sh -- true", 64, "--store=... run job -- sh ...\n"),
+        ("run -q job sh -- true -ps3cret -u bob:s3cret MYSQL_PWD=s3cret", 64, "run -q job -- sh ...\n"),
         ("run job env -u bob:s3cret", 64, "run job -- env ...\n"),
         ("run job MYSQL_PWD=s3cret not-installed", 64, "run job -- MYSQL_PWD=... ...\n"),
     ] {
@@ -140,10 +133,10 @@ fn corrected_line_in_a_log_has_no_password() {
 fn no_corrected_line_hands_the_choice_of_locks_to_the_command() {
     let env = TestEnv::new();
     for option in ["--store sqlite:other.db", "--store=sqlite:other.db", "--config empty.toml", "--and b"] {
-        let errors = env.expect(&format!(": >empty.toml; $L run job sh {option} -c true"), 0, "");
+        let errors = env.expect(&format!(": >empty.toml; $L run job sh {option} -c true"), 64, "");
         assert!(errors.contains("sh is a program") && !errors.contains("job -- sh"), "{errors}");
     }
-    assert!(env.expect("$L run job sh -- true --config a", 0, "").contains("job -- sh"));
+    assert!(env.expect("$L run job sh -- true --config a", 64, "").contains("job -- sh"));
 }
 
 #[test]
