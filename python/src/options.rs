@@ -161,10 +161,10 @@ impl Schedule {
     ) -> PyResult<Self> {
         let checked = |result: leasehold::Result<_>| result.map_err(|error| raised(per.py(), &error));
         let zone = time_zone.map(convert::zone).transpose()?;
-        let mut schedule: once::Schedule = checked(if is_cron {
-            once::Schedule::cron_in(convert::text(per, "cron")?, zone.as_deref().unwrap_or("local"))
-        } else {
-            once::Schedule::every(convert::period(per)?)
+        let mut schedule: once::Schedule = checked(match &zone {
+            Some(zone) if is_cron => once::Schedule::cron_in(convert::text(per, "cron")?, zone),
+            None if is_cron => once::Schedule::cron(convert::text(per, "cron")?),
+            _ => once::Schedule::every(convert::period(per)?),
         })?;
         if let Some(zone) = zone {
             schedule = checked(schedule.time_zone(&zone))?;

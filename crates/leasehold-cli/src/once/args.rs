@@ -28,7 +28,7 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "DURATION", value_parser = period)]
     pub(crate) once_per: Option<Period>,
 
-    /// The time zone of the schedule, such as Europe/Berlin, UTC or local [default: local for --cron; for
+    /// The time zone of the schedule, such as Europe/Berlin, UTC or local [default: local for --cron, unless the job has a zone with other ticks, which is an error; for
     /// --once-per, UTC with weeks from Thursday]
     #[arg(long, value_name = "ZONE", value_parser = zone, requires = "schedule", conflicts_with = "slot")]
     pub(crate) time_zone: Option<String>,
@@ -125,16 +125,17 @@ impl OnceArgs {
         if per > MAX_TTL {
             return Err("--once-per is more than 366 days".into());
         }
-        let mut schedule = match &self.cron {
-            Some(line) => Schedule::cron_in(line, self.time_zone.as_deref().unwrap_or("local"))
-                .map_err(|error| format!("--time-zone: {error}"))?,
-            None => Schedule::every(per).map_err(|error| format!("--once-per: {error}"))?,
+        let bad_zone = |error| format!("--time-zone: {error}");
+        let mut schedule = match (&self.cron, &self.time_zone) {
+            (Some(line), Some(zone)) => Schedule::cron_in(line, zone).map_err(bad_zone)?,
+            (Some(line), None) => Schedule::cron(line).map_err(bad_zone)?,
+            (None, _) => Schedule::every(per).map_err(|error| format!("--once-per: {error}"))?,
         };
         if let Some(limit) = self.overdue_after {
             schedule = schedule.overdue_after(limit);
         }
         if let Some(zone) = &self.time_zone {
-            schedule = schedule.time_zone(zone).map_err(|error| format!("--time-zone: {error}"))?;
+            schedule = schedule.time_zone(zone).map_err(bad_zone)?;
         }
         if let Some(start) = &self.period_start {
             schedule = schedule.period_start(start).map_err(|error| format!("--period-start: {error}"))?;

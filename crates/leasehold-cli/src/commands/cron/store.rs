@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use leasehold::admin::LockView;
 use leasehold::clock::{self, Instant};
-use leasehold::once::{State, TickState};
+use leasehold::once::{Outlook, State, TickState};
 use leasehold::store::Name;
 use leasehold::{Connector, Locks, Result};
 
@@ -102,9 +102,15 @@ impl Store {
         leasehold::internal::declare_if_missing(&self.locks, &job.name, &job.schedule).await
     }
 
+    /// Fails if a call would be refused.
+    async fn outlook(&self, job: &Job, tick: SystemTime) -> Result<Outlook> {
+        let mut outlook = self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?;
+        outlook.refusal.take().map_or(Ok(outlook), Err)
+    }
+
     /// Tells how far `tick` has got.
     pub(super) async fn survey(&self, job: &Job, tick: SystemTime) -> Result<Progress> {
-        Ok(match self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?.state {
+        Ok(match self.outlook(job, tick).await?.state {
             TickState::Settled(_) => Progress::Settled,
             TickState::Unfinished => Progress::Unfinished,
             TickState::Owed { since } => Progress::Owed { since },
@@ -136,7 +142,7 @@ impl Store {
             self.locks.start_grace(&job.name).await?;
             return Ok(Sight::InGrace);
         }
-        let outlook = self.locks.outlook(job.name.as_bytes(), &job.schedule, tick).await?;
+        let outlook = self.outlook(job, tick).await?;
         let past = match outlook.state {
             TickState::Settled(past) => past,
             TickState::Unfinished => return self.look_at_unfinished(job, tick).await,

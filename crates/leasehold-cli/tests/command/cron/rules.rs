@@ -155,6 +155,29 @@ LEASEHOLD_TICK=never
 
 #[test]
 #[ignore = "needs redis"]
+fn runner_in_another_zone_skips_only_the_job_whose_ticks_differ_and_says_so_at_each() {
+    let calendar = owing(&["hourly"], "");
+    let env = &calendar.env;
+    declare(env, "daily", "@daily");
+    fs::write(
+        env.path("crontab"),
+        "# leasehold: daily\n@daily sh job\n# leasehold: hourly\n@hourly sh job\n",
+    )
+    .unwrap();
+    let mut command = env.leasehold(["cron", "crontab"]);
+    command.env("TZ", "Asia/Tokyo");
+    let mut runner = Runner::of(command, env, 0);
+    runner.awaits("hourly has succeeded");
+    runner.awaits("CRON_TZ=UTC");
+    calendar.go_to(24 * 60 + 61);
+    eventually("the next tick is refused", || runner.log().matches("daily cannot be scheduled").count() == 2);
+    runner.stop();
+    assert!(marks(env, "start").iter().all(|mark| mark.name == "hourly"));
+    assert_eq!(job(env, "daily")["schedule"], "@daily (UTC)");
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn job_may_leave_a_helper_if_its_comment_says_so() {
     let calendar = owing(&["a"], "# leasehold: --kill-leftovers a\n@hourly sleep 600 & true");
     let mut runner = Runner::start(&calendar.env, 0);

@@ -85,3 +85,17 @@ fn zone_that_is_newer_than_the_reader_is_listed_by_its_offset() {
     assert_eq!(listed(&env, &newer)["schedule"], "0 12 * * * (Atlantic/Atlantis)");
     assert_eq!(next_hour(&listed(&env, "")), "14");
 }
+
+#[test]
+fn call_without_a_zone_is_refused_on_a_host_whose_zone_has_other_ticks() {
+    let env = TestEnv::new();
+    env.expect("TZ=Asia/Tokyo $L run --cron @yearly x -- echo ran", 0, "ran\n");
+    for call in ["run --cron @yearly x -- echo ran", "jobs declare --cron @yearly x"] {
+        let errors = env.expect(&format!("TZ=America/Lima $L {call}"), 64, "");
+        assert!(errors.contains("America/Lima") && errors.contains("--time-zone Asia/Tokyo"), "{errors}");
+    }
+    env.expect("TZ=Japan $L run --cron @yearly x -- echo ran", 0, "");
+    env.expect("TZ=America/Lima $L run --cron @yearly --time-zone Asia/Tokyo x -- echo ran", 0, "");
+    env.expect("TZ=America/Lima $L jobs declare --cron @yearly --time-zone local x >/dev/null", 0, "");
+    env.expect("TZ=Asia/Tokyo $L run --cron @yearly x -- echo ran", 64, "");
+}

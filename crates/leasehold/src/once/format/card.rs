@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::history::{Attempt, Entry, History, State};
 use super::record::{LATEST_PREFIX, PERIOD_PREFIX, from_millis, millis};
 use crate::once::schedule::{Schedule, StoredSchedule};
-use crate::types::{FencingToken, KEPT_UNTIL, Record};
+use crate::types::{FencingToken, KEPT_UNTIL, Record, Result};
 
 const FIELD: &str = "card";
 /// How many former schedules still have their records found.
@@ -165,6 +165,12 @@ impl Card {
         let card = serde_json::to_string(self).unwrap_or_default();
         let metadata = [(FIELD.into(), card), (KEPT_UNTIL.into(), millis(kept_until).to_string())];
         Record { metadata: metadata.into(), ..Record::default() }
+    }
+
+    /// Fails if `ours` names no zone, and this host's has other ticks than the job's.
+    pub(crate) fn check_zone(&self, ours: &Schedule, now: SystemTime) -> Result<()> {
+        let Some(stored) = &self.schedule else { return Ok(()) };
+        stored.check_zone(ours, self.counts_for().unwrap_or(now), now)
     }
 
     /// A warning if the job has another cron line, or a zone with other ticks.

@@ -38,7 +38,8 @@ impl Locks {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` for an invalid name, a slot, or a period that the store cannot keep a record for; `Busy` if others
+    /// `Invalid` for an invalid name, a slot, a period that the store cannot keep a record for, or a
+    /// [cron line](Schedule::cron) that lacks the job's zone; `Busy` if others
     /// keep changing the schedule; or any store error.
     ///
     /// # Cancel safety
@@ -64,6 +65,7 @@ impl Locks {
             schedule.check_fits(&self.guarantees()).map_err(|error| error.for_name(&name))?;
             self.check_stays_durable(&name, &reading)?;
             let now = self.time_of(&reading);
+            earlier.check_zone(schedule, now).map_err(|error| error.for_name(&name))?;
             let keep = retention(schedule.two_periods(now), schedule.overdue_after);
             let keep = keep.min(self.guarantees().most_note_ttl());
 

@@ -15,7 +15,7 @@ use crate::once::rules::verdict::{Verdict, decide};
 use crate::once::run::look_up::concerns;
 use crate::once::run::past_run::PastRun;
 use crate::once::schedule::Schedule;
-use crate::types::{CARD_KIND, Name, ORDERS_KIND, Result};
+use crate::types::{CARD_KIND, Error, Name, ORDERS_KIND, Result};
 
 /// The result of [`Locks::outlook`].
 ///
@@ -33,6 +33,8 @@ pub struct Outlook {
     pub state: TickState,
     /// A warning if the store has another line or zone.
     pub disagreement: Option<String>,
+    /// The error with which a call would be refused.
+    pub refusal: Option<Error>,
 }
 
 /// How far a tick has got.
@@ -106,7 +108,8 @@ impl Locks {
             }
             Verdict::Due(_) => TickState::Undeclared,
         };
-        Ok(Outlook { state, disagreement: card.disagreement(&schedule, now) })
+        let refusal = card.check_zone(&schedule, now).err();
+        Ok(Outlook { state, disagreement: card.disagreement(&schedule, now), refusal })
     }
 
     async fn run_in(&self, kind: String, name: &Name) -> Result<Option<Run>> {

@@ -102,8 +102,10 @@ impl Turn {
         check_held(&job)?;
 
         let mut found = LookUp::read_latest(&job, schedule, called).await?;
-        *warning =
-            found.snapshot.card.as_ref().and_then(|card| card.disagreement(schedule, found.call.granted));
+        if let Some(card) = &found.snapshot.card {
+            card.check_zone(schedule, found.call.granted).map_err(|error| job.located(error))?;
+            *warning = card.disagreement(schedule, found.call.granted);
+        }
         found.read_rest(&job, schedule).await?;
         if let Ok(Verdict::Done(run)) = found.verdict(schedule, found.call.granted) {
             if let Some(skip) = SkipWarning::of(schedule, found.call, run, found.snapshot.card.as_ref()) {

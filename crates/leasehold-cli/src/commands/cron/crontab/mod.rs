@@ -274,7 +274,10 @@ impl<'a> Reader<'a> {
             return Err(here("the line has a no-break space (U+00A0): type a plain space instead".into()));
         }
         extra_fields::check(line).map_err(here)?;
-        let schedule = schedule(times, &zone).map_err(here)?;
+        let mut schedule = schedule(times, &zone).map_err(here)?;
+        if self.zone.is_none() {
+            schedule = leasehold::internal::with_assumed_zone(schedule);
+        }
         let comment = comment.map(|(above, text)| (above, Comment::parse(&text)));
         // A comment with a mistake may have the option too, and is reported below.
         let allows_background =
