@@ -411,13 +411,12 @@ fn seed_that_is_down_is_named_as_not_compared() {
 
 #[test]
 #[ignore = "needs etcd"]
-fn etcd_url_with_a_second_scheme_works_with_a_warning_and_fails_doctor() {
+fn etcd_url_with_a_second_scheme_is_refused_with_one_that_works() {
     let etcd = EtcdServer::start();
-    // With a prefix on each member, no host `etcd` is looked up.
     let url = format!("etcd://{0}/app,etcd://{0}/app", etcd.address());
-    let output = TestEnv::with_store(url.clone()).exits(0, ["run", "a", "--", "true"]);
-    assert_has(&text(&output.stderr), &format!("write the hosts as {0},{0} after", etcd.address()));
-    Report::of(url).finds(1, "URL", &["failure: the etcd URL repeats a scheme"]);
+    let errors = TestEnv::with_store(url).expect("$L run a -- echo ran", 64, "");
+    let advised = errors.split_once("every client ").unwrap().1.split_once(", with").unwrap().0;
+    assert_eq!(TestEnv::with_store(advised.into()).expect("$L run a -- echo ran", 0, "ran\n"), "");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::store::connect::address::{UrlSyntax, authority, non_empty};
 use crate::store::connect::login::{Account, Login, Names};
 use crate::store::connect::setup::Turns;
 use crate::store::connect::tls;
-use crate::types::{Escaped, Finding, RESERVED_PREFIX, Result};
+use crate::types::{Escaped, RESERVED_PREFIX, Result};
 
 /// The default timeout of a request.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,8 +53,6 @@ pub struct EtcdConfig {
     pub(crate) timeout: Duration,
     pub(crate) connect_timeout: Option<Duration>,
     pub(crate) retention: Duration,
-    /// What `doctor` reports if the URL does not mean what it seems to.
-    pub(crate) mistake: Option<Finding>,
     pub(crate) turns: Turns,
 }
 
@@ -90,6 +88,7 @@ impl EtcdConfig {
             return Err(FORM.bad("write an @ in the prefix as %40"));
         }
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
+        repeated_scheme::check(scheme, hosts, path)?;
         let (username, password) = login.split_once(':').unwrap_or((login, ""));
         let mut config = Self {
             endpoints: hosts.split(',').map(endpoint).collect::<Result<_>>()?,
@@ -104,7 +103,6 @@ impl EtcdConfig {
             timeout: DEFAULT_TIMEOUT,
             connect_timeout: None,
             retention: RETENTION,
-            mistake: repeated_scheme::check(&format!("{hosts}/{path}")),
             turns: Turns::default(),
         };
         FORM.parameters(query, |key, value| config.take_parameter(key, value))?;
@@ -146,11 +144,6 @@ impl EtcdConfig {
         self.login.check(FORM)?;
         self.tls.check(FORM, self.is_tls, "etcds://")?;
         Ok(self)
-    }
-
-    /// The [mistake](Self::mistake) in one line.
-    pub(crate) fn warning(&self) -> Option<String> {
-        self.mistake.as_ref().map(|Finding { found, meaning, .. }| format!("{found}; {meaning}"))
     }
 
     /// The store's URL without secrets.
@@ -212,28 +205,27 @@ mod tests {
     }
 
     #[test]
-    fn repeated_scheme_keeps_its_meaning_and_gets_a_warning_with_only_the_hosts() {
-        let config = parse("etcd://a,etcd://b");
-        assert_eq!((config.endpoints.join(","), config.prefix.as_str()), ("a:2379,etcd:2379".into(), "/b"));
-        for (url, hosts) in [
-            ("etcd://a,etcd://b", "a,b"),
-            ("etcds://a:1,HTTPS://b:2,https://[::1]:3,[::2]/app", "a:1,b:2,[::1]:3,[::2]"),
-            ("etcd://a/app,etcd://b/app,x", "a,b"),
-            ("etcd://http://a:1,http://b:1", "a:1,b:1"),
-            ("etcd://hunter2:hunter2@a,etcd://b?timeout=2s", "a,b"),
-            ("etcd://a,etcd://b?password_file=/hunter2", "a,b"),
-            ("etcd://a,etcd://b,etcd://u:hunter2%40c,d&password=hunter2,u:hunter2", "a,b"),
+    fn repeated_scheme_is_refused_with_a_url_that_has_all_hosts_and_the_same_prefix() {
+        for (url, hosts, prefix) in [
+            ("etcd://a:1,etcd://b:2", "a:1,b:2", "/b:2"),
+            ("etcd://a:1,etcd://b:2,etcd://c:3/app/", "a:1,b:2,c:3", "/b:2,etcd://c:3/app"),
+            ("etcd://a:1,HTTPS://[::1]:2", "a:1,[::1]:2", "/[::1]:2"),
+            ("etcd://a:1/app,etcd://b:2/app,x", "a:1,b:2", "app,etcd://b:2/app,x"),
+            ("etcd://a:1//app,etcd://b:2//app", "a:1,b:2", "/app,etcd://b:2//app"),
+            ("etcd://u:hunter2@a:1,etcd://b:2?password_file=/hunter2", "a:1,b:2", "/b:2"),
         ] {
-            let warning = parse(url).warning().unwrap();
-            assert!(
-                warning.contains(&format!(" as {hosts} after")) && !warning.contains("hunter2"),
-                "{warning}"
-            );
+            let error = EtcdConfig::from_url(url).unwrap_err().to_string();
+            assert!(!error.contains("hunter2"), "{error}");
+            let advised = parse(error.split_once("every client ").unwrap().1.split_once(", with").unwrap().0);
+            assert_eq!((advised.endpoints.join(",").as_str(), advised.prefix.as_str()), (hosts, prefix));
+        }
+        for url in ["etcd://a,etcd://u:hunter2%40c", "etcd://a,etcd://b/app&password=hunter2"] {
+            assert_invalid(EtcdConfig::from_url(url), url, "repeats a scheme");
         }
         for url in
-            ["etcd://a,etcd//b", "etcd://a,etcd:2379//b", "etcd://a/x,y", "etcd://a/https://example.com"]
+            ["etcd://a,etcd//b", "etcd://a/x,y", "etcd://a/https://example.com", "etcd://a,b,c//b,etcd://c"]
         {
-            assert_eq!(parse(url).warning(), None, "{url}");
+            parse(url);
         }
     }
 

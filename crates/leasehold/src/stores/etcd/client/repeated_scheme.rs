@@ -1,15 +1,17 @@
 //! Recognises a list of members that each have a scheme, as `etcdctl --endpoints` takes them.
 //!
-//! `etcd://a,etcd://b` means the hosts `a` and `etcd`, and the prefix `/b`. Reading it otherwise would move the locks
-//! of existing clients, and refusing it would stop them, so it only gets a warning.
+//! `etcd://a,etcd://b` reads as the hosts `a` and `etcd`, and the prefix `/b`, so clients that list the members in
+//! another order would have other locks. It is refused. Earlier releases accepted it, so the error gives a URL with that
+//! same prefix, under which the locks and records of their clients are.
 
-use crate::types::{Check, Finding};
+use crate::types::{Error, Result};
 
 const SCHEMES: [&str; 4] = ["etcd", "etcds", "http", "https"];
 
-/// The finding for `doctor`, if `address` has a scheme. That is the part of the URL between its login and its options.
-pub(super) fn check(address: &str) -> Option<Finding> {
-    let (mut hosts, mut has_scheme, mut is_in_prefix) = (Vec::new(), false, false);
+/// Fails if a member has a scheme. `hosts` and `path` are the undecoded parts of a URL that begins with `scheme`.
+pub(super) fn check(scheme: &str, hosts: &str, path: &str) -> Result<()> {
+    let address = format!("{hosts}/{path}");
+    let (mut members, mut has_scheme, mut is_in_prefix) = (Vec::new(), false, false);
     for part in address.split(',') {
         let member = match part.split_once("://") {
             Some((scheme, member)) if SCHEMES.iter().any(|it| it.eq_ignore_ascii_case(scheme)) => {
@@ -20,19 +22,28 @@ pub(super) fn check(address: &str) -> Option<Finding> {
             _ => part,
         };
         is_in_prefix = member.contains('/');
-        hosts.extend(member.split('/').next().filter(|host| is_host(host)));
+        let host = member.split('/').next().unwrap_or_default();
+        if !members.contains(&host) {
+            members.push(host);
+        }
     }
-    let hosts = hosts.join(",");
-    has_scheme.then(|| {
-        Check("URL").failure(
-            "the etcd URL repeats a scheme, so the hosts after it are read as part of the key prefix",
-            format!(
-                "there is no failover to them, and clients that list the members differently do not exclude each \
-                 other: write the hosts as {hosts} after a single scheme. That changes the prefix, so switch all \
-                 clients together; the records of jobs stay under the old prefix"
-            ),
-        )
-    })
+    // As in `etcd://a,b,c//b,etcd://c`, where the former prefix follows the whole list of members.
+    let is_corrected = path.starts_with('/') && members.iter().copied().eq(hosts.split(','));
+    if !has_scheme || is_corrected {
+        return Ok(());
+    }
+    let error = Error::invalid(
+        "the etcd URL repeats a scheme, so the hosts after it would be read as the key prefix",
+    );
+    if !members.iter().all(|member| is_host(member)) || path.contains(['=', '&']) {
+        return Err(error.advise("write the scheme and any login only before the first host"));
+    }
+    Err(error.advise(format!(
+        "to keep the locks and records that this URL has had, give every client {scheme}://{}/{}, with your login and \
+         parameters",
+        members.join(","),
+        path.replace("://", "%3A//")
+    )))
 }
 
 /// Anything else may be a misplaced login or option, and is not shown.

@@ -22,7 +22,6 @@ const DEFAULT_QUOTA: i64 = 2 << 30;
 impl EtcdStore {
     pub(crate) async fn findings(&self) -> Vec<Finding> {
         let mut findings = vec![self.reach()];
-        findings.extend(self.mistake.clone());
         match self.client.call(STATUS, Empty {}, Effect::Reads, self.client.deadline(None)).await {
             Ok(status) => findings.extend(Self::read_status(&status)),
             Err(CallError::Denied(_)) => findings.push(Check("version").note(
