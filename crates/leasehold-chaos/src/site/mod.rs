@@ -66,7 +66,10 @@ impl Site {
         let nodes = |count| Self::Redis(kind, (0..count).map(|_| node.clone().start()).collect());
         match kind {
             Kind::Redis => nodes(1),
-            Kind::Rented => Self::Redis(kind, vec![node.rented(rented::PREFIX).start()]),
+            Kind::Rented => Self::Redis(
+                kind,
+                vec![RedisServer::builder().rented(rented::PREFIX).args(arguments.to_vec()).start()],
+            ),
             Kind::ChangingRing => nodes(2),
             Kind::Quorum | Kind::Ring => nodes(3),
             Kind::Sentinel => {

@@ -28,6 +28,10 @@ pub(crate) struct AcquireArgs {
     #[command(flatten)]
     pub(crate) lock: LockArgs,
 
+    /// Acquire even if Redis can evict the lock when its memory is full, which would admit a second holder
+    #[arg(long)]
+    allow_eviction: bool,
+
     /// Print one JSON object per lock, and write messages to standard error as JSON lines
     #[arg(long)]
     pub(crate) json: bool,
@@ -53,7 +57,8 @@ Examples:
 
 pub(crate) async fn run(store: &str, args: &AcquireArgs) -> Result<ExitStatus, Failure> {
     let info = ProcessInfo { ttl: Some(args.lock.ttl), ..ProcessInfo::this_process(ACQUIRE, false) };
-    let lock = LockRequest::check(&args.lock, info).map_err(Failure::Flags)?;
+    let mut lock = LockRequest::check(&args.lock, info).map_err(Failure::Flags)?;
+    lock.refuses_eviction = !args.allow_eviction;
     if !args.lock.is_ttl_given {
         return Err(Failure::usage(
             "nothing renews a lock from `acquire`, so it needs a TTL that outlasts the work: add one, such as --ttl 30m",

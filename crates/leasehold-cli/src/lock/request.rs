@@ -182,6 +182,8 @@ pub(crate) struct LockRequest {
     pub(crate) options: LockOptions,
     /// How long the store must be able to retain notes.
     pub(crate) note_retention: Duration,
+    /// Whether to refuse a store that may evict the locks, which only renewals make unlikely.
+    pub(crate) refuses_eviction: bool,
     /// Whether each permit comes with a [number](super::numbers).
     pub(crate) is_numbered: bool,
     /// Whether signals are meant for the caller, as with `hold --stdin`.
@@ -246,6 +248,7 @@ impl LockRequest {
             metadata,
             ttl: args.ttl,
             note_retention: Duration::ZERO,
+            refuses_eviction: false,
             is_numbered: false,
             is_tick: false,
             ignores_signals: false,

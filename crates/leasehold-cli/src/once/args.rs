@@ -53,7 +53,7 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, requires = "schedule", conflicts_with = "slot")]
     tick_window: Option<Duration>,
 
-    /// With --cron or --once-per: do not warn if Redis can evict the record of a run, which would let the job run again
+    /// With --cron or --once-per: run even if Redis can evict the record of a run, which would let the job run again
     #[arg(long, requires = "schedule")]
     allow_eviction: bool,
 

@@ -92,7 +92,7 @@ impl Recording {
                 Turn::Pending(run) => self.log = self.pending.insert(run).take_log(),
             }
             if let Some(warning) = schedule.eviction_warning(&locks.guarantees()) {
-                reporter.note(&format!("warning: {warning}, or accept that with --allow-eviction"));
+                reporter.note(&format!("warning: {warning}, and then pass --allow-eviction"));
             }
         } else if self.is_recorded {
             match RunLog::start_since(guard, called, self.overdue_after).await {

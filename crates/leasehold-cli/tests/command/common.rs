@@ -66,13 +66,6 @@ impl TestEnv {
         self.location() + &prefix
     }
 
-    /// What a run with `--slot` prints first.
-    pub(crate) fn eviction_warning(&self) -> &'static str {
-        let warning = "leasehold: warning: the store may evict the record of this run, and the job then runs again; \
-                       set maxmemory-policy noeviction, or accept that with --allow-eviction\n";
-        if self.is_rented() { warning } else { "" }
-    }
-
     /// Whether the store knows when a lock was granted.
     pub(crate) fn has_clock(&self) -> bool {
         !self.url().starts_with("etcd:") && !self.url().starts_with("consul:")
@@ -228,7 +221,11 @@ impl TestEnv {
 
 /// Runs a scenario on a new store.
 pub(crate) fn with_env(kind: Kind, scenario: fn(&TestEnv)) {
-    let site = Site::start(kind);
+    let site = match kind {
+        // Otherwise it refuses slots and `acquire`.
+        Kind::Rented => Site::with_redis_arguments(kind, &["--maxmemory-policy", "noeviction"]),
+        _ => Site::start(kind),
+    };
     scenario(&match kind {
         Kind::Sqlite => TestEnv::new(),
         Kind::Postgres => TestEnv::with_store(site.patient_url()),

@@ -429,6 +429,7 @@ impl Guard {
     /// # Round trips
     /// As [`extend`](Self::extend); up to three on a quorum whose nodes have different tokens.
     pub async fn hand_over(mut self) -> Result<Handle> {
+        self.keeper().observer().handing_over(&**self.keeper().store());
         let claimed =
             self.keeper().token_for_handle(self.held_lock()).await?.unwrap_or_else(|| self.fencing_token());
         self.leave().await?;

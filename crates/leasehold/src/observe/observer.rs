@@ -52,6 +52,7 @@ pub(crate) struct Observer {
     met_data: Once,
     /// Whether it has warned of work that returns a future.
     pub(super) met_future: AtomicBool,
+    handed_over: Once,
     ignored_max_queue: Once,
     ignored_replicas_on_disk: Once,
     pub(super) hand_offs: Mutex<RecentHandOffs>,
@@ -72,6 +73,7 @@ impl Observer {
             labels: OnceLock::new(),
             met_data: Once::new(),
             met_future: AtomicBool::new(false),
+            handed_over: Once::new(),
             ignored_max_queue: Once::new(),
             ignored_replicas_on_disk: Once::new(),
             hand_offs: Mutex::default(),
@@ -279,6 +281,19 @@ impl Observer {
                 });
             }
         }
+    }
+
+    /// Warns once if the store may evict a lock that is handed over. Only renewals keep it from that.
+    pub(crate) fn handing_over(&self, store: &dyn Store) {
+        if !store.guarantees().is_eviction_on {
+            return;
+        }
+        self.handed_over.call_once(|| {
+            catch_panic(|| {
+                tracing::warn!(target: TARGET, store = %self.location,
+                    "a lock that is handed over can be evicted, and get a second holder; set maxmemory-policy noeviction");
+            });
+        });
     }
 }
 

@@ -93,7 +93,7 @@ impl Comment {
 
     /// The schedule with the options that the runner itself needs.
     pub(super) fn apply_to(&self, schedule: Schedule) -> Schedule {
-        let schedule = schedule.retry_failed(self.retry_failed);
+        let schedule = schedule.retry_failed(self.retry_failed).allow_eviction(self.allow_eviction);
         match self.overdue_after {
             Some(limit) => schedule.overdue_after(limit),
             None => schedule,

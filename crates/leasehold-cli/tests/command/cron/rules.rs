@@ -178,6 +178,20 @@ fn runner_in_another_zone_skips_only_the_job_whose_ticks_differ_and_says_so_at_e
 
 #[test]
 #[ignore = "needs redis"]
+fn runner_on_a_server_that_evicts_any_key_runs_only_the_job_that_accepts_that() {
+    let calendar =
+        owing(&["a", "b"], "# leasehold: a\n@hourly sh job\n# leasehold: --allow-eviction b\n@hourly sh job");
+    calendar.server.command(&["CONFIG", "SET", "maxmemory", "64mb"]);
+    calendar.server.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    let mut runner = Runner::start(&calendar.env, 0);
+    runner.awaits("b has succeeded");
+    runner.awaits("a cannot be scheduled: the server evicts keys");
+    runner.stop();
+    assert_eq!(marks(&calendar.env, "start").len(), 1);
+}
+
+#[test]
+#[ignore = "needs redis"]
 fn job_may_leave_a_helper_if_its_comment_says_so() {
     let calendar = owing(&["a"], "# leasehold: --kill-leftovers a\n@hourly sleep 600 & true");
     let mut runner = Runner::start(&calendar.env, 0);

@@ -74,8 +74,7 @@ fn only_one_of_eight_concurrent_runs_executes(env: &TestEnv) {
         ];
         for other in others.iter().filter(|_| flags.is_empty()) {
             let output = env.run([&["run"], *other, &["-c", COUNT]].concat());
-            let warning = if other.contains(&"--slot") { env.eviction_warning() } else { "" };
-            assert_eq!((output.status.code(), text(&output.stderr)), (Some(0), warning), "{other:?}");
+            assert_eq!((output.status.code(), text(&output.stderr)), (Some(0), ""), "{other:?}");
         }
         fs::remove_file(env.path("runs")).unwrap();
     }
@@ -431,9 +430,8 @@ fn record_expires_with_its_period(env: &TestEnv) {
     };
     let output = long(&[]);
     assert_eq!(output.status.code(), Some(3));
-    let warning = env.eviction_warning();
-    let expected = format!("{warning}leasehold: the run of x for slot \"long\" was not recorded");
-    assert!(text(&output.stderr).starts_with(&expected), "{output:?}");
+    let expected = "leasehold: the run of x for slot \"long\" was not recorded";
+    assert!(text(&output.stderr).starts_with(expected), "{output:?}");
     let output = long(&["--json", "--allow-eviction"]);
     let events = json_lines(&output.stderr);
     assert_eq!(event_names(&events), ["acquired", "started", "exited", "not-kept", "released"]);

@@ -113,16 +113,44 @@ fn skip_takes_one_request_for_notes_and_a_run_nine() {
 
 #[test]
 #[ignore = "needs redis"]
-fn evicting_server_gets_a_warning_until_that_is_accepted() {
+fn what_a_server_can_evict_is_refused_until_that_is_accepted() {
     let server = RedisServer::start();
     let env = TestEnv::with_store(server.url());
-    server.command(&["CONFIG", "SET", "maxmemory", "64mb"]);
-    server.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]);
-    assert_eq!(env.expect("$L run --once-per 1day z -- true", 0, ""), "");
-    assert!(env.expect("$L run --once-per 1day --slot k z -- true", 0, "").contains("may evict the record"));
-    server.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    assert!(env.expect(DAILY, 0, "ran\n").contains("may evict the record"));
-    assert_eq!(env.expect("$L run --once-per 1day --allow-eviction y -- true", 0, ""), "");
+    let calls = [
+        "run NAME -- true",
+        "run --once-per 1day NAME -- true",
+        "run --once-per 1day --slot k NAME -- true",
+        "acquire --ttl 1m NAME",
+    ];
+    for (limit, policy, codes) in [
+        ("0", "allkeys-lru", [0, 0, 0, 0]),
+        ("64mb", "noeviction", [0, 0, 0, 0]),
+        ("64mb", "volatile-lru", [0, 0, 64, 64]),
+        ("64mb", "allkeys-lru", [0, 64, 64, 64]),
+    ] {
+        server.command(&["CONFIG", "SET", "maxmemory", limit]);
+        server.command(&["CONFIG", "SET", "maxmemory-policy", policy]);
+        for (call, code) in calls.into_iter().zip(codes) {
+            let name = format!("{limit}-{policy}");
+            let errors = env.expect(&format!("$L {} >/dev/null", call.replace("NAME", &name)), code, "");
+            let has_advice = errors.contains("--allow-eviction") && errors.contains("noeviction");
+            assert!(if code == 0 { errors.is_empty() } else { has_advice }, "{name}, {call}: {errors}");
+            if code != 0 {
+                let accepted = call.replace("NAME", &format!("--allow-eviction -n {name}"));
+                assert_eq!(env.expect(&format!("$L {accepted} >/dev/null"), 0, ""), "");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs redis"]
+fn unknown_eviction_policy_only_gets_a_warning() {
+    let server = RedisServer::builder().user("app on >any ~* &* +@all -info -config").start();
+    let env = TestEnv::with_store(format!("redis://app:any@127.0.0.1:{}?grace=off", server.port()));
+    for call in ["run --once-per 1day --slot k x -- true", "acquire --ttl 1m x >/dev/null"] {
+        assert!(env.expect(&format!("$L {call}"), 0, "").contains("does not report whether it evicts"));
+    }
 }
 
 #[test]

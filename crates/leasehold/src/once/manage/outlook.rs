@@ -108,7 +108,7 @@ impl Locks {
             }
             Verdict::Due(_) => TickState::Undeclared,
         };
-        let refusal = card.check_zone(&schedule, now).err();
+        let refusal = schedule.check_eviction(&self.guarantees()).and(card.check_zone(&schedule, now)).err();
         Ok(Outlook { state, disagreement: card.disagreement(&schedule, now), refusal })
     }
 

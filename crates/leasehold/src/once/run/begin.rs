@@ -111,7 +111,7 @@ async fn lock(mutex: &Mutex, schedule: &Schedule) -> Result<Guard> {
 fn due(schedule: &Schedule, mut guard: Guard, mut run: PendingRun, max_hold: Option<Duration>) -> Begun {
     guard.tick = run.tick();
     if let Some(warning) = schedule.eviction_warning(&guard.keeper().store().guarantees()) {
-        tracing::warn!(target: LOG_TARGET, lock = %guard.name(), "{warning}, or accept that with allow_eviction");
+        tracing::warn!(target: LOG_TARGET, lock = %guard.name(), "{warning}, and then set allow_eviction");
     }
     guard.keeper().observer().last_success(guard.name(), run.log.as_ref().and_then(RunLog::last_success));
     if let Some(span) = max_hold {

@@ -240,5 +240,7 @@ fn check_usable(schedule: &Schedule, guard: &Guard) -> Result<()> {
     if !guard.mode().is_exclusive() {
         return Err(Error::invalid("running once needs an exclusive lock, not a read lock or a permit"));
     }
-    schedule.check_fits(&guard.keeper().store().guarantees())
+    let guarantees = guard.keeper().store().guarantees();
+    schedule.check_fits(&guarantees)?;
+    schedule.check_eviction(&guarantees)
 }
