@@ -97,8 +97,8 @@ impl Recording {
         } else if self.is_recorded {
             match RunLog::start_since(guard, called, self.overdue_after).await {
                 Err(error) if error.kind() == ErrorKind::Paused => {
-                    reporter.paused(error.to_string());
-                    return Ok(Some(0));
+                    // As with a slot, the caller would take a skip for work that is done.
+                    return Ok(Some(reporter.failed(&error.to_string(), exit::FAILURE).code()));
                 }
                 log => self.log = Some(log?),
             }

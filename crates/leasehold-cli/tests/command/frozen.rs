@@ -85,7 +85,7 @@ fn check(env: &TestEnv, version: &str, token: &Path, set_server_clock: impl Fn(i
     runs("--once-per 1day --retry-failed failed");
     if has_cron {
         skips(&format!("{CRON} tick"), 0);
-        skips("--record paused", 0);
+        skips("--record paused", 125);
         // Up to 0.1.11, the record of a stopped tick has no exit code.
         skips(&format!("{CRON} --retry-failed stopped"), 123);
         skips("--once-per 1day --slot v8 --retry-failed stopped", 123);

@@ -115,14 +115,14 @@ pub(crate) struct RunArgs {
 const RUN_HELP: &str = "\
 Exit codes:
   the command's own, or 128+N if signal N ended it
-  (with --cron or --once-per: the code of the earlier run, or 0 if the job is paused)
+  (with --cron or --once-per: the code of the earlier run, or 0 if a job without --slot is paused)
   0     it succeeded, and the lock was held throughout
   64    invalid arguments
   121   it exited 0, but left work in the background, which was stopped
   122   the command was stopped at its --max-time
   123   the lock was lost while it ran
   124   the lock was not acquired in time (see -E)
-  125   Leasehold failed before the command started, or could not record its run
+  125   Leasehold failed before the command started, or could not record its run; or --record or --slot met a pause
   126   the command cannot be executed
   127   the command or its interpreter was not found
 

@@ -81,7 +81,12 @@ fn quiet_pause_prints_only_errors() {
         text(&env.exits(1, ["jobs", "pause", "-q", "x", "--for", "1h"]).stderr).contains("no job matches")
     );
     env.exits(0, ["run", "--record", "x", "--", "true"]);
-    assert_eq!(env.expect("$L jobs pause -q x --for 1h && $L run -q --record x -- echo ran", 0, ""), "");
+    assert_eq!(env.expect("$L jobs pause -q x --for 1h && $L run -q --once-per 1d x -- echo ran", 0, ""), "");
+    for call in
+        ["run -q --record x -- echo ran && echo serving", "hold --stdin --record x < <(sleep 20 2>&-)"]
+    {
+        assert!(env.expect(&format!("$L {call}"), 125, "").contains("it was paused"), "{call}");
+    }
     assert!(env.expect("$L jobs pause x --for 1h >/dev/null", 0, "").contains("warning"));
 }
 
