@@ -105,7 +105,6 @@ const REJECTED: &[(&str, &str)] = &[
     ("?sslmode=disable&ca=f", "needs TLS"),
     ("?sslmode=prefer&ssl=true", "conflicts"),
     ("?sslcert=f", "belongs in sslrootcert"),
-    ("?sslcrl=f", "sslcrl is not supported"),
     ("?sslpassword=s3cret", "unencrypted PEM"),
     ("?gssencmode=require", "gssencmode must be"),
     ("?cloudSqlInstance=p:r:i", "Auth Proxy"),

@@ -101,14 +101,50 @@ fn environment_does_not_weaken_a_url_that_names_an_authority() {
     let (url, ca) = (server.url(), server.ca_certificate());
     let url = format!("{url}?host=other.invalid&hostaddr=127.0.0.1&sslrootcert={}", ca.display());
     TestEnv::with_store(format!("{url}&sslmode=require")).expect("$L run x -- true", 0, "");
-    for variable in ["PGSSLCRL", "PGSSLCRLDIR"] {
-        let env = TestEnv::with_store(format!("{url}&sslmode=require"));
-        let errors = env.expect(&format!("{variable}=f $L run x -- true"), 0, "");
-        assert!(errors.contains(&format!("warning: {variable} is set")), "{errors}");
-    }
     let env = TestEnv::with_store(url);
     for mode in ["prefer", "require", "verify-ca"] {
         let errors = env.expect(&format!("PGSSLMODE={mode} $L run x -- true"), 125, "");
         assert!(errors.contains("certificate"), "{mode}: {errors}");
+    }
+}
+
+/// Makes revocation lists of the server's CA in the working directory, and another CA.
+const LISTS: &str = r#"
+    printf '[ca]\ndefault_ca=d\n[d]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1\n' >v1.cnf
+    (cat v1.cnf; echo crlnumber=number) >v2.cnf; : >index; echo 01 >number
+    ca() { openssl ca -cert "$CA" -keyfile "${CA%crt}key" "$@"; }
+    ca -config v1.cnf -gencrl -out version-1.crl && ca -config v2.cnf -gencrl -out empty.crl &&
+    ca -config v2.cnf -revoke "${CA%ca.crt}server.crt" && ca -config v2.cnf -gencrl -out revoked.crl &&
+    mkdir hashed && cp revoked.crl hashed && openssl rehash hashed && cp "$CA" right.crt &&
+    openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=other -keyout other.key -out other.crt"#;
+
+#[test]
+#[ignore = "needs postgres"]
+fn server_is_verified_as_psql_verifies_it() {
+    let server = PostgresServer::builder().tls().start();
+    let (env, url) = (TestEnv::new(), server.url());
+    env.expect(&format!("CA='{}'; {LISTS}", server.ca_certificate().display()), 0, "");
+    for (root, list, variables, psql, code, part) in [
+        ("right", "", "PGSSLMODE=verify-full", 0, 0, ""),
+        ("right", "empty", "PGSSLMODE=verify-ca", 0, 0, ""),
+        ("other", "", "PGSSLMODE=require", 2, 125, "~/.postgresql/root.crt must have"),
+        ("other", "", "PGSSLMODE=prefer", 0, 0, ""),
+        ("other", "", "PGSSLMODE=require PGSSLROOTCERT=right.crt", 0, 0, ""),
+        ("right", "revoked", "PGSSLMODE=require", 2, 125, "is revoked"),
+        ("right", "revoked", "PGSSLMODE=require PGSSLCRL=empty.crl", 0, 0, ""),
+        ("right", "", "PGSSLMODE=verify-full PGSSLCRL=revoked.crl", 2, 125, "is revoked"),
+        ("right", "", "PGSSLMODE=verify-ca PGSSLCRLDIR=hashed", 2, 125, "is revoked"),
+        ("right", "", "PGSSLMODE=verify-ca PGSSLCRLDIR=missing", 2, 64, "openssl rehash"),
+        ("right", "", "PGSSLMODE=require PGSSLCRL=missing", 0, 0, "its file does not exist"),
+        ("right", "", "PGSSLMODE=require PGSSLCRL=version-1.crl", 0, 64, "version 2"),
+        ("", "", "PGSSLMODE=require PGSSLCRL=revoked.crl", 0, 0, ""),
+    ] {
+        let home = format!(
+            "export HOME=$PWD {variables}; rm -rf .postgresql; mkdir .postgresql
+             cp {root}.crt .postgresql/root.crt 2>&-; cp {list}.crl .postgresql/root.crl 2>&-"
+        );
+        env.expect(&format!("{home}; psql -X -c '' '{url}'"), psql, "");
+        let errors = env.expect(&format!("{home}; $L --store '{url}' run x -- true"), code, "");
+        assert!(errors.contains(part) && errors.is_empty() == part.is_empty(), "{variables}: {errors}");
     }
 }

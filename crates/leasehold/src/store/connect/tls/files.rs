@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use rustls::client::{ResolvesClientCert, VerifierBuilderError, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureScheme};
 
+use super::options::Options;
 use crate::clock::task::locked;
 use crate::clock::{self, Instant};
 use crate::store::connect::small_file;
@@ -47,10 +48,10 @@ fn is_pipe(path: &Path) -> bool {
     path.exists() && !path.is_file()
 }
 
-/// The certificates in the file `ca`, or else the system's.
+/// The certificates in the file `ca`, or else the system's, and any revocation lists.
 #[derive(Debug)]
 pub(super) struct Authorities {
-    ca: Option<PathBuf>,
+    options: Options,
     provider: Arc<CryptoProvider>,
     latest: LastGood<Trusted>,
 }
@@ -64,21 +65,23 @@ pub(super) struct Trusted {
 }
 
 impl Authorities {
-    pub(super) fn new(ca: Option<PathBuf>, provider: Arc<CryptoProvider>) -> Result<Self> {
-        let latest = LastGood::new(trusted(ca.as_deref(), &provider)?);
-        Ok(Self { ca, provider, latest })
+    pub(super) fn new(options: &Options, provider: Arc<CryptoProvider>) -> Result<Self> {
+        let latest = LastGood::new(trusted(options, &provider)?);
+        Ok(Self { options: options.clone(), provider, latest })
     }
 
     pub(super) fn current(&self) -> Arc<Trusted> {
-        let is_due = match &self.ca {
+        let is_due = match &self.options.ca {
             Some(path) => !is_pipe(path),
             None => self.latest.age() > MAX_AGE_OF_SYSTEM_AUTHORITIES,
         };
-        self.latest.update(is_due.then(|| trusted(self.ca.as_deref(), &self.provider)))
+        let is_due = is_due && !self.options.crl.as_deref().is_some_and(is_pipe);
+        self.latest.update(is_due.then(|| trusted(&self.options, &self.provider)))
     }
 }
 
-fn trusted(ca: Option<&Path>, provider: &Arc<CryptoProvider>) -> Result<Trusted> {
+fn trusted(options: &Options, provider: &Arc<CryptoProvider>) -> Result<Trusted> {
+    let ca = options.ca.as_deref();
     let pinned = ca.map(|path| certificates(path, "ca")).transpose()?.unwrap_or_default();
     let mut roots = RootCertStore::empty();
     if ca.is_some() {
@@ -92,13 +95,43 @@ fn trusted(ca: Option<&Path>, provider: &Arc<CryptoProvider>) -> Result<Trusted>
         }
         roots.add_parsable_certificates(found.certs);
     }
-    let issuers = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
-    let issuers = issuers.map_err(|error| match ca {
-        Some(path) => Error::unusable_file(format!("ca {} cannot be used", path.display())).caused_by(error),
-        None => Error::invalid("this system has no CA certificates")
+    let issuers = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+        .with_crls(revocation_lists(options)?)
+        .enforce_revocation_expiration();
+    let issuers = issuers.build().map_err(|error| match (&error, ca) {
+        (VerifierBuilderError::InvalidCrl(_), _) => Error::unusable_file(
+            "the certificate revocation list (sslcrl, PGSSLCRL or root.crl) cannot be used".into(),
+        )
+        .caused_by(error)
+        .advise("reissue it as version 2, for example by giving `openssl ca` a crlnumber"),
+        (_, Some(path)) => {
+            Error::unusable_file(format!("ca {} cannot be used", path.display())).caused_by(error)
+        }
+        (_, None) => Error::invalid("this system has no CA certificates")
             .advise("specify the server's CA with ?ca=FILE"),
     })?;
     Ok(Trusted { issuers, pinned })
+}
+
+fn revocation_lists(options: &Options) -> Result<Vec<CertificateRevocationListDer<'static>>> {
+    let mut paths = Vec::from_iter(options.crl.clone());
+    if let Some(directory) = &options.crl_directory {
+        let is_list = |path: &PathBuf| {
+            let number = path.extension().and_then(|it| it.to_str()?.strip_prefix('r'));
+            number.is_some_and(|number| number.parse::<u32>().is_ok())
+        };
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        paths.extend(entries.map(|entry| entry.path()).filter(is_list));
+        if paths.is_empty() {
+            let what = format!("sslcrldir {} holds no revocation list", small_file::shown(directory));
+            return Err(Error::unusable_file(what).advise("run `openssl rehash` on it"));
+        }
+    }
+    let mut lists = Vec::new();
+    for path in paths {
+        lists.extend(pem_objects(&path, "sslcrl", "revocation list")?);
+    }
+    Ok(lists)
 }
 
 /// The client's certificate and its private key.
@@ -152,12 +185,16 @@ fn read(path: &Path, parameter: &str) -> Result<Vec<u8>> {
     })
 }
 
-/// Reads the certificates of a PEM file, which must contain at least one.
 fn certificates(path: &Path, parameter: &str) -> Result<Vec<CertificateDer<'static>>> {
+    pem_objects(path, parameter, "certificate")
+}
+
+/// Reads a PEM file, which must contain at least one object of this `kind`.
+fn pem_objects<T: PemObject>(path: &Path, parameter: &str, kind: &str) -> Result<Vec<T>> {
     let pem = read(path, parameter)?;
-    let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let found: std::result::Result<Vec<_>, _> = T::pem_slice_iter(&pem).collect();
     let found = found.ok().filter(|found| !found.is_empty());
     found.ok_or_else(|| {
-        Error::unusable_file(format!("{parameter} {} holds no certificate in PEM form", path.display()))
+        Error::unusable_file(format!("{parameter} {} holds no {kind} in PEM form", path.display()))
     })
 }

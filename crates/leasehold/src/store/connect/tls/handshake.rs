@@ -26,9 +26,14 @@ use super::options::{Fingerprint, Options, Verify, Versions};
 use crate::clock::net::TcpStream;
 use crate::types::{Error, ErrorKind, Result};
 
+const NAME_THE_CA: &str = "specify it with ?ca=FILE";
+
 /// A TLS client for the servers of one URL.
 #[derive(Clone)]
-pub(crate) struct Client(TlsConnector);
+pub(crate) struct Client {
+    connector: TlsConnector,
+    ca_advice: Option<&'static str>,
+}
 
 #[cfg_attr(
     not(any(feature = "redis-plain", feature = "etcd-plain", feature = "postgres-plain")),
@@ -40,7 +45,7 @@ impl Client {
     /// # Errors
     /// `Invalid` if a file is unreadable or malformed.
     pub(crate) fn new(options: &Options, protocols: &[&[u8]]) -> Result<Self> {
-        config(options, protocols).map(|config| Self(Arc::new(config).into()))
+        Ok(Self { connector: Arc::new(config(options, protocols)?).into(), ca_advice: options.ca_advice })
     }
 
     /// Performs the handshake with `host`.
@@ -50,12 +55,14 @@ impl Client {
     pub(crate) async fn connect(&self, host: &str, stream: TcpStream) -> Result<TlsStream<TcpStream>> {
         let host = ServerName::try_from(host.to_owned())
             .map_err(|error| Error::invalid("the host is not a valid TLS server name").caused_by(error))?;
-        self.0.connect(host, stream).await.map_err(|error| {
-            failed(&error).unwrap_or_else(|| {
+        self.connector.connect(host, stream).await.map_err(|error| match (failed(&error), self.ca_advice) {
+            (Some(failure), Some(advice)) if failure.advice() == Some(NAME_THE_CA) => failure.advise(advice),
+            (Some(failure), _) => failure,
+            (None, _) => {
                 Error::new(ErrorKind::Unavailable, "the server ended the connection during the TLS handshake")
                     .caused_by(error)
                     .doubt_url("does it speak TLS on this port?")
-            })
+            }
         })
     }
 
@@ -100,7 +107,7 @@ pub(crate) fn config(options: &Options, protocols: &[&[u8]]) -> Result<ClientCon
         }
         _ => builder.with_no_client_auth(),
     };
-    if options.ca.is_some() || options.cert.is_some() {
+    if [&options.ca, &options.cert, &options.crl, &options.crl_directory].iter().any(|file| file.is_some()) {
         // A resumed session would skip the certificates, which may have changed.
         config.resumption = Resumption::disabled();
     }
@@ -161,7 +168,7 @@ struct Verifier {
 #[derive(Debug)]
 enum Trust {
     /// Accepts certificates that these authorities issued for the host, and the listed ones for any host.
-    Certificates(Authorities),
+    Certificates(Box<Authorities>),
     /// Accepts exactly the certificates with these fingerprints, regardless of their contents.
     Fingerprints(Vec<Fingerprint>),
     /// Accepts every certificate.
@@ -175,7 +182,7 @@ impl Verifier {
         } else if options.verify == Verify::Nothing {
             Trust::Anyone
         } else {
-            Trust::Certificates(Authorities::new(options.ca.clone(), provider.clone())?)
+            Trust::Certificates(Box::new(Authorities::new(options, provider.clone())?))
         };
         let seeds = options.seed_hosts.iter().filter_map(|host| ServerName::try_from(host.clone()).ok());
         let seed_names = seeds.filter(|seed| matches!(seed, ServerName::DnsName(_))).collect();
@@ -209,7 +216,11 @@ impl ServerCertVerifier for Verifier {
                 let is_address = matches!(server_name, ServerName::IpAddress(_));
                 match verify(server_name) {
                     // A self-signed certificate has no issuer to check, and often names another host.
-                    Err(error) if trusted.pinned.contains(end_entity) && !is_out_of_date(&error) => {
+                    Err(error)
+                        if trusted.pinned.contains(end_entity)
+                            && !is_out_of_date(&error)
+                            && !is_about_revocation(&error) =>
+                    {
                         Ok(ServerCertVerified::assertion())
                     }
                     // The host name is checked last, so the chain is valid.
@@ -258,6 +269,17 @@ fn is_out_of_date(error: &rustls::Error) -> bool {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     let rustls::Error::InvalidCertificate(error) = error else { return false };
     matches!(error, Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. })
+}
+
+fn is_about_revocation(error: &rustls::Error) -> bool {
+    use CertificateError::{
+        ExpiredRevocationList, ExpiredRevocationListContext, Revoked, UnknownRevocationStatus,
+    };
+    let rustls::Error::InvalidCertificate(error) = error else { return false };
+    matches!(
+        error,
+        Revoked | UnknownRevocationStatus | ExpiredRevocationList | ExpiredRevocationListContext { .. }
+    )
 }
 
 /// The hash of the server's certificate for channel binding, unless its signature algorithm is unusual.
@@ -321,7 +343,7 @@ fn explain(error: &rustls::Error) -> Error {
     let unavailable = |what: &'static str| Error::new(ErrorKind::Unavailable, what);
     match error {
         rustls::Error::InvalidCertificate(UnknownIssuer) => {
-            return unavailable("unknown certificate authority").advise("specify it with ?ca=FILE");
+            return unavailable("unknown certificate authority").advise(NAME_THE_CA);
         }
         rustls::Error::InvalidCertificate(Other(OtherError(reason)))
             if reason.is::<FingerprintMismatch>() =>
@@ -340,6 +362,10 @@ fn explain(error: &rustls::Error) -> Error {
             .advise("use a name from the certificate, or pin it with ?ca=FILE or ?fingerprint=SHA256"),
         _ if is_out_of_date(error) => unavailable("the server's certificate has expired or is not valid yet")
             .advise("renew it, or correct the clock of this machine"),
+        _ if is_about_revocation(error) => unavailable(
+            "the server's certificate is revoked, or no current revocation list covers it",
+        )
+        .advise("replace the certificate, or update the list in sslcrl, PGSSLCRL or ~/.postgresql/root.crl"),
         rustls::Error::InvalidCertificate(_) => unavailable("the server's certificate cannot be verified")
             .advise("if it is self-signed, specify it with ?ca=FILE"),
         rustls::Error::InvalidMessage(_) => {

@@ -14,6 +14,12 @@ pub(super) type Fingerprint = [u8; 32];
 pub(crate) struct Options {
     /// CA certificates, or the servers' own certificates.
     pub(crate) ca: Option<PathBuf>,
+    /// What to advise for a server that `ca` has not certified, if the URL does not name that file itself.
+    pub(crate) ca_advice: Option<&'static str>,
+    /// A file of revocation lists. With any list, each certificate of the server's chain must be covered by one.
+    pub(crate) crl: Option<PathBuf>,
+    /// A directory of more such files, named as by `openssl rehash`.
+    pub(crate) crl_directory: Option<PathBuf>,
     /// If not empty, only certificates with these fingerprints are accepted.
     pub(crate) fingerprints: Vec<Fingerprint>,
     /// The client certificate; `key` is its private key.
@@ -39,7 +45,7 @@ impl fmt::Debug for Options {
             .field("versions", &self.versions)
             .field("hides_host", &self.hides_host)
             .field("seed_hosts", &self.seed_hosts)
-            .finish()
+            .finish_non_exhaustive()
     }
 }
 

@@ -2,11 +2,11 @@
 //! error or gives a warning.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use super::hosts::Host;
 use super::parameters::Parameters;
 use super::ssl::{Encryption, Ssl};
-use crate::store::connect::tls::Verify;
 use crate::types::{Error, Result};
 
 /// The environment variable that supplies the user name if the URL has none. It overrides `PGUSER`.
@@ -24,7 +24,9 @@ const DEFAULTS: [(&str, &str); 4] = [
 ];
 
 /// Like [`DEFAULTS`], unless TLS is disabled.
-const TLS_DEFAULTS: [(&str, &str); 5] = [
+const TLS_DEFAULTS: [(&str, &str); 7] = [
+    ("PGSSLCRL", "sslcrl"),
+    ("PGSSLCRLDIR", "sslcrldir"),
     ("PGSSLCERT", "sslcert"),
     ("PGSSLKEY", "sslkey"),
     ("PGSSLSNI", "sslsni"),
@@ -66,6 +68,14 @@ pub(super) fn add_defaults(parameters: &mut Parameters, environment: Environment
     if parameters.get("ca").is_none() && parameters.get("fingerprint").is_none() {
         parameters.or_insert("sslrootcert", "PGSSLROOTCERT", environment("PGSSLROOTCERT"));
     }
+}
+
+/// The directory of libpq's default certificates.
+pub(super) fn libpq_directory(environment: Environment<'_>) -> Option<PathBuf> {
+    if cfg!(windows) {
+        return Some(PathBuf::from(environment("APPDATA")?).join("postgresql"));
+    }
+    Some(std::env::home_dir()?.join(".postgresql"))
 }
 
 /// Rejects a variable with which libpq would reach another server.
@@ -119,16 +129,12 @@ pub(super) fn warnings(
         &|value| lacks("sslcertmode") && value == "require" && ssl.encryption != Encryption::Off,
         "the server need not ask for the client's certificate",
     );
-    let uses_authority = ssl.options.verify != Verify::Nothing
-        && ssl.options.fingerprints.is_empty()
-        && hosts.iter().any(|host| host.socket().is_none());
-    for variable in ["PGSSLCRL", "PGSSLCRLDIR"] {
-        warn(
-            variable,
-            &|_| uses_authority,
-            "revocation is not checked, so pin the certificate with fingerprint",
-        );
-    }
+    let is_crl_missing = ssl.checks_revocation && ssl.options.crl.is_none();
+    warn(
+        "PGSSLCRL",
+        &|_| is_crl_missing && hosts.iter().any(|host| host.socket().is_none()),
+        "its file does not exist",
+    );
     warn(
         "PGREQUIREPEER",
         &|_| hosts.iter().any(|host| host.socket().is_some()),

@@ -1,6 +1,6 @@
 //! Translates `sslmode` and its relatives into the TLS options of all stores.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use tokio_postgres::config::ChannelBinding;
 
@@ -10,6 +10,9 @@ use crate::store::connect::vocabulary::{FALSE, TRUE, is_one_of};
 use crate::types::{ErrorKind, Result};
 
 const MODES: [&str; 7] = ["disable", "allow", "prefer", "require", "no-verify", "verify-ca", "verify-full"];
+
+const DEFAULT_ROOT_ADVICE: &str = "as with psql, ~/.postgresql/root.crt must have the server's CA: add it there, or add \
+                                   sslrootcert=FILE or sslrootcert=system to the URL";
 
 /// Whether TCP connections use TLS. Unix sockets never do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,11 +28,14 @@ pub(crate) struct Ssl {
     /// Starts the handshake without asking the server first.
     pub(crate) is_direct: bool,
     pub(crate) channel_binding: ChannelBinding,
+    /// Whether revocation lists count, if there are any.
+    pub(super) checks_revocation: bool,
     pub(super) options: tls::Options,
 }
 
 impl Ssl {
-    pub(super) fn parse(parameters: &Parameters) -> Result<Self> {
+    /// `directory` has libpq's default files.
+    pub(super) fn parse(parameters: &Parameters, directory: Option<&Path>) -> Result<Self> {
         parameters.one_of("gssencmode", &["disable", "allow", "prefer"])?;
         let is_direct = parameters.one_of("sslnegotiation", &["postgres", "direct"])? == Some("direct");
         let channel_binding = match parameters.one_of("channel_binding", &["disable", "prefer", "require"])? {
@@ -38,12 +44,30 @@ impl Ssl {
             _ => ChannelBinding::Prefer,
         };
         let mode = mode(parameters)?;
-        let options = tls::Options {
-            verify: verification(parameters, mode)?,
+        let default = |name| directory.map(|directory| directory.join(name)).filter(|file| file.exists());
+        let default_root = if uses_default_root(parameters, mode) { default("root.crt") } else { None };
+        let mut options = tls::Options {
+            verify: verification(parameters, mode, default_root.is_some())?,
             versions: versions(parameters)?,
             hides_host: parameters.one_of("sslsni", &["0", "1"])? == Some("0"),
             ..certificates(parameters)?
         };
+        if default_root.is_some() {
+            options.ca = default_root;
+            options.ca_advice = Some(DEFAULT_ROOT_ADVICE);
+        }
+        let checks_revocation = options.verify != Verify::Nothing
+            && options.fingerprints.is_empty()
+            && parameters.get("sslrootcert") != Some("system");
+        if checks_revocation {
+            options.crl_directory = parameters.get("sslcrldir").map(PathBuf::from);
+            options.crl = match parameters.get("sslcrl") {
+                // libpq ignores a missing list.
+                Some(file) => Some(PathBuf::from(file)).filter(|file| file.exists()),
+                None if options.ca.is_some() && options.crl_directory.is_none() => default("root.crl"),
+                None => None,
+            };
+        }
         let needs_tls = is_direct
             || channel_binding == ChannelBinding::Require
             || options.verify != Verify::Nothing
@@ -59,7 +83,7 @@ impl Ssl {
                 Encryption::Required
             }
         };
-        Ok(Self { encryption, is_direct, channel_binding, options })
+        Ok(Self { encryption, is_direct, channel_binding, checks_revocation, options })
     }
 
     /// Returns `None` if TLS is off, or optional and not built in.
@@ -121,8 +145,18 @@ fn versions(parameters: &Parameters) -> Result<Versions> {
     }
 }
 
+/// Whether `~/.postgresql/root.crt` says whom to trust. With an optional encryption it protects nothing, because libpq
+/// goes on without TLS if the certificate is wrong.
+fn uses_default_root(parameters: &Parameters, mode: Option<&str>) -> bool {
+    matches!(mode, Some("require" | "verify-ca" | "verify-full"))
+        && ["sslrootcert", "ca", "fingerprint", "sslaccept"].iter().all(|key| parameters.get(key).is_none())
+}
+
 /// A URL that says whom to trust is always verified.
-fn verification(parameters: &Parameters, mode: Option<&str>) -> Result<Verify> {
+fn verification(parameters: &Parameters, mode: Option<&str>, has_default_root: bool) -> Result<Verify> {
+    if has_default_root {
+        return Ok(if mode == Some("verify-full") { Verify::Full } else { Verify::Authority });
+    }
     let is_strict = parameters.one_of("sslaccept", &["strict", "accept_invalid_certs"])? == Some("strict");
     let (root, ca) = (parameters.get("sslrootcert"), parameters.get("ca"));
     if is_strict || root == Some("system") || parameters.get("fingerprint").is_some() {

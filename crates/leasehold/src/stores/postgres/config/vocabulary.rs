@@ -15,7 +15,7 @@ pub(super) const VOCABULARY: Vocabulary = Vocabulary(&[
         "host hostaddr port dbname user password options application_name fallback_application_name \
          connect_timeout target_session_attrs gssencmode require_auth channel_binding sslmode requiressl \
          sslrootcert sslcert sslkey sslcertmode sslnegotiation sslsni ssl_min_protocol_version \
-         ssl_max_protocol_version",
+         ssl_max_protocol_version sslcrl sslcrldir",
         Read,
     ),
     (
@@ -28,7 +28,6 @@ pub(super) const VOCABULARY: Vocabulary = Vocabulary(&[
     ("gssdelegation", Only(FALSE, KERBEROS)),
     ("passfile", Refused("use password_file, with a file that contains only the password")),
     ("service servicefile", Refused("write the service's parameters into the URL")),
-    ("sslcrl sslcrldir", Refused("pin the server's certificate with fingerprint")),
     ("sslkeylogfile", Refused("remove it: session keys are never written")),
     ("requirepeer", Refused("restrict who can write to the socket's directory")),
     (
